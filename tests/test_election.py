@@ -356,17 +356,6 @@ def test_the_best_log_wins_under_any_name(ahead: str) -> None:
     assert net.elect().id == ahead
 
 
-@pytest.mark.parametrize("noticed", [True, False])
-def test_a_returning_highest_name_leaves_a_healthy_leader_alone(noticed: bool) -> None:
-    net = Net(3, "bully")
-    net.elect("n3")
-    net.crash("n3", noticed=noticed)
-    assert net.elect().id == "n2"
-    net.start("n3")
-    net.run(10)
-    assert (net.leader, net.leading.term) == ("n2", 2)
-
-
 @pytest.mark.parametrize("seed", few(range(10), 3))
 def test_a_highest_name_that_can_be_pinged_but_not_win_blocks_nobody(seed: int) -> None:
     """n5's pre-votes and vote requests are lost, but its answer `alive` reaches everybody."""

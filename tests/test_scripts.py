@@ -17,6 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import scripts
+from tests.support.processes import REPOSITORY
 from tests.support.scripts import SCRIPTS, Script, perform
 
 
@@ -29,6 +30,22 @@ def test_the_script_tells_what_happens(path: Path) -> None:
         return
     diff = difflib.unified_diff(expected.splitlines(), happened.splitlines(), "expected", "happened", lineterm="", n=8)
     assert happened == expected, f"{path.name} (DDB_REWRITE=1 rewrites it):\n" + "\n".join(diff)
+
+
+@pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
+def test_the_script_holds_with_the_election_of_the_paper_too(path: Path) -> None:
+    assert perform(path.read_text(), election="raft") == path.read_text()
+
+
+def test_every_script_opens_with_two_sentences_and_then_its_rule() -> None:
+    for path in SCRIPTS:
+        opening, rule, _ = path.read_text().partition("\n#\n# The rule")
+        assert rule and len(re.findall(r"\.(?:\s|$)", opening)) == 2, path.name
+
+
+def test_the_tour_links_every_script_and_no_other() -> None:
+    tour = (REPOSITORY / "docs" / "course" / "reading.md").read_text(encoding="utf-8")
+    assert set(re.findall(r"\]\(\.\./\.\./tests/scripts/(.+?)\)", tour)) == {path.name for path in SCRIPTS}
 
 
 def test_every_command_is_explained() -> None:

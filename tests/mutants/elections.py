@@ -21,7 +21,7 @@ ELECTIONS: list[Mutant] = [
         "ddb.election:decide_vote",
         "if request.term == term and voted_for not in (None, request.src):",
         "if False:",
-        claim="test_raft_paper.py::test_the_first_candidate_gets_the_only_vote",
+        claim="scripts/one_vote_per_term.txt",
     ),
     mutant(
         "own vote not recorded",
@@ -32,7 +32,7 @@ ELECTIONS: list[Mutant] = [
         RAFT + "saved",
         " and hard_state.vote == self.id:",
         ":",
-        claim="test_raft_paper.py::test_a_candidate_raises_its_term_votes_for_itself_and_asks_all_others",
+        claim="scripts/candidate.txt",
     ),
     mutant(
         "no up-to-date check",
@@ -40,7 +40,7 @@ ELECTIONS: list[Mutant] = [
         "ddb.election:decide_vote",
         "if (request.last_term, request.last_index) < last_entry:",
         "if False:",
-        claim="test_raft_paper.py::test_votes_go_to_logs_at_least_as_up_to_date",
+        claim="scripts/up_to_date_log.txt",
     ),
     mutant(
         "compares logs by length only",
@@ -48,7 +48,7 @@ ELECTIONS: list[Mutant] = [
         "ddb.election:decide_vote",
         "(request.last_term, request.last_index) < last_entry",
         "request.last_index < last_entry[1]",
-        claim="test_raft_paper.py::test_votes_go_to_logs_at_least_as_up_to_date",
+        claim="scripts/up_to_date_log.txt",
     ),
     mutant(
         "compares logs by term only",
@@ -56,7 +56,7 @@ ELECTIONS: list[Mutant] = [
         "ddb.election:decide_vote",
         "(request.last_term, request.last_index) < last_entry",
         "request.last_term < last_entry[0]",
-        claim="test_raft_paper.py::test_votes_go_to_logs_at_least_as_up_to_date",
+        claim="scripts/up_to_date_log.txt",
     ),
     mutant(
         "asks for votes before its vote is on disk",
@@ -67,7 +67,7 @@ ELECTIONS: list[Mutant] = [
         RAFT + "_lead",
         'invariant(self._saved.term == self.term, "a leader\'s term is on disk")',
         "pass",
-        claim="test_raft_paper.py::test_a_candidate_asks_for_votes_once_its_own_is_on_disk",
+        claim="scripts/vote_waits_for_disk.txt",
     ),
     mutant(
         "vote not persisted before the reply",
@@ -75,7 +75,7 @@ ELECTIONS: list[Mutant] = [
         RAFT + "_on_vote_request",
         "self.send(VoteReply(self.id, m.src, self.term, decision is Vote.GRANT), durable=True)",
         "self._out.messages.append(VoteReply(self.id, m.src, self.term, decision is Vote.GRANT))",
-        claim="test_raft_paper.py::test_a_vote_is_on_disk_before_it_is_sent",
+        claim="scripts/vote_waits_for_disk.txt",
     ),
     mutant(
         "vote never persisted",
@@ -84,7 +84,7 @@ ELECTIONS: list[Mutant] = [
         "out.hard_state = self._last_hard_state = HardState(self.term, self.vote)",
         "self._last_hard_state = HardState(self.term, self.vote)\n"
         "        out.hard_state = HardState(self.term, self.vote if self.vote == self.id else None)",
-        claim="test_raft_paper.py::test_a_vote_survives_a_restart",
+        claim="scripts/vote_survives_restart.txt",
     ),
     mutant(
         "new term not persisted",
@@ -95,7 +95,7 @@ ELECTIONS: list[Mutant] = [
         "ddb.raft_state:RaftState.send",
         "durable or not self.term_is_durable",
         "durable",
-        claim="test_raft_paper.py::test_a_term_that_was_heard_of_survives_a_restart",
+        claim="scripts/term_survives_restart.txt",
     ),
     mutant(
         "counts votes of an older term",
@@ -103,7 +103,7 @@ ELECTIONS: list[Mutant] = [
         RAFT + "step",
         "type(m) is not ElectionReply:",
         "type(m) not in (ElectionReply, VoteReply):",
-        claim="test_raft_paper.py::test_a_vote_of_another_term_does_not_count",
+        claim="scripts/late_vote.txt",
     ),
     mutant(
         "counts votes, not voters",
@@ -114,7 +114,7 @@ ELECTIONS: list[Mutant] = [
         RAFT + "_count_vote",
         "len(self._votes.intersection(voters))",
         "len(self._votes)",
-        claim="test_raft_paper.py::test_a_repeated_vote_counts_once",
+        claim="scripts/repeated_vote.txt",
     ),
     mutant(
         "a higher term in a reply ignored",
@@ -122,7 +122,7 @@ ELECTIONS: list[Mutant] = [
         RAFT + "step",
         "if m.term > self.term:",
         "if m.term > self.term and type(m) not in (AppendReply, VoteReply, ReadReply, SnapshotReply):",
-        claim="test_raft_paper.py::test_a_higher_term_makes_a_follower_of_anybody",
+        claim="scripts/higher_term.txt",
     ),
     mutant(
         "obeys a stale leader",
@@ -130,7 +130,7 @@ ELECTIONS: list[Mutant] = [
         RAFT + "step",
         "type(m) is not ElectionReply:",
         "type(m) not in (ElectionReply, Append):",
-        claim="test_raft_paper.py::test_a_stale_leader_is_told_the_term",
+        claim="scripts/stale_term.txt",
     ),
     mutant(
         "a leader stays in a higher term",
@@ -138,7 +138,7 @@ ELECTIONS: list[Mutant] = [
         RAFT + "_enter_term",
         "self._step_down()",
         "if was_leader:\n        return\n    self._step_down()",
-        claim="test_raft_paper.py::test_a_higher_term_makes_a_follower_of_anybody",
+        claim="scripts/higher_term.txt",
     ),
     mutant(
         "a candidate stays one beside a leader",
@@ -146,7 +146,7 @@ ELECTIONS: list[Mutant] = [
         RAFT + "_hear_leader",
         "self.role = Role.FOLLOWER",
         "self.role = self.role",
-        claim="test_raft_paper.py::test_a_candidate_follows_the_leader_of_its_term",
+        claim="scripts/candidate_follows.txt",
     ),
     mutant(
         "bully winner leads without votes",
@@ -208,7 +208,7 @@ ELECTIONS: list[Mutant] = [
         "ddb.election:decide_vote",
         "if request.term > term and hears_leader and not request.transfer:",
         "if False:",
-        claim="test_raft_dissertation.py::test_a_member_that_hears_a_leader_ignores_candidates",
+        claim="scripts/disruptive_candidate.txt",
     ),
     mutant(
         "a leader without followers goes on",

@@ -14,7 +14,7 @@ MEMBERS: list[Mutant] = [
         LEAD + "advance_commit",
         "voters = raft.config.voters",
         "voters = tuple(m.id for m in self._raft.config.members)",
-        claim="test_raft_dissertation.py::test_a_learners_acknowledgement_never_counts",
+        claim="scripts/learner.txt",
     ),
     mutant(
         "learner elects",
@@ -41,7 +41,7 @@ MEMBERS: list[Mutant] = [
         "ddb.raft_state:RaftState.config",
         "return self._configs[-1][1]",
         "return next(c for at, c in reversed(self._configs) if at <= self.commit or at == self._configs[0][0])",
-        claim="test_raft_dissertation.py::test_a_configuration_is_in_force_from_where_it_stands",
+        claim="scripts/configuration_in_force.txt",
     ),
     mutant(
         "two membership changes at once",
@@ -52,7 +52,7 @@ MEMBERS: list[Mutant] = [
         "ddb.cluster.autopilot:Autopilot.reconfigure",
         " or raft.config_index > raft.commit",
         "",
-        claim="test_raft_dissertation.py::test_one_change_at_a_time",
+        claim="scripts/one_change_at_a_time.txt",
     ),
     mutant(
         "membership change before the leader's own no-op",
@@ -63,7 +63,7 @@ MEMBERS: list[Mutant] = [
         "ddb.cluster.autopilot:Autopilot.reconfigure",
         "if not raft.has_committed_in_term or raft.config_index > raft.commit or",
         "if",
-        claim="test_raft_dissertation.py::test_no_change_before_an_entry_of_the_term_is_committed",
+        claim="scripts/change_after_noop.txt",
     ),
     mutant(
         "several voters come and go in one change",
@@ -79,7 +79,7 @@ MEMBERS: list[Mutant] = [
         RAFT + "_truncate",
         "self._configs = [(i, c) for i, c in self._configs if i < first]",
         "pass",
-        claim="test_raft_dissertation.py::test_a_configuration_that_is_cut_off_is_undone",
+        claim="scripts/membership_rolled_back.txt",
     ),
     mutant(
         "the snapshot does not bring its configuration",
@@ -87,7 +87,7 @@ MEMBERS: list[Mutant] = [
         RAFT + "restore",
         "self._configs = [(index, config), *",
         "self._configs = [(index, self.config), *",
-        claim="test_raft_dissertation.py::test_a_snapshot_brings_the_configuration",
+        claim="scripts/snapshot_members.txt",
     ),
     mutant(
         "a snapshot carries members from the future",
@@ -102,7 +102,7 @@ MEMBERS: list[Mutant] = [
         LEAD + "is_over",
         "return raft.id not in raft.config.voters and raft.config_index <= raft.commit",
         "return False",
-        claim="test_raft_dissertation.py::test_a_leader_that_removes_itself_does_not_count_itself_and_then_goes",
+        claim="scripts/removed_leader.txt",
     ),
     mutant(
         "a leader that is removed counts itself",
@@ -110,7 +110,7 @@ MEMBERS: list[Mutant] = [
         LEAD + "advance_commit",
         "voters = raft.config.voters",
         "voters = tuple({*self._raft.config.voters, self._raft.id})",
-        claim="test_raft_dissertation.py::test_a_leader_that_removes_itself_does_not_count_itself_and_then_goes",
+        claim="scripts/removed_leader.txt",
     ),
     mutant(
         "removed node let back in by re-registering",
@@ -153,7 +153,7 @@ MEMBERS: list[Mutant] = [
         LEAD + "transfer",
         "self._transfer_deadline = now + self._raft.timing.election_timeout_s",
         "self._transfer_deadline = float('inf')",
-        claim="test_raft_dissertation.py::test_leadership_goes_to_another_voter_only",
+        claim="scripts/transfer_target.txt",
     ),
     mutant(
         "transfer to a node behind",
@@ -161,7 +161,7 @@ MEMBERS: list[Mutant] = [
         LEAD + "_finish_transfer",
         "if self.progress[self.transfer_to].match == self._raft.log.last_index:",
         "if True:",
-        claim="test_raft_dissertation.py::test_a_transfer_brings_its_target_up_to_date_first",
+        claim="scripts/transfer.txt",
     ),
     mutant(
         "writes during a transfer",
@@ -180,7 +180,7 @@ MEMBERS: list[Mutant] = [
         LEAD + "tick",
         "if self.transfer_to and now >= self._transfer_deadline:",
         "if False:",
-        claim="test_raft_dissertation.py::test_a_transfer_that_fails_is_called_off",
+        claim="scripts/transfer_called_off.txt",
     ),
     mutant(
         "snapshot discards a matching suffix",
@@ -188,7 +188,7 @@ MEMBERS: list[Mutant] = [
         RAFT + "restore",
         "if self.log.term_at(index) == term:",
         "if False:",
-        claim="test_raft_dissertation.py::test_a_snapshot_keeps_the_log_that_fits_behind_it",
+        claim="scripts/snapshot_keeps_log.txt",
     ),
     mutant(
         "snapshot keeps a suffix that does not match",
@@ -196,7 +196,7 @@ MEMBERS: list[Mutant] = [
         RAFT + "restore",
         "if self.log.term_at(index) == term:",
         "if self.log.term_at(index) is not None:",
-        claim="test_raft_dissertation.py::test_a_snapshot_discards_a_log_that_does_not_fit",
+        claim="scripts/snapshot_replaces_log.txt",
     ),
     mutant(
         "stale snapshot overwrites a newer log",
@@ -210,7 +210,7 @@ MEMBERS: list[Mutant] = [
         RAFT + "restore",
         'invariant(index > self.commit, "a snapshot never takes the state back")\n    if self.log.term_at(index) == term:',
         "if False:",
-        claim="test_raft_dissertation.py::test_a_snapshot_keeps_the_log_that_fits_behind_it",
+        claim="scripts/snapshot_keeps_log.txt",
     ),
     mutant(
         "the log begins anew without a snapshot's term",
@@ -218,6 +218,6 @@ MEMBERS: list[Mutant] = [
         "ddb.raftlog:RaftLog.reset",
         "self.base_term = term",
         "self.base_term = 0",
-        claim="test_raft_dissertation.py::test_a_follower_behind_the_log_gets_a_snapshot",
+        claim="scripts/snapshot.txt",
     ),
 ]

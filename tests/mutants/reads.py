@@ -33,7 +33,7 @@ READS: list[Mutant] = [
         LEAD + "_start_read_round",
         " or not self.has_committed:",
         ":",
-        claim="test_raft_dissertation.py::test_a_new_leader_answers_no_read_before_its_first_commit",
+        claim="scripts/noop.txt",
     ),
     mutant(
         "reads without confirming leadership",
@@ -49,7 +49,7 @@ READS: list[Mutant] = [
         LEAD + "_finish_read_round",
         "progress.round >= reads.round",
         "progress.round >= reads.round - 1",
-        claim="test_raft_dissertation.py::test_a_read_asked_later_waits_for_a_later_exchange",
+        claim="scripts/read_round.txt",
     ),
     mutant(
         "any answer confirms a read",
@@ -57,7 +57,7 @@ READS: list[Mutant] = [
         LEAD + "_finish_read_round",
         "progress.round >= reads.round",
         "progress.heard_at > 0",
-        claim="test_raft_dissertation.py::test_a_read_asked_later_waits_for_a_later_exchange",
+        claim="scripts/read_round.txt",
     ),
     mutant(
         "a read joins the round that is under way",
@@ -65,7 +65,7 @@ READS: list[Mutant] = [
         INDEX + "ask",
         "self.waiting.append((member, request_id))",
         "(self.confirming or self.waiting).append((member, request_id))",
-        claim="test_raft_dissertation.py::test_a_read_asked_later_waits_for_a_later_exchange",
+        claim="scripts/read_round.txt",
     ),
     mutant(
         "a read does not wait until its index is applied",
@@ -80,7 +80,7 @@ READS: list[Mutant] = [
         LEAD + "is_majority",
         "voters = self._raft.config.voters",
         "voters = tuple(m.id for m in self._raft.config.members)",
-        claim="test_raft_dissertation.py::test_a_learner_confirms_no_leadership",
+        claim="scripts/learner.txt",
     ),
     mutant(
         "a half confirms a read",
@@ -88,7 +88,7 @@ READS: list[Mutant] = [
         LEAD + "is_majority",
         "return 2 * agreed > len(voters)",
         "return 2 * agreed >= len(voters)",
-        claim="scripts/membership_rolled_back.txt",
+        claim="scripts/learner.txt",
     ),
     mutant(
         "a stale state is not said to be wrong",

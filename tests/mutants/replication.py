@@ -24,7 +24,7 @@ REPLICATION: list[Mutant] = [
         LEAD + "advance_commit",
         "matches[(len(voters) - 1) // 2]",
         "matches[-1]",
-        claim="test_raft_paper.py::test_an_entry_is_committed_when_a_majority_has_it",
+        claim="scripts/commit_by_majority.txt",
     ),
     mutant(
         "leader counts itself before its own fsync",
@@ -32,7 +32,7 @@ REPLICATION: list[Mutant] = [
         LEAD + "advance_commit",
         "raft.durable",
         "raft.log.last_index",
-        claim="test_raft_paper.py::test_a_leader_counts_itself_when_its_own_disk_has_the_entry",
+        claim="scripts/leaders_disk.txt",
     ),
     mutant(
         "follower acknowledges before its fsync",
@@ -40,7 +40,7 @@ REPLICATION: list[Mutant] = [
         RAFT + "ready",
         "out.after_save.append(self._pending_ack)",
         "out.messages.append(self._pending_ack)",
-        claim="test_raft_paper.py::test_an_acknowledgement_is_sent_when_the_entry_is_on_disk",
+        claim="scripts/entry_waits_for_disk.txt",
     ),
     mutant(
         "heartbeat acknowledges what is not on disk",
@@ -48,7 +48,7 @@ REPLICATION: list[Mutant] = [
         RAFT + "_acknowledge",
         "matched = min(matched, self.durable)",
         "pass",
-        claim="test_raft_paper.py::test_the_answer_to_a_heartbeat_speaks_of_what_is_on_disk",
+        claim="scripts/entry_waits_for_disk.txt",
     ),
     mutant(
         "match index taken from the follower's last index",
@@ -64,7 +64,7 @@ REPLICATION: list[Mutant] = [
         RAFT + "_on_append",
         "log.term_at(batch.first) == batch.term:",
         "batch.last <= self.commit:",
-        claim="test_raft_paper.py::test_a_repeated_append_changes_nothing",
+        claim="scripts/repeated_append.txt",
     ),
     mutant(
         "keeps a conflicting suffix",
@@ -72,7 +72,7 @@ REPLICATION: list[Mutant] = [
         RAFT + "_on_append",
         "self._truncate(batch.first)",
         "continue",
-        claim="test_raft_paper.py::test_conflicting_entries_are_overwritten_with_the_leaders",
+        claim="scripts/figure_7.txt",
     ),
     mutant(
         "no check of the previous entry's term",
@@ -80,7 +80,7 @@ REPLICATION: list[Mutant] = [
         RAFT + "_on_append",
         "m.prev_index > log.base_index and log.term_at(m.prev_index) != m.prev_term",
         "m.prev_index > log.last_index",
-        claim="test_raft_paper.py::test_conflicting_entries_are_overwritten_with_the_leaders",
+        claim="scripts/figure_7.txt",
     ),
     mutant(
         "commit not capped at the last verified entry",
@@ -88,7 +88,7 @@ REPLICATION: list[Mutant] = [
         RAFT + "_on_append",
         "if min(m.commit, matched) > self.commit:\n        self.commit = min(m.commit, matched)",
         "if min(m.commit, log.last_index) > self.commit:\n        self.commit = min(m.commit, log.last_index)",
-        claim="replica/test_replica.py::test_an_overwritten_write_is_proposed_again_and_done_once",
+        claim="scripts/follower_commit.txt",
     ),
     mutant(
         "prior-term entry committed by counting",
@@ -112,7 +112,7 @@ REPLICATION: list[Mutant] = [
         LEAD + "_back_up",
         "self._probe(progress, next_index)",
         "self._probe(progress, progress.next)",
-        claim="test_raft_paper.py::test_a_lost_append_is_sent_again",
+        claim="scripts/lost_append.txt",
     ),
     mutant(
         "a lost append is not sent again",
@@ -123,7 +123,7 @@ REPLICATION: list[Mutant] = [
         LEAD + "_back_up",
         " or m.rejected >= progress.next:",
         " or progress.sending is not Sending.PROBE:",
-        claim="test_raft_paper.py::test_a_leader_serves_though_a_minority_is_slow_or_dead",
+        claim="scripts/slow_minority.txt",
     ),
     mutant(
         "no no-op on election",
@@ -139,7 +139,7 @@ REPLICATION: list[Mutant] = [
         "ddb.raft_state:RaftState.__init__",
         "self.commit = max(applied, log.base_index)",
         "self.commit = log.last_index",
-        claim="test_raft_paper.py::test_a_leader_serves_though_a_minority_is_slow_or_dead",
+        claim="scripts/slow_minority.txt",
     ),
     mutant(
         "a save that was overtaken counts",
@@ -290,6 +290,6 @@ REPLICATION: list[Mutant] = [
         "self.log.after(self._last_applied, self.bounds.apply_bytes_max, self.commit)",
         "if self.durable > self._last_applied:\n        out.committed = "
         "self.log.after(self._last_applied, self.bounds.apply_bytes_max, self.durable)",
-        claim="test_raft_paper.py::test_conflicting_entries_are_overwritten_with_the_leaders",
+        claim="scripts/figure_7.txt",
     ),
 ]

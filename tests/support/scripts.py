@@ -6,16 +6,21 @@ A script (tests/scripts/*.txt) is made of
     commands, one a line, which `perform` carries out,
         and, indented below a command, what it makes happen: each message delivered, and each change of role.
 
+It opens with two sentences on what would go wrong without its rule, and then states the rule.
+
 Only commands make anything happen. The commands:
 
-    cluster NAME… [election=raft] [learners=NAME,…] [down] [one-by-one]
+    cluster NAME… [leader=NAME] [election=bully|raft] [learners=NAME,…] [down] [one-by-one]
                                           make a cluster that is connected and at rest, or still down. With
-                                          `one-by-one`, an append carries one batch only
+                                          `one-by-one`, an append carries one batch only. Without `election`, the
+                                          script must hold for both kinds
     log NAME TERM… [term=N] [vote=NAME]   give a member that is down a log whose entries have these terms
     start NAME… · crash NAME… [forget=N]
     silence NAME…                         stop them, without breaking their connections
     cut NAME… · heal                      cut them off from the rest; mend all cuts
-    stand NAME                            make it a candidate without asking anybody
+    stand NAME [uninvited]                make it a candidate without asking anybody. As in a transfer, even members
+                                          that hear a leader consider it, unless it is `uninvited`
+    stall NAME… · sync NAME               their disks finish no save; its disk catches up, and works again
     put NAME [N] · read NAME · transfer NAME NAME
     add NAME · promote NAME · remove NAME change the members, at the leader
     checkpoint NAME                       snapshot the state, and drop the log below it
@@ -23,10 +28,13 @@ Only commands make anything happen. The commands:
     pass SECONDS                          let time pass for all, and deliver everything
     deliver [FROM->TO] [KIND]             deliver the messages that are on their way now (from, to, of a kind)
     lose [FROM->TO] [KIND]                lose them instead
+    repeat [FROM->TO] [KIND]              deliver them, and leave a copy on its way
     delay [FROM->TO] [KIND] · arrive      put them aside; deliver those that were put aside, however late
     settle                                deliver all messages, and what comes of them
     quietly COMMAND                       do it, and keep silent about messages
     show                                  each member's state, and its log: 1×3 is three entries of term 1
+    applied · voters                      how far each member has applied its log; whom each takes for the voters
+    disk NAME                             the term and the vote on its disk, and the entries that were saved there
 """
 
 from __future__ import annotations
@@ -40,6 +48,7 @@ from ddb.errors import DdbError
 from ddb.protocol.messages import (
     Append,
     AppendReply,
+    Batch,
     ElectionReply,
     ElectionRequest,
     InstallSnapshot,
@@ -114,7 +123,8 @@ def show(peer: RaftPeer) -> str:
 class Script:
     """Carries out the commands of one script."""
 
-    def __init__(self) -> None:
+    def __init__(self, election: str) -> None:
+        self._election = election
         self.net = Net(0)
         self.said: list[str] = []
         self._delayed: list[RaftMessage] = []
@@ -152,11 +162,14 @@ class Script:
 
     # --- the commands -----------------------------------------------------------------------------------------------
 
-    def do_cluster(self, *names: str, election: str = "bully", learners: str = "") -> None:
+    def do_cluster(self, *names: str, leader: str = "", election: str = "", learners: str = "") -> None:
         ids = [n for n in names if n not in ("down", "one-by-one")]
         bounds = Bounds(append_bytes_max=1) if "one-by-one" in names else Bounds()
         others = learners.split(",") if learners else ()
-        self.net = Net(ids, election, learners=others, bounds=bounds, start="down" not in names)
+        self.net = Net(ids, election or self._election, learners=others, bounds=bounds, start="down" not in names)
+        if leader:
+            self.net.elect(leader)
+            self.net.run(0.2)
         self._roles = {}
         self.said.clear()
 
@@ -182,8 +195,17 @@ class Script:
     def do_heal(self) -> None:
         self.net.heal()
 
-    def do_stand(self, name: str) -> None:
-        self.net.provoke(name)
+    def do_stand(self, name: str, how: str = "") -> None:
+        assert how in ("", "uninvited"), f"no way to stand: {how}"
+        self.net.provoke(name, transfer=not how)
+
+    def do_stall(self, *names: str) -> None:
+        for name in names:
+            self.net.peers[name].disk.writes = False
+
+    def do_sync(self, name: str) -> None:
+        self.net.peers[name].disk.writes = True
+        self.net.look_after(name)
 
     def do_put(self, name: str, count: str = "1") -> None:
         for _ in range(int(count)):
@@ -228,6 +250,10 @@ class Script:
         for m in self._choose(which):
             self.net.deliver(self.net.wire.index(m))
 
+    def do_repeat(self, *which: str) -> None:
+        for m in self._choose(which):
+            self.net.hand(m)
+
     def do_lose(self, *which: str) -> None:
         for m in self._choose(which):
             self.net.wire.remove(m)
@@ -248,6 +274,25 @@ class Script:
     def do_show(self) -> None:
         self.said += [show(peer) for _, peer in sorted(self.net.peers.items())]
 
+    def do_applied(self) -> None:
+        self.said.append(", ".join(f"{peer.id} up to {peer.applied}" for peer in self.net.running))
+
+    def do_voters(self) -> None:
+        for peer in self.net.running:
+            since = f", since entry {peer.up.config_index}" if peer.up.config_index else ""
+            self.said.append(f"{peer.id} counts {' '.join(peer.up.config.voters)}{since}")
+
+    def do_disk(self, name: str) -> None:
+        disk = self.net.peers[name].disk
+        saved = []
+        for record in disk.records:
+            if isinstance(record, Batch):
+                saved.append(f"{record.last}@{record.term}")
+            elif isinstance(record, tuple):
+                saved = [f"snapshot {record[0]}@{record[1]}"]
+        state = disk.hard_state
+        self.said.append(f"term {state.term}, vote for {state.vote or 'nobody'}  | {' '.join(saved) or 'no entries'}")
+
     def _choose(self, which: tuple[str, ...]) -> list[RaftMessage]:
         chosen = list(self.net.wire)
         for word in which:
@@ -260,9 +305,9 @@ class Script:
         return chosen
 
 
-def perform(text: str) -> str:
-    """`text` with what happens now in place of what it expects."""
-    script = Script()
+def perform(text: str, election: str = "bully") -> str:
+    """`text` with what happens now in place of what it expects. `election` is for clusters that name none."""
+    script = Script(election)
     lines: list[str] = []
     for line in text.splitlines():
         if line.startswith(INDENT):
