@@ -10,9 +10,11 @@
 Both clients share the files in this folder. For example, `db.lock("printer").acquire()` takes this path:
 
 - aio/locks.py: `Semaphore._join` puts a key with a lease, and waits until it is the lock's oldest key.
-- aio/core.py: `Core.call` sends each request, with a sequence number if it is a write in a session.
+- aio/core.py: `Core.call` asks for the lease, as it sends most requests. `Core._call_outside_sessions` puts the key.
 - transport/failover.py: `Call.run` chooses the node, and asks another one if that fails.
 - transport/aio_connections.py: `Connections._exchange` sends the bytes.
+
+The release is a third request: `end_all` in aio/leases.py revokes the lease.
 
 Programs may import from this package what `ddb` offers, and the names in `__all__`. Each is loaded on first use, so
 that a tool that needs one module of the client does not pay for all.

@@ -65,7 +65,7 @@ def test_a_thread_leaves_a_double_barrier_only_with_the_others(client: Client) -
 def test_a_waiting_thread_looks_again_from_time_to_time(
     relay: Relay, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("ddb.client.generated.locks.POLL_S", 0.01)
+    monkeypatch.setattr("ddb.client.generated.recipe.POLL_S", 0.01)
     relay.answer = lambda request: WATCH_HEAD if request["op"] == "watch" else relay.passed_on(request)
     with client_of(relay) as db, ThreadPoolExecutor(1) as other:
         with client.barrier("b"):

@@ -248,7 +248,7 @@ def test_an_old_error_of_a_block_gives_back_nothing_of_a_later_one() -> None:
     class Thing:
         taken: object = None
 
-        def _taken(self) -> object:
+        def _holding(self) -> object:
             return self.taken
 
         def __enter__(self) -> None:

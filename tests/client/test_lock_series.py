@@ -13,7 +13,7 @@ import pytest
 
 import ddb
 from ddb.client import prefetched_leases
-from ddb.client.generated import leases, locks
+from ddb.client.generated import leases, recipe
 from ddb.client.generated.client import Client
 from ddb.client.runtime import threads as runtime
 from tests.support import releases
@@ -27,7 +27,7 @@ from tests.support.timeouts import HANG_S, HOUR_S
 def slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
     """No pause of the machine ends a series, and no waiter looks again by itself."""
     monkeypatch.setattr(prefetched_leases, "YOUNG_MAX_S", HOUR_S)
-    monkeypatch.setattr(locks, "POLL_S", HOUR_S)
+    monkeypatch.setattr(recipe, "POLL_S", HOUR_S)
 
 
 @pytest.fixture

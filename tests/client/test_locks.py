@@ -19,6 +19,7 @@ from ddb import aio, errors
 from ddb.client import prefetched_leases
 from ddb.client.aio import locks as aio_recipes
 from ddb.client.aio.client import Client
+from ddb.client.aio.recipe import POLL_S
 from ddb.client.recipe_keys import is_held
 from ddb.tools.verify.hostile_values import STRINGS
 from tests.support.either_client import client_of
@@ -238,7 +239,7 @@ async def test_a_waiter_looks_again_from_time_to_time_because_its_node_may_tell_
         waiting = asyncio.create_task(db.lock("l", 600).acquire())
         await asyncio.sleep(1)
         sim.node("n1").engine.replica.machine.on_changes = None
-    with sim.takes(2, aio_recipes.POLL_S):
+    with sim.takes(2, POLL_S):
         assert await waiting
 
 
@@ -342,7 +343,7 @@ async def test_a_block_and_on_lost_may_both_ask_for_the_lost_lock_and_one_gets_i
         while not lock.lost:
             await asyncio.sleep(0.01)
         await again()
-        await asyncio.sleep(aio_recipes.POLL_S + 1)
+        await asyncio.sleep(POLL_S + 1)
         assert sorted(got) == [False, True] and lock.held
 
 

@@ -13,7 +13,7 @@ import pytest
 
 from ddb import aio, errors
 from ddb.client.generated.client import Client
-from ddb.client.generated.locks import Hold
+from ddb.client.generated.holds import Hold
 from tests.support.harness import Cluster
 from tests.support.timeouts import HANG_S
 
@@ -207,7 +207,7 @@ def test_a_lock_that_is_got_anew_while_it_is_released_belongs_to_nobody(client: 
     lock, taken = client.lock("l"), []
     assert lock.acquire()
     (hold,) = lock._holds
-    again = threading.Thread(target=lambda: taken.append(lock._take(Hold(hold.holder, "k", 1, None), hold)))
+    again = threading.Thread(target=lambda: taken.append(lock._record_hold(Hold(hold.holder, "k", 1, None), hold)))
 
     def let_go() -> None:
         del hold.lease._stop_renewing

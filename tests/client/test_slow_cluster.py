@@ -74,7 +74,7 @@ async def test_a_grant_that_takes_longer_than_the_ttl_gives_a_lease_that_lives(s
     sim.delays_s["lease_grant"] = 12
     db = client(sim)
     async with db.lease(10) if kind == "lease" else getattr(db, kind)("name", 10) as held:
-        assert not (held if kind == "lease" else held._hold).lost
+        assert not (held if kind == "lease" else held._required_hold).lost
 
 
 @simulated()
@@ -153,7 +153,7 @@ async def test_no_block_begins_with_a_lease_that_was_lost_while_its_key_was_put(
     trouble = Asked.lose_reply if is_renewed else lambda request: request.responder.fail(errors.NoLeader("None."))
     sim.on_request = lambda request: sim.delays_s and request["op"] == "lease_keepalive" and trouble(request)
     async with db.barrier("b", 10) if kind == "barrier" else db.queue("q").take() as held:
-        assert not (held._hold if kind == "barrier" else held).lost
+        assert not (held._required_hold if kind == "barrier" else held).lost
         assert len(sim.leases) == 1
 
 

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from ddb.client import prefetched_leases
-from ddb.client.generated import barriers, leases, locks, queues
+from ddb.client.generated import barriers, core, leases, locks, queues
 from ddb.client.runtime import threads
 
 
@@ -64,6 +64,8 @@ def interrupting(
 
 # The bases of `Lock` count wherever they are defined.
 OWN = {inspect.getfile(one) for one in (*locks.Lock.__mro__[:-1], leases, barriers, queues, threads, prefetched_leases)}
+# A lock sends two of its requests through these.
+OWN_METHODS = {core.Core._call_outside_sessions.__code__, core.Core._read_stale_at_leader.__code__}
 
 
 def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
@@ -72,7 +74,7 @@ def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
 
     def look(frame: Any, event: str, _argument: object) -> None:
         nonlocal moment
-        if event in ("call", "return") and frame.f_code.co_filename in OWN:
+        if event in ("call", "return") and (frame.f_code.co_filename in OWN or frame.f_code in OWN_METHODS):
             moment -= 1
             if moment < 0:
                 sys.setprofile(None)

@@ -6,4 +6,6 @@ A client is built in four layers, and each class extends the one before it. Read
 - leases.py: `LeaseOwner` adds leases.
 - core.py: `Core` adds sessions (sessions.py, session_pool.py) and watches.
 - client.py: `Client` adds pipelines, transactions and recipes (locks.py, barriers.py, queues.py, replicated.py).
+
+recipe.py and holds.py have the base classes of the recipes.
 """

@@ -8,8 +8,9 @@ from collections.abc import Coroutine
 from typing import Any
 
 from ddb.client.aio.core import Core
+from ddb.client.aio.holds import Hold, Holdable
 from ddb.client.aio.leases import Lease
-from ddb.client.aio.locks import Hold, Holdable, Semaphore
+from ddb.client.aio.locks import Semaphore
 from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import at_least_one, whoami
 from ddb.client.results import Event
@@ -33,7 +34,7 @@ class Barrier(Holdable):
         return self._hold_for(self._holder())
 
     async def _hold_for(self, holder: object, is_block: bool = False) -> None:
-        lost = None if is_block else self._taken(holder)
+        lost = None if is_block else self._hold_of(holder)
         if lost is not None and not lost.lost and await self._db.get(lost.key):  # somebody may have cleared it
             return
         if self.ttl_s is None:
@@ -47,7 +48,7 @@ class Barrier(Holdable):
         done = await self._put_own(key, whoami(), lease.keep())
         if lease.lost:
             raise LockLost(f"The lease of {key} ran out before the barrier was held.")
-        return self._take(Hold(holder, key, done.rev, lease), lost)
+        return self._record_hold(Hold(holder, key, done.rev, lease), lost)
 
     async def _hold_for_ever(self, holder: object, lost: Hold | None) -> None:
         """Hold the barrier with a key that has no lease. If the call fails, delete the key, because the put may have
@@ -61,7 +62,7 @@ class Barrier(Holdable):
                 self._db._begin_risk(key)
                 is_sent = True
                 done = await self._db.put(key, whoami())
-            is_held = self._take(Hold(holder, key, done.rev, None), lost)
+            is_held = self._record_hold(Hold(holder, key, done.rev, None), lost)
         finally:
             try:
                 dropping = self._drop(key) if is_sent and not is_held else None
@@ -106,6 +107,7 @@ class DoubleBarrier(Semaphore):
     """
 
     kind = "double"
+    _stores_limit = False
 
     def __init__(self, db: Core, name: str, count: int, ttl_s: float = 10.0) -> None:
         super().__init__(db, name, at_least_one(count, "count", "how many enter and leave together"), ttl_s)

@@ -9,7 +9,7 @@ import itertools
 import logging
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from ddb.client import exiting
 from ddb.client.aio.cleanup import finish_undos, try_undo
@@ -32,6 +32,7 @@ from ddb.client.undo import Undo, pending
 from ddb.errors import BadRequest, DdbError
 from ddb.util.clock import now
 
+T = TypeVar("T")
 _log = logging.getLogger("ddb.client")
 exiting.clean_up_with(blocking_cleanup)  # the cleanup at exit blocks, because the event loop is gone by then
 UNDO_PAUSE_S: Final = 0.5  # the client waits this long before it resends an undo that the cluster has not served
@@ -41,7 +42,16 @@ UNDO_MAX_S: Final = 3600.0
 
 @explains_keywords
 class Core(LeaseOwner):
-    """A client without pipelines, transactions and recipes. Those take a `Core`, and `Client` creates them."""
+    """A client without pipelines, transactions and recipes. Those take a `Core`, and `Client` creates them.
+
+    Besides the public methods, a recipe may use these:
+
+    - to send: `_ask`, `_send` and `_call_outside_sessions`
+    - to read: `_read`, `_pages`, `_read_stale_at_leader` and `_watch`
+    - for its leases: `_take_prefetched`, `_end_and_prefetch` and `_reuse_or_end`
+    - to clean up after a failed write: `_begin_risk`, `_end_risk` and `_undo`
+    - to choose a node or a timeout: `_cluster` and `_brief_s`
+    """
 
     def __init__(self, connections: Connections, exactly_once: bool = False) -> None:
         super().__init__(connections)
@@ -86,6 +96,22 @@ class Core(LeaseOwner):
             return await self._send(request, begun, True, timeout_s)
         finally:
             end(begun)
+
+    async def _call_outside_sessions(self, request: Mapping[str, Any], timeout_s: float | None) -> dict[str, Any]:
+        """Send a write that is safe to repeat, and retry it until it is answered. It gets no sequence number, even in a
+        session's block or with `exactly_once`."""
+        return await self._connections.call(request, None, timeout_s, repeat=True)
+
+    async def _read_stale_at_leader(self, request: Mapping[str, Any], read: Callable[[dict[str, Any]], T]) -> T | None:
+        """Send `request` to the leader as a stale read, and `read` the reply. The leader then need not ask a majority
+        whether it still leads. Returns None if no leader is known, or if it does not serve the request soon."""
+        leader = self._cluster.leader
+        if leader not in self.servers:  # a call to an unlisted address would skip the check of the cluster's id
+            return None
+        try:
+            return await self._ask({**request, "read": "stale"}, read, min(self.timeout_s, self._brief_s), leader)
+        except DdbError:
+            return None
 
     async def _send(
         self,

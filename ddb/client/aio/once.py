@@ -22,7 +22,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from ddb.client import periods, requests, results
 from ddb.client.aio.core import Core
-from ddb.client.aio.locks import OUTAGE_PAUSE_S, OUTAGE_S, Lock, Recipe
+from ddb.client.aio.locks import Lock
+from ddb.client.aio.recipe import OUTAGE_PAUSE_S, OUTAGE_S, Recipe
 from ddb.client.job_endings import Ending
 from ddb.client.periods import Record, Run
 from ddb.client.recipe_keys import ASKED, RECORD, line_of, whoami
@@ -242,7 +243,7 @@ class Once(Recipe):
     async def _txn(self, if_: list[Condition], then: list[dict[str, Any]], timeout_s: float | None = None) -> TxnResult:
         """Send a transaction that is safe to repeat. It bypasses any session, which would repeat an old reply."""
         request = requests.txn(if_, then, ())
-        reply = await self._db._connections.call(request, None, timeout_s, True)
+        reply = await self._db._call_outside_sessions(request, timeout_s)
         return results.read(request, results.txn_result, reply)
 
     async def _outlasting(self, step: Callable[[], Awaitable[T]]) -> T:

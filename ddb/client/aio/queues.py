@@ -24,8 +24,8 @@ from typing import Any, Final, NamedTuple, Self, TypeVar
 from ddb.client import deferred, requests, results
 from ddb.client.aio.core import Core
 from ddb.client.aio.leases import Lease
-from ddb.client.aio.locks import Recipe, putting
 from ddb.client.aio.numbering import Numbered, Request, end
+from ddb.client.aio.recipe import Recipe, putting
 from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import TICKETS, is_numbered
 from ddb.client.requests import Condition, HasId
@@ -437,7 +437,7 @@ class Task:
                 "the claim on %s is lost: it was deleted, or lease %d may have ended", claimed.item.key, lease.id
             )
 
-    def _taken(self) -> object:
+    def _holding(self) -> object:
         """Return the claim that the block holds, or None. `interrupt_safe_exit` uses this to tell whether the block's
         exit still has to run."""
         return self._claimed

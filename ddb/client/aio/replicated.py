@@ -25,7 +25,7 @@ from copy import deepcopy
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
 
 from ddb.client.aio.core import Core
-from ddb.client.aio.locks import POLL_S, outlast_outage
+from ddb.client.aio.recipe import POLL_S, outlast_outage
 from ddb.client.aio.replicated_follower import Attempts, Follower
 from ddb.client.aio.replicated_log import Call, CallLog, Check, End, Head, Tip
 from ddb.client.keywords import explains_keywords

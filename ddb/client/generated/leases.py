@@ -316,7 +316,7 @@ class Lease:
         state = "lost" if self.lost else f"{self.remaining_s:.1f} s"
         return f"<Lease {self.id} {state}>"
 
-    def _taken(self) -> object:
+    def _holding(self) -> object:
         """Return the thread that renews the lease, or None if there is none or the lease has ended.
         `interrupt_safe_exit` uses this to tell whether the block's exit still has to run."""
         return self._background if self.until_s else None

@@ -25,7 +25,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from ddb.client import periods, requests, results
 from ddb.client.generated.core import Core
-from ddb.client.generated.locks import OUTAGE_PAUSE_S, OUTAGE_S, Lock, Recipe
+from ddb.client.generated.locks import Lock
+from ddb.client.generated.recipe import OUTAGE_PAUSE_S, OUTAGE_S, Recipe
 from ddb.client.job_endings import Ending
 from ddb.client.periods import Record, Run
 from ddb.client.recipe_keys import ASKED, RECORD, line_of, whoami
@@ -245,7 +246,7 @@ class Once(Recipe):
     def _txn(self, if_: list[Condition], then: list[dict[str, Any]], timeout_s: float | None = None) -> TxnResult:
         """Send a transaction that is safe to repeat. It bypasses any session, which would repeat an old reply."""
         request = requests.txn(if_, then, ())
-        reply = self._db._connections.call(request, None, timeout_s, True)
+        reply = self._db._call_outside_sessions(request, timeout_s)
         return results.read(request, results.txn_result, reply)
 
     def _outlasting(self, step: Callable[[], T]) -> T:

@@ -27,8 +27,8 @@ from typing import Any, Final, NamedTuple, Self, TypeVar
 from ddb.client import deferred, requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease
-from ddb.client.generated.locks import Recipe, putting
 from ddb.client.generated.numbering import Numbered, Request, end
+from ddb.client.generated.recipe import Recipe, putting
 from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import TICKETS, is_numbered
 from ddb.client.requests import Condition, HasId
@@ -440,7 +440,7 @@ class Task:
                 "the claim on %s is lost: it was deleted, or lease %d may have ended", claimed.item.key, lease.id
             )
 
-    def _taken(self) -> object:
+    def _holding(self) -> object:
         """Return the claim that the block holds, or None. `interrupt_safe_exit` uses this to tell whether the block's
         exit still has to run."""
         return self._claimed

@@ -28,7 +28,7 @@ from copy import deepcopy
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
 
 from ddb.client.generated.core import Core
-from ddb.client.generated.locks import POLL_S, outlast_outage
+from ddb.client.generated.recipe import POLL_S, outlast_outage
 from ddb.client.generated.replicated_follower import Attempts, Follower
 from ddb.client.generated.replicated_log import Call, CallLog, Check, End, Head, Tip
 from ddb.client.keywords import explains_keywords

@@ -106,7 +106,7 @@ class interrupt_safe_exit:
     block has ended, however it ended. So this descriptor returns a new object for each block, whose `__del__` calls
     `__exit__` if the block still holds something.
 
-    The context manager must have a method `_taken()`, which returns what the caller holds at the moment, such as a
+    The context manager must have a method `_holding()`, which returns what the caller holds at the moment, such as a
     lock. It returns None if the caller holds nothing.
     """
 
@@ -114,7 +114,7 @@ class interrupt_safe_exit:
 
     def __init__(self, leave: Callable[..., None], manager: Any = None) -> None:
         self._leave = leave
-        self._before = None if manager is None else manager._taken()
+        self._before = None if manager is None else manager._holding()
         self._manager = manager
 
     def __get__(self, manager: Any, kind: type) -> Callable[..., None]:
@@ -124,13 +124,13 @@ class interrupt_safe_exit:
         try:
             self._leave(self._manager, *reason)
         finally:
-            if self._manager._taken() in (None, self._before):
+            if self._manager._holding() in (None, self._before):
                 # The release is done, so disarm `__del__`. A traceback may keep this object alive, and `__del__` would
                 # then release what the thread has acquired since.
                 self._manager = None
 
     def __del__(self) -> None:
-        if self._manager is not None and self._manager._taken() not in (None, self._before):
+        if self._manager is not None and self._manager._holding() not in (None, self._before):
             self._leave(self._manager, GeneratorExit, None, None)
 
 

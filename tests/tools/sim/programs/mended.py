@@ -17,7 +17,7 @@ from tests.tools.sim.programs.mixed import planted
 SEEDS = 1000
 TRANSPORT = "ddb.client.transport."
 CORE = "ddb.client.aio.core:Core."
-RECIPES = "ddb.client.aio.locks:"
+LOCKS = "ddb.client.aio.locks:"
 
 
 class Mended(NamedTuple):
@@ -94,12 +94,12 @@ MENDED = dict(
         _mended(
             "wait-limits-requests", 94, program.SUCCEEDS,
             "with `wait_s=0`, a request has one second, whatever `timeout_s` is",
-            RECIPES + "Semaphore._stand_in_line", "None, self._db.timeout_s, True)", "None, 1.0, True)",
+            LOCKS + "Semaphore._stand_in_line", "(request, self._db.timeout_s)", "(request, 1.0)",
         ),
         _mended(
             "free-lock-false", 54, recipes.FREE,
             "`acquire` returns False if its leases run out, as if another program held the lock",
-            RECIPES + "Semaphore._acquire", "raise LockLost(", "return False\n        raise LockLost(",
+            LOCKS + "Semaphore._acquire", "raise LockLost(", "return False\n        raise LockLost(",
         ),
         _mended(
             "short-close", 264, recipes.RELEASED,
@@ -132,7 +132,7 @@ MENDED = dict(
         _mended(
             "waiter-gives-up", 119, recipes.OUTLASTS,
             "a waiter raises in an outage that is longer than its `timeout_s`",
-            RECIPES + "outlast_outage", "while deadline.wait_s:", "while False:",
+            "ddb.client.aio.recipe:outlast_outage", "while deadline.wait_s:", "while False:",
         ),
         _mended(
             "dropped-client", 209, recipes.DROPPED,

@@ -212,7 +212,7 @@ class Barriers(Leased):
         barrier = me.db.barrier("gate", me.rng.choice([None, self.ttl_s]))
         with self.expecting(me, f"hold the barrier with {barrier.ttl_s}"):
             await barrier.hold()
-        hold = (self.run.sim.now, barrier._hold.lease)
+        hold = (self.run.sim.now, barrier._required_hold.lease)
         self._holders.append(hold)
         try:
             await asyncio.sleep(me.rng.choice([0.1, 1.0]))

@@ -20,7 +20,7 @@ PLANTED = [
     ), queues.IN_LINE, 0),
     (mutant(
         "lock-deleted-unnoticed", "the holder of a lock renews its lease, and never looks for its key",
-        "ddb.client.aio.locks:Holdable._take", "{hold.key: hold.token}", "{}",
+        "ddb.client.aio.holds:Holdable._record_hold", "{hold.key: hold.token}", "{}",
     ), holds.LEARNS, 3),
     (mutant(
         "claim-deleted-unnoticed", "a worker renews its lease, and never looks for its claim",

@@ -1,0 +1,202 @@
+"""Holds: which task has acquired a lock or a barrier through a shared object, and who may release it.
+
+Invariants:
+- Each acquisition has a `Hold` of its own, even if tasks share the object.
+- `release` ends the caller's own hold. If the caller has none, it ends another task's, unless that task is still inside
+  its `async with` block.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from dataclasses import dataclass, field
+from typing import Any
+
+from ddb.client import requests
+from ddb.client.aio.core import Core
+from ddb.client.aio.leases import Lease, end_all
+from ddb.client.aio.recipe import Recipe
+from ddb.client.runtime.aio import (
+    INTERRUPTS,
+    Background,
+    has_ended,
+    share_thread,
+    this_task,
+)
+from ddb.client.runtime.owner import Owner
+from ddb.errors import BadRequest
+
+
+@dataclass(slots=True, eq=False)
+class Hold:
+    """One acquisition of a lock or a barrier by the task `holder`. It lasts as long as `key` exists. Only a barrier can
+    be held without a lease."""
+
+    holder: object
+    key: str
+    token: int
+    lease: Lease | None
+    owner: Owner = field(default_factory=Owner)
+
+    @property
+    def lost(self) -> bool:
+        """Whether another program may hold the lock now, because the lease is lost or this process is a forked
+        child."""
+        return self.owner.is_inherited or (self.lease is not None and self.lease.lost)
+
+
+class Holdable(Recipe):
+    """The base of locks and barriers. Several tasks may share one such object, and each gets a `Hold` of its own."""
+
+    def __init__(self, db: Core, name: str) -> None:
+        super().__init__(db, name)
+        self._holds: tuple[Hold, ...] = ()
+        self._blocks: list[object] = []  # the tasks that are inside an `async with` block of this object
+        # Maps a task that is running `on_lost` to the task that lost its hold. If the callback acquires the lock again,
+        # it does so on that task's behalf.
+        self._acts_for: dict[object, object] = {}
+
+    def _holder(self) -> object:
+        """Return the task on whose behalf the current task acts, which is usually itself.
+
+        Call this before the first suspension of a public method. `asyncio.wait_for(lock.acquire(), 5)` may run the
+        coroutine in a helper task, but the lock must belong to the task that called `acquire`.
+        """
+        task = this_task()
+        return self._acts_for.get(task, task)
+
+    def _hold_of(self, holder: object) -> Hold | None:
+        """Return the latest `Hold` of `holder`, or None if it has none."""
+        return next((hold for hold in reversed(self._holds) if hold.holder is holder), None)
+
+    def _holding(self) -> Hold | None:
+        """Return the current task's own hold. `interrupt_safe_exit` uses this to tell whether the block's exit still
+        has to run."""
+        return self._hold_of(self._holder())
+
+    def _current_hold(self) -> Hold | None:
+        """Return the current task's hold. If it has none, return another task's, because a helper task may be working
+        under that one's lock."""
+        holder = self._holder()
+        return self._hold_of(holder) or min(
+            self._holds, key=lambda hold: not share_thread(hold.holder, holder), default=None
+        )
+
+    @property
+    def _required_hold(self) -> Hold:
+        hold = self._current_hold()
+        if hold is None:
+            raise BadRequest(f"The {self.kind} {self.name!r} is not held here.")
+        return hold
+
+    @property
+    def token(self) -> int:
+        """The fencing token: a revision that grows from holder to holder. Raises BadRequest if it is not held."""
+        return self._required_hold.token
+
+    async def _prepare_to_acquire(self, holder: object) -> Hold | None:
+        """Prepare for `holder` to acquire again. Returns its earlier hold if that was lost, or None if it has none.
+        Raises BadRequest if it still holds the lock, because it would wait for itself."""
+        hold = self._hold_of(holder)
+        if hold is not None:
+            if hold.lease is None or not hold.lost:
+                raise BadRequest(f"You hold {self.name!r} already through this object; make another one to wait.")
+            await hold.lease._abandon()  # the old key may still exist in the cluster, and would block the new one
+        return hold
+
+    def _record_hold(self, hold: Hold, lost: Hold | None) -> bool:
+        """Record the new `hold`, which replaces the `lost` one if there is any. Returns False, and records nothing, if
+        the lost hold has been released or replaced meanwhile, because nobody would then release the new one."""
+        with self._state.lock:
+            if lost is not None and lost not in self._holds:
+                return False
+            if hold.lease is not None:
+                hold.lease._stands_for = {hold.key: hold.token}
+            self._holds = (*(other for other in self._holds if other is not lost), hold)
+        return True
+
+    def _releasable(self, holder: object) -> Hold | None:
+        """Return the hold that a `release` by `holder` should end: its own, or else one that it takes over from another
+        task. Raises BadRequest if all holds belong to tasks that are still inside their `async with` blocks."""
+        with self._state.lock:
+            free = [hold for hold in self._holds if hold.holder not in self._blocks or has_ended(hold.holder)]
+            hold = self._hold_of(holder) or self._take_over(holder, free)
+            if hold is None and self._holds:
+                raise BadRequest(f"Only the task or thread that holds {self.name!r} in a block can release it.")
+            return hold
+
+    def _take_over(self, holder: object, holds: list[Hold]) -> Hold | None:
+        """Transfer one of `holds` to `holder`, and return it. Prefer a hold from the same thread, and then one whose
+        task has ended, because a task that still runs may release its own."""
+        if not holds:
+            return None
+        hold = min(holds, key=lambda hold: (not share_thread(hold.holder, holder), not has_ended(hold.holder)))
+        hold.holder = holder
+        # Move it to the end, so that a concurrent `release` picks a different hold.
+        self._holds = (*(other for other in self._holds if other is not hold), hold)
+        return hold
+
+    def _begin_block(self) -> None:
+        """Record that the current task has entered an `async with` block, so that no other task releases its hold."""
+        with self._state.lock:
+            self._blocks.append(self._holder())
+
+    def _end_block(self) -> Hold | None:
+        """Record that an `async with` block ends, and return the hold to release, if any. The program may have released
+        the lock within the block, and acquired it again in a helper task that has ended since. That hold then counts as
+        the block's."""
+        holder = self._holder()
+        with self._state.lock:
+            if holder not in self._blocks and self._hold_of(holder) is None and self._blocks:
+                holder = self._blocks[0]  # the block began in another task
+            if holder in self._blocks:
+                self._blocks.remove(holder)
+            return self._hold_of(holder) or self._take_over(
+                holder, [hold for hold in self._holds if has_ended(hold.holder)]
+            )
+
+    def release(self) -> Coroutine[Any, Any, None]:
+        """Release the lock or barrier. If no node can be reached, it is released when its lease expires, if it has one.
+        Any task may release what another one acquired through this object. Raises BadRequest if that other task is
+        still inside its `async with` block."""
+        return self._release(self._holder())
+
+    async def _release(self, holder: object) -> None:
+        lease = None
+        try:
+            # One atomic step. Otherwise `on_lost` could acquire the lock again in between, and nobody would release it.
+            with self._state.lock:
+                hold = self._releasable(holder)
+                if hold is not None and (lease := hold.lease) is not None:
+                    lease._stop_renewing()
+                    self._forget(hold)
+            if lease is not None:
+                await self._end(lease)
+        except INTERRUPTS:
+            if lease is not None:
+                lease._give_back()
+            raise
+        if hold is not None and lease is None:
+            try:
+                if not hold.owner.is_inherited:
+                    self._db._begin_risk(hold)
+                    await self._db.delete(hold.key, repeat=True)
+            except BaseException:
+                self._drop(hold.key)
+                raise
+            finally:
+                self._db._end_risk(hold)
+                self._forget(hold)
+
+    def _drop(self, key: str) -> Background:
+        """Delete `key` in the background, and keep trying. It has no lease, so it would otherwise stay for ever."""
+        risk = f"the {self.kind} {self.name!r} may stay held until somebody clears it"
+        return self._db._undo([requests.delete(key)], risk)
+
+    async def _end(self, lease: Lease) -> None:
+        """Revoke the `lease` of a released lock or barrier, which deletes its key."""
+        await end_all(self._db, [lease], None)
+
+    def _forget(self, hold: Hold) -> None:
+        with self._state.lock:
+            self._holds = tuple(other for other in self._holds if other is not hold)
