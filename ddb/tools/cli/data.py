@@ -72,7 +72,9 @@ def put(client: Sender, args: argparse.Namespace) -> int:
     """Set a key to a value."""
     _expect_one_input(args.key, args.value, args.if_value)
     key = console.key(args.key)
-    request = {"op": "put", "key": key, "value": console.value(args.value, args.type), "if": _conditions(args)}
+    request = {"op": "put", "key": key, "value": console.value(args.value, args.type)}
+    if conditions := _conditions(args):
+        request["if"] = conditions
     if args.lease is not None:
         request["lease"] = args.lease
     if args.ttl is not None:
@@ -84,6 +86,7 @@ def put(client: Sender, args: argparse.Namespace) -> int:
         raise TooLarge(f"{error.message}{inflated}") from None
     if not _applied(reply, args, key):
         return CONDITION_NOT_MET
+    reply = {"ok": True, "applied": True, **reply}  # --json always has `applied`, but a node sends it only after `if`
     rev = reply["rev"]
     return show_row(args, reply, f"revision {rev}", "rev", key=key, rev=rev, version=reply.get("version"))
 

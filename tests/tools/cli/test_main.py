@@ -256,6 +256,13 @@ def test_a_condition_that_does_not_hold_is_4(server: FakeServer, run_here: Run) 
     assert run_here("txn", '{"if":[{"key":"a","exists":true}]}').code == 4
 
 
+def test_a_put_without_conditions_sends_none_and_still_prints_applied(server: FakeServer, run_here: Run) -> None:
+    server.answer = lambda request: {"ok": True, "rev": 9, "version": 1}
+    ran = run_here("put", "k", "v", "--json")
+    assert "if" not in server.requests[0]
+    assert ran == Ran(0, '{"ok":true,"applied":true,"rev":9,"version":1}\n', "")
+
+
 def test_the_conditions_of_a_write_all_reach_the_server(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "rev": 9}
     run_here("put", "k", "1", "--type", "json", "--if-rev", "8", "--if-value", "0", "--if-exists")
