@@ -46,7 +46,7 @@ def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> Lines:
 # --- the operations -------------------------------------------------------------------------------------------------
 
 OPERATIONS_HEAD = """\
-# Operations and their fields
+# Requests and their fields
 
 Each operation has an example in [words](protocol.md#words), and the same in JSON. A question mark means that a field is
 optional. A server tells you the same if you send it `help`. [The protocol](protocol.md) describes the replies.
@@ -187,22 +187,22 @@ def _meaning(cls: type, name: str, member: Any) -> str:
 COMMANDS_HEAD = """\
 # All commands
 
-This page has the text of `ddb COMMAND --help` for each command. [cli.md](cli.md) shows how they behave, and
-[settings.md](settings.md) has the options of `ddb node` and `ddb registry`.
+This page has the text of `ddb COMMAND --help` for each command. [The command line](cli.md) shows how they behave, and
+[Settings of the servers](settings.md) has the options of `ddb node` and `ddb registry`.
 """
 
 SETTINGS_HEAD = """\
 # Settings of the servers
 
-An option on the command line overrides its environment variable. [install.md](install.md#settings) says where to put
-both under systemd.
+An option on the command line overrides its environment variable. [Install on three hosts](install.md#settings) says
+where to put both under systemd.
 """
 
 METRICS_HEAD = """\
 # Metrics
 
 Each server has these at `/metrics`, which also gives the type of each. A metric is missing while its value is unknown.
-[monitoring.md](monitoring.md) has alerts and dashboards.
+[Monitoring](monitoring.md) has alerts and dashboards.
 """
 
 

@@ -116,11 +116,13 @@ def marked_dead(runs: list[Run]) -> list[Run]:
 def adjusted(record: Record, every_s: float, now_at: float) -> Record:
     """Return the record, adapted to a new period or to a clock that was set back.
 
-    `now_at` must not be from before the record was read. An older time would look like a clock that was set back.
+    Read the clock for `now_at` with the record or after it. Otherwise a run that began in between would lie in the
+    future, as if the clock had been set back.
     """
     record = record.copy()
     if record["every_s"] != every_s:
-        # The anchor may be ahead by a quarter of the old period, which may be many of the new ones.
+        # An early run leaves the anchor up to a quarter of a period ahead. If a daily job becomes hourly, that would
+        # skip six runs. So count from the start of the last run.
         record["anchor_at"] = min(record["anchor_at"], record["runs"][-1]["started_at"])
         record["anchor_is_provisional"] = True
         record["every_s"] = every_s

@@ -146,7 +146,8 @@ class Admission:
         name = introduction["name"]
         if upgrades.is_without_levels(introduction):
             why = upgrades.mixed_cluster(f"{name[:100]!r} at {introduction['address'][:300]}")
-            # A node of version 4.0.0 would still accept this node's messages, so this node must stop sending them.
+            # Refusing its connection is not enough. Version 4.0.0 checks no feature levels, so it would still accept
+            # messages on the connection that this node opens. Close that one, too.
             if self._contacts.block_too_old(id, why):
                 log.error("%s", why)
                 self._disconnect(id)

@@ -215,8 +215,11 @@ class SecuredRegistry:
         return {"certificate": certificate}
 
     def invite(self, request: Request) -> Request:
-        """The operation `invite`: create a join code that works `uses` times. With the field `cluster_of`, it instead
-        records the operator's consent that the cluster of that node may replace the present one."""
+        """The operation `invite`: create a join code that works `uses` times.
+
+        If `cluster_of` names a node, no code is created. Instead, that node's cluster may replace the registry's
+        current cluster within the next CONSENT_S.
+        """
         if (node := request.get("cluster_of")) is not None:
             if type(node) is not str or len(node) < ID_CHARACTERS_MIN:
                 raise BadRequest("The id of a node is wanted, as in the message that showed this command.")

@@ -11,7 +11,9 @@ from typing import Final
 from ddb.protocol.messages import FreeSpace
 from ddb.replica.replica import Replica
 
-SILENT_SHARE: Final = 0.5  # after this share of the election timeout, a silent leader or follower ends the rest
+# A leader is not idle once a follower has been silent for this share of the election timeout. A follower is not idle
+# once its election is due within that time.
+SILENT_SHARE: Final = 0.5
 # A follower rests for this share of `heartbeat_s`. After a longer gap between two ticks, Raft would assume that the
 # process was busy, and put off an election by one tick.
 FOLLOWER_REST_SHARE: Final = 0.8

@@ -178,8 +178,8 @@ class Loop:
 
     def post_lazily(self, is_urgent: Callable[[], bool], fn: Callable[..., None], *args: Any) -> None:
         """Call `fn(*args)` in the loop's next iteration, but wake the loop for that only if `is_urgent()`."""
-        # Queue the call before asking `is_urgent`. If it becomes urgent just afterwards, the loop is awake at that
-        # moment, and sees the queued call instead of going to sleep.
+        # Queue the call before asking `is_urgent`. The answer only turns true while the loop is awake. So if that
+        # happens just after the question, the loop finds the call in the queue before it sleeps again.
         self._posted.append((fn, args))
         if not self._awake and is_urgent():
             self._wake()

@@ -134,7 +134,7 @@ async def _connected(target: Target, timeout_s: float) -> socket.socket:
 
 
 class Link(asyncio.Protocol):
-    """One connection to a server, with any number of requests under way. It speaks the binary framing of
+    """One connection to a server, with any number of requests under way. It sends and receives the frames of
     docs/protocol.md."""
 
     opening: asyncio.Task[None]  # the task that connects a pooled link; several calls may wait for it

@@ -53,7 +53,7 @@ RECEIVE_BYTES: Final = 1 << 16
 
 
 class Link:
-    """One connection to a server. It speaks the binary framing of docs/protocol.md."""
+    """One connection to a server. It sends and receives the frames of docs/protocol.md."""
 
     def __init__(self, cluster: ClusterView, address: str, patience_s: float, end_at: float) -> None:
         """Connect, or raise Failed. TCP and TLS may each take `patience_s`, but both must be done by `end_at`."""

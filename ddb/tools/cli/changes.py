@@ -200,7 +200,7 @@ def _clock(at_ms: int) -> str:
 def history_pages(
     client: Sender, fields: dict[str, Any], limit: float = math.inf, timeout_s: float | None = None
 ) -> Iterator[dict[str, Any]]:
-    """Yield the pages of a `history` request with these `fields` (docs/protocol.md). There is always at least one.
+    """Yield the pages of a `history` request with these `fields` (docs/protocol-watches.md), at least one.
 
     It stops after about `limit` changes. There may be a few more, because a page never splits the changes of one
     revision. Raises Compacted if no node has the changes any more.

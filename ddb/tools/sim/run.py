@@ -48,8 +48,8 @@ LINEARIZABLE: Final = "the history of the clients is linearizable (Herlihy and W
 class Options:
     """The options of a run. `nodes`, `election` and `faults` are drawn from the seed if they are None.
 
-    `keep` lists the positions of the scheduled faults to inject, and None means all. `until` ends the whole run at that
-    step. `steps` ends only the faults at that step.
+    `keep` lists the positions of the scheduled faults to inject, and None means all. `steps` and `until` both count the
+    simulator's steps. After `steps`, the faults stop and the run goes on. After `until`, the run itself stops.
     """
 
     seed: int = 0

@@ -1,8 +1,8 @@
 """Simulated watchers. Each watches through any node, resumes at another, and must receive each change exactly once.
 
-A watcher resumes as docs/protocol.md describes: it remembers the last revision from which it received changes, and how
-many. The applied log tells which change must come next. So a change that is missing, repeated or out of order is
-noticed at once. If the nodes no longer have the next change, the watcher starts a new watch, as a real program would.
+A watcher resumes as docs/protocol-watches.md describes: it remembers the last revision from which it received changes,
+and how many. The applied log tells which change must come next. So a change that is missing, repeated or out of order
+is noticed at once. If the nodes no longer have the next change, the watcher starts a new watch, like a real program.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ RETRY_S: Final = 0.3
 # missed, and starts a new watch.
 REFUSALS_MAX: Final = 3
 
-ONCE: Final = "a watcher is told every change once and in order (docs/protocol.md)"
-BEGINS: Final = "a new watch begins after all that was committed when it was asked for (docs/protocol.md)"
-MORE: Final = "a change says whether others of its revision follow (docs/protocol.md)"
-PROGRESS: Final = "progress is never ahead of the changes that were told (docs/protocol.md)"
+ONCE: Final = "a watcher is told every change once and in order (docs/protocol-watches.md)"
+BEGINS: Final = "a new watch begins after all that was committed when it was asked for (docs/protocol-watches.md)"
+MORE: Final = "a change says whether others of its revision follow (docs/protocol-watches.md)"
+PROGRESS: Final = "progress is never ahead of the changes that were told (docs/protocol-watches.md)"
 
 
 class Changes:
