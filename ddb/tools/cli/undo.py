@@ -259,6 +259,8 @@ def _conclude(reversals: Sequence[Reversal], made: Sequence[int], args: argparse
             done += " To undo the other keys, add --skip-changed."
         if latest := max((one.changed_at for one in reversals if one.reason == CHANGED), default=0):
             done += f" To undo the later changes too, name the revisions up to {latest}."
+        else:
+            done += " `ddb scan PREFIX --rev N` shows the old keys."
         complain(done)
     elif not wanted:
         complain("Nothing was changed." if code else "There is nothing left to undo.")

@@ -36,6 +36,8 @@ BACK: Final = "already as before"
 HELD: Final = "part of a lock or a lease"
 EXPIRED: Final = "expired by now"
 MANAGED: Final = "part of a queue, counter, job or replicated object"
+ANEW: Final = "its recipe has begun anew since; `ddb scan PREFIX --rev N` shows the old keys"
+USED: Final = "its replicated object was in use; to bring it back, undo only the deletion"
 COMPLETED: Final = "a worker has completed a queue's item with it"
 UNSURE: Final = "perhaps the result of a queue's item, which only a user who may read ddb/queue/ can tell"
 
@@ -49,7 +51,7 @@ class Reversal:
 
     `old` is what the key was before them, or None if it did not exist. `rev` is the revision that the key must still
     have, and `ends_at` the moment on the monotonic clock at which `old` expires. `reason` is empty if the key is to be
-    written. `changed_at` is the latest other revision that has changed the key since, or 0.
+    written. `changed_at` is the latest other revision that has changed the key since and can be undone, or 0.
     """
 
     key: str
@@ -96,31 +98,30 @@ def plan(changes: Iterable[Change], revisions: Sequence[range], staying: Mapping
     the first of them until now. `staying` has the revisions that must not be undone, each with the reason. Raises
     DdbError if the history lacks a value that a change has replaced."""
     found: dict[str, Reversal] = {}
-    kept: dict[str, str] = {}  # the keys that a staying revision has changed, each with the reason
+    kept: dict[str, str] = {}  # the keys with a change that stays, each with the reason
     back: set[str] = set()
     held: set[str] = set()
-    written: set[str] = set()  # the keys that the revisions have put, and not only deleted
+    anew: set[str] = set()  # the prefixes of recipes that were used again after a deletion
     for change in changes:
         key = change["key"]
         is_put = change["event"] == "put"
         is_chosen = any(change["rev"] in some for some in revisions)
-        if is_chosen and change["rev"] in staying and not is_held(key):
+        if is_chosen and (reason := _why_it_stays(change, staying)):
             # This has replaced any earlier mistake. A later mistake is undone back to here.
-            kept[key] = staying[change["rev"]]
-            found.pop(key, None)
+            kept[key] = reason
             held.discard(key)
+            if found.pop(key, None):
+                anew.add(_owner_of(key))
         elif is_chosen and key not in found:
             found[key] = _reversal_of(change)
         if (one := found.get(key)) is None:
             continue
         one.rev = change["rev"] if is_put else 0
         if is_chosen:
-            if is_put:
-                written.add(key)
             if _is_lock(key, change) or _is_lock(key, one.old or {}):
                 held.add(key)
         elif change.get("reason") != "expired":
-            one.reason, one.changed_at = CHANGED, change["rev"]
+            one.reason, one.changed_at = CHANGED, 0 if _owner_of(key) else change["rev"]
         # A chosen put of the same value is still undone, because it may have given the key more time.
         is_back = not is_chosen and _is_same(one.old, change) if is_put else one.old is None
         back.add(key) if is_back else back.discard(key)
@@ -128,16 +129,35 @@ def plan(changes: Iterable[Change], revisions: Sequence[range], staying: Mapping
     for one in reversals:
         one.check_time()
         one.reason = BACK if one.key in back else HELD if one.key in held else one.reason
-    for owner, its in _by_owner(reversals).items():
-        keys = {one.key for one in its}
-        # A call that is put back counts as older than the calls that stayed, so a log must come back with its head.
-        is_part_of_log = f"{owner}info/head" not in keys and any(key.startswith(f"{owner}log/") for key in keys)
-        if is_part_of_log or not keys.isdisjoint(written):
-            for one in its:
-                one.reason = BACK if one.reason == BACK else MANAGED
+    _leave_out_misfits(reversals, anew, {_owner_of(key) for key in kept})
     refuse_together(reversals)
     reversals += [Reversal(key, None, reason=reason) for key, reason in kept.items() if key not in found]
     return sorted(reversals, key=lambda one: one.key)
+
+
+def _why_it_stays(change: Change, staying: Mapping[int, str]) -> str:
+    """The reason for which `change` is never undone, or an empty string."""
+    if change["event"] == "put" and _owner_of(change["key"]):
+        return MANAGED
+    return "" if is_held(change["key"]) else staying.get(change["rev"], "")
+
+
+def _leave_out_misfits(reversals: Iterable[Reversal], anew: set[str], used: set[str]) -> None:
+    """Leave out the deleted keys of a recipe if they would not fit its other keys. `anew` and `used` have the prefixes
+    of the recipes that the revisions have written after a deletion, and at all."""
+    for owner, its in _by_owner(reversals).items():
+        keys = {one.key for one in its}
+        has_head = f"{owner}info/head" in keys
+        if owner in anew:
+            reason = ANEW
+        elif owner in used and owner.startswith(f"{ROOT}object/"):  # an object in use deletes its own old calls
+            reason = USED if has_head else MANAGED
+        elif not has_head and any(key.startswith(f"{owner}log/") for key in keys):
+            reason = MANAGED  # a call that is put back would count as older than the calls that stayed
+        else:
+            continue
+        for one in its:
+            one.reason = BACK if one.reason == BACK else reason
 
 
 def refuse_together(reversals: Iterable[Reversal]) -> None:
@@ -152,9 +172,15 @@ def _by_owner(reversals: Iterable[Reversal]) -> dict[str, list[Reversal]]:
     """Group the keys of queues, counters, jobs and replicated objects by their prefix. Their locks are left out."""
     groups = defaultdict(list)
     for one in reversals:
-        if (owner := _OWNER.match(one.key)) and one.reason != HELD and not is_held(one.key):
-            groups[owner[0]].append(one)
+        if (owner := _owner_of(one.key)) and one.reason != HELD:
+            groups[owner].append(one)
     return groups
+
+
+def _owner_of(key: str) -> str:
+    """The prefix of the queue, counter, job or replicated object whose data `key` holds, or an empty string."""
+    owner = _OWNER.match(key)
+    return owner[0] if owner and not is_held(key) else ""
 
 
 def _reversal_of(change: Change) -> Reversal:

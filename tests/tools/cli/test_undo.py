@@ -503,3 +503,20 @@ def test_a_user_who_sees_neither_queues_nor_leases_of_others_harms_neither(tmp_p
         code, _, err = run("undo", span(db, work), "--yes", "--prefix", "app/", *own)
         assert code == 0 and "perhaps the result of a queue's item" in err
         assert rows(db, "app/") == {"app/online": 1, "app/result": 1}
+
+
+def test_deleted_items_and_counters_come_back_though_programs_used_them_in_the_range(client: Client, run: Run) -> None:
+    queue, counter = client.queue("jobs"), client.counter("visits")
+    queue.put("a")
+
+    def work() -> None:
+        queue.put("b")
+        counter.incr(7)
+        client.delete_prefix("ddb/counter/")
+        client.delete_prefix(f"{queue.prefix}item/")
+        queue.put("c")
+
+    assert run("undo", span(client, work), "--yes")[0] == 0
+    assert list(rows(client, f"{queue.prefix}item/").values()) == ["a", "b", "c"] and counter.get() == 7
+    code, _, err = run("undo", span(client, lambda: (client.delete_prefix(queue.prefix), queue.put("d"))), "--yes")
+    assert (code, queue.size()) == (3, 1) and "has begun anew" in err
