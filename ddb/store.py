@@ -41,7 +41,7 @@ from ddb.state.table import VALUE, Row, Rows
 from ddb.storage import checkpoint_writer, snapshot_file, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk, pause, remove_database
-from ddb.storage.expiry_index import ExpiryIndex
+from ddb.storage.expiry_index import KEYS_MAX, ExpiryIndex
 from ddb.storage.header_cache import HeaderCache
 from ddb.storage.memtable import UNKNOWN, Memtable, RowCache
 from ddb.storage.snapshot_file import SnapshotFile
@@ -254,10 +254,10 @@ class Store:
         limit = -1 if most is None else most + hidden + 1
         return lambda: count_in_file(limit) + growth
 
-    def ended(self, clock_ms: int) -> tuple[list[str], int | None]:
+    def ended(self, clock_ms: int, keys_max: int = KEYS_MAX) -> tuple[list[str], int | None]:
         """The first keys whose time is over when the expiry clock shows `clock_ms`; see `ExpiryIndex.ended`."""
         heaps = [memtable.ends for memtable in (self.changed, self.flushing) if memtable is not None]
-        return self._expiry_index.ended(clock_ms, heaps, self.row)
+        return self._expiry_index.ended(clock_ms, heaps, self.row, keys_max)
 
     def _is_changed(self, key: str) -> bool:
         """Whether memory has something newer for `key` than the file has."""

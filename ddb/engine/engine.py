@@ -124,12 +124,15 @@ class Engine:
         machine = StateMachine(self.store, applied)
         machine.on_changes = self.history.take
 
-        # `checkpoints` and `snapshots` need the replica, so they are built after it. The lambdas look them up late,
+        # Other parts need the replica, so they are built after it. The lambdas look them up late,
         # which is safe because the replica calls none of them before its first flush.
         callbacks = Callbacks(
             look_up=self.history.answer,
             may_apply=lambda: self.checkpoints.may_apply,
             holds_writes=lambda now: self.checkpoints.holds_writes(now),
+            holds_ttl=lambda: self.key_expiry.holds_ttl(),
+            holds_read=lambda command: self.key_expiry.holds_read(command),
+            clear_way=lambda writes: self.key_expiry.clear_way(writes),
             on_applied=lambda batch: self.checkpoints.applied(batch),
             on_ready=lambda ready, now: self.snapshots.work(ready, now),
             push=system.loop.flush,

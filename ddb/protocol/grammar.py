@@ -138,7 +138,7 @@ def at_level(level: int, entry: bytes, command: Command) -> Prepared:
         if wrapper(command, "once"):
             depends_on_level = may_reply_much(write)
         else:
-            depends_on_level = any("start" in condition for condition in _conditions_in(write))
+            depends_on_level = any("start" in condition for condition in conditions_in(write))
         if depends_on_level:
             return b'["level",%d,%b]' % (LIMITS_LEVEL, entry), ["level", LIMITS_LEVEL, command]
     return entry, command
@@ -175,7 +175,8 @@ def may_reply_much(command: Command) -> bool:
     return "if" in command[OPTIONS] if has_options else command[OP] == "txn"
 
 
-def _conditions_in(command: Command) -> Sequence[dict[str, Any]]:
+def conditions_in(command: Command) -> Sequence[dict[str, Any]]:
+    """The conditions of `command` itself, without those of commands in it."""
     if not may_reply_much(command):
         return ()
     conditions: list[dict[str, Any]] = command[TXN_CONDITIONS] if command[OP] == "txn" else command[OPTIONS]["if"]

@@ -255,11 +255,13 @@ class ReadRequest(RaftMessage):
 @_immutable
 class ReadReply(RaftMessage):
     """The answer to a ReadRequest: the follower may answer those reads once it has applied the log up to `index`.
-    `steady_ms` is the leader's monotonic clock when it replied, or a little earlier."""
+    `steady_ms` is the leader's monotonic clock when it replied, or a little earlier. `expiry_ms` is its expiry clock
+    (replica/running_clock.py), or 0 from a version before 5.3.0."""
 
     ticket: int
     index: int
     steady_ms: int
+    expiry_ms: int = 0
 
 
 @_immutable

@@ -25,6 +25,7 @@ from ddb.errors import CorruptStore, DdbError, NoLeader, Overloaded
 from ddb.protocol.grammar import OP, Command, unwrapped
 from ddb.protocol.waiter import Waiter
 from ddb.replica.replica_state import ReplicaState
+from ddb.state.expiry import BEHIND
 from ddb.state.kv import StateMachine
 from ddb.state.table import Table
 from ddb.util.histogram import Histogram
@@ -62,6 +63,7 @@ class _ReadGroup:
 class Reads:
     """The reads that clients sent to one member: steps 1 and 3.
 
+    `holds_read` says whether a read must wait for an expired key to be deleted (engine/key_expiry.py).
     `mark_corrupt` is called if a read finds the table damaged. `clock` only measures how long a turn has taken.
     Requests to the leader are numbered from `first_request_id` on. These numbers must differ from those before a
     restart, or a late reply to an old request would give new reads an outdated read index.
@@ -72,6 +74,7 @@ class Reads:
         state: ReplicaState,
         machine: StateMachine,
         look_up: LookUp,
+        holds_read: Callable[[Command], bool],
         mark_corrupt: Callable[[str], None],
         clock: Callable[[], float],
         first_request_id: int,
@@ -82,11 +85,13 @@ class Reads:
         self._bounds = state.raft.bounds
         self._machine = machine
         self._look_up = look_up
+        self._holds_read = holds_read
         self._mark_corrupt = mark_corrupt
         self._clock = clock
         self._asked: dict[int, _ReadGroup] = {}  # by request id: the groups that wait for the leader's reply
         self._confirmed: deque[_ReadGroup] = deque()  # the groups that wait until their read index is applied
-        self._deferred: list[Read] = []  # reads that are ready, but whose clients are not taking replies (backpressure)
+        # The reads that are ready, but wait for their clients to take replies (backpressure), or for keys to expire.
+        self._deferred: list[Read] = []
         self._retry_deferred = False
         self._request_id = first_request_id
         self._asked_at = float("-inf")
@@ -168,7 +173,7 @@ class Reads:
                     confirmed.appendleft(_ReadGroup(group.asked_at, reads[position:], group.index))
                     return
 
-    def _answer(self, command: Command, waiter: Waiter, field: bytes) -> int:
+    def _answer(self, command: Command, waiter: Waiter, field: bytes, is_stale: bool = False) -> int:
         """Answer one read from the state as it is, with `field` added to the reply. Returns the size of the reply."""
         machine = self._machine
         if self._state.corrupt:
@@ -176,11 +181,15 @@ class Reads:
             return 0
         try:
             # A user's rights are checked against the same state that answers the read. `asked` is what the user
-            # asked for. It is `command` itself, unless a worker thread does the real read later (service/reading.py).
+            # asked for. It is `read` itself, unless a worker thread does the real read later (service/reading.py).
+            read = command
             if command[OP] == "as":
-                _, user, asked, command = command
+                _, user, asked, read = command
                 machine.users.require(user).rights.check(asked)
-            body = self._look_up(machine.table, command, machine.applied)
+            if not is_stale and read is not NOTHING and self._holds_read(read):
+                self._deferred.append((command, waiter))
+                return 0
+            body = self._look_up(machine.table, read, machine.applied)
         except CorruptStore as error:
             self._mark_corrupt(error.message)
             return self._answer(command, waiter, field)  # the member is marked corrupt now, so this fails the read
@@ -212,7 +221,7 @@ class Reads:
         """Answer `command` at once from this member's state, and say in the reply how old that state may be."""
         lag_s = self.lag_s(now)
         lag = b'"lag":null' if lag_s == float("inf") else b'"lag":%.3f' % lag_s
-        self._answer(command, waiter, lag)
+        self._answer(command, waiter, lag, is_stale=True)
 
     def lag_s(self, now: float) -> float:
         """How old this member's state may be: it has all writes that were committed more than this many seconds ago.
@@ -253,7 +262,7 @@ class Reads:
                 continue
             self._answer(command, reader, leader_field)
             if self._clock() > ends_at:
-                self._deferred += deferred[position:]
+                self._deferred[:0] = deferred[position:]  # or reads that are held again would always come first
                 return
         self._retry_deferred = False
 
@@ -288,7 +297,10 @@ class Reads:
         for reads in (self.waiting, *asked, *confirmed, self._deferred):
             for _, reader in reads:
                 if reader.reply_by <= now and not reader.done:
-                    reader.fail(not_taken if reads is self._deferred else unconfirmed)
+                    if reads is self._deferred:
+                        reader.fail(Overloaded(BEHIND) if reader.is_writable else not_taken)
+                    else:
+                        reader.fail(unconfirmed)
             reads[:] = [(command, reader) for command, reader in reads if not reader.done]
 
 

@@ -19,13 +19,13 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Final
 
 from ddb.errors import CorruptStore
 from ddb.protocol import codec
-from ddb.protocol.grammar import overwritten_keys, written_keys
+from ddb.protocol.grammar import Command, overwritten_keys, written_keys
 from ddb.protocol.messages import (
     Append,
     AppendReply,
@@ -43,7 +43,8 @@ from ddb.replica.digests import Digests
 from ddb.replica.reads import LookUp, Reads
 from ddb.replica.replica_state import ReplicaState
 from ddb.replica.running_clock import RunningClock
-from ddb.replica.writes import Writes
+from ddb.replica.writes import Write, Writes
+from ddb.state.expiry import was_ttl_used
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.storage.group_commit import STALLED_S, LogWriter
@@ -82,6 +83,15 @@ class Callbacks:
     holds_writes: Callable[[float], bool] = lambda now: False
     """Whether a leader should propose nothing just now, so that the disk can keep up."""
 
+    holds_ttl: Callable[[], bool] = lambda: False
+    """Whether a leader should propose no write with a `ttl` just now, so that expiry can keep up."""
+
+    holds_read: Callable[[Command], bool] = lambda command: False
+    """Whether a linearizable read must wait, because it would see a key whose time is over."""
+
+    clear_way: Callable[[list[Write]], list[Write]] = lambda writes: writes
+    """Called before a leader proposes writes, to end such keys first. Returns the writes that may follow."""
+
     on_applied: Callable[[Batch], None] = lambda batch: None
     """Called after the state machine has applied a batch."""
 
@@ -115,8 +125,19 @@ class Replica:
         self.raft = raft
         self.machine = machine
         self.clock = RunningClock(raft, machine.clock, clock)
-        self.writes = Writes(state, machine, self.clock, callbacks.holds_writes, wall_ms, first_request_id)
-        self.reads = Reads(state, machine, callbacks.look_up, self.mark_corrupt, clock, first_request_id)
+        self.writes = Writes(
+            state,
+            machine,
+            self.clock,
+            callbacks.holds_writes,
+            wall_ms,
+            first_request_id,
+            callbacks.holds_ttl,
+            callbacks.clear_way,
+        )
+        self.reads = Reads(
+            state, machine, callbacks.look_up, callbacks.holds_read, self.mark_corrupt, clock, first_request_id
+        )
         self.digests = Digests()
         self.digests.applied(machine.applied, machine.table.digest)
         self._log_writer = log_writer
@@ -168,6 +189,7 @@ class Replica:
                 # The reply took some time to arrive, so this underestimates the leader's clock. That is the safe side:
                 # the deadline of a forwarded write comes a little early, and never late.
                 self.state.leader_ahead_s = m.steady_ms / 1000 - now
+                self.clock.tell(m.term, m.expiry_ms)
         elif isinstance(m, Forward):
             self.writes.on_forward(m)
         elif isinstance(m, ForwardReply):
@@ -200,6 +222,8 @@ class Replica:
         # These messages don't depend on the save, so they go first. A leader thus saves its entries in parallel with
         # the followers (diss. §10.2.1). It counts its own copy only once that is durable.
         for message in ready.messages:
+            if type(message) is ReadReply and self.clock.may_log and was_ttl_used(self.machine.table.system_records):
+                message = replace(message, expiry_ms=self.clock.read_ms())
             self.state.send(message)
         if ready.batches and ready.messages:
             # Write to the sockets before the log's thread wakes up and competes for Python's global lock. The

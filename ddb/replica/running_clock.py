@@ -27,11 +27,22 @@ class RunningClock:
         self._raft = raft
         self._now = now
         self._base_rev = 0  # the revision of the newest logged reading that this clock has seen
+        self._told = (0, 0)  # a term, and the latest reading that its leader has sent with a read index
         self.follow(logged)
 
     def read_ms(self) -> int:
         """The current reading, rounded down."""
         return self._base_ms + int(1000 * (self._now() - self._base_at))
+
+    def leaders_ms(self) -> int:
+        """A reading that is not behind the one that the leader had when it last confirmed a read. This member's own
+        reading may be, by as long as the last logged one took to be applied here."""
+        term, told_ms = self._told
+        return max(self.read_ms(), told_ms) if term == self._raft.term else self.read_ms()
+
+    def tell(self, term: int, clock_ms: int) -> None:
+        """The leader of `term` has confirmed a read while its clock showed `clock_ms`."""
+        self._told = max(self._told, (term, clock_ms))
 
     @property
     def may_log(self) -> bool:

@@ -109,7 +109,7 @@ class Writes:
     `holds_writes(now)` says whether a leader should pause, so that its checkpoints can keep up. `wall_ms` returns the
     time of day that a leader stamps into entries. Forward messages are numbered from `first_request_id` on. These
     numbers must differ from those before a restart, or a late reply to an old Forward would be taken for the reply to a
-    new one.
+    new one. `holds_ttl` and `clear_way` keep writes in step with expiry (engine/key_expiry.py).
     """
 
     def __init__(
@@ -120,6 +120,8 @@ class Writes:
         holds_writes: Callable[[float], bool],
         wall_ms: Callable[[], int],
         first_request_id: int,
+        holds_ttl: Callable[[], bool] = lambda: False,
+        clear_way: Callable[[list[Write]], list[Write]] = lambda writes: writes,
     ) -> None:
         self.commit_times = Histogram()  # how long this member's batches took from being proposed to being applied
         self._state = state
@@ -128,6 +130,8 @@ class Writes:
         self._machine = machine
         self._clock = clock
         self._holds_writes = holds_writes
+        self._holds_ttl = holds_ttl
+        self._clear_way = clear_way
         self._wall_ms = wall_ms
         self._queue: deque[Write] = deque()
         self._queue_bytes = 0  # the sum of the sizes of the queued writes
@@ -189,13 +193,16 @@ class Writes:
                 self._refuse_for_full_disks(state.space_for_writes)
             if self._holds_writes(now):
                 return
-            if not self._clock.may_log and any(write.has_ttl for write in self._queue):
+            if not self._clock.may_log and any(write.has_ttl or not write.is_sure_put for write in self._queue):
                 return  # a new leader must first apply the readings of the expiry clock that earlier leaders logged
-            while self._queue and raft.accepts_writes:
+            while self._queue and raft.accepts_writes and not self._is_held(self._queue[0]):
                 self._propose(now)
         elif raft.leader is not None and state.reaches(raft.leader) and state.leader_ahead_s is not None:
             # A follower must know the leader's clock first, to convert deadlines. `Reads.tick` asks for it.
             self._forward(raft.leader, now)
+
+    def _is_held(self, write: Write) -> bool:
+        return write.has_ttl and self._holds_ttl() and self._state.is_leader
 
     def _take_batch(self, now: float) -> list[Write]:
         """Take as many writes from the front of the queue as fit in one batch, and fail those that are past their
@@ -212,7 +219,7 @@ class Writes:
         while queue and batch_cost < bounds.batch_cost_max:
             write = queue[0]
             entry_bytes += len(write.entry)
-            if entry_bytes > bounds.append_bytes_max and taken:
+            if taken and (entry_bytes > bounds.append_bytes_max or (write.has_ttl and self._is_held(write))):
                 break
             queue.popleft()
             self._queue_bytes -= write.size
@@ -233,7 +240,7 @@ class Writes:
         writes = self._take_batch(now)
         if level < LEVELS[-1]:
             writes = _refuse_too_new(writes, level)
-        if writes:
+        if writes := self._clear_way(writes):
             entries: list[bytes] = []
             commands: list[Command] = []
             is_timed = False  # one reading of the expiry clock serves the rest of the batch

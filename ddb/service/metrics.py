@@ -85,6 +85,8 @@ class Metrics:
         yield "ddb_staleness_seconds", "How old the data here may be.", replica.reads.lag_s(self._loop.now())
         yield "ddb_connections", "Open connections of clients.", len(self._server.connections)
         yield "ddb_keys", "Keys in the database.", store.key_count
+        expiry_lag_s = self._engine.key_expiry.lag_s()
+        yield "ddb_expiry_lag_seconds", "How far the leader is behind with deleting expired keys.", expiry_lag_s
         yield "ddb_sessions", "Open sessions.", len(machine.sessions)
         yield "ddb_leases", "Leases that have not ended.", len(machine.leases)
         yield "ddb_watchers", "Watches at this node.", self._watchers.count

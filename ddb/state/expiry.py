@@ -26,6 +26,8 @@ from ddb.state.table import ENDS, Row
 EXPIRED: Final = -1
 """The history notes which session made a change. For a key that has expired, it notes this number instead."""
 
+BEHIND: Final = "Expired keys are not deleted yet, so nothing was done; try again. `ddb doctor` says more."
+
 _CLOCK: Final = "expiry_clock"
 
 ReadClock = Callable[[], int]

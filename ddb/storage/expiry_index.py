@@ -21,8 +21,8 @@ from ddb.state.table import ENDS, VALUE, Row
 End = tuple[int, str]
 """When a key ends on the expiry clock, and that key."""
 
-# One search returns at most KEYS_MAX keys. It also stops after BYTES_MAX of keys and values, or after STEPS_MAX entries
-# of the heaps, outdated ones included.
+# One search returns at most KEYS_MAX keys by default. It also stops after BYTES_MAX of keys and values, or after
+# STEPS_MAX entries of the heaps, outdated ones included.
 KEYS_MAX: Final = 1000
 BYTES_MAX: Final = 1 << 20
 STEPS_MAX: Final = 5 * KEYS_MAX
@@ -40,7 +40,7 @@ class ExpiryIndex:
         self._last_read: End | None = (0, "")  # None once the file has no more ends
 
     def ended(
-        self, clock_ms: int, in_memory: Sequence[list[End]], row_of: Callable[[str], Row | None]
+        self, clock_ms: int, in_memory: Sequence[list[End]], row_of: Callable[[str], Row | None], keys_max: int
     ) -> tuple[list[str], int | None]:
         """Search the file and the heaps `in_memory`. Returns the first keys whose time is over at `clock_ms`, and a
         time before which no other key ends. That time is None if no other key expires. `row_of` returns a key's row."""
@@ -55,7 +55,7 @@ class ExpiryIndex:
             # A row that differs from the file is in a memtable, and has an entry there. So has one that ends earlier.
             if row is None or row[ENDS] < ends_ms or (heap is self._page and row[ENDS] != ends_ms):
                 heappop(heap)
-            elif ends_ms >= clock_ms or len(taken) == KEYS_MAX or size >= BYTES_MAX:
+            elif ends_ms >= clock_ms or len(taken) == keys_max or size >= BYTES_MAX:
                 break
             elif row[ENDS] > ends_ms:
                 heapreplace(heap, (row[ENDS], key))

@@ -24,6 +24,7 @@ FSYNC_S: Final = 0.1  # an fsync of the log counts as slow if it takes longer th
 FSYNCS_SLOW: Final = 10
 # A disk is reported if its free space is less than this, plus room for a copy of the node's snapshot.
 FREE_BYTES: Final = 256 << 20
+EXPIRY_LAG_S: Final = 1.0  # expiry is reported as behind if a key has waited longer for its deletion
 BACKUP_S: Final = 48 * 3600.0  # the last backup is reported as too old after this time
 
 _SAMPLE = re.compile(r"^(\w+(?:\{.*\})?) (\S+)$", re.MULTILINE)
@@ -146,6 +147,15 @@ def _clocks(members: Sequence[Member]) -> Iterator[str]:
         )
 
 
+def _expiry(members: Sequence[Member]) -> Iterator[str]:
+    for member in members:
+        if (lag_s := member.metrics.get("ddb_expiry_lag_seconds", 0.0)) > EXPIRY_LAG_S:
+            yield (
+                f"{member.name} is {lag_s:.0f} s behind with deleting expired keys, so requests that meet them wait or "
+                "fail. If that lasts, check the disks for space and speed, or let fewer keys end together."
+            )
+
+
 def _fsync(members: Sequence[Member]) -> Iterator[str]:
     for member in members:
         buckets = [(n, c) for n, c in member.metrics.items() if n.startswith("ddb_log_fsync_seconds_bucket")]
@@ -220,6 +230,7 @@ CHECKS: Final[dict[str, Callable[[Sequence[Member]], Iterator[str]]]] = {
     "clocks": _clocks,
     "fsync": _fsync,
     "space": _space,
+    "expiry": _expiry,
     "backup": _backup,
     "files": _files,
     "certificates": _certificates,

@@ -66,6 +66,7 @@ FAULTS: dict[str, tuple[Callable[[Member], Member], str]] = {
     "clocks": (lambda n1: replace(n1, ahead_s=3600.0), "The clock of n1 is 3600 s ahead"),
     "fsync": (_slow, "The disk of n1 is slow: 12 of 100"),
     "space": (lambda n1: _measuring(n1, ddb_disk_free_bytes=2.0**20), "The disk of n1 has only 1 MiB left"),
+    "expiry": (lambda n1: _measuring(n1, ddb_expiry_lag_seconds=7), "n1 is 7 s behind with deleting expired keys"),
     "files": (lambda n1: _measuring(n1, ddb_data_exposed=1), "Other users on its host can read the data of n1"),
     "certificates": (lambda n1: _measuring(n1, ddb_has_certificate=1), "have certificates, but not n2, n3"),
     "ports": (lambda n1: _measuring(n1, ddb_port_exposed=1), "can read and change everything"),

@@ -32,6 +32,12 @@ class Life:
     applied_at: float
 
 
+def latest_end_at(run, life: Life) -> float:
+    troubles = [one for one in run.faults.troubles if one.program is None and one.over_at > life.sent_at]
+    unled_s = sum(one.served_at - one.began_at for one in troubles)
+    return life.applied_at + life.ttl_s + 1.0 + 2 * run.conditions.commit_s + unled_s
+
+
 class Expiry(Workload):
     """Programs write keys and counters with and without a time to live, while the nodes' times of day jump. Each value
     says when it was sent, and the nodes' histories say when each key really ended."""
@@ -97,14 +103,11 @@ class Expiry(Workload):
                     self.require(bool(row[ENDS]) == bool(self._lives[key].ttl_s), NEVER_EARLY, row)
         for key, life in self._lives.items():
             if life.ttl_s is not None:
-                self.require(now < self._latest_end_at(life), IN_TIME, f"{key!r} is still there at {now:.3f}: {life}")
+                self.require(
+                    now < latest_end_at(self.run, life), IN_TIME, f"{key!r} is still there at {now:.3f}: {life}"
+                )
         if not self.run.is_over:
             self.run.sim.clock.after(LOOK_EVERY_S, None, self._look)
-
-    def _latest_end_at(self, life: Life) -> float:
-        troubles = [one for one in self.run.faults.troubles if one.program is None and one.over_at > life.sent_at]
-        unled_s = sum(one.served_at - one.began_at for one in troubles)
-        return life.applied_at + life.ttl_s + 1.0 + 2 * self.run.conditions.commit_s + unled_s
 
     async def check(self, db: aio.Client) -> None:
         if self.run.rng.random() < 0.3:

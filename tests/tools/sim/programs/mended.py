@@ -11,7 +11,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from tests.mutants.planting import Mutant, mutant
-from tests.tools.sim.programs import expiry, jobs, keys, program, recipes, views
+from tests.tools.sim.programs import expiry, jobs, keys, overdue, program, recipes, views
 from tests.tools.sim.programs.mixed import planted
 
 SEEDS = 1000
@@ -154,6 +154,12 @@ MENDED = dict(
 # The workloads that run by name list the bugs that they must find, each with its invariant and a seed.
 MENDED |= {
     bug.name: Mended(bug, invariant, seed, workload)
-    for workload, module in {"expiry": expiry, "views": views, "jobs": jobs, "mixed": planted}.items()
+    for workload, module in {
+        "expiry": expiry,
+        "overdue": overdue,
+        "views": views,
+        "jobs": jobs,
+        "mixed": planted,
+    }.items()
     for bug, invariant, seed in module.PLANTED
 }

@@ -14,7 +14,7 @@ from typing import Any
 from ddb.config import Timing
 from ddb.tools.sim.invariants import Violation
 from tests.support.simulated import SimulatedPrograms
-from tests.tools.sim.programs import expiry, jobs, keys, recipes, views
+from tests.tools.sim.programs import expiry, jobs, keys, overdue, recipes, views
 from tests.tools.sim.programs.faults import FAULTS_S, Faults, Scenario, set_fsync
 from tests.tools.sim.programs.mixed.workload import Mixed
 from tests.tools.sim.programs.program import Program
@@ -32,7 +32,14 @@ WORKLOADS = [
     recipes.Waiters,
 ]
 """A seed runs the workload at the index of its last digit."""
-BY_NAME = {"expiry": expiry.Expiry, "views": views.Views, "jobs": jobs.Jobs, "series": recipes.Series, "mixed": Mixed}
+BY_NAME = {
+    "expiry": expiry.Expiry,
+    "overdue": overdue.Overdue,
+    "views": views.Views,
+    "jobs": jobs.Jobs,
+    "series": recipes.Series,
+    "mixed": Mixed,
+}
 """The workloads that run only if they are named."""
 
 TIMING = Timing(tick_s=0.075, heartbeat_s=0.2)  # the default election timeout, and less processor time

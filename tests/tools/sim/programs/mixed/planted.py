@@ -32,7 +32,7 @@ PLANTED = [
     ), queues.ONCE, 0),
     (mutant(
         "undo-deletes-result", "an undo leaves an item completed, but deletes its results",
-        PLAN + "plan", 'change["rev"] in staying', 'change["rev"] in staying and key.startswith(ROOT)',
+        PLAN + "_why_it_stays", 'is_held(change["key"])', 'not _owner_of(change["key"])',
     ), queues.WHOLE, 0),
     (mutant(
         "undo-takes-leased-key", "an undo deletes a key that a live lease has created",

@@ -1,0 +1,112 @@
+"""No request uses a key whose time is over, however late its deletion is. On simulated time."""
+
+import asyncio
+
+import pytest
+
+from ddb import errors
+from ddb.engine import key_expiry, overdue_keys
+from ddb.protocol.messages import FreeSpace
+from ddb.replica.replica_state import ReplicaState
+from tests.support.simulated_tests import simulated
+from tests.tools.sim.programs.overdue import READS, USES, is_seen
+
+KEY = 'code/"\\🌊'
+
+
+def delay_deletions(sim, for_s):
+    engine = sim.node(sim.leader).engine
+    engine.key_expiry._look_at = engine._now() + for_s
+
+
+def puts(prefix, count, **more):
+    return [{"op": "put", "key": f"{prefix}{number:05}", "value": 1, **more} for number in range(count)]
+
+
+def lag_s(sim):
+    return sim.node(sim.leader).engine.key_expiry.lag_s()
+
+
+@pytest.mark.parametrize("how", USES)
+@pytest.mark.parametrize("backlog", [0, 200])
+@simulated()
+async def test_a_write_ends_an_overdue_key_at_once_and_a_read_waits_for_that(sim, how, backlog):
+    db = sim.connect(exactly_once=True)
+    delay_deletions(sim, 4)
+    await db.batch(puts("a/", backlog, ttl=0.5))
+    await db.put(KEY, 100, ttl_s=1)
+    await db.put("lives", 100, ttl_s=60)
+    await db.snapshot()
+    await asyncio.sleep(2)
+    with sim.takes(0, 0.1):
+        assert await is_seen(db, how, "lives") and await db.get(KEY, read="stale")
+    with sim.takes(*((1, 3) if how in READS else (0, 0.1))):
+        assert not await is_seen(db, how, KEY)
+    assert (await db.history(key=KEY)).changes[1].reason == "expired"
+
+
+@simulated(3)
+async def test_an_incr_after_the_end_of_a_window_opens_a_new_one(sim):
+    db = sim.connect(*sim.followers, discover=False)
+    for _ in range(14):
+        assert (await db.incr(KEY, ttl_s=1)).value == 1
+        await asyncio.sleep(1.01)
+
+
+@simulated(3)
+async def test_reads_fail_while_nothing_can_be_deleted_even_at_a_follower_whose_clock_is_behind(sim, monkeypatch):
+    db, follower = sim.connect(), sim.followers[0]
+    await db.put(KEY, 1, ttl_s=10)
+    with monkeypatch.context() as full:
+        full.setattr(ReplicaState, "space_for_writes", FreeSpace.NOTHING)
+        await asyncio.sleep(9)
+        sim.kill(follower, restart_s=0.1)
+        await asyncio.sleep(3)
+        assert lag_s(sim) == pytest.approx(2, abs=0.3)
+        for node in (follower, sim.leader):
+            with pytest.raises(errors.Overloaded, match="Expired keys are not deleted yet"):
+                await db.call({"op": "get", "key": KEY}, at=sim.address(node), timeout_s=2)
+    assert await db.get(KEY) is None and lag_s(sim) == 0
+
+
+@simulated()
+async def test_a_scan_finds_no_overdue_key_behind_those_that_are_deleted_just_before_it(sim):
+    db = sim.connect()
+    delay_deletions(sim, 60)
+    await db.batch(puts("a/", 5) + puts("b/", 200, ttl=0.1))
+    await asyncio.sleep(2)
+    done = await db.txn(then=[{"op": "delete_range", "prefix": "a/"}, {"op": "scan", "limit": 1}])
+    assert done.results[1]["items"] == []
+
+
+@simulated()
+async def test_a_range_that_is_too_large_to_search_waits_for_the_backlog(sim, monkeypatch):
+    monkeypatch.setattr(overdue_keys, "SEARCHED_ROWS_MAX", 10)
+    db = sim.connect(timeout_s=30)
+    delay_deletions(sim, 5)
+    await db.batch(puts("a/", 20) + puts("b/", 200, ttl=0.1))
+    await asyncio.sleep(2)
+    with sim.takes(0, 0.1):
+        assert len((await db.scan("a/")).items) == 20
+    count, done = await asyncio.gather(db.count(), sim.connect().txn({"prefix": "", "count": 20}))
+    assert count == 20 and done
+
+
+@simulated()
+async def test_the_key_that_a_read_waits_for_is_deleted_before_older_ones(sim, monkeypatch):
+    monkeypatch.setattr(key_expiry, "KEYS_MAX", 10)
+    db = sim.connect()
+    await db.batch(puts("a/", 1000, ttl=0.1))
+    await db.put(KEY, 1, ttl_s=0.2)
+    await asyncio.sleep(2)
+    assert await db.get(KEY) is None and await db.count(read="stale") > 500
+
+
+@simulated()
+async def test_writers_can_not_outrun_expiry(sim, monkeypatch):
+    monkeypatch.setattr(key_expiry, "KEYS_MAX", 20)  # so 200 keys end in a second, while the writer offers 500
+    db = sim.connect()
+    for number in range(120):
+        await db.batch(puts(f"{number}/", 25, ttl=0.2))
+        await asyncio.sleep(0.05)
+        assert lag_s(sim) < 2
