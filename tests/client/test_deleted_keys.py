@@ -2,10 +2,12 @@
 
 import asyncio
 import contextlib
+import shlex
 
 import pytest
 
 from ddb import errors
+from tests.support import processes
 from tests.support.harness import wait
 from tests.support.simulated_tests import simulated
 
@@ -86,6 +88,29 @@ async def test_a_holder_learns_of_its_deleted_key_with_the_next_renewal(sim, kin
     assert not await db.count() and not sim.leases
 
 
+@pytest.mark.parametrize("how", ["delete", "revoke"])
+@simulated()
+async def test_a_short_hold_learns_of_it_from_its_release_without_another_request(sim, how):
+    with pytest.raises(errors.LockLost):
+        async with sim.connect().lock(NAME) as lock:
+            await (sim.operate(op="delete", key=lock.key) if how == "delete" else sim.end_lease(lock.lease.id))
+    assert sim.ops == ["lease_grant", "txn", "lease_revoke"]
+
+
+@simulated()
+async def test_a_release_that_is_repeated_is_no_loss(sim):
+    async with sim.connect().lock(NAME):
+        sim.on_request = lambda request: sim.ops.count("lease_revoke") == 1 and request.lose_reply()
+    assert sim.ops.count("lease_revoke") == 2
+
+
+@pytest.mark.parametrize("then", ["true", "sleep 600"])
+def test_the_command_fails_if_its_key_is_deleted(client, then):
+    script = f'{shlex.join(processes.DDB)} --server {client.servers[0]} del "$DDB_LOCK_KEY" && {then}'
+    done = processes.ddb(client.servers[0], "lock", NAME, "--", "sh", "-c", script)
+    assert done.returncode == 1 and "may have been lost" in done.stderr
+
+
 def test_a_holder_with_threads_learns_of_it_too(client):
     with pytest.raises(errors.LockLost), client.lock(NAME, ttl_s=TTL_S) as lock:
         client.delete_prefix("ddb/")
@@ -112,13 +137,14 @@ async def test_a_worker_learns_that_its_claim_or_item_is_gone_though_a_rival_has
     assert await db.get("result") is None
 
 
+@pytest.mark.parametrize("goes_on_s", [0, RENEWAL_S])
 @simulated()
-async def test_a_job_whose_lock_is_deleted_ends_as_lost(sim):
+async def test_a_job_whose_lock_is_deleted_ends_as_lost(sim, goes_on_s):
     db = sim.connect()
 
     async def job():
         await db.delete_prefix("ddb/once/backup/0")
-        await asyncio.sleep(RENEWAL_S)
+        await asyncio.sleep(goes_on_s)
 
     with pytest.raises(errors.LockLost):
         await db.once("backup", job, every_s=3600, ttl_s=TTL_S)

@@ -184,6 +184,7 @@ class Lease:
         self._on_lost = on_lost
         self._background: Background | None = None
         self._stands_for: dict[str, int] = {}  # keys that must stay, each with the revision that has created it
+        self._had_no_keys = False  # whether its revocation has shown that somebody else had removed its keys
         self._is_brief = is_brief
         self._has_stopped_renewing = False
         self._state = Monitor()
@@ -397,6 +398,10 @@ async def end_all(
     except DdbError as error:
         outcomes = [error] * len(requests)
     for lease, outcome in zip(own, outcomes[len(extra) :], strict=True):
+        if isinstance(outcome, DdbError):  # unless the error is definite, an earlier attempt may have revoked it
+            lease._had_no_keys = "lease" in outcome.fields and outcome.definite and not lease.lost
+        else:
+            lease._had_no_keys = outcome.get("deleted") == 0
         lease.until_s = 0.0
         if isinstance(outcome, DdbError) and "lease" not in outcome.fields:
             _log.warning("lease %d, with its keys and locks, ends only when its time is over: %s", lease.id, outcome)

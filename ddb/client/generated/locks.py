@@ -264,7 +264,7 @@ class Semaphore(Holdable):
             return
         lost = hold.lost
         self._release(hold.holder)
-        if lost and kind is None:
+        if (lost or (hold.lease and hold.lease._had_no_keys)) and kind is None:
             raise LockLost(f"The {self.kind} {self.name!r} was lost within its block: what that did may have collided.")
 
     def _lost(self, lease: Lease) -> None:

@@ -190,6 +190,8 @@ class Once(Recipe):
             run["duration_s"] = round(now() - began_at, 3)
             if not ending.owner.is_inherited:  # a child that the job has forked also passes here when it exits
                 self._end_run(run)
+        if run["result"] == "lost":
+            raise LockLost(f"The lock of the job {self.name!r} was removed while the job ran.")
         if success is not None:
             raise success
         return True
@@ -236,6 +238,8 @@ class Once(Recipe):
         """Put the result of `run` into the record. That needs no lock, because it changes no other run."""
         while True:
             state = read_state(self._db, self.prefix, timeout_s)
+            if run["result"] == "ok" and state.token != run["token"] and not self.lock.lost:
+                run["result"] = "lost"  # somebody has removed the lock since its last renewal
             if state.record is None or (record := periods.ended(state.record, run)) == state.record:
                 return
             if self._txn([state.unchanged], [requests.put(self.prefix + RECORD, record)], timeout_s):

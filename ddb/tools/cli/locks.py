@@ -119,10 +119,10 @@ def _hold(lock: Lock, args: argparse.Namespace) -> int:
                 complain(f"{lock.name!r} did not become free within {args.wait:g} s. It is held by {who}.")
                 return CONDITION_NOT_MET
             code = job.run(args.command, lock) if args.command else _wait(lock, args)
-            lost = lock.lost
+            lost, lease = lock.lost, lock.lease
         finally:
             lock.release()
-    if lost:
+    if lost or lease._had_no_keys:
         end = ", so the command was killed" if code == job.KILLED else ""
         complain(f"{lock.name!r} may have been lost{end}.")
         return ERROR
