@@ -12,6 +12,7 @@ the user and the replaced row of each change (sqlite_replaced.py).
 from __future__ import annotations
 
 import sqlite3
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, NamedTuple
 from zlib import crc32
@@ -34,6 +35,11 @@ TOTALS: Final = "SELECT count(*), coalesce(sum(crc), 0), coalesce(sum(size), 0) 
 CHANGE_BITS: Final = 20
 # Skips the given number of revisions from the newest on, and finds the first change of the next one.
 NEWEST_SURPLUS: Final = f"SELECT id FROM history WHERE id % {1 << CHANGE_BITS} = 0 ORDER BY id DESC LIMIT 1 OFFSET ?"
+# Adds up sizes from the oldest change on, and stops at the change that reaches the given sum.
+OLDEST_BYTES: Final = (
+    "SELECT id FROM (SELECT id, sum(size) OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS size FROM history) "
+    "WHERE size >= ? LIMIT 1"
+)
 # Ids are computed from `revision - origin`. If that difference reaches this value while no stored change is kept,
 # `write` raises the origin, so that ids still fit into 63 bits.
 ORIGIN_STEP: Final = 1 << 42
@@ -54,6 +60,15 @@ class Kept(NamedTuple):
     def first_id(self, rev: int) -> int:
         """The id of the first change of the revision `rev`."""
         return (rev - self.origin) << CHANGE_BITS
+
+
+@dataclass(slots=True)
+class _Totals:
+    """The TOTALS of the stored changes. A checkpoint reads them once, and adjusts them as it adds and drops changes."""
+
+    count: int = 0
+    sum: int = 0
+    size: int = 0
 
 
 def read(
@@ -104,14 +119,17 @@ def write(connection: sqlite3.Connection, format: int, extract: Extract, before:
     `before` describes the history that the file has so far, which ends at the revision `applied`. Returns the new
     summary. Call this before the changed rows are written. Raises sqlite3.Error."""
     floor = extract.floor
-    count, total, _ = connection.execute(TOTALS).fetchone()
-    if (count, total) != (before.change_count, before.sum):
+    totals = _Totals(*connection.execute(TOTALS).fetchone()) if floor < applied else _Totals()
+    if (totals.count, totals.sum) != (before.change_count, before.sum):
         # Some stored changes are missing. Drop the whole stored history, because a new sum would hide the gap.
         floor = max(floor, applied)
-    if floor >= applied and floor - before.origin >= ORIGIN_STEP:
-        _drop_below(connection, (1 << 63) - 1)
-        before = Kept(origin=floor)
-    _drop_below(connection, before.first_id(floor + 1))
+    if floor < applied:
+        _drop_below(connection, before.first_id(floor + 1), totals)
+    else:
+        _delete(connection)
+        totals = _Totals()
+        if floor - before.origin >= ORIGIN_STEP:
+            before = Kept(origin=floor)
     records = (record for page in extract.pages for record in page.records if record[RECORD_REV] > floor)
     id = 0
     while some := list(islice(records, WRITTEN_AT_ONCE)):
@@ -125,28 +143,39 @@ def write(connection: sqlite3.Connection, format: int, extract: Extract, before:
             crc = _checksum(id, record)
             fields += (id, key, created, version, client, term, at_ms, size, crc, value, ends_ms)
             replaced += sqlite_replaced.fields_of(id, crc, user, old, old_end)
+            totals.sum += crc
+            totals.size += size
+        totals.count += len(some)
         insert_with_ends(connection, format, "history", INSERT, fields)
         sqlite_replaced.write(connection, format, replaced)
         pause()
-    for (surplus,) in connection.execute(NEWEST_SURPLUS, (extract.revisions_max,)).fetchall():  # at most one
+    (newest,) = connection.execute("SELECT coalesce(max(id), 0) FROM history").fetchone()
+    limits: list[tuple[int]] = []  # for each limit that is exceeded, the id of a change that must go
+    if totals.size > extract.bytes_max:
+        limits += connection.execute(OLDEST_BYTES, (totals.size - extract.bytes_max,))
+    if newest >= before.first_id(floor + extract.revisions_max + 1):  # or there can't be too many revisions
+        limits += connection.execute(NEWEST_SURPLUS, (extract.revisions_max,))
+    if limits:
+        (surplus,) = max(limits)
         floor = before.origin + (surplus >> CHANGE_BITS)
-        _drop_below(connection, before.first_id(floor + 1))
-    count, total, size = connection.execute(TOTALS).fetchone()
-    if size > extract.bytes_max:
-        (last,) = connection.execute(
-            "SELECT max(id) FROM (SELECT id, sum(size) OVER (ORDER BY id DESC) AS size FROM history) WHERE size > ?",
-            (extract.bytes_max,),
-        ).fetchone()
-        floor = before.origin + (last >> CHANGE_BITS)
-        _drop_below(connection, before.first_id(floor + 1))
-        count, total, _ = connection.execute(TOTALS).fetchone()
-    return Kept(floor, count, total, before.origin)
+        _drop_below(connection, before.first_id(floor + 1), totals)
+    return Kept(floor, totals.count, totals.sum, before.origin)
 
 
-def _drop_below(connection: sqlite3.Connection, id: int) -> None:
-    connection.execute("DELETE FROM history WHERE id < ?", (id,))
+def _drop_below(connection: sqlite3.Connection, id: int, totals: _Totals) -> None:
+    where = f" WHERE id < {id}"
+    count, total, size = connection.execute(TOTALS + where).fetchone()
+    totals.count -= count
+    totals.sum -= total
+    totals.size -= size
+    _delete(connection, where)
+
+
+def _delete(connection: sqlite3.Connection, where: str = "") -> None:
+    """Delete changes. Without a condition, SQLite frees whole pages instead of one row after another."""
+    connection.execute("DELETE FROM history" + where)
     if sqlite_replaced.exists(connection):
-        connection.execute("DELETE FROM replaced WHERE id < ?", (id,))
+        connection.execute("DELETE FROM replaced" + where)
 
 
 def _checksum(id: int, record: Record) -> int:
