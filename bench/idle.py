@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterator, Sequence
 from statistics import mean, median
 
+import ddb
 from bench.cluster import progress, table
 from bench.comparison import Comparison
 from bench.rounds import await_quiet
@@ -19,6 +20,9 @@ def part(comparison: Comparison) -> Iterator[str]:
     options = comparison.options
     clusters = comparison.clusters(comparison.makers(), comparison.workload, options.rehearsal)
     leaders = [cluster.await_leader() for cluster in clusters]
+    for node in (node for cluster in clusters if cluster.name == "ddb" for node in cluster.nodes):
+        with ddb.connect(node.address, credentials="") as db:
+            db.snapshot(at=node.address)  # or the checkpoint of the earlier writes would count as idle work
     await_quiet(clusters)
     progress(f"idling for {options.rounds * IDLE_ROUND * options.seconds:.0f} s")
     rounds = [shares(clusters, IDLE_ROUND * options.seconds) for _ in range(options.rounds)]

@@ -3,21 +3,30 @@
 All clusters run the whole time, and another one begins in each round. So whatever slows the machine down slows all of
 them down. Each is warmed up first, because Java compiles only what has run often. A turn begins when the other clusters
 have finished their work in the background.
+
+ddb writes a checkpoint in a lull. While it waits for its turn, that would slow the other database down, and spare ddb a
+checkpoint under load. So it gets one write every few seconds.
 """
 
 from __future__ import annotations
 
+import contextlib
+import threading
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
+from itertools import product
 from statistics import mean, median
 from typing import Any
 
+import ddb
 from bench import load
 from bench.cluster import aimed, measure, progress, table
 from bench.load import Workload
 from bench.servers import Cluster
+from ddb.engine.checkpoint_schedule import LULL_BYTES, LULL_GROWTH, LULL_S
 
 QUIET_S = 0.25
 QUIET_SHARE = 0.2  # of a core, for each node
@@ -61,6 +70,27 @@ def await_quiet(clusters: Sequence[Cluster]) -> None:
             return
 
 
+@contextlib.contextmanager
+def without_lulls(clusters: Sequence[Cluster]) -> Iterator[None]:
+    """Keep the logs of ddb's `clusters` growing, just fast enough that no node sees a lull."""
+    ended = threading.Event()
+    ops = [{"op": "put", "key": "k", "value": "x" * int(LULL_GROWTH * LULL_BYTES)}, {"op": "delete", "key": "k"}]
+
+    def write(cluster: Cluster) -> None:
+        while not ended.wait(LULL_S / len(cluster.nodes) / 2):
+            with ddb.connect(cluster.nodes[0].address, credentials=cluster.credentials) as db:
+                db.batch(ops)
+
+    with ThreadPoolExecutor(len(clusters)) as pool:
+        try:
+            writers = [pool.submit(write, cluster) for cluster in clusters if cluster.name == "ddb"]
+            yield
+        finally:
+            ended.set()
+    for writer in writers:
+        writer.result()
+
+
 def _take_turn(cluster: Cluster, workload: Workload, at_follower: bool = False) -> dict[str, Any]:
     """The figures of `measure`. ZooKeeper sometimes leaves a lone request unanswered, so a turn gets a second try."""
     try:
@@ -82,8 +112,8 @@ class Rounds:
     def of(cls, clusters: Sequence[Cluster], works: Sequence[Work], count: int) -> Rounds:
         """Measure `count` rounds."""
         rounds = cls()
-        for number in range(count):
-            for work in works:
+        with without_lulls(clusters):
+            for number, work in product(range(count), works):
                 for cluster in in_turn(clusters, number):
                     figures = _take_turn(cluster, work.workload, work.at_follower)
                     rounds.add(work.title, cluster.title, figures)

@@ -9,6 +9,9 @@ A long checkpoint slows its member down, and writes wait only for a majority. So
 When the stretch first reaches its maximum, each member waits for a different fraction of the interval, and from then on
 they stay apart. Many deletions, or an operator, can make all members write a checkpoint at once. After that, they
 stagger them again.
+
+When the writes die down, a checkpoint disturbs nobody, and spares the next start the replay. So a *lull* makes one due,
+too, unless there is little to replay.
 """
 
 from __future__ import annotations
@@ -32,6 +35,13 @@ REMOVED_DUE: Final = 10_000
 # needs a page or two of disk space for each deletion.
 REMOVED_DUE_FULL: Final = 1_500
 NEARLY_FULL_BYTES: Final = 256 << 20
+# A lull makes a checkpoint due if a start would replay this many entries or changed keys, or this many bytes of log.
+# Fractions of the two add up.
+LULL_ENTRIES: Final = 5_000
+LULL_BYTES: Final = 4 << 20
+LULL_GROWTH: Final = 0.05  # a lull is over once the log has grown by this share of those amounts
+LULL_S: Final = 30.0  # the last voter waits for so long a lull, and the others for their fraction of it
+TICK_GAP_S: Final = 1.0  # after a longer gap between two ticks, the process was suspended or busy, which is no lull
 
 
 class CheckpointSchedule:
@@ -47,12 +57,29 @@ class CheckpointSchedule:
         self._stretch = 1.0
         self._is_interval_over = False
         self._is_staggered = False
+        self._lull_s = 0.0
+        self._replay_before_lull = 0.0
+        self._ticked_at = 0.0
         self.measure_file()
 
     def applied(self, batch: Batch) -> None:
         """Count `batch`, which the state machine has just applied."""
         self._log_bytes += len(batch.data)
         self._batches += 1
+
+    def tick(self, applied: int, now: float) -> None:
+        """Measure for how long the log has hardly grown. `applied` is the last applied index."""
+        replay = self._changes(applied) / LULL_ENTRIES + self._log_bytes / LULL_BYTES
+        if replay < 1 or self._store.checkpointing or abs(replay - self._replay_before_lull) > LULL_GROWTH:
+            self._replay_before_lull = replay
+            self._lull_s = 0.0
+        else:
+            self._lull_s += min(now - self._ticked_at, TICK_GAP_S)
+        self._ticked_at = now
+
+    def _changes(self, applied: int) -> int:
+        """The number of entries since the last checkpoint, or of changed keys if those are more."""
+        return max(applied - self._store.meta.applied, len(self._store.changed.rows))
 
     def start_over(self) -> None:
         """Reset the counts, because a checkpoint has begun or a snapshot has replaced the file."""
@@ -83,8 +110,9 @@ class CheckpointSchedule:
         policy = self._policy
         if self._is_overdue or len(store.changed.removed) >= REMOVED_DUE or self.has_much_to_remove:
             return True
-        count = max(applied - store.meta.applied, len(store.changed.rows))
-        growth = max(count / policy.entries, self._log_bytes / policy.bytes)
+        if self._lull_s >= self._turn * LULL_S:
+            return True
+        growth = max(self._changes(applied) / policy.entries, self._log_bytes / policy.bytes)
         if growth < 1:
             return False
         # A stretched interval ends early if memory runs short. Changed rows take memory, and so does each batch until
@@ -99,10 +127,13 @@ class CheckpointSchedule:
         """The fraction of the checkpoint interval to wait for, normally 1. When the interval first reaches its maximum,
         the first of three voters waits for a third, and the second for two thirds. From then on, their checkpoints fall
         at different times."""
+        return 1.0 if self._is_staggered or self._stretch < self._policy.stretch_max else self._turn
+
+    @property
+    def _turn(self) -> float:
+        """A fraction that differs between the voters: 1/3, 2/3 and 1 if there are three."""
         voters = self._raft.config.voters
-        if self._is_staggered or self._stretch < self._policy.stretch_max or self._raft.id not in voters:
-            return 1.0
-        return (voters.index(self._raft.id) + 1) / len(voters)
+        return (voters.index(self._raft.id) + 1) / len(voters) if self._raft.id in voters else 1.0
 
     @property
     def has_much_to_remove(self) -> bool:

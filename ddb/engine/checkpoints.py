@@ -176,6 +176,7 @@ class Checkpoints:
         """Begin or continue a checkpoint if one is due, and try to free space if the disk is full."""
         self._now = now
         self._store.fit_memory()
+        self._schedule.tick(self._replica.machine.applied, now)
         self._is_replacement_waiting = False  # a replacement that still has to wait sets this again
         if self._begun is not None:
             self._write()

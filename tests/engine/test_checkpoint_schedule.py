@@ -91,3 +91,37 @@ def test_the_short_checkpoints_of_a_smaller_file_need_no_turns():
 def test_the_option_checkpoint_every_holds_for_a_file_of_any_size():
     assert intervals(500, policy=node_settings(["--checkpoint-every", "5000"]).policy, member="a") == [5000] * 3
     assert intervals(500, policy=node_settings(["--retain", "5"]).policy) == [400_000] * 3
+
+
+def lull_s(entries, entry_bytes=10, *, entries_per_s=0, member="c", tick_s=1):
+    """How long after a burst of `entries` a checkpoint is due, or None if that takes over 100 s."""
+    disk = SimpleNamespace(size=lambda handle: 0)
+    store = SimpleNamespace(
+        disk=disk, handle=0, meta=SimpleNamespace(applied=0), changed=Memtable(), checkpointing=False
+    )
+    raft = SimpleNamespace(id=member, config=SimpleNamespace(voters=VOTERS))
+    schedule = CheckpointSchedule(store, CheckpointPolicy(), raft)
+    schedule.applied(Batch(1, entries, 1, bytes(entries * entry_bytes)))
+    for now in range(0, 100, tick_s):
+        applied = entries + now * entries_per_s
+        schedule.tick(applied, 1000 + now)
+        if schedule.is_due(applied):
+            return now
+    return None
+
+
+@pytest.mark.parametrize("burst", [(5000, 10), (4, MIB)])
+def test_in_a_lull_the_voters_write_a_checkpoint_in_turn(burst):
+    assert [lull_s(*burst, member=member) for member in (*VOTERS, "learner")] == [10, 20, 30, 30]
+
+
+def test_a_trickle_of_writes_is_a_lull_but_a_steady_load_is_none():
+    assert [lull_s(5000, entries_per_s=rate) for rate in (5, 50)] == [30, None]
+
+
+def test_a_short_replay_is_not_worth_a_checkpoint():
+    assert lull_s(4000) is None
+
+
+def test_the_time_for_which_a_process_was_suspended_is_no_lull():
+    assert lull_s(5000, tick_s=40) is None

@@ -352,3 +352,15 @@ def test_a_checkpoint_that_can_not_open_the_file_is_tried_again(disk: SimDisk) -
     assert member.store.meta.applied == 1 and not member.checkpoints.failure
     member.replica.mark_corrupt.assert_not_called()
     member.close()
+
+
+def test_after_a_quiet_minute_a_start_has_nothing_to_replay(disk: SimDisk) -> None:
+    leader = StoringMember(disk)
+    leader.replica.state.read_only = False
+    leader.put(5000)
+    replayed = []
+    for now in range(60):
+        leader.checkpoints.tick(now)
+        replayed.append(leader.machine.applied - leader.store.meta.applied)
+    assert (replayed[5], replayed[-1]) == (5000, 0)
+    leader.close()
