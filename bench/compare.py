@@ -46,12 +46,13 @@ PARTS: dict[str, Callable[[Comparison], Iterator[str]]] = {
     "command": command.part,
     "many": throughput.many,
     "join": join.part,
+    "quiet": join.quiet,
     "large": throughput.large,
     "failover": failover.part,
     "memory": memory.part,
     "features": features.part,
 }
-"""In this order, the first five share their clusters, and so do `many` and `join`."""
+"""In this order, the first five share their clusters, and so do `many`, `join` and `quiet`."""
 DRAWN = ("small", "many", "large")
 JOINS = 2
 
@@ -118,6 +119,7 @@ def has_work(name: str, comparison: Comparison) -> bool:
         "client": ours,
         "command": comparison.makers(command.names()),
         "join": ours,
+        "quiet": ours,
         "failover": options.failovers,
         "memory": ours,
         "features": "ddb" in options.databases,

@@ -1,25 +1,35 @@
 """The cost of expiring keys: puts with a `ttl` against plain ones, the memory of many, and the delay when many end.
 
-python -m bench.expiry                        # 3 minutes
+python -m bench.expiry                        # 6 minutes
+python -m bench.expiry --only together        # one part
 """
 
 from __future__ import annotations
 
 import argparse
+import contextlib
 import sys
+import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
 from statistics import median
 
 import ddb
 from bench import databases, interpreter, load
-from bench.cluster import measure, progress, table
+from bench.cluster import aimed, measure, progress, table
+from bench.databases.ddb import SHORT_TTL_S
 from bench.load import Workload
 from bench.servers import Cluster, run_command
 
 COLUMNS = ("", "measured", "note", "goal")
+PARTS = ("speed", "turnover", "memory", "together")
+TURNOVER_ROUNDS = 60  # new keys come for so many times the `seconds` of the workload
+PLAIN_ROUNDS = 8  # and plain puts before them, for long enough to include a checkpoint
+STRETCHES = 4  # the turnover shows the peaks of so many equal stretches of time
+LOOKS = 30  # at memory and disk, in each stretch
 BATCH_KEYS = 1000
 WRITTEN_PER_S = 10_000  # the keys that end together get enough time to be written at this rate
 Row = list[str]
@@ -42,6 +52,55 @@ def speed(cluster: Cluster, workload: Workload, rounds: int) -> Iterator[Row]:
             f"{ratio:.2f} of {plain:,.0f}",
             "0.85",
         ]
+
+
+def turnover(cluster: Cluster, db: ddb.Client, workload: Workload) -> Iterator[Row]:
+    """Clients put new keys with a short `ttl`, so that as many end as begin. Returns when all have ended."""
+    workload = aimed(workload, cluster, cluster.await_leader())
+    load.fill(workload)
+    others = db.count()
+    plain = load.run(replace(workload, seconds=PLAIN_ROUNDS * workload.seconds)).figures()["ops_per_s"]
+    workload = replace(workload, op="put_new_with_ttl", seconds=TURNOVER_ROUNDS * workload.seconds)
+    progress(f"new keys for {workload.seconds:.0f} s")
+    ended = threading.Event()
+    with ThreadPoolExecutor(1) as pool:
+        try:
+            loading = pool.submit(load.run_until, workload, ended)
+            peaks = [_peaks(cluster, db, workload.seconds / STRETCHES) for _ in range(STRETCHES)]
+        finally:
+            ended.set()
+    figures = loading.result().figures()
+    rate = figures["ops_per_s"]
+    note = f"{rate / plain:.2f} of {plain:,.0f}; {sum(figures['errors'].values())} failed"
+    yield [
+        f"new keys a second with a `ttl` of {SHORT_TTL_S} s, for {workload.seconds:.0f} s",
+        f"{rate:,.0f}",
+        note,
+        "0.6",
+    ]
+    for title, found in zip(("keys", "MiB of memory", "MiB on disk"), zip(*peaks, strict=True), strict=True):
+        yield [f"{title} meanwhile", f"{max(found):,}", " → ".join(f"{peak:,}" for peak in found), "levels off"]
+    while db.count() > others:
+        time.sleep(0.1)
+
+
+def _peaks(cluster: Cluster, db: ddb.Client, seconds: float) -> list[int]:
+    """The most keys, MiB of memory and MiB on disk that a node has in the next `seconds`."""
+    began_at = time.monotonic()
+    looks = []
+    for number in range(1, LOOKS + 1):
+        time.sleep(max(0.0, began_at + seconds * number / LOOKS - time.monotonic()))
+        keys = db.count(read="stale")
+        looks += [(keys, node.memory_mib(), _size_mib(cluster.directory / node.name)) for node in cluster.nodes]
+    return [max(column) for column in zip(*looks, strict=True)]
+
+
+def _size_mib(directory: Path) -> int:
+    size_bytes = 0
+    for path in directory.rglob("*"):
+        with contextlib.suppress(FileNotFoundError):  # the node has just removed it
+            size_bytes += path.stat().st_size
+    return size_bytes >> 20
 
 
 def write(db: ddb.Client, prefix: str, count: int, value_bytes: int, ttl_s: Callable[[], float]) -> Iterator[None]:
@@ -70,7 +129,8 @@ def delay(db: ddb.Client, count: int, value_bytes: int) -> Iterator[Row]:
         pass
     time.sleep(max(0.0, ends_at - time.monotonic()))
     longest_s = 0.0
-    while db.count() > others + 1 or not longest_s:
+    # An ordinary count would wait for the deletions, and no put would be sent meanwhile.
+    while db.count(read="stale") > others + 1 or not longest_s:
         began_at = time.monotonic()
         db.put("meanwhile", 1)
         longest_s = max(longest_s, time.monotonic() - began_at)
@@ -78,18 +138,24 @@ def delay(db: ddb.Client, count: int, value_bytes: int) -> Iterator[Row]:
     yield [f"longest put while {count:,} keys end, s", f"{longest_s:.3f}", took, "0.25"]
 
 
-def rows_of(cluster: Cluster, workload: Workload, rounds: int, many_keys: int) -> list[Row]:
-    """The rows for `COLUMNS`."""
-    rows = [*speed(cluster, workload, rounds)]
+def rows_of(
+    cluster: Cluster, workload: Workload, rounds: int, many_keys: int, parts: Collection[str] = PARTS
+) -> list[Row]:
+    """The rows of these `parts`, for `COLUMNS`."""
     with ddb.connect(cluster.await_leader().address, credentials="", timeout_s=60) as db:
-        rows += memory(cluster, db, many_keys, workload.value_bytes)
-        rows += delay(db, many_keys // 10, workload.value_bytes)
-    return rows
+        generators = {
+            "speed": speed(cluster, workload, rounds),
+            "turnover": turnover(cluster, db, workload),
+            "memory": memory(cluster, db, many_keys, workload.value_bytes),
+            "together": delay(db, many_keys // 10, workload.value_bytes),
+        }
+        return [row for part in PARTS if part in parts for row in generators[part]]
 
 
 def main() -> None:
     """Start a cluster of three nodes, measure it, and print a table."""
     parser = argparse.ArgumentParser(prog="python -m bench.expiry", description=(__doc__ or "").split("\n")[0])
+    parser.add_argument("--only", default=",".join(PARTS), metavar="PART,…", help="(default %(default)s)")
     parser.add_argument("--rounds", type=int, default=9, help="of puts (default %(default)s)")
     parser.add_argument("--many-keys", type=int, default=1_000_000, help="a tenth of them end together")
     parser.add_argument("--dir", type=Path, help="where the data goes (default: a temporary one)")
@@ -98,9 +164,12 @@ def main() -> None:
     workload = load.workload_of(options)
     if min(options.rounds, options.many_keys) < 1:
         parser.error("all numbers must be positive")
+    parts = options.only.split(",")
+    if not set(parts) <= set(PARTS):
+        parser.error(f"--only takes {', '.join(PARTS)}")
     interpreter.warn()
     with databases.cluster("ddb")(3, options.dir) as cluster:
-        rows = rows_of(cluster, workload, options.rounds, options.many_keys)
+        rows = rows_of(cluster, workload, options.rounds, options.many_keys, parts)
     print(table(COLUMNS, rows))
 
 

@@ -28,6 +28,8 @@ LOOK_EVERY_S = 0.05
 GIVE_UP_S = 600.0
 BEFORE = 4
 """The throughput before the join is measured for so many times the `seconds` of the workload."""
+QUIET = 30
+"""A quiet cluster has had no request for so many times the `seconds` of the workload: a minute by default."""
 COLUMNS = ("MB", "seconds", "MB a second", "throughput meanwhile", "restart, seconds")
 
 
@@ -57,10 +59,14 @@ def measure(cluster: Cluster, workload: Workload) -> Join:
         finally:
             joined.set()
         during = loading.result().figures()
+    return Join(_remove(cluster, node, leader), seconds, during["ops_per_s"] / before["ops_per_s"])
+
+
+def _remove(cluster: Cluster, node: Server, leader: Server) -> float:
+    """Remove the `node` that has joined. Returns the megabytes of the leader's file."""
     with ddb.connect(leader.address, credentials="") as db:
         db.call({"op": "member_remove", "name": node.name})
-    size_bytes = (cluster.directory / leader.name / "state.db").stat().st_size
-    return Join(size_bytes / 1e6, seconds, during["ops_per_s"] / before["ops_per_s"])
+    return (cluster.directory / leader.name / "state.db").stat().st_size / 1e6
 
 
 def restarts_s(cluster: Cluster) -> list[float]:
@@ -119,3 +125,23 @@ def part(comparison: Comparison) -> Iterator[str]:
         restarts[cluster.title] = restarts_s(cluster)
     yield f"A node joins, with {workload.keys:,} keys and puts from {clients(workload.clients)}"
     yield table(["", *COLUMNS], [[title, *cells(found, restarts[title])] for title, found in joins.items()])
+
+
+def quiet(comparison: Comparison) -> Iterator[str]:
+    """A cluster of ddb with many keys is left alone. Then its followers restart, and a node joins without load."""
+    workload = replace(comparison.workload, keys=comparison.options.many_keys)
+    quiet_s = QUIET * workload.seconds
+    rows = []
+    for cluster in in_turn(comparison.clusters(comparison.makers(["ddb"]), workload), 0):
+        assert isinstance(cluster, DdbCluster)
+        progress(f"{cluster.title} is left alone for {quiet_s:.0f} s")
+        time.sleep(quiet_s)
+        restarts = restarts_s(cluster)
+        time.sleep(quiet_s / 4)  # a node verifies its file after a start
+        leader = cluster.await_leader()
+        with cluster.extra_node() as node:
+            seconds = _catch_up_s(node, leader)
+        rows.append([cluster.title, *cells([Join(_remove(cluster, node, leader), seconds, 0.0)], restarts)])
+    yield f"Restarts and a join without load, with {workload.keys:,} keys, after {quiet_s:.0f} quiet seconds"
+    columns, *rows = ([*first, restart] for *first, _throughput, restart in (["", *COLUMNS], *rows))
+    yield table(columns, rows)

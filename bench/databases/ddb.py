@@ -6,6 +6,7 @@ from __future__ import annotations
 import contextlib
 import itertools
 import json
+import random
 import shutil
 import socket
 import sqlite3
@@ -25,6 +26,7 @@ from ddb.tools.admin import cluster_status
 
 BATCH_KEYS_MAX = 1000
 BATCH_BYTES_MAX = 1 << 20
+SHORT_TTL_S = 10
 
 
 class Codec:
@@ -38,6 +40,8 @@ class Codec:
         # All keys are of one length, so the frames are made once.
         self._put_head, _, self._put_tail = wire.frame(self._put(0)).partition(b"0000000")
         self._ttl_head, _, self._ttl_tail = wire.frame(self._put(0)[:-1] + b',"ttl":3600}').partition(b"0000000")
+        new = b'{"op":"put","key":"k%%016x","value":"%%b","ttl":%d}' % SHORT_TTL_S
+        self._new_frame = b"%d\n%b\n" % (len(new % (0, value)), new)
         self._get_frame = self._frame(b'{"op":"get","key":"k%07d"}')
         self._stale_frame = self._frame(b'{"op":"get","key":"k%07d","read":"stale"}')
         self.batch_keys_max = max(1, min(BATCH_KEYS_MAX, BATCH_BYTES_MAX // len(self._put(0))))
@@ -57,6 +61,10 @@ class Codec:
     def put_with_ttl(self, number: int) -> bytes:
         """Only ddb's codec has this, for bench/expiry.py."""
         return b"%b%07d%b" % (self._ttl_head, number, self._ttl_tail)
+
+    def put_new_with_ttl(self, number: int) -> bytes:
+        """Like a login: a random key that was never used, and ends soon. Only ddb's codec has this."""
+        return self._new_frame % (random.getrandbits(64), self._value)
 
     def get(self, number: int) -> bytes:
         return self._get_frame % number

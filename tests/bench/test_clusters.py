@@ -28,7 +28,7 @@ BRIEF = ["--warm-up", "0", "--keys", "100"]
             ("cluster", ["--nodes", "1", "--clients", "1,8", *BRIEF], ["| put   |       8 |", "| stale |       8 |"]),
             ("growth", ["--only", "values", "--values", "16"], ["| values  | 16 | get |"]),
             ("replicated", ["--writers", "2", "--entries", "10", "--rounds", "1"], ["| calls/s |", "| 2  "]),
-            ("expiry", ["--rounds", "1", "--many-keys", "3000", *BRIEF], ["clients: 64", "while 300 keys end"]),
+            ("expiry", ["--rounds", "1", "--many-keys", "3000", *BRIEF], ["clients: 64", "on disk", "300 keys end"]),
             ("profile", ["--clients", "4", *BRIEF], ["µs a request", "| all"]),
         ]
     ),
@@ -47,6 +47,7 @@ PARTS = {
     "small": ["put, 4 clients", "ddb, secured"],
     "failover": ["leader killed", "leader frozen"],
     "join": ["MB a second"],
+    "quiet": ["without load", "restart, seconds"],
     "many": ["3,000 keys", "MiB of memory"],
     "large": ["100 keys of 64 KiB"],
     "locks": ["lock and release, 32 clients"],
