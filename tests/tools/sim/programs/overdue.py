@@ -90,21 +90,21 @@ PLANTED = [
     (mutant(
         "read-does-not-wait", "a read returns a key that waits for its deletion",
         EXPIRY + "holds_read", "return bool(keys)", "return False",
-    ), NEVER_USED, 0),
+    ), NEVER_USED, 2),
     (mutant(
         "write-does-not-end", "a write uses a key that waits for its deletion",
         EXPIRY + "clear_way", "if keys:", "if False:",
-    ), NEVER_USED, 0),
+    ), NEVER_USED, 2),
     (mutant(
         "conditions-forgotten", "only the keys that a write changes are ended first",
         FINDING + "_used_by", "yield from conditions_in(part)", "pass",
-    ), NEVER_USED, 0),
+    ), NEVER_USED, 3),
     (mutant(
         "range-not-searched", "if many keys are overdue, only the first of them are compared with a range",
         FINDING + "overdue_keys", "if next_ms is None or next_ms >= late_ms:", "if True:",
-    ), NEVER_USED, 0),
+    ), NEVER_USED, 2),
     (mutant(
         "hidden-by-clock", "a node hides a key by its own clock",
         "ddb.state.queries:get_reply", "if row is None:", "if row is None or 0 < row[-1] < clock_ms():",
-    ), STAYS_GONE, 0),
+    ), STAYS_GONE, 1),
 ]  # fmt: skip
