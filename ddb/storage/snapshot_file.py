@@ -31,7 +31,8 @@ POINT: Final = {
     for format in sqlite_snapshot.SCHEMAS
 }
 MANY: Final = sqlite_snapshot.SELECT + " WHERE key IN"
-ENDS_AFTER: Final = "SELECT ends, key FROM kv WHERE ends > 0 AND (ends, key) > (?, ?) ORDER BY ends, key LIMIT 500"
+# SQLite seeks by the first of the two conditions. The second only allows it to use the partial index.
+ENDS_AFTER: Final = "SELECT ends, key FROM kv WHERE (ends, key) > (?, ?) AND ends > 0 ORDER BY ends, key LIMIT 500"
 # SQLite's page cache for reads. It holds the inner B-tree pages of about two million rows. With 2 MiB, a look-up takes
 # twice as long.
 READER_CACHE_KIB: Final = 8 << 10
