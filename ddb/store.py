@@ -42,6 +42,7 @@ from ddb.storage import checkpoint_writer, snapshot_file, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk, pause, remove_database
 from ddb.storage.expiry_index import KEYS_MAX, ExpiryIndex
+from ddb.storage.gaps import Gaps
 from ddb.storage.header_cache import HeaderCache
 from ddb.storage.memtable import UNKNOWN, Memtable, RowCache
 from ddb.storage.snapshot_file import SnapshotFile
@@ -51,6 +52,9 @@ from ddb.storage.sqlite_snapshot import Meta
 PREFETCHED_AT_ONCE: Final = 512
 HEADERS_PART: Final = 4  # the header cache may take 1/4 of the store's memory budget
 PREFETCHED_PART: Final = 4  # `prefetch` stops once the values that it read exceed 1/4 of the memory budget
+# A scan reads its range in sections. The first has this many changed keys, and later ones grow up to the maximum.
+SECTION_KEYS_MIN: Final = 16
+SECTION_KEYS_MAX: Final = 512
 REPLAY_PAUSE_FACTOR: Final = 200  # a worker pauses this many times as long while the node replays its log
 
 
@@ -77,6 +81,7 @@ class Store:
         self._file = SnapshotFile(path, disk)
         self._file_has_rows = False
         self._prefetched: Rows = {}
+        self._gaps: Gaps = Gaps()
         self._checkpoint: Checkpoint | None = None
 
     @classmethod
@@ -202,6 +207,8 @@ class Store:
         """Store `row` under `key`. `old` is the row that it replaces, or None for a new key."""
         if old is None:
             self.key_count += 1
+            if self._gaps.bounds:
+                self._gaps.split(key, self._has_many_changes)
         self.changed.put(key, row, old)
 
     def remove(self, key: str, old: Row) -> None:
@@ -216,6 +223,48 @@ class Store:
         The iterator reads the file lazily, so exhaust or drop it before the next change. It raises CorruptStore at a
         damaged row.
         """
+        if end == start + "\0":  # each renewal of a lock scans its one key, and must not sort all new keys for that
+            if row := self.row(start):
+                yield start, row
+            return
+        # A merge needs the first unchanged row of the file before it yields anything. If 100,000 neighbours were
+        # rewritten, SQLite would pass them all for a page of ten. So merge one short section after another.
+        changed_max = SECTION_KEYS_MIN
+        while True:
+            start, end = self._gaps.trim(start, end)
+            cut = self._cut(start, end, reverse, changed_max)
+            if cut is None:
+                break
+            low, high = (cut, end) if reverse else (start, cut)
+            start, end = (start, cut) if reverse else (cut, end)
+            found = 0
+            for item in self._merged(low, high, reverse):
+                found += 1
+                yield item
+            if not found and high is not None:
+                self._gaps.add(low, high)
+            # Each section costs a query, so they grow. But among few live keys, only short sections find the gaps.
+            changed_max = min(max(2 * (found or changed_max), SECTION_KEYS_MIN), SECTION_KEYS_MAX)
+        yield from self._merged(start, end, reverse)
+
+    def _cut(self, start: str, end: str | None, reverse: bool, changed_max: int) -> str | None:
+        """Where the next section of a scan ends: at a gap, or after `changed_max` keys of a memtable. None if the
+        range ends first."""
+        cuts = [memtable.cut(start, end, reverse, changed_max) for memtable in self._memtables]
+        cuts.append(self._gaps.cut(start, end, reverse))
+        nearest = max if reverse else min
+        return nearest(filter(None, cuts), default=None)
+
+    def _has_many_changes(self, start: str, end: str) -> bool:
+        """Whether passing the changed keys of the range costs a scan more than the query that jumps over them."""
+        return sum([memtable.sorted_between(start, end) for memtable in self._memtables]) >= SECTION_KEYS_MIN
+
+    @property
+    def _memtables(self) -> list[Memtable]:
+        return [self.changed] if self.flushing is None else [self.changed, self.flushing]
+
+    def _merged(self, start: str, end: str | None, reverse: bool) -> Iterator[tuple[str, Row]]:
+        """The rows of one section of a scan, from memory and the file."""
         # Each source leaves out the keys that a newer source has. Otherwise a scan would return an overwritten key
         # twice, and would still return a deleted key.
         streams = [self.changed.ordered(start, end, reverse, {})]
@@ -242,6 +291,7 @@ class Store:
 
     def _begin_count(self, start: str, end: str | None, most: int | None, *, for_worker: bool) -> Callable[[], int]:
         """Count the changes in memory now. Returns a function that adds the keys in the file."""
+        start, end = self._gaps.trim(start, end)
         applied, count_in_file = self._file.begin_count(start, end, for_worker=for_worker)
         growth = self.changed.growth(start, end)
         hidden = len(self.changed.removed)
@@ -331,6 +381,7 @@ class Store:
         if checkpoint.new is not None:
             self._file.replace_with(checkpoint.new, self._is_changed)
         self._file.meta = checkpoint.meta
+        self._gaps.prune(self._has_many_changes)
         self._expiry_index = ExpiryIndex(self._file.ends_after)
         # If x=1 was prefetched or cached before x=2 was put, only `flushing` has hidden the old row from reads. So drop
         # the prefetched rows (`fit_memory` does that), and let the written rows override those in the cache.
@@ -393,6 +444,7 @@ class Store:
         self.flushing = None
         self._set_changed(Memtable())
         self._expiry_index = ExpiryIndex(self._file.ends_after)
+        self._gaps = Gaps()
         self._cache = RowCache(self.memory_bytes)
         self._headers = HeaderCache(self.memory_bytes // HEADERS_PART)
         self._prefetched = {}

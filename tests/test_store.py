@@ -24,6 +24,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
+import ddb.store
 from ddb.errors import CorruptStore, InvariantError, ReadOnly, StartupError
 from ddb.state.kv import StateMachine
 from ddb.state.table import Row
@@ -68,6 +69,7 @@ def small_step_patches() -> list[tuple[Any, str, Any]]:
         (checkpoint_writer, "COPIED_AT_ONCE", 3),
         (checkpoint_writer, "RUN_KEYS", 4),
         (checkpoint_writer, "SAMPLED_EVERY", 2),
+        (ddb.store, "SECTION_KEYS_MIN", 1),
         (memtable, "SLICE_KEYS", 3),
         (disks, "PAUSE_S", 0),
         (sqlite_snapshot, "SYNCHRONOUS", "OFF"),  # only power failures would show the difference

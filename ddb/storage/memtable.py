@@ -20,7 +20,7 @@ from ddb.storage.expiry_index import End
 
 ROW_OVERHEAD_BYTES: Final = 420  # the measured memory of a row in a dict, besides the bytes of its key and value
 END_BYTES: Final = 100  # the memory of an entry in the heap `ends`, besides the bytes of its key
-INSERTED_MAX: Final = 64  # up to this many new keys are inserted into the sorted list one by one; more need a sort
+INSERTED_MAX: Final = 512  # up to this many new keys are inserted into the sorted list one by one; more need a sort
 # Removed keys are purged from the sorted list after REMOVALS_MIN removals, plus one for every REMOVALS_PART keys in it.
 REMOVALS_MIN: Final = 200
 REMOVALS_PART: Final = 16
@@ -113,6 +113,17 @@ class Memtable:
         rows: dict[str, Any] = self.rows
         return ((key, rows[key]) for key in keys)
 
+    def cut(self, start: str, end: str | None, reverse: bool, count: int) -> str | None:
+        """Where a scan of the range has passed `count` changed keys, or None if the range has no more than that."""
+        first, last = self._bounds(start, end)
+        if last - first <= count:
+            return None
+        return self._order[last - count if reverse else first + count]
+
+    def sorted_between(self, start: str, end: str) -> int:
+        """How many changed keys the range had at the last scan. This sorts nothing."""
+        return bisect_left(self._order, end) - bisect_left(self._order, start)
+
     def growth(self, start: str, end: str | None) -> int:
         """How many more keys the range has with these changes than without them."""
         first, last = self._bounds(start, end)
@@ -135,7 +146,7 @@ class Memtable:
                 order.sort()
         if self._removals > REMOVALS_MIN + len(order) // REMOVALS_PART:
             self._removals = 0
-            self._dropped = self.created & self.removed
+            self._dropped |= self.created & self.removed.intersection(order)
             # Build a new list, because a running scan may still read the old one.
             self._order = order = list(filterfalse(self._dropped.__contains__, order))
         return bisect_left(order, start), len(order) if end is None else bisect_left(order, end)

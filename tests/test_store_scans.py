@@ -1,0 +1,218 @@
+"""A scan costs what it returns, however many keys were rewritten or deleted, and its shortcuts hide no key."""
+
+import random
+from itertools import islice
+
+import pytest
+
+from ddb.storage import sqlite_snapshot
+from ddb.storage.memtable import Memtable
+from ddb.store import Store
+from tests.support.stores import checkpoint, fill, put, remove, row_of
+
+KEYS = 4000
+both_ways = pytest.mark.parametrize("reverse", [False, True])
+# Where the old rows are, and where the changes that hide them.
+all_layers = pytest.mark.parametrize("layers", ["file changed", "file flushing", "flushing changed"])
+
+
+@pytest.fixture
+def work(monkeypatch):
+    """A list that grows with each key that a scan passes, in the file or in memory, and by ten with each query."""
+    passed = []
+
+    class Order(list):
+        def __getitem__(self, index):
+            found = super().__getitem__(index)
+            passed.extend(found if isinstance(index, slice) else [found])
+            return found
+
+    def counted_bounds(self, start, end, bounds=Memtable._bounds):
+        before = len(passed)
+        found = bounds(self, start, end)
+        del passed[before:]  # a binary search passes no keys
+        if type(self._order) is list:
+            self._order = Order(self._order)
+        return found
+
+    def counted_select(*args, select=sqlite_snapshot.select_rows, **options):
+        passed.extend(["query"] * 10)
+        return select(*args, **options)
+
+    is_changed = Store._is_changed
+    monkeypatch.setattr(Store, "_is_changed", lambda self, key: passed.append(key) or is_changed(self, key))
+    monkeypatch.setattr(Memtable, "_bounds", counted_bounds)
+    monkeypatch.setattr(sqlite_snapshot, "select_rows", counted_select)
+    return passed
+
+
+@pytest.fixture
+def store(tmp_path, work, monkeypatch):
+    monkeypatch.setattr(sqlite_snapshot, "SYNCHRONOUS", "OFF")
+    with Store.open(tmp_path / "state.db") as opened:
+        yield opened
+
+
+def arrange(store, layers, change=lambda key: None):
+    keys = list(fill(store, KEYS))
+    if layers.startswith("file"):
+        checkpoint(store, 1)
+    else:
+        store.begin_checkpoint(1, 1, None)
+    for key in keys:
+        change(key)
+    if layers.endswith("flushing"):
+        store.begin_checkpoint(2, 1, None)
+    return keys
+
+
+def page(store, count, reverse=False):
+    return [key for key, _ in islice(store.rows("key", "kez", reverse), count)]
+
+
+@both_ways
+@all_layers
+def test_a_page_does_not_pass_its_rewritten_neighbours(store, work, layers, reverse):
+    keys = arrange(store, layers, lambda key: put(store, key, b"2", 2))
+    work.clear()
+    assert page(store, 10, reverse) == sorted(keys, reverse=reverse)[:10]
+    assert len(work) < 100
+    assert page(store, KEYS, reverse) == sorted(keys, reverse=reverse)
+    assert len(work) < 2.2 * KEYS
+
+
+@both_ways
+@pytest.mark.parametrize("layers", ["file changed", "flushing changed"])
+@pytest.mark.parametrize("stuck", [0, 2])
+def test_no_take_passes_the_items_that_are_done(store, work, layers, reverse, stuck):
+    keys = sorted(arrange(store, layers), reverse=reverse)
+    for key in keys[stuck:1000]:
+        work.clear()
+        assert page(store, stuck + 1, reverse) == [*keys[:stuck], key]
+        assert len(work) < 300
+        remove(store, key)
+
+
+@all_layers
+def test_a_drained_queue_is_cheap_to_fill_and_to_count(store, work, layers):
+    arrange(store, layers, lambda key: remove(store, key))
+    for number in range(KEYS, KEYS + 300):
+        work.clear()
+        assert page(store, 1, reverse=True) == []
+        put(store, f"key{number:05}", b"1", 3)
+        assert page(store, 2) == [f"key{number:05}"]
+        assert store.count("key", "kez") == 1
+        remove(store, f"key{number:05}")
+        assert len(work) < 500 or number < KEYS + 5  # the first scans find the gap
+
+
+@both_ways
+def test_scans_learn_to_jump_between_a_few_survivors(store, work, reverse):
+    keys = arrange(store, "file changed", lambda key: key.endswith("500") or remove(store, key))
+    for _ in range(10):
+        work.clear()
+        assert page(store, 10, reverse) == sorted(keys[500::1000], reverse=reverse)
+    assert len(work) < 500
+
+
+def test_a_gap_that_is_filled_again_leaves_no_splinters(store, work):
+    keys = arrange(store, "file changed", lambda key: remove(store, key))
+    assert page(store, 1) == []
+    for key in random.Random(1).sample(keys, KEYS):
+        put(store, key, b"3", 3)
+    work.clear()
+    assert page(store, KEYS) == keys
+    assert len(work) < 2.2 * KEYS
+
+
+def test_a_gap_lasts_as_long_as_its_deleted_keys(store, work):
+    for key in arrange(store, "flushing changed"):
+        remove(store, key)
+    for _ in range(5):
+        assert page(store, 1) == []
+    store._checkpoint.write()
+    store.finish_checkpoint(store._checkpoint)
+    work.clear()
+    assert page(store, 1) == [] and len(work) < 100
+    checkpoint(store, 2)
+    assert store._gaps.bounds == []
+
+
+def test_a_scan_of_one_key_sorts_nothing(store):
+    rows = fill(store, 100)
+    remove(store, "key00008")
+    assert list(store.rows("key00007", "key00007\0")) == [("key00007", rows["key00007"])]
+    assert list(store.rows("key00008", "key00008\0")) == []
+    assert store.changed._order == []
+
+
+def test_a_scan_after_a_few_hundred_new_keys_does_not_compare_all_others():
+    compared = []
+
+    class Key(str):
+        def __lt__(self, other):
+            compared.append(self)
+            return str.__lt__(self, other)
+
+    changes = Memtable()
+    for numbers in (range(20_000), range(20_000, 20_300)):
+        compared.clear()
+        for number in numbers:
+            changes.put(Key(number), row_of("k", b"1", 1), None)
+        assert next(changes.ordered("", None, False, {}))[0] == "0"
+    assert len(compared) < 300 * 20
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_scans_and_counts_agree_with_a_dict(store, seed, monkeypatch):
+    monkeypatch.setattr("ddb.store.SECTION_KEYS_MIN", 1 + seed % 3)
+    monkeypatch.setattr("ddb.storage.memtable.REMOVALS_MIN", 30)
+    monkeypatch.setattr("ddb.storage.memtable.INSERTED_MAX", 3)
+    chance = random.Random(seed)
+    keys = sorted(first + rest for first in '\0"\\aé\uffff😀' for rest in ("", "\0", "\0\0", "'", "z", "😀"))
+    rows, durable, running, is_written, jumps = {}, {}, None, False, 0
+
+    def change(key, row):
+        old = rows.pop(key, None)
+        if row:
+            store.put(key, row, old)
+            rows[key] = row
+        elif old:
+            store.remove(key, old)
+
+    def check():
+        start, end = chance.choice(["", chance.choice(keys)]), chance.choice([None, chance.choice(keys)])
+        end = start + "\0" if chance.random() < 0.1 else end
+        reverse, limit = chance.random() < 0.5, chance.choice([1, 3, None])
+        inside = [item for item in rows.items() if start <= item[0] and (end is None or item[0] < end)]
+        assert list(islice(store.rows(start, end, reverse), limit)) == sorted(inside, reverse=reverse)[:limit]
+        assert store.count(start, end) == len(inside)
+        assert min(store.count(start, end, 2), 3) == min(len(inside), 3)
+        assert store._gaps.bounds == sorted(set(store._gaps.bounds))
+
+    for rev in range(1, 400):
+        (step,) = chance.choices(["write", "undo", "checkpoint", "install"], [20, 6, 6, 1])
+        if step in ("write", "undo"):
+            before = dict(rows)
+            some = keys[chance.randrange(len(keys)) :][: chance.choice([1, 1, 8, 25])]
+            deletes = chance.random() < 0.55
+            for key in some:
+                change(key, None if deletes else row_of(key, b"%d" % rev, rev))
+            check()
+            for key in reversed(some) if step == "undo" else ():
+                change(key, before.get(key))
+        elif running is None and step == "install":
+            store.install(sqlite_snapshot.copy(store.disk, store.path, store.path.with_name("copy.db")).path)
+            rows = dict(durable)
+        elif running is None:
+            running, flushing, is_written = store.begin_checkpoint(rev, 1, None), dict(rows), False
+        elif chance.random() < 0.3:
+            running = store.abandon_checkpoint(running)
+        elif is_written:
+            running = store.finish_checkpoint(running)
+        else:
+            running.write()
+            durable, is_written = flushing, True
+        check()
+        jumps += bool(store._gaps.bounds)
+    assert jumps > 20
