@@ -73,14 +73,17 @@ class HasId(Protocol):
 
 
 def put(
-    key: str, value: Any, if_: Conditions | None = None, lease: int | HasId | None = None, ttl_s: float | None = None
+    key: str,
+    value: Any,
+    if_: Conditions | None = None,
+    lease: int | HasId | None = None,
+    ttl_s: float | None = None,
+    keep_ttl: bool = False,
 ) -> dict[str, Any]:
     """Build the request that sets a key. With `if_`, the put is applied only if all those conditions hold."""
-    request = {"op": "put", "key": key, "value": to_wire(value), **leased(lease)}
+    request = {"op": "put", "key": key, "value": to_wire(value), **leased(lease), **expiring(ttl_s, keep_ttl)}
     if if_ is not None:
         request["if"] = _conditions(if_)
-    if ttl_s is not None:
-        request["ttl"] = _ttl(ttl_s)
     return request
 
 
@@ -89,9 +92,12 @@ def leased(lease: int | HasId | None) -> dict[str, Any]:
     return {} if lease is None else {"lease": lease if isinstance(lease, int) else getattr(lease, "id", lease)}
 
 
-def expiring(ttl_s: float | None) -> dict[str, Any]:
-    """Return `{"ttl": ttl_s}` to merge into a put or an incr, or `{}` if the key shall not expire."""
-    return {} if ttl_s is None else {"ttl": _ttl(ttl_s)}
+def expiring(ttl_s: float | None, keep_ttl: bool = False) -> dict[str, Any]:
+    """Return the fields `ttl` and `keep_ttl`, as far as they are given, to merge into a put or an incr."""
+    fields = {} if ttl_s is None else {"ttl": _ttl(ttl_s)}
+    if keep_ttl:
+        fields["keep_ttl"] = keep_ttl
+    return fields
 
 
 def _ttl(ttl_s: object) -> object:

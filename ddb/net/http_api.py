@@ -387,7 +387,8 @@ def _write(
         conditions += [{"exists": False}] if tag == "*" else [{"rev": rev, "op": "!="} for rev in revisions]
     if conditions:
         content["if"] = conditions
-    return NativeRequest(request, {**content, **_query(request, *COMMON_FIELDS, "client", "seq", "lease", "ttl")}, show)
+    options = _query(request, *COMMON_FIELDS, "client", "seq", "lease", "ttl", "keep_ttl")
+    return NativeRequest(request, {**content, **options}, show)
 
 
 def _value(request: Request) -> Any:
@@ -462,6 +463,6 @@ READ_FIELDS: Final = (*COMMON_FIELDS, "read", "max_lag")
 FIELDS: Final[dict[str, Callable[[str, str], Any]]] = {
     **dict.fromkeys(("key", "prefix", "start", "end", "read"), lambda text, name: text),
     **dict.fromkeys(("rev", "from", "to", "limit", "client", "seq", "lease", "ttl", "timeout", "max_lag"), _number),
-    **dict.fromkeys(("forward", "reverse", "keys_only", "previous"), _flag),
+    **dict.fromkeys(("forward", "reverse", "keys_only", "previous", "keep_ttl"), _flag),
 }
 """For each parameter of a query string, the function that converts its text to the value of the request's field."""

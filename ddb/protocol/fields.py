@@ -40,6 +40,7 @@ _JSON: Final = {
     "if": 'a condition like {"rev":12} or {"exists":false}, or a list of them',
     "lease": "the number that lease_grant answered",
     "ttl": "the key expires after this many seconds",
+    "keep_ttl": "true: a key that exists keeps its end; `ttl` is for a new one",
     "by": "the integer to add; 1 by default",
     "rev": "read the data as it was at this revision",
     "max_lag": "fail if a stale read may be older than this many seconds",

@@ -9,7 +9,7 @@ A *wrapper* is a command that ends with another command. An entry has each wrapp
 
 Some parts of commands are objects:
 
-    OPTIONS:   {"if": [CONDITION, …]}, and {"lease": LEASE} or {"ttl": TTL_MS}, each alone or together in one
+    OPTIONS:   any of {"if": [CONDITION, …], "ttl": TTL_MS, "keep_ttl": true}, or "lease" in the place of the last two
     CONDITION: {"key": KEY, "op": "=", "rev": 12}, or "version", "value" or "exists" in the place of "rev",
                or {"start": KEY, "end": KEY or null, "op": "=", "rev": 12}, or "count" in the place of "rev"
     ALLOW:     {PREFIX: "r", "rw" or "", …}, {"": "admin"} or {"": "metrics"}
@@ -32,13 +32,14 @@ Command = list[Any]
 Prepared = tuple[bytes, Command]
 """A checked write in two forms: `(entry, command)`. The entry is the command encoded as JSON, for the log."""
 
-LEVELS: Final = (1, 3)
+LEVELS: Final = (1, 4)
 """The lowest and the highest feature level that this version knows (cluster/upgrades.py). A new cluster begins with the
-highest. Level 2 came with 5.1.0, and level 3 with 5.2.0."""
+highest. Level 2 came with 5.1.0, level 3 with 5.2.0, and level 4 with 5.3.0."""
 LIMITS_LEVEL: Final = 2  # a session also stores long replies, and the conditions of an entry read each range only once
 LEASE_TIME_LEVEL: Final = 2  # the leader logs when overdue leases end
 ORDER_LEVEL: Final = 3  # a write in a session can name the write that must be applied before it
 EXPIRY_LEVEL: Final = 3  # a key can have a `ttl`
+KEEP_TTL_LEVEL: Final = 4  # a put can have `keep_ttl`
 
 
 class Form(NamedTuple):
@@ -200,7 +201,11 @@ def _parts_of(compound: Command) -> Sequence[Command]:
 
 def level_of(command: Command) -> int:
     """The lowest feature level that has `command` and all commands in it."""
-    return max(COMMANDS[part[OP]].level for part in with_parts([command]))
+    return max(KEEP_TTL_LEVEL if _keeps_ttl(part) else COMMANDS[part[OP]].level for part in with_parts([command]))
+
+
+def _keeps_ttl(command: Command) -> bool:
+    return command[OP] == "put" and len(command) > PLAIN_PUT_LENGTH and "keep_ttl" in command[OPTIONS]
 
 
 def removes(command: Command) -> bool:

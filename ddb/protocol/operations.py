@@ -132,7 +132,7 @@ def _administer() -> Operation:
 
 _KEYS: Final = {
     "put": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
-        "Set a key to a value.", "KEY VALUE if? lease? ttl?", 'city "New York"'
+        "Set a key to a value.", "KEY VALUE if? lease? ttl? keep_ttl?", 'city "New York"'
     ),
     "get": _read(Who.BY_KEYS).described("Read a key.", "KEY rev? read? max_lag?", "city"),
     "delete": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(

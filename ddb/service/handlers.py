@@ -26,6 +26,7 @@ from ddb.net.http_api import node_routes
 from ddb.net.request_order import Begin, RequestOrder
 from ddb.net.server import Server
 from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.grammar import LEVELS
 from ddb.protocol.help import Help
 from ddb.protocol.messages import Call, CallReply
 from ddb.protocol.operations import OPERATIONS, TOPICS, Action, Ordering
@@ -220,6 +221,7 @@ class NodeService:
         """Reply with this node's name and its clock for deadlines. Start heartbeats if the client asks for them."""
         reply: Request = {"ok": True, "node": self._identity.name, "time": self._wall_ms() / 1000}
         reply["clock"] = self._clock.read_ms()
+        reply["newest_level"] = LEVELS[-1]  # so that a client sends no field that this version would ignore
         if request.get("heartbeats") is True and self._heartbeats.add(responder):
             raft = self._state.raft
             reply |= {

@@ -7,11 +7,11 @@ from functools import partial
 from typing import Any
 
 from ddb import wire
-from ddb.errors import BY_CODE, DdbError, Forbidden, Internal
+from ddb.errors import BY_CODE, BadRequest, DdbError, Forbidden, Internal
 from ddb.net.client_connection import Responder, attempt
 from ddb.net.http_api import ANY_REV
 from ddb.net.loop import Loop
-from ddb.protocol.grammar import Command, unwrapped
+from ddb.protocol.grammar import LEVELS, Command, level_of, unwrapped
 from ddb.protocol.waiter import Waiter
 from ddb.raft import Raft
 from ddb.replica.reads import Reads, Then
@@ -43,15 +43,33 @@ class Writing:
 
     def write(self, request: Request, responder: Responder, user: int = 0) -> None:
         """Handle a write that becomes one log entry, which is every write except `delete_range`."""
-        entry, command = prepare(request, user, self._raft.config.level)
+        level = self._raft.config.level
+        entry, command = prepare(request, user, level)
         if "forward" in request:
             self._forwarding.check(request)
-        if ANY_REV in request and type(request[ANY_REV]) is tuple:
+        if level < LEVELS[-1] and level < level_of(command):
+            self._write_if_upgraded(level_of(command), request, responder, user)
+        elif ANY_REV in request and type(request[ANY_REV]) is tuple:
             self._write_at_any_rev(request, responder, user)
         elif user:
             self._add_if_allowed(entry, command, responder, responder, user)
         else:
             self._writes.add(entry, command, responder, responder.begin_by)
+
+    def _write_if_upgraded(self, level: int, request: Request, responder: Responder, user: int) -> None:
+        """Handle a write that needs a feature `level` that the cluster does not seem to have.
+
+        An older leader would take the write for a malformed one, so this node must refuse it. But it first catches up
+        with the leader, because it may not have heard of an upgrade yet.
+        """
+
+        def write() -> None:
+            if self._raft.config.level < level:
+                raise BadRequest("This write works only after `ddb upgrade`, so nothing was done.")
+            self.write(request, responder, user)
+
+        responder.connection.await_reply(responder)  # later writes must not overtake this one
+        self._reads.confirm(responder, write)
 
     def _write_at_any_rev(self, request: Request, responder: Responder, user: int) -> None:
         """Handle an HTTP write whose `If-Match` lists several revisions, any of which the key may have.

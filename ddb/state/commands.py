@@ -176,7 +176,7 @@ def _put(request: dict[str, Any]) -> Prepared:
         raise BadRequest("A put needs a `value`: any JSON value, null included.")
     value = request["value"]
     data = encode_string(value) if type(value) is str else encode(value)
-    if "if" in request or "lease" in request:
+    if "if" in request or "lease" in request or "keep_ttl" in request:
         options: dict[str, Any] = {}
         conditions = _conditions(request, key)
         if conditions is not None:
@@ -187,6 +187,10 @@ def _put(request: dict[str, Any]) -> Prepared:
             if "lease" in options:
                 raise BadRequest("A key ends with its `lease` or after its `ttl`; give only one of them.")
             options["ttl"] = _ttl_ms(request, "ttl")
+        if _flag(request, "keep_ttl"):
+            if "lease" in options:
+                raise BadRequest("A put sets a `lease`, or keeps the key's end with `keep_ttl`; give only one of them.")
+            options["keep_ttl"] = True
         if options:
             return b'["put",%b,%b,%b]' % (encode_string(key), data, encode(options)), ["put", key, data, options]
     elif "ttl" in request and request["ttl"] is not None:  # the same bytes as above, but quicker
@@ -399,10 +403,7 @@ def _condition(condition: Any, own_key: str | None) -> dict[str, Any]:
 
 def _scan(request: dict[str, Any]) -> dict[str, Any]:
     limit = whole(request, "limit", 1, SCAN_LIMIT_MAX, SCAN_LIMIT)
-    flags = {name: optional(request, name, False) for name in ("reverse", "keys_only")}
-    for name, value in flags.items():
-        if type(value) is not bool:
-            raise BadRequest(f"`{name}` must be true or false, not {_shown(value)}.")
+    flags = {name: _flag(request, name) for name in ("reverse", "keys_only")}
     return {**_range(request), "limit": limit, **flags}
 
 
@@ -480,6 +481,13 @@ def _key(request: dict[str, Any], name: str = "`key`") -> str:
     return str(key)
 
 
+def _flag(request: dict[str, Any], name: str) -> bool:
+    value = optional(request, name, False)
+    if type(value) is not bool:
+        raise BadRequest(f"`{name}` must be true or false, not {_shown(value)}.")
+    return value
+
+
 def _check_key_size(key: Any, name: str, bytes_max: int = KEY_BYTES_MAX) -> None:
     if type(key) is not str:
         raise BadRequest(f"{name} must be a string, not {_shown(key)}.")
@@ -530,6 +538,7 @@ _REFUSED_BY: Final = {
     ),
     "lease": ({"delete", "incr", "batch", "delete_range", "txn"}, "Only a put takes a `lease`."),
     "ttl": ({"batch", "txn"}, "Give the `ttl` to each put or incr inside, not to the whole request."),
+    "keep_ttl": ({"batch", "txn"}, "Give `keep_ttl` to each put inside, not to the whole request."),
     "client": ({"session_open", *_REPEATABLE}, "This op works without `client`; it may be repeated."),
     "seq": ({"session_open", "session_close", *_REPEATABLE}, "This op works without `seq`; it may be repeated."),
 }

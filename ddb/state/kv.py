@@ -328,7 +328,12 @@ class StateMachine:
                 if not self._all_hold(options["if"]):
                     return _not_applied(b"", old)
                 reply = b'{"ok":true,"applied":true,"rev":%d,"version":%d}'
-            ends_ms = self._end_for(options)
+            if old is not None and "keep_ttl" in options:
+                # A lease is an end, too. If the key lost it here, it would stay for ever.
+                ends_ms = old[ENDS]
+                lease = self.leases.of.get(key, 0)
+            else:
+                ends_ms = self._end_for(options)
         data = value if type(value) is bytes else encode_string(value) if type(value) is str else encode(value)
         row = self._store(rev, key, old, data, ends_ms)
         if lease or key in self.leases.of:  # otherwise the end of an old lease would delete the new value

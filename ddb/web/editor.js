@@ -9,6 +9,7 @@ import { $, element, say } from "./page.js";
 import { hint, isJson, keyIn, keyText, valueIn, valueText } from "./values.js";
 import { number } from "./words.js";
 
+const KEEP_TTL_LEVEL = 4; // as in protocol/grammar.py
 const DONE = { put: "saved", delete: "deleted" };
 
 // The key in the editor, as last read or saved; `rev` is 0 if it doesn't exist.
@@ -131,6 +132,8 @@ async function write(op, rev) {
     // Keep the key's lease, or the time that it has left. A put without them would make the key permanent.
     request.lease = reply.leases[0]?.lease;
     request.ttl = now.items[0]?.ttl;
+    // That `ttl` is too long by the time the put arrives. But before `ddb upgrade`, the cluster has no better way.
+    if (request.ttl && (await ask({ op: "status" }, true)).level >= KEEP_TTL_LEVEL) request.keep_ttl = true;
   }
   const reply = await ask(request);
   if (!reply.ok) return tell(reply.message);

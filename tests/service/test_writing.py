@@ -5,7 +5,20 @@ from __future__ import annotations
 from unittest import mock
 
 from ddb.errors import NoLeader, Timeout
-from ddb.service.writing import RangeDelete
+from ddb.service.writing import RangeDelete, Writing
+
+
+def test_a_node_that_has_not_heard_of_the_upgrade_yet_does_not_refuse_a_new_kind_of_write() -> None:
+    raft, writes, reads, other = (mock.Mock() for _ in range(4))
+    raft.config.level = 3
+    Writing(raft, writes, reads, other, other, other).write(
+        {"op": "put", "key": "a", "value": 1, "keep_ttl": True}, other
+    )
+    assert not writes.add.called
+    raft.config.level = 4
+    _, caught_up = reads.confirm.call_args.args
+    caught_up()
+    assert writes.add.call_args.args[0] == b'["put","a",1,{"keep_ttl":true}]'
 
 
 def test_a_range_that_was_deleted_in_part_is_not_said_to_be_as_it_was() -> None:

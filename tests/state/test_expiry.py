@@ -4,7 +4,7 @@ import pytest
 
 from ddb.errors import BadRequest, Forbidden
 from ddb.protocol.codec import encode_batch
-from ddb.protocol.grammar import at_level, has_ttl, timed
+from ddb.protocol.grammar import at_level, has_ttl, is_sure_put, level_of, timed, unwrapped
 from ddb.state.commands import prepare, prepare_read, well_formed
 from ddb.state.history import History, prepare_history
 from ddb.state.rights import Rights
@@ -62,6 +62,70 @@ def test_a_key_ends_just_after_its_time_on_every_route(write):
     assert db.survives(3500)
     assert [item["ttl"] for item in db.read(op="scan", keys_only=True)["items"]] == [0.001]
     assert not db.survives(3501)
+
+
+KEEP = {"op": "put", "key": KEY, "value": ['"\\🦉', 10**30], "keep_ttl": True}
+WRAPPINGS = {
+    "alone": lambda put: put,
+    "if": lambda put: {**put, "if": {"key": "other", "exists": False}},
+    "session": lambda put: {**put, "client": 1, "seq": 1},
+    "batch": lambda put: {"op": "batch", "ops": [put]},
+    "then": lambda put: {"op": "txn", "then": [put]},
+    "else": lambda put: {"op": "txn", "if": {"prefix": "", "count": 7}, "else": [put]},
+}
+
+
+@pytest.mark.parametrize("route", WRAPPINGS)
+@pytest.mark.parametrize("ttl", [None, 60])
+@pytest.mark.parametrize("before", ["expiring", "permanent", "missing"])
+def test_with_keep_ttl_a_key_keeps_its_end_and_only_a_new_one_gets_the_ttl(route, ttl, before):
+    db = Db()
+    db.open()
+    if before != "missing":
+        db.at(1000, **{**PUT, "ttl": 2.5 if before == "expiring" else None})
+    write = WRAPPINGS[route]({**KEEP, "ttl": ttl})
+    entry, command = prepare(write)
+    assert well_formed(entry, decode(b'{"c":%b}' % entry)["c"])
+    assert level_of(command) == 4 and not is_sure_put(unwrapped(command))
+    db.at(2000, **write)
+    item = db.read(op="get", key=KEY)
+    assert item["value"] == KEEP["value"]
+    assert item.get("ttl") == {"expiring": 1.5, "permanent": None, "missing": ttl}[before]
+    db.restore()
+    assert db.survives(3500)
+    assert db.survives(3501) == (before != "expiring")
+
+
+@pytest.mark.parametrize("ttl", [None, 60])
+def test_with_keep_ttl_a_key_keeps_its_lease(ttl):
+    db = Db()
+    lease = db.ask("lease_grant", ttl=60)["lease"]
+    db.ask("put", key=KEY, value=1, lease=lease)
+    assert db.at(1000, **KEEP, ttl=ttl)["version"] == 2
+    assert "ttl" not in db.read(op="get", key=KEY)
+    assert db.ask("lease_revoke", lease=lease)["deleted"] == 1
+
+
+@pytest.mark.parametrize("off", [False, None])
+def test_a_put_that_does_not_keep_is_the_entry_that_older_nodes_know(off):
+    for put in (PUT, {**PUT, "ttl": None}):
+        assert prepare({**put, "keep_ttl": off}) == prepare(put)
+
+
+@pytest.mark.parametrize(
+    "write",
+    [
+        {**KEEP, "lease": 1},
+        {**KEEP, "keep_ttl": 60},
+        {**KEEP, "keep_ttl": "false"},
+        {"op": "batch", "ops": [PUT], "keep_ttl": True},
+        {"op": "txn", "then": [PUT], "keep_ttl": True},
+        {"op": "txn", "then": [{**PUT, "KEEPTTL": True}]},
+    ],
+)
+def test_a_wrong_use_of_keep_ttl_is_refused(write):
+    with pytest.raises(BadRequest, match="`keep_ttl`"):
+        prepare(write)
 
 
 def test_the_fast_path_of_a_put_does_what_the_slow_one_does():

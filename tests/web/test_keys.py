@@ -35,6 +35,7 @@ window.fetch = async (address, options) => {
   const { op, key } = JSON.parse(options?.body ?? "{}");
   if (op && net.fails) return Response.json({ ok: false, error: "no_leader", message: "No leader." });
   const response = await load(address, options);
+  if (op === "put") net.put = options.body;
   if (op === "get") {
     net.got.push(key);
     const transform = (piece, out) => ((net.bytes += piece.length), out.enqueue(piece));
@@ -359,6 +360,7 @@ def test_an_edited_key_keeps_its_time(db: Client, page: Page) -> None:
     page.click("#editor .main")
     page.wait_text("#past", "+ 2")
     assert db.get("code").ttl_s == pytest.approx(3600, abs=120)
+    assert page.run("JSON.parse(net.put).keep_ttl")
 
 
 def test_an_edited_key_keeps_its_lease_and_is_followed_from_another_folder(db: Client, page: Page) -> None:

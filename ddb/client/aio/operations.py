@@ -72,15 +72,18 @@ class Operations(Dictionary):
         if_: Conditions | None = None,
         lease: int | HasId | None = None,
         ttl_s: float | None = None,
+        keep_ttl: bool = False,
         repeat: bool = False,
         timeout_s: float | None = None,
     ) -> PutResult:
         """Set `key` to `value`, if all conditions of `if_` hold. The result is true if they did.
 
         `key` is a string of 1 to 4,096 bytes, and `value` any JSON value, or bytes. The key is deleted after `ttl_s`
-        seconds, or when its `lease` ends. With neither, the key is permanent, even if it had one of them before. Pass
-        `repeat=True` if applying the put twice is harmless. The client then retries it until it is answered. To retry a
-        put with `if_`, use a `session` instead.
+        seconds, or when its `lease` ends. With neither, the key is permanent, even if it had one of them before. With
+        `keep_ttl`, a key that exists keeps its time or its lease, and `ttl_s` counts only for a new key.
+
+        Pass `repeat=True` if applying the put twice is harmless. The client then retries it until it is answered. To
+        retry a put with `if_`, use a `session` instead.
 
         >>> (await db.put("city", "Oslo")).version
         1
@@ -89,7 +92,7 @@ class Operations(Dictionary):
         it is not Bonn
         """
         _check_repeat(repeat, if_)
-        request = requests.put(key, value, if_, lease, ttl_s)
+        request = requests.put(key, value, if_, lease, ttl_s, keep_ttl)
         return await self._ask(request, results.put_result, timeout_s, None, repeat)
 
     @overload

@@ -340,6 +340,7 @@ class _Claim(NamedTuple):
     token: int
 
 
+@explains_keywords
 class Task:
     """An item of a queue on which this program works. Made by `Queue.take`."""
 
@@ -379,10 +380,19 @@ class Task:
         item, lease, _ = self._claim
         return {"key": self._queue._claim(item), "value": lease.id}
 
-    def put(self, key: str, value: Any, *, lease: int | HasId | None = None) -> None:
-        """Set `key` at the end of the block, in the transaction that removes the item. Raises BadRequest or TooLarge
-        at once if `value` can't be stored."""
-        self._writes.add({"op": "put", "key": key, "value": value, **requests.leased(lease)})
+    def put(
+        self,
+        key: str,
+        value: Any,
+        *,
+        lease: int | HasId | None = None,
+        ttl_s: float | None = None,
+        keep_ttl: bool = False,
+    ) -> None:
+        """Set `key` at the end of the block, in the transaction that removes the item. `lease`, `ttl_s` and `keep_ttl`
+        work as in the client's `put`. Raises BadRequest or TooLarge at once if `value` can't be stored."""
+        end = requests.leased(lease) | requests.expiring(ttl_s, keep_ttl)
+        self._writes.add({"op": "put", "key": key, "value": value, **end})
 
     def delete(self, key: str) -> None:
         """Delete `key` at the end of the block, in the transaction that removes the item."""

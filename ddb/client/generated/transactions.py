@@ -88,8 +88,9 @@ class Pipeline:
         if_: Conditions | None = None,
         lease: int | HasId | None = None,
         ttl_s: float | None = None,
+        keep_ttl: bool = False,
     ) -> Later[PutResult]:
-        return self._add(requests.put(key, value, if_, lease, ttl_s), results.put_result)
+        return self._add(requests.put(key, value, if_, lease, ttl_s, keep_ttl), results.put_result)
 
     def get(self, key: str) -> Later[Item | None]:
         return self._add(requests.get(key), results.found_item)
@@ -222,14 +223,21 @@ class Attempt(Subscripts):
                 yield key, self._values[key]
 
     def put(
-        self, key: str, value: Any, *, lease: int | HasId | None = None, ttl_s: float | None = None, anew: bool = False
+        self,
+        key: str,
+        value: Any,
+        *,
+        lease: int | HasId | None = None,
+        ttl_s: float | None = None,
+        keep_ttl: bool = False,
+        anew: bool = False,
     ) -> None:
-        """Set `key` when the block ends. `lease` and `ttl_s` work as in the client's `put`. The value is checked and
-        copied now.
+        """Set `key` when the block ends. `lease`, `ttl_s` and `keep_ttl` work as in the client's `put`. The value is
+        checked and copied now.
 
         Only the last write to a key is sent, so a `delete` followed by a `put` counts as just the `put`. With `anew`,
         the key is deleted and created again. Its `created` and `version` then start over, and watchers see both
-        changes.
+        changes. `keep_ttl` keeps the end that an earlier `put` in this block gave, and none after a `delete`.
 
         >>> for attempt in db.transaction():
         ...     with attempt as tx:
@@ -237,7 +245,8 @@ class Attempt(Subscripts):
         ...         tx.get("city"), db.get("city")
         ('Oslo', None)
         """
-        self._write({"op": "put", "key": key, "value": value, **requests.leased(lease), **requests.expiring(ttl_s)})
+        end = requests.leased(lease) | requests.expiring(ttl_s, keep_ttl)
+        self._write({"op": "put", "key": key, "value": value, **end}, anew)
         if anew:
             self._anew[key] = {"op": "delete", "key": key}
 
@@ -309,10 +318,17 @@ class Attempt(Subscripts):
             error.args = (error.message,)
             raise
 
-    def _write(self, request: dict[str, Any]) -> None:
+    def _write(self, request: dict[str, Any], anew: bool = False) -> None:
         if self.committed is not None:
             raise BadRequest("This transaction has ended; write within its block.")
         write = deferred.checked_write(request)
+        earlier = self._writes.get(write["key"])
+        if earlier is not None and "keep_ttl" in write and not anew:
+            # The earlier write is never sent, so the cluster would keep the end that the key had before that write.
+            if earlier["op"] == "put":
+                write = {**earlier, "value": write["value"]}
+            else:
+                del write["keep_ttl"]
         self._writes[write["key"]] = write
         self._values[write["key"]] = write.get("value", MISSING)
 

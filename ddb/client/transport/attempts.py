@@ -20,6 +20,7 @@ from ddb.client.transport.call_state import ANSWER_S, CallState
 from ddb.client.transport.steps import (
     Exchange,
 )
+from ddb.protocol.grammar import EXPIRY_LEVEL, KEEP_TTL_LEVEL
 
 # The timeout of a pipeline's attempt grows by this much for each request after the first.
 PER_EXTRA_CALL_S: Final = 0.002
@@ -70,20 +71,22 @@ def next_attempt(address: str, calls: Sequence[CallState]) -> Exchange:
         expiry.fields = b',"timeout_max":%r' % _server_timeout_s(left_s)
     for call in writes:
         call.expiry = expiry
-        expiry.has_ttl = expiry.has_ttl or _has_ttl(call.request)
+        expiry.level = max(expiry.level, _level_for(call.request))
     return Exchange(
         address, payloads, deadline_at, first.deadline_at, check_cluster, silence_s, patience_s, False, expiry
     )
 
 
-def _has_ttl(request: Any) -> bool:
-    """Whether `request`, or an operation in it, gives a key a time to live. It need not be well formed."""
+def _level_for(request: Any) -> int:
+    """The feature level that has the fields of `request` and of the operations in it. It need not be well formed."""
     if not isinstance(request, dict):
-        return False
+        return 1
+    if request.get("keep_ttl"):
+        return KEEP_TTL_LEVEL
     if request.get("op") in ("put", "incr"):
-        return request.get("ttl") is not None
+        return 1 if request.get("ttl") is None else EXPIRY_LEVEL
     parts = (request.get("ops"), request.get("then"), request.get("else"))
-    return any(any(map(_has_ttl, part)) for part in parts if isinstance(part, list | tuple))
+    return max((_level_for(one) for part in parts if isinstance(part, list | tuple) for one in part), default=1)
 
 
 def _encoded(calls: Sequence[CallState], timeout_s: float, left_s: float) -> list[bytes]:

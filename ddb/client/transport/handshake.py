@@ -2,7 +2,8 @@
 
 - `auth` says who the client is, if it has a token.
 - `ping` asks for heartbeats, which tell a busy node from a silent one (docs/protocol.md, "Heartbeats"). Its reply shows
-  the node's clock, for the deadlines of writes (deadlines.py), and how long a round trip takes.
+  the node's clock, for the deadlines of writes (deadlines.py), its newest feature level, and how long a round trip
+  takes.
 - `status` shows which cluster the node belongs to. It is sent only if the user did not give the address (servers.py).
 
 Each connection has its own handshake, because one address may lead to several nodes. A node of 5.1.0 does not report
@@ -21,12 +22,15 @@ from ddb.client.transport.deadlines import Expiry
 from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import Answer, Failed, decoded, error_of, unconnected
 from ddb.errors import BadRequest, Overloaded, Unauthorized
+from ddb.protocol.grammar import EXPIRY_LEVEL, KEEP_TTL_LEVEL
 
 PING: Final = wire.encode({"op": "ping", "heartbeats": True})
 WHICH_CLUSTER: Final = wire.encode({"op": "status"})  # nodes of every version answer this, to every user
 UNKNOWN: Final = object()
 READING_FRESH_S: Final = 30.0  # after this long the node's clock is read again, because clocks drift apart
 SLOWEST_MS_PER_S: Final = 999  # the client assumes that a node's clock runs at most 0.1% slower than its own
+FEATURES: Final = {EXPIRY_LEVEL: ("keys with a `ttl`", "5.2.0"), KEEP_TTL_LEVEL: ("`keep_ttl`", "5.3.0")}
+"""For each feature level that a write may need: what an older node lacks, and the release that has it."""
 
 
 class Handshake:
@@ -37,6 +41,7 @@ class Handshake:
         self._cluster = cluster
         self._address = address
         self._cluster_id: object = UNKNOWN
+        self._newest_level = 1
         self._clock_ms: int | None = None
         self._read_at = 0.0  # when the node's time `_clock_ms` arrived, on the client's clock
         self._unanswered = [PING]
@@ -86,6 +91,8 @@ class Handshake:
         if type(reply.get("clock")) is int:
             self._clock_ms = reply["clock"]
             self._read_at = now
+            level = reply.get("newest_level")
+            self._newest_level = level if type(level) is int else EXPIRY_LEVEL  # 5.2.0 shows only its clock
 
     def _read_status(self, reply: Any, is_ok: bool) -> object:
         """Check the reply to `status`. Returns the cluster's id, or the node's own id if it has not joined a cluster
@@ -107,13 +114,14 @@ class Handshake:
         The node read its clock some time before the reading arrived here. So the deadline passes at the node a little
         before `expiry.at`, and never after it. A client that waits until `expiry.at` is therefore safe.
 
-        Raises BadRequest if a write has a `ttl` and the node reports no clock. Such a node is older than 5.2.0, and
-        would store the key for ever.
+        Raises BadRequest if the node is too old for a write's `ttl` or `keep_ttl`. It would ignore that field, and
+        store the key for ever.
         """
-        if expiry is not None and expiry.has_ttl and self._clock_ms is None:
+        if expiry is not None and expiry.level > self._newest_level:
+            feature, release = FEATURES[expiry.level]
             raise BadRequest(
-                f"The node at {self._address} is too old for keys with a `ttl`, so nothing was done. Start all nodes "
-                "with ddb 5.2.0 or later, and run `ddb upgrade`."
+                f"The node at {self._address} is too old for {feature}, so nothing was done. Start all nodes "
+                f"with ddb {release} or later, and run `ddb upgrade`."
             )
         if expiry is None or self._clock_ms is None:
             return payloads

@@ -56,6 +56,7 @@ _READING: Final = (
     Argument("VALUE", "the value; - and @FILE work here too. Write @@ for a leading @"),
     *_TYPE,
     Argument("--ttl TIME", "delete the key after this time: seconds, or 5m, 2h, 7d", duration),
+    Argument("--keep-ttl", "a key that exists keeps its time or lease; --ttl is then only for a new key"),
     Argument("--lease ID", "delete the key when this lease ends", positive),
     *_CONDITIONS,
     examples=(
@@ -79,6 +80,8 @@ def put(client: Sender, args: argparse.Namespace) -> int:
         request["lease"] = args.lease
     if args.ttl is not None:
         request["ttl"] = args.ttl
+    if args.keep_ttl:
+        request["keep_ttl"] = True
     try:
         reply = client.call(request)
     except TooLarge as error:
