@@ -111,6 +111,9 @@ class Checkpoint:
             closing(sqlite_snapshot.connect(file.disk, file.path)) as connection,
         ):
             connection.execute(f"PRAGMA cache_size=-{WRITER_CACHE_KIB}")
+            # SQLite saves each page that an INSERT of many rows changes, in case that statement fails. In a temporary
+            # file, that would be more writing than the checkpoint itself.
+            connection.execute("PRAGMA temp_store=MEMORY")
             # First move SQLite's write-ahead log into the database. On a full disk this raises, which keeps the
             # write-ahead log from growing further.
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
