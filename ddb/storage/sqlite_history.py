@@ -12,8 +12,8 @@ the user and the replaced row of each change (sqlite_replaced.py).
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from itertools import islice
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
@@ -45,6 +45,8 @@ OLDEST_BYTES: Final = (
 ORIGIN_STEP: Final = 1 << 42
 CHANGE_BYTES: Final = 50  # the estimated size of one change in the file, besides its key and value
 WRITTEN_AT_ONCE: Final = 512
+# Python holds its global lock while it copies the values of a statement to SQLite, so large ones go a few at a time.
+WRITTEN_BYTES_AT_ONCE: Final = 512 << 10
 READ_AT_ONCE: Final = 50
 
 
@@ -132,14 +134,13 @@ def write(connection: sqlite3.Connection, format: int, extract: Extract, before:
             before = Kept(origin=floor)
     records = (record for page in extract.pages for record in page.records if record[RECORD_REV] > floor)
     id = 0
-    while some := list(islice(records, WRITTEN_AT_ONCE)):
+    for some in _in_statements(records):
         fields: list[Any] = []
         replaced: list[Any] = []
-        for record in some:
+        for record, size in some:
             rev, key, row, client, term, at_ms, user, old, old_end = record
             id = max(id + 1, before.first_id(rev))
             value, _, created, version, _, ends_ms = row or (None, 0, 0, 0, 0, 0)
-            size = CHANGE_BYTES + len(key) + len(value or b"") + (0 if old is None else len(old[VALUE]))
             crc = _checksum(id, record)
             fields += (id, key, created, version, client, term, at_ms, size, crc, value, ends_ms)
             replaced += sqlite_replaced.fields_of(id, crc, user, old, old_end)
@@ -160,6 +161,23 @@ def write(connection: sqlite3.Connection, format: int, extract: Extract, before:
         floor = before.origin + (surplus >> CHANGE_BITS)
         _drop_below(connection, before.first_id(floor + 1), totals)
     return Kept(floor, totals.count, totals.sum, before.origin)
+
+
+def _in_statements(records: Iterable[Record]) -> Iterator[list[tuple[Record, int]]]:
+    """Divide `records` into lists for one statement each. Each record comes with its size in the file."""
+    some = []
+    total = 0
+    for record in records:
+        _, key, row, _, _, _, _, old, _ = record
+        size = CHANGE_BYTES + len(key) + (len(row[VALUE]) if row else 0) + (len(old[VALUE]) if old else 0)
+        some.append((record, size))
+        total += size
+        if len(some) == WRITTEN_AT_ONCE or total >= WRITTEN_BYTES_AT_ONCE:
+            yield some
+            some = []
+            total = 0
+    if some:
+        yield some
 
 
 def _drop_below(connection: sqlite3.Connection, id: int, totals: _Totals) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import sqlite3
 from contextlib import closing
+from unittest import mock
 
 import pytest
 
@@ -70,3 +71,13 @@ def test_a_checkpoint_passes_over_a_full_history_at_most_once(connection, floor,
     one_pass = steps(connection, lambda: connection.execute(TOTALS).fetchone())
     extract = Extract([page(501, 20)], floor, bytes_max, 20_000)
     assert steps(connection, lambda: write(connection, extract, kept, 500)) < passes * one_pass
+
+
+def test_no_statement_copies_megabytes_of_values(connection, monkeypatch):
+    """Python holds its global lock meanwhile, so the event loop would stand still."""
+    insert = mock.Mock(wraps=sqlite_history.insert_with_ends)
+    monkeypatch.setattr(sqlite_history, "insert_with_ends", insert)
+    pages = [page(rev, 1, b"1" * (64 << 10)) for rev in range(1, 101)]
+    assert write(connection, Extract(pages, 0, 64 << 20), Kept(), 0).change_count == 100
+    copied = [sum(len(field) for field in call.args[-1] if type(field) is bytes) for call in insert.call_args_list]
+    assert max(copied) < 1 << 20
