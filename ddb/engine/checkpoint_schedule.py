@@ -28,13 +28,14 @@ LOG_BYTES_PER_FILE_BYTE: Final = 4
 # The checkpoint of a large file is postponed only until changed rows take this share of the store's memory. The rest is
 # for the store's headers, and for rows that change during the checkpoint.
 CHANGED_SHARE: Final = 9 / 16
-# A checkpoint is due once this many keys were deleted since the last one began, because scans must skip deleted keys as
-# long as they are in the file.
-REMOVED_DUE: Final = 10_000
+# A checkpoint is due once this many keys were deleted since the last one began, because they take space, and counts
+# must pass them, as long as they are in the file.
+REMOVED_DUE: Final = 50_000
 # With less than NEARLY_FULL_BYTES free, this many deleted keys already make a checkpoint due, because the checkpoint
 # needs a page or two of disk space for each deletion.
 REMOVED_DUE_FULL: Final = 1_500
 NEARLY_FULL_BYTES: Final = 256 << 20
+REMOVAL_BYTES: Final = 16 << 10  # a disk also counts as nearly full with less than this free for each deleted key
 # A lull makes a checkpoint due if a start would replay this many entries or changed keys, or this many bytes of log.
 # Fractions of the two add up.
 LULL_ENTRIES: Final = 5_000
@@ -108,7 +109,7 @@ class CheckpointSchedule:
         """Whether a checkpoint of the state at `applied` should begin."""
         store = self._store
         policy = self._policy
-        if self._is_overdue or len(store.changed.removed) >= REMOVED_DUE or self.has_much_to_remove:
+        if self._is_overdue or len(store.changed.removed) >= REMOVED_DUE or has_much_to_remove(store):
             return True
         if self._lull_s >= self._turn * LULL_S:
             return True
@@ -135,11 +136,10 @@ class CheckpointSchedule:
         voters = self._raft.config.voters
         return (voters.index(self._raft.id) + 1) / len(voters) if self._raft.id in voters else 1.0
 
-    @property
-    def has_much_to_remove(self) -> bool:
-        """Whether the disk is nearly full, and so many keys were deleted that a later checkpoint might not fit."""
-        store = self._store
-        return (
-            len(store.changed.removed) >= REMOVED_DUE_FULL
-            and store.disk.free_bytes(store.path.parent) < NEARLY_FULL_BYTES
-        )
+
+def has_much_to_remove(store: Store) -> bool:
+    """Whether the disk is nearly full, and so many keys were deleted that a later checkpoint might not fit."""
+    removed = len(store.changed.removed)
+    if removed < REMOVED_DUE_FULL:
+        return False
+    return store.disk.free_bytes(store.path.parent) < max(NEARLY_FULL_BYTES, removed * REMOVAL_BYTES)

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb.config import CheckpointPolicy
-from ddb.engine.checkpoint_schedule import CheckpointSchedule
+from ddb.engine.checkpoint_schedule import CheckpointSchedule, has_much_to_remove
 from ddb.engine.log_retention import LogRetention
 from ddb.errors import CorruptStore, Overloaded, ReadOnly, StartupError, invariant
 from ddb.protocol.codec import begins_cluster
@@ -46,7 +46,7 @@ FREE_EVERY_S: Final = 1.0  # how often a node with a full disk tries to free spa
 HOLD_PERIOD_S: Final = 0.05
 # Keys that are deleted while a checkpoint runs, or after one has failed, wait in memory for the next checkpoint. If
 # more than this many are waiting, the leader slows writes down. At twice as many, it pauses them (`holds_writes`).
-REMOVED_HELD: Final = 20_000
+REMOVED_HELD: Final = 100_000
 
 Done = Callable[[Any, Exception | None], None]
 Background = Callable[[Callable[[], Any], Done], None]
@@ -142,7 +142,7 @@ class Checkpoints:
         not fit. If that checkpoint fails anyway, writes resume: once most keys are deleted, the rest fits into a small
         new file.
         """
-        if self._schedule.has_much_to_remove and not (self.lacks_space or self.failure):
+        if has_much_to_remove(self._store) and not (self.lacks_space or self.failure):
             return True
         if not self._is_behind:
             return False

@@ -20,6 +20,7 @@ from functools import cache
 from itertools import islice
 from typing import Final
 
+from ddb.engine.checkpoint_schedule import has_much_to_remove
 from ddb.engine.checkpoints import REMOVED_HELD
 from ddb.engine.overdue_keys import FEW_KEYS, GRACE_MS, is_overdue, overdue_keys
 from ddb.errors import CorruptStore, NoLeader, Overloaded
@@ -39,6 +40,7 @@ LOOK_EVERY_S: Final = 0.1  # how often the leader looks for keys whose time is o
 LOG_EVERY_MS: Final = 1000  # how often it logs the clock, and so how much time a restart can lose
 BEHIND_MS: Final = GRACE_MS // 2  # the deletions are behind if a full entry leaves keys that are overdue by this much
 NEW_KEYS_SHARE: Final = 0.75  # then this many keys may get a `ttl` for each one that is deleted
+REMOVED_MAX: Final = REMOVED_HELD * 9 // 10  # this leaves room for the deletions of clients
 
 
 class KeyExpiry:
@@ -85,7 +87,8 @@ class KeyExpiry:
         if not replica.clock.may_log or state.corrupt or replica.raft.transfer_to is not None:
             return False
         # Too many deletions that wait for a checkpoint make the leader hold back all writes. So wait for it instead.
-        is_behind = self._store.checkpointing and 2 * len(self._store.changed.removed) > REMOVED_HELD
+        store = self._store
+        is_behind = store.checkpointing and (len(store.changed.removed) > REMOVED_MAX or has_much_to_remove(store))
         is_under_way = self._proposed > (replica.raft.term, replica.machine.applied)
         return not (is_behind or is_under_way or state.space_for_writes is FreeSpace.NOTHING)
 

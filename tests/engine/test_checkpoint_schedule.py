@@ -7,6 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from ddb.config import MIB, CheckpointPolicy, node_settings
+from ddb.engine import checkpoint_schedule
 from ddb.engine.checkpoint_schedule import CheckpointSchedule
 from ddb.protocol.messages import Batch
 from ddb.storage.memtable import Memtable
@@ -125,3 +126,13 @@ def test_a_short_replay_is_not_worth_a_checkpoint():
 
 def test_the_time_for_which_a_process_was_suspended_is_no_lull():
     assert lull_s(5000, tick_s=40) is None
+
+
+@pytest.mark.parametrize(("free_mib", "removed"), [(200, 1500), (400, 25_601)])
+def test_deletions_are_written_while_their_checkpoint_still_fits_on_the_disk(free_mib, removed):
+    disk = SimpleNamespace(free_bytes=lambda path: free_mib * MIB)
+    store = SimpleNamespace(disk=disk, path=SimpleNamespace(parent=None), changed=Memtable())
+    store.changed.removed.update(map(str, range(1, removed)))
+    assert not checkpoint_schedule.has_much_to_remove(store)
+    store.changed.removed.add("0")
+    assert checkpoint_schedule.has_much_to_remove(store)

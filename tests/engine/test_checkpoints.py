@@ -15,6 +15,7 @@ from ddb.config import CheckpointPolicy
 from ddb.engine import checkpoint_schedule, checkpoints
 from ddb.engine.checkpoints import HOLD_PERIOD_S
 from ddb.engine.disk_space import DiskSpace
+from ddb.engine.key_expiry import KeyExpiry
 from ddb.errors import Overloaded, ReadOnly
 from ddb.protocol.codec import encode_batch, encode_config
 from ddb.protocol.messages import Configuration, FreeSpace
@@ -363,4 +364,27 @@ def test_after_a_quiet_minute_a_start_has_nothing_to_replay(disk: SimDisk) -> No
         leader.checkpoints.tick(now)
         replayed.append(leader.machine.applied - leader.store.meta.applied)
     assert (replayed[5], replayed[-1]) == (5000, 0)
+    leader.close()
+
+
+@pytest.mark.parametrize(("room_bytes", "ended"), [(None, 15_000), (200 << 20, 2000)], ids=["roomy", "nearly full"])
+def test_keys_go_on_ending_during_a_checkpoint_unless_the_next_one_might_not_fit(disk, room_bytes, ended):
+    leader = StoringMember(disk, lambda work, done: None)
+
+    def propose(entries, commands, at_ms):
+        batch = encode_batch(leader.machine.applied + 1, 3, at_ms, entries, commands)
+        leader.machine.apply_batch(batch)
+        return batch
+
+    leader.replica.raft.configure_mock(propose=propose, term=3, transfer_to=None)
+    leader.replica.clock.read_ms = lambda: 10_000
+    puts = [["put", f"k{number}", b"1", {"ttl": 1}] for number in range(15_000)]
+    propose([b""] * 2, [["expire", 1, []], ["batch", puts]], 0)
+    leader.checkpoints.checkpoint(None, 0.0)
+    disk.room_bytes = room_bytes
+    expiry = KeyExpiry(leader.replica, leader.store, lambda: 0)
+    for now in range(20):
+        expiry.tick(now)
+    assert len(leader.store.changed.removed) == ended
+    assert leader.checkpoints.holds_writes(0.0) is (room_bytes is not None)
     leader.close()
