@@ -26,6 +26,7 @@ from ddb.net.client_connection import Responder
 from ddb.net.streams import STREAM_BYTES_MAX, Event, Stream
 from ddb.protocol.grammar import Command
 from ddb.replica.replica import Replica
+from ddb.service.history_index import HistoryIndex
 from ddb.state.commands import prefix_end
 from ddb.state.history import History, Page, Record, event, first_revision, key_range
 
@@ -36,7 +37,7 @@ log = logging.getLogger(__name__)
 DELIVERY_S: Final = 0.05
 # This many reads of the history are cached, for other watchers of the same keys that catch up from the same revision.
 CACHED_READS_MAX: Final = 16
-# A watcher that catches up scans about this many changes of the history, and then lets the event loop serve others.
+# A watcher that catches up passes about this many changes of the history, and then lets the event loop serve others.
 CHANGES_A_TURN: Final = 2000
 # The interval between progress events. Together with the delay from ROUND_TICKS, it stays below the 5 s that
 # docs/protocol-watches.md promises.
@@ -62,11 +63,12 @@ class WatchRequest:
     @property
     def command(self) -> Command:
         """This watch as a command, which is the form in which state/rights.py checks a user's rights."""
-        return ["watch", {"start": self.name, "end": prefix_end(self.name) if self.is_prefix else self.name + "\0"}]
+        return ["watch", {"start": self.name, "end": self.end}]
 
-    def includes(self, key: str) -> bool:
-        """Whether this watch covers `key`."""
-        return key.startswith(self.name) if self.is_prefix else key == self.name
+    @property
+    def end(self) -> str | None:
+        """The end of the range of the watched keys, which starts at `name`."""
+        return prefix_end(self.name) if self.is_prefix else self.name + "\0"
 
 
 def prepare_watch(request: dict[str, Any]) -> WatchRequest:
@@ -157,6 +159,7 @@ class Watchers:
         self._pages: list[Page] = []  # the changes of batches that were applied but not yet sent to watchers
         # Recent results of `_read_history`, by (name, is_prefix, revision seen, revision applied).
         self._cached_reads: dict[tuple[str, bool, int, int], tuple[list[Event], int]] = {}
+        self._history_index = HistoryIndex(history, CHANGES_A_TURN)
         self._leaving = False
 
     @property
@@ -211,6 +214,7 @@ class Watchers:
             self._index.remove(watcher, watcher.wanted.name, watcher.wanted.is_prefix)
             if not self._index:
                 self._history.on_page = None
+                self._history_index.clear()  # a node without watchers may stop ticking
                 self._pages.clear()
 
     def _drop(self, watcher: Watcher, error: DdbError) -> None:
@@ -329,20 +333,25 @@ class Watchers:
         are complete. It never stops in the middle of a revision."""
         events: list[Event] = []
         size = 0
-        for scanned, record in enumerate(self._history.records(seen)):
-            rev, key, *_ = record
-            if rev != seen and (scanned >= CHANGES_A_TURN or size >= STREAM_BYTES_MAX):
-                return events, seen
-            seen = rev
-            if wanted.includes(key):
+        passed = 0
+        while seen < self._applied and passed < CHANGES_A_TURN and size < STREAM_BYTES_MAX:
+            stretch = self._history_index.stretch_after(seen, self._applied, self._now())
+            passed += stretch.count_after(seen)
+            for record in stretch.find(seen, wanted.name, wanted.end):
+                rev, *_ = record
+                if rev != seen and size >= STREAM_BYTES_MAX:
+                    return events, seen
+                seen = rev
                 events.append(self._event(record))
                 size += len(events[-1].body)
-        return events, max(seen, self._applied)
+            seen = stretch.upto
+        return events, seen
 
     def _on_reset(self, sent_rev: int) -> None:
         """Prepare for a snapshot that replaces the history. The old history ends at `sent_rev`, and watchers continue
         from there in the new one. If that does not reach back so far, `_catch_up` ends them with an error."""
         self._cached_reads.clear()
+        self._history_index.clear()
         self.turn()
         self._stop_live(sent_rev)
 
@@ -350,6 +359,7 @@ class Watchers:
         """Send the progress events that are due. They tell a client that its watch still works, even if no key
         changes."""
         self._cached_reads.clear()
+        self._history_index.free_unused(now)
         if not self._usual and not self._quick:
             return
         self.turn()  # send pending changes first, or a progress event would overtake them

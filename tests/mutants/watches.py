@@ -127,9 +127,9 @@ WATCHES: list[Mutant] = [
     mutant(
         "a revision is split at the end of a turn",
         "a watcher misses the changes of a revision that did not fit into its turn",
-        WATCHERS + "_read_history",
-        "if rev != seen and (scanned >= CHANGES_A_TURN or size >= STREAM_BYTES_MAX):",
-        "if scanned >= CHANGES_A_TURN or size >= STREAM_BYTES_MAX:",
+        "ddb.service.history_index:HistoryIndex._read",
+        "if rev != upto and (",
+        "if (",
         claim=IN_WATCHERS + "test_a_turn_never_ends_within_a_revision",
     ),
     mutant(

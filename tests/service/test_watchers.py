@@ -16,7 +16,7 @@ from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, DdbError, NoLeader, ShuttingDown
 from ddb.net import streams
 from ddb.net.streams import Event, Stream, as_frame, as_line, as_sse
-from ddb.service import watchers
+from ddb.service import history_index, watchers
 from ddb.service.watchers import DELIVERY_S, PROGRESS_S, Watchers, WatchIndex
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
@@ -452,7 +452,64 @@ def test_a_long_history_is_read_a_little_in_each_turn(monkeypatch: pytest.Monkey
     assert turns == 10 and changes(responder) == node.wanted(0, key="a")
 
 
+@pytest.mark.parametrize("spread", [1, 1000])
+def test_watchers_of_different_keys_share_the_reading_of_the_history(spread, monkeypatch) -> None:
+    monkeypatch.setattr(watchers, "CHANGES_A_TURN", 100)
+    node = Node()
+    node.apply(*[put(f"k{i % 200}", i) for i in range(1000)])
+    read = []
+    records = node.history.records
+    node.history.records = lambda after: (read.append(record) or record for record in records(after))
+    chance = random.Random(1)
+    for i in range(200):
+        seen = chance.randrange(spread)
+        responder = node.watch(key=f"k{i}", **{"from": seen + 1})
+        responder.connection.drain()
+        assert changes(responder) == node.wanted(seen, key=f"k{i}")
+        node.now += 0.025
+        node.watching.tick(node.now)
+    assert len(read) < 3000
+
+
+@pytest.mark.parametrize("reason", ["time", "snapshot", "no watcher"])
+def test_the_index_of_the_history_is_bounded_and_is_freed(reason, monkeypatch) -> None:
+    monkeypatch.setattr(history_index, "STRETCH_BYTES_MAX", 100)
+    node = Node()
+    node.apply(*[put(f"k{i}", "v" * 100) for i in range(100)])
+    responder = node.watch(key="a", **{"from": 1})
+    responder.connection.drain()
+    stretches = node.watching._history_index._stretches
+    assert [stretch.count_after(0) for stretch in stretches] == [1] * history_index.STRETCHES_MAX
+    if reason == "time":
+        node.watching.tick(history_index.UNUSED_S)
+    elif reason == "snapshot":
+        node.history.reset(100, 100)
+    else:
+        responder.connection.on_close()
+    assert not stretches
+
+
 # --------------------------------------------------------------- all at random
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_watchers_that_share_stretches_each_get_their_own_changes(seed, monkeypatch) -> None:
+    chance = random.Random(seed)
+    monkeypatch.setattr(watchers, "STREAM_BYTES_MAX", chance.choice([60, 600]))
+    monkeypatch.setattr(watchers, "CHANGES_A_TURN", chance.randint(1, 20))
+    monkeypatch.setattr(history_index, "STRETCHES_MAX", chance.choice([2, 64]))
+    keys = [*NAMES[1:], '"\\', "😀", "\U0010ffff"]
+    script = []
+    for rev in range(1, 30):
+        writes = [chance.choice([put(key, 10**30 + rev), delete(key)]) for key in chance.sample(keys, 4)]
+        script += [
+            ("apply", [both(*writes)]),
+            ("watch", chance.random() < 0.7, chance.choice(["", *keys]), chance.randint(1, rev + 2)),
+            ("drain", chance.randrange(30), chance.choice([None, 1])),
+            *chance.choices([("turn",), ("tick", 0.4), ("reset",)], [20, 20, 1]),
+        ]
+    play(script, Node(CheckpointPolicy(retain_entries=20)))
+
 
 names = st.sampled_from([*KEYS, "", "abcd"])
 script_steps = st.one_of(
