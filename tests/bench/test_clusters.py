@@ -29,6 +29,7 @@ BRIEF = ["--warm-up", "0", "--keys", "100"]
             ("growth", ["--only", "values", "--values", "16"], ["| values  | 16 | get |"]),
             ("replicated", ["--writers", "2", "--entries", "10", "--rounds", "1"], ["| calls/s |", "| 2  "]),
             ("expiry", ["--rounds", "1", "--many-keys", "3000", *BRIEF], ["clients: 64", "on disk", "300 keys end"]),
+            ("costs", ["--keys", "300", "--items", "40", "--watchers", "5"], ["| scan of ten", "5 watchers resume"]),
             ("profile", ["--clients", "4", *BRIEF], ["µs a request", "| all"]),
         ]
     ),
