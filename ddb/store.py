@@ -53,8 +53,9 @@ PREFETCHED_AT_ONCE: Final = 512
 HEADERS_PART: Final = 4  # the header cache may take 1/4 of the store's memory budget
 PREFETCHED_PART: Final = 4  # `prefetch` stops once the values that it read exceed 1/4 of the memory budget
 # A scan reads its range in sections. The first has this many changed keys, and later ones grow up to the maximum.
-SECTION_KEYS_MIN: Final = 16
-SECTION_KEYS_MAX: Final = 512
+SECTION_KEYS_MIN: Final = 64
+SECTION_KEYS_MAX: Final = 1024
+SECTION_KEYS_PER_ROW: Final = 16  # a section may have this many changed keys for each row that the last one yielded
 REPLAY_PAUSE_FACTOR: Final = 200  # a worker pauses this many times as long while the node replays its log
 
 
@@ -244,8 +245,14 @@ class Store:
             if not found and high is not None:
                 self._gaps.add(low, high)
             # Each section costs a query, so they grow. But among few live keys, only short sections find the gaps.
-            changed_max = min(max(2 * (found or changed_max), SECTION_KEYS_MIN), SECTION_KEYS_MAX)
-        yield from self._merged(start, end, reverse)
+            wanted = SECTION_KEYS_PER_ROW * found if found else 2 * changed_max
+            changed_max = min(max(wanted, SECTION_KEYS_MIN), SECTION_KEYS_MAX)
+        rest = self._merged(start, end, reverse)
+        if first := next(rest, None):
+            yield first
+            yield from rest
+        elif end is not None and self._has_many_changes(start, end):
+            self._gaps.add(start, end)
 
     def _cut(self, start: str, end: str | None, reverse: bool, changed_max: int) -> str | None:
         """Where the next section of a scan ends: at a gap, or after `changed_max` keys of a memtable. None if the

@@ -48,6 +48,8 @@ def work(monkeypatch):
 
 @pytest.fixture
 def store(tmp_path, work, monkeypatch):
+    monkeypatch.setattr("ddb.store.SECTION_KEYS_MIN", 16)  # to scale with KEYS
+    monkeypatch.setattr("ddb.store.SECTION_KEYS_PER_ROW", 4)
     monkeypatch.setattr(sqlite_snapshot, "SYNCHRONOUS", "OFF")
     with Store.open(tmp_path / "state.db") as opened:
         yield opened
@@ -103,7 +105,7 @@ def test_a_drained_queue_is_cheap_to_fill_and_to_count(store, work, layers):
         assert page(store, 2) == [f"key{number:05}"]
         assert store.count("key", "kez") == 1
         remove(store, f"key{number:05}")
-        assert len(work) < 500 or number < KEYS + 5  # the first scans find the gap
+        assert len(work) < 500 or number == KEYS  # the first scan finds the gap
 
 
 @both_ways
@@ -113,6 +115,13 @@ def test_scans_learn_to_jump_between_a_few_survivors(store, work, reverse):
         work.clear()
         assert page(store, 10, reverse) == sorted(keys[500::1000], reverse=reverse)
     assert len(work) < 500
+
+
+def test_scattered_deletions_cause_few_queries(store, work):
+    keys = arrange(store, "file changed", lambda key: int(key[3:]) % 3 == 0 or remove(store, key))
+    work.clear()
+    assert page(store, KEYS) == keys[::3]
+    assert work.count("query") < 10 * 30
 
 
 def test_a_gap_that_is_filled_again_leaves_no_splinters(store, work):
@@ -128,8 +137,7 @@ def test_a_gap_that_is_filled_again_leaves_no_splinters(store, work):
 def test_a_gap_lasts_as_long_as_its_deleted_keys(store, work):
     for key in arrange(store, "flushing changed"):
         remove(store, key)
-    for _ in range(5):
-        assert page(store, 1) == []
+    assert page(store, 1) == []
     store._checkpoint.write()
     store.finish_checkpoint(store._checkpoint)
     work.clear()
@@ -167,7 +175,8 @@ def test_a_scan_after_a_few_hundred_new_keys_does_not_compare_all_others():
 def test_scans_and_counts_agree_with_a_dict(store, seed, monkeypatch):
     monkeypatch.setattr("ddb.store.SECTION_KEYS_MIN", 1 + seed % 3)
     monkeypatch.setattr("ddb.storage.memtable.REMOVALS_MIN", 30)
-    monkeypatch.setattr("ddb.storage.memtable.INSERTED_MAX", 3)
+    monkeypatch.setattr("ddb.storage.memtable.INSERTED_MAX", 8)
+    monkeypatch.setattr("ddb.storage.memtable.MOVES_PER_COMPARISON", 1)
     chance = random.Random(seed)
     keys = sorted(first + rest for first in '\0"\\aé\uffff😀' for rest in ("", "\0", "\0\0", "'", "z", "😀"))
     rows, durable, running, is_written, jumps = {}, {}, None, False, 0

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import math
 import threading
-from bisect import bisect_left, insort
+from bisect import bisect_left
 from collections.abc import Collection, Iterator
 from heapq import heapify, heappush
-from itertools import chain, filterfalse, islice
+from itertools import chain, filterfalse, groupby, islice
 from typing import Any, Final
 
 from ddb.state.table import ENDS, VALUE, Row, Rows
@@ -20,7 +20,8 @@ from ddb.storage.expiry_index import End
 
 ROW_OVERHEAD_BYTES: Final = 420  # the measured memory of a row in a dict, besides the bytes of its key and value
 END_BYTES: Final = 100  # the memory of an entry in the heap `ends`, besides the bytes of its key
-INSERTED_MAX: Final = 512  # up to this many new keys are inserted into the sorted list one by one; more need a sort
+INSERTED_MAX: Final = 512  # up to this many new keys are inserted into the sorted list; more need a sort
+MOVES_PER_COMPARISON: Final = 64  # a list moves about this many keys in the time that a sort takes to compare two
 # Removed keys are purged from the sorted list after REMOVALS_MIN removals, plus one for every REMOVALS_PART keys in it.
 REMOVALS_MIN: Final = 200
 REMOVALS_PART: Final = 16
@@ -138,18 +139,26 @@ class Memtable:
             # A dict keeps the order of insertion, and `rows` never loses a key. So the unsorted keys are its last ones.
             new = chain(islice(reversed(rows), missing - len(self._returned)), self._returned)
             self._returned = []
-            if missing <= INSERTED_MAX:
-                for key in new:
-                    insort(order, key)
-            else:
-                order.extend(new)
-                order.sort()
+            _insert_sorted(order, sorted(new))
         if self._removals > REMOVALS_MIN + len(order) // REMOVALS_PART:
             self._removals = 0
             self._dropped |= self.created & self.removed.intersection(order)
             # Build a new list, because a running scan may still read the old one.
             self._order = order = list(filterfalse(self._dropped.__contains__, order))
         return bisect_left(order, start), len(order) if end is None else bisect_left(order, end)
+
+
+def _insert_sorted(order: list[str], new: list[str]) -> None:
+    """Add the sorted keys `new` to the sorted list `order`. An insertion moves all later keys, and a sort compares all
+    keys. This takes the cheaper way."""
+    if len(new) <= INSERTED_MAX:
+        runs = [(place, list(keys)) for place, keys in groupby(new, lambda key: bisect_left(order, key))]
+        if sum([len(order) - place for place, _ in runs]) <= MOVES_PER_COMPARISON * len(order):
+            for place, keys in reversed(runs):
+                order[place:place] = keys
+            return
+    order.extend(new)
+    order.sort()
 
 
 class RowCache:
