@@ -65,6 +65,7 @@ FORWARDED_BYTES_MAX: Final = 16 << 20
 """A follower stops forwarding while this many bytes are unanswered. Further writes wait in its own, bounded queue."""
 NOT_DONE: Final = b"null"
 """The reply to a forwarded write that had no effect and never will. The follower may safely send that write again."""
+NEEDS_UPGRADE: Final = "This write works only after `ddb upgrade`, so nothing was done."
 DECODED_VALUE_BYTES: Final = 32  # the size that `_size` counts for each decoded JSON value
 SMALL_BYTES: Final = 256  # a shorter entry counts only with its length: the limit on the number of writes suffices
 CONFIGURATION: Final[Command] = ["configuration"]  # the `command` of a Write that changes the cluster's configuration
@@ -526,7 +527,7 @@ def _refuse_too_new(writes: list[Write], level: int) -> list[Write]:
         if write.has_ttl and level < EXPIRY_LEVEL:
             write.waiter.fail(BadRequest("Keys can have a `ttl` only after `ddb upgrade`, so nothing was done."))
         elif not write.is_sure_put and level < level_of(write.command):
-            write.waiter.fail(BadRequest("This write works only after `ddb upgrade`, so nothing was done."))
+            write.waiter.fail(BadRequest(NEEDS_UPGRADE))
         else:
             others.append(write)
     return others

@@ -15,7 +15,7 @@ from ddb.protocol.grammar import LEVELS, Command, level_of, unwrapped
 from ddb.protocol.waiter import Waiter
 from ddb.raft import Raft
 from ddb.replica.reads import Reads, Then
-from ddb.replica.writes import Writes
+from ddb.replica.writes import NEEDS_UPGRADE, Writes
 from ddb.service.leader_requests import Forwarding
 from ddb.state.commands import prepare
 
@@ -65,7 +65,7 @@ class Writing:
 
         def write() -> None:
             if self._raft.config.level < level:
-                raise BadRequest("This write works only after `ddb upgrade`, so nothing was done.")
+                raise BadRequest(NEEDS_UPGRADE)
             self.write(request, responder, user)
 
         responder.connection.await_reply(responder)  # later writes must not overtake this one

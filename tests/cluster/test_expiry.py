@@ -1,6 +1,7 @@
 """Keys that expire, with real processes: every way to set and read the time, copies of the data, and older nodes."""
 
 import json
+import time
 import urllib.request
 
 import pytest
@@ -143,3 +144,26 @@ def test_a_ttl_is_refused_until_the_upgrade_and_the_way_back_stays_open(cluster)
     assert ddb(three.addresses, "upgrade").returncode == 0
     assert follower.ask(**put)["ok"] and follower.ask(op="get", key=KEY)["ttl"] == HOUR
     agreed(three)
+
+
+def test_a_new_leader_ends_overdue_keys_for_followers_of_5_2_0_and_the_way_back_stays_open(cluster):
+    three = cluster(3, start=False)
+    releases.install("5.2.0", *three.nodes)
+    three.start()
+    new, old, _ = three.nodes
+    replace(None, new)
+    wait(lambda: ddb(new.address, "transfer", new.name).returncode == 0, 30, "the transfer")
+    for _ in range(10):
+        assert old.ask(30, op="incr", key=KEY, ttl=0.001)["value"] == 1
+        time.sleep(0.003)  # the window is over, but the leader looks for such keys only ten times a second
+    assert "\nddb_expiry_lag_seconds " in new.ask(30, op="metrics")["text"]
+    wait(lambda: old.ask(30, op="count")["count"] == 0, 30, "the last window has ended")
+    assert new.ask(30, op="put", key=KEY, value=1, ttl=3600)["ok"]
+    rev = new.ask(30, op="delete", key=KEY)["rev"]
+    assert new.ask(30, op="snapshot")["ok"]
+    agreed(three)
+
+    replace("5.2.0", new)
+    agreed(three)
+    (change,) = new.ask(30, op="history", previous=True, **{"from": rev})["changes"]
+    assert change["previous"]["ttl"] == HOUR and "leased" not in change["previous"]
