@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Final
 
 from ddb.errors import Overloaded
-from ddb.protocol.grammar import KEY, KEY_WRITES, OP, RANGE, Command, conditions_in, is_sure_put, with_parts
+from ddb.protocol.grammar import OP, RANGE, Command, conditions_in, is_sure_put, named_keys, with_parts
 from ddb.state.expiry import BEHIND, has_ended
 from ddb.state.queries import SCAN_BYTES_MAX
 from ddb.state.table import VALUE
@@ -57,9 +57,9 @@ def _used_by(command: Command) -> Iterator[Mapping[str, Any]]:
         if is_sure_put(part):
             continue
         yield from conditions_in(part)
-        if part[OP] == "get" or part[OP] in KEY_WRITES:
-            yield {"key": part[KEY]}
-        elif part[OP] in ("scan", "count"):
+        for key in named_keys(part):
+            yield {"key": key}
+        if part[OP] in ("scan", "count"):
             yield part[RANGE]
 
 

@@ -84,7 +84,10 @@ COMMANDS: Final = {
 READS: Final = frozenset({"get", "scan", "count"})
 WRAPPERS: Final = frozenset(op for op, form in COMMANDS.items() if form.parts.endswith(" COMMAND"))
 COMPOUND: Final = WRAPPERS | {"batch", "txn"}  # commands that contain other commands
-KEY_WRITES: Final = frozenset(op for op, form in COMMANDS.items() if form.parts.split()[:1] == ["KEY"]) - READS
+_KEYS_AT: Final = {
+    op: [n for n, part in enumerate(form.parts.split(), 1) if part == "KEY"] for op, form in COMMANDS.items()
+}
+KEY_WRITES: Final = frozenset(op for op in COMMANDS if _KEYS_AT[op]) - READS
 ON_RANGES: Final = frozenset(op for op, form in COMMANDS.items() if form.parts in ("RANGE", "START END"))
 REMOVALS: Final = frozenset(op for op, operation in OPERATIONS.items() if operation.on_full_disk)
 
@@ -227,6 +230,11 @@ def cost(command: Command) -> int:
             has_range = any("start" in part if type(part) is dict else part[OP] in ON_RANGES for part in parts)
             return len(parts) + RANGE_COST * has_range
     return RANGE_COST if command[OP] in ON_RANGES else 1
+
+
+def named_keys(command: Command) -> list[str]:
+    """The parts of `command` that its form calls KEY."""
+    return [command[position] for position in _KEYS_AT.get(command[OP], ())]
 
 
 def written_keys(commands: Sequence[Command]) -> set[str]:

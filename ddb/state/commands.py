@@ -377,7 +377,7 @@ def _condition(condition: Any, own_key: str | None) -> dict[str, Any]:
             raise BadRequest("A condition is about a `key` or a range, not both.")
         where, subjects = _range(condition), RANGE_SUBJECTS
     elif own_key is None or condition.get("key") is not None:
-        where = {"key": _key(condition, "A condition's `key`")}
+        where = {"key": _key(condition, "key", "A condition's ")}
     else:
         where = {"key": own_key}
     op = optional(condition, "op", "=")
@@ -471,10 +471,11 @@ def _fields_for(options: list[Any]) -> dict[str, Any]:
 # ------------------------------------------------------------------- parts
 
 
-def _key(request: dict[str, Any], name: str = "`key`") -> str:
-    key: Any = request.get("key")
+def _key(request: dict[str, Any], field: str = "key", whose: str = "") -> str:
+    key: Any = request.get(field)
     if type(key) is str and 0 < len(key) <= SHORT_KEY_LENGTH_MAX:
         return key
+    name = f"{whose}`{field}`"
     _check_key_size(key, name)
     if not key:
         raise BadRequest(f"{name} must not be empty.")

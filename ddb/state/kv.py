@@ -312,7 +312,10 @@ class StateMachine:
     # --- keys ---------------------------------------------------------------------------------------------------
 
     def _put(self, rev: int, command: Command, is_final: bool = False) -> bytes:
-        """`is_final` says that the put can neither fail nor be undone, so that the header of the old row suffices."""
+        """Set a key to a value if the conditions hold, and give it its lease or its time.
+
+        `is_final` says that the put can neither fail nor be undone, so that the header of the old row suffices.
+        """
         key, value = command[KEY], command[PUT_VALUE]
         old = self.table.header(key) if is_final else self.table.row(key)
         lease = ends_ms = 0
