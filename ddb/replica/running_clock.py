@@ -60,6 +60,9 @@ class RunningClock:
         # A leader skips its own readings. Otherwise its clock would lose the time that each of them took to commit.
         if self._logged.logged_rev != self._base_rev and not self.may_log:
             self._take_reading()
+            told_term, told_ms = self._told
+            if told_term == term:  # a busy follower applies a reading late, and would lose that time if it led next
+                self._base_ms = max(self._base_ms, told_ms)
         self._base_rev = self._logged.logged_rev
         self._applied_term = term
 

@@ -13,7 +13,7 @@ Invariants:
 - A write is answered with success only if its entry was committed with the index and term that it was proposed with
   (§5.3). If another leader's entry took its place, the write had no effect, and is sent again. If this member can't
   find out which of the two happened, the answer is a `Timeout`.
-- The writes that one member received take effect in the order of their arrival. After a leader change, the member sends
+- The writes of one connection take effect in the order of their arrival. After a leader change, the member sends
   no new write until each earlier one is answered, or is back in the queue. This goes beyond the paper.
 - No write is proposed after its deadline, which a forwarded write carries as a time on the leader's own clock. A
   forwarded write is proposed only in the term that it was forwarded for. This goes beyond the paper, too.
@@ -196,14 +196,29 @@ class Writes:
                 return
             if not self._clock.may_log and any(write.has_ttl or not write.is_sure_put for write in self._queue):
                 return  # a new leader must first apply the readings of the expiry clock that earlier leaders logged
-            while self._queue and raft.accepts_writes and not self._is_held(self._queue[0]):
+            while self._queue and raft.accepts_writes:
+                if self._holds_ttl():
+                    self._propose_past_ttl(now)
+                    break
                 self._propose(now)
         elif raft.leader is not None and state.reaches(raft.leader) and state.leader_ahead_s is not None:
             # A follower must know the leader's clock first, to convert deadlines. `Reads.tick` asks for it.
             self._forward(raft.leader, now)
 
-    def _is_held(self, write: Write) -> bool:
-        return write.has_ttl and self._holds_ttl() and self._state.is_leader
+    def _propose_past_ttl(self, now: float) -> None:
+        """While writes with a `ttl` must wait, propose those that follow no such write on their own connection. All
+        forwarded writes count as one connection."""
+        held: list[Write] = []
+        blocked: set[object] = set()
+        waiting, self._queue = self._queue, deque()
+        for write in waiting:
+            connection = getattr(write.waiter, "connection", None)
+            if write.has_ttl:
+                blocked.add(connection)
+            (held if connection in blocked else self._queue).append(write)
+        while self._queue and self._raft.accepts_writes:
+            self._propose(now)
+        self._queue = deque(sorted([*held, *self._queue], key=attrgetter("number")))
 
     def _take_batch(self, now: float) -> list[Write]:
         """Take as many writes from the front of the queue as fit in one batch, and fail those that are past their
@@ -220,7 +235,7 @@ class Writes:
         while queue and batch_cost < bounds.batch_cost_max:
             write = queue[0]
             entry_bytes += len(write.entry)
-            if taken and (entry_bytes > bounds.append_bytes_max or (write.has_ttl and self._is_held(write))):
+            if entry_bytes > bounds.append_bytes_max and taken:
                 break
             queue.popleft()
             self._queue_bytes -= write.size

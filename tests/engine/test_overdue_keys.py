@@ -6,6 +6,7 @@ import pytest
 
 from ddb import errors
 from ddb.engine import key_expiry, overdue_keys
+from ddb.engine.checkpoints import Checkpoints
 from ddb.protocol.messages import FreeSpace
 from ddb.replica.replica_state import ReplicaState
 from tests.support.simulated_tests import simulated
@@ -110,3 +111,31 @@ async def test_writers_can_not_outrun_expiry(sim, monkeypatch):
         await db.batch(puts(f"{number}/", 25, ttl=0.2))
         await asyncio.sleep(0.05)
         assert lag_s(sim) < 2
+
+
+@simulated()
+async def test_a_write_that_waits_for_expiry_holds_up_only_its_own_connection(sim, monkeypatch):
+    db, other = sim.connect(), sim.connect()
+    await db.put("order", 0)
+    pipe = db.pipeline()
+    calls = [pipe.put("order", 1), pipe.put("order", 2, ttl_s=60), pipe.put("order", 3)]
+    with monkeypatch.context() as behind:
+        behind.setattr(key_expiry.KeyExpiry, "holds_ttl", lambda self: True)
+        sending = asyncio.create_task(pipe.send())
+        await asyncio.sleep(0.05)
+        with sim.takes(0, 0.05):
+            assert await other.lock("free").acquire() and (await other.get("order")).value == 1
+    await sending
+    assert [call.result.version for call in calls] == [2, 3, 4]
+
+
+@simulated(3)
+async def test_a_follower_that_applies_a_reading_late_loses_little_time(sim, monkeypatch):
+    db = sim.connect()
+    delay_deletions(sim, 60)
+    with monkeypatch.context() as busy:
+        busy.setattr(Checkpoints, "may_apply", False)
+        await db.put(KEY, 1, ttl_s=30)
+        await asyncio.sleep(5)
+    await db.transfer()
+    assert 24 < (await db.get(KEY)).ttl_s < 26
