@@ -27,6 +27,7 @@ class RunningClock:
         self._raft = raft
         self._now = now
         self._base_rev = 0  # the revision of the newest logged reading that this clock has seen
+        self._base_ms = 0
         self._told = (0, 0)  # a term, and the latest reading that its leader has sent with a read index
         self.follow(logged)
 
