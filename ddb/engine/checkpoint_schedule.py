@@ -30,7 +30,7 @@ LOG_BYTES_PER_FILE_BYTE: Final = 4
 CHANGED_SHARE: Final = 9 / 16
 # A checkpoint is due once this many keys were deleted since the last one began, because they take space, and counts
 # must pass them, as long as they are in the file.
-REMOVED_DUE: Final = 50_000
+REMOVED_DUE: Final = 100_000
 # With less than NEARLY_FULL_BYTES free, this many deleted keys already make a checkpoint due, because the checkpoint
 # needs a page or two of disk space for each deletion.
 REMOVED_DUE_FULL: Final = 1_500
