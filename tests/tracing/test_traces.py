@@ -22,7 +22,7 @@ from tests.support.trace_reader import Reader
 class Writer:
     """Waits for a write."""
 
-    deadline = 1e6
+    reply_by = 1e6
     done = False
 
     def reply(self, body: bytes) -> None:
