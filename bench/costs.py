@@ -83,7 +83,7 @@ def reads(node: Server, db: ddb.Client, count: int, seconds: float) -> Iterator[
 
 
 def takes(node: Server, db: ddb.Client, count: int) -> tuple[float, float]:
-    """What a take costs in the first and in the last tenth of `count` items, which are half of a backlog."""
+    """The cost of a take in the first and in the last tenth of `count` items, which are half of a backlog."""
     progress(f"taking {count:,} items")
     queue = db.queue("backlog")
     for _ in range(0, 2 * count, 100):
@@ -99,7 +99,7 @@ def takes(node: Server, db: ddb.Client, count: int) -> tuple[float, float]:
 
 
 def resuming(node: Server, db: ddb.Client, count: int) -> tuple[float, float]:
-    """What many puts cost while `count` watchers of different keys begin at the present, and while they resume."""
+    """The cost of puts while `count` watchers of different keys begin at the present, and while they resume."""
     progress(f"{count:,} watchers resume")
     connect = partial(socket.create_connection, wire.parse_address(node.address), 60)
 

@@ -1,4 +1,4 @@
-"""What locks, barriers, queues and jobs share: keys below a prefix, a lease for them, and waiting for a change.
+"""The base of locks, barriers, queues and jobs: keys below a prefix, a lease for them, and waiting for a change.
 
 A watch only tells a waiter when to look again. A node that is cut off reports no changes, so a waiter also rereads
 the keys every POLL_S.

@@ -41,7 +41,7 @@ class KeysInUse:
 
     @property
     def notes(self) -> list[str]:
-        """What was left out, for the user."""
+        """Sentences that tell the user which keys were left out."""
         notes = []
         for reason in (LEASED, TAKEN):
             if keys := [repr(key) for key, its in self._left_out.items() if its == reason]:
