@@ -36,7 +36,7 @@ from itertools import islice, takewhile
 from typing import Any, Final
 
 from ddb.errors import BadRequest, Forbidden, NoLeader
-from ddb.protocol.grammar import LEASE_TIME_LEVEL, Command
+from ddb.protocol.grammar import LEASE_TIME_LEVEL, Command, timed
 from ddb.protocol.messages import FreeSpace
 from ddb.protocol.waiter import Waiter
 from ddb.replica.replica import Replica
@@ -408,7 +408,10 @@ class LeaseExpiry:
         A write in that queue may be passed on to the next leader. An expiry must not be: the next leader may have
         renewed the lease by then.
         """
-        self._replica.raft.propose([encode(command)], [command], self._wall_ms())
+        entry = encode(command)
+        if self._replica.machine.queues.needs_clock(command):
+            entry, command = timed(self._replica.clock.read_ms(), entry, command)
+        self._replica.raft.propose([entry], [command], self._wall_ms())
 
 
 def _overdue_after_s(ttl_ms: int) -> float:

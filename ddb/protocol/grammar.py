@@ -1,7 +1,7 @@
 """The grammar of the log: which commands there are, how they nest, and from which feature level on.
 
 A *command* is a JSON array that begins with its name, such as `["put", "city", "Oslo"]`. state/commands.py builds one
-from a request. In state/kv.py, the method with its name applies it.
+from a request. The method with its name applies it, in state/kv.py or state/queues.py.
 
 A *wrapper* is a command that ends with another command. An entry has each wrapper at most once, in this order:
 
@@ -40,6 +40,7 @@ LEASE_TIME_LEVEL: Final = 2  # the leader logs when overdue leases end
 ORDER_LEVEL: Final = 3  # a write in a session can name the write that must be applied before it
 EXPIRY_LEVEL: Final = 3  # a key can have a `ttl`
 KEEP_TTL_LEVEL: Final = 4  # a put can have `keep_ttl`
+QUEUE_LEVEL: Final = 4  # the cluster numbers and hands out the items of queues
 
 
 class Form(NamedTuple):
@@ -67,6 +68,14 @@ COMMANDS: Final = {
     "user_add": Form("NAME HASH_OF_TOKEN ALLOW"),
     "user_allow": Form("NAME ALLOW"),
     "user_remove": Form("NAME"),
+    "queue_put": Form("QUEUE VALUES PRIORITY DELAY_S", QUEUE_LEVEL),
+    "queue_take": Form("QUEUE LEASE WORKER ATTEMPTS_MAX BACKOFF_S", QUEUE_LEVEL),
+    "queue_get": Form("QUEUE", QUEUE_LEVEL),
+    "queue_complete": Form("QUEUE NUMBER LEASE", QUEUE_LEVEL),
+    "queue_give_back": Form("QUEUE NUMBER LEASE ERROR", QUEUE_LEVEL),
+    "queue_retry": Form("QUEUE NUMBER", QUEUE_LEVEL),
+    "queue_drop": Form("QUEUE NUMBER", QUEUE_LEVEL),
+    "queue_clear": Form("QUEUE START UPTO", QUEUE_LEVEL),
     # The wrappers.
     "timed": Form("CLOCK COMMAND", EXPIRY_LEVEL),  # at this reading of the expiry clock (state/expiry.py)
     "level": Form("LEVEL COMMAND", LIMITS_LEVEL),  # under the rules of this feature level
@@ -89,6 +98,8 @@ _KEYS_AT: Final = {
 }
 KEY_WRITES: Final = frozenset(op for op in COMMANDS if _KEYS_AT[op]) - READS
 ON_RANGES: Final = frozenset(op for op, form in COMMANDS.items() if form.parts in ("RANGE", "START END"))
+ON_QUEUES: Final = frozenset(op for op, form in COMMANDS.items() if form.parts.startswith("QUEUE"))
+HANDING_OUT: Final = frozenset({"queue_take", "queue_get"})  # their replies hold an item
 REMOVALS: Final = frozenset(op for op, operation in OPERATIONS.items() if operation.on_full_disk)
 
 # Positions in a command, for code that does not unpack the whole list.
@@ -103,9 +114,13 @@ BATCH_PARTS: Final = 1
 TXN_CONDITIONS: Final = 1
 TXN_THEN: Final = 2
 TXN_ELSE: Final = 3
+QUEUE_VALUES: Final = 2  # in a queue_put
+QUEUE_DELAY: Final = -1
+TAKE_LEASE: Final = 2
 PLAIN_PUT_LENGTH: Final = 3
 
 RANGE_COST: Final = 4096  # `cost` counts a command on a range of keys as this many puts
+ITEM_COST: Final = 8  # and one on an item of a queue, which reads and writes several keys
 
 
 def unwrapped(command: Command) -> Command:
@@ -169,19 +184,21 @@ def has_ttl(write: Command) -> bool:
     """Whether `write`, which is none of the WRAPPERS, may give a key a time to live."""
     if write[OP] in COMPOUND:
         return any(has_ttl(part) for part in _parts_of(write) if len(part) > PLAIN_PUT_LENGTH)
+    if write[OP] == "queue_put":
+        return bool(write[QUEUE_DELAY])
     return len(write) > PLAIN_PUT_LENGTH and write[OP] in ("put", "incr") and "ttl" in write[OPTIONS]
 
 
 def may_reply_much(command: Command) -> bool:
-    """Whether the reply to `command` may contain stored values, and so be long. That is true of a txn, and of a
-    conditional put or delete, which returns the current value if its condition fails."""
+    """Whether the reply to `command` may contain stored values, and so be long. That is true of a txn, of a take,
+    and of a conditional put or delete, which returns the current value if its condition fails."""
     has_options = (command[OP], len(command)) in (("put", 4), ("delete", 3))
-    return "if" in command[OPTIONS] if has_options else command[OP] == "txn"
+    return "if" in command[OPTIONS] if has_options else command[OP] == "txn" or command[OP] in HANDING_OUT
 
 
 def conditions_in(command: Command) -> Sequence[dict[str, Any]]:
     """The conditions of `command` itself, without those of commands in it."""
-    if not may_reply_much(command):
+    if not may_reply_much(command) or command[OP] in HANDING_OUT:
         return ()
     conditions: list[dict[str, Any]] = command[TXN_CONDITIONS] if command[OP] == "txn" else command[OPTIONS]["if"]
     return conditions
@@ -228,7 +245,14 @@ def cost(command: Command) -> int:
         case ["txn", conditions, commands, others]:
             parts = [*conditions, *commands, *others]
             has_range = any("start" in part if type(part) is dict else part[OP] in ON_RANGES for part in parts)
-            return len(parts) + RANGE_COST * has_range
+            of_queues = sum(cost(part) for part in (*commands, *others) if part[OP] in ON_QUEUES)
+            return len(parts) + of_queues + RANGE_COST * has_range
+        case ["queue_put", _, values, *_]:
+            return ITEM_COST + len(values)
+        case ["queue_retry" | "queue_drop" | "queue_clear", *_]:
+            return RANGE_COST
+        case [op, *_] if op in ON_QUEUES:
+            return ITEM_COST
     return RANGE_COST if command[OP] in ON_RANGES else 1
 
 

@@ -6,6 +6,7 @@ declared in words, and the parser of words turns it into JSON. So the two forms 
 
 from __future__ import annotations
 
+import textwrap
 from collections.abc import Iterable
 from functools import cached_property
 from typing import Any, Final
@@ -98,7 +99,8 @@ def _overview(entries: list[Entry]) -> list[str]:
             lines += [f"  {entry['usage']:<16}{entry['summary']}", f"  {'':<16}{_example(entry)}"]
     lines.append("")
     for topic in others:
-        lines.append(f"  {topic + ':':<16}{' '.join(entry['op'] for entry in entries if entry['topic'] == topic)}")
+        names = " ".join(entry["op"] for entry in entries if entry["topic"] == topic)
+        lines += textwrap.wrap(names, 100, initial_indent=f"  {topic + ':':<16}", subsequent_indent=" " * 18)
     return [*lines, "", f"`help {entries[0]['op']}` shows the fields of an operation, and an example."]
 
 

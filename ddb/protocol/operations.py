@@ -148,7 +148,7 @@ _KEYS: Final = {
         "Count the keys in a range.", "PREFIX? start? end? rev? read? max_lag?", "user/"
     ),
     "watch": _query(Who.BY_KEYS, Retry.NEVER, takes_user=True).described(
-        "Send each change from now on, until you hang up.", "PREFIX? key? from?", "user/"
+        "Send each change from now on, until you hang up.", "PREFIX? key? from? queue?", "user/"
     ),
     "history": _read(Who.BY_KEYS).described(
         "List past changes.", "KEY? prefix? from? to? limit? reverse? previous? read? max_lag?", "city"
@@ -184,6 +184,36 @@ _LEASES: Final = {
     ),
     "lease_keepalive": _read(Who.OWNER, urgent=True).described("Restart the countdown of a lease.", "LEASE", "15"),
     "lease_list": _read(Who.OWNER).described("List all leases, or show one.", "LEASE? key? from? limit?"),
+}
+_QUEUES: Final = {
+    "queue_put": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
+        "Add an item to a queue.", "QUEUE VALUE? values? priority? delay?", 'mail "to Ada"'
+    ),
+    "queue_take": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
+        "Claim the first free item, for as long as a lease lasts.",
+        "QUEUE LEASE worker? attempts_max? backoff?",
+        "mail 15 attempts_max=5",
+    ),
+    "queue_complete": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(
+        "Remove an item that you have claimed.", "QUEUE NUMBER LEASE", "mail 1 15"
+    ),
+    "queue_give_back": _write(Who.BY_KEYS, Retry.IDEMPOTENT, on_full_disk=True, urgent=True).described(
+        "End your claim on an item, because the attempt has failed.",
+        "QUEUE NUMBER LEASE ERROR?",
+        'mail 1 15 "no paper"',
+    ),
+    "queue_get": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(
+        "Remove the first free item at once, and show it.", "QUEUE", "mail"
+    ),
+    "queue_retry": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
+        "Let a failed item wait again.", "QUEUE NUMBER", "mail 1"
+    ),
+    "queue_drop": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(
+        "Remove an item, whatever its state.", "QUEUE NUMBER", "mail 1"
+    ),
+    "queue_clear": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(
+        "Remove items that no worker has. Repeat it until `next` is null.", "QUEUE start? upto?", "mail"
+    ),
 }
 _USERS: Final = {
     "auth": _query(Who.ANYONE, Retry.NEVER, without_leader=True).described(
@@ -247,6 +277,7 @@ TOPICS: Final[Topics] = {
     "Many keys": _MANY_KEYS,
     "Sessions": _SESSIONS,
     "Leases": _LEASES,
+    "Queues": _QUEUES,
     "Users": _USERS,
     "This node": _THIS_NODE,
     "Cluster": _CLUSTER,

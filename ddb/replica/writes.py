@@ -265,9 +265,11 @@ class Writes:
                 # record the level, so that a replay after an upgrade has the same effect. No sure put depends on it.
                 if write.is_sure_put:
                     entry, command = write.entry, write.command
+                    needs_clock = write.has_ttl
                 else:
                     entry, command = at_level(level, write.entry, write.command)
-                if write.has_ttl and not is_timed:
+                    needs_clock = write.has_ttl or self._machine.queues.needs_clock(unwrapped(command))
+                if needs_clock and not is_timed:
                     entry, command = timed(self._clock.read_ms(), entry, command)
                     is_timed = True
                 entries.append(entry)

@@ -21,14 +21,16 @@ from itertools import chain
 from typing import Any, Final
 
 from ddb import wire
-from ddb.errors import BadRequest, DdbError, NoLeader, ShuttingDown
+from ddb.errors import BadRequest, CorruptStore, DdbError, NoLeader, ShuttingDown
 from ddb.net.client_connection import Responder
 from ddb.net.streams import STREAM_BYTES_MAX, Event, Stream
 from ddb.protocol.grammar import Command
 from ddb.replica.replica import Replica
 from ddb.service.history_index import HistoryIndex
-from ddb.state.commands import prefix_end
+from ddb.service.idle_workers import IdleWorkers
+from ddb.state.commands import prefix_end, prepare
 from ddb.state.history import History, Page, Record, event, first_revision, key_range
+from ddb.state.queue_keys import queue_prefix
 
 log = logging.getLogger(__name__)
 
@@ -54,15 +56,19 @@ QUICK_PER_S: Final = 5000
 @dataclass(frozen=True, slots=True)
 class WatchRequest:
     """The keys to watch: the key `name`, or with `is_prefix` all keys that begin with `name`. `first` is the first
-    revision to send, or None to send only future changes."""
+    revision to send, or None to send only future changes. With `queue`, the watcher is a worker that waits for the
+    queue of that name (idle_workers.py), and `name` is the queue's prefix."""
 
     name: str
     is_prefix: bool
     first: int | None
+    queue: str | None = None
 
     @property
     def command(self) -> Command:
         """This watch as a command, which is the form in which state/rights.py checks a user's rights."""
+        if self.queue is not None:  # a user who may only read must not take the turn of a worker
+            return ["queue_get", self.queue]
         return ["watch", {"start": self.name, "end": self.end}]
 
     @property
@@ -77,6 +83,9 @@ def prepare_watch(request: dict[str, Any]) -> WatchRequest:
     first = first_revision(request)
     key = request.get("key")
     prefix = request.get("prefix")
+    if request.get("queue") is not None and key is None and prefix is None:
+        _, (_, queue) = prepare({"op": "queue_get", "queue": request["queue"]})
+        return WatchRequest(queue_prefix(queue), False, None, queue)
     if (key is None) is (prefix is None):
         raise BadRequest('Say what to watch: either a `key`, or a `prefix` ("" for all keys).')
     name: str = key_range(request)["start"]
@@ -153,6 +162,7 @@ class Watchers:
         self._check = check
         self._users: object = None  # the table of users at the last check of rights; a change replaces it
         self._index = WatchIndex()
+        self._idle_workers = IdleWorkers()
         # The watchers, ordered by when their next progress event is due. A closed one stays until that time.
         self._usual: deque[Watcher] = deque()
         self._quick: deque[Watcher] = deque()  # likewise, for connections with heartbeats
@@ -200,10 +210,16 @@ class Watchers:
         watcher = Watcher(stream, wanted, seen, user)
         stream.on_drain = lambda: self._catch_up(watcher)
         responder.connection.on_close = lambda: self._forget(watcher)
-        self._index.add(watcher, wanted.name, wanted.is_prefix)
         is_quick = responder.connection.has_heartbeats
         watcher.due_at = self._now() + (QUICK_MIN_S if is_quick else PROGRESS_S)
         (self._quick if is_quick else self._usual).append(watcher)
+        if wanted.queue is not None:
+            watcher.live = True
+            self._idle_workers.add(wanted.name, stream)
+            stream.on_drain = lambda: self._idle_workers.look_at(wanted.name)  # once the reply has left
+            stream.wait_for_drain()
+            return
+        self._index.add(watcher, wanted.name, wanted.is_prefix)
         self._history.on_page = self._pages.append
         self._history.on_reset = self._on_reset
         stream.wait_for_drain()
@@ -211,6 +227,9 @@ class Watchers:
     def _forget(self, watcher: Watcher) -> None:
         if not watcher.gone:
             watcher.gone = True
+            if watcher.wanted.queue is not None:
+                self._idle_workers.remove(watcher.wanted.name, watcher.stream)
+                return
             self._index.remove(watcher, watcher.wanted.name, watcher.wanted.is_prefix)
             if not self._index:
                 self._history.on_page = None
@@ -253,6 +272,11 @@ class Watchers:
                         self._check(watcher.user, watcher.wanted.command)
                     except DdbError as error:
                         self._drop(watcher, error)
+        if self._idle_workers and not self._replica.state.corrupt:
+            try:
+                self._idle_workers.turn(self._replica.machine.queues, self._applied, self._now())
+            except CorruptStore as error:
+                self._replica.mark_corrupt(error.message)
         if self._pages:
             pages = self._pages[:]
             self._pages.clear()
@@ -291,7 +315,7 @@ class Watchers:
     def _fall_behind(self, watcher: Watcher, sent_rev: int) -> None:
         """Stop sending new changes directly to `watcher`, and make it catch up from the history. It has been sent
         everything up to the revision `sent_rev`."""
-        if watcher.live and not watcher.gone:
+        if watcher.live and not watcher.gone and watcher.wanted.queue is None:
             watcher.live = False
             watcher.seen = max(watcher.seen, sent_rev)
             watcher.stream.wait_for_drain()
@@ -362,6 +386,7 @@ class Watchers:
         self._history_index.free_unused(now)
         if not self._usual and not self._quick:
             return
+        self._idle_workers.tick()
         self.turn()  # send pending changes first, or a progress event would overtake them
         self._send_progress(self._usual, 1 + len(self._usual) // ROUND_TICKS, now, PROGRESS_S)
         quick_s = min(max(len(self._quick) / QUICK_PER_S, QUICK_MIN_S), QUICK_MAX_S)

@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any, Final
 
 from ddb.errors import BadRequest, TooLarge
@@ -32,6 +33,7 @@ from ddb.protocol.grammar import (
 from ddb.protocol.operations import OPERATIONS
 from ddb.protocol.spelling import suggestion
 from ddb.protocol.unknown_fields import check_unknown
+from ddb.state.queue_keys import CLAIM, PLACE_LENGTH, PRIORITY, PRIORITY_MAX, queue_prefix
 from ddb.wire import check_own, encode, encode_string, optional
 
 KEY_BYTES_MAX: Final = 4096
@@ -51,6 +53,8 @@ WHOLE_MAX: Final = 2**53  # larger integers lose precision in languages that rea
 USER_NAME_MAX: Final = 100  # characters
 PREFIXES_MAX: Final = 100  # the most prefixes in one `allow` object
 RIGHTS: Final = ("r", "rw", "")
+PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len(CLAIM) - PLACE_LENGTH  # so that a recipe's longest key still fits
+NOTE_LENGTH_MAX: Final = 1000  # a queue keeps this many characters of an error, or of a worker's name
 
 COMPARISONS: Final = frozenset({"=", "!=", "<", ">"})
 SUBJECTS: Final = ("rev", "version", "value", "exists")
@@ -59,7 +63,7 @@ _CONDITION_NAMES: Final = (*SUBJECTS, "count", "op", "key", "prefix", "start", "
 CONDITION_FIELDS: Final = frozenset(_CONDITION_NAMES)
 NESTED_FIELDS: Final = {
     op: ("op", *(name for name in OPERATIONS[op].fields if name not in ("if", "rev", "read", "max_lag")))
-    for op in ("put", "delete", "delete_range", "incr", "get", "scan", "count")
+    for op in ("put", "delete", "delete_range", "incr", "get", "scan", "count", "queue_put", "queue_complete")
 }
 """The fields of each operation within a batch or txn. It has no condition of its own, and reads what is there now."""
 _NESTED_SETS: Final = {op: frozenset(fields) for op, fields in NESTED_FIELDS.items()}
@@ -253,7 +257,12 @@ def _ttl_ms(request: dict[str, Any], field: str) -> int:
     if ttl_s.__class__ not in (int, float) or not 0.001 <= ttl_s <= TTL_MS_MAX / 1000:
         what = "a lease lives without a keep-alive" if request["op"] == "lease_grant" else "the key lives"
         raise BadRequest(f"`ttl` is how long {what}: 0.001 to {TTL_MS_MAX // 1000} seconds, not {_shown(ttl_s)}.")
-    return ttl_s * 1000 if type(ttl_s) is int else math.ceil(round(ttl_s * 1000, 3))
+    return milliseconds(ttl_s)
+
+
+def milliseconds(time_s: float) -> int:
+    """Convert a time from a request, rounding up."""
+    return time_s * 1000 if type(time_s) is int else math.ceil(round(time_s * 1000, 3))
 
 
 def _user_name(request: dict[str, Any], field: str) -> str:
@@ -343,6 +352,46 @@ def _check_nested_fields(operation: dict[str, Any]) -> None:
     if not _NESTED_SETS[operation["op"]].issuperset(operation):
         check_unknown(operation, OPERATIONS[operation["op"]])
         _refuse_unknown(operation, OPERATION_FIELDS, NESTED_FIELDS[operation["op"]])
+
+
+# ------------------------------------------------------------------ queues
+
+
+def _queue_name(request: dict[str, Any], field: str) -> str:
+    name = _key(request, field)
+    _check_key_size(queue_prefix(name), "The prefix of this queue's keys", PREFIX_BYTES_MAX)
+    return name
+
+
+def _queue_values(request: dict[str, Any], field: str) -> list[Any]:
+    values = request.get(field)
+    if ("value" in request) == (values is not None):
+        raise BadRequest("A queue_put needs either a `value`, or a list of `values`.")
+    if values is None:
+        return [request["value"]]
+    if type(values) is not list or not values:
+        raise BadRequest("`values` must be a list with at least one item.")
+    if len(values) > OPERATIONS_MAX:
+        raise TooLarge(f"`values` has {len(values)} items, but the limit is {OPERATIONS_MAX}; split it.")
+    return values
+
+
+def _wait_s(request: dict[str, Any], field: str) -> Any:
+    wait_s = optional(request, field, 0)
+    if wait_s.__class__ not in (int, float) or not 0 <= wait_s <= TTL_MS_MAX / 1000:
+        raise BadRequest(f"`{field}` is a wait of 0 to {TTL_MS_MAX // 1000} seconds, not {_shown(wait_s)}.")
+    return wait_s
+
+
+def _text(request: dict[str, Any], field: str, length_max: int = NOTE_LENGTH_MAX) -> str:
+    text = optional(request, field, "")
+    if type(text) is not str:
+        raise BadRequest(f"`{field}` must be a string, not {_shown(text)}.")
+    return text[:length_max]
+
+
+def _whole_or_none(request: dict[str, Any], field: str, least: int = 1) -> int | None:
+    return None if request.get(field) is None else whole(request, field, least)
 
 
 # -------------------------------------------------------------- conditions
@@ -529,6 +578,29 @@ _FIELDS: Final[dict[str, dict[str, Callable[[dict[str, Any], str], Any]]]] = {
     "user_add": {"name": _user_name, "hash": _token_hash, "allow": _allow},
     "user_allow": {"name": _user_name, "allow": _allow},
     "user_remove": {"name": _user_name},
+    "queue_put": {
+        "queue": _queue_name,
+        "values": _queue_values,
+        "priority": partial(whole, least=0, most=PRIORITY_MAX, default=PRIORITY),
+        "delay": _wait_s,
+    },
+    "queue_take": {
+        "queue": _queue_name,
+        "lease": whole,
+        "worker": _text,
+        "attempts_max": _whole_or_none,
+        "backoff": _wait_s,
+    },
+    "queue_get": {"queue": _queue_name},
+    "queue_complete": {"queue": _queue_name, "number": whole, "lease": whole},
+    "queue_give_back": {"queue": _queue_name, "number": whole, "lease": whole, "error": _text},
+    "queue_retry": {"queue": _queue_name, "number": whole},
+    "queue_drop": {"queue": _queue_name, "number": whole},
+    "queue_clear": {
+        "queue": _queue_name,
+        "start": partial(_text, length_max=KEY_BYTES_MAX),
+        "upto": partial(_whole_or_none, least=0),
+    },
 }
 """The fields of each write that `_with_listed_fields` prepares, in the order in which the command has them."""
 _REPEATABLE: Final = ("delete_range", "user_add", "user_allow", "user_remove")
@@ -556,6 +628,6 @@ _PREPARE: Final[dict[str, Callable[[dict[str, Any]], Prepared]]] = {
 }
 WRITES: Final = frozenset(_PREPARE)
 _IN_TXN: Final[dict[str, Callable[[dict[str, Any]], Prepared]]] = {
-    **{op: _PREPARE[op] for op in ("put", "delete", "delete_range", "incr")},
+    **{op: _PREPARE[op] for op in NESTED_FIELDS if op not in READS},
     **dict.fromkeys(READS, _prepared_read),
 }

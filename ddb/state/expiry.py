@@ -43,12 +43,12 @@ class LoggedClock:
         self._ms = int(records.by_name.get(_CLOCK, 0))
         self.logged_rev = 0
         self._term = 0
-        self._batch_at_ms = 0  # the leader's time of day for the batch that is being applied
+        self.batch_at_ms = 0  # the leader's time of day for the batch that is being applied
         self._read_at_ms = 0  # and for the last reading
 
     def begin_batch(self, term: int, at_ms: int) -> None:
         """Note that the next entries come from the leader of `term`, at its time of day `at_ms`."""
-        self._batch_at_ms = at_ms
+        self.batch_at_ms = at_ms
         if term != self._term:  # the clock may have stood still since its last reading
             self._term = term
             self._read_at_ms = at_ms
@@ -65,7 +65,7 @@ class LoggedClock:
         """Apply the reading `clock_ms`, which the entry `rev` holds."""
         self._ms = clock_ms
         self.logged_rev = rev
-        self._read_at_ms = self._batch_at_ms
+        self._read_at_ms = self.batch_at_ms
         self._records.set(_CLOCK, b"%d" % clock_ms)
 
 

@@ -4,7 +4,8 @@ Raft gives every member the same log. The members then have the same data only i
 (Raft §2). So nothing here reads a clock, draws a random number, or depends on the version of Python. The data is kept
 in a `Table` (table.py), which may be in memory or on a disk.
 
-protocol/grammar.py lists the commands. The method with a command's name applies it, so begin with `_put`.
+protocol/grammar.py lists the commands. The method with a command's name applies it, so begin with `_put`. The
+commands of queues have their methods in queues.py.
 
 Invariants:
 - The same batches, applied in order, give the same rows, replies and digest on every node. That includes the wording of
@@ -29,12 +30,15 @@ from ddb.protocol.grammar import (
     INNER,
     KEY,
     LIMITS_LEVEL,
+    ON_QUEUES,
     OP,
     OPTIONS,
     PLAIN_PUT_LENGTH,
     PUT_VALUE,
+    QUEUE_VALUES,
     RANGE,
     READS,
+    TAKE_LEASE,
     USER,
     WRAPPERS,
     Command,
@@ -47,6 +51,8 @@ from ddb.state.conditions import TXN_ROWS_MAX, ConditionReader, holds
 from ddb.state.expiry import EXPIRED, LoggedClock, has_ended, ttl_field
 from ddb.state.leases import Leases, seconds
 from ddb.state.queries import answer, count_reply, scan_reply
+from ddb.state.queue_keys import QUEUES, queue_prefix
+from ddb.state.queues import Queues, Write
 from ddb.state.rights import Rights
 from ddb.state.sessions import REPLIES_BYTES_MAX, Sessions, check_reply
 from ddb.state.table import (
@@ -105,6 +111,7 @@ class StateMachine:
         self.leases = Leases(table.system_records)
         self.users = Users(table.system_records)
         self.clock = LoggedClock(table.system_records)
+        self.queues = Queues(table, self.leases, self.clock)
         self.on_changes: Callable[[Batch, list[Change]], None] | None = None
         self._changes: list[Change] = []
         self._attached: list[tuple[str, int]] = []  # (key, old lease) for each change of a key's lease, for `_undo`
@@ -114,7 +121,7 @@ class StateMachine:
         self._reply_bytes_left = 0  # how much of BATCH_REPLY_BYTES_MAX the current batch has left
         self._compared_bytes_left = 0  # how much of BATCH_COMPARED_BYTES_MAX the current batch has left
         self._apply_by_op: dict[str, Callable[[int, Command], bytes]] = {
-            op: getattr(self, f"_{op}") for op in COMMANDS if op not in READS
+            op: self._on_queue if op in ON_QUEUES else getattr(self, f"_{op}") for op in COMMANDS if op not in READS
         }
 
     def close(self) -> None:
@@ -160,7 +167,8 @@ class StateMachine:
                 # again.
                 self.sessions.expire(list(self.sessions.last_uses()))
                 self.leases.renew(list(self.leases.overdue))
-                self._digest_records()
+            self.queues.set_level(batch.config.level)
+            self._digest_records()
             return [b'{"ok":true,"rev":%d}' % rev]
         commands = batch.commands if batch.commands is not None else decode_batch(batch.data).commands
         invariant(commands is not None and len(commands) == batch.last - rev + 1, "a batch has its entries")
@@ -235,6 +243,7 @@ class StateMachine:
             # The entry is committed and stays in the log, so a refusal is a result like any other. Without the undo, a
             # txn that debits one key and then fails to credit another would be half applied.
             self._undo(*mark)
+            self.queues.numbers.undo(rev)
             return failure(error)
 
     def _charge_reply(self, op: str, reply: bytes) -> None:
@@ -283,6 +292,8 @@ class StateMachine:
                 old_end = WITH_LEASE
         writer = "" if self._user is None else self._user.name
         self._changes.append((rev, key, row, old, self._client, writer, old_end))
+        if QUEUES in key:  # quicker than `startswith`
+            self.queues.changed(rev, key, old, row)
 
     def _undo(self, changes: int, attached: int) -> None:
         """Undo the newest changes, until `_changes` has only `changes` items and `_attached` has only `attached`."""
@@ -351,6 +362,7 @@ class StateMachine:
         if old is not None:
             self._change(rev, key, old, None)
             self._attach(key, 0)
+            self._write_all(rev, self.queues.after_delete(key))
         applied = b',"applied":true' if options else b""
         return b'{"ok":true%b,"deleted":%d,"rev":%d}' % (applied, old is not None, rev)
 
@@ -386,7 +398,7 @@ class StateMachine:
     def _incr(self, rev: int, command: Command) -> bytes:
         _, key, by, *options = command
         old = self.table.row(key)
-        value = (0 if old is None else _integer(key, old[VALUE])) + by
+        value = self.queues.count_from(key, 0 if old is None else _integer(key, old[VALUE])) + by
         # Only the `incr` that creates a counter sets its end. Otherwise a rate limit would never end for a busy client.
         ends_ms = self._end_for(options[0] if options else {}) if old is None else old[ENDS]
         row = self._store(rev, key, old, encode(value), ends_ms)
@@ -433,7 +445,26 @@ class StateMachine:
             return count_reply(self.table, operation[RANGE], rev, rows_left)
         if op == "delete_range":
             return self._delete_whole_range(rev, operation)
-        return self._apply_by_op[op](rev, operation), 0
+        return self._apply_by_op[op](rev, operation), len(operation[QUEUE_VALUES]) if op == "queue_put" else 0
+
+    # --- queues -------------------------------------------------------------------------------------------------
+
+    def _on_queue(self, rev: int, command: Command) -> bytes:
+        op, name, *parts = command
+        if op == "queue_take":
+            self.leases.require(command[TAKE_LEASE], self._owner)
+        writes, fields = getattr(self.queues, op)(rev, queue_prefix(name), *parts)
+        self._write_all(rev, writes)
+        return b'{"ok":true,%b,"rev":%d}' % (fields, rev)
+
+    def _write_all(self, rev: int, writes: list[Write]) -> None:
+        for key, value, ends_ms, lease in writes:
+            old = self.table.row(key)
+            if value is not None:
+                self._store(rev, key, old, value, ends_ms)
+            elif old is not None:
+                self._change(rev, key, old, None)
+            self._attach(key, lease)
 
     # --- elections and upgrades ---------------------------------------------------------------------------------
 
@@ -469,13 +500,16 @@ class StateMachine:
     def _expire(self, rev: int, command: Command) -> bytes:
         _, clock_ms, keys = command
         self.clock.set(rev, clock_ms)
-        self._client = EXPIRED
         for key in keys:
             # A client may have deleted the key, or written it again, after the leader proposed this entry.
             row = self.table.row(key)
             if row is not None and has_ended(row, clock_ms):
-                self._change(rev, key, row, None)
-        self._client = 0
+                if move := self.queues.when_due(key):
+                    self._write_all(rev, move)
+                else:
+                    self._client = EXPIRED
+                    self._change(rev, key, row, None)
+                    self._client = 0
         return b'{"ok":true,"rev":%d}' % rev
 
     # --- users --------------------------------------------------------------------------------------------------
@@ -599,7 +633,7 @@ class StateMachine:
 
     def _end_leases(self, rev: int, leases: list[int]) -> int:
         """End `leases`, and delete their keys. Returns the number of deleted keys."""
-        deleted = 0
+        deleted: list[tuple[str, Row]] = []
         for lease in leases:
             keys = self.leases.keys(lease)
             self.table.prefetch(keys)
@@ -607,9 +641,12 @@ class StateMachine:
                 row = self.table.row(key)
                 invariant(row is not None, "an attached key is there")
                 self._change(rev, key, row, None)
-                deleted += 1
+                assert row is not None
+                deleted.append((key, row))
             self.leases.end(lease)  # only now, so that the changes say that the keys had a lease
-        return deleted
+        for key, row in deleted:
+            self._write_all(rev, self.queues.after_lease(key, row))
+        return len(deleted)
 
 
 def _not_applied(more: bytes, old: Row | None) -> bytes:

@@ -19,9 +19,10 @@ from dataclasses import dataclass, field
 from typing import Any, Final, NamedTuple
 
 from ddb.errors import Forbidden
-from ddb.protocol.grammar import KEY, OP, Command, is_sure_put
+from ddb.protocol.grammar import KEY, ON_QUEUES, OP, Command, is_sure_put
 from ddb.protocol.operations import OPERATIONS, Who
 from ddb.state.commands import prefix_end
+from ddb.state.queue_keys import queue_prefix
 
 READ: Final = "r"
 WRITE: Final = "rw"
@@ -76,6 +77,8 @@ def needs(command: Command) -> Iterator[Range | str]:
             yield from _conditions(conditions)
             for part in (*then, *otherwise):
                 yield from needs(part)
+        case [op, name, *_] if op in ON_QUEUES:
+            yield Range(queue_prefix(name), prefix_end(queue_prefix(name)), writes=True)
         case ["once", *_, inner]:  # no other wrapper may stand inside of an `as`
             yield from needs(inner)
         case [op, *_] if op in OPERATIONS and OPERATIONS[op].who in _NEEDED:

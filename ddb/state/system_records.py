@@ -1,4 +1,4 @@
-"""System records: what the state machine remembers besides the users' keys, which is sessions, leases and users.
+"""System records: what the state machine remembers besides the users' keys, such as sessions, leases and users.
 
 A record is a short compact JSON text under a name that begins with its kind:
 
@@ -10,6 +10,8 @@ A record is a short compact JSON text under a name that begins with its kind:
     lease_clock      the reading of the lease clock in milliseconds (leases.py)
     expiry_clock     the reading of the expiry clock in milliseconds (expiry.py)
     user/NAME        [ID, HASH OF THE TOKEN, {PREFIX: RIGHT, …}]
+    numbered/PREFIX  the highest number that an item of this queue has had (queue_numbers.py)
+    feature_level    the cluster's feature level, from level 4 on (queues.py)
 
 There is one record for each fact, so a write costs the same however many replies a session keeps, or keys a lease has.
 

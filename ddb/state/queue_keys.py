@@ -1,0 +1,116 @@
+"""The keys of a queue, which the state machine (queues.py) and the clients of all releases share.
+
+An item's *place* is 16 hexadecimal digits: two for its priority, and then its number. Below `ddb/queue/NAME/` are:
+
+    item/PLACE    the value of an item that waits or runs
+    later/PLACE   the value of a delayed item; its `ttl` is the rest of the delay
+    dead/PLACE    the value of a failed item
+    claim/PLACE   the id of the lease with which a worker runs the item; the key ends with that lease
+    info/PLACE    the `Info` of an item that has been taken
+    tickets       the last number that an item got
+
+Clients up to 5.2.0 know only `item/`, `claim/` and `tickets`. So they never see a delayed or a failed item.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any, Final, NamedTuple
+
+QUEUES: Final = "ddb/queue/"
+ITEM: Final = "item/"
+LATER: Final = "later/"
+DEAD: Final = "dead/"
+CLAIM: Final = "claim/"
+INFO: Final = "info/"
+TICKETS: Final = "tickets"
+WITH_VALUE: Final = (ITEM, LATER, DEAD)  # an item's value is in one of these folders
+
+PRIORITY: Final = 100  # the default
+PRIORITY_MAX: Final = 255
+PLACE_LENGTH: Final = 16
+
+_KEY: Final = re.compile(f"({QUEUES}[^/]+/)({'|'.join((*WITH_VALUE, CLAIM, INFO))})([0-9a-f]{{{PLACE_LENGTH}}})")
+_COUNTER: Final = re.compile(f"({QUEUES}[^/]+/){TICKETS}")
+
+
+class ItemKey(NamedTuple):
+    """The three parts of a key that belongs to one item."""
+
+    prefix: str
+    folder: str
+    place: str
+
+    @property
+    def key(self) -> str:
+        """The whole key."""
+        return self.within(self.folder)
+
+    @property
+    def priority(self) -> int:
+        """The item's priority."""
+        return int(self.place[:2], 16)
+
+    @property
+    def number(self) -> int:
+        """The item's number."""
+        return int(self.place[2:], 16)
+
+    def within(self, folder: str) -> str:
+        """The key of the same item in `folder`."""
+        return f"{self.prefix}{folder}{self.place}"
+
+
+class Info(NamedTuple):
+    """What the cluster knows of an item's attempts. The fields from `token` on describe the latest one."""
+
+    attempts: int = 0
+    error: str = ""  # why the last failed attempt failed
+    token: int = 0  # the revision of the claim; if the item's claim has another, an older client has made it
+    worker: str = ""
+    since_ms: int = 0  # the leader's time of day at the claim
+    attempts_max: int = 0
+    backoff_ms: int = 0
+
+
+def info_from(value: Any) -> Info:
+    """Read the value of a key below `info/`. Anybody may have written it, so a field that does not fit is ignored."""
+    given = value if type(value) is dict else {}
+    fields = []
+    for name, default in Info._field_defaults.items():
+        field = given.get(name)
+        fits = type(field) is type(default) and (type(field) is not int or 0 <= field < 2**53)
+        fields.append(field if fits else default)
+    return Info._make(fields)
+
+
+def escaped(name: str) -> str:
+    """The name of a queue or another recipe as a part of a key, without slashes."""
+    return name.replace("%", "%25").replace("/", "%2F")
+
+
+def queue_prefix(name: str) -> str:
+    """The prefix of all keys of the queue `name`."""
+    return f"{QUEUES}{escaped(name)}/"
+
+
+def place_of(priority: int, number: int) -> str:
+    """The place of an item. Places sort in the order in which items are handed out."""
+    return f"{priority:02x}{number:014x}"
+
+
+def folder_end(folder: str) -> str:
+    """The first string after all keys below `folder`, which ends with a slash."""
+    return folder[:-1] + "0"
+
+
+def parse(key: str) -> ItemKey | None:
+    """The parts of `key`, or None if it belongs to no item."""
+    found = _KEY.fullmatch(key)
+    return None if found is None else ItemKey._make(found.groups())
+
+
+def counted_by(key: str) -> str | None:
+    """The prefix of the queue whose counter `key` is, or None."""
+    found = _COUNTER.fullmatch(key)
+    return None if found is None else found[1]

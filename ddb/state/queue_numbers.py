@@ -1,0 +1,77 @@
+"""Remembers the highest number of each queue, so that no number is used twice.
+
+The counter `tickets` is an ordinary key, which somebody may delete or set back. If new items then got old numbers, an
+undo or an import could not bring the old items back. So a system record follows each number that is written to a
+queue's keys or deleted from them, by whichever command.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ddb.state.commands import OPERATIONS_MAX, WHOLE_MAX
+from ddb.state.queue_keys import ITEM, PRIORITY_MAX, TICKETS, folder_end, parse
+from ddb.state.table import VALUE, Row, Table
+
+JUMP_MAX: Final = WHOLE_MAX // 2  # a jump to a number above this is ignored, or one wrong put could use up all numbers
+_DIGITS_MAX: Final = len(str(WHOLE_MAX))
+_KIND: Final = "numbered/"
+
+
+class Numbers:
+    """The highest numbers of the queues in `table`, by their prefixes."""
+
+    def __init__(self, table: Table) -> None:
+        self._table = table
+        self._records = table.system_records
+        self._rev = 0
+        self._before: dict[str, bytes | None] = {}  # the records as they were before the entry `_rev`
+
+    def remembered(self, prefix: str) -> int:
+        """The highest number that `note` has seen."""
+        return int(self._records.by_name.get(_KIND + prefix, 0))
+
+    def last(self, prefix: str, search: bool = False) -> int:
+        """The highest number of a queue, even if it was filled before `ddb upgrade`. This also looks at its items if
+        the counter is in doubt, or with `search`."""
+        remembered = self.remembered(prefix)
+        numbers = [remembered, counter_value(self._table.row(prefix + TICKETS))]
+        if search or not remembered or remembered != numbers[-1]:
+            numbers += self._newest_of_each_priority(prefix + ITEM)
+        return max(number for number in numbers if _is_credible(number, remembered))
+
+    def note(self, rev: int, prefix: str, number: int) -> None:
+        """Remember that the entry `rev` has met `number` in a key of a queue."""
+        remembered = self.remembered(prefix)
+        if number > remembered and _is_credible(number, remembered):
+            if rev != self._rev:
+                self._rev, self._before = rev, {}
+            name = _KIND + prefix
+            self._before.setdefault(name, self._records.by_name.get(name))
+            self._records.set(name, b"%d" % number)
+
+    def undo(self, rev: int) -> None:
+        """Forget the numbers of the entry `rev`, which is refused."""
+        while rev == self._rev and self._before:
+            self._records.set(*self._before.popitem())
+
+    def _newest_of_each_priority(self, items: str) -> list[int]:
+        numbers = []
+        end = folder_end(items)
+        for _ in range(2 * PRIORITY_MAX):  # this leaves room for stray keys
+            end, _row = next(self._table.rows(items, end, reverse=True), ("", None))
+            if not end:
+                break
+            if (item := parse(end)) and item.number <= JUMP_MAX:
+                numbers.append(item.number)
+                end = f"{items}{item.priority:02x}"
+        return numbers
+
+
+def counter_value(row: Row | None) -> int:
+    """The number in the `row` of a queue's counter, or 0 if it holds none."""
+    return int(row[VALUE]) if row and len(row[VALUE]) <= _DIGITS_MAX and row[VALUE].isdigit() else 0
+
+
+def _is_credible(number: int, remembered: int) -> bool:
+    return number <= max(JUMP_MAX, remembered + OPERATIONS_MAX)

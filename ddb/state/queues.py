@@ -1,0 +1,302 @@
+"""Queues: which number an item gets, which item a worker gets, and what becomes of an item whose attempt fails.
+
+Items are ordinary keys (queue_keys.py). The method with a command's name decides which of them to write, and kv.py
+writes them. docs/queues.md draws the states of an item.
+
+Invariants:
+- A take gets the free item with the lowest priority and number.
+- Only a completion, `queue_get`, `queue_drop` and `queue_clear` remove an item. No item replaces another.
+- An attempt counts from its claim. It fails by the same rule whether its worker gives it back or its lease ends.
+- Below QUEUE_LEVEL, a queue's keys are keys like any others, as they are for the older members.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from heapq import merge
+from typing import Any, Final, NamedTuple
+
+from ddb.errors import BadRequest
+from ddb.protocol.grammar import QUEUE_LEVEL, Command
+from ddb.state.commands import milliseconds
+from ddb.state.expiry import LoggedClock, was_ttl_used
+from ddb.state.leases import Leases
+from ddb.state.queue_fronts import Fronts
+from ddb.state.queue_keys import (
+    CLAIM,
+    DEAD,
+    INFO,
+    ITEM,
+    LATER,
+    PRIORITY,
+    PRIORITY_MAX,
+    TICKETS,
+    WITH_VALUE,
+    Info,
+    ItemKey,
+    counted_by,
+    folder_end,
+    info_from,
+    parse,
+    place_of,
+)
+from ddb.state.queue_numbers import Numbers, counter_value
+from ddb.state.table import REV, VALUE, Row, Table
+from ddb.wire import decode_trusted, encode
+
+BACKOFF_MS_MAX: Final = 3600 * 1000  # a backoff doubles up to this
+CLEARED_ROWS_MAX: Final = 1000  # one `queue_clear` looks at this many keys, or at values of CLEARED_BYTES_MAX
+CLEARED_BYTES_MAX: Final = 4 << 20
+INFO_BYTES_MAX: Final = 16 << 10  # the cluster writes no longer `Info`, and reads none
+WORKER_LOST: Final = "The worker's lease ended before the item was done."
+
+_LEVEL: Final = "feature_level"
+_PRIORITIES: Final = (PRIORITY, *range(PRIORITY_MAX + 1))  # the likeliest first
+
+
+class Write(NamedTuple):
+    """Put `value` under `key`, until `ends_ms` or with `lease` if one of them is not 0. None deletes the key."""
+
+    key: str
+    value: bytes | None = None
+    ends_ms: int = 0
+    lease: int = 0
+
+
+Decision = tuple[list[Write], bytes]
+"""What a command writes, and the fields of its reply."""
+
+
+class Queues:
+    """All queues in `table`. `on_change` is called with a queue's prefix when its first free item may have changed."""
+
+    def __init__(self, table: Table, leases: Leases, clock: LoggedClock) -> None:
+        self.fronts = Fronts(table)
+        self.numbers = Numbers(table)
+        self.on_change: Callable[[str], None] = lambda prefix: None
+        self._table = table
+        self._leases = leases
+        self._clock = clock
+
+    # --- producers and workers ----------------------------------------------------------------------------------
+
+    def queue_put(self, rev: int, prefix: str, values: list[Any], priority: int, delay_s: float) -> Decision:
+        """Add `values` with the next numbers."""
+        ends_ms = self._clock.read_ms() + milliseconds(delay_s) if delay_s else 0
+        items = self._new_keys(prefix, LATER if delay_s else ITEM, priority, len(values))
+        last = items[-1].number
+        puts = [Write(item.key, encode(value), ends_ms) for item, value in zip(items, values, strict=True)]
+        return [Write(prefix + TICKETS, b"%d" % last), *puts], b'"number":%d' % last
+
+    def queue_take(
+        self, rev: int, prefix: str, lease: int, worker: str, attempts_max: int | None, backoff_s: float
+    ) -> Decision:
+        """Claim the first free item. The worker's options are stored, because they must also hold if it dies."""
+        item = self.fronts.first_free(prefix)
+        if item is None:
+            return [], b'"found":false'
+        old = self._info(item)
+        since_ms = self._clock.batch_at_ms
+        info = Info(old.attempts + 1, old.error, rev, worker, since_ms, attempts_max or 0, milliseconds(backoff_s))
+        claim = Write(item.within(CLAIM), b"%d" % lease, lease=lease)
+        return [claim, _info_write(item, info)], b'%b,"attempt":%d' % (self._found(item), info.attempts)
+
+    def queue_get(self, rev: int, prefix: str) -> Decision:
+        """Remove the first free item, and reply with it."""
+        item = self.fronts.first_free(prefix)
+        if item is None:
+            return [], b'"found":false'
+        return [Write(item.key), Write(item.within(INFO))], self._found(item)
+
+    def queue_complete(self, rev: int, prefix: str, number: int, lease: int) -> Decision:
+        """Remove a claimed item. `ddb undo` knows a completion by the order of these deletions."""
+        item, _ = self._claimed(prefix, number, lease)
+        return [Write(item.within(folder)) for folder in (ITEM, CLAIM, INFO)], b'"state":"completed"'
+
+    def queue_give_back(self, rev: int, prefix: str, number: int, lease: int, error: str) -> Decision:
+        """End a claim whose attempt has failed."""
+        item, claim = self._claimed(prefix, number, lease)
+        writes, state = self._after_failure(item, claim, error)
+        return [*writes, Write(item.within(CLAIM))], b'"state":"%b"' % state
+
+    def _after_failure(self, item: ItemKey, claim: Row, error: str) -> tuple[list[Write], bytes]:
+        """Decide what becomes of `item` after a failed attempt. Returns the writes, and the name of its new state."""
+        info = self._info(item)._replace(error=error)
+        if info.token != claim[REV]:
+            return [], b"waiting"  # an older client has claimed it, which has no options
+        if 0 < info.attempts_max <= info.attempts:
+            return self._move(item, DEAD, info), b"failed"
+        # A take with a backoff has started the expiry clock, unless somebody has made this `info` up.
+        if info.backoff_ms and was_ttl_used(self._table.system_records):
+            doublings = min(max(info.attempts - 1, 0), BACKOFF_MS_MAX.bit_length())
+            wait_ms = max(min(info.backoff_ms << doublings, BACKOFF_MS_MAX), info.backoff_ms)
+            return self._move(item, LATER, info, self._clock.read_ms() + wait_ms), b"delayed"
+        return [_info_write(item, info)], b"waiting"
+
+    # --- operators ----------------------------------------------------------------------------------------------
+
+    def queue_retry(self, rev: int, prefix: str, number: int) -> Decision:
+        """Let a failed item wait in its old place, as if it had never been taken."""
+        item = self._find(prefix, (DEAD,), number, self._table.row)
+        return ([], b'"found":false') if item is None else (self._move(item, ITEM, Info()), b'"found":true')
+
+    def queue_drop(self, rev: int, prefix: str, number: int) -> Decision:
+        """Remove an item, whatever its state."""
+        item = self._find(prefix, WITH_VALUE, number, self._table.row)
+        if item is None:
+            return [], b'"found":false'
+        return self._removal(prefix, [item.within(CLAIM), item.within(INFO), item.key]), b'"found":true'
+
+    def queue_clear(self, rev: int, prefix: str, start: str, upto: int | None) -> Decision:
+        """Remove some of the items that don't run, from the place `start` on, and up to the number `upto`.
+
+        The client repeats this from the reply's `next`. It goes through all folders together, so that no item escapes
+        by moving to another folder between two steps.
+        """
+        upto = self.numbers.last(prefix) if upto is None else upto
+        found: list[ItemKey] = []
+        following = previous = None
+        size = 0
+        folders = [self._places(prefix + folder, start) for folder in (*WITH_VALUE, INFO)]
+        for seen, (place, key, row) in enumerate(merge(*folders)):
+            if place != previous and (seen >= CLEARED_ROWS_MAX or size > CLEARED_BYTES_MAX):
+                following = place
+                break
+            item = parse(key)
+            if item and item.number > upto:  # skip the newer items, or a quick producer would keep this from ending
+                following = f"{item.priority:02x}~"
+                break
+            previous = place
+            size += len(row[VALUE])
+            if item and self._table.row(item.within(CLAIM)) is None:
+                found.append(item)
+        dropped = sum(item.folder != INFO for item in found)
+        writes = self._removal(prefix, [item.key for item in found]) if found else []
+        return writes, b'"dropped":%d,"next":%b,"upto":%d' % (dropped, encode(following), upto)
+
+    def _removal(self, prefix: str, keys: list[str]) -> list[Write]:
+        """Delete `keys` for an operator. The counter is written first: that tells `ddb undo` that no consumer has got
+        these items, so that they may come back."""
+        return [Write(prefix + TICKETS, b"%d" % self.numbers.last(prefix)), *map(Write, keys)]
+
+    # --- what other commands do to a queue ----------------------------------------------------------------------
+
+    def set_level(self, level: int) -> None:
+        """Apply the cluster's feature `level`, which each change of the configuration names."""
+        if level >= QUEUE_LEVEL or self._is_upgraded:
+            self._table.system_records.set(_LEVEL, b"%d" % level if level >= QUEUE_LEVEL else None)
+
+    @property
+    def _is_upgraded(self) -> bool:
+        return _LEVEL in self._table.system_records.by_name
+
+    def changed(self, rev: int, key: str, old: Row | None, row: Row | None) -> None:
+        """Note that `row` has replaced `old` under a key below QUEUES."""
+        item = parse(key)
+        if item is None:
+            if self._is_upgraded and (prefix := counted_by(key)):
+                self.numbers.note(rev, prefix, counter_value(row or old))
+        elif item.folder != INFO:
+            if item.folder == (CLAIM if row is None else ITEM):
+                self.fronts.offer(item)
+            if item.folder != CLAIM and self._is_upgraded:
+                self.numbers.note(rev, item.prefix, item.number)
+            self.on_change(item.prefix)
+
+    def count_from(self, key: str, value: int) -> int:
+        """The number to which an `incr` adds, if `key` holds `value`. Older clients number their items that way."""
+        prefix = counted_by(key) if self._is_upgraded else None
+        return value if prefix is None else max(value, self.numbers.remembered(prefix))
+
+    def after_delete(self, key: str) -> list[Write]:
+        """An older client completes an item by deleting `key`, and would leave its `Info` behind."""
+        item = self._in(ITEM, key)
+        return [] if item is None else [Write(item.within(INFO))]
+
+    def after_lease(self, key: str, row: Row) -> list[Write]:
+        """`key` has ended with its lease. If it was a claim, its attempt has failed."""
+        claim = self._in(CLAIM, key)
+        if claim is None or self._table.row(claim.within(ITEM)) is None:
+            return []
+        writes, _ = self._after_failure(claim._replace(folder=ITEM), row, WORKER_LOST)
+        return writes
+
+    def when_due(self, key: str) -> list[Write]:
+        """If `key` is a delayed item, the writes that take the place of its expiry."""
+        item = self._in(LATER, key)
+        return [] if item is None else self._move(item, ITEM, self._info(item))
+
+    def needs_clock(self, command: Command) -> bool:
+        """Whether `command` may lead to a backoff, so that the leader must log the expiry clock with it."""
+        is_running = was_ttl_used(self._table.system_records)
+        match command:
+            case ["queue_take", *_, backoff_s]:
+                return bool(backoff_s)
+            case ["queue_give_back", *_]:
+                return is_running
+            case ["lease_revoke", *leases] | ["lease_expire", leases] if is_running:
+                return any(self._in(CLAIM, key) for lease in leases for key in self._leases.keys(lease))
+        return False
+
+    # --- shared steps -------------------------------------------------------------------------------------------
+
+    def _in(self, folder: str, key: str) -> ItemKey | None:
+        item = parse(key)
+        return item if item and item.folder == folder and self._is_upgraded else None
+
+    def _new_keys(self, prefix: str, folder: str, priority: int, count: int) -> list[ItemKey]:
+        """The keys for the next `count` numbers. One of them may be taken if the counter was set back before
+        `ddb upgrade`."""
+        last = self.numbers.last(prefix)
+        while True:
+            items = [ItemKey(prefix, folder, place_of(priority, last + n)) for n in range(1, count + 1)]
+            if not any(self._table.row(item.key) for item in items):
+                return items
+            last = max(last + count, self.numbers.last(prefix, search=True))
+
+    def _move(self, item: ItemKey, folder: str, info: Info, ends_ms: int = 0) -> list[Write]:
+        """Move `item` to `folder`, with this `info`."""
+        value = self._row(item)[VALUE]
+        moved = item._replace(folder=folder)
+        there = self._table.row(moved.key)
+        if there is not None and there[VALUE] != value:  # somebody has copied another queue's item to that key
+            (moved,) = self._new_keys(item.prefix, folder, item.priority, 1)
+        return [Write(item.key), Write(moved.key, value, ends_ms), _info_write(moved, info)]
+
+    def _claimed(self, prefix: str, number: int, lease: int) -> tuple[ItemKey, Row]:
+        """The item that `lease` has claimed, and the row of the claim. Raises BadRequest if one of them is gone, or if
+        the item was written since, because its worker has not seen that value."""
+        found = self._find(prefix, (CLAIM,), number, lambda key: self._leases.of.get(key) == lease)
+        if found is not None:
+            item = ItemKey(prefix, ITEM, found.place)
+            claim, row = self._row(found), self._table.row(item.key)
+            if row is not None and row[REV] <= claim[REV]:
+                return item, claim
+        raise BadRequest(f"Lease {lease} has no claim on item {number} (any more), so nothing was done.", number=number)
+
+    def _find(self, prefix: str, folders: tuple[str, ...], number: int, fits: Callable[[str], Any]) -> ItemKey | None:
+        """The key with `number` in one of `folders` that `fits`, whatever its priority."""
+        items = (ItemKey(prefix, folder, place_of(priority, number)) for priority in _PRIORITIES for folder in folders)
+        return next((item for item in items if fits(item.key)), None)
+
+    def _places(self, folder: str, start: str) -> Iterator[tuple[str, str, Row]]:
+        return ((key[len(folder) :], key, row) for key, row in self._table.rows(folder + start, folder_end(folder)))
+
+    def _row(self, item: ItemKey) -> Row:
+        row = self._table.row(item.key)
+        assert row is not None, "the caller has found this key"
+        return row
+
+    def _info(self, item: ItemKey) -> Info:
+        row = self._table.row(item.within(INFO))
+        return info_from(decode_trusted(row[VALUE])) if row and len(row[VALUE]) <= INFO_BYTES_MAX else Info()
+
+    def _found(self, item: ItemKey) -> bytes:
+        value, _, created, *_ = self._row(item)
+        fields = item.number, value, item.priority, created
+        return b'"found":true,"number":%d,"value":%b,"priority":%d,"created":%d' % fields
+
+
+def _info_write(item: ItemKey, info: Info) -> Write:
+    fields = {name: value for name, value in zip(Info._fields, info, strict=True) if value}
+    return Write(item.within(INFO), encode(fields) if fields else None)
