@@ -20,16 +20,13 @@ from typing import Any, Final
 
 from ddb.client.results import Item
 from ddb.errors import BadRequest, TooLarge
-from ddb.state.commands import KEY_BYTES_MAX
+from ddb.state.commands import PREFIX_BYTES_MAX
+from ddb.state.queue_keys import CLAIM, ITEM, escaped, parse
 from ddb.util.plural import plural
 
 ROOT: Final = "ddb/"
-PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len("claim/0123456789abcdef")  # so that a recipe's longest key still fits
 RECORD: Final = "record"  # after the prefix of a job: the key with its last runs
 ASKED: Final = "asked"  # after the prefix of a job: the key that each caller writes to learn the leader's time
-QUEUES: Final = f"{ROOT}queue/"
-TICKETS: Final = "tickets"  # after the prefix of a queue: the counter that numbers its items
-_ITEM: Final = re.compile(f"({QUEUES}[^/]+/)item/([0-9a-f]{{16}})")
 _NUMBERED: Final = re.compile("([rw]|[0-9]+-)?[0-9a-f]{16}")
 _HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/|limit/)?{_NUMBERED.pattern}")
 _HELD_BY_CONSUL: Final = re.compile("consul/(alive/[0-9a-f-]{36}|delay/[0-9a-f]{64})")  # see tools/consul/layout.py
@@ -53,7 +50,7 @@ def prefix_of(kind: str, name: str) -> str:
         raise BadRequest(f"The {whose}'s name must be a string, not of type {type(name).__name__}.")
     if not name:
         raise BadRequest(f"The {whose}'s name must not be empty.")
-    prefix = f"{ROOT}{kind}/{name.replace('%', '%25').replace('/', '%2F')}/"
+    prefix = f"{ROOT}{kind}/{escaped(name)}/"
     try:
         bytes_more = len(prefix.encode()) - PREFIX_BYTES_MAX
     except UnicodeEncodeError:
@@ -98,8 +95,8 @@ def is_held(key: str) -> bool:
 
 def claim_of(key: str) -> str | None:
     """Return the key with which a worker claims the queue's item `key`, or None if `key` is no such item."""
-    item = _ITEM.fullmatch(key)
-    return None if item is None else f"{item[1]}claim/{item[2]}"
+    item = parse(key)
+    return item.within(CLAIM) if item and item.folder == ITEM else None
 
 
 def value_to_copy(item: Mapping[str, Any]) -> Any:

@@ -32,6 +32,16 @@ class Item:
 
 
 @dataclass(frozen=True, slots=True)
+class FailedItem:
+    """An item that a queue has set aside after this many `attempts`. `error` says why the last one failed."""
+
+    number: int
+    value: Any
+    attempts: int
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
 class PutResult:
     """The result of a put. It is true if the put was `applied`. If not, the condition did not hold and nothing changed;
     `found`, `value` and `rev` then describe the key as it is now."""

@@ -11,7 +11,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Final
 
 from ddb.client.runtime.owner import Owner
@@ -20,6 +20,7 @@ from ddb.errors import BadRequest, DdbError, Forbidden, SessionExpired
 
 _log = logging.getLogger("ddb.client")
 Request = Mapping[str, Any]
+GoesOn = Callable[[Mapping[str, Any]], bool]
 
 _undos: Final[dict[int, Undo]] = {}  # the unfinished undos, by the `id()` of their last request
 
@@ -27,16 +28,19 @@ _undos: Final[dict[int, Undo]] = {}  # the unfinished undos, by the `id()` of th
 class Undo:
     """The `requests` that undo what a failed call may have done. `risk` says what happens if they can't be sent.
 
-    A request is sent only if the reply to the one before it says `succeeded`. Each request is safe to repeat. So
+    A request is sent only if `goes_on` accepts the reply to the one before it. Each request is safe to repeat. So
     `close` or the end of the process can finish an undo, however far its background task has got. Two objects with the
     same last request count as one undo.
     """
 
-    def __init__(self, cluster: ClusterView, timeout_s: float, requests: Sequence[Request], risk: str) -> None:
+    def __init__(
+        self, cluster: ClusterView, timeout_s: float, requests: Sequence[Request], risk: str, goes_on: GoesOn = bool
+    ) -> None:
         self.cluster = cluster
         self.timeout_s = timeout_s  # the client's default timeout
         self._requests = requests
         self._risk = risk
+        self._goes_on = goes_on
         self._owner = Owner()
         self._key = id(requests[-1])
         _undos[self._key] = self
@@ -51,11 +55,11 @@ class Undo:
         return (request for request in self._requests if self.is_pending)
 
     def answered(self, request: Request, reply: Mapping[str, Any]) -> None:
-        """Record the `reply` to a request. The undo ends after its last request, or after one that did not succeed."""
+        """Record the `reply` to a request. The undo ends after its last request, or if there is nothing to undo."""
         is_last = request is self._requests[-1]
         if is_last and reply.get("succeeded") is False:
             self.give_up("Its key was written again meanwhile.")
-        elif is_last or not reply["succeeded"]:
+        elif is_last or not self._goes_on(reply):
             _undos.pop(self._key, None)
 
     def failed(self, error: DdbError) -> None:

@@ -28,7 +28,7 @@ from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.servers import OF_REGISTRY, State
 from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.client.transport.timeouts import countdown, seconds
-from ddb.client.undo import Undo, pending
+from ddb.client.undo import GoesOn, Undo, pending
 from ddb.errors import BadRequest, DdbError
 from ddb.util.clock import now
 
@@ -47,7 +47,7 @@ class Core(LeaseOwner):
     Besides the public methods, a recipe may use these:
 
     - to send: `_ask`, `_send` and `_call_outside_sessions`
-    - to read: `_read`, `_pages`, `_read_stale_at_leader` and `_watch`
+    - to read: `_read`, `_pages`, `_read_stale_at_leader`, `_watch` and `_open_watch`
     - for its leases: `_take_prefetched`, `_end_and_prefetch` and `_reuse_or_end`
     - to clean up after a failed write: `_begin_risk`, `_end_risk` and `_undo`
     - to choose a node or a timeout: `_cluster` and `_brief_s`
@@ -240,7 +240,11 @@ class Core(LeaseOwner):
         timeout_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
         if key is None:
             prefix = prefix or ""
-        request = given(op="watch", key=key, prefix=prefix)
+        return await self._open_watch(kind, given(op="watch", key=key, prefix=prefix), from_rev, timeout_s)
+
+    async def _open_watch(
+        self, kind: type[Watch], request: dict[str, Any], from_rev: int | None, timeout_s: float
+    ) -> Watch:
         watch = kind(Feed(self._connections, request, from_rev, timeout_s))
         self.enter(watch)
         return await watch.start(timeout_s)
@@ -309,9 +313,9 @@ class Core(LeaseOwner):
             self._risky.discard(write)
             self._state.notify()
 
-    def _undo(self, requests: Sequence[Request], risk: str) -> Background:
+    def _undo(self, requests: Sequence[Request], risk: str, goes_on: GoesOn = bool) -> Background:
         """Send the `requests` of an `Undo` in a background task, until they are answered."""
-        undo = Undo(self._cluster, self.timeout_s, requests, risk)
+        undo = Undo(self._cluster, self.timeout_s, requests, risk, goes_on)
         exiting.register()
         left_s = countdown(UNDO_MAX_S)
 

@@ -200,4 +200,4 @@ def is_write(request: Request) -> bool:
 
 def _may_reply_much(write: Request) -> bool:
     """Whether the reply to a write may contain stored values, so that it may be large."""
-    return write.get("op") == "txn" or "if" in write
+    return write.get("op") in ("txn", "queue_take", "queue_get") or "if" in write

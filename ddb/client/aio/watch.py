@@ -428,6 +428,9 @@ class Feed:
                     raise error_of(address, message)
                 rev = int(message["rev"])
                 assert self.next_rev is not None, "the first message has told it"
+                if message["event"] == "free":  # the call to a queue's worker, which has no place among the changes
+                    self.events.append((Event("put", message["key"], None, rev, 0), 0))
+                    continue
                 if rev < self.next_rev:
                     continue
                 if message["event"] != "progress":

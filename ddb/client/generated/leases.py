@@ -185,6 +185,7 @@ class Lease:
         self._on_lost = on_lost
         self._background: Background | None = None
         self._stands_for: dict[str, int] = {}  # keys that must stay, each with the revision that has created it
+        self._last_requests: list[dict[str, Any]] = []  # sent just before its revocation; safe to repeat
         self._had_no_keys = False  # whether its revocation has shown that somebody else had removed its keys
         self._is_brief = is_brief
         self._has_stopped_renewing = False
@@ -390,7 +391,8 @@ def end_all(
     kept = [lease for lease in own if not lease.lost]
     for lease in kept:
         lease._stop_renewing()
-    requests = [*extra, *(_revoke(lease.id) for lease in own)]
+    last = [request for lease in own for request in lease._last_requests]
+    requests = [*extra, *last, *(_revoke(lease.id) for lease in own)]
     try:
         if is_last:
             outcomes = send_last(db._connections, requests, len(extra))
@@ -398,7 +400,7 @@ def end_all(
             outcomes = db._connections.call_many(requests, timeout_s, len(extra))
     except DdbError as error:
         outcomes = [error] * len(requests)
-    for lease, outcome in zip(own, outcomes[len(extra) :], strict=True):
+    for lease, outcome in zip(own, outcomes[-len(own) :], strict=True):
         if isinstance(outcome, DdbError):  # unless the error is definite, an earlier attempt may have revoked it
             lease._had_no_keys = "lease" in outcome.fields and outcome.definite and not lease.lost
         else:

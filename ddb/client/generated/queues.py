@@ -3,97 +3,39 @@
 # fmt: off
 """Queues and counters, whose writes are applied exactly once. docs/queues.md shows how to use them.
 
-An item is a key below `item/`. Its name is the priority, followed by a sequence number. A consumer claims an item by
-putting a key below `claim/` with a lease. The consumer that deletes the item's key owns the item.
+The cluster numbers the items and hands them out (state/queues.py). So a put is one request, and a take with its
+completion two. A cluster that has not had `ddb upgrade` refuses those requests, and plain_queue.py then steps in.
 
-A producer or a worker that is alone saves round trips by guessing the next number or the next item. The cluster checks
-each guess in the transaction that relies on it, so a wrong guess only costs time.
-
-Invariants:
-- No put replaces an item, even if somebody has deleted the counter or set it back.
-- If `get` fails after it may have deleted an item, the item is put back once (undo.py), or a warning is logged.
-- The block of `take` never begins with a claim that is known to be lost.
+Invariant: the block of `take` never begins with a claim that is known to be lost.
 """
 
 from __future__ import annotations
 
 import logging
-import random
-from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
-from typing import Any, Final, NamedTuple, Self, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, Final, NamedTuple
 
 from ddb.client import deferred, requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease
-from ddb.client.generated.numbering import Numbered, Request, end
-from ddb.client.generated.recipe import Recipe, putting
+from ddb.client.generated.plain_queue import PlainQueue
+from ddb.client.generated.queue_removal import Removal
+from ddb.client.generated.recipe import POLL_S, ExactlyOnceRecipe, outlast_outage, putting
+from ddb.client.generated.watch import DirectWatch
 from ddb.client.keywords import explains_keywords
-from ddb.client.recipe_keys import TICKETS, is_numbered
-from ddb.client.requests import Condition, HasId
-from ddb.client.results import Event, Item
-from ddb.client.runtime.threads import INTERRUPTS, Background, interrupt_safe_exit
+from ddb.client.recipe_keys import whoami
+from ddb.client.requests import Condition, HasId, given
+from ddb.client.results import FailedItem, Item
+from ddb.client.runtime.threads import INTERRUPTS, interrupt_safe_exit
 from ddb.client.transport.timeouts import Deadline
-from ddb.errors import BadRequest, DdbError, LockLost, NotInTime, TooLarge
+from ddb.client.values import from_wire, to_wire
+from ddb.errors import BadRequest, DdbError, Forbidden, LockLost, NotInTime
+from ddb.state.commands import NOTE_LENGTH_MAX, TTL_MS_MAX
+from ddb.state.queue_keys import DEAD, INFO, ITEM, LATER, PRIORITY, PRIORITY_MAX, folder_end, info_from, parse, place_of
 
 _log = logging.getLogger("ddb.client")
-T = TypeVar("T")
-# A consumer asks for this many items in one scan, plus two for each item that another consumer has claimed.
-PAGE: Final = 16
-# A producer guesses the numbers for at most this many items. The reply to a transaction grows with each of its puts.
-GUESSED_MAX: Final = 16
-FINISH_WRITES: Final = 2  # the transaction that completes an item deletes it and its claim
-PRIORITY: Final = 100  # the default priority of an item
-
-
-class ExactlyOnceRecipe(Recipe):
-    """A recipe whose writes are applied exactly once, in the caller's `session` block if there is one, or else in a
-    session that the client opens. Threads may share it. It works in a `with` statement, but needs no closing."""
-
-    def __init__(self, db: Core, name: str) -> None:
-        super().__init__(db, name)
-        self.client: Final = db
-
-    def close(self) -> None:
-        """Does nothing, because the sessions belong to the client, which closes them."""
-
-    def _once(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> T:
-        """Apply the write `request` exactly once, and `read` the reply."""
-        try:
-            reply = self._db.call_once(request)
-        except BadRequest as error:
-            requests.explain(error)
-            raise
-        return results.read(request, read, reply)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        pass
-
-
-@dataclass(slots=True, eq=False)
-class _Removal:
-    """The progress of `Queue.get` in deleting `item`, so that an interrupted call can be undone. `begun` holds the
-    deletes that have a sequence number and may have been sent, and `reply` the answer, if it has come. `put` is the
-    write that restores the item."""
-
-    item: Item | None = None
-    begun: list[Request] = field(default_factory=list)
-    reply: dict[str, Any] | None = None
-    put: Numbered | None = None
-
-
-class _Reserved(NamedTuple):
-    """A producer has reserved the numbers up to `last` at the revision `rev`, for items with `priority`. `is_alone`
-    says that no other producer has come since its previous put."""
-
-    last: int
-    rev: int
-    priority: int
-    is_alone: bool
+FINISH_WRITES: Final = 2  # the transaction that completes an item needs at most this many operations for that
+UPGRADE: Final = "`ddb upgrade`"  # each error that refuses an operation as too new names this command
 
 
 @explains_keywords
@@ -103,15 +45,27 @@ class Queue(ExactlyOnceRecipe):
     kind = "queue"
     _prefetches = True
 
-    def __init__(self, db: Core, name: str) -> None:
+    def __init__(self, db: Core, name: str, *, attempts_max: int | None = None, backoff_s: float | None = None) -> None:
         super().__init__(db, name)
-        self._reserved = _Reserved(0, 0, PRIORITY, False)  # by the last put through this object
-        self._upcoming: deque[Item] = deque()  # the items that followed the last one taken, if no other was claimed
+        self._plain = PlainQueue(db, name)
+        self._options = given(attempts_max=attempts_max, backoff=_wait_s(backoff_s, "backoff_s"))
+        if self._options:
+            deferred.check(self._request("queue_take", lease=1, **self._options))
 
-    def put(self, value: Any, *, priority: int = PRIORITY) -> int:
-        """Add `value` at the end, exactly once. Returns a number that grows from item to item.
+    def _request(self, op: str, **fields: Any) -> dict[str, Any]:
+        return {"op": op, "queue": self.name, **fields}
 
-        Items with a lower `priority`, from 0 to 255, are taken first.
+    def _goes_plainly(self, error: DdbError) -> bool:
+        """Whether `error` has refused an operation on the queue that `PlainQueue` may yet carry out: because the
+        cluster is too old, or because the user has the right to only some of the queue's keys."""
+        is_too_new = isinstance(error, BadRequest) and UPGRADE in error.message
+        return not self._options and (is_too_new or (isinstance(error, Forbidden) and error.definite))
+
+    def put(self, value: Any, *, priority: int = PRIORITY, delay_s: float | None = None) -> int:
+        """Add `value` at the end, exactly once. Returns the item's number, which grows from item to item.
+
+        Items with a lower `priority`, from 0 to 255, are taken first. With `delay_s`, nobody gets the item before that
+        many seconds have passed.
 
         >>> with db.queue("letters") as queue:
         ...     queue.put("to Ada") < queue.put("to Bob", priority=1)
@@ -119,132 +73,61 @@ class Queue(ExactlyOnceRecipe):
         True
         'to Bob'
         """
-        return self.put_all([value], priority=priority)
+        return self.put_all([value], priority=priority, delay_s=delay_s)
 
-    def put_all(self, values: Sequence[Any], *, priority: int = PRIORITY) -> int:
+    def put_all(self, values: Sequence[Any], *, priority: int = PRIORITY, delay_s: float | None = None) -> int:
         """Append all `values` atomically. Returns the last one's number, which grows from item to item."""
-        if not isinstance(priority, int) or not 0 <= priority <= 255:
-            raise BadRequest("`priority` must be a whole number from 0 to 255. Lower ones come first.")
+        options = _put_options(priority, delay_s)
         values = requests.listed(values, "`values` must be a list")
         if not values:
             raise BadRequest("`values` must contain at least one item.")
-        before = self._reserved
-        if before.is_alone and before.priority == priority and len(values) <= GUESSED_MAX:
-            # Reserve the numbers and put the items in one transaction, if nobody has touched the counter.
-            last = before.last + len(values)
-            untouched: Condition = {"key": self._counter, "rev": before.rev}
-            reserve = requests.incr(self._counter, len(values))
-            guess = _create(self._items(values, priority, last), [untouched], [reserve])
-            if done := self._once(guess, results.txn_result):
-                self._reserved = _Reserved(last, done.rev, priority, True)
-                return last
-        while True:
-            last = self._reserve(len(values), priority)
-            create = _create(self._items(values, priority, last))
-            try:
-                # This fails only if the counter has started over meanwhile, and another producer got the same numbers.
-                if self._once(create, results.txn_result):
-                    return last
-            except TooLarge as error:
-                if requests.LONG_REPLY not in error.message:
-                    raise
-                # The keys are free, but at feature level 1 a session can't keep the reply to so many puts.
-                self._once({"op": "batch", "ops": create["then"]}, results.rev)
-                return last
-
-    @property
-    def _counter(self) -> str:
-        return f"{self.prefix}{TICKETS}"
-
-    def _reserve(self, count: int, priority: int) -> int:
-        """Take `count` numbers from the counter, and return the last. They become part of the keys, so they must be
-        higher than those of all queued items with this `priority`."""
-        items = f"{self.prefix}item/"
-        newest = requests.ranged("scan", f"{items}{priority:02x}", limit=1, reverse=True, keys_only=True)
-        behind = 0  # how far the counter is behind the newest item, because somebody has deleted it or set it back
-        while True:
-            reserve = requests.incr(self._counter, behind + count)
-            done = self._once(requests.txn((), [reserve, newest], ()), results.txn_result)
-            counted, found = done.results
-            last = int(counted["value"])
-            used = [int(item["key"][-14:], 16) for item in found["items"] if is_numbered(item["key"], items)]
-            if last - count >= max(used, default=0):
-                self._reserved = _Reserved(last, done.rev, priority, last - count == self._reserved.last > 0)
-                return last
-            behind = max(max(used, default=0) - last, 0)
-
-    def _items(self, values: Sequence[Any], priority: int, last: int) -> dict[str, Any]:
-        """Return `values` by their keys, as the items with the numbers up to `last`."""
-        numbered = enumerate(values, last - len(values) + 1)
-        return {f"{self.prefix}item/{priority:02x}{number:014x}": value for number, value in numbered}
+        put = self._request("queue_put", values=to_wire(values), **options)
+        try:
+            return self._once(put, lambda reply: int(reply["number"]))
+        except DdbError as error:
+            if delay_s or not self._goes_plainly(error):
+                raise
+        return self._plain.put_all(values, priority)
 
     def get(self, wait_s: float | None = None) -> Any:
         """Remove the first item and return its value. Raises NotInTime if there is none within `wait_s`. If the
         consumer then dies, the item is lost; `take` prevents that."""
-        removal = _Removal()
+        removal = Removal(self._db, self.name)
+
+        def remove_first() -> bool:
+            try:
+                return removal.send(self._request("queue_get"), self._item)
+            except DdbError as error:
+                if self._goes_plainly(error):
+                    removal.forget()
+                raise
+
+        def remove(item: Item) -> bool:
+            return removal.send(self._plain.removal(item), lambda reply: item if reply["succeeded"] else None)
+
         try:
-            return self._first(lambda item: self._remove(item, removal), Deadline(wait_s), wait_s).value
+            self._first(remove_first, remove, Deadline(wait_s), wait_s)
+            item = removal.item
+            assert item is not None
+            return item.value
         except (DdbError, *INTERRUPTS) as error:
             try:
-                putting = self._clean_up(removal, error)
+                putting = removal.clean_up(error)
             except INTERRUPTS:  # such as a second Ctrl-C
-                self._clean_up(removal, error)
+                removal.clean_up(error)
                 raise
             # After an interrupt, wait until the item is back. After a DdbError, the call has used up its time.
             if putting is not None and not isinstance(error, DdbError):
                 putting.wait(self._db.timeout_s)
             raise
 
-    def _remove(self, item: Item, removal: _Removal) -> bool:
-        """Delete `item`, unless another consumer has claimed or removed it. Returns whether this call deleted it.
-        Records each step in `removal`."""
-        free: list[Condition] = [{"key": item.key, "rev": item.rev}, {"key": self._claim(item), "exists": False}]
-        # Use a transaction, because a conditional delete that fails would send the item's value back.
-        delete = requests.txn(free, requests.delete(item.key), ())
-        removal.begun = []
-        removal.reply = None
-        removal.item = item
-        self._db._begin_risk(removal)
-        removal.reply = self._db._send(delete, removal.begun, True, self._db.timeout_s)
-        self._db._end_risk(removal)
-        end(removal.begun)
-        return bool(removal.reply["succeeded"])
-
-    def _clean_up(self, removal: _Removal, error: BaseException) -> Background | None:
-        """Clean up after a `removal` that `error` has stopped. Returns the thread that puts the item back, if one is
-        needed. Calling this twice does no harm, because both threads send the put with the same sequence number."""
-        putting = None if getattr(error, "definite", False) else self._put_back(removal)
-        self._db._end_risk(removal)
-        if putting is None:
-            end(removal.begun)
-        return putting
-
-    def _put_back(self, removal: _Removal) -> Background | None:
-        """Put back the item that `removal` may have deleted, in a background thread. Returns None if nothing was deleted,
-        or if there is no session to undo the delete in."""
-        item = removal.item
-        if item is None or not removal.begun or (removal.reply and not removal.reply["succeeded"]):
-            return None
-        risk = f"the item {item.key} of the queue {self.name!r} may be lost"
-        delete = removal.begun[-1]
-        if not isinstance(delete, Numbered):
-            _log.warning("%s: The cluster opens no session, so the client can't put it back.", risk)
-            return None
-        with delete.window.monitor.lock:
-            put = removal.put = removal.put or delete.window.number(_create({item.key: item.value}))
-        if removal.reply:
-            end([delete])
-            return self._db._undo([put], risk)
-        # The delete's outcome is unknown, so send it again first. The session applies it at most once and repeats its
-        # reply, which tells whether the item must be put back.
-        return self._db._undo([delete, put], risk)
-
     def take(self, wait_s: float | None = None, ttl_s: float = 10.0) -> Task:
         """Return a `Task` for a `with` block, which gets the first free item. Raises NotInTime if there is none
         within `wait_s`.
 
-        The item is removed when the block ends. If the block raises an exception or the program dies, another consumer
-        gets the item within `ttl_s`. So work on an item may start more than once, but it completes only once.
+        The item is removed when the block ends. If the block raises an exception or the program dies, the attempt has
+        failed, and the queue's options say what follows. The cluster notices a death within `ttl_s`. So work on an item
+        may start more than once, but it completes only once.
 
         >>> with db.queue("letters") as queue:
         ...     _ = queue.put("to Ada")
@@ -258,89 +141,146 @@ class Queue(ExactlyOnceRecipe):
     def finish(self, item: Item, lease: int, writes: Sequence[Mapping[str, Any]] = ()) -> None:
         """Remove an `item` that was claimed with `lease`, and apply `writes` in the same transaction, as the block of
         `take` does at its end. Raises LockLost if the claim is gone."""
-        claim = self._claim(item)
-        mine: list[Condition] = [{"key": claim, "value": lease}, {"key": item.key, "rev": item.rev}]
-        remove = [requests.delete(item.key), requests.delete(claim)]  # `ddb undo` knows a completion by this order
-        if not self._once(requests.txn(mine, [*remove, *writes], ()), results.txn_result):
-            raise LockLost(
-                f"The claim on an item of the queue {self.name!r} ran out or was deleted before it was done."
-            )
+        if not self._plain.complete(item, lease, writes):
+            raise self._claim_lost()
+
+    def _claim_lost(self) -> LockLost:
+        return LockLost(f"The claim on an item of the queue {self.name!r} ran out or was deleted before it was done.")
 
     def size(self) -> int:
-        """Count the items, including those that a consumer has claimed."""
-        return self._db.count(f"{self.prefix}item/")
+        """Count the items that are still to be done: those that wait, run or are delayed. Failed ones don't count."""
+        try:  # in one count, which can't miss an item that moves
+            return self._db.count(start=self.prefix + ITEM, end=folder_end(self.prefix + LATER))
+        except Forbidden:
+            return self._db.count(self.prefix + ITEM)
 
-    def _first(self, take: Callable[[Item], bool], deadline: Deadline, wait_s: float | None) -> Item:
-        """Call `take` with one free item after another until it succeeds, and return that item. Wait if the queue has
-        none. Raises NotInTime at the `deadline`."""
+    def failed(self) -> list[FailedItem]:
+        """Return the items that have used up `attempts_max`, by number. They stay until `retry`, `drop` or `clear`.
 
-        def offers(event: Event) -> bool:
-            return event.kind == ("put" if event.key.startswith(f"{self.prefix}item/") else "delete")
+        >>> queue = db.queue("letters", attempts_max=1)
+        >>> number = queue.put("to Ada")
+        >>> with queue.take():
+        ...     raise OSError("no paper")
+        Traceback (most recent call last):
+        OSError: no paper
+        >>> [(item.value, item.attempts, item.error) for item in queue.failed()]
+        [('to Ada', 1, 'OSError: no paper')]
+        """
+        dead, _ = self._db._read(self.prefix + DEAD, None)
+        infos = {item.key: item.value for item in self._db._read(self.prefix + INFO, None)[0]} if dead else {}
+        failed = []
+        for item in dead:
+            if key := parse(item.key):
+                info = info_from(infos.get(key.within(INFO)))
+                if info.error or self._db.get(item.key):  # otherwise it has left between the two reads
+                    failed.append(FailedItem(key.number, item.value, info.attempts, info.error))
+        return sorted(failed, key=lambda item: item.number)
 
+    def retry(self, number: int) -> bool:
+        """Let the failed item `number` wait in its old place, with all its attempts ahead. Returns False if there is no
+        such failed item."""
+        return self._once(self._request("queue_retry", number=number), lambda reply: bool(reply["found"]))
+
+    def drop(self, number: int) -> bool:
+        """Remove the item `number`, whatever its state. If a worker has it, that worker gets LockLost. Returns False if
+        there is no such item."""
+        return self._once(self._request("queue_drop", number=number), lambda reply: bool(reply["found"]))
+
+    def clear(self) -> int:
+        """Remove the items that wait, are delayed or have failed, and return how many. Workers keep the items that they
+        have. A long queue takes several steps, and items that are put meanwhile stay."""
+        return self._clear(None)
+
+    def _clear(self, upto: int | None) -> int:
+        dropped = 0
+        start: str | None = ""
+        while start is not None:
+            reply = self._once(self._request("queue_clear", start=start, upto=upto), dict)
+            dropped += reply["dropped"]
+            start, upto = reply["next"], reply["upto"]
+        return dropped
+
+    def _first(
+        self,
+        take_first: Callable[[], bool],
+        take_plainly: Callable[[Item], bool],
+        deadline: Deadline,
+        wait_s: float | None,
+    ) -> None:
+        """Call `take_first` until it has got an item, and wait while there is none. If the cluster refuses that, call
+        `take_plainly` with one free item after another. Raises NotInTime at the `deadline`."""
         while True:
-            items, rev, is_alone = self._unclaimed()
-            for item in _in_order_to_try(items):
-                if take(item):
-                    self._upcoming = deque(items[1:] if is_alone and item is items[0] else ())
-                    return item
-            if not items:  # if there were items, other consumers took them, so read again without waiting
-                if not deadline.wait_s:
-                    raise NotInTime(f"The queue {self.name!r} had nothing free for {wait_s} s.")
-                self._until(offers, rev, deadline)
+            rev = None
+            try:
+                if take_first():
+                    return
+            except DdbError as error:
+                if not self._goes_plainly(error):
+                    raise
+                if (rev := self._plain.race(take_plainly)) is None:
+                    return
+            if not deadline.wait_s:
+                raise NotInTime(f"The queue {self.name!r} had nothing free for {wait_s} s.")
+            if rev is None:
+                self._wait_for_turn(deadline)
+            else:
+                self._plain.wait(rev, deadline)
 
-    def _unclaimed(self) -> tuple[list[Item], int, bool]:
-        """Return the first items that no consumer has claimed, the revision from which to watch if there are none, and
-        whether the queue has no claims at all."""
-        claims, rev = self._line("claim/")
-        claimed = {claim.key[-16:] for claim in claims}
-        prefix = f"{self.prefix}item/"
-        wanted = requests.ranged("scan", prefix, limit=PAGE + 2 * len(claimed))
-        # Read further pages if necessary. A page of large items is short, and all of them may be claimed.
-        for page in self._db._pages(wanted, self._db.timeout_s):
-            free = [item for item in page if is_numbered(item.key, prefix) and item.key[-16:] not in claimed]
-            if free:
-                return free, rev, not claims
-        return [], rev, not claims
+    def _wait_for_turn(self, deadline: Deadline) -> None:
+        """Wait until a node tells this consumer of a free item (service/idle_workers.py), or until the `deadline`."""
+        with self._db._open_watch(DirectWatch, self._request("watch"), None, self._db.timeout_s) as watch:
+            while deadline.wait_s and not watch.closed and not watch.wait(min(deadline.wait_s, POLL_S)):
+                outlast_outage(self._db, self.prefix, deadline)
 
-    def _guess_first(self) -> Item | None:
-        """Return the item that is probably the first by now, or None. No item is returned twice."""
-        try:
-            return self._upcoming.popleft()
-        except IndexError:
+    def _item(self, reply: Mapping[str, Any]) -> Item | None:
+        """Read the reply to `queue_take` or `queue_get`."""
+        if not reply["found"]:
             return None
-
-    def _claim(self, item: Item) -> str:
-        """Return the key with which a consumer claims `item`. Other consumers skip the item while that key exists."""
-        return f"{self.prefix}claim/{item.key[-16:]}"
+        key = self.prefix + ITEM + place_of(reply["priority"], reply["number"])
+        return Item(key, from_wire(reply["value"]), reply["created"], reply["created"], 1)
 
 
-def _create(items: Mapping[str, Any], if_: Sequence[Condition] = (), then: Sequence[Request] = ()) -> dict[str, Any]:
-    """Build the transaction that puts `items` unless one of their keys exists. `if_` and `then` are added to it."""
-    absent: list[Condition] = [{"key": key, "exists": False} for key in items]
-    puts = [{"op": "put", "key": key, "value": value} for key, value in items.items()]
-    return requests.txn([*if_, *absent], [*puts, *then], ())
+def enqueuing(db: Core, queue: Queue, value: Any, priority: int, delay_s: float | None) -> dict[str, Any]:
+    """Build the operation that adds `value` to `queue` within a transaction of `db`."""
+    if not isinstance(queue, Queue):
+        raise BadRequest(f"`queue` must come from `db.queue(name)`, and not be of type {type(queue).__name__}.")
+    if queue._db.given != db.given and queue._db._cluster.cluster_id not in db._cluster.ids:
+        raise BadRequest("This queue may be in another cluster. Make it with the client that runs the transaction.")
+    return queue._request("queue_put", value=value, **_put_options(priority, delay_s))
 
 
-def _in_order_to_try(items: Sequence[Item]) -> Iterator[Item]:
-    """Yield `items` in the order in which a consumer tries to get them.
+def _put_options(priority: int, delay_s: float | None) -> dict[str, Any]:
+    if not isinstance(priority, int) or not 0 <= priority <= PRIORITY_MAX:
+        raise BadRequest(f"`priority` must be a whole number from 0 to {PRIORITY_MAX}. Lower ones come first.")
+    return given(priority=int(priority), delay=_wait_s(delay_s, "delay_s"))
 
-    It tries the first item. If another consumer was faster, it picks at random among the next 3 with the same priority,
-    then among the next 9, and so on. Otherwise all consumers would keep competing for the same item.
-    """
-    left = list(items)
-    spread = 1
-    while left:
-        equal = sum(item.key[-16:-14] == left[0].key[-16:-14] for item in left)
-        yield left.pop(random.randrange(min(spread, equal)))
-        spread *= 3
+
+def _wait_s(wait_s: float | None, name: str) -> float | None:
+    """Check the argument `name`. Returns None if it asks for no wait."""
+    if wait_s is None:
+        return None
+    if isinstance(wait_s, bool) or not isinstance(wait_s, int | float) or not 0 <= wait_s <= TTL_MS_MAX // 1000:
+        raise BadRequest(f"`{name}` must be a number of seconds from 0 to {TTL_MS_MAX // 1000}, not {wait_s!r:.60}.")
+    return wait_s or None
+
+
+def _described(error: BaseException) -> str:
+    """The text that the cluster keeps of `error`."""
+    try:
+        text = str(error)[:NOTE_LENGTH_MAX]
+    except Exception:
+        text = ""
+    return f"{type(error).__name__}: {text}".removesuffix(": ").encode(errors="backslashreplace").decode()
 
 
 class _Claim(NamedTuple):
-    """A consumer's claim on an `item`. It lasts as long as `lease`, and was made at the revision `token`."""
+    """A consumer's claim on an `item`. It lasts as long as `lease`, and was made at the revision `token`. `attempt` is
+    0 if the cluster does not count them."""
 
     item: Item
     lease: Lease
     token: int
+    attempt: int
 
 
 @explains_keywords
@@ -354,7 +294,6 @@ class Task:
         self._ttl_s = ttl_s
         self._claimed: _Claim | None = None
         self._writes = deferred.Writes(FINISH_WRITES)
-        self._has_missed = False  # whether an attempt to claim an item has failed
 
     @property
     def _claim(self) -> _Claim:
@@ -366,6 +305,23 @@ class Task:
     def value(self) -> Any:
         """The value of the item. Raises BadRequest outside of the block."""
         return self._claim.item.value
+
+    @property
+    def number(self) -> int:
+        """The number that `put` has returned for the item. It is the same in each attempt."""
+        key = parse(self._claim.item.key)
+        assert key is not None
+        return key.number
+
+    @property
+    def attempt(self) -> int:
+        """How often the item has been taken, from 1. An attempt whose worker was killed counts, too."""
+        self._require_upgrade("attempt")
+        return self._claim.attempt
+
+    def _require_upgrade(self, name: str) -> None:
+        if not self._claim.attempt:
+            raise BadRequest(f"`task.{name}` works only after {UPGRADE}, and with the right to all keys of the queue.")
 
     @property
     def token(self) -> int:
@@ -380,8 +336,8 @@ class Task:
     @property
     def guard(self) -> Condition:
         """A condition for `if_`. A write with it is applied only while this claim lasts."""
-        item, lease, _ = self._claim
-        return {"key": self._queue._claim(item), "value": lease.id}
+        claim = self._claim
+        return {"key": self._queue._plain.claim_key(claim.item), "value": claim.lease.id}
 
     def put(
         self,
@@ -401,42 +357,81 @@ class Task:
         """Delete `key` at the end of the block, in the transaction that removes the item."""
         self._writes.add({"op": "delete", "key": key})
 
+    def enqueue(self, queue: Queue, value: Any, *, priority: int = PRIORITY, delay_s: float | None = None) -> None:
+        """Add `value` to `queue` at the end of the block, in the transaction that removes the item. `priority` and
+        `delay_s` work as in `Queue.put`.
+
+        >>> _ = db.queue("letters").put("to Ada")
+        >>> with db.queue("letters").take() as task:
+        ...     task.enqueue(db.queue("receipts"), f"sent {task.value}")
+        >>> db.queue("receipts").get()
+        'sent to Ada'
+        """
+        self._require_upgrade("enqueue")
+        self._writes.add(enqueuing(self._db, queue, value, priority, delay_s))
+
     def __enter__(self) -> Task:
         deadline = Deadline(self._wait_s)
-        self._has_missed = False
 
         def claim(lease: Lease) -> bool:
             lease._on_lost = lambda: self._lost(lease)
             lease.keep()
-            guess = self._queue._guess_first()
-            if guess is None or not self._take(guess, lease, must_be_first=True):
-                self._queue._upcoming.clear()
-                self._queue._first(lambda item: self._take(item, lease), deadline, self._wait_s)
+            self._queue._first(
+                lambda: self._take_first(lease), lambda item: self._take_plainly(item, lease), deadline, self._wait_s
+            )
             return True
 
         self._queue._with_lease(self._ttl_s, deadline, claim)
         return self
 
-    def _take(self, item: Item, lease: Lease, must_be_first: bool = False) -> bool:
-        """Claim `item`, unless it has changed or another consumer was faster. Raises LockLost if the lease may have
-        ended."""
-        key = self._queue._claim(item)
-        free: list[Condition] = [{"key": item.key, "rev": item.rev}, {"key": key, "exists": False}]
-        if must_be_first:
-            free.append({"start": f"{self._queue.prefix}item/", "end": item.key, "count": 0})
-        claim = requests.txn(free, requests.put(key, lease.id, lease=lease), {"op": "get", "key": key})
+    def _take_first(self, lease: Lease) -> bool:
+        """Claim the first free item, and return whether there was one. Raises LockLost if the lease may have ended."""
+        queue = self._queue
+
+        def read(reply: dict[str, Any]) -> _Claim | None:
+            item = queue._item(reply)
+            return None if item is None else _Claim(item, lease, reply["rev"], reply["attempt"])
+
         self._check(lease)
-        with putting(key):
-            done = self._db._ask(claim, results.txn_result, self._db.timeout_s, repeat=True)
-        (reply,) = done.results
-        # If the reply to an earlier attempt was lost, the retry finds this worker's own claim.
-        if not done and reply.get("value") != lease.id:
-            self._has_missed = True
-            return False
+        take = queue._request("queue_take", lease=lease.id, worker=whoami(), **queue._options)
+        with putting(queue.prefix):
+            return self._hold(queue._once(take, read))
+
+    def _take_plainly(self, item: Item, lease: Lease) -> bool:
         self._check(lease)
-        lease._stands_for = {key: reply["rev"], item.key: item.created}
-        self._claimed = _Claim(item, lease, reply["rev"])
-        return True
+        token = self._queue._plain.claim(item, lease)
+        return self._hold(None if token is None else _Claim(item, lease, token, 0))
+
+    def _hold(self, claim: _Claim | None) -> bool:
+        if claim is not None:
+            item, lease, token, _ = claim
+            self._check(lease)
+            lease._stands_for = {self._queue._plain.claim_key(item): token, item.key: item.created}
+            self._claimed = claim
+        return claim is not None
+
+    def _complete(self) -> None:
+        item, lease, _, attempt = self._claim
+        queue, writes = self._queue, self._writes.operations
+        if lease._owner.is_inherited:
+            raise LockLost("This item was taken by the process from which this one was forked.")
+        if not attempt:
+            queue.finish(item, lease.id, writes)
+            return
+        complete = queue._request("queue_complete", number=self.number, lease=lease.id)
+        try:
+            queue._once(requests.txn((), [complete, *writes], ()) if writes else complete, results.rev)
+        except BadRequest as error:
+            if "number" not in error.fields:
+                raise
+            raise queue._claim_lost() from None
+
+    def _report(self, error: BaseException) -> None:
+        """Tell the cluster why the attempt has failed, in the round trip that revokes the lease."""
+        _, lease, _, attempt = self._claim
+        if attempt:
+            fields = {"number": self.number, "lease": lease.id, "error": _described(error)}
+            lease._last_requests = [self._queue._request("queue_give_back", **fields)]
 
     def _check(self, lease: Lease) -> None:
         if lease.lost:
@@ -456,16 +451,19 @@ class Task:
         return self._claimed
 
     @interrupt_safe_exit
-    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
-        item, lease, _token = self._claim
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
+        _item, lease, _token, attempt = self._claim
         is_finished = False
         try:
             lease._stands_for = {}  # deleting the claim and the item is no loss from here on
             if kind is None:
-                if lease._owner.is_inherited:
-                    raise LockLost("This item was taken by the process from which this one was forked.")
-                self._queue.finish(item, lease.id, self._writes.operations)
+                self._complete()
                 is_finished = True
+            elif error is not None:
+                self._report(error)
+        except DdbError as failure:
+            self._report(failure)
+            raise
         finally:
             lease._stop_renewing()
             # Only a lease with a claim blocks an item. Its revocation must go on even if this thread is interrupted.
@@ -474,7 +472,7 @@ class Task:
             self._claimed = None
             if ending is not None:
                 ending.wait()
-            elif self._has_missed:  # a delayed copy of the failed attempt could still claim an item with this lease
+            elif not attempt:  # without a session, a delayed copy of a failed claim could still use this lease
                 self._db._end_and_prefetch(lease)
             else:
                 self._db._reuse_or_end(lease)

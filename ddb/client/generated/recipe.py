@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, Self, TypeVar
 
 from ddb.client import requests, results
 from ddb.client.generated.core import Core
@@ -31,6 +31,7 @@ from ddb.client.transport.timeouts import SECONDS_MAX, Deadline
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost, Timeout
 from ddb.util.clock import now
 
+T = TypeVar("T")
 POLL_S: Final = 15.0  # a waiter rereads the recipe's keys this often, even if its watch reports nothing
 # A waiter retries for this long while the cluster does not answer, and then raises. It exceeds the default `ttl_s`.
 OUTAGE_S: Final = 15.0
@@ -173,3 +174,30 @@ class Recipe:
 
         self._until(enough, rev, deadline, lease, min(left) if len(left) == 1 else None, DirectWatch)
         return len(left) <= count
+
+
+class ExactlyOnceRecipe(Recipe):
+    """A recipe whose writes are applied exactly once, in the caller's `session` block if there is one, or else in a
+    session that the client opens. Threads may share it. It works in a `with` statement, but needs no closing."""
+
+    def __init__(self, db: Core, name: str) -> None:
+        super().__init__(db, name)
+        self.client: Final = db
+
+    def close(self) -> None:
+        """Does nothing, because the sessions belong to the client, which closes them."""
+
+    def _once(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> T:
+        """Apply the write `request` exactly once, and `read` the reply."""
+        try:
+            reply = self._db.call_once(request)
+        except BadRequest as error:
+            requests.explain(error)
+            raise
+        return results.read(request, read, reply)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        pass

@@ -25,7 +25,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from ddb.client import deferred, requests, results
 from ddb.client.generated.core import Core
-from ddb.client.generated.operations import Operations
+from ddb.client.generated.queues import Queue, enqueuing
 from ddb.client.keywords import explains_keywords
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
@@ -33,6 +33,7 @@ from ddb.client.runtime.threads import Subscripts, sleep
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, Conflict, DdbError, OutcomeUnknown, TooLarge
+from ddb.state.queue_keys import PRIORITY
 from ddb.util.plural import plural
 
 _log = logging.getLogger("ddb.client")
@@ -162,7 +163,7 @@ class Attempt(Subscripts):
     ends. If another client changed what it read, it writes nothing. Afterwards, `committed` is the result of its
     `txn`."""
 
-    def __init__(self, db: Operations, deadline_at: float) -> None:
+    def __init__(self, db: Core, deadline_at: float) -> None:
         self.committed: TxnResult | None = None
         self._db = db
         self._deadline_at = deadline_at
@@ -170,6 +171,7 @@ class Attempt(Subscripts):
         self._reads: list[Condition] = []
         self._writes: dict[str, dict[str, Any]] = {}
         self._anew: dict[str, dict[str, Any]] = {}  # for `put(anew=True)`: deletes that precede the writes
+        self._enqueued = deferred.Writes(0)
         self._items: dict[str, Item | None] = {}  # the items as they were read from the cluster
         self._values: dict[str, Any] = {}  # the values as this attempt sees them, including its own writes
         self._ranges: list[str] = []  # prefixes of which all keys were read
@@ -254,6 +256,20 @@ class Attempt(Subscripts):
         """Delete `key` when the block ends."""
         self._write({"op": "delete", "key": key})
 
+    def enqueue(self, queue: Queue, value: Any, *, priority: int = PRIORITY, delay_s: float | None = None) -> None:
+        """Add `value` to `queue` if this attempt is committed, atomically with its writes. `priority` and `delay_s`
+        work as in `Queue.put`, which would add an item in each attempt.
+
+        >>> for attempt in db.transaction():
+        ...     with attempt as tx:
+        ...         tx.put("order/1", "paid")
+        ...         tx.enqueue(db.queue("parcels"), "order/1")
+        >>> db.queue("parcels").get()
+        'order/1'
+        """
+        self._check_open()
+        self._enqueued.add(enqueuing(self._db, queue, value, priority, delay_s))
+
     def pop(self, key: str, default: Any = None) -> Any:
         """Delete `key` when the block ends. Returns its value, or `default` if there is no such key.
 
@@ -318,9 +334,12 @@ class Attempt(Subscripts):
             error.args = (error.message,)
             raise
 
-    def _write(self, request: dict[str, Any], anew: bool = False) -> None:
+    def _check_open(self) -> None:
         if self.committed is not None:
             raise BadRequest("This transaction has ended; write within its block.")
+
+    def _write(self, request: dict[str, Any], anew: bool = False) -> None:
+        self._check_open()
         write = deferred.checked_write(request)
         earlier = self._writes.get(write["key"])
         if earlier is not None and "keep_ttl" in write and not anew:
@@ -345,8 +364,8 @@ class Attempt(Subscripts):
         if kind is not None:
             return
         committed = TxnResult(True, (), 0)
-        if self._reads or self._writes:
-            writes = [*self._anew.values(), *self._writes.values()]
+        writes = [*self._anew.values(), *self._writes.values(), *self._enqueued.operations]
+        if self._reads or writes:
             with self._explaining():
                 committed = self._db.txn(self._reads, writes, timeout_s=self._left_s())
         self.committed = committed
@@ -355,7 +374,7 @@ class Attempt(Subscripts):
 class Attempts:
     """The attempts at a transaction, made by `Client.transaction`. Each loop over it is a transaction of its own."""
 
-    def __init__(self, db: Operations, timeout_s: float) -> None:
+    def __init__(self, db: Core, timeout_s: float) -> None:
         self._db = db
         self._timeout_s = timeout_s
         self._latest = _attempts(db, timeout_s)
@@ -372,7 +391,7 @@ class Attempts:
         self._latest.close()
 
 
-def _attempts(db: Operations, timeout_s: float) -> Generator[Attempt, None]:
+def _attempts(db: Core, timeout_s: float) -> Generator[Attempt, None]:
     """Attempts at a transaction, until one is committed. Raises Conflict after `timeout_s`."""
     timeout_s = seconds(timeout_s, "timeout_s")
     deadline_at = time.monotonic() + timeout_s

@@ -29,7 +29,10 @@ WHICH_CLUSTER: Final = wire.encode({"op": "status"})  # nodes of every version a
 UNKNOWN: Final = object()
 READING_FRESH_S: Final = 30.0  # after this long the node's clock is read again, because clocks drift apart
 SLOWEST_MS_PER_S: Final = 999  # the client assumes that a node's clock runs at most 0.1% slower than its own
-FEATURES: Final = {EXPIRY_LEVEL: ("keys with a `ttl`", "5.2.0"), KEEP_TTL_LEVEL: ("`keep_ttl`", "5.3.0")}
+FEATURES: Final = {
+    EXPIRY_LEVEL: ("keys with a `ttl`", "5.2.0"),
+    KEEP_TTL_LEVEL: ("`keep_ttl` and the newer features of queues", "5.3.0"),
+}
 """For each feature level that a write may need: what an older node lacks, and the release that has it."""
 
 

@@ -27,10 +27,10 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client.bare import Sender
 from ddb.client.generated.client import Client
-from ddb.client.recipe_keys import QUEUES
 from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge
 from ddb.state.commands import OPERATIONS_MAX, WHOLE_MAX
 from ddb.state.kv import DELETED_BYTES_MAX, DELETED_ROWS_MAX
+from ddb.state.queue_keys import QUEUES
 from ddb.tools.cli.arguments import Argument, command, default_server, servers_in, utf8
 from ddb.tools.cli.changes import history_pages
 from ddb.tools.cli.console import (

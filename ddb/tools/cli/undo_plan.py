@@ -23,8 +23,9 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ddb import wire
-from ddb.client.recipe_keys import QUEUES, ROOT, claim_of, is_held, value_to_copy
+from ddb.client.recipe_keys import ROOT, claim_of, is_held, value_to_copy
 from ddb.errors import DdbError
+from ddb.state.queue_keys import QUEUES
 
 Change = dict[str, Any]
 """One change in a reply to `history` (docs/protocol-watches.md). undo.py adds `asked_at`, a moment on the monotonic

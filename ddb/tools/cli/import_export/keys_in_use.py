@@ -14,9 +14,10 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.client.generated.client import Client
-from ddb.client.recipe_keys import QUEUES, TICKETS, claim_of
+from ddb.client.recipe_keys import claim_of
 from ddb.client.results import Item
 from ddb.client.values import to_wire
+from ddb.state.queue_keys import QUEUES, TICKETS
 from ddb.tools.cli.leased_keys import all_leased
 from ddb.util.plural import plural
 

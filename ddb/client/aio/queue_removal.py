@@ -1,0 +1,90 @@
+"""Removes an item for `Queue.get`, in such a way that a failed or interrupted call can put it back.
+
+Invariant: if `get` fails after it may have removed an item, it puts the item back once (undo.py), or logs a warning.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from ddb.client.aio.core import Core
+from ddb.client.aio.numbering import Numbered, Request, end
+from ddb.client.aio.plain_queue import creation
+from ddb.client.results import Item
+from ddb.client.runtime.aio import Background
+
+_log = logging.getLogger("ddb.client")
+ReadItem = Callable[[Mapping[str, Any]], Item | None]
+"""Tells from a reply which item its request has removed, if any."""
+
+
+class Removal:
+    """The progress of one call of `get` on the queue `name`."""
+
+    def __init__(self, db: Core, name: str) -> None:
+        self._db = db
+        self._name = name
+        self._read: ReadItem = lambda reply: None
+        self._begun: list[Request] = []  # the requests that have a sequence number, and may have been sent
+        self._reply: dict[str, Any] | None = None
+        self._put: Numbered | None = None  # the write that restores the item
+
+    @property
+    def item(self) -> Item | None:
+        """The item that is known to be removed."""
+        return None if self._reply is None else self._read(self._reply)
+
+    async def send(self, request: Request, read: ReadItem) -> bool:
+        """Send a `request` that may remove an item, and return whether it has."""
+        self._begun = []
+        self._reply = None
+        self._read = read
+        self._db._begin_risk(self)
+        self._reply = await self._db._send(request, self._begun, True, self._db.timeout_s)
+        self._db._end_risk(self)
+        end(self._begun)
+        return self.item is not None
+
+    def forget(self) -> None:
+        """Note that the latest request has removed nothing."""
+        self._db._end_risk(self)
+        end(self._begun)
+        self._begun = []
+
+    def clean_up(self, error: BaseException) -> Background | None:
+        """Clean up after `error` has stopped the call. Returns the task that puts the item back, if one is needed.
+        Calling this twice does no harm, because both tasks send the put with the same sequence number."""
+        putting = None if getattr(error, "definite", False) else self._put_back()
+        self._db._end_risk(self)
+        if putting is None:
+            self.forget()
+        return putting
+
+    def _put_back(self) -> Background | None:
+        """Put back the item that may have been removed, in a background task. Returns None if nothing was removed, or
+        if there is no session to undo the removal in."""
+        item = self.item
+        if not self._begun or (self._reply and item is None):
+            return None
+        risk = f"{'an item' if item is None else f'the item {item.key}'} of the queue {self._name!r} may be lost"
+        removal = self._begun[-1]
+        if not isinstance(removal, Numbered):
+            _log.warning("%s: The cluster opens no session, so the client can't put it back.", risk)
+            return None
+        with removal.window.monitor.lock:
+            put = self._put = self._put or removal.window.number(creation({}))
+
+        def fill_put(reply: Mapping[str, Any]) -> bool:
+            if (removed := self._read(reply)) is not None:
+                put.update(creation({removed.key: removed.value}))
+            return removed is not None
+
+        if self._reply:
+            fill_put(self._reply)
+            end([removal])
+            return self._db._undo([put], risk)
+        # The outcome is unknown, so send the request again first. The session applies it at most once and repeats its
+        # reply, which tells which item must be put back.
+        return self._db._undo([removal, put], risk, fill_put)
