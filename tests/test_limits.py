@@ -14,7 +14,7 @@ from ddb.net import client_connection, http, limits
 from ddb.protocol import unknown_fields
 from ddb.security import credentials, joining
 from ddb.service import handlers
-from ddb.state import commands, conditions, history, kv, leases, sessions, users
+from ddb.state import commands, conditions, history, kv, leases, queues, sessions, users
 from ddb.state.queries import SCAN_BYTES_MAX
 from ddb.storage import group_commit, sqlite_snapshot
 from ddb.tools.consul import api, layout, queries, server, verbs
@@ -27,6 +27,10 @@ SERVER = limits.Limits()
 # For each row, the numbers in its column "value", in their order. Sizes are in bytes, and times in seconds.
 LIMITS: dict[str, list[float]] = {
     "Keys in a view": [view_follower.KEYS_MAX, view_follower.BYTES_MAX],
+    "Items in one put": [commands.OPERATIONS_MAX],
+    "Delay of an item": [commands.TTL_MS_MAX / 1000],
+    "Doubling of a backoff": [queues.BACKOFF_MS_MAX / 1000],
+    "Error of an attempt": [commands.NOTE_LENGTH_MAX],
     "Key size": [commands.KEY_BYTES_MAX],
     "Write size": [commands.ENTRY_BYTES_MAX],
     "Integer size": [wire.DIGITS_MAX],

@@ -351,7 +351,7 @@ def watch(request: Request) -> NativeRequest:
     resumes after that revision.
     """
     content = {"op": "watch", **_query(request, *COMMON_FIELDS, *OPERATIONS["watch"].fields)}
-    if "key" not in content:
+    if "key" not in content and "queue" not in content:
         content.setdefault("prefix", "")
     last = request.headers.get("last-event-id")
     if last:

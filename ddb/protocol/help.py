@@ -107,7 +107,7 @@ def _overview(entries: list[Entry]) -> list[str]:
 def _explanation(entry: Entry) -> list[str]:
     lines = [entry["usage"], entry["summary"], ""]
     for field in entry["fields"]:
-        lines.append(f"  {field['name']:<12}{field['meaning']}")
+        lines.append(f"  {field['name']:<11} {field['meaning']}")
     if entry["fields"]:
         lines.append("")
     return [*lines, "For example, in words and in JSON:", f"  {entry['words']}", f"  {_example(entry)}"]

@@ -27,28 +27,23 @@ class Numbers:
         self._rev = 0
         self._before: dict[str, bytes | None] = {}  # the records as they were before the entry `_rev`
 
-    def remembered(self, prefix: str) -> int:
-        """The highest number that `note` has seen."""
-        return int(self._records.by_name.get(_KIND + prefix, 0))
-
-    def last(self, prefix: str, search: bool = False) -> int:
-        """The highest number of a queue, even if it was filled before `ddb upgrade`. This also looks at its items if
-        the counter is in doubt, or with `search`."""
-        remembered = self.remembered(prefix)
-        numbers = [remembered, counter_value(self._table.row(prefix + TICKETS))]
-        if search or not remembered or remembered != numbers[-1]:
-            numbers += self._newest_of_each_priority(prefix + ITEM)
-        return max(number for number in numbers if _is_credible(number, remembered))
+    def last(self, prefix: str) -> int:
+        """The highest number of a queue. If it has not changed since `ddb upgrade`, only its keys can tell."""
+        if remembered := self._records.by_name.get(_KIND + prefix):
+            return int(remembered)
+        counted = counter_value(self._table.row(prefix + TICKETS))
+        return max([counted if counted <= JUMP_MAX else 0, *self._newest_of_each_priority(prefix + ITEM)])
 
     def note(self, rev: int, prefix: str, number: int) -> None:
         """Remember that the entry `rev` has met `number` in a key of a queue."""
-        remembered = self.remembered(prefix)
-        if number > remembered and _is_credible(number, remembered):
+        name = _KIND + prefix
+        last = self.last(prefix)
+        is_higher = last < number <= max(JUMP_MAX, last + OPERATIONS_MAX)
+        if is_higher or name not in self._records.by_name:
             if rev != self._rev:
                 self._rev, self._before = rev, {}
-            name = _KIND + prefix
             self._before.setdefault(name, self._records.by_name.get(name))
-            self._records.set(name, b"%d" % number)
+            self._records.set(name, b"%d" % (number if is_higher else last))
 
     def undo(self, rev: int) -> None:
         """Forget the numbers of the entry `rev`, which is refused."""
@@ -71,7 +66,3 @@ class Numbers:
 def counter_value(row: Row | None) -> int:
     """The number in the `row` of a queue's counter, or 0 if it holds none."""
     return int(row[VALUE]) if row and len(row[VALUE]) <= _DIGITS_MAX and row[VALUE].isdigit() else 0
-
-
-def _is_credible(number: int, remembered: int) -> bool:
-    return number <= max(JUMP_MAX, remembered + OPERATIONS_MAX)

@@ -206,7 +206,7 @@ class Queues:
     def count_from(self, key: str, value: int) -> int:
         """The number to which an `incr` adds, if `key` holds `value`. Older clients number their items that way."""
         prefix = counted_by(key) if self._is_upgraded else None
-        return value if prefix is None else max(value, self.numbers.remembered(prefix))
+        return value if prefix is None else max(value, self.numbers.last(prefix))
 
     def after_delete(self, key: str) -> list[Write]:
         """An older client completes an item by deleting `key`, and would leave its `Info` behind."""
@@ -245,14 +245,13 @@ class Queues:
         return item if item and item.folder == folder and self._is_upgraded else None
 
     def _new_keys(self, prefix: str, folder: str, priority: int, count: int) -> list[ItemKey]:
-        """The keys for the next `count` numbers. One of them may be taken if the counter was set back before
-        `ddb upgrade`."""
+        """The keys for the next `count` numbers. Only a number that `Numbers` has ignored can be taken."""
         last = self.numbers.last(prefix)
         while True:
             items = [ItemKey(prefix, folder, place_of(priority, last + n)) for n in range(1, count + 1)]
             if not any(self._table.row(item.key) for item in items):
                 return items
-            last = max(last + count, self.numbers.last(prefix, search=True))
+            last += count
 
     def _move(self, item: ItemKey, folder: str, info: Info, ends_ms: int = 0) -> list[Write]:
         """Move `item` to `folder`, with this `info`."""

@@ -16,6 +16,7 @@ import pytest
 import ddb
 from ddb import aio
 from ddb.errors import Forbidden, Unauthorized, Unreachable
+from ddb.protocol.grammar import ON_QUEUES
 from ddb.security.certificates import Authority
 from ddb.security.credentials import Credentials, hash_token
 from tests.support import processes
@@ -29,7 +30,7 @@ FOR_USERS = {
     "authority", "ping", "status", "members", "session_close", "lease_keepalive", "lease_list", "lease_revoke",
 }  # fmt: skip
 FOR_READERS = {"get", "scan", "count", "history", "watch"}
-FOR_WRITERS = {"session_open", "lease_grant", "put", "delete", "delete_range", "incr", "batch", "txn"}
+FOR_WRITERS = {"session_open", "lease_grant", "put", "delete", "delete_range", "incr", "batch", "txn", *ON_QUEUES}
 RIGHTS = {
     "nobody": FOR_ALL,
     "stranger": FOR_ALL,
@@ -38,7 +39,12 @@ RIGHTS = {
     "writer": FOR_ALL | FOR_USERS | FOR_READERS | FOR_WRITERS,
     "ruler": {row.op for row in table(Given())},
 }
-ALLOW = {"monitor": {"": "metrics"}, "reader": {"p/": "r"}, "writer": {"p/": "rw"}, "ruler": {"": "admin"}}
+ALLOW = {
+    "monitor": {"": "metrics"},
+    "reader": {"p/": "r", "ddb/queue/p": "r"},
+    "writer": {"p/": "rw", "ddb/queue/p": "rw"},
+    "ruler": {"": "admin"},
+}
 
 
 @pytest.fixture(scope="module")
@@ -124,6 +130,17 @@ def test_a_write_that_is_forbidden_does_not_go_into_the_log(cluster: Cluster, ro
         assert talk.ask(op="delete_range", prefix="other")["error"] == "forbidden"
         assert cluster.leader().status()["log"]["last"] == last
         assert talk.ask(op="put", key="p/large", value="x" * 100_000)["rev"] == last + 1
+
+
+def test_a_user_without_the_right_can_neither_take_nor_read_nor_await_an_item(cluster: Cluster) -> None:
+    assert cluster.leader().ask(op="queue_put", queue="secret", value=1)["ok"]
+    with connect(cluster, cluster.followers()[0], by_frames, "writer") as talk:
+        lease = talk.ask(op="lease_grant", ttl=60)["lease"]
+        assert talk.ask(op="queue_take", queue="secret", lease=lease)["error"] == "forbidden"
+        assert talk.ask(op="queue_get", queue="secret")["error"] == "forbidden"
+        assert talk.ask(op="scan", prefix="ddb/queue/secret/")["error"] == "forbidden"
+        assert talk.ask(op="watch", queue="secret")["error"] == "forbidden"
+        assert talk.ask(op="lease_revoke", lease=lease)["deleted"] == 0
 
 
 @pytest.mark.slow
@@ -298,3 +315,10 @@ def test_a_client_does_not_tell_its_token_to_a_server_that_speaks_no_tls(cluster
             client.get("a")
         serving.join()
     assert received[0][0] == 0x16 and admin(cluster).token.encode() not in received[0]
+
+
+def test_a_worker_can_wait_for_an_item_with_http(cluster: Cluster) -> None:
+    assert cluster.leader().ask(op="queue_put", queue="p5", value=1)["ok"]
+    with connect(cluster, cluster.followers()[0], by_http, "writer") as talk:
+        talk.send(http("GET", "/watch?queue=p5", authorization="Bearer writer"))
+        assert any(b"event: free" in talk.line() for _ in range(30))

@@ -1,0 +1,231 @@
+"""Queues in the state machine. The leader's readings of the clock are given by hand."""
+
+import random
+
+import pytest
+
+from ddb.errors import BadRequest, TooLarge
+from ddb.protocol.codec import encode_batch
+from ddb.protocol.grammar import at_level, removes, timed, unwrapped
+from ddb.state import queue_fronts, queues
+from ddb.state.commands import prepare, well_formed
+from ddb.state.queue_keys import parse, place_of, queue_prefix
+from ddb.state.table import ENDS
+from ddb.tools.verify import hostile_values
+from ddb.wire import decode, decode_value
+from tests.support.state_machines import MemoryMachine, whole_digest
+
+NAME = 'a/"\\%🦉'
+PREFIX = queue_prefix(NAME)
+
+
+def key(folder, number, priority=100):
+    return f"{PREFIX}{folder}/{place_of(priority, number)}"
+
+
+class Db(MemoryMachine):
+    def __init__(self, level=4):
+        super().__init__()
+        self.machine.queues.set_level(level)
+        self.clock_ms = 1000
+        self.lease = self.grant()
+
+    def grant(self):
+        return self.ask("lease_grant", ttl=10)["lease"]
+
+    def send(self, user=0, **request):
+        """Apply a write as a follower does: from the bytes of the leader's entry."""
+        entry, command = prepare(request, user)
+        assert well_formed(entry, decode_value(entry))
+        entry, command = at_level(4, entry, command)
+        if request.get("delay") or self.machine.queues.needs_clock(unwrapped(command)):
+            entry, _ = timed(self.clock_ms, entry, command)
+        (reply,) = self.machine.apply_batch(encode_batch(self.machine.applied + 1, 1, 77, [entry]))
+        return decode(reply)
+
+    def __call__(self, op, **fields):
+        lease = {"lease": self.lease} if op in ("take", "complete", "give_back") else {}
+        return self.send(op=f"queue_{op}", queue=NAME, **(lease | fields))
+
+    def wait(self, ms):
+        self.clock_ms += ms
+        self.apply(["expire", self.clock_ms, [key for key, row in self.table.rows() if row[ENDS]]])
+
+    def numbers(self, folder):
+        assert self.table.digest == whole_digest(self.table)
+        return [item.number for key, _ in self.table.rows() if (item := parse(key)) and item.folder == f"{folder}/"]
+
+
+def test_values_come_back_as_they_were_and_a_completion_leaves_only_the_counter():
+    db = Db()
+    values = [*hostile_values.STRINGS, *hostile_values.SCALARS, "🦉" * 50_000]
+    assert db("put", values=values, delay=1)["number"] == len(values)
+    db.wait(1001)
+    client = db.open()
+    for number, value in enumerate(values, 1):
+        taken = db("take", client=client, seq=number)
+        assert (taken["number"], taken["value"], taken["attempt"]) == (number, value, 1)
+        assert db("take", client=client, seq=number) == taken
+        assert db("complete", number=number)["ok"]
+    assert [key for key, _ in db.table.rows()] == [PREFIX + "tickets"]
+
+
+@pytest.mark.parametrize("ending", ["give_back", "revoke"])
+def test_a_failing_item_waits_twice_as_long_each_time_up_to_an_hour_and_is_then_set_aside(ending):
+    db = Db()
+    db("put", value="bad")
+    for attempt, wait_s in enumerate([1000, 2000, 3600, None], 1):
+        lease = db.grant()
+        assert db("take", lease=lease, attempts_max=4, backoff=1000, worker="w:1")["attempt"] == attempt
+        db.clock_ms += 5000
+        if ending == "give_back":
+            db("give_back", number=1, lease=lease, error="é" * 2000)
+        db.send(op="lease_revoke", lease=lease)
+        db.restore()
+        db.wait(1000 * (wait_s or 10**6))
+        assert db.numbers("item") == []
+        db.wait(1)
+    info = decode(db.table.row(key("info", 1))[0])
+    assert (db.numbers("dead"), info["attempts"], info["worker"], info["since_ms"]) == ([1], 4, "w:1", 77)
+    assert info["error"] == ("é" * 1000 if ending == "give_back" else queues.WORKER_LOST)
+    assert [db("retry", number=1)["found"] for _ in "12"] == [True, False]
+    assert db("take")["attempt"] == 1
+
+
+@pytest.mark.parametrize("filled_at_level", [3, 4])
+@pytest.mark.parametrize(
+    "harm",
+    [
+        {"op": "delete_range", "prefix": "ddb/"},
+        {"op": "delete", "key": PREFIX + "tickets"},
+        *({"op": "put", "key": PREFIX + "tickets", "value": value} for value in (1, "x", -5, 10**30, 2**53 - 1)),
+    ],
+)
+def test_no_number_is_used_twice(harm, filled_at_level):
+    db = Db(filled_at_level)
+    db.send(op="put", key=key("item", 50, priority=7), value="imported")
+    db.machine.queues.set_level(4)
+    db.send(**harm)
+    db.restore()
+    assert db("put", value=1)["number"] == 51
+    db.send(op="delete_range", prefix="")
+    assert db.send(op="incr", key=PREFIX + "tickets")["value"] == 52  # as an older client numbers its item
+
+
+def test_before_the_upgrade_the_keys_of_a_queue_are_like_any_others():
+    db = Db(level=3)
+    db.send(op="put", key=key("later", 1), value=1, ttl=1)
+    db.send(op="put", key=key("item", 2), value=1)
+    db.send(op="put", key=key("info", 2), value=1)
+    db.send(op="delete", key=key("item", 2))
+    db.wait(5000)
+    assert [key for key, _ in db.table.rows()] == [key("info", 2)]
+    assert set(db.table.system_records.by_name) == {"expiry_clock", f"lease/{db.lease}"}
+
+
+@pytest.mark.parametrize("harm", [("delete", "claim"), ("delete", "item"), ("put", "item")])
+def test_a_transaction_whose_claim_is_gone_changes_nothing(harm):
+    db = Db()
+    db("put", value=1)
+    db("take")
+    db.send(op=harm[0], key=key(harm[1], 1), value=2)
+    digest = db.table.digest
+    complete = {"op": "queue_complete", "queue": NAME, "number": 1, "lease": db.lease}
+    reply = db.send(op="txn", then=[{"op": "queue_put", "queue": "next", "value": 1}, complete])
+    assert (reply["error"], reply["number"], db.table.digest) == ("bad_request", 1, digest)
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_a_take_gets_the_first_free_item_whatever_happens_to_the_keys(seed, monkeypatch):
+    monkeypatch.setattr(queue_fronts, "READ_ROWS", 3)
+    monkeypatch.setattr(queue_fronts, "CANDIDATES_MAX", 4)
+    rng = random.Random(seed)
+    db = Db()
+    junk = [None, [], {"attempts": "x", "token": -1}, {"attempts": 10**30, "backoff_ms": True}]
+
+    def some_key():
+        return key(rng.choice(["item", "claim", "info", "later", "dead"]), rng.randint(1, 40), rng.choice([1, 100]))
+
+    actions = [
+        lambda: db("put", values=[1] * rng.randint(1, 7), priority=rng.choice([1, 100]), delay=rng.choice([0, 0, 1])),
+        lambda: db(rng.choice(["complete", "give_back", "drop", "retry"]), number=rng.randint(1, 40)),
+        lambda: db.send(op="put", key=some_key() + rng.choice(["", "", "x"]), value=rng.choice(junk)),
+        lambda: db.send(op="delete", key=some_key()),
+        lambda: db.send(op="txn", then=[{"op": "delete_range", "prefix": ""}, {"op": "put", "key": "a", "value": 1, "lease": 10**9}]),
+        lambda: (db.send(op="lease_revoke", lease=db.lease), setattr(db, "lease", db.grant())),
+        lambda: db.wait(600),
+    ]  # fmt: skip
+    for _ in range(300):
+        rng.choice(actions)()
+        items = [item for key, _ in db.table.rows() if (item := parse(key)) and item.folder == "item/"]
+        free = [item.number for item in items if db.table.row(item.within("claim/")) is None]
+        taken = db("take", attempts_max=3, backoff=rng.choice([0, 1]))
+        assert taken.get("number") == next(iter(free), None)
+
+
+def test_a_take_does_not_pass_the_running_items_again(monkeypatch):
+    db = Db()
+    db("put", values=[0] * 600)
+    for _ in range(500):
+        db("take")
+    reads = []
+    row = db.table.row
+    monkeypatch.setattr(db.table, "row", lambda key: (reads.append(key), row(key))[1])
+    db("give_back", number=1)
+    assert [db("take")["number"] for _ in "12"] == [1, 501]
+    assert len(reads) < 30
+
+
+def test_an_item_that_moves_replaces_no_other():
+    db = Db()
+    db("put", value="delayed", delay=1)
+    db.send(op="put", key=key("item", 1), value="copied")
+    db.wait(2000)
+    assert [db("get")["value"] for _ in "12"] == ["copied", "delayed"]
+
+
+def test_clearing_ends_beside_a_producer_and_spares_only_running_and_newer_items(monkeypatch):
+    monkeypatch.setattr(queues, "CLEARED_ROWS_MAX", 3)
+    db = Db()
+    db("put", values=[0] * 10)
+    db("put", values=[0] * 10, delay=1, priority=200)
+    db("take", attempts_max=1)
+    db("take")
+    db("give_back", number=1)
+    steps = [db("clear")]
+    while steps[-1]["next"] is not None and len(steps) < 20:
+        last = db("put", values=[0] * 5)["number"]
+        db.wait(200)
+        steps.append(db("clear", start=steps[-1]["next"], upto=steps[-1]["upto"]))
+    assert steps[-1]["next"] is None and max(step["dropped"] for step in steps) == 3
+    assert db.numbers("item") == [2, *range(21, last + 1)]
+    assert (db.numbers("info"), db.numbers("dead"), db.numbers("later")) == ([2], [], [])
+
+
+def test_a_user_needs_the_right_to_the_queue_and_a_lease_of_their_own():
+    db = Db()
+    db("put", value="secret")
+    for n, (allow, error) in enumerate([("", "forbidden"), ("r", "forbidden"), ("rw", "bad_request")]):
+        user = db.send(op="user_add", name=f"u{n}", hash=f"{n}" * 64, allow={PREFIX: allow, "a": "rw"})["rev"]
+        assert db("take", user=user)["error"] == error
+        put = {"op": "queue_put", "queue": NAME, "value": 1}
+        assert db.send(user, op="txn", then=[put])["ok"] is db("get", user=user)["ok"] is (allow == "rw")
+
+
+def test_a_full_disk_lets_a_queue_shrink():
+    for op in ("get", "complete", "drop", "clear", "put", "take"):
+        _, command = prepare({"op": f"queue_{op}", "queue": NAME, "number": 1, "lease": 1, "value": 1})
+        assert removes(command) is (op not in ("put", "take"))
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"queue": ""}, {"queue": 5}, {"queue": "/" * 1400}, {"priority": 256}, {"priority": True}, {"delay": -1},
+        {"delay": "1"}, {"delay": 10**30}, {"values": [1]}, {"if": {"exists": True}},
+        {"op": "queue_take", "lease": 1, "attempts_max": 0}, {"op": "queue_take"}, {"op": "queue_drop", "number": "1"},
+    ],
+)  # fmt: skip
+def test_a_bad_field_is_refused(fields):
+    with pytest.raises((BadRequest, TooLarge)):
+        prepare({"op": "queue_put", "queue": NAME, "value": 1, **fields})
