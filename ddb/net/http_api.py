@@ -461,7 +461,7 @@ def _flag(text: str, name: str) -> bool:
 COMMON_FIELDS: Final = ("timeout", "forward")
 READ_FIELDS: Final = (*COMMON_FIELDS, "read", "max_lag")
 FIELDS: Final[dict[str, Callable[[str, str], Any]]] = {
-    **dict.fromkeys(("key", "prefix", "start", "end", "read"), lambda text, name: text),
+    **dict.fromkeys(("key", "prefix", "start", "end", "read", "queue"), lambda text, name: text),
     **dict.fromkeys(("rev", "from", "to", "limit", "client", "seq", "lease", "ttl", "timeout", "max_lag"), _number),
     **dict.fromkeys(("forward", "reverse", "keys_only", "previous", "keep_ttl"), _flag),
 }
