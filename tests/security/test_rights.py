@@ -224,7 +224,7 @@ def test_there_is_a_rule_for_every_write() -> None:
         numbers = {"lease": 1} if op == "lease_revoke" else {"client": 1} if op == "session_close" else {}
         request |= {"ops": [], "ttl": None} if op == "batch" else {"ttl": None} if op == "txn" else {}
         try:
-            list(needs(prepare({**request, **numbers, "hash": "0" * 64})[1]))
+            list(needs(prepare({**request, **numbers, "hash": "0" * 64, "queue": "q", "number": 1})[1]))
         except DdbError as error:
             raise AssertionError(op) from error
 
