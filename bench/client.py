@@ -1,4 +1,4 @@
-"""The part `client` of the comparison: queues and bulk writes with the blocking Python client, and `ddb import`.
+"""The part `client` of the comparison: single and bulk writes with the blocking Python client, and `ddb import`.
 
 Each turn is a new process (client_turn.py) with the client of the checkout whose servers it talks to. All puts
 overwrite the same keys, so that no row leaves a larger store to the next.
@@ -16,7 +16,7 @@ from pathlib import Path
 from statistics import median
 
 from bench import client_turn, databases
-from bench.client_turn import PART_KEYS, WORKERS, Turn
+from bench.client_turn import PART_KEYS, Turn
 from bench.cluster import progress, table
 from bench.comparison import Comparison
 from bench.load import Workload
@@ -29,7 +29,7 @@ IMPORT_PASSES_PER_S = 3  # the file has every key so often for each second that 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A row of the table. Its `ratio` is a format for its speed or its time, as a multiple of the row `beside`."""
+    """A row of the table. Its `ratio` is a format for its speed, as a multiple of the row `beside`."""
 
     title: str
     beside: str
@@ -38,9 +38,6 @@ class Row:
 
 ROWS = {
     "put": Row("`db.put`", "put", ""),
-    "queue_put": Row("`queue.put`", "put", "takes {time:.2f} puts"),
-    "take": Row("`with queue.take()`, 1 worker", "put", "takes {time:.2f} puts"),
-    "take_together": Row(f"`with queue.take()`, {WORKERS} workers", "take", "{speed:.2f}× 1 worker"),
     "pipeline": Row("puts in a pipeline", "put", "{speed:.2f}× single puts"),
     "pipeline_once": Row("the same with `exactly_once`", "pipeline", "{speed:.2f}× a pipeline"),
     "update": Row("`db.update`", "pipeline", "{speed:.2f}× a pipeline"),
@@ -75,12 +72,12 @@ def table_of(rates: Mapping[str, Mapping[str, float]]) -> str:
         [row.title, *(cell for by_row in rates.values() for cell in (f"{by_row[name]:,.0f}", _ratio(name, by_row)))]
         for name, row in ROWS.items()
     ]
-    return table(["keys or items a second", *columns], rows)
+    return table(["keys a second", *columns], rows)
 
 
 def _ratio(name: str, rates: Mapping[str, float]) -> str:
     speed = rates[name] / rates[ROWS[name].beside]
-    return ROWS[name].ratio.format(speed=speed, time=1 / speed)
+    return ROWS[name].ratio.format(speed=speed)
 
 
 def _take_turn(programs: Programs, cluster: Cluster, workload: Workload, name: str) -> float:

@@ -5,29 +5,23 @@ client.py runs this file as a script. It imports nothing from bench/, so its ddb
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import json
 import sys
 import time
-import uuid
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 
 import ddb
 
 PART_KEYS = 1000
-WORKERS = 16
-ITEMS_PER_S = 400  # a queue gets so many items for each second that its turn should take
 TIMEOUT_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """Each public method returns how many keys or items it got through in a second."""
+    """Each public method returns how many keys it got through in a second."""
 
     servers: str
     keys: int
@@ -39,16 +33,6 @@ class Turn:
         keys = itertools.cycle(self._keys())
         with self._connect() as db:
             return self._calls_per_s(lambda: db.put(next(keys), self.value))
-
-    def queue_put(self) -> float:
-        with self._connect() as db, _new_queue(db) as name:
-            return self._calls_per_s(partial(db.queue(name).put, self.value))
-
-    def take(self) -> float:
-        return self._empty_queue(1)
-
-    def take_together(self) -> float:
-        return self._empty_queue(WORKERS)
 
     def pipeline(self, exactly_once: bool = False) -> float:
         def send(keys: list[str]) -> None:
@@ -83,21 +67,6 @@ class Turn:
         keys = itertools.cycle(self._keys())
         return size * self._calls_per_s(lambda: send(list(itertools.islice(keys, size))))
 
-    def _empty_queue(self, workers: int) -> float:
-        """Each worker is a thread with a client of its own. The first, short queue is the warm-up."""
-        with self._connect() as db, _new_queue(db) as name, contextlib.ExitStack() as stack:
-            queues = [stack.enter_context(self._connect()).queue(name) for _ in range(workers)]
-            pool = stack.enter_context(ThreadPoolExecutor(workers))
-            for count in (2 * workers, max(workers, round(ITEMS_PER_S * self.seconds))):
-                for first in range(0, count, PART_KEYS):
-                    db.queue(name).put_all([self.value] * min(PART_KEYS, count - first))
-                began_at = time.perf_counter()
-                taken = sum(pool.map(_take_all, queues))
-                took_s = time.perf_counter() - began_at
-                if taken != count:
-                    raise RuntimeError(f"the workers took {taken} of {count} items")
-        return taken / took_s
-
 
 def _repeat(call: Callable[[], object], seconds: float) -> float:
     """Call for `seconds`, but at least once. Returns the calls a second."""
@@ -107,22 +76,6 @@ def _repeat(call: Callable[[], object], seconds: float) -> float:
         call()
         count += 1
     return count / (time.perf_counter() - began_at)
-
-
-@contextlib.contextmanager
-def _new_queue(db: ddb.Client) -> Iterator[str]:
-    name = uuid.uuid4().hex[:8]
-    yield name
-    db.delete_prefix(db.queue(name).prefix)
-
-
-def _take_all(queue: ddb.Queue) -> int:
-    count = 0
-    with contextlib.suppress(ddb.NotInTime):
-        while True:
-            with queue.take(wait_s=0):
-                count += 1
-    return count
 
 
 if __name__ == "__main__":

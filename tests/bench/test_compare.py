@@ -47,13 +47,10 @@ def test_the_part_client_measures_each_row(tmp_path: Path) -> None:
     assert all(number(rows[row.title][0]) > 0 for row in client.ROWS.values())
 
 
-def test_queues_are_compared_by_time_and_bulk_writes_by_speed() -> None:
-    rates = dict(zip(client.ROWS, (1000, 500, 200, 300, 20_000, 10_000, 50_000, 30_000), strict=True))
+def test_bulk_writes_are_compared_by_speed() -> None:
+    rates = dict(zip(client.ROWS, (1000, 20_000, 10_000, 50_000, 30_000), strict=True))
     assert [row[1:] for row in rows_of(client.table_of({"ddb": rates}))[1:]] == [
         ["1,000", ""],
-        ["500", "takes 2.00 puts"],
-        ["200", "takes 5.00 puts"],
-        ["300", "1.50× 1 worker"],
         ["20,000", "20.00× single puts"],
         ["10,000", "0.50× a pipeline"],
         ["50,000", "2.50× a pipeline"],
