@@ -196,7 +196,7 @@ class LeaseInvariants(Observer):
     def _apply(self, rev: int, command: Command, reply: bytes) -> None:
         op = command[0]
         ok = reply.startswith(b'{"ok":true')
-        if op == "level":
+        if op in ("level", "timed"):
             self._apply(rev, command[2], reply)
         elif op == "as":  # a user's write, whose inner command runs only if the user has the right
             if ok or b'"forbidden"' not in reply[:50]:

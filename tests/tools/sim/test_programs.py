@@ -42,7 +42,7 @@ def test_every_fault_still_fits_the_code():
             assert mended.seed < SEEDS
 
 
-@pytest.mark.parametrize("workload", [None, "mixed"])
+@pytest.mark.parametrize("workload", [None, "queues", "mixed"])
 def test_a_seed_gives_the_same_run_every_time(workload):
     first, second = (Run(8, workload).play() for _ in range(2))
     assert first.done > 5 and first.story == second.story

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 
 from tests.support.simulated import SimulatedPrograms
 
-FAULTS_S = 12.0  # the span in which faults begin
+FAULTS_S = 12.0  # the usual span in which faults begin
 LEAVE_S = 2.0  # for the cluster to replace a silent leader, and for a client to leave a silent node
 RESTART_S = 1.5  # for nodes to find each other again
 SLOW_FSYNC_S = 2.0
@@ -95,9 +95,11 @@ class Trouble:
 
 
 class Faults:
-    """Injects the faults of a scenario during the next FAULTS_S. Only an outage takes a majority of the nodes away."""
+    """Injects the faults of a scenario during the next `span_s`. Only an outage takes a majority of the nodes away."""
 
-    def __init__(self, sim: SimulatedPrograms, rng: random.Random, scenario: Scenario, programs: list[str]) -> None:
+    def __init__(
+        self, sim: SimulatedPrograms, rng: random.Random, scenario: Scenario, programs: list[str], span_s: float
+    ) -> None:
         conditions, kinds = scenario.conditions, scenario.kinds
         self.troubles: list[Trouble] = []
         self._sim = sim
@@ -105,11 +107,11 @@ class Faults:
         self._programs = programs
         self._kinds = kinds
         self._conditions = conditions
-        self._end_at = sim.now + FAULTS_S
+        self._end_at = sim.now + span_s
         self._failover_s = LEAVE_S + 2 * conditions.commit_s + conditions.round_trip_s
         for group in (OF_NODES, OF_PROGRAMS):
             if chosen := [kind for kind in kinds if kind in group]:
-                sim.clock.after(rng.uniform(0, 5), None, self._inject, chosen)
+                sim.clock.after(rng.uniform(0, min(5, span_s)), None, self._inject, chosen)
 
     @property
     def over_at(self) -> float:

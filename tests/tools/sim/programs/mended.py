@@ -12,7 +12,8 @@ from typing import NamedTuple
 
 from tests.mutants.planting import Mutant, mutant
 from tests.tools.sim.programs import expiry, jobs, keys, overdue, program, recipes, views
-from tests.tools.sim.programs.mixed import planted
+from tests.tools.sim.programs.mixed import planted as mixed
+from tests.tools.sim.programs.queues import planted as queues
 
 SEEDS = 1000
 TRANSPORT = "ddb.client.transport."
@@ -159,7 +160,8 @@ MENDED |= {
         "overdue": overdue,
         "views": views,
         "jobs": jobs,
-        "mixed": planted,
+        "queues": queues,
+        "mixed": mixed,
     }.items()
     for bug, invariant, seed in module.PLANTED
 }

@@ -248,6 +248,7 @@ class Queues(Leased):
     """Programs put items into a queue, and get or take them."""
 
     aims = (*Leased.aims, Scenario(kinds=("slow disks",), closes=True, timeouts_s=(1.0,)))
+    has_plain_queue = True
     work_s: tuple[float, ...] = (0.0, 0.5)
 
     def begin(self) -> None:
@@ -304,8 +305,10 @@ class Queues(Leased):
             if not missing or self.run.sim.now > end_at:
                 break
             await asyncio.sleep(3)
-        for number in missing:
-            self.require(number in keys and self.run.gave_up(f"the item {keys[number]} "), ONCE, f"{number} is gone")
+        self.require(stored == keys.keys(), ONCE, f"{stored - keys.keys()} were never queued")
+        # A `get` without any reply can't name the item that it may have lost.
+        unnamed = [number for number in missing if not self.run.gave_up(f"the item {keys.get(number)} ")]
+        self.require(len(unnamed) <= self.run.gave_up("an item of the queue"), ONCE, f"{unnamed} are gone")
         for item in self._items:
             self.require(counts[item.number] <= (item.outcome != "refused"), ONCE, f"{counts[item.number]} of {item}")
         if not missing:
@@ -315,7 +318,7 @@ class Queues(Leased):
 
 
 class Series(Queues):
-    """Programs put or take several items in a row through one object, which then guesses and reuses its lease."""
+    """Programs put or take several items in a row through one object, which then reuses its lease."""
 
     work_s = (0.0, 0.0, 0.0, 0.0, 0.5)
 

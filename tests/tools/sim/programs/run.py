@@ -10,14 +10,17 @@ import random
 import traceback
 from collections.abc import Iterator
 from typing import Any
+from unittest import mock
 
 from ddb.config import Timing
+from ddb.protocol.grammar import LEVELS, QUEUE_LEVEL
 from ddb.tools.sim.invariants import Violation
 from tests.support.simulated import SimulatedPrograms
 from tests.tools.sim.programs import expiry, jobs, keys, overdue, recipes, views
-from tests.tools.sim.programs.faults import FAULTS_S, Faults, Scenario, set_fsync
+from tests.tools.sim.programs.faults import Faults, Scenario, set_fsync
 from tests.tools.sim.programs.mixed.workload import Mixed
 from tests.tools.sim.programs.program import Program
+from tests.tools.sim.programs.queues.workload import FailingWork
 
 WORKLOADS = [
     keys.Writes,
@@ -38,6 +41,7 @@ BY_NAME = {
     "views": views.Views,
     "jobs": jobs.Jobs,
     "series": recipes.Series,
+    "queues": FailingWork,
     "mixed": Mixed,
 }
 """The workloads that run only if they are named."""
@@ -58,6 +62,7 @@ class Run(logging.Handler):
         self.workload = (BY_NAME[workload] if workload else WORKLOADS[seed % len(WORKLOADS)])(self)
         self.scenario = rng.choice(self.workload.aims) if rng.random() < 0.5 else Scenario.draw(rng)
         self.conditions = self.scenario.conditions
+        self.level = QUEUE_LEVEL - 1 if self.workload.has_plain_queue and seed % 3 == 2 else LEVELS[-1]
         self.sim = SimulatedPrograms(3, seed, timing=TIMING, replace_after_s=600.0)
         self.violation: Violation | None = None
         self.is_over = False
@@ -67,14 +72,15 @@ class Run(logging.Handler):
         self._warnings: list[str] = []
 
     def play(self) -> Run:
-        with self._alone(), self.sim as sim:
+        with self._alone(), mock.patch("ddb.cluster.founding.LEVELS", (1, self.level)), self.sim as sim:
             names = [f"p{number + 1}" for number in range(self.workload.programs)]
             self.conditions.apply(sim, names)
-            self.faults = Faults(sim, random.Random(self.rng.random()), self.scenario, names)
+            span_s = self.workload.span_s
+            self.faults = Faults(sim, random.Random(self.rng.random()), self.scenario, names, span_s)
             self.programs = [Program(self, name, random.Random(self.rng.random())) for name in names]
             self.workload.begin()
             try:
-                self._finish([(one.repeat(self.workload.step, sim.now + FAULTS_S), one.name) for one in self.programs])
+                self._finish([(one.repeat(self.workload.step, sim.now + span_s), one.name) for one in self.programs])
                 sim.run(max(self.faults.over_at - sim.now, 0.0))
                 self._finish([(self._check(), "checker")])
             except Violation as violation:  # of the nodes
@@ -147,9 +153,9 @@ class Run(logging.Handler):
         rows = newest.table.rows(prefix, prefix + "\U0010ffff") if newest else ()
         return [key for key, _ in sorted(rows, key=lambda pair: pair[1][2])]
 
-    def gave_up(self, risk: str) -> bool:
-        """Whether a client has given up an undo, with a warning of this `risk`."""
-        return any(risk in text for text in self._warnings)
+    def gave_up(self, risk: str) -> int:
+        """How many undos the clients have given up, with a warning of this `risk`."""
+        return sum(risk in text for text in self._warnings)
 
     @property
     def story(self) -> str:
@@ -160,7 +166,8 @@ class Run(logging.Handler):
             )
             for one in self.faults.troubles
         ]
-        head = [f"seed {self.seed}: {type(self.workload).__name__}", str(self.scenario), str(self.programs)]
+        title = f"seed {self.seed}: {type(self.workload).__name__} at feature level {self.level}"
+        head = [title, str(self.scenario), str(self.programs)]
         lines = [f"{at:8.3f}  {text}" for at, text in sorted([*faults, *self._notes], key=lambda note: note[0])]
         return "\n".join([*head, *lines, str(self.violation or "no violation")])
 

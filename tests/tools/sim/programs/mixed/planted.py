@@ -4,15 +4,16 @@ from tests.mutants.planting import mutant
 from tests.tools.sim.programs.mixed import holds, keys, queues
 
 QUEUES = "ddb.client.aio.queues:"
+PLAIN = "ddb.client.aio.plain_queue:"
 UNDO = "ddb.tools.cli.undo:"
 PLAN = "ddb.tools.cli.undo_plan:"
 IN_USE = "ddb.tools.cli.import_export.keys_in_use:KeysInUse."
-TRUSTS_COUNTER = (QUEUES + "Queue._reserve", "if last - count >= max(used, default=0):", "if True:")
+TRUSTS_COUNTER = (PLAIN + "PlainQueue._reserve", "if last - count >= used:", "if True:")
 
 PLANTED = [
     (mutant(
         "put-replaces-item", "a put trusts a counter that has gone back, and has no condition",
-        *TRUSTS_COUNTER, QUEUES + "_create", "[*if_, *absent]", "if_",
+        *TRUSTS_COUNTER, PLAIN + "creation", "txn(absent,", "txn((),",
     ), queues.NOT_REPLACED, 8),
     (mutant(
         "put-jumps-queue", "a put takes the first free number of a counter that has gone back",
@@ -24,7 +25,7 @@ PLANTED = [
     ), holds.LEARNS, 3),
     (mutant(
         "claim-deleted-unnoticed", "a worker renews its lease, and never looks for its claim",
-        QUEUES + "Task._take", "lease._stands_for =", "_ =",
+        QUEUES + "Task._hold", "lease._stands_for =", "_ =",
     ), holds.LEARNS, 0),
     (mutant(
         "undo-revives-item", "an undo takes the completion of an item for a deletion",

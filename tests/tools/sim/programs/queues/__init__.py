@@ -1,0 +1,6 @@
+"""The workload of queues whose work fails.
+
+- workload.py   producers, workers and an operator, and what they may be told
+- model.py      the state in which each item must be after each entry of the log
+- planted.py    the bugs that the workload must find
+"""

@@ -1,0 +1,51 @@
+"""The bugs that the workload must find, each with its invariant and a seed."""
+
+from tests.mutants.planting import mutant
+from tests.tools.sim.programs.queues import model, workload
+
+QUEUES = "ddb.state.queues:Queues."
+TASK = "ddb.client.aio.queues:Task."
+
+PLANTED = [
+    (mutant(
+        "numbers-start-over", "a queue forgets its numbers when its keys are deleted",
+        "ddb.state.queue_numbers:Numbers.last", "self.remembered(prefix)", "0",
+    ), model.NUMBERED, 0),
+    (mutant(
+        "urgent-item-waits", "an item that becomes free goes behind the candidates that are known",
+        "ddb.state.queue_fronts:Fronts.offer", "heappush(front.places, item.place)", "front.places.append(item.place)",
+    ), model.IN_ORDER, 0),
+    (mutant(
+        "one-attempt-more", "an item fails only when it has exceeded `attempts_max`",
+        QUEUES + "_after_failure", "<= info.attempts:", "< info.attempts:",
+    ), model.ATTEMPTS, 4),
+    (mutant(
+        "death-is-no-failure", "the item of a killed worker is free again, whatever its attempts",
+        QUEUES + "after_lease", "return writes", "return []",
+    ), model.ATTEMPTS, 5),
+    (mutant(
+        "backoff-from-old-reading", "the backoff after a killed worker counts from the last logged reading",
+        QUEUES + "needs_clock", "leases] if is_running:", "leases] if False:",
+    ), model.NEVER_EARLY, 0),
+    (mutant(
+        "backoff-stays", "a backoff does not double",
+        QUEUES + "_after_failure", " << doublings", "",
+    ), model.NEVER_EARLY, 0),
+    (mutant(
+        "clear-takes-running", "`clear` also removes the items that workers have",
+        QUEUES + "queue_clear", " and self._table.row(item.within(CLAIM)) is None", "",
+    ), model.KEPT, 14),
+    (mutant(
+        "retry-keeps-attempts", "`retry` does not give an item its attempts back",
+        QUEUES + "queue_retry", "Info()", "self._info(item)",
+    ), model.ATTEMPTS, 5),
+    (mutant(
+        "enqueue-after-completion", "the last write of a block follows its completion in a request of its own",
+        TASK + "_complete", "[complete, *writes], ()) if writes else complete, results.rev)",
+        "[complete, *writes[:-1]], ()), results.rev); await queue._once(writes[-1], results.rev)",
+    ), workload.ATOMIC, 0),
+    (mutant(
+        "dead-worker-called", "a node calls only one idle worker for an item, even if that one never comes",
+        "ddb.service.idle_workers:IdleWorkers.turn", "now >= line.called_at + PATIENCE_S", "False",
+    ), workload.REACHES, 2),
+]  # fmt: skip
