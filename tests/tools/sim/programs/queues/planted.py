@@ -9,7 +9,7 @@ TASK = "ddb.client.aio.queues:Task."
 PLANTED = [
     (mutant(
         "numbers-start-over", "a queue forgets its numbers when its keys are deleted",
-        "ddb.state.queue_numbers:Numbers.last", "self.remembered(prefix)", "0",
+        "ddb.state.queue_numbers:Numbers.last", "return int(remembered)", "pass",
     ), model.NUMBERED, 0),
     (mutant(
         "urgent-item-waits", "an item that becomes free goes behind the candidates that are known",
