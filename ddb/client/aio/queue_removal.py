@@ -27,6 +27,7 @@ class Removal:
         self._db = db
         self._name = name
         self._read: ReadItem = lambda reply: None
+        self._chosen: Item | None = None
         self._begun: list[Request] = []  # the requests that have a sequence number, and may have been sent
         self._reply: dict[str, Any] | None = None
         self._put: Numbered | None = None  # the write that restores the item
@@ -36,11 +37,12 @@ class Removal:
         """The item that is known to be removed."""
         return None if self._reply is None else self._read(self._reply)
 
-    async def send(self, request: Request, read: ReadItem) -> bool:
-        """Send a `request` that may remove an item, and return whether it has."""
+    async def send(self, request: Request, read: ReadItem, chosen: Item | None = None) -> bool:
+        """Send a `request` that may remove an item, and return whether it has. It may name a `chosen` one."""
         self._begun = []
         self._reply = None
         self._read = read
+        self._chosen = chosen
         self._db._begin_risk(self)
         self._reply = await self._db._send(request, self._begun, True, self._db.timeout_s)
         self._db._end_risk(self)
@@ -68,6 +70,7 @@ class Removal:
         item = self.item
         if not self._begun or (self._reply and item is None):
             return None
+        item = item or self._chosen
         risk = f"{'an item' if item is None else f'the item {item.key}'} of the queue {self._name!r} may be lost"
         removal = self._begun[-1]
         if not isinstance(removal, Numbered):

@@ -27,7 +27,7 @@ from ddb.client.runtime.aio import INTERRUPTS, interrupt_safe_exit
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import from_wire, to_wire
 from ddb.errors import BadRequest, DdbError, Forbidden, LockLost, NotInTime
-from ddb.state.commands import NOTE_LENGTH_MAX, TTL_MS_MAX
+from ddb.state.commands import NOTE_LENGTH_MAX, TTL_MS_MAX, WHOLE_MAX
 from ddb.state.queue_keys import DEAD, INFO, ITEM, LATER, PRIORITY, PRIORITY_MAX, folder_end, info_from, parse, place_of
 
 _log = logging.getLogger("ddb.client")
@@ -46,8 +46,9 @@ class Queue(ExactlyOnceRecipe):
         super().__init__(db, name)
         self._plain = PlainQueue(db, name)
         self._options = given(attempts_max=attempts_max, backoff=_wait_s(backoff_s, "backoff_s"))
-        if self._options:
-            deferred.check(self._request("queue_take", lease=1, **self._options))
+        is_whole = isinstance(attempts_max, int) and not isinstance(attempts_max, bool)
+        if attempts_max is not None and not (is_whole and 1 <= attempts_max <= WHOLE_MAX):
+            raise BadRequest(f"`attempts_max` must be a whole number from 1 to {WHOLE_MAX}, or None for no limit.")
 
     def _request(self, op: str, **fields: Any) -> dict[str, Any]:
         return {"op": op, "queue": self.name, **fields}
@@ -100,7 +101,8 @@ class Queue(ExactlyOnceRecipe):
                 raise
 
         async def remove(item: Item) -> bool:
-            return await removal.send(self._plain.removal(item), lambda reply: item if reply["succeeded"] else None)
+            request = self._plain.removal(item)
+            return await removal.send(request, lambda reply: item if reply["succeeded"] else None, item)
 
         try:
             await self._first(remove_first, remove, Deadline(wait_s), wait_s)
