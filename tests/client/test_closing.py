@@ -35,16 +35,16 @@ def threads() -> set[str]:
 
 @pytest.mark.parametrize("ending", ["close", "go on"])
 def test_an_item_is_put_back_once_after_a_get_that_failed(
-    do: Program, relay: Relay, client: Client, ending: str
+    do: Program, relay: Relay, removal: str, client: Client, ending: str
 ) -> None:
     client.queue("q").put(VALUE)
     db = do.connect(relay.address, discover=False)
     healed = threading.Event()
-    refuse_after("txn", relay, healed.is_set)
-    lose_reply(db, "txn")
+    refuse_after(removal, relay, healed.is_set)
+    lose_reply(db, removal)
     with pytest.raises(errors.Timeout):
         do(db.queue("q").get(wait_s=0))
-    wait(lambda: relay.ops.count("txn") > 1, HANG_S)
+    wait(lambda: relay.ops.count(removal) > 1, HANG_S)
     healed.set()
     if ending == "close":
         do(db.close())
@@ -56,7 +56,7 @@ def test_an_item_is_put_back_once_after_a_get_that_failed(
 
 
 def test_a_thread_tries_again_and_again_to_put_an_item_back(
-    relay: Relay, client: Client, monkeypatch: pytest.MonkeyPatch
+    relay: Relay, removal: str, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ddb.client.generated.cleanup.UNDO_MIN_S", 0.02)
     monkeypatch.setattr("ddb.client.generated.core.UNDO_PAUSE_S", 0.01)
@@ -71,8 +71,8 @@ def test_a_thread_tries_again_and_again_to_put_an_item_back(
         monkeypatch.setattr(db, "_undo", hasty_undo)
         states: list[str] = []
         db.on_state(states.append)
-        refuse_after("txn", relay, lambda: states.count("lost") > 1)
-        lose_reply(db, "txn")
+        refuse_after(removal, relay, lambda: states.count("lost") > 1)
+        lose_reply(db, removal)
         with pytest.raises(errors.Timeout):
             db.queue("q").get(wait_s=0)
         wait(client.queue("q").size, HANG_S)
@@ -80,36 +80,39 @@ def test_a_thread_tries_again_and_again_to_put_an_item_back(
     assert client.queue("q").get(wait_s=0) == VALUE and not client.queue("q").size()
 
 
-def test_a_get_that_is_under_way_at_close_loses_no_item(do: Program, relay: Relay, client: Client) -> None:
+def test_a_get_that_is_under_way_at_close_loses_no_item(
+    do: Program, relay: Relay, removal: str, client: Client
+) -> None:
     def answer(request: Message) -> Message:
         reply = relay.passed_on(request)
-        if request["op"] == "txn":
+        if request["op"] == removal:
             wait(lambda: db._closing, HANG_S)
-            return failure("timeout") if relay.ops.count("txn") < 3 else reply
+            return failure("timeout") if relay.ops.count(removal) < 3 else reply
         return reply
 
     client.queue("q").put(VALUE)
     relay.answer = answer
     db = do.connect(relay.address, discover=False, exactly_once=True)
     getting = do.start(db.queue("q").get)
-    wait(lambda: "txn" in relay.ops, HANG_S)
+    wait(lambda: removal in relay.ops, HANG_S)
     do(db.close())
     assert getting.result() == VALUE
 
 
 def test_an_item_that_can_not_be_put_back_is_named_in_a_warning(
-    do: Program, relay: Relay, client: Client, caplog: pytest.LogCaptureFixture
+    do: Program, relay: Relay, removal: str, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     client.queue("q").put(VALUE)
     (key,) = client.keys("ddb/queue/q/item/")
     db = do.connect(relay.address, discover=False, unreachable_s=0, exactly_once=True)
-    refuse_after("txn", relay, lambda: False)
-    lose_reply(db, "txn")
+    refuse_after(removal, relay, lambda: False)
+    lose_reply(db, removal)
     with pytest.raises(errors.Timeout):
         do(db.queue("q").get(wait_s=0))
     relay.close()
     do(db.close())
-    assert caplog.text.count(f"{key} of the queue 'q' may be lost") == 1
+    item = key if removal == "txn" else "an item"  # only the lost reply says which one the cluster has chosen
+    assert caplog.text.count(f"{item} of the queue 'q' may be lost") == 1
 
 
 def test_a_lasting_barrier_does_not_stay_after_a_hold_that_failed(

@@ -22,6 +22,7 @@ async def drained(queue):
 
 @pytest.mark.parametrize("counter", [None, -7, 0, 2, 3])
 @pytest.mark.parametrize("is_same_producer", [True, False])
+@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_a_counter_that_went_back_costs_neither_items_nor_their_order(sim, counter, is_same_producer):
     db = sim.connect()
@@ -36,6 +37,7 @@ async def test_a_counter_that_went_back_costs_neither_items_nor_their_order(sim,
     assert await drained(queue) == ["a", "b", "c", "d", b"e", 10**30]
 
 
+@pytest.mark.usefixtures("not_upgraded")
 @simulated()
 async def test_two_producers_that_got_the_same_number_both_keep_their_items(sim):
     db = sim.connect()
@@ -50,13 +52,15 @@ async def test_two_producers_that_got_the_same_number_both_keep_their_items(sim)
     assert await drained(queue) == ["quick", "slow"]
 
 
+@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_the_item_of_a_failed_get_replaces_no_newer_one(sim, caplog):
     db = sim.connect()
     queue = db.queue(NAME)
     await queue.put("old")
     (item,) = await db.scan(f"{queue.prefix}item/")
-    sim.on_request = lambda request: request["op"] == "txn" and request.lose_reply()
+    removal = "txn" if "txn" in sim.ops else "queue_get"
+    sim.on_request = lambda request: request["op"] == removal and request.lose_reply()
     with pytest.raises(errors.OutcomeUnknown):
         await queue.get()
     await db.put(item.key, "new")
@@ -118,6 +122,7 @@ def test_a_holder_with_threads_learns_of_it_too(client):
 
 
 @pytest.mark.parametrize("deleted", ["", "claim/", "item/"])
+@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_a_worker_learns_that_its_claim_or_item_is_gone_though_a_rival_has_the_same_key(sim, deleted):
     db = sim.connect()

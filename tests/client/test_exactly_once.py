@@ -80,6 +80,7 @@ def test_each_kind_of_write_is_applied_once_if_its_reply_is_lost(do: Program, db
     assert do(db.count()) == 0 and len(relay.opened) == 1
 
 
+@pytest.mark.usefixtures("removal")
 def test_dictionaries_transactions_and_recipes_survive_lost_replies(relay: Relay) -> None:
     relay.answer = relay.losing_first_replies
     with ddb.connect(relay.address, discover=False, timeout_s=HANG_S, exactly_once=True) as db:

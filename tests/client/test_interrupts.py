@@ -22,7 +22,7 @@ import ddb
 from ddb import aio, errors
 from ddb.client import undo
 from ddb.client.generated.client import Client
-from ddb.client.generated.queues import Queue
+from ddb.client.generated.queue_removal import Removal
 from ddb.client.runtime.threads import interrupt_safe_exit
 from ddb.client.transport import aio_connections
 from ddb.client.transport.connections import Connections, Link, Stream
@@ -69,7 +69,7 @@ def test_an_interrupt_within_a_queues_get_loses_no_item(client: Client, error: t
 def test_a_second_interrupt_does_not_keep_an_item_from_being_put_back(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    queue, remove, start = client.queue("q"), Queue._remove, threading.Thread.start
+    queue, remove, start = client.queue("q"), Removal.send, threading.Thread.start
     queue.put("letter")
     interrupted = threading.Event()
 
@@ -84,7 +84,7 @@ def test_a_second_interrupt_does_not_keep_an_item_from_being_put_back(
         raise KeyboardInterrupt
 
     with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
-        patch.setattr(Queue, "_remove", remove_and_interrupt)
+        patch.setattr(Removal, "send", remove_and_interrupt)
         patch.setattr(threading.Thread, "start", start_late_and_interrupt)
         queue.get()
     interrupted.set()
@@ -93,7 +93,7 @@ def test_a_second_interrupt_does_not_keep_an_item_from_being_put_back(
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 def test_a_second_interrupt_at_any_moment_neither_loses_an_item_nor_doubles_it(client: Client) -> None:
-    queue, remove = client.queue("q"), Queue._remove
+    queue, remove = client.queue("q"), Removal.send
 
     def remove_and_interrupt(*arguments: Any) -> bool:
         look = sys.getprofile()
@@ -110,7 +110,7 @@ def test_a_second_interrupt_at_any_moment_neither_loses_an_item_nor_doubles_it(c
     for moment in itertools.count():
         queue.put(moment)
         removed: list[bool] = []
-        with mock.patch.object(Queue, "_remove", remove_and_interrupt):
+        with mock.patch.object(Removal, "send", remove_and_interrupt):
             is_interrupted = interrupted_at(moment, get)
         assert not client._risky, "else `close` would wait for it"
         assert queue.get(wait_s=HANG_S) == moment
@@ -321,7 +321,7 @@ def test_a_barrier_that_could_not_be_raised_keeps_no_lease_alive(client: Client)
     "kind", few(["lock", "lasting barrier", "lease", "task", "semaphore", "barrier", "double barrier"], 2)
 )
 def test_an_interrupt_at_any_moment_of_a_block_leaves_nothing_held(client: Client, kind: str) -> None:
-    queue = client.queue("q")
+    queue, lasting = client.queue("q"), {"queue/", "item/", "info/", "tickets"}
     make: Callable[[], Any] = {
         "lock": lambda: client.lock("l", HOUR_S),
         "semaphore": lambda: client.semaphore("s", 1, HOUR_S),
@@ -344,5 +344,5 @@ def test_an_interrupt_at_any_moment_of_a_block_leaves_nothing_held(client: Clien
         wait(lambda: not [one for one in threading.enumerate() if one.name.startswith("ddb-lease")])
         for lease in client.leases():  # nobody renews it any more, so the cluster would end it
             client.lease_revoke(lease.id)
-        wait(lambda: not {*client.children("ddb/queue/q/"), *client.children("ddb/")} - {"queue/", "item/", "tickets"})
+        wait(lambda: lasting >= {*client.children("ddb/queue/q/"), *client.children("ddb/")})
     assert moment > 10

@@ -377,7 +377,9 @@ async def test_a_task_that_is_cancelled_at_any_moment_of_its_block_leaves_nothin
         with contextlib.suppress(asyncio.CancelledError):
             await task
         await asyncio.sleep(0.3)
-        assert {key async for key in db.keys("ddb/") if "/item/" not in key} == {"ddb/queue/q/tickets"}
+        keys = {key async for key in db.keys("ddb/")}
+        of_items = {key.replace("/item/", folder) for key in keys if "/item/" in key for folder in ("/item/", "/info/")}
+        assert keys - of_items == {"ddb/queue/q/tickets"}
         assert not [task for task in asyncio.all_tasks() if task.get_name().startswith("ddb-lease")]
     assert moment > 10
 

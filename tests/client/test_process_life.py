@@ -139,7 +139,7 @@ def test_a_program_ends_while_a_generator_is_in_a_block(
 
 @pytest.mark.parametrize("module", few(["ddb.aio", "ddb"]))
 def test_an_item_is_put_back_though_the_program_ends_right_after_the_error(
-    relay: Relay, client: Client, tmp_path: Path, module: str
+    relay: Relay, removal: str, client: Client, tmp_path: Path, module: str
 ) -> None:
     program = f"""
         import asyncio, inspect, sys, {module}
@@ -147,7 +147,7 @@ def test_an_item_is_put_back_though_the_program_ends_right_after_the_error(
 
         async def main():
             db = {module}.connect(sys.argv[1], discover=False, timeout_s=60)
-            lose_reply(db, "txn")
+            lose_reply(db, {removal!r})
             try:
                 if inspect.isawaitable(item := db.queue("q").get(wait_s=0)):
                     await item
@@ -158,7 +158,7 @@ def test_an_item_is_put_back_though_the_program_ends_right_after_the_error(
         asyncio.run(main())
     """
     client.queue("q").put(VALUE)
-    refuse_after("txn", relay, lambda: "status" in relay.ops)  # only the end of the program asks for that
+    refuse_after(removal, relay, lambda: "status" in relay.ops)  # only the end of the program asks for that
     run_program(program, tmp_path, relay.address)
     assert client.queue("q").size() == 1 and client.queue("q").get(wait_s=0) == VALUE
 

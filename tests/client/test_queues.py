@@ -12,8 +12,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ddb import aio, errors
+from ddb.client.aio.plain_queue import PlainQueue
 from ddb.client.generated.client import Client
-from ddb.client.generated.queues import Queue
 from ddb.state import queries
 from ddb.tools.verify.hostile_values import STRINGS
 from tests.support.proving import examples, size
@@ -30,23 +30,26 @@ def test_a_queue_gives_what_is_urgent_first(client: Client) -> None:
             queue.put("x", priority=256)
 
 
-def test_without_waiting_a_consumer_gets_an_item_though_others_took_the_first_ones(client: Client) -> None:
-    class Slow(Queue):
-        def _unclaimed(self) -> Any:
-            found = super()._unclaimed()
-            while self.size() > left:
-                other.get(wait_s=0)
+@pytest.mark.usefixtures("not_upgraded")
+@simulated()
+async def test_without_waiting_a_consumer_gets_an_item_though_others_took_the_first_ones(sim: Observed) -> None:
+    class Slow(PlainQueue):
+        async def _unclaimed(self) -> Any:
+            found = await super()._unclaimed()
+            while await other.size() > left:
+                await other.get(wait_s=0)
             return found
 
-    with client.queue("q") as other, Slow(client, "q") as slow:
-        other.put_all(range(40))
-        left = 20
-        assert slow.get(wait_s=0) == 20
-        left = 1
-        with Slow(client, "q").take(wait_s=0) as task:
-            assert task.value == 39
-        with pytest.raises(errors.NotInTime):
-            slow.get(wait_s=0)
+    db = sim.connect()
+    other, slow = db.queue("q"), db.queue("q")
+    slow._plain = Slow(db, "q")
+    await other.put_all(range(40))
+    left = 20
+    assert await slow.get(wait_s=0) == 20
+    left = 1
+    assert await take_one(slow) == 39
+    with pytest.raises(errors.NotInTime):
+        await slow.get(wait_s=0)
 
 
 def test_a_claim_guards_writes_only_while_it_lasts(client: Client) -> None:
@@ -64,8 +67,9 @@ SEEDS = st.integers(0, 10_000)
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("either_level")
 @given(seed=SEEDS, items=st.integers(1, size(6, 12)), consumers=st.integers(1, 5), loss=st.sampled_from([0, 0.3]))
-@examples(size(40, 320))
+@examples(size(20, 320))
 @simulated()
 async def test_each_item_of_a_queue_is_got_by_one_consumer_also_if_they_are_impatient(
     sim: Observed, seed: int, items: int, consumers: int, loss: float
@@ -91,28 +95,32 @@ async def test_each_item_of_a_queue_is_got_by_one_consumer_also_if_they_are_impa
     assert consumers > 1 or got == values
 
 
+@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_a_large_item_is_got_though_somebody_claims_it_first_or_no_answer_comes(sim: Observed) -> None:
     queue = sim.connect().queue("q")
     await queue.put("x" * 40_000)
     claim = f"{queue.prefix}claim/64{1:014x}"
-    sim.delays_s["txn"] = 0.1
+    removal = "txn" if "txn" in sim.ops else "queue_get"
+    sim.asked.clear()
+    sim.delays_s[removal] = 0.1
     getting = asyncio.create_task(queue.get(wait_s=1))
-    await sim.until(lambda: "txn" in sim.ops)
+    await sim.until(lambda: removal in sim.ops)
     await sim.operate(op="put", key=claim, value=1)
     with pytest.raises(errors.NotInTime):
         await getting
     await sim.operate(op="delete", key=claim)
     sim.delays_s.clear()
-    sim.on_request = lambda request: request["op"] == "txn" and request.lose_reply()
+    sim.on_request = lambda request: request["op"] == removal and request.lose_reply()
     with pytest.raises(errors.OutcomeUnknown):
         await queue.get()
     sim.on_request = lambda request: None
     assert len(await queue.get(wait_s=5)) == 40_000 and not await queue.size()
 
 
+@pytest.mark.usefixtures("either_level")
 @given(seed=SEEDS, items=st.integers(1, 8), workers=st.integers(1, 4), deaths=st.integers(0, 4))
-@examples(size(40, 320))
+@examples(size(20, 320))
 @simulated()
 async def test_each_item_of_a_queue_is_finished_once_however_often_workers_lose_it(
     sim: Observed, seed: int, items: int, workers: int, deaths: int
@@ -139,10 +147,12 @@ async def test_each_item_of_a_queue_is_finished_once_however_often_workers_lose_
     assert await db.count("done/") == items, "what was done is written once, with the end of the item"
 
 
+@pytest.mark.usefixtures("not_upgraded")
 @simulated()
 async def test_an_item_that_was_put_back_shortly_before_its_claim_is_finished(sim: Observed) -> None:
     queue = sim.connect().queue("q")
     await queue.put("letter")
+    sim.asked.clear()
     sim.delays_s["txn"] = 0.1
 
     async def put_back() -> None:
@@ -156,6 +166,7 @@ async def test_an_item_that_was_put_back_shortly_before_its_claim_is_finished(si
 
 
 @pytest.mark.parametrize(("busy", "page_bytes"), [(1, queries.SCAN_BYTES_MAX), (3, queries.SCAN_BYTES_MAX), (3, 0)])
+@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_a_queue_keeps_its_order_and_priorities_while_others_work(
     sim: Observed, busy: int, page_bytes: int, monkeypatch: pytest.MonkeyPatch
@@ -173,21 +184,21 @@ async def test_a_queue_keeps_its_order_and_priorities_while_others_work(
                 assert task.value == item
 
 
+@pytest.mark.parametrize("workers", [1, 16])
 @simulated()
-async def test_workers_take_different_items_instead_of_fighting_for_the_first(sim: Observed) -> None:
-    queue = sim.connect().queue("q")
-    await queue.put_all(range(60))
+async def test_an_item_costs_two_requests_however_many_workers_there_are(sim: Observed, workers: int) -> None:
+    items = range(20 * workers)
+    await sim.connect().queue("q").put_all(items)
+    sim.asked.clear()
     taken = []
 
     async def work() -> None:
-        for _ in range(5):
-            async with queue.take() as task:
-                taken.append(task.value)
-                await asyncio.sleep(1)
+        queue = sim.connect().queue("q")
+        taken.extend([await take_one(queue) for _ in range(20)])
 
-    await asyncio.gather(*(work() for _ in range(12)))
-    claims = [request for request in sim.asked if request["op"] == "txn" and request["then"][0]["op"] == "put"]
-    assert sorted(taken) == list(range(60)) and 60 <= len(claims) < 3 * 60
+    await asyncio.gather(*(work() for _ in range(workers)))
+    assert sorted(taken) == list(items)
+    assert sim.ops.count("queue_take") == len(items) and len(sim.ops) <= 2.5 * len(items)
 
 
 @simulated()
@@ -205,6 +216,7 @@ async def test_a_block_writes_nothing_of_an_earlier_block_of_the_same_task(sim: 
     assert [(item.key, item.version) for item in written] == [("done/first/a", 1), ("done/second/b", 1)]
 
 
+@pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_a_worker_that_waits_longer_than_its_lease_lives_takes_another_one(sim: Observed) -> None:
     queue = sim.connect().queue("q")
@@ -216,9 +228,6 @@ async def test_a_worker_that_waits_longer_than_its_lease_lives_takes_another_one
     taken = await task
     assert taken.value == "letter" and not taken.lost
     await taken.__aexit__(None)
-
-
-# A producer or a worker that is alone guesses
 
 
 async def take_one(queue: aio.Queue) -> Any:
@@ -234,17 +243,18 @@ async def test_a_lone_producer_needs_one_request_for_an_item_and_a_lone_worker_t
     sim.asked.clear()
     values = [STRINGS[:5], 10**30, b"\xff", "", None]
     assert [await queue.put(value) for value in values] == [6, 7, 8, 9, 10]
-    assert sim.ops == ["txn"] * 5
+    assert sim.ops == ["queue_put"] * 5
     assert [await take_one(queue) for _ in range(5)] == [0, 1, 2, 3, 4]
     sim.asked.clear()
     assert [await take_one(queue) for _ in values] == [list(STRINGS[:5]), *values[1:]]
-    assert sim.ops == ["txn"] * 10
+    assert sim.ops == ["queue_take", "queue_complete"] * 5
 
 
+@pytest.mark.usefixtures("either_level")
 @given(seed=SEEDS, loss=st.sampled_from([0, 0.2]))
 @examples(size(12, 200))
 @simulated()
-async def test_wrong_guesses_change_neither_order_nor_priorities(sim: Observed, seed: int, loss: float) -> None:
+async def test_two_clients_keep_order_and_priorities(sim: Observed, seed: int, loss: float) -> None:
     sim.loss = loss
     queues = [sim.connect().queue("q") for _ in range(2)]
     queued: list[tuple[int, int]] = []  # the priority and the number of each item, which are also its value
@@ -267,8 +277,9 @@ async def test_wrong_guesses_change_neither_order_nor_priorities(sim: Observed, 
     assert await queues[0].size() == len(queued)
 
 
+@pytest.mark.usefixtures("either_level")
 @simulated()
-async def test_a_value_that_a_guessing_producer_cannot_store_is_refused_and_blocks_nothing(sim: Observed) -> None:
+async def test_a_value_that_a_producer_cannot_store_is_refused_and_blocks_nothing(sim: Observed) -> None:
     queue = sim.connect().queue("q")
     for value in range(3):
         await queue.put(value)
@@ -292,8 +303,10 @@ async def test_a_lease_is_used_again_only_while_it_is_young_and_can_have_no_clai
     *_, before, reused = [await lease_of_next() for _ in range(4)]
     assert before == reused == await lease_of_next(work_s=2) and not await db.leases()
     assert (young := await lease_of_next()) != reused
-    await sim.connect().queue("q").get()  # so the next guess is wrong
-    assert await lease_of_next() == young
+    with contextlib.suppress(OSError):
+        async with queue.take() as task:
+            assert task.guard["value"] == young
+            raise OSError
     assert young not in sim.leases and await lease_of_next() != young
     await db.close()
     assert not sim.leases

@@ -148,7 +148,7 @@ async def test_no_block_begins_with_a_lease_that_was_lost_while_its_key_was_put(
 ) -> None:
     db = client(sim)
     await db.queue("q").put("letter")
-    sim.delays_s["put"] = 12
+    sim.delays_s.update(put=12, queue_take=12)
     sim.clock.after(11, None, sim.delays_s.clear)
     trouble = Asked.lose_reply if is_renewed else lambda request: request.responder.fail(errors.NoLeader("None."))
     sim.on_request = lambda request: sim.delays_s and request["op"] == "lease_keepalive" and trouble(request)

@@ -40,6 +40,15 @@ def embed() -> tuple[bool, int, Seats, str | None]:
         return booked, seats.read(lambda s: len(s.taken)), seats.read(), seats.wait_for(lambda s: s.taken.get("1A"))
 
 
+def mail(db: ddb.Client) -> tuple[int, str, bool]:
+    queue = db.queue("mail", attempts_max=5, backoff_s=0.5)
+    db.transact(lambda tx: tx.enqueue(queue, "letter", delay_s=600))
+    with queue.take() as task:
+        task.enqueue(queue, task.attempt + task.number, priority=1)
+    failed: ddb.FailedItem = queue.failed()[0]
+    return failed.attempts + queue.clear(), failed.error, queue.retry(failed.number) or queue.drop(failed.number)
+
+
 def main() -> int:
     with ddb.connect("127.0.0.1:8050") as db:
         rev: int = db.put("city", "Oslo", if_={"exists": False}).rev
@@ -82,6 +91,7 @@ async def work() -> None:
             async for event in watch:
                 print(event.key)
         booked: bool = await db.replicated("seats", Seats).call(Seats.book, "1A", "Bob")
+        failed: list[aio.FailedItem] = await db.queue("mail", backoff_s=1).failed()
         lease = await db.lease(3)
         lease.close()
         await lease.close()
@@ -106,6 +116,9 @@ MISTAKES = {
     "ddb.DdbError": "ddb.DbError",
     'who="Ada"': "who=7",
     "len(s.taken)": "len(s.free)",
+    "attempts_max=5": "attempts_max=0.5",
+    "task.enqueue(queue,": 'task.enqueue("mail",',
+    "failed.error": "failed.reason",
     "cache_mib=8": "cache=8",
     '{"exists": False}': '{"exist": False}',
     "kind: str = event.kind": "kind: str = event.sort",

@@ -26,6 +26,7 @@ class FakeServer:
 
     def __init__(self, answer: Answer | None = None, port: int = 0) -> None:
         self.answer = answer or (lambda request: {"ok": True})
+        self.pong: dict[str, Any] = {"ok": True, "node": "n1"}
         self.requests: list[dict[str, Any]] = []
         self.silent = False
         self._listener = socket.create_server(("127.0.0.1", port))
@@ -57,7 +58,7 @@ class FakeServer:
                 for head in stream:
                     request = json.loads(stream.read(int(head) + 1))
                     if request["op"] == "ping":
-                        connection.sendall(b'23\n{"ok":true,"node":"n1"}\n')
+                        connection.sendall(frames(self.pong))
                         continue
                     self.requests.append(request)
                     if self.silent:

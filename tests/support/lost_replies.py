@@ -27,7 +27,7 @@ class Relay(FakeServer):
 
     def passed_on(self, request: Message) -> Message:
         """The node's reply. It gets a long timeout, because after a pause it refuses writes with a short one."""
-        reply = self.node.ask(HANG_S, **{**request, "timeout": HANG_S, "timeout_max": None})
+        reply = self.node.ask(HANG_S, **{**request, "timeout": HANG_S, "timeout_max": None, "deadline": None})
         if request["op"] == "session_open":
             self.opened.append(reply["client"])
         return reply
@@ -36,7 +36,7 @@ class Relay(FakeServer):
         """Each write is applied, but the reply to its first attempt is lost."""
         reply = self.passed_on(request)
         is_write = properties(request["op"]).action is Action.WRITE and not request["op"].startswith("session")
-        untimed = {"timeout": 0, "timeout_max": 0}
+        untimed = {"timeout": 0, "timeout_max": 0, "deadline": 0}
         attempts = [one for one in self.requests if one | untimed == request | untimed]
         return None if is_write and len(attempts) == 1 else reply
 
