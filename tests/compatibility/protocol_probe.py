@@ -50,6 +50,7 @@ def node_requests(session: int, lease: int, rev: int) -> list[Request]:
         {"op": "lease_grant", "ttl": 60},
         {"op": "lease_keepalive", "lease": lease},
         {"op": "lease_list", "lease": lease},
+        *({**request, "queue": "probe"} for request in _queue_requests(lease)),
         {"op": "lease_revoke", "lease": lease},
         {"op": "lease_revoke", "lease": lease},
         *({"op": op} for op in ("ping", "ready", "status", "members", "snapshot", "metrics", "upgrade", "trace")),
@@ -67,6 +68,21 @@ def node_requests(session: int, lease: int, rev: int) -> list[Request]:
         {"op": "transfer", "to": "n1"},
         {"op": "member_promote", "name": "n1"},
         {"op": "member_remove", "name": "n2"},
+    ]
+
+
+def _queue_requests(lease: int) -> list[Request]:
+    return [
+        {"op": "queue_put", "values": [1, 2, 3, 4]},
+        {"op": "queue_take", "lease": lease},
+        {"op": "queue_complete", "number": 1, "lease": lease},
+        {"op": "queue_complete", "number": 1, "lease": lease},  # its error has `number`
+        {"op": "queue_take", "lease": lease, "attempts_max": 1},
+        {"op": "queue_give_back", "number": 2, "lease": lease, "error": "no paper"},
+        {"op": "queue_retry", "number": 2},
+        {"op": "queue_get"},
+        {"op": "queue_drop", "number": 3},
+        {"op": "queue_clear"},
     ]
 
 

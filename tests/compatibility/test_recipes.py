@@ -10,12 +10,14 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import cache
 from typing import Any
+from unittest import mock
 
 import pytest
 
 import ddb
 from ddb.client.client import Client
-from tests.support import releases
+from ddb.client.transport.connections import Link
+from tests.support import releases, upgrading
 from tests.support.harness import Cluster, wait
 from tests.support.processes import ddb as run_ddb
 
@@ -174,6 +176,73 @@ def test_an_old_client_may_come_between_the_items_of_a_lone_producer_or_worker(c
         if number in (4, 8):
             assert old("task.__exit__(None, None, None)") is None
     assert old("task.__exit__(None, None, None)") is None and queue.size() == 0
+
+
+def fail_next(queue: ddb.Queue) -> None:
+    with pytest.raises(ArithmeticError), queue.take(0, HANG_S):
+        raise ArithmeticError
+
+
+@pytest.mark.parametrize("release", releases.since("5.1.0"))
+def test_both_clients_share_a_queue_across_an_upgrade(tmp_path, processes: Callable[[str], Old], release: str) -> None:
+    cluster, old = Cluster(tmp_path, 1, registry=False), processes(release)
+    take, complete = "(task := queue.take(0, 600).__enter__()).value", "task.__exit__(None, None, None)"
+    releases.install(release, *cluster.nodes)
+    with cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        queue = db.queue(NAME)
+        old(f"(queue := (db := ddb.connect({cluster.addresses!r}, timeout_s=30)).queue(NAME)) is None")
+        assert [old("queue.put(1)"), queue.put(2), old(take)] == [1, 2, 1]
+        with queue.take(0, 600) as task:
+            upgrading.replace(None, *cluster.nodes)
+            assert [old("queue.put(3)"), queue.put(4)] == [3, 4]
+            assert run_ddb(cluster.addresses, "upgrade").returncode == 0
+            assert [queue.put(5), old("queue.put(6)"), queue.put(7, delay_s=3600)] == [5, 6, 7]
+            fail_next(db.queue(NAME, attempts_max=1))
+            assert task.value == 2 and old(complete) is None
+        fail_next(db.queue(NAME, backoff_s=3600))
+        fail_next(queue)
+        assert [old(take), old(complete)] == [5, None]
+        fail_next(queue)
+        assert [old("queue.get(0)"), old("queue.get(0)"), old(take)] == [6, "NotInTime", "NotInTime"]
+        assert queue.retry(3) and old("queue.get(0)") == 3
+        assert queue.put(8, delay_s=0.2) == old(f"queue.get({HANG_S})") == 8
+        assert queue.drop(4) and queue.drop(7)
+        assert list(db.children(queue.prefix)) == ["tickets"]
+        db.delete_prefix(queue.prefix)
+        assert [old("queue.put(9)"), queue.put(10)] == [9, 10]
+        old("db.close()")
+
+
+@pytest.mark.parametrize("release", releases.since("5.0.0"))
+def test_an_old_node_has_a_plain_queue_and_each_new_option_asks_for_an_upgrade(tmp_path, release) -> None:
+    cluster = Cluster(tmp_path, 1, registry=False)
+    releases.install(release, *cluster.nodes)
+    with cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        queue = db.queue(NAME)
+        with mock.patch.object(Link, "__init__", autospec=True, side_effect=Link.__init__) as connect:
+            for number in range(10):
+                queue.put_all([number, b"\xff"])
+                with queue.take(0, 600) as task:
+                    assert (task.value, task.number, queue.get(0)) == (number, 2 * number + 1, b"\xff")
+        assert 0 < connect.call_count < 10
+        queue.put_all(["taken", "waiting"])
+        with queue.take(0, 600) as task:
+            for call in (
+                lambda: task.attempt,
+                lambda: task.enqueue(queue, 1),
+                lambda: queue.put(1, delay_s=1),
+                lambda: db.queue(NAME, attempts_max=2).take(0).__enter__(),
+                lambda: db.queue(NAME, backoff_s=1).take(0).__enter__(),
+                lambda: db.transact(lambda tx: (tx.put("k", 1), tx.enqueue(queue, 1))),
+                lambda: queue.retry(22),
+                lambda: queue.drop(22),
+                queue.clear,
+            ):
+                with pytest.raises(ddb.BadRequest, match="`ddb upgrade`"):
+                    call()
+        assert (queue.get(0), queue.size(), queue.failed(), db.get("k")) == ("waiting", 0, [], None)
 
 
 def test_both_clients_add_to_one_counter(client: Client, old: Old) -> None:
