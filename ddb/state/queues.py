@@ -102,11 +102,13 @@ class Queues:
         return [claim, _info_write(item, info)], b'%b,"attempt":%d' % (self._found(item), info.attempts)
 
     def queue_get(self, rev: int, prefix: str) -> Decision:
-        """Remove the first free item, and reply with it."""
+        """Remove the first free item, and reply with it. The counter is written last: that tells `ddb undo` that a
+        consumer has got the item."""
         item = self.fronts.first_free(prefix)
         if item is None:
             return [], b'"found":false'
-        return [Write(item.key), Write(item.within(INFO))], self._found(item)
+        counter = Write(prefix + TICKETS, b"%d" % self.numbers.last(prefix))
+        return [Write(item.key), Write(item.within(INFO)), counter], self._found(item)
 
     def queue_complete(self, rev: int, prefix: str, number: int, lease: int) -> Decision:
         """Remove a claimed item. `ddb undo` knows a completion by the order of these deletions."""

@@ -12,6 +12,7 @@ Invariants:
 from __future__ import annotations
 
 import argparse
+import contextlib
 import itertools
 import os
 import re
@@ -51,11 +52,13 @@ from ddb.tools.cli.console import (
 )
 from ddb.tools.cli.leased_keys import leased_among
 from ddb.tools.cli.progress import Progress, weight
+from ddb.tools.cli.queue_items import is_delayed, runs_queues
 from ddb.tools.cli.undo_plan import (
     BACK,
     CHANGED,
     EXPIRED,
     HELD,
+    REMEMBERED,
     UNSURE,
     Change,
     Reversal,
@@ -143,8 +146,10 @@ def _read_plan(client: Client, revisions: Sequence[range], prefix: str) -> list[
     first, last = min(some[0] for some in revisions), max(some[-1] for some in revisions)
     try:
         chosen, latest = _changes_with_previous(client, prefix, first, last)
-        later = _changes(client, prefix, last + 1, latest)
-        reversals = plan(itertools.chain(chosen, later), revisions, _staying(client, chosen, first, last))
+        later = _changes(client, _with_other_folders(client, prefix), last + 1, latest)
+        reversals = plan(
+            itertools.chain(chosen, later), revisions, _staying(client, chosen, first, last), runs_queues(client)
+        )
     except Compacted:
         raise Compacted(f"The history no longer has revision {first}, so it can't be undone. {FROM_BACKUP}") from None
     except Forbidden as error:
@@ -159,6 +164,15 @@ def _read_plan(client: Client, revisions: Sequence[range], prefix: str) -> list[
         if one.key in leased:
             one.reason = HELD
     return reversals
+
+
+def _with_other_folders(client: Client, prefix: str) -> str:
+    """Widen a `prefix` within a queue to the whole queue, if the user may read that."""
+    if queue := re.match(f"{QUEUES}[^/]+/", prefix):
+        with contextlib.suppress(Forbidden):
+            client.call({"op": "scan", "prefix": queue[0], "limit": 1})
+            return queue[0]
+    return prefix
 
 
 def _changes_with_previous(client: Sender, prefix: str, first: int, last: int) -> tuple[list[Change], int]:
@@ -221,7 +235,7 @@ def _show(reversals: Sequence[Reversal], is_complete: bool) -> None:
 
 def _say_reasons(reversals: Sequence[Reversal]) -> None:
     """Tell the user which keys are not written, and why."""
-    for reason, count in Counter(one.reason for one in reversals if one.reason not in ("", BACK)).items():
+    for reason, count in Counter(one.reason for one in reversals if one.reason not in ("", BACK, REMEMBERED)).items():
         keys = [repr(one.key) for one in reversals if one.reason == reason][:SHOWN_MAX]
         more = f" and {count - len(keys):,} more" if count > len(keys) else ""
         verb = "Refused" if reason == CHANGED else "Left out"
@@ -278,7 +292,8 @@ def _save(wanted: Sequence[Reversal]) -> str | None:
         return None
     with tempfile.NamedTemporaryFile(prefix="ddb-undo-", suffix=".jsonl", delete=False) as file:
         for record in (one.operation() for one in wanted if not one.reason):
-            if record.pop("op") == "put" and "ttl" not in record:  # an import would start that time over
+            # An import would start a time to live over.
+            if record.pop("op") == "put" and ("ttl" not in record or is_delayed(record["key"])):
                 file.write(wire.encode(record) + b"\n")
     complain(
         "This takes several steps. If it stops halfway, and the history has lost the old values by then, "
@@ -319,6 +334,7 @@ def _write(client: Client, wanted: Sequence[Reversal], skips_changed: bool, corr
                     made.append(rev)
                     if corrects and time.monotonic() > sent_at + LATE_S:
                         late = [replace(one, rev=rev) for one in step if one.old and one.ends_at is not None]
+                        late = [one for one in late if not is_delayed(one.key)]
                         made += _write(client, late, skips_changed=True, corrects=False)
                     keys_max = min(2 * keys_max, OPERATIONS_MAX)
                     left = left[left.index(step[-1]) + 1 :]

@@ -9,7 +9,8 @@ Invariants:
 - A revision in which a consumer has completed an item stays whole: the item stays gone, and its results stay.
 - A key ends when its old value would have ended. If that time is over, the key is deleted.
 - The keys of a queue, a counter, a job or a replicated object must fit together. An undo brings them back only if they
-  were deleted, and then all or none.
+  were deleted, and then all or none. If the cluster never reuses a number, each item of a queue stands alone.
+- An item that has moved to another folder was not deleted. A delayed item comes back even if it is due by now.
 """
 
 from __future__ import annotations
@@ -25,7 +26,8 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client.recipe_keys import ROOT, claim_of, is_held, value_to_copy
 from ddb.errors import DdbError
-from ddb.state.queue_keys import QUEUES
+from ddb.state.queue_keys import INFO, QUEUES, WITH_VALUE, counted_by, parse
+from ddb.tools.cli.queue_items import is_delayed
 
 Change = dict[str, Any]
 """One change in a reply to `history` (docs/protocol-watches.md). undo.py adds `asked_at`, a moment on the monotonic
@@ -34,6 +36,7 @@ clock before it asked for the change."""
 # The reasons for which a key is not written.
 CHANGED: Final = "changed since"
 BACK: Final = "already as before"
+REMEMBERED: Final = "the cluster remembers a queue's last number"
 HELD: Final = "part of a lock or a lease"
 EXPIRED: Final = "expired by now"
 MANAGED: Final = "part of a queue, counter, job or replicated object"
@@ -52,7 +55,8 @@ class Reversal:
 
     `old` is what the key was before them, or None if it did not exist. `rev` is the revision that the key must still
     have, and `ends_at` the moment on the monotonic clock at which `old` expires. `reason` is empty if the key is to be
-    written. `changed_at` is the latest other revision that has changed the key since and can be undone, or 0.
+    written. `changed_at` is the latest other revision that has changed the key since and can be undone, or 0. Keys with
+    the same `owner` come back together.
     """
 
     key: str
@@ -61,6 +65,7 @@ class Reversal:
     ends_at: float | None = None
     reason: str = ""
     changed_at: int = 0
+    owner: str = ""
 
     def operation(self) -> dict[str, Any]:
         """The put or the delete that makes the key what it was. A key that expires gets the time that is left now."""
@@ -73,7 +78,7 @@ class Reversal:
 
     def check_time(self) -> None:
         """If the old value has expired by now, delete the value that the revisions have left in its place."""
-        if self.ends_at is not None and self.ends_at - time.monotonic() <= TTL_OVER_S:
+        if self.ends_at is not None and self.ends_at - time.monotonic() <= TTL_OVER_S and not is_delayed(self.key):
             self.old = None
             if self.reason == CHANGED or not (self.reason or self.rev):
                 self.reason = EXPIRED
@@ -81,23 +86,46 @@ class Reversal:
 
 def completions(changes: Iterable[Change]) -> dict[int, str]:
     """Find the revisions in which a consumer has removed an item from a queue, and give each the reason COMPLETED.
+    Those that have moved an item to another folder get MANAGED.
 
-    `take` deletes the item and then its claim, and `get` deletes just the item, in a session. `ddb del` uses no
-    session, and deletes a prefix in the order of the keys, so claims first.
+    `take` deletes the item and then its claim. `get` deletes the item and then writes the counter, or in older clients
+    deletes just the item, in a session. `ddb del` uses no session, and deletes a prefix in the order of the keys, so
+    claims first. `drop` and `clear` write the counter first.
     """
     found = {}
-    of_queues = (change for change in changes if change["key"].startswith(QUEUES))
-    for rev, (first, *rest) in itertools.groupby(of_queues, lambda change: change["rev"]):
-        claim = claim_of(first["key"]) if first["event"] == "delete" else None
-        if claim and (rest[0]["key"] == claim if rest else "client" in first):
-            found[rev] = COMPLETED
+    of_queues = (change for change in changes if change["key"].startswith(QUEUES) and _folder(change) != INFO)
+    for rev, group in itertools.groupby(of_queues, lambda change: change["rev"]):
+        its = list(group)
+        for change, after in itertools.zip_longest(its, its[1:]):
+            if change["event"] != "delete" or _folder(change) not in WITH_VALUE:
+                continue
+            claim = claim_of(change["key"])
+            if after is None:
+                is_consumed = len(its) == 1 and "client" in change
+            elif after["event"] == "delete":
+                is_consumed = after["key"] == claim
+            else:
+                is_consumed = len(its) == 2 and counted_by(after["key"]) is not None
+                if _folder(after) in WITH_VALUE:
+                    found[rev] = MANAGED
+            if claim and is_consumed:
+                found[rev] = COMPLETED
+                break
     return found
 
 
-def plan(changes: Iterable[Change], revisions: Sequence[range], staying: Mapping[int, str]) -> list[Reversal]:
+def _folder(change: Change) -> str:
+    item = parse(change["key"])
+    return item.folder if item else ""
+
+
+def plan(
+    changes: Iterable[Change], revisions: Sequence[range], staying: Mapping[int, str], is_upgraded: bool = False
+) -> list[Reversal]:
     """Return a Reversal for each key that the `revisions` have changed, sorted by key. `changes` is the history from
     the first of them until now. `staying` has the revisions that must not be undone, each with the reason. Raises
-    DdbError if the history lacks a value that a change has replaced."""
+    DdbError if the history lacks a value that a change has replaced. `is_upgraded` says that the cluster never
+    reuses the number of an item."""
     found: dict[str, Reversal] = {}
     kept: dict[str, str] = {}  # the keys with a change that stays, each with the reason
     back: set[str] = set()
@@ -107,14 +135,21 @@ def plan(changes: Iterable[Change], revisions: Sequence[range], staying: Mapping
         key = change["key"]
         is_put = change["event"] == "put"
         is_chosen = any(change["rev"] in some for some in revisions)
-        if is_chosen and (reason := _why_it_stays(change, staying)):
+        item = parse(key)
+        if item and is_put and item.folder in WITH_VALUE:  # a deleted item may have come back in another folder
+            for other in found.keys() & {item.within(folder) for folder in WITH_VALUE} - {key}:
+                found[other].reason = CHANGED
+        if is_chosen and is_upgraded and counted_by(key):
+            kept[key] = REMEMBERED
+        elif is_chosen and (reason := _why_it_stays(change, staying)):
             # This has replaced any earlier mistake. A later mistake is undone back to here.
             kept[key] = reason
             held.discard(key)
-            if found.pop(key, None):
-                anew.add(_owner_of(key))
+            if replaced := found.pop(key, None):
+                anew.add(replaced.owner)
         elif is_chosen and key not in found:
             found[key] = _reversal_of(change)
+            found[key].owner = item.prefix + item.place if item and is_upgraded else _owner_of(key)
         if (one := found.get(key)) is None:
             continue
         one.rev = change["rev"] if is_put else 0
@@ -140,6 +175,8 @@ def _why_it_stays(change: Change, staying: Mapping[int, str]) -> str:
     """The reason for which `change` is never undone, or an empty string."""
     if change["event"] == "put" and _owner_of(change["key"]):
         return MANAGED
+    if staying.get(change["rev"]) == MANAGED and not _folder(change):
+        return ""
     return "" if is_held(change["key"]) else staying.get(change["rev"], "")
 
 
@@ -173,8 +210,8 @@ def _by_owner(reversals: Iterable[Reversal]) -> dict[str, list[Reversal]]:
     """Group the keys of queues, counters, jobs and replicated objects by their prefix. Their locks are left out."""
     groups = defaultdict(list)
     for one in reversals:
-        if (owner := _owner_of(one.key)) and one.reason != HELD:
-            groups[owner].append(one)
+        if one.owner and one.reason != HELD:
+            groups[one.owner].append(one)
     return groups
 
 
@@ -196,7 +233,9 @@ def _reversal_of(change: Change) -> Reversal:
     if old is None:
         return Reversal(key, None)
     old = {**old, "value": value_to_copy({**old, "event": "put", "key": key})}
-    return Reversal(key, old, ends_at=change["asked_at"] + old["ttl"] if "ttl" in old else None)
+    # A key must not expire late, and an item must not be due early.
+    read_at = time.monotonic() if is_delayed(key) else change["asked_at"]
+    return Reversal(key, old, ends_at=read_at + old["ttl"] if "ttl" in old else None)
 
 
 def _is_lock(key: str, state: dict[str, Any]) -> bool:

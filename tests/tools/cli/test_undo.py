@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import shlex
 import subprocess
@@ -244,13 +245,42 @@ def test_a_deleted_object_and_queue_come_back_but_their_own_changes_stay(client:
     assert [queue.get(30) for _ in range(9)] == list(range(9))
 
 
-def test_old_items_do_not_come_back_into_a_queue_that_has_begun_anew(client: Client, run: Run) -> None:
+@pytest.mark.parametrize("clears", [False, True])
+def test_all_items_come_back_though_a_newer_one_has_come(client, run, clears):
+    queue = client.queue("jobs", attempts_max=1)
+    queue.put_all(range(49))
+    queue.put("later", delay_s=600)
+    with pytest.raises(OSError, match="no paper"), queue.take():
+        raise OSError("no paper")
+    before = rows(client, queue.prefix)
+    deletion = span(client, queue.clear if clears else lambda: client.delete_prefix("ddb/"))
+    last = queue.put("new")
+    queue.get()
+    assert run("undo", deletion, "--yes")[::2] == (0, "")
+    assert rows(client, queue.prefix) == before | {f"{queue.prefix}tickets": last}
+
+
+def test_a_delayed_item_comes_back_though_it_is_due_by_now(client, run, monkeypatch):
     queue = client.queue("jobs")
-    queue.put_all(["a", "b", "c"])
-    deletion = span(client, lambda: client.delete_prefix("ddb/"))
-    queue.put("new")
-    assert run("undo", deletion, "--yes", "--skip-changed")[0] == 4
-    assert queue.size() == 1
+    number = queue.put("due", delay_s=600)
+    deletion = span(client, lambda: queue.drop(number))
+    clock = itertools.count(time.monotonic() + 1000, 1000)
+    monkeypatch.setattr("ddb.tools.cli.undo_plan.time", mock.Mock(monotonic=lambda: next(clock)))
+    assert run("undo", deletion, "--yes")[0] == 0
+    assert queue.get(30) == "due"
+
+
+def test_neither_a_move_nor_a_get_without_a_session_is_undone(client, run):
+    queue = client.queue("jobs", attempts_max=1)
+    queue.put_all(["a", "b"])
+
+    def work():
+        with pytest.raises(OSError, match="no paper"), queue.take():
+            raise OSError("no paper")
+        client.call({"op": "queue_get", "queue": "jobs"})
+
+    assert run("undo", span(client, work), "--yes", "--prefix", f"{queue.prefix}item/")[0] == 3
+    assert queue.size() == 0
 
 
 def test_revisions_that_can_not_be_undone_get_a_sentence(client: Client, run: Run) -> None:
@@ -519,4 +549,4 @@ def test_deleted_items_and_counters_come_back_though_programs_used_them_in_the_r
     assert run("undo", span(client, work), "--yes")[0] == 0
     assert list(rows(client, f"{queue.prefix}item/").values()) == ["a", "b", "c"] and counter.get() == 7
     code, _, err = run("undo", span(client, lambda: (client.delete_prefix(queue.prefix), queue.put("d"))), "--yes")
-    assert (code, queue.size()) == (3, 1) and "has begun anew" in err
+    assert (code, queue.size()) == (0, 4), err

@@ -34,6 +34,7 @@ from ddb.tools.cli.import_export.import_formats.recognition import FORMATS
 from ddb.tools.cli.import_export.import_source import Place, Source, is_backup
 from ddb.tools.cli.import_export.keys_in_use import KeysInUse
 from ddb.tools.cli.progress import Progress, Show, insist, weight
+from ddb.tools.cli.queue_items import check_delays, copied_ttl
 from ddb.util.plural import plural
 
 BATCH_OPS: Final = 1000
@@ -128,12 +129,12 @@ def _show(source: Source) -> str:
     return f"{plural(count, 'key')} would be written."
 
 
-def _operation(record: dict[str, Any]) -> dict[str, Any]:
+def _operation(record: dict[str, Any], into: str) -> dict[str, Any]:
     """The put or the delete that stores `record`."""
     if "value" not in record:
         return {"op": "delete", "key": record["key"]}
     put = {"op": "put", "key": record["key"], "value": record["value"]}
-    return {**put, "ttl": record["ttl"]} if "ttl" in record else put
+    return put | copied_ttl(record, record["key"], into)
 
 
 def _fits_a_batch(line: bytes) -> bool:
@@ -228,7 +229,7 @@ class Importer:
                 break
             if old_log:
                 self._client.delete_prefix(old_log, timeout_s=self._patience_s)
-            ops.append(_operation(record))
+            ops.append(_operation(record, self._source.into))
             size += more
         if self._state is not None:
             self._state.unlink(missing_ok=True)
@@ -238,6 +239,7 @@ class Importer:
         """Send `ops`, and record the progress. They come from the input between line `first` and `end`."""
         step = TXN_OPS if any(op["key"].startswith(QUEUES) for op in ops) else BATCH_OPS
         try:
+            check_delays(self._client, ops)
             for start in range(0, len(ops), step):
                 self._write_allowed(ops[start : start + step])
         except (BadRequest, TooLarge) as error:
@@ -255,7 +257,7 @@ class Importer:
             ops, conditions = self.in_use.sort_out(ops)
             if not ops or self._send(ops, conditions):
                 break
-        self.in_use.written(conditions)
+        self.in_use.written(ops)
         self.written += len(ops)
 
     def _send(self, ops: list[dict[str, Any]], conditions: list[dict[str, Any]]) -> bool:

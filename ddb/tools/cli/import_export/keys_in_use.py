@@ -1,7 +1,7 @@
 """The keys that an import leaves as they are, because running programs rely on them.
 
 - A key with a lease. A put would detach it, so it would outlive its program.
-- An item of a queue. If the queue was deleted and has begun anew, an old item may have the number of a new one.
+- An item of a queue, in whichever folder, and its info. An item of the input may have the number of another one.
 - The counter of a queue, if the import would set it back. Clients up to 5.2.0 would then overwrite items.
 """
 
@@ -14,11 +14,10 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.client.generated.client import Client
-from ddb.client.recipe_keys import claim_of
-from ddb.client.results import Item
 from ddb.client.values import to_wire
-from ddb.state.queue_keys import QUEUES, TICKETS
+from ddb.state.queue_keys import INFO, ITEM, WITH_VALUE, ItemKey, counted_by, parse
 from ddb.tools.cli.leased_keys import all_leased
+from ddb.tools.cli.queue_items import runs_queues
 from ddb.util.plural import plural
 
 Operation = dict[str, Any]
@@ -56,35 +55,59 @@ class KeysInUse:
         if (began_at := time.monotonic()) >= self._list_at:
             self._leased = all_leased(self._client)
             self._list_at = began_at + (time.monotonic() - began_at) / LISTING_SHARE
+        items = {op["key"]: item for op in ops if (item := parse(op["key"]))}
+        folders = WITH_VALUE if items and runs_queues(self._client) else (ITEM,)
+        guarded = sorted({item.within(folder) for item in items.values() for folder in (*folders, item.folder)})
+        counters = [op["key"] for op in ops if counted_by(op["key"])]
         with self._client.pipeline() as pipeline:
-            reads = {op["key"]: pipeline.get(op["key"]) for op in ops if op["key"].startswith(QUEUES)}
-        allowed, conditions = [], []
+            reads = {key: pipeline.get(key) for key in guarded + counters}
+        there = {key: read.result for key, read in reads.items() if read.result is not None}
+        values = {key: to_wire(found.value) for key, found in there.items()}  # as the allowed writes leave them
+        free = {_name(item) for item in items.values() if not _values_of(item, values)}
+        allowed = []
         for op in ops:
             key = op["key"]
+            item = items.get(key)
             if key in self._leased:
                 self._left_out[key] = LEASED
-            elif key not in reads:
+            elif item is None:
+                if not (type(values.get(key)) is type(op.get("value")) is int and values[key] > op["value"]):
+                    allowed.append(op)
+            elif self._may_replace(item, op, _values_of(item, values), _name(item) in free):
                 allowed.append(op)
-            elif (there := reads[key].result) is None or self._may_replace(there, op):
-                allowed.append(op)
-                if claim_of(key):
-                    conditions.append({"key": key, "rev": 0 if there is None else there.rev})
-        return allowed, conditions
+                values.pop(key, None)
+                if "value" in op:
+                    values[key] = op["value"]
+        return allowed, [{"key": key, "rev": there[key].rev if key in there else 0} for key in guarded]
 
-    def written(self, conditions: Sequence[dict[str, Any]]) -> None:
-        """Record that the writes with these `conditions` were applied."""
-        self._own_items.update(condition["key"] for condition in conditions)
+    def written(self, ops: Sequence[Operation]) -> None:
+        """Record that `ops` were applied."""
+        items = (parse(op["key"]) for op in ops if "value" in op)
+        self._own_items.update(_name(item) for item in items if item and item.folder in WITH_VALUE)
 
-    def _may_replace(self, there: Item, op: Operation) -> bool:
-        """Whether `op` may change `there`, which is a key of a queue."""
-        key, value = there.key, op.get("value")
-        if not claim_of(key):
-            is_counter = key.endswith(f"/{TICKETS}") and type(there.value) is type(value) is int
-            return not (is_counter and there.value > value)
-        if "value" in op and wire.encode(to_wire(there.value)) == wire.encode(value):
-            self._own_items.add(key)
-            return False  # it is there already, and writing it again would take it from its worker
-        if key in self._own_items or (self.is_resumed and op["op"] == "delete" and key not in self._left_out):
+    def _may_replace(self, item: ItemKey, op: Operation, there: dict[str, bytes], was_free: bool) -> bool:
+        """Whether `op` may change a key of `item`, whose place has the values `there`. `was_free` says that it had none
+        before this batch."""
+        if not there:
+            return True
+        key = item.key
+        is_own = was_free or _name(item) in self._own_items
+        if "value" not in op:
+            return is_own or (self.is_resumed and key not in self._left_out)
+        if item.folder == INFO:
+            return is_own
+        if wire.encode(op["value"]) in there.values():
+            return False  # it is there already, and writing it again would double it or take it from its worker
+        if is_own and item.folder in there:
             return True
         self._left_out[key] = TAKEN
         return False
+
+
+def _name(item: ItemKey) -> str:
+    return item.prefix + item.place
+
+
+def _values_of(item: ItemKey, values: dict[str, Any]) -> dict[str, bytes]:
+    """Those of `values` that have the place of `item`, as JSON by their folders."""
+    return {folder: wire.encode(values[key]) for folder in WITH_VALUE if (key := item.within(folder)) in values}

@@ -32,11 +32,13 @@ from ddb.client.generated.client import Client, connect, next_page
 from ddb.client.recipe_keys import is_held, value_to_copy
 from ddb.errors import Compacted, DdbError, Timeout, Unauthorized
 from ddb.state.commands import prefix_end
+from ddb.state.queue_keys import INFO, ITEM, LATER, parse
 from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import PREFIX, QUIET, Argument, command, utf8
 from ddb.tools.cli.changes import history_pages
 from ddb.tools.cli.console import OK, UsageError, complain
 from ddb.tools.cli.progress import Progress, Show, weight
+from ddb.tools.cli.queue_items import check_delays, copied_ttl
 from ddb.util.plural import plural
 
 POSITIONS: Final = "ddb.mirror/"
@@ -242,9 +244,16 @@ class Mirror:
                         del wanted[key]
                 elif not key.startswith(POSITIONS):
                     yield {"op": "delete", "key": key}
+                    yield from self._info_again(key)
         for key, item in wanted.items():
             if not key.startswith(POSITIONS):
                 yield _put(key, item)
+
+    def _info_again(self, deleted: str) -> Iterator[Op]:
+        """The target deletes an item's info with the item. The source keeps it if the item is in another folder."""
+        item = None if self._into else parse(deleted)
+        if item and item.folder == ITEM and (key := item.within(INFO)).startswith(self._prefix):
+            yield from (_put(info["key"], info) for info in self._source.call({"op": "scan", "prefix": key})["items"])
 
     # -------------------------------------------------------------- follow
 
@@ -279,6 +288,8 @@ class Mirror:
                 yield _put(key, change)
             else:
                 yield {"op": "delete", "key": key}
+                if (item := parse(key)) and item.folder == LATER:  # its delay may have ended in the target first
+                    yield {"op": "delete", "key": item.within(ITEM)}
 
     def _follow(self, position: Position) -> None:
         """Replay the source's changes as they happen. Ends only by raising a DdbError."""
@@ -323,6 +334,7 @@ class Mirror:
     def _step(self, ops: list[Op], fields: dict[str, Any]) -> None:
         """Run one transaction that applies `ops` and updates these `fields` of the stored position. It succeeds only if
         the position is unchanged since this mirror last read or wrote it."""
+        check_delays(self._target, ops)
         mark = secrets.token_hex(8)
         value = {**self._identity, **self._last, **fields, "by": self._run_id, "mark": mark}
         then = [*ops, {"op": "put", "key": self._key, "value": value}]
@@ -356,7 +368,7 @@ def _put(key: str, item: dict[str, Any]) -> Op:
     """The operation that copies `item`, from a scan or from the history, to `key`. A copy expires by itself, so that it
     still does when the source is gone."""
     put = {"op": "put", "key": key, "value": value_to_copy(item)}
-    return {**put, "ttl": item["ttl"]} if "ttl" in item else put
+    return put | copied_ttl(item, key, key.removesuffix(item["key"]))
 
 
 def _steps(groups: Iterable[tuple[list[Op], int]]) -> Iterator[tuple[list[Op], int]]:

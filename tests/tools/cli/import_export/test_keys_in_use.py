@@ -5,6 +5,7 @@ import json
 import pytest
 
 from ddb.tools.cli import main
+from tests.support.harness import Cluster, wait
 from tests.support.lost_replies import Relay
 
 
@@ -27,11 +28,11 @@ def test_old_items_come_back_beside_newer_ones_and_a_worker_keeps_its_own(client
     queue = client.queue('"q"/🌊')
     queue.put_all(["done", [b"running", {"$b64": 1}]])
     run(save, "saved")
-    queue.put_all(["a", "b"])
+    last = queue.put_all(["a", "b"])
     queue.get()
     with queue.take():
         assert "Left out" not in run("import", "saved", "--all")
-    assert client.get(f"{queue.prefix}tickets").value == 4
+    assert client.get(f"{queue.prefix}tickets").value == last
     queue.put("c")
     assert drained(queue) == ["done", "a", "b", "c"]
 
@@ -44,7 +45,7 @@ def test_an_old_item_replaces_no_new_one_that_gets_its_number_at_the_last_moment
 
     def answer(request):
         if request["op"] == "txn" and not queue.size():
-            queue.put("new")
+            client.put(f"{queue.prefix}item/64{1:014x}", "new")
         return relay.passed_on(request)
 
     with Relay(alone.nodes[0]) as relay:
@@ -63,6 +64,44 @@ def test_a_deletion_in_the_input_removes_only_items_of_the_input(client, run, tm
     (tmp_path / "saved").write_text("".join(json.dumps(record) + "\n" for record in records))
     run("import", "saved")
     assert drained(queue) == ["new"]
+
+
+@pytest.mark.parametrize("save", ["export", "backup"])
+def test_a_moved_item_is_not_doubled_and_a_delayed_one_never_expires(client, run, save):
+    queue = client.queue("moved", attempts_max=1)
+    queue.put("fails")
+    queue.put("later", delay_s=600)
+    run(save, "saved")
+    with pytest.raises(OSError, match="no paper"), queue.take():
+        raise OSError("no paper")
+    client.delete_prefix(f"{queue.prefix}later/")
+    run("import", "saved", "--all")
+    run("import", "saved", "--into", "old/")
+    assert (queue.size(), len(queue.failed())) == (1, 1)
+    for into in ("", "old/"):
+        (item,) = client.call({"op": "scan", "prefix": f"{into}{queue.prefix}later/"})["items"]
+        assert ("ttl" in item) == (not into)
+
+
+def test_a_mirror_follows_items_that_are_in_another_folder_in_the_target(client, run, tmp_path):
+    queue = client.queue("mirrored", backoff_s=600)
+    number = queue.put("job")
+    with pytest.raises(OSError, match="no paper"), queue.take():
+        raise OSError("no paper")
+    (later,) = client.scan(f"{queue.prefix}later/")
+    with Cluster(tmp_path, 1, registry=False) as cluster:
+        target = cluster.client()
+
+        def mirror_after_delay(*words):
+            target.put(later.key, "job", ttl_s=0.001)
+            wait(lambda: target.count(f"{queue.prefix}item/"))
+            run("mirror", target.servers[0], "--once", *words)
+            assert [item.key for item in target.scan("ddb/")] == [item.key for item in client.scan("ddb/")]
+
+        run("mirror", target.servers[0], "--once")
+        mirror_after_delay("--restart")
+        queue.drop(number)
+        mirror_after_delay()
 
 
 def test_a_key_keeps_its_lease(client, run):

@@ -89,12 +89,14 @@ def test_what_programs_hold_is_neither_copied_nor_exported(source: Client, targe
             held.enter_context(numbered("a", 1))
         held.enter_context(queue.take())
         assert source.count() >= len(kept) + 8  # a semaphore has several keys
+        (info,) = source.scan(f"{queue.prefix}info/")  # the count of attempts belongs to the item
+        kept[info.key] = info.value
         for anew in (False, True):  # the changes, and then everything
             mirrored(source, target, anew=anew)
             assert rows(target) == kept
         out = io.BytesIO()
         Exporter(source, {}, 10.0, lambda text: None).to_stream(out)
-    assert [json.loads(line)["key"] for line in out.getvalue().splitlines()[1:-1]] == list(kept)
+    assert [json.loads(line)["key"] for line in out.getvalue().splitlines()[1:-1]] == sorted(kept)
 
 
 def test_the_next_run_writes_only_what_has_changed_since(source: Client, target: Client) -> None:

@@ -26,6 +26,7 @@ from ddb.storage.disk import Disk, read_file
 from ddb.tools.admin.other_files import BEGINNING_BYTES, what_else
 from ddb.tools.cli.import_export import export_data
 from ddb.tools.cli.import_export.import_formats.documents import Refused
+from ddb.tools.cli.queue_items import is_delayed
 from ddb.util.plural import plural
 
 
@@ -74,10 +75,10 @@ class Backup:
                 data, rev, _, _, _, ends_ms = row
                 if key in leased or is_held(key):  # without its lease, such a key would stay for ever
                     self._left_out["that belonged to a lock or a lease"] += 1
-                elif 0 < ends_ms <= clock_ms:
+                elif 0 < ends_ms <= clock_ms and not is_delayed(key):
                     self._left_out["whose time was over"] += 1
                 else:
                     value = wire.decode_trusted(data)
                     if key.startswith(ROOT):
                         value = value_to_copy({"key": key, "value": value, "rev": rev})
-                    yield export_data.put(key, value, (ends_ms - clock_ms) / 1000 if ends_ms else None)
+                    yield export_data.put(key, value, max(ends_ms - clock_ms, 1) / 1000 if ends_ms else None)
