@@ -219,12 +219,17 @@ def test_a_right_to_metrics_allows_nothing_else() -> None:
 
 
 def test_there_is_a_rule_for_every_write() -> None:
+    of_item = {"queue": "q", "number": 1, "lease": 1}
     for op in WRITES:
         request = {"op": op, "key": "a", "value": 1, "prefix": "", "ttl": 1, "name": "a", "allow": {}}
         numbers = {"lease": 1} if op == "lease_revoke" else {"client": 1} if op == "session_close" else {}
         request |= {"ops": [], "ttl": None} if op == "batch" else {"ttl": None} if op == "txn" else {}
         try:
-            list(needs(prepare({**request, **numbers, "hash": "0" * 64, "queue": "q", "number": 1})[1]))
+            list(
+                needs(
+                    prepare({**request, **numbers, "hash": "0" * 64, **(of_item if op.startswith("queue_") else {})})[1]
+                )
+            )
         except DdbError as error:
             raise AssertionError(op) from error
 
