@@ -73,6 +73,7 @@ COMMANDS: Final = {
     "queue_get": Form("QUEUE", QUEUE_LEVEL),
     "queue_complete": Form("QUEUE NUMBER LEASE", QUEUE_LEVEL),
     "queue_give_back": Form("QUEUE NUMBER LEASE ERROR", QUEUE_LEVEL),
+    "queue_release": Form("QUEUE LEASE", QUEUE_LEVEL),
     "queue_retry": Form("QUEUE NUMBER", QUEUE_LEVEL),
     "queue_drop": Form("QUEUE NUMBER", QUEUE_LEVEL),
     "queue_clear": Form("QUEUE START UPTO", QUEUE_LEVEL),
@@ -249,7 +250,7 @@ def cost(command: Command) -> int:
             return len(parts) + of_queues + RANGE_COST * has_range
         case ["queue_put", _, values, *_]:
             return ITEM_COST + len(values)
-        case ["queue_retry" | "queue_drop" | "queue_clear", *_]:
+        case ["queue_release" | "queue_retry" | "queue_drop" | "queue_clear", *_]:
             return RANGE_COST
         case [op, *_] if op in ON_QUEUES:
             return ITEM_COST

@@ -202,6 +202,9 @@ _QUEUES: Final = {
         "QUEUE NUMBER LEASE ERROR?",
         'mail 1 15 "no paper"',
     ),
+    "queue_release": _write(Who.BY_KEYS, Retry.IDEMPOTENT, on_full_disk=True, urgent=True).described(
+        "End the claims of a lease without counting them, because no work has begun.", "QUEUE LEASE", "mail 15"
+    ),
     "queue_get": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(
         "Remove the first free item at once, and show it.", "QUEUE", "mail"
     ),

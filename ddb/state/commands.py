@@ -594,6 +594,7 @@ _FIELDS: Final[dict[str, dict[str, Callable[[dict[str, Any], str], Any]]]] = {
     "queue_get": {"queue": _queue_name},
     "queue_complete": {"queue": _queue_name, "number": whole, "lease": whole},
     "queue_give_back": {"queue": _queue_name, "number": whole, "lease": whole, "error": _text},
+    "queue_release": {"queue": _queue_name, "lease": whole},
     "queue_retry": {"queue": _queue_name, "number": whole},
     "queue_drop": {"queue": _queue_name, "number": whole},
     "queue_clear": {

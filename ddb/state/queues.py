@@ -41,7 +41,7 @@ from ddb.state.queue_keys import (
     place_of,
 )
 from ddb.state.queue_numbers import Numbers, counter_value
-from ddb.state.table import REV, VALUE, Row, Table
+from ddb.state.table import ENDS, REV, VALUE, Row, Table
 from ddb.wire import decode_trusted, encode
 
 BACKOFF_MS_MAX: Final = 3600 * 1000  # a backoff doubles up to this
@@ -121,6 +121,16 @@ class Queues:
         writes, state = self._after_failure(item, claim, error)
         return [*writes, Write(item.within(CLAIM))], b'"state":"%b"' % state
 
+    def queue_release(self, rev: int, prefix: str, lease: int) -> Decision:
+        """Take back the takes of `lease`. Its worker may not have seen their replies, so it names no item."""
+        claims = [claim for key in self._leases.keys(lease) if key.startswith(prefix + CLAIM) and (claim := parse(key))]
+        writes = [Write(claim.key) for claim in claims]
+        for claim in claims:
+            info = self._info(claim)
+            if info.token == self._row(claim)[REV]:
+                writes.append(_info_write(claim, Info(max(info.attempts - 1, 0), info.error)))
+        return writes, b'"released":%d' % len(claims)
+
     def _after_failure(self, item: ItemKey, claim: Row, error: str) -> tuple[list[Write], bytes]:
         """Decide what becomes of `item` after a failed attempt. Returns the writes, and the name of its new state."""
         info = self._info(item)._replace(error=error)
@@ -138,8 +148,9 @@ class Queues:
     # --- operators ----------------------------------------------------------------------------------------------
 
     def queue_retry(self, rev: int, prefix: str, number: int) -> Decision:
-        """Let a failed item wait in its old place, as if it had never been taken."""
-        item = self._find(prefix, (DEAD,), number, self._table.row)
+        """Let a failed item wait in its old place, as if it had never been taken. That also frees a delayed item
+        whose `ttl` a put has removed."""
+        item = self._find(prefix, (DEAD, LATER), number, lambda key: (row := self._table.row(key)) and not row[ENDS])
         return ([], b'"found":false') if item is None else (self._move(item, ITEM, Info()), b'"found":true')
 
     def queue_drop(self, rev: int, prefix: str, number: int) -> Decision:

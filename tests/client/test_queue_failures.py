@@ -282,3 +282,17 @@ async def test_an_idle_worker_gets_an_item_after_a_change_of_leader(sim, fault):
     with sim.takes(0, 15):
         await sim.connect(*followers).queue(NAME).put(VALUE)
         assert await worker == VALUE
+
+
+@simulated()
+async def test_a_take_that_is_cancelled_before_its_block_uses_no_attempt(sim):
+    db = sim.connect()
+    queue = db.queue("q", attempts_max=1)
+    await queue.put(1)
+    taking = asyncio.ensure_future(queue.take().__aenter__())
+    while not sim.node(sim.leader).engine.replica.machine.leases.of:
+        await asyncio.sleep(0.00001)
+    assert taking.cancel()
+    await asyncio.wait([taking])
+    async with queue.take(wait_s=20) as task:
+        assert task.attempt == 1

@@ -143,6 +143,8 @@ def table(g: Given) -> list[Row]:
         Row("queue_take", {"queue": r, "lease": g.lease}, {"number": 2}),
         Row("queue_complete", {"queue": r, "number": 2, "lease": g.lease}, {"state": "completed"}),
         Row("queue_complete", {"queue": r, "number": 2, "lease": g.lease}, {"error": "bad_request", "number": 2}, 400),
+        Row("queue_take", {"queue": r, "lease": g.lease}, {"number": 3}),
+        Row("queue_release", {"queue": r, "lease": g.lease}, {"released": 1}),
         Row("queue_drop", {"queue": r, "number": 3}, {"found": True}),
         Row("queue_clear", {"queue": r}, {"dropped": 1, "next": None}),
         Row("lease_revoke", {"lease": g.ending_lease}, {"deleted": 0}, 200, None, ["lease", "revoke", str(g.ending_lease)],

@@ -393,8 +393,17 @@ class Task:
 
         self._check(lease)
         take = queue._request("queue_take", lease=lease.id, worker=whoami(), **queue._options)
-        with putting(queue.prefix):
-            return self._hold(await queue._once(take, read))
+        # If this call fails or is cancelled, the block never runs, and the item must not lose an attempt.
+        if queue._options:
+            lease._last_requests = [queue._request("queue_release", lease=lease.id)]
+        try:
+            with putting(queue.prefix):
+                is_held = self._hold(await queue._once(take, read))
+        except BadRequest:  # an old node would also refuse the release, and the revocation with it
+            lease._last_requests = []
+            raise
+        lease._last_requests = []
+        return is_held
 
     async def _take_plainly(self, item: Item, lease: Lease) -> bool:
         self._check(lease)
