@@ -14,19 +14,19 @@ PLANTED = [
     (mutant(
         "put-replaces-item", "a put trusts a counter that has gone back, and has no condition",
         *TRUSTS_COUNTER, PLAIN + "creation", "txn(absent,", "txn((),",
-    ), queues.NOT_REPLACED, 8),
+    ), queues.NOT_REPLACED, 44),
     (mutant(
         "put-jumps-queue", "a put takes the first free number of a counter that has gone back",
         *TRUSTS_COUNTER,
-    ), queues.IN_LINE, 0),
+    ), queues.IN_LINE, 2),
     (mutant(
         "lock-deleted-unnoticed", "the holder of a lock renews its lease, and never looks for its key",
         "ddb.client.aio.holds:Holdable._record_hold", "{hold.key: hold.token}", "{}",
-    ), holds.LEARNS, 3),
+    ), holds.LEARNS, 0),
     (mutant(
         "claim-deleted-unnoticed", "a worker renews its lease, and never looks for its claim",
         QUEUES + "Task._hold", "lease._stands_for =", "_ =",
-    ), holds.LEARNS, 0),
+    ), holds.LEARNS, 3),
     (mutant(
         "undo-revives-item", "an undo takes the completion of an item for a deletion",
         PLAN + "completions", "return found", "return {}",
@@ -42,11 +42,11 @@ PLANTED = [
     (mutant(
         "undo-keeps-mistake", "an undo leaves the mistaken value if the time of the old one is over",
         PLAN + "Reversal.check_time", "self.old = None", "self.reason = EXPIRED",
-    ), keys.UNDONE, 3),
+    ), keys.UNDONE, 12),
     (mutant(
         "undo-after-restart", "an undo gives a key the time again for which the expiry clock has stood still",
         "ddb.state.history:History._with_previous", "not self.leads_in(term)", "False",
-    ), keys.NO_LONGER, 3),
+    ), keys.NO_LONGER, 12),
     (mutant(
         "import-replaces-item", "an import writes an old item over a new one with the same number",
         IN_USE + "_may_replace", "self._left_out[key] = TAKEN", "return True",

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections import Counter
 from typing import TYPE_CHECKING
 
 from ddb import aio
 from ddb.client.recipe_keys import prefix_of
+from ddb.protocol.grammar import QUEUE_LEVEL
+from ddb.state.queue_keys import PLACE_LENGTH
 from tests.tools.sim.programs.keys import Write
 from tests.tools.sim.programs.mixed.feature import NAME, Feature
 from tests.tools.sim.programs.mixed.history import Change, Command
 from tests.tools.sim.programs.mixed.holds import Hold
 from tests.tools.sim.programs.program import Program
+from tests.tools.sim.programs.queues.workload import WorkFailed
 from tests.tools.sim.programs.recipes import IN_LINE
 
 if TYPE_CHECKING:
@@ -24,17 +28,20 @@ ONCE = "an item is completed once, unless an import brings it back (docs/guarant
 WHOLE = "an undo leaves the results of a completed item, and says so (docs/guarantees.md)"
 QUEUE = prefix_of("queue", NAME)
 ITEMS = QUEUE + "item/"
+LATER = QUEUE + "later/"
+WITH_VALUE = (ITEMS, LATER, QUEUE + "dead/")
 RESULTS = "result/"
 
 
 class Queue(Feature):
-    """Programs put, take or get a few items in a row. Each client keeps its object, which then guesses."""
+    """Programs put, take or get a few items in a row. Some items are delayed, and some attempts fail."""
 
     prefixes = (QUEUE, ITEMS, QUEUE + "tickets", QUEUE + "claim/", RESULTS)
 
     def __init__(self, workload: Mixed) -> None:
         super().__init__(workload)
         self._queues: dict[aio.Client, aio.Queue] = {}
+        self._is_upgraded = workload.run.level >= QUEUE_LEVEL
         self._puts: list[Write] = []
         self._put_after: dict[int, int] = {}  # for each item, the last revision before its put began
         self._first: dict[int, Change] = {}  # the put that has added each item
@@ -43,17 +50,19 @@ class Queue(Feature):
         self._done = Counter[int]()  # as the consumers were told
 
     async def step(self, me: Program) -> None:
-        queue = self._queues.setdefault(me.db, me.db.queue(NAME))
+        options = {"attempts_max": 2, "backoff_s": 0.5} if self._is_upgraded else {}
+        queue = self._queues.setdefault(me.db, me.db.queue(NAME, **options))
         use = me.rng.choices([self._put, self._take, self._get], [4, 4, 1])[0]
         for _ in range(me.rng.choice([1, 1, 3])):
-            await use(me, queue)
+            with contextlib.suppress(WorkFailed):
+                await use(me, queue)
 
     async def _put(self, me: Program, queue: aio.Queue) -> None:
         put = Write(len(self._puts))
         self._puts.append(put)
         self._put_after[put.number] = self.history.catch_up()
         with put.trying(), me.expecting(f"put {put.number}"):
-            await queue.put(put.number)
+            await queue.put(put.number, delay_s=me.rng.choice([0, 0, 1.0]) if self._is_upgraded else 0)
 
     async def _get(self, me: Program, queue: aio.Queue) -> None:
         with me.expecting("get"):
@@ -67,6 +76,8 @@ class Queue(Feature):
                 await self.workload.holders.keep(hold, me.rng.choice([0.0, 0.0, 0.0, 0.1, 0.1, 1.3]))
                 task.put(f"{RESULTS}{number}", number)
                 task.put(f"{RESULTS}last", number)
+                if me.rng.random() < 0.3:
+                    raise WorkFailed
         self._count_done(number)
         me.require(self.history.of[f"{RESULTS}{number}"], ONCE, f"{number} has no result")
 
@@ -77,7 +88,9 @@ class Queue(Feature):
 
     def check_change(self, change: Change, revision: list[Change]) -> None:
         old = change.replaced
-        if change.key.startswith(ITEMS):
+        if change.key.startswith(WITH_VALUE):
+            if _is_move(change, revision):
+                return
             if old:
                 self._check_removal(change, old)
             if change.is_put:
@@ -104,15 +117,19 @@ class Queue(Feature):
             self._imported[number] += 1
         elif change.by == "undo":
             self.require(not consumed, ONCE, (consumed, change))
+            copies = [one for one in self._queued(WITH_VALUE) if one.value == number]
+            self.require(len(copies) <= 1 + self._imported[number], ONCE, copies)
         elif self._first.setdefault(number, change) is change:
             for other in self._queued():
                 is_earlier = self._first[other.value] is other and other.rev <= self._put_after[number]
-                self.require(other.key < change.key or not is_earlier, IN_LINE, (other, change))
+                self.require(
+                    other.key[-PLACE_LENGTH:] < change.key[-PLACE_LENGTH:] or not is_earlier, IN_LINE, (other, change)
+                )
         else:  # only a failed `get` puts an item back
             self.require(consumed or self._imported[number], ONCE, change)
 
-    def _queued(self) -> list[Change]:
-        return [self.history.live[key] for key in sorted(self.history.live) if key.startswith(ITEMS)]
+    def _queued(self, folders: str | tuple[str, ...] = ITEMS) -> list[Change]:
+        return [self.history.live[key] for key in sorted(self.history.live) if key.startswith(folders)]
 
     def check_undo(self, undo: Command, chosen: list[Change]) -> None:
         for change in chosen:
@@ -123,5 +140,15 @@ class Queue(Feature):
     async def check_end(self, db: aio.Client) -> None:
         for put in self._puts:
             self.require(put.outcome != ("refused" if put.number in self._first else "done"), STAYS, put)
+        self.history.catch_up()
+        await self.workload.run.sim.until(lambda: not self._queued(LATER))
         for first in self._queued()[:2]:
             self.require(await db.queue(NAME).get(0) == first.value, IN_LINE, first)
+
+
+def _is_move(change: Change, revision: list[Change]) -> bool:
+    """Whether `change` is one half of a step in which the cluster moves an item to another folder."""
+    items = [one for one in revision if one.key.startswith(WITH_VALUE)]
+    left = {one.replaced.value for one in items if not one.is_put}
+    arrived = {one.value for one in items if one.is_put and one.by == "program"}
+    return (change.replaced or change).value in left & arrived
