@@ -116,6 +116,11 @@ class Model:
             case ["queue_give_back", queue, number, lease, error]:
                 for item in self._claimed(queue, number, lease):
                     self._fail(item, error)
+            case ["queue_release", queue, lease]:
+                for item in self.having("running", queue=queue):
+                    if item.lease == lease:
+                        item.state = "waiting"
+                        item.attempts -= 1
             case ["lease_revoke", *leases] | ["lease_expire", leases]:
                 for item in self.having("running"):
                     if item.lease in leases:
