@@ -18,7 +18,7 @@ PLANTED = [
     (mutant(
         "put-jumps-queue", "a put takes the first free number of a counter that has gone back",
         *TRUSTS_COUNTER,
-    ), queues.IN_LINE, 2),
+    ), queues.IN_LINE, 14),
     (mutant(
         "lock-deleted-unnoticed", "the holder of a lock renews its lease, and never looks for its key",
         "ddb.client.aio.holds:Holdable._record_hold", "{hold.key: hold.token}", "{}",
@@ -30,11 +30,11 @@ PLANTED = [
     (mutant(
         "undo-revives-item", "an undo takes the completion of an item for a deletion",
         PLAN + "completions", "return found", "return {}",
-    ), queues.ONCE, 0),
+    ), queues.ONCE, 2),
     (mutant(
         "undo-deletes-result", "an undo leaves an item completed, but deletes its results",
         PLAN + "_why_it_stays", 'is_held(change["key"])', 'not _owner_of(change["key"])',
-    ), queues.WHOLE, 0),
+    ), queues.WHOLE, 4),
     (mutant(
         "undo-takes-leased-key", "an undo deletes a key that a live lease has created",
         UNDO + "_read_plan", "if one.key in leased:", "if False:",

@@ -22,7 +22,7 @@ PLANTED = [
     (mutant(
         "death-is-no-failure", "the item of a killed worker is free again, whatever its attempts",
         QUEUES + "after_lease", "return writes", "return []",
-    ), model.ATTEMPTS, 5),
+    ), model.ATTEMPTS, 7),
     (mutant(
         "backoff-from-old-reading", "the backoff after a killed worker counts from the last logged reading",
         QUEUES + "needs_clock", "leases] if is_running:", "leases] if False:",
