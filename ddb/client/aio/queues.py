@@ -158,10 +158,11 @@ class Queue(ExactlyOnceRecipe):
 
         >>> queue = db.queue("letters", attempts_max=1)
         >>> number = await queue.put("to Ada")
-        >>> async with queue.take():
-        ...     raise OSError("no paper")
-        Traceback (most recent call last):
-        OSError: no paper
+        >>> try:
+        ...     async with queue.take():
+        ...         raise OSError("no paper")
+        ... except OSError:
+        ...     pass
         >>> [(item.value, item.attempts, item.error) for item in await queue.failed()]
         [('to Ada', 1, 'OSError: no paper')]
         """

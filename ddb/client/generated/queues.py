@@ -161,10 +161,11 @@ class Queue(ExactlyOnceRecipe):
 
         >>> queue = db.queue("letters", attempts_max=1)
         >>> number = queue.put("to Ada")
-        >>> with queue.take():
-        ...     raise OSError("no paper")
-        Traceback (most recent call last):
-        OSError: no paper
+        >>> try:
+        ...     with queue.take():
+        ...         raise OSError("no paper")
+        ... except OSError:
+        ...     pass
         >>> [(item.value, item.attempts, item.error) for item in queue.failed()]
         [('to Ada', 1, 'OSError: no paper')]
         """
