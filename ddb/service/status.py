@@ -58,7 +58,8 @@ class Status:
         """The fields of `status` that `user` may see. User 0 means that the client needs no credentials, and sees
         all."""
         shown = self.status()
-        if user and not self._engine.replica.machine.users.require(user).rights.is_admin:
+        if user and not (rights := self._engine.replica.machine.users.require(user).rights).is_admin:
+            shown["allow"] = rights.by_prefix
             return {name: value for name, value in shown.items() if name not in ADMIN_ONLY_FIELDS}
         return shown
 
