@@ -19,6 +19,7 @@ from ddb.errors import Forbidden, Unauthorized, Unreachable
 from ddb.protocol.grammar import ON_QUEUES
 from ddb.security.certificates import Authority
 from ddb.security.credentials import Credentials, hash_token
+from ddb.tools.cli.main import main
 from tests.support import processes
 from tests.support.harness import Cluster, Server
 from tests.support.operations import Given, table
@@ -322,3 +323,18 @@ def test_a_worker_can_wait_for_an_item_with_http(cluster: Cluster) -> None:
     with connect(cluster, cluster.followers()[0], by_http, "writer") as talk:
         talk.send(http("GET", "/watch?queue=p5", authorization="Bearer writer"))
         assert any(b"event: free" in talk.line() for _ in range(30))
+
+
+def test_the_list_of_locks_has_only_those_that_a_user_may_read(cluster: Cluster, tmp_path: Path, capsys) -> None:
+    assert cluster.registry
+    server, root = cluster.leader().address, cluster.registry.directory / "admin.ddb"
+    allow = {"ddb/lock/mine": "rw", "ddb/lock/seen/": "r"}
+    assert cluster.leader().ask(op="user_add", name="lister", hash=hash_token("lister"), allow=allow)["ok"]
+    (tmp_path / "lister").write_text(root.read_text().replace(admin(cluster).token, "lister"))
+    words = ["--server", server, "--credentials", str(tmp_path / "lister"), "locks"]
+    with ddb.connect(server, credentials=root) as db:
+        assert all(db.lock(name).acquire() for name in ("mine too", "seen", "secret"))
+        assert main([*words, "--json"]) == 0
+        assert [one["name"] for one in json.loads(capsys.readouterr().out)["locks"]] == ["mine too", "seen"]
+        assert [main([*words, "free", name, "--yes"]) == 0 for name in ("mine too", "seen")] == [True, False]
+    assert cluster.leader().ask(op="user_remove", name="lister")["ok"]

@@ -51,7 +51,7 @@ from ddb.client.runtime.aio import (
     this_task,
 )
 from ddb.client.transport.timeouts import Deadline
-from ddb.errors import BadRequest, Compacted, LockLost, NotInTime
+from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime
 
 T = TypeVar("T")
 # The transaction that puts a contender's key also reads up to this many keys of the lock's holders and waiters. If
@@ -250,9 +250,19 @@ class Semaphore(Holdable):
     async def __aenter__(self) -> Self:
         if not await self.acquire():
             when = "before the wait was cancelled" if self._wait_s is None else f"within {self._wait_s} s"
-            raise NotInTime(f"The {self.kind} {self.name!r} did not become free {when}.")
+            raise NotInTime(f"The {self.kind} {self.name!r} did not become free {when}.{await self._who_holds()}")
         self._begin_block()
         return self
+
+    async def _who_holds(self) -> str:
+        """A sentence that names the first holders. It is empty if there are none, or if the cluster does not say so
+        soon."""
+        try:
+            items, _ = await self._db._read(self.prefix, min(self._db.timeout_s, self._db._brief_s))
+        except DdbError:
+            return ""
+        who = ", ".join(f"{item.value!r:.100}" for item in line_of(items, self.prefix)[: min(self.limit, 3)])
+        return who and f" It is held by {who}."
 
     @interrupt_safe_exit
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:

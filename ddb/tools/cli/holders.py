@@ -1,0 +1,174 @@
+"""`ddb locks`: who holds a lock, an election or a semaphore, and ending a hold.
+
+A holder's key is named after its lease, so no later hold has the same key. That is why deleting the key that was shown
+can't end another hold, however long the user takes to agree.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import itertools
+from collections.abc import Iterator
+from typing import Any, Final, NamedTuple
+
+from ddb.client.generated.client import Client
+from ddb.client.recipe_keys import is_numbered, limit_of, line_of
+from ddb.client.results import Item
+from ddb.client.values import to_wire
+from ddb.errors import BadRequest, Forbidden
+from ddb.tools.admin.recipes import Age, ages, prefixes
+from ddb.tools.cli.arguments import Argument, command, positive, utf8
+from ddb.tools.cli.confirmation import YES, confirm
+from ddb.tools.cli.console import (
+    CONDITION_NOT_MET,
+    ERROR,
+    NOT_FOUND,
+    OK,
+    UsageError,
+    complain,
+    one_key,
+    one_line,
+    say,
+    say_json,
+    show,
+    show_table,
+)
+
+KINDS: Final = {"lock": "lock", "rwlock": "rwlock", "election": "election", "semaphore": "semaphore", "once": "job"}
+"""The recipes that can be held, each with the word that the list shows."""
+
+
+class Hold(NamedTuple):
+    """One holder's `item`. It has held since the change `began`: a key and a revision."""
+
+    kind: str
+    name: str
+    item: Item
+    waiters: list[Item]
+    began: tuple[str, int]
+
+    def as_json(self, age: Age) -> dict[str, Any]:
+        """The hold as `--json` prints it."""
+        return {
+            "kind": self.kind,
+            "name": self.name,
+            "holder": to_wire(self.item.value),
+            "token": self.item.created,
+            "held_s": age.seconds,
+            "held_is_exact": age.is_exact,
+            "waiters": [to_wire(waiter.value) for waiter in self.waiters],
+        }
+
+
+@command(
+    Argument("[list|free]", "the action (default: list)"),
+    Argument("[LOCK]", "only the lock, election, semaphore or job with this name", utf8),
+    Argument("--token N", "only the hold with this token, from the list", positive),
+    YES,
+    examples=("ddb locks", "ddb locks free backup", "ddb locks free backup --token 17 --yes"),
+    exit_codes="with free: 3 if there is no such hold, 4 if it ended before you agreed",
+    discover=True,
+)
+def locks(client: Client, args: argparse.Namespace) -> int:
+    """List who holds each lock, or free one whose holder hangs.
+
+    The list also has elections, semaphores and running jobs. A time like >2h is older than the cluster's history.
+
+    `free` shows the hold, asks, and ends that hold and its lease. The next waiter gets the lock at once. The old holder
+    learns of it with its next renewal, and may work on until then.
+    """
+    if args.choice == "free" and args.lock is None:
+        raise UsageError("Say which lock to free: `ddb locks free NAME`. `ddb locks` lists them.")
+    holds = [hold for hold in _holds(client, args.lock) if args.token in (None, hold.item.created)]
+    by_key = ages(client, dict(hold.began for hold in holds))
+    shown = [hold.as_json(by_key[hold.began[0]]) for hold in holds]
+    if holds and not args.json:
+        _show_table(holds, by_key)
+    if args.choice != "free":
+        if args.json:
+            say_json({"ok": True, "locks": shown})
+        elif not holds:
+            say("No lock is held.")
+        return OK
+    if not holds:
+        token = "" if args.token is None else f" with the token {args.token}"
+        return _fail(args, NOT_FOUND, f"Nobody holds {args.lock!r}{token}, or you may not read it.")
+    if len(holds) > 1:
+        raise UsageError(f"{args.lock!r} has {len(holds)} holders. Choose one with --token.")
+    if not confirm(args, "End this hold?"):
+        return _fail(args, ERROR, "Nothing was changed.")
+    if not _end(client, holds[0].item.key):
+        return _fail(args, CONDITION_NOT_MET, "That hold has ended meanwhile, so nothing was changed.")
+    return show(args, {"ok": True, "freed": shown[0]}, f"freed {one_key(args.lock)}")
+
+
+def _fail(args: argparse.Namespace, code: int, message: str) -> int:
+    if args.json:
+        say_json({"ok": False, "freed": None, "message": message})
+    complain(message)
+    return code
+
+
+def _show_table(holds: list[Hold], by_key: dict[str, Age]) -> None:
+    rows = []
+    for kind, name, item, waiters, (key, _) in holds:
+        who = ", ".join(one_line(to_wire(waiter.value)) for waiter in waiters)
+        waiting = f"{len(waiters)}: {who}" if waiters else 0
+        rows.append([kind, one_key(name), one_line(to_wire(item.value)), item.created, by_key[key], waiting])
+    show_table(["KIND", "NAME", "HOLDER", "TOKEN", "HELD FOR", "WAITERS"], rows)
+
+
+def _holds(client: Client, only: str | None) -> Iterator[Hold]:
+    for kind, word in KINDS.items():
+        for name, prefix in prefixes(client, kind).items():
+            if only not in (None, name):
+                continue
+            items, rev = client._read(prefix, None)
+            if not (line := line_of(items, prefix)):
+                continue
+            limit = limit_of(line[0].key, items)
+            limit = limit if type(limit) is int and limit > 0 else 1
+            holders = list(itertools.takewhile(lambda item: _is_reader(item.key), line)) or line[:limit]
+            for ahead, item in enumerate(holders):
+                # Its turn came when only `limit - 1` were left ahead of it. Some of those may have gone since.
+                gone_since = max(limit - 1 - ahead, 0)
+                turn = next(itertools.islice(_departures(client, prefix, item, rev), gone_since, None), None)
+                yield Hold(word, name, item, line[len(holders) :], turn or (item.key, item.created))
+
+
+def _departures(client: Client, prefix: str, item: Item, rev: int) -> Iterator[tuple[str, int]]:
+    """The key and the revision of each deletion of a contender for which `item` may have waited, the latest first."""
+    request = {"op": "history", "prefix": prefix, "reverse": True, "previous": True}
+    while True:
+        page = client.call({**request, "to": rev})
+        for change in page["changes"]:
+            key, rev = change["key"], change["rev"] - 1
+            if change["rev"] <= item.created:
+                return
+            was_ahead = (change.get("previous") or {}).get("created", item.created) < item.created
+            is_rival = is_numbered(key, prefix) and not (_is_reader(key) and _is_reader(item.key))
+            if change["event"] == "delete" and was_ahead and is_rival:
+                yield key, change["rev"]
+        if not (page["more"] and page["changes"]):
+            return
+
+
+def _is_reader(key: str) -> bool:
+    return key.rpartition("/")[2].startswith("r")
+
+
+def _end(client: Client, key: str) -> bool:
+    """End the hold with `key`, and return whether it still existed. Clients up to 5.2.0 notice only the end of their
+    lease, which just its owner and administrators can revoke."""
+    leases = None
+    with contextlib.suppress(Forbidden):
+        leases = client.call({"op": "lease_list", "key": key})["leases"]
+    if not client.call_once({"op": "delete", "key": key})["deleted"]:
+        return False
+    for lease in leases or ():
+        with contextlib.suppress(BadRequest):  # it has ended meanwhile
+            client.lease_revoke(lease["lease"])
+    if leases is None:
+        complain("Its lease is not yours to revoke, so a holder with ddb 5.2.0 or older does not learn of this.")
+    return True
