@@ -10,6 +10,8 @@ Invariants, while the period stays the same and the leader's clock does not jump
 - From the first to the last of n + 1 runs, at least n periods pass, less half a period.
 - Callers that come once a period, each up to a tenth of it early or late, get exactly one run each time.
 
+A *forced* run is outside these rules, and does not move the anchor.
+
 All moments are seconds since 1970 by the leader's clock. The record is plain JSON (docs/recipe-details.md).
 """
 
@@ -20,17 +22,29 @@ from typing import Any, Final, Literal, TypedDict, cast
 from ddb.errors import BadRequest
 
 EARLY: Final = 0.25  # a run may start this share of a period before it is due
-OVERDUE: Final = 1.5  # a job is overdue after this many periods without a success
+OVERDUE: Final = 1.5  # by default, a job is overdue after this many periods without a success
 EVERY_S_MIN: Final = 0.001  # the leader's clock counts milliseconds
 EVERY_S_MAX: Final = 1e9
 RUNS_MAX: Final = 20
+TOGETHER_S: Final = 30.0  # calls this close to each other come from the same minute of a crontab
 
 Result = Literal["running", "ok", "failed", "interrupted", "lost", "died"]
 FINISHED: Final = ("ok", "failed")
 """The results of a job that has come to its own end. Such a run gets no other attempt."""
 
 
-class Run(TypedDict):
+class _OptionalInRun(TypedDict, total=False):
+    forced: bool
+
+
+class _OptionalInRecord(TypedDict, total=False):
+    """A client of 5.2.0 does not know these fields, but keeps them."""
+
+    overdue_s: float | None
+    turned_away_at: float
+
+
+class Run(_OptionalInRun):
     """One attempt at a job. `token` is the fencing token of the lock under which it ran."""
 
     host: str
@@ -41,7 +55,7 @@ class Run(TypedDict):
     error: str | None
 
 
-class Record(TypedDict):
+class Record(_OptionalInRecord):
     """The record of a job in the cluster. `runs` has the last runs, oldest first, and is never empty."""
 
     every_s: float
@@ -52,23 +66,23 @@ class Record(TypedDict):
     runs: list[Run]
 
 
-def period(every_s: float) -> float:
-    """Return the argument `every_s`. Raises BadRequest if it can't be a period."""
+def period(every_s: float, name: str = "every_s") -> float:
+    """Return `every_s`, the argument called `name`. Raises BadRequest if it can't be a period."""
     if not isinstance(every_s, int | float) or isinstance(every_s, bool) or not EVERY_S_MIN <= every_s <= EVERY_S_MAX:
-        raise BadRequest(f"`every_s` must be a number of seconds from {EVERY_S_MIN} to {EVERY_S_MAX:.0f}.")
+        raise BadRequest(f"`{name}` must be a number of seconds from {EVERY_S_MIN} to {EVERY_S_MAX:.0f}.")
     return every_s
 
 
 def record_of(key: str, value: Any) -> Record:
     """Return the `value` of `key` as a record. Raises BadRequest if some other program has written it."""
-    runs = value.get("runs") if _has_fields(value, Record) else None
-    if not (isinstance(runs, list) and runs and all(_has_fields(run, Run) for run in runs)):
+    runs = value.get("runs") if _has_fields(value, Record.__required_keys__) else None
+    if not (isinstance(runs, list) and runs and all(_has_fields(run, Run.__required_keys__) for run in runs)):
         raise BadRequest(f"The key {key!r} does not hold the record of a job. Delete it to start over.")
     return cast(Record, value)
 
 
-def _has_fields(value: Any, kind: type) -> bool:
-    return isinstance(value, dict) and value.keys() >= kind.__annotations__.keys()
+def _has_fields(value: Any, names: frozenset[str]) -> bool:
+    return isinstance(value, dict) and value.keys() >= names
 
 
 # ------------------------------------------------------------------ questions
@@ -76,15 +90,36 @@ def _has_fields(value: Any, kind: type) -> bool:
 
 def is_due(record: Record | None, every_s: float, asked_at: float) -> bool:
     """Whether a caller that has asked at `asked_at` may start the run of a new period."""
-    return record is None or asked_at >= record["anchor_at"] + (1 - EARLY) * every_s
+    return record is None or asked_at >= allowed_at(record, every_s)
+
+
+def allowed_at(record: Record, every_s: float) -> float:
+    """The earliest moment at which a caller may start the run of a new period."""
+    return record["anchor_at"] + (1 - EARLY) * every_s
+
+
+def is_skipped(record: Record | None, every_s: float, asked_at: float) -> bool:
+    """Whether a caller gives up a new period because the last run is still under way."""
+    if record is None or not is_due(record, every_s, asked_at):
+        return False
+    # A forced run must not cost the next scheduled one, so its callers wait. Later ones don't, or they would pile up.
+    last = record["runs"][-1]
+    return not last.get("forced") or asked_at > last["started_at"] + every_s
+
+
+def is_separate(record: Record, asked_at: float) -> bool:
+    """Whether a call came well after the last start, and after the last call that is recorded as turned away."""
+    return asked_at > max(record["runs"][-1]["started_at"], record.get("turned_away_at", 0.0)) + TOGETHER_S
 
 
 def is_unfinished(record: Record | None, every_s: float, asked_at: float) -> bool:
     """Whether the last run belongs to the period of `asked_at`, and has not come to its own end so far."""
     if record is None or is_due(record, every_s, asked_at):
         return False
+    # A forced run can finish the work of its period, but gets no other attempt itself.
+    results = [run["result"] for run in record["runs"] if run["result"] == "ok" or not run.get("forced")]
     # A caller of an earlier period leaves this run to the callers of its own. So waiters do not pile up.
-    return asked_at >= record["anchor_at"] - EARLY * every_s and record["runs"][-1]["result"] not in FINISHED
+    return asked_at >= record["anchor_at"] - EARLY * every_s and bool(results) and results[-1] not in FINISHED
 
 
 def is_running(record: Record | None, token: int | None) -> bool:
@@ -95,7 +130,7 @@ def is_running(record: Record | None, token: int | None) -> bool:
 def overdue_at(record: Record) -> float:
     """The moment from which the job is overdue, unless a run succeeds."""
     since_at = record["created_at"] if record["succeeded_at"] is None else record["succeeded_at"]
-    return since_at + OVERDUE * record["every_s"]
+    return since_at + (record.get("overdue_s") or OVERDUE * record["every_s"])
 
 
 def place_of(record: Record | None, run: Run) -> int | None:
@@ -131,9 +166,15 @@ def adjusted(record: Record, every_s: float, now_at: float) -> Record:
         # clock that was a year ahead for a moment would block the job for a year.
         record["anchor_at"] = record["created_at"] = now_at
         record["anchor_is_provisional"] = True
+        record.pop("turned_away_at", None)
         if record["succeeded_at"] is not None:
             record["succeeded_at"] = min(record["succeeded_at"], now_at)
     return record
+
+
+def with_overdue(record: Record, overdue_s: float | None) -> Record:
+    """Return the record with this limit for `overdue_at`. None stands for the default."""
+    return record if record.get("overdue_s") == overdue_s else {**record, "overdue_s": overdue_s}
 
 
 def started(record: Record | None, every_s: float, asked_at: float, run: Run) -> Record:
@@ -141,13 +182,16 @@ def started(record: Record | None, every_s: float, asked_at: float, run: Run) ->
     if record is None:
         return Record(
             every_s=every_s,
-            anchor_at=asked_at,
+            anchor_at=0.0 if run.get("forced") else asked_at,
             anchor_is_provisional=True,
             created_at=run["started_at"],
             succeeded_at=None,
             runs=[run],
         )
     record = record.copy()
+    record["runs"] = [*marked_dead(record["runs"]), run][-RUNS_MAX:]
+    if run.get("forced"):
+        return record
     if is_due(record, every_s, asked_at):
         due_at = record["anchor_at"] + every_s
         # Beyond GCRA: the first run, or one that is very late, may have been started by hand at any moment. Its anchor
@@ -156,7 +200,6 @@ def started(record: Record | None, every_s: float, asked_at: float, run: Run) ->
         record["anchor_at"] = asked_at if record["anchor_is_provisional"] else max(due_at, asked_at)
         record["anchor_is_provisional"] = asked_at > due_at + EARLY * every_s
     record["every_s"] = every_s
-    record["runs"] = [*marked_dead(record["runs"]), run][-RUNS_MAX:]
     return record
 
 

@@ -76,35 +76,47 @@ async def read_time(db: Core) -> float:
 
 
 class Once(Recipe):
-    """One call of `Client.once`."""
+    """One call of `Client.once`. With `force`, it runs the job as soon as the lock is free, outside the schedule."""
 
     kind = JobLock.kind
 
     def __init__(
-        self, db: Core, name: str, every_s: float, retry: bool, ttl_s: float, on_lost: Callable[[], object] | None
+        self,
+        db: Core,
+        name: str,
+        every_s: float,
+        retry: bool,
+        ttl_s: float,
+        on_lost: Callable[[], object] | None,
+        overdue_s: float | None = None,
+        force: bool = False,
     ) -> None:
         super().__init__(db, name)
         if seconds(ttl_s, "ttl_s") <= 0:  # say so now, and not only in the call that is due
             raise BadRequest("`ttl_s` must be more than 0 seconds.")
         self.lock = JobLock(db, name, 1, ttl_s, on_lost=on_lost)
         self._every_s = periods.period(every_s)
+        self._overdue_s = None if overdue_s is None else periods.period(overdue_s, "overdue_s")
         self._retry = retry
+        self._force = force
         self._leader_ahead_s = 0.0  # add this to `now()` to get the leader's time
         self._asked_at = 0.0  # by the leader's clock
 
     async def run(self, job: Callable[[], object]) -> bool:
         """Call `job` if it is this caller's turn. Returns whether it was."""
         work = as_job(job)
-        if not self._wants_to_run(await self._ask()):
+        if not self._wants_to_run(record := await self._ask()):
+            await self._record_turned_away(record)
             return False
         while True:
             state = await read_state(self._db, self.prefix)
             if not self._wants_to_run(state.record):
                 return False
-            if periods.is_running(state.record, state.token) and self._is_due(state.record):
+            if periods.is_running(state.record, state.token) and self._is_skipped(state.record):
+                await self._record_turned_away(state.record)
                 return False  # the run of an earlier period is still under way
             if state.token is not None:
-                # The holder is about to start the job, or has just ended it. Or this caller waits to retry it.
+                # The holder is about to start the job, or has just ended it. Or this caller waits for the end of a run.
                 await self._until(lambda event: event.key != self.prefix + ASKED, state.rev, Deadline(None))
             elif await self.lock.acquire(wait_s=0):
                 try:
@@ -113,11 +125,25 @@ class Once(Recipe):
                     await self.lock.release()
 
     def _is_due(self, record: Record | None) -> bool:
-        return periods.is_due(record, self._every_s, self._asked_at)
+        return self._force or periods.is_due(record, self._every_s, self._asked_at)
+
+    def _is_skipped(self, record: Record | None) -> bool:
+        return not self._force and periods.is_skipped(record, self._every_s, self._asked_at)
 
     def _wants_to_run(self, record: Record | None) -> bool:
         """Whether this caller would start the job now, if it had the lock."""
         return self._is_due(record) or (self._retry and periods.is_unfinished(record, self._every_s, self._asked_at))
+
+    async def _record_turned_away(self, record: Record | None) -> None:
+        """Note the time of this call, unless it is just another host's call for the same run. The note decides
+        nothing, so there is one brief attempt, which may fail."""
+        if record is None or not periods.is_separate(record, self._asked_at):
+            return
+        with contextlib.suppress(DdbError):
+            state = await read_state(self._db, self.prefix, self._db._brief_s)
+            if state.record is not None:
+                put = requests.put(self.prefix + RECORD, {**state.record, "turned_away_at": self._asked_at})
+                await self._txn([state.unchanged], [put], self._db._brief_s)
 
     # ------------------------------------------------------- the leader's time
 
@@ -130,7 +156,9 @@ class Once(Recipe):
         if not found["found"]:
             return None
         record = periods.record_of(key, found["value"])
-        adjusted = periods.adjusted(record, self._every_s, now_at)
+        if self._force:
+            return record
+        adjusted = periods.with_overdue(periods.adjusted(record, self._every_s, now_at), self._overdue_s)
         if adjusted != record:
             # If another program has changed the record meanwhile, this does nothing, and the next call tries again.
             await self._txn([{"key": key, "rev": found["rev"]}], [requests.put(key, adjusted)])
@@ -163,6 +191,8 @@ class Once(Recipe):
         run = Run(
             host=whoami(), token=self.lock.token, started_at=started_at, duration_s=None, result="running", error=None
         )
+        if self._force:
+            run["forced"] = True
         if not await self._outlasting(lambda: self._record_start(run)):
             return False
         began_at, ending = now(), Ending()
@@ -212,6 +242,8 @@ class Once(Recipe):
             if state.token != run["token"]:
                 raise LockLost(f"The lock of the job {self.name!r} was lost before the job began.")
             record = periods.started(state.record, self._every_s, self._asked_at, run)
+            if self._overdue_s is not None:
+                record = periods.with_overdue(record, self._overdue_s)
             if await self._txn([state.unchanged, self.lock.guard], [requests.put(self.prefix + RECORD, record)]):
                 return True
 

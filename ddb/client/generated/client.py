@@ -296,12 +296,16 @@ class Client(Core):
         job: Callable[[], object],
         *,
         every_s: float,
+        overdue_s: float | None = None,
         retry: bool = False,
         ttl_s: float = 10.0,
         on_lost: Callable[[], object] | None = None,
     ) -> bool:
         """Call `job`, unless a program has already run the job `name` in this period or is running it now. Returns
         whether this call ran it. An exception of `job` is recorded and raised.
+
+        `every_s` is the shortest gap in your schedule. `ddb once` reports the job as overdue after `overdue_s` without
+        a success, by default after one and a half periods.
 
         Call this from the scheduler of each host. If the program that runs the job dies, the run is missed. With
         `retry`, the other programs wait for its end, and one of them makes another attempt if it dies. The job runs
@@ -313,7 +317,7 @@ class Client(Core):
         sent
         (True, False)
         """
-        return Once(self, name, every_s, retry, ttl_s, on_lost).run(job)
+        return Once(self, name, every_s, retry, ttl_s, on_lost, overdue_s).run(job)
 
     def replicated(
         self,

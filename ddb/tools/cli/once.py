@@ -1,9 +1,9 @@
-"""The command once: it runs a job once in each period, or shows the job's last runs.
+"""The command once: it runs a job once in each period, shows the job's last runs, or lists all jobs.
 
 ddb/client/aio/once.py decides who runs the job, and job.py runs COMMAND, as for `ddb lock`.
 
 Invariants:
-- A caller that does not run COMMAND prints nothing, because cron mails all output.
+- A caller that does not run COMMAND prints nothing except at a terminal, because cron mails all output.
 - Showing a job writes nothing, so a monitor needs only the right to read.
 """
 
@@ -12,58 +12,74 @@ from __future__ import annotations
 import argparse
 import contextlib
 import signal
-import time
+import sys
 from collections.abc import Sequence
 from typing import Final
 
 from ddb.client import periods
 from ddb.client.generated.client import Client
-from ddb.client.generated.once import Once, read_state, read_time
+from ddb.client.generated.once import Once, State, read_state, read_time
 from ddb.client.recipe_keys import prefix_of
 from ddb.errors import LockLost
+from ddb.tools.admin.job_summary import moment, period_text, summaries, summary
 from ddb.tools.cli.arguments import Argument, command, duration, utf8
-from ddb.tools.cli.console import CONDITION_NOT_MET, OK, NotFound, UsageError, complain, say_json
+from ddb.tools.cli.console import CONDITION_NOT_MET, OK, NotFound, UsageError, complain, one_line, say_json
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet
 from ddb.tools.local.interrupts import Interrupts
 from ddb.util.ranges import seconds
 
 TTL_S: Final = 10.0
 COLUMNS: Final = ("host", "started", "seconds", "result", "error")
+LIST_COLUMNS: Final = ("name", "every", "started", "result", "overdue", "error")
 
 
 @command(
-    Argument("NAME", "the job's name", utf8),
-    Argument("--every PERIOD", "how often the job should run: 90s, 5m, 1h, 1d or 1w", duration),
+    Argument("[NAME]", "the job's name (default: list all jobs)", utf8),
+    Argument("--every PERIOD", "the shortest gap between two scheduled runs: 90s, 5m, 1h, 1d or 1w", duration),
+    Argument("--overdue TIME", "the job is overdue after this long without a success (default: 1.5 periods)", duration),
+    Argument("--force", "run COMMAND even if it is not due, and leave the schedule as it is"),
     Argument("--retry", "wait for the host that runs the job, and make another attempt if it dies"),
     Argument("--ttl S", "a host counts as dead after S seconds of silence (default: 10)", seconds(0.1, 86400)),
     Argument("[-- COMMAND …]", "the command to run (default: show the last runs)"),
-    examples=("ddb once backup --every 1d -- ./backup.sh /data", "ddb once backup"),
+    examples=(
+        "ddb once backup --every 1d -- ./backup.sh /data",
+        "ddb once report --every 8h --overdue 17h -- ./report.sh",
+        "ddb once backup --every 1d --force -- ./backup.sh /data",
+        "ddb once backup",
+        "ddb once",
+    ),
     formats=ALL_FORMATS,
     exit_codes="that of COMMAND, 0 if it was not this host's turn, 1 if the lock may have been lost.\n"
-    "Without COMMAND: 3 if the job has never run, 4 if it is overdue",
+    "Without COMMAND: 3 if the job has never run, 4 if it is overdue. Without NAME: 4 if any job is overdue",
     discover=True,
 )
 def once(client: Client, args: argparse.Namespace) -> int:
-    """Run a command on one host in each period, or show its last runs.
+    """Run a command on one host in each period, or show such jobs.
 
     Put the same line into the crontab of several hosts. One of them runs COMMAND, and the others print nothing and exit
     with 0. The cluster's clock decides, and a start may be a tenth of the period early or late. COMMAND never overlaps
     itself: it runs under a lock, and ends with ddb, as under `ddb lock`. If its host dies, the run is missed, unless
     the others have --retry. A COMMAND that fails by itself gets no other attempt.
 
-    Without COMMAND, ddb shows the last 20 runs. The job is overdue if no run has ended successfully in the last one and
-    a half periods. A run that has failed or is still under way does not count. If no run has ever succeeded, that time
-    counts from the first start.
+    Give --every the shortest gap in the schedule, or runs are lost: 8h for 09:00 and 17:00, 28d for a monthly job, and
+    1h for every second hour if daylight saving applies. Give --overdue a little more than the longest gap.
+
+    To make up for a failed or missed run, add --force to the job's line. It waits for a run that is under way, and the
+    next scheduled run still takes place. At a terminal, ddb says why it does not run COMMAND.
+
+    Without COMMAND, ddb shows the last 20 runs, and when a call was last turned away. Without NAME, it lists all jobs.
+    A job is overdue if no run has ended successfully within its --overdue. A run that has failed or is still under way
+    does not count. If no run has ever succeeded, that time counts from the first start.
     """
-    if any("\0" in text for text in (args.name, *args.command)):
+    if any("\0" in text for text in (args.name or "", *args.command)):
         raise UsageError("Neither the name nor COMMAND can contain a NUL character.")
     if args.command and args.every is None:
-        raise UsageError("--every is missing. Say how often COMMAND should run, as in --every 1h.")
+        raise UsageError("--every is missing. Give the shortest gap between two runs, as in --every 1h.")
     if args.command:
         return _run(client, args)
-    if args.every is not None or args.retry or args.ttl is not None:
+    if args.every or args.overdue or args.force or args.retry or args.ttl:
         raise UsageError("COMMAND is missing. Put it after --, or leave out the options to see the last runs.")
-    return _show(client, args)
+    return _list(client, args) if args.name is None else _show(client, args)
 
 
 # ------------------------------------------------------------------ running
@@ -107,10 +123,33 @@ class _OnceCommand(Once):
 
 def _run(client: Client, args: argparse.Namespace) -> int:
     """Run COMMAND if it is this caller's turn, and return the exit code."""
-    job = _OnceCommand(client, args.name, args.every, args.retry, args.ttl or TTL_S, None)
+    job = _OnceCommand(client, args.name, args.every, args.retry, args.ttl or TTL_S, None, args.overdue, args.force)
     with Interrupts(), contextlib.suppress(_Failed, _Interrupted):
-        job.run(lambda: job.execute(args.command))
+        if args.force and sys.stderr.isatty():
+            record, token, *_ = read_state(client, job.prefix)
+            if record and periods.is_running(record, token):
+                complain(f"Waiting for the end of the run that {_start_of(record['runs'][-1])}.")
+        if not job.run(lambda: job.execute(args.command)) and sys.stderr.isatty():
+            complain(f"The job {args.name!r} did not run. {_reason(read_state(client, job.prefix))}")
     return job.exit_code or OK
+
+
+def _reason(state: State) -> str:
+    """Say why a call was turned away, and what helps."""
+    if state.record is None:
+        return "Its record has just been deleted. Try again."
+    last = periods.marked_dead(state.record["runs"])[-1]
+    if periods.is_running(state.record, state.token):
+        return f"The run that {_start_of(last)} is still under way. To run it again after that, add --force."
+    allowed_at = periods.allowed_at(state.record, state.record["every_s"])
+    return (
+        f"It is not due before {moment(allowed_at)}. Its last run {_start_of(last)} (result: {last['result']}). "
+        "To run it now and keep the schedule, add --force."
+    )
+
+
+def _start_of(run: periods.Run) -> str:
+    return f"started at {moment(run['started_at'])} on {one_line(run['host'])}"
 
 
 # ------------------------------------------------------------------ showing
@@ -121,25 +160,38 @@ def _show(client: Client, args: argparse.Namespace) -> int:
     record, token, *_ = read_state(client, prefix_of(Once.kind, args.name))
     if record is None:
         raise NotFound(f"The job {args.name!r} has never run.")
-    runs = record["runs"] if periods.is_running(record, token) else periods.marked_dead(record["runs"])
-    overdue_at = periods.overdue_at(record)
-    is_overdue = read_time(client) > overdue_at
+    job = summary(args.name, record, token, read_time(client))
     if args.json:
-        times = {"every_s": record["every_s"], "succeeded_at": record["succeeded_at"], "overdue_at": overdue_at}
-        say_json({"ok": True, "name": args.name, **times, "overdue": is_overdue, "runs": runs})
+        say_json({"ok": True, **job._asdict()})
     else:
-        Sheet(args.output or "table", COLUMNS, "result").show([_row(run) for run in runs])
-    if is_overdue:
-        complain(f"The job {args.name!r} has been overdue since {_shown(overdue_at)}.")
+        Sheet(args.output or "table", COLUMNS, "result").show([_row(run) for run in job.runs])
+        if job.turned_away_at is not None and args.output in (None, "table"):
+            complain(f"A call was last turned away at {moment(job.turned_away_at)}.")
+    if job.overdue:
+        complain(f"The job {args.name!r} has been overdue since {moment(job.overdue_at)}.")
         return CONDITION_NOT_MET
     return OK
 
 
+def _list(client: Client, args: argparse.Namespace) -> int:
+    """Print each job with its last run, and return the exit code for a monitor."""
+    jobs = summaries(client, complain)
+    if args.json:
+        say_json({"ok": True, "jobs": [job._asdict() for job in jobs]})
+    else:
+        rows = [
+            {
+                "name": job.name,
+                "every": period_text(job.every_s),
+                "overdue": "yes" if job.overdue else "no",
+                **_row(job.runs[-1]),
+            }
+            for job in jobs
+        ]
+        Sheet(args.output or "table", LIST_COLUMNS, "name").show(rows)
+    return CONDITION_NOT_MET if any(job.overdue for job in jobs) else OK
+
+
 def _row(run: periods.Run) -> dict[str, object]:
-    cells = run["host"], _shown(run["started_at"]), run["duration_s"], run["result"], run["error"]
+    cells = run["host"], moment(run["started_at"]), run["duration_s"], run["result"], run["error"]
     return {column: cell for column, cell in zip(COLUMNS, cells, strict=True) if cell is not None}
-
-
-def _shown(at: float) -> str:
-    """Format a moment as ISO 8601, in this machine's time zone."""
-    return time.strftime("%Y-%m-%dT%H:%M:%S%z", time.localtime(at))

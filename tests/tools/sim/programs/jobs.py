@@ -241,7 +241,7 @@ PLANTED = [
     (
         mutant(
             "once-does-not-wait", "a caller with `retry` does not wait for the running job",
-            CALL + "run", " and self._is_due(state.record):", ":",
+            CALL + "run", " and self._is_skipped(state.record):", ":",
         ),
         RETRIED, 4,
     ),

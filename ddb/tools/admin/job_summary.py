@@ -1,0 +1,96 @@
+"""The state of scheduled jobs, for `ddb once` and `ddb doctor`. Nothing here writes."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from ddb.client import periods
+from ddb.client.generated.client import Client
+from ddb.client.generated.once import Once, read_state, read_time
+from ddb.client.recipe_keys import RECORD
+from ddb.errors import BadRequest, DdbError
+from ddb.tools.admin.recipes import prefixes
+
+_UNITS_S: Final = {"d": 86400, "h": 3600, "m": 60}
+
+
+class Job(NamedTuple):
+    """A job, as `ddb once --json` prints it."""
+
+    name: str
+    every_s: float
+    succeeded_at: float | None
+    turned_away_at: float | None
+    overdue_at: float
+    overdue: bool
+    runs: list[periods.Run]
+
+
+def summary(name: str, record: periods.Record, token: int | None, now_at: float) -> Job:
+    """Describe a job whose lock is held with `token`, at the cluster's time `now_at`."""
+    overdue_at = periods.overdue_at(record)
+    return Job(
+        name=name,
+        every_s=record["every_s"],
+        succeeded_at=record["succeeded_at"],
+        turned_away_at=record.get("turned_away_at"),
+        overdue_at=overdue_at,
+        overdue=now_at > overdue_at,
+        runs=record["runs"] if periods.is_running(record, token) else periods.marked_dead(record["runs"]),
+    )
+
+
+def summaries(client: Client, on_damaged: Callable[[str], object]) -> list[Job]:
+    """The jobs that the user may read, by name. `on_damaged` gets a message for each record that is none."""
+    found = prefixes(client, Once.kind)
+    if not found:
+        return []
+    now_at = read_time(client)
+    replies = client._call_many([{"op": "get", "key": prefix + RECORD} for prefix in found.values()], None)
+    jobs = []
+    for (name, prefix), reply in zip(found.items(), replies, strict=True):
+        if isinstance(reply, DdbError):
+            raise reply
+        try:
+            record = periods.record_of(prefix + RECORD, reply["value"]) if reply["found"] else None
+            token = None
+            if record and record["runs"][-1]["result"] == "running":  # only the lock tells whether it has died
+                record, token, *_ = read_state(client, prefix)
+            if record:
+                jobs.append(summary(name, record, token, now_at))
+        except BadRequest as error:
+            on_damaged(error.message)
+    return jobs
+
+
+def findings(client: Client) -> list[tuple[str, str]]:
+    """The check's name and a message for each job that is overdue, or whose record is damaged."""
+    damaged: list[str] = []
+    overdue = [_advice(job) for job in summaries(client, damaged.append) if job.overdue]
+    return [("jobs", message) for message in overdue + damaged]
+
+
+def _advice(job: Job) -> str:
+    last = job.runs[-1]
+    said = f"The job {job.name!r} has been overdue since {moment(job.overdue_at)}."
+    if last["result"] == "running":
+        said += f" It is still running on {last['host']!r}."
+    if job.name.startswith("-"):  # such a name reads as an option, so Python runs this job
+        return f"{said} See its runs with `ddb once --name={shlex.quote(job.name)}`."
+    once = f"ddb once {shlex.quote(job.name)}"
+    force = f"{once} --every {period_text(job.every_s)} --force -- COMMAND"
+    return f"{said} See its runs with `{once}`, and make up for one with `{force}`."
+
+
+def moment(at: float) -> str:
+    """Format a moment as ISO 8601, in this machine's time zone."""
+    return time.strftime("%Y-%m-%dT%H:%M:%S%z", time.localtime(at))
+
+
+def period_text(every_s: float) -> str:
+    """Format a period as --every takes it."""
+    unit, unit_s = next(((unit, unit_s) for unit, unit_s in _UNITS_S.items() if every_s % unit_s == 0), ("s", 1))
+    return f"{every_s / unit_s:.13g}{unit}"
