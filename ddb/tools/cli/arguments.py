@@ -157,7 +157,7 @@ class Command:
 GROUPS: Final = (
     {"data": ("put", "get", "del", "scan", "count", "incr", "txn")},
     {"changes": ("watch", "history", "diff"), "undo": ("undo",)},
-    {"locks": ("lock", "elect", "lease"), "holders": ("locks",), "once": ("once",)},
+    {"locks": ("lock", "elect", "lease"), "holders": ("locks",), "once": ("once",), "queues": ("queue",)},
     {
         "import_export.export_data": ("export",),
         "import_export.import_data": ("import",),

@@ -15,10 +15,12 @@ import shlex
 import time
 from collections.abc import Iterator, Sequence
 from typing import Final
+from urllib.parse import unquote
 
 from ddb.client.generated.client import Client, connect
 from ddb.errors import DdbError
 from ddb.state.commands import prefix_end
+from ddb.state.queue_keys import QUEUES, escaped
 from ddb.tools.cli.arguments import (
     COMMANDS,
     CREDENTIALS,
@@ -160,6 +162,9 @@ def offers(client: Client, given: Sequence[str], begun: str, timeout_s: float = 
     with contextlib.suppress(DdbError):
         if asking.value in ("KEY", "PREFIX"):
             return [(key, False) for key in levels(client, begun, timeout_s)]
+        if asking.value == "QUEUE":
+            parts = (level.removeprefix(QUEUES) for level in levels(client, QUEUES + escaped(begun), timeout_s))
+            return [(unquote(part[:-1]), True) for part in parts if part.endswith("/")]
         if asking.value == "NAME":
             names = sorted(member.name for member in client.members(timeout_s=timeout_s))
             return [(member, True) for member in names if member.startswith(begun)]

@@ -1,4 +1,4 @@
-"""Runs the COMMAND of `ddb lock`, `ddb elect` and `ddb once`.
+"""Runs the COMMAND of `ddb lock`, `ddb elect`, `ddb once` and `ddb queue work`.
 
 Invariants:
 - COMMAND starts only after its guard has said that it runs.
@@ -18,10 +18,11 @@ import select
 import signal
 import subprocess
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from ddb.client.generated.locks import Lock
+from ddb.client.generated.queues import Task
 from ddb.errors import DdbError
 from ddb.process import own_code
 from ddb.tools.cli.console import ERROR, complain
@@ -43,10 +44,35 @@ class NoGuard(DdbError):
         super().__init__(f"The command was not run, because its guard did not start ({sys.executable}: {reason}).")
 
 
+class NotStarted(Exception):
+    """The system can't run COMMAND. `code` is the exit code that a shell would give."""
+
+    def __init__(self, program: str, reason: str | None, code: int) -> None:
+        super().__init__(f"{program} can't be run: {reason}.")
+        self.code = code
+
+
 def run(words: Sequence[str], lock: Lock, on_signal: Callable[[int], object] = lambda number: None) -> int:
     """Run COMMAND while `lock` is held, and forward the signals in PASSED_ON. Returns its exit code, as a shell
     would. `on_signal` gets each such signal that this process receives. Raises NoGuard."""
-    env = {**os.environ, "DDB_LOCK": lock.name, "DDB_TOKEN": str(lock.token), "DDB_LOCK_KEY": lock.key}
+    try:
+        return run_guarded(words, lock, {"DDB_LOCK": lock.name, "DDB_LOCK_KEY": lock.key}, on_signal)
+    except NotStarted as error:
+        complain(str(error))
+        return error.code
+
+
+def run_guarded(
+    words: Sequence[str],
+    lock: Lock | Task,
+    variables: Mapping[str, str],
+    on_signal: Callable[[int], object],
+    stdin: int | None = None,
+    stderr: int | None = None,
+) -> int:
+    """Like `run`, with these environment `variables` and file descriptors. The claim on a queue's item may stand for
+    the lock. Raises NoGuard or NotStarted."""
+    env = {**os.environ, **variables, "DDB_TOKEN": str(lock.token)}
     at_terminal = sys.stdin.isatty()
     # Even if standard input is a pipe, this process may be the foreground job of a terminal.
     with contextlib.suppress(OSError), open("/dev/tty", "rb") as terminal:
@@ -61,14 +87,19 @@ def run(words: Sequence[str], lock: Lock, on_signal: Callable[[int], object] = l
 
         try:
             process = subprocess.Popen(
-                words, env={**env, MARK: str(guard)}, process_group=None if at_terminal else 0, preexec_fn=tell_guard
+                words,
+                stdin=stdin,
+                stderr=stderr,
+                env={**env, MARK: str(guard)},
+                process_group=None if at_terminal else 0,
+                preexec_fn=tell_guard,
             )
         except OSError as error:
-            complain(f"{words[0]} can't be run: {error.strerror}.")
-            return NOT_THERE if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
+            code = NOT_THERE if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
+            raise NotStarted(words[0], error.strerror, code) from None
         except UnicodeEncodeError as error:  # `ddb shell` reads UTF-8, but exec encodes with the locale
-            complain(f"{words[0]} can't be run: this locale can't encode {error.object[error.start]!r}.")
-            return NOT_EXECUTABLE
+            reason = f"this locale can't encode {error.object[error.start]!r}"
+            raise NotStarted(words[0], reason, NOT_EXECUTABLE) from None
         is_ours = True
         while True:
             if lock.lost:

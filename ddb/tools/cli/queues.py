@@ -1,0 +1,231 @@
+"""The command queue.
+
+Invariants:
+- Listing and showing write nothing, so they need only the right to read.
+- `drop` and `clear` never remove an item that was put after they have shown what they would remove.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from typing import Any, Final
+
+from ddb.client.generated.client import Client
+from ddb.client.generated.queues import Queue
+from ddb.client.values import from_wire
+from ddb.errors import DdbError
+from ddb.state.commands import WHOLE_MAX
+from ddb.state.queue_keys import PRIORITY, PRIORITY_MAX
+from ddb.tools.admin import queue_summary, recipes
+from ddb.tools.admin.queue_summary import STATES, Summary
+from ddb.tools.cli import console
+from ddb.tools.cli.arguments import Argument, command, duration, positive, utf8
+from ddb.tools.cli.confirmation import YES, confirm
+from ddb.tools.cli.console import CELL_MAX, ERROR, OK, NotFound, UsageError, complain, one_line, say_json
+from ddb.tools.cli.formats import ALL_FORMATS, Sheet, show_row
+from ddb.util.plural import plural
+from ddb.util.ranges import seconds, whole
+from ddb.util.system import IS_UNIX, NEEDS_UNIX
+
+SHOWN_ITEMS: Final = 20
+_COLUMNS: Final = ("number", "state", "priority", "attempts", "age", "due", "worker", "value", "error")
+_NUMBER: Final = Argument("NUMBER", "an item's number", whole(1, WHOLE_MAX))
+_ACTIONS: Final = {  # the words that follow each action, and its options
+    "list": ("", ()),
+    "show": ("QUEUE", ("limit",)),
+    "put": ("QUEUE VALUE", ("type", "priority", "delay")),
+    "retry": ("QUEUE [NUMBER …]", ("all",)),
+    "drop": ("QUEUE NUMBER …", ("yes",)),
+    "clear": ("QUEUE", ("yes",)),
+    "work": ("QUEUE -- COMMAND …", ("limit", "attempts_max", "backoff", "ttl")),
+}
+
+
+def _wait_s(text: str) -> float:
+    return 0.0 if text in ("0", "0s") else duration(text)
+
+
+_OPTIONS: Final = (
+    Argument("--limit N", f"show: N items of each state (default: {SHOWN_ITEMS}); work: stop after N runs", positive),
+    Argument("-t, --type text|json|bytes|base64", "put: the type of the value (default: text)"),
+    Argument("--priority N", f"put: 0 goes first, {PRIORITY_MAX} last (default: {PRIORITY})", whole(0, PRIORITY_MAX)),
+    Argument("--delay TIME", "put: hold the item back for this time: seconds, or 5m, 2h, 7d", _wait_s),
+    Argument("--all", "retry: all failed items"),
+    YES,
+    Argument("--attempts-max N", "work: an item has failed after N attempts (default: no limit)", whole(1, WHOLE_MAX)),
+    Argument("--backoff TIME", "work: an item's pause after a failure, which doubles (default: 1s)", _wait_s),
+    Argument("--ttl S", "work: a worker counts as dead after S silent seconds (default: 10)", seconds(0.1, 86400)),
+)
+
+
+@command(
+    Argument(f"[{'|'.join(_ACTIONS)}]", "the action (default: list)", default="list"),
+    Argument("[QUEUE]", "the queue's name", utf8),
+    Argument("[ARGUMENT …]", "the VALUE, the NUMBERs or the COMMAND"),
+    *_OPTIONS,
+    examples=(
+        "ddb queue",
+        "ddb queue put mail ada@example.com",
+        "ddb queue work mail --attempts-max 5 -- ./send.sh",
+        "ddb queue show mail",
+        "ddb queue retry mail 7",
+    ),
+    formats=ALL_FORMATS,
+    exit_codes="3 if the queue or an item does not exist; with work, 126 or 127 if COMMAND can't be run",
+    discover=True,
+)
+def queue(client: Client, args: argparse.Namespace) -> int:
+    """List queues, repair their items, or run a command for each item.
+
+      ddb queue                        count each queue's items, and tell how long the oldest has been in line
+      ddb queue show QUEUE             show the items, with their workers and errors
+      ddb queue put QUEUE VALUE        add an item; - reads it from standard input, @FILE from a file
+      ddb queue retry QUEUE NUMBER …   let failed items wait again
+      ddb queue drop QUEUE NUMBER …    remove items, even running ones; shows them, and asks
+      ddb queue clear QUEUE            remove all items that don't run; counts them, and asks
+      ddb queue work QUEUE -- COMMAND  run COMMAND for one item after another, until Ctrl-C
+
+    COMMAND gets the value on standard input, and the variables DDB_QUEUE, DDB_ITEM (the number), DDB_ATTEMPT and
+    DDB_TOKEN. Exit code 0 completes the item. Any other fails the attempt, and the last line of standard error is kept.
+    As under `ddb lock`, COMMAND gets ddb's signals, and is killed if ddb is, or if its claim on the item may be lost.
+    The worker waits through outages of the cluster, but stops if COMMAND can't be run.
+    """
+    _check(args)
+    if args.choice == "list":
+        return _list(client, args)
+    run = {"show": _show, "put": _put, "retry": _retry, "drop": _drop, "clear": _clear, "work": _work}[args.choice]
+    return run(client, client.queue(args.queue), args)
+
+
+def _check(args: argparse.Namespace) -> None:
+    """Raise UsageError if the words or the options don't fit the action."""
+    usage, options = _ACTIONS[args.choice]
+    required = sum(word.isalpha() for word in usage.split())
+    given = (args.queue is not None) + len(args.argument)
+    if given < required or (given > required and "…" not in usage):
+        raise UsageError(f"Write it like this: ddb queue {args.choice} {usage}".rstrip())
+    for option in _OPTIONS:
+        if option.name not in options and getattr(args, option.name) is not option.default:
+            raise UsageError(f"`ddb queue {args.choice}` has no option {option.flags[-1]}. See `ddb queue --help`.")
+
+
+# ------------------------------------------------------------------ showing
+
+
+def _list(client: Client, args: argparse.Namespace) -> int:
+    summaries = queue_summary.summaries(client, recipes.prefixes(client, Queue.kind))
+    if args.json:
+        say_json({"ok": True, "queues": [one.as_json() for one in summaries]})
+    else:
+        _show_summaries(summaries, args.output)
+    return OK
+
+
+def _show(client: Client, queue: Queue, args: argparse.Namespace) -> int:
+    summary = _summary(client, queue)
+    items = queue_summary.first_items(client, queue.prefix, args.limit or SHOWN_ITEMS)
+    more = max(summary.counts.values()) > (args.limit or SHOWN_ITEMS)
+    if args.json:
+        say_json({"ok": True, **summary.as_json(), "items": items, "more": more})
+        return OK
+    _show_items(items, args.output)
+    if more:
+        complain(f"These are {len(items):,} of {sum(summary.counts.values()):,} items. To see more, raise --limit.")
+    return OK
+
+
+def _summary(client: Client, queue: Queue) -> Summary:
+    if not client.scan(queue.prefix, limit=1, keys_only=True).items:
+        raise NotFound(f"There is no queue {queue.name!r}. `ddb queue` lists the queues.")
+    return queue_summary.summaries(client, {queue.name: queue.prefix})[0]
+
+
+def _show_summaries(summaries: Sequence[Summary], form: str | None) -> None:
+    rows = [
+        {"queue": one.name, **one.counts, **({"oldest": str(one.oldest)} if one.oldest else {})} for one in summaries
+    ]
+    Sheet(form or "table", ("queue", *STATES, "oldest"), "queue").show(rows)
+
+
+def _show_items(items: Sequence[dict[str, Any]], form: str | None) -> None:
+    rows = []
+    for item in items:
+        row = {name: cell for name, cell in item.items() if cell is not None or name == "value"}
+        row["age"] = str(recipes.Age(item["age_s"], item["age_is_exact"]))
+        if "due_s" in row:
+            row["due"] = f"in {recipes.Age(item['due_s'], True)}"
+        if form is None:
+            text = one_line(item["value"])
+            row["value"] = text if len(text) <= CELL_MAX else f"{text[: CELL_MAX - 1]}…"
+        rows.append(row)
+    Sheet(form or "table", _COLUMNS, "value").show(rows)
+
+
+# ----------------------------------------------------------------- changing
+
+
+def _put(client: Client, queue: Queue, args: argparse.Namespace) -> int:
+    value = from_wire(console.value(args.argument[0], args.type or "text"))
+    number = queue.put(value, priority=PRIORITY if args.priority is None else args.priority, delay_s=args.delay)
+    return show_row(args, {"ok": True, "number": number}, f"item {number}", "number", number=number)
+
+
+def _retry(client: Client, queue: Queue, args: argparse.Namespace) -> int:
+    if args.all == bool(args.argument):
+        raise UsageError("Give either the numbers of failed items, or --all.")
+    if args.all:
+        _summary(client, queue)
+        return _done(args, "retried", sum(map(queue.retry, queue_summary.failed_numbers(client, queue.prefix))))
+    numbers = _numbers(args)
+    missing = [str(number) for number in numbers if not queue.retry(number)]
+    if missing:
+        others = " The others wait again." if len(missing) < len(numbers) else ""
+        raise NotFound(f"The queue {queue.name!r} has no failed item {', '.join(missing)}.{others}")
+    return _done(args, "retried", len(numbers))
+
+
+def _drop(client: Client, queue: Queue, args: argparse.Namespace) -> int:
+    numbers = _numbers(args)
+    items = queue_summary.numbered_items(client, queue.prefix, numbers)
+    if missing := set(numbers) - {item["number"] for item in items}:
+        raise NotFound(f"The queue {queue.name!r} has no item {min(missing)}, so nothing was dropped.")
+    if not (args.json or (args.yes and args.output)):
+        _show_items(items, None)
+    if not confirm(args, f"Drop {plural(len(numbers), 'item')}?"):
+        return _declined()
+    return _done(args, "dropped", sum(map(queue.drop, numbers)))
+
+
+def _clear(client: Client, queue: Queue, args: argparse.Namespace) -> int:
+    upto = queue_summary.last_number(client, queue.prefix)
+    summary = _summary(client, queue)
+    count = sum(summary.counts.values()) - summary.counts["running"]
+    if not (args.json or (args.yes and args.output)):
+        _show_summaries([summary], None)
+    if count and not confirm(args, f"Drop {plural(count, 'item')}? Running ones stay."):
+        return _declined()
+    return _done(args, "dropped", queue._clear(upto) if count else 0)
+
+
+def _work(client: Client, queue: Queue, args: argparse.Namespace) -> int:
+    if not IS_UNIX:
+        raise DdbError(f"`ddb queue work` {NEEDS_UNIX}.")
+    if any("\0" in text for text in (queue.name, *args.argument)):
+        raise UsageError("Neither the name nor COMMAND can contain a NUL character.")
+    from ddb.tools.cli import queue_worker  # imported here because it needs Unix
+
+    return queue_worker.work(client, args)
+
+
+def _numbers(args: argparse.Namespace) -> list[int]:
+    return sorted(set(map(_NUMBER.convert, args.argument)))
+
+
+def _done(args: argparse.Namespace, verb: str, count: int) -> int:
+    return show_row(args, {"ok": True, verb: count}, f"{plural(count, 'item')} {verb}", verb, **{verb: count})
+
+
+def _declined() -> int:
+    complain("Nothing was changed.")
+    return ERROR
