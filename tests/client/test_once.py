@@ -11,7 +11,7 @@ import pytest
 
 import ddb
 from ddb import aio
-from ddb.client.aio.once import read_time
+from ddb.client.aio.once import Once, read_time
 from ddb.client.recipe_keys import ASKED, RECORD, is_held, prefix_of
 from ddb.errors import BadRequest, Compacted, LockLost
 from ddb.security.credentials import Credentials, hash_token
@@ -79,6 +79,7 @@ def test_bad_arguments_are_refused_before_anything_is_written(do, client: ddb.Cl
         "name": ["", None],
         "job": [None, lambda: (yield)],
         "ttl_s": [0, "1"],
+        "overdue_s": [0, "1h", float("nan")],
     }
     for name, values in wrong.items():
         for value in values:
@@ -303,3 +304,61 @@ async def test_a_start_is_not_recorded_without_the_lock(sim) -> None:
     with pytest.raises(LockLost, match="before the job began"):
         await task
     assert await results(sim.connect()) == []
+
+
+# Forced runs, and calls that are turned away
+
+
+async def force(sim: Any, job: Any = nothing, every_s: float = 20) -> bool:
+    async with sim.connect() as db:
+        return await Once(db, JOB, every_s, False, 10, None, force=True).run(job)
+
+
+@simulated()
+async def test_a_forced_run_leaves_the_schedule_alone_even_if_it_is_the_first_or_is_due(sim) -> None:
+    assert await force(sim) and await call(sim, every_s=20)
+    assert await force(sim, every_s=0.001) and not await call(sim, every_s=20)
+    await asyncio.sleep(18)
+    assert await force(sim) and await call(sim, every_s=20)
+
+
+@simulated()
+async def test_forced_and_scheduled_runs_wait_for_each_other(sim) -> None:
+    steps = []
+
+    async def job() -> None:
+        steps.append("start")
+        await asyncio.sleep(12)
+        steps.append("end")
+
+    first = asyncio.create_task(call(sim, job, 20))
+    await asyncio.sleep(5)
+    forced = asyncio.create_task(force(sim, job))
+    await asyncio.sleep(15)
+    assert await call(sim, job, 20) and await first and await forced
+    assert steps == ["start", "end"] * 3
+
+
+@simulated()
+async def test_callers_do_not_pile_up_behind_a_forced_run_and_do_not_retry_it(sim) -> None:
+    assert await call(sim, every_s=20)
+    for wait_s in (3, 25):
+        forced = asyncio.create_task(force(sim, for_ever))
+        await asyncio.sleep(wait_s)
+        assert not await call(sim, every_s=20, retry=True)
+        forced.cancel()
+        await asyncio.wait([forced])
+
+
+@simulated()
+async def test_a_call_that_is_turned_away_is_recorded_unless_it_is_for_the_same_run(sim) -> None:
+    async with sim.connect() as db:
+        running = asyncio.create_task(call(sim, for_ever, 80))
+        for wait_s, expected_s in ((3, 0), (37, 40), (3, 40), (37, 80)):  # the last one is due, but would overlap
+            await asyncio.sleep(wait_s)
+            assert not await db.once(JOB, nothing, every_s=80)
+            record = await db.get(KEY, {})
+            since_s = record.get("turned_away_at", record["created_at"]) - record["created_at"]
+            assert since_s == pytest.approx(expected_s, abs=2)
+        running.cancel()
+        await asyncio.wait([running])

@@ -4,12 +4,17 @@ from __future__ import annotations
 
 import itertools
 import random
+import re
 from collections.abc import Iterable
+from datetime import UTC, datetime
+from pathlib import Path
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from ddb.client import periods
 from ddb.errors import BadRequest
+from ddb.tools.cli.arguments import duration
 
 HOUR_S, DAY_S = 3600.0, 86400.0
 TODAY_AT = 1_800_000_000.0
@@ -108,3 +113,58 @@ def test_only_a_success_puts_off_being_overdue_and_the_record_stays_short() -> N
 def test_a_foreign_value_is_no_record(value: object) -> None:
     with pytest.raises(BadRequest, match="Delete it"):
         periods.record_of("key", value)
+
+
+# The guide's table of cron lines, played through calendars with daylight saving
+
+GUIDE = (Path(__file__).parents[2] / "docs" / "jobs.md").read_text(encoding="utf-8")
+TABLE = re.findall(r"^\| `(.+?)` \|.+?\| `(.+?)` \| `?(.*?)`? ?\|$", GUIDE, re.MULTILINE)
+FIRST_AT = int(datetime(2027, 1, 1, tzinfo=UTC).timestamp())
+
+
+def numbers(field: str) -> list[int]:
+    if field.startswith("*"):
+        return list(range(0, 60, int(field[2:] or 1)))
+    spans = [part.split("-") for part in field.split(",")]
+    return [number for span in spans for number in range(int(span[0]), int(span[-1]) + 1)]
+
+
+def calls(line: str, zone: str) -> list[int]:
+    """When cron starts `line`, in three years or until there are 10,000 starts."""
+    minutes, hours, days, _, weekdays = map(numbers, line.split())
+    found = []
+    for at in range(FIRST_AT, FIRST_AT + 1096 * 86400, 3600):
+        local = datetime.fromtimestamp(at, ZoneInfo(zone))
+        if local.hour in hours and local.day in days and local.isoweekday() % 7 in weekdays:
+            found += [at + 60 * minute for minute in minutes]
+    return found[:10_000]
+
+
+def faults(line: str, every: str, overdue: str, zone: str) -> set[str]:
+    job, found, every_s = Job(), set(), duration(every)
+    overdue_s = duration(overdue) if overdue else None
+    for at in calls(line, zone):
+        if job.record and at >= periods.overdue_at(periods.with_overdue(job.record, overdue_s)):
+            found.add("overdue")
+        if (count := len(job.runs([at, at + 20], every_s))) != 1:
+            found.add("doubled" if count else "lost")
+    return found
+
+
+@pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York"])
+def test_each_line_of_the_guide_runs_once_each_time_and_is_never_overdue(zone: str) -> None:
+    assert len(TABLE) == GUIDE.count("\n| `") > 0
+    assert {row: found for row in TABLE if (found := faults(*row, zone))} == {}
+
+
+@pytest.mark.parametrize(
+    ("line", "every", "fault"),
+    [
+        ("0 9,17 * * *", "12h", "lost"),
+        ("0 3 1 * *", "31d", "lost"),
+        ("0 */2 * * *", "2h", "lost"),
+        ("0 3 * * 1-5", "1d", "overdue"),
+    ],
+)
+def test_the_usual_gap_is_not_enough_for_an_uneven_schedule(line: str, every: str, fault: str) -> None:
+    assert fault in faults(line, every, "", "Europe/Berlin")

@@ -6,6 +6,9 @@ import contextlib
 import csv
 import dataclasses
 import json
+import os
+import pty
+import shlex
 import signal
 import subprocess
 import sys
@@ -18,8 +21,10 @@ import ddb
 from ddb.client.generated.client import Client
 from ddb.client.recipe_keys import ASKED, RECORD, is_held, prefix_of
 from ddb.security.credentials import Credentials, hash_token
+from ddb.tools.admin.job_summary import findings
 from ddb.tools.cli.arguments import duration
 from ddb.tools.cli.main import main
+from tests.support import releases
 from tests.support.harness import hold_port, wait
 from tests.support.processes import environment, gone
 from tests.support.timeouts import HANG_S
@@ -145,10 +150,12 @@ def test_a_monitor_needs_only_the_right_to_read(cluster, capsys: pytest.CaptureF
     node, admin = secured.nodes[0], Credentials.load(secured.directory / "registry" / "admin.ddb")
     with ddb.connect(node.address, credentials=admin, timeout_s=HANG_S) as db:
         db.once(JOB, int, every_s=3600)
+        db.once("hidden", int, every_s=3600)
     assert node.ask(HANG_S, op="user_add", name="monitor", hash=hash_token("monitor"), allow={PREFIX: "r"})["ok"]
     dataclasses.replace(admin, token="monitor").save(tmp_path / "monitor.ddb")
     words = ["once", JOB, "--server", node.address, "--credentials", str(tmp_path / "monitor.ddb")]
     assert main([*words, "-o", "raw"]) == 0 and capsys.readouterr().out == "ok\n"
+    assert main(["once", *words[2:], "-o", "raw"]) == 0 and capsys.readouterr().out == f"{JOB}\n"
     assert main([*words, "--every", "1h", "--", "true"]) == 1 and "may not write" in capsys.readouterr().err
 
 
@@ -158,6 +165,8 @@ def test_a_monitor_needs_only_the_right_to_read(cluster, capsys: pytest.CaptureF
         ("--every 1h", "COMMAND is missing"),
         ("--every 1h --", "COMMAND is missing"),
         ("--retry", "COMMAND is missing"),
+        ("--force", "COMMAND is missing"),
+        ("--overdue 1h", "COMMAND is missing"),
         ("-- true", "--every is missing"),
         *((f"--every={text} -- true", "is not a time") for text in ("0", "-1h", "1M", "h", "nan", "", "9999w")),
     ],
@@ -175,3 +184,59 @@ def test_an_unreachable_cluster_is_an_error(once, client: Client, tmp_path: Path
     nowhere = f"127.0.0.1:{hold_port(client, '127.0.0.1')}"
     code, _, said = once("--server", nowhere, "--every", "1h", "--", "touch", str(tmp_path / "ran"))
     assert code == 5 and nowhere in said and not (tmp_path / "ran").exists()
+
+
+def move_back(client: Client, by_s: float) -> None:
+    """Make the job's record look `by_s` older."""
+    record = client.get(KEY).value
+    for part in (record, *record["runs"]):
+        part.update({name: at - by_s for name, at in part.items() if name.endswith("_at") and at})
+    client.put(KEY, record)
+
+
+def test_a_person_learns_why_a_failed_job_does_not_run_and_forces_it(start: Start, once, client: Client) -> None:
+    assert end_of(start("exit 7")) == (7, "")
+    move_back(client, 1200)
+    assert once()[2] == ""
+    ours, theirs = pty.openpty()
+    with open(ours, "rb") as screen, open(theirs, "w", encoding="utf-8") as terminal:
+        with contextlib.redirect_stderr(terminal):
+            assert once("--every", "1h", "--", "false") == (0, "", "")
+        os.write(theirs, b"\n")
+        said = screen.readline().decode()
+    assert "not due before" in said and "failed" in said and "--force" in said
+    assert "last turned away at" in once()[2] and json.loads(once("--json")[1])["turned_away_at"]
+    assert end_of(start("echo forced", "--force")) == (0, "forced\n")
+    move_back(client, 2400)
+    assert end_of(start("echo scheduled")) == (0, "scheduled\n")
+
+
+def test_the_list_and_the_findings_follow_the_overdue_limit(start: Start, client: Client, capsys) -> None:
+    def listed() -> tuple[int, list[tuple[str, ...]]]:
+        code = main(["once", "--server", client.servers[0], "-o", "csv"])
+        rows = csv.DictReader(capsys.readouterr().out.splitlines())
+        return code, [(row["name"], row["every"], row["result"], row["overdue"]) for row in rows]
+
+    assert listed() == (0, [])
+    assert end_of(start("true", "--overdue", "3h")) == (0, "")
+    move_back(client, 7200)
+    assert listed() == (0, [(JOB, "1h", "ok", "no")]) and findings(client) == []
+    move_back(client, 7200)
+    client.put(prefix_of("once", "damaged") + RECORD, 1)
+    assert listed() == (4, [(JOB, "1h", "ok", "yes")])
+    (_, overdue), (_, damaged) = findings(client)
+    assert shlex.split(overdue.split("`")[3]) == ["ddb", "once", JOB, "--every", "1h", "--force", "--", "COMMAND"]
+    assert "does not hold the record" in damaged
+    assert end_of(start("true", "--force")) == (0, "")
+    assert listed()[0] == 0 and client.get(KEY).value["overdue_s"] == 10800
+    client.once(JOB, int, every_s=3600)
+    move_back(client, 7200)
+    assert listed()[0] == 4
+
+
+def test_a_client_of_5_2_0_shares_the_job_and_keeps_its_limit(start: Start, client: Client, tmp_path: Path) -> None:
+    assert end_of(start("true", "--force", "--overdue", "3h")) == (0, "")
+    words = ["once", JOB, "--server", client.servers[0], "--every", "1h", "--", "echo", "ran"]
+    assert releases.ddb("5.2.0", *words, cwd=tmp_path).strip() == "ran"
+    assert client.get(KEY).value["overdue_s"] == 10800
+    assert not client.once(JOB, int, every_s=3600)
