@@ -194,14 +194,20 @@ def show_table(heading: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
 def one_line(value: Any) -> str:
     """Format a value on one line. A string is shown as it is, and any other value as JSON. A string is quoted as JSON,
     too, if it has an unprintable character or could be mistaken for JSON, like "42"."""
-    if isinstance(value, str) and value.isprintable():
-        if not _LIKE_JSON.match(value):
-            return value
-        try:
-            wire.decode_value(value.encode())
-        except DdbError:
-            return value
+    if isinstance(value, str) and value.isprintable() and not reads_as_json(value):
+        return value
     return printable_json(value)
+
+
+def reads_as_json(value: Any) -> bool:
+    """Whether `value` is text that is also valid JSON, like "42" or "false"."""
+    if not isinstance(value, str) or not _LIKE_JSON.match(value):
+        return False
+    try:
+        wire.decode_value(value.encode())
+    except DdbError:
+        return False
+    return True
 
 
 def one_key(key: str) -> str:

@@ -10,7 +10,7 @@ from typing import Any, Final
 from ddb.client.bare import Sender
 from ddb.client.requests import given
 from ddb.client.values import from_wire
-from ddb.errors import BadRequest, TooLarge
+from ddb.errors import BadRequest, DdbError, TooLarge
 from ddb.tools.cli import calls, console
 from ddb.tools.cli.arguments import (
     END,
@@ -26,12 +26,13 @@ from ddb.tools.cli.arguments import (
     utf8,
 )
 from ddb.tools.cli.console import CONDITION_NOT_MET, NOT_FOUND, OK, UsageError, complain, one_line, say, say_json
-from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row
+from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row, time_left
 from ddb.tools.cli.progress import Progress
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
 
 PAGE_ITEMS: Final = 1000  # the most keys that one scan request asks for
+WARNING_TIMEOUT_S: Final = 2.0  # how long a put that has succeeded may wait to learn what it replaced
 _KEYS: Final = "a key; - reads keys from standard input and @FILE from a file, one per line, as scan prints them"
 _ITEM: Final = ("key", "value", "rev", "created", "version")
 _TYPE: Final = (
@@ -70,7 +71,11 @@ _READING: Final = (
     exit_codes="4 if a condition does not hold",
 )
 def put(client: Sender, args: argparse.Namespace) -> int:
-    """Set a key to a value."""
+    """Set a key to a value.
+
+    The value is text unless you give --type. ddb warns if text that reads as JSON, such as false or 5, replaces a value
+    of another type.
+    """
     _expect_one_input(args.key, args.value, args.if_value)
     key = console.key(args.key)
     request = {"op": "put", "key": key, "value": console.value(args.value, args.type)}
@@ -91,7 +96,25 @@ def put(client: Sender, args: argparse.Namespace) -> int:
         return CONDITION_NOT_MET
     reply = {"ok": True, "applied": True, **reply}  # --json always has `applied`, but a node sends it only after `if`
     rev = reply["rev"]
+    if args.type == "text" and reply.get("version") != 1 and console.reads_as_json(request["value"]):
+        _warn_of_new_type(client, key, rev)
     return show_row(args, reply, f"revision {rev}", "rev", key=key, rev=rev, version=reply.get("version"))
+
+
+def _warn_of_new_type(client: Sender, key: str, rev: int) -> None:
+    """Warn if the text that was put at `rev` has replaced a value that was not text."""
+    try:
+        before = client.call({"op": "get", "key": key, "rev": rev - 1}, timeout_s=WARNING_TIMEOUT_S)
+    except DdbError:
+        return  # the put has succeeded, even if the old value can't be read
+    old = from_wire(before.get("value", ""))
+    if not isinstance(old, str):
+        kinds = {bool: "a boolean", type(None): "null", list: "a list", dict: "an object", bytes: "bytes"}
+        option = "-t bytes" if isinstance(old, bytes) else "-t json"
+        complain(
+            f"{key!r} held {kinds.get(type(old), 'a number')}, and now holds text. "
+            f"If you did not mean text, put it again with {option}."
+        )
 
 
 def _expect_one_input(*arguments: str | None) -> None:
@@ -145,7 +168,7 @@ def get(client: Sender, args: argparse.Namespace) -> int:
     keys = console.keys(args.key)
     past = {} if args.rev is None else {"rev": args.rev}
     sheet = sheet_for(args, _ITEM, "value")
-    code, rows = OK, []
+    code, items = OK, []
     for key in keys:
         reply = client.call({"op": "get", "key": key, **_reading(args), **past})
         code = code if reply["found"] else NOT_FOUND
@@ -164,9 +187,20 @@ def get(client: Sender, args: argparse.Namespace) -> int:
             if "ttl" in reply and sys.stdout.isatty():
                 complain(f"The key expires in {reply['ttl']:,.1f} s.")
         else:
-            rows.append([console.one_key(key), one_line(reply["value"])])
-    console.show_rows(rows)
+            items.append({**reply, "key": key})
+    _show_items(items)
     return code
+
+
+def _show_items(items: list[dict[str, Any]]) -> None:
+    """Print each key, and its value if that was read. A person at a terminal also sees when the key expires."""
+    has_times = sys.stdout.isatty() and any("ttl" in item for item in items)
+    rows = []
+    for item in items:
+        value = [one_line(item["value"])] if "value" in item else []
+        note = [time_left(item)] if has_times else []
+        rows.append([console.one_key(item["key"]), *value, *note])
+    console.show_rows(rows)
 
 
 def _say_value(value: Any) -> None:
@@ -277,10 +311,8 @@ def scan(client: Sender, args: argparse.Namespace) -> int:
     for page in _pages(client, args):
         if sheet:
             sheet.show(page["items"])
-            continue
-        keys = [console.one_key(item["key"]) for item in page["items"]]
-        values = ([] if args.keys_only else [one_line(item["value"])] for item in page["items"])
-        console.show_rows([[key, *value] for key, value in zip(keys, values, strict=True)])
+        else:
+            _show_items(page["items"])
     if not page["items"] and (args.prefix or "").endswith("*"):
         complain(f"No key begins with {args.prefix!r}. A prefix is not a pattern, so leave out the *.")
     return OK

@@ -2,6 +2,7 @@
 
 Invariants:
 - A table shows printable strings as they are, and all other values as JSON. CSV shows every string as it is.
+- At a terminal, a table quotes a stored value that is text but reads as JSON, and says when a key expires.
 - The raw format has only the value: a string as UTF-8, bytes unchanged, and anything else as JSON.
 - Only one page of rows is in memory. So a table's column is as wide as its widest cell so far, and may widen later.
 """
@@ -10,16 +11,18 @@ from __future__ import annotations
 
 import argparse
 import csv
+import math
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
 from ddb import wire
 from ddb.client.values import from_wire
-from ddb.tools.cli.console import OK, printable_json, say, show, write
+from ddb.tools.cli.console import OK, one_line, printable_json, say, show, write
 from ddb.util.terminal import CELL_COLUMNS_MAX, dimmed, wants_colour, width_of
 
 ALL_FORMATS: Final = ("table", "json", "csv", "raw")
+_STORED: Final = ("value", "old", "new")  # the columns that hold the value of a key
 
 Row = Mapping[str, Any]
 """One row of output, by column name. A missing column means an empty cell, while None means the JSON value null."""
@@ -27,9 +30,11 @@ Row = Mapping[str, Any]
 
 class Sheet:
     """Prints rows page by page, under one heading. `form` is "table", "csv" or "raw". The raw format prints only one
-    column, which the argument `raw` names."""
+    column, which the argument `raw` names. The columns in `stored` hold users' values, whose type matters."""
 
-    def __init__(self, form: str, columns: Sequence[str], raw: str) -> None:
+    def __init__(self, form: str, columns: Sequence[str], raw: str, stored: Sequence[str] = ()) -> None:
+        self._is_for_person = sys.stdout.isatty()
+        self._stored = stored
         self._form = form
         self._columns = columns
         self._raw = raw
@@ -47,7 +52,7 @@ class Sheet:
         self._has_heading = True
 
     def _show_table(self, rows: Sequence[Row]) -> None:
-        lines = [{name: _cell(row[name]) if name in row else "-" for name in self._columns} for row in rows]
+        lines = [{name: self._cell(name, row[name]) if name in row else "-" for name in self._columns} for row in rows]
         for line in lines:
             for name, cell in line.items():
                 self._widths[name] = max(self._widths[name], min(width_of(cell), CELL_COLUMNS_MAX))
@@ -55,8 +60,15 @@ class Sheet:
         if not self._has_heading:
             heading = self._aligned({name: name.upper() for name in self._columns}, numeric)
             say(dimmed(heading, wants_colour(sys.stdout)))
-        for line in lines:
-            say(self._aligned(line, numeric))
+        for row, line in zip(rows, lines, strict=True):
+            # This is no column, because the first key that expires may come long after the heading.
+            note = time_left(row) if self._is_for_person and "key" in row and "event" not in row else ""
+            say(f"{self._aligned(line, numeric)}  {note}".rstrip())
+
+    def _cell(self, column: str, value: Any) -> str:
+        if self._is_for_person and column in self._stored:
+            return one_line(value)
+        return value if isinstance(value, str) and value.isprintable() else printable_json(value)
 
     def _aligned(self, line: Mapping[str, str], to_right: set[str]) -> str:
         cells = []
@@ -74,7 +86,19 @@ class Sheet:
 
 def sheet_for(args: argparse.Namespace, columns: Sequence[str], raw: str) -> Sheet | None:
     """Create a Sheet for the format in `--output`. Returns None if the option is missing or asks for JSON."""
-    return None if args.output in (None, "json") else Sheet(args.output, columns, raw)
+    return None if args.output in (None, "json") else Sheet(args.output, columns, raw, _STORED)
+
+
+def time_left(item: Row) -> str:
+    """A note such as "(expires in 4m 59s)", or "" if the key has no `ttl`."""
+    if "ttl" not in item:
+        return ""
+    rest, parts = math.ceil(item["ttl"]), []
+    for unit, unit_s in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
+        count, rest = divmod(rest, unit_s)
+        if count:
+            parts.append(f"{count}{unit}")
+    return f"(expires in {' '.join(parts[:2])})"
 
 
 def show_row(args: argparse.Namespace, reply: dict[str, Any], plain: object, raw: str, **row: Any) -> int:
@@ -95,7 +119,3 @@ def raw_bytes(value: Any) -> bytes:
 
 def _text(value: Any) -> str:
     return value if isinstance(value, str) else wire.encode(value).decode()
-
-
-def _cell(value: Any) -> str:
-    return value if isinstance(value, str) and value.isprintable() else printable_json(value)
