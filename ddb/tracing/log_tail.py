@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from typing import Any, Final
 
 from ddb.protocol.messages import Batch
 from ddb.replica.replica import Replica
 
 ENTRIES: Final = 8
+# The end of a batch whose only entry is an `expire` without keys. The decoded commands are gone once they are applied.
+_ONLY_CLOCK: Final = re.compile(rb'\[\["expire",\d+,\[\]\]\]\}$')
 
 
 def kind_of(batch: Batch) -> str:
-    """Whether `batch` holds clients' writes, a configuration, or the empty entry with which a leader begins."""
+    """Whether `batch` holds clients' writes, a configuration, only the expiry clock, or a new leader's empty entry."""
     if batch.config is not None:
         return "config"
+    if _ONLY_CLOCK.search(batch.data[-64:]):
+        return "clock"
     # Raft appends the no-op itself and has no wall clock, so only that entry lacks a timestamp.
     return "write" if batch.at_ms else "noop"
 
@@ -25,6 +30,12 @@ class LogTail:
         self._replica = replica
         self._last_entry: tuple[int, int] | None = None
         self._entries: list[tuple[int, int, str]] = []
+
+    def is_clock(self, first: int, last: int) -> bool:
+        """Whether the log has the entries `first` to `last`, and they hold nothing but the expiry clock."""
+        log = self._replica.raft.log
+        kinds = (kind_of(log.batch_at(index)) for index in range(first, last + 1))
+        return log.base_index < first <= last <= log.last_index and all(kind == "clock" for kind in kinds)
 
     def now(self) -> dict[str, Any]:
         """The last entries, and up to which index the log is saved, committed and applied."""

@@ -196,7 +196,8 @@ class Recorder(Observer):
 
     def _shown(self, step: Step) -> dict[str, Any]:
         common = {"event": step.event, "node": self._raft.name, "n": step.n, "at": round(1000 * step.at, 3)}
-        more = {"message": step.message, "peer": self._name(step.peer), "kind": step.kind, "log": step.log}
+        kind = step.kind or ("clock" if self._tail.is_clock(step.first, step.last) else "")
+        more = {"message": step.message, "peer": self._name(step.peer), "kind": kind, "log": step.log}
         return {**common, "first": step.first, "last": step.last, **{name: one for name, one in more.items() if one}}
 
     def _name(self, id: str) -> str:
@@ -361,6 +362,6 @@ class Recorder(Observer):
 
 
 def _kind(batches: Sequence[Batch]) -> str:
-    """The kind that all `batches` share ("write", "config" or "noop"), or "" if they differ."""
+    """The kind that all `batches` share ("write", "config", "clock" or "noop"), or "" if they differ."""
     kinds = set(map(kind_of, batches))
     return kinds.pop() if len(kinds) == 1 else ""

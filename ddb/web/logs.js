@@ -4,7 +4,12 @@ import { $, element } from "./page.js";
 import { isThere } from "./states.js";
 
 const COLUMNS = 8; // a member reports this many entries of its log (ENTRIES in tracing/log_tail.py)
-const KINDS = { write: "a write", noop: "a new leader's no-op", config: "a change of the members" };
+const KINDS = {
+  write: "a write",
+  noop: "a new leader's no-op",
+  config: "a change of the members",
+  clock: "the clock by which keys expire",
+};
 
 let shown = "";
 

@@ -61,6 +61,8 @@ export class Recording {
     if (event.event === "state") this.#takeState(event);
     if (event.trace) this.since = event.at;
     if (typeof event.n !== "number") return;
+    // While any key has a `ttl`, the leader logs its clock every second. Like a heartbeat, that gets no row.
+    if (event.kind === "clock") return;
     const seen = this.#seen.get(event.node) ?? this.#seen.set(event.node, new Set()).get(event.node);
     if (seen.has(event.n)) return;
     seen.add(event.n);

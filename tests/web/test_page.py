@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -69,6 +70,22 @@ def test_a_write_is_followed_from_the_click_until_all_have_applied_it(cluster: C
     for part in (way[:5], way[:3] + way[5:]):  # a majority may have it before this follower
         assert [lines.index(step) for step in part] == sorted(lines.index(step) for step in part)
     assert f"write {rev}" in page.text("#diagram")
+
+
+def test_the_expiry_clock_is_folded_like_heartbeats(cluster: Cluster, page: Page) -> None:
+    db = cluster.client()
+    db.put("expiring", 1, ttl_s=3600)
+    try:
+        rev = write(page, "mine", "stays in sight")
+        wait(lambda: db.call({"op": "count"})["rev"] >= rev + 2)
+        db.put("lookalike", [["expire", 1, []]])
+        last = db.get("lookalike").rev
+        story = page.wait_text("#story tbody", f"appends revision {last} ")
+        assert not re.search(rf"revision {rev + 1}\b", story)
+        assert "of heartbeats" in page.text("#diagram")
+        page.wait("!!document.querySelector('#logs .internal[title*=clock]')")
+    finally:
+        db.delete("expiring")
 
 
 @pytest.mark.slow
