@@ -18,9 +18,10 @@ from typing import Final
 from urllib.parse import unquote
 
 from ddb.client.generated.client import Client, connect
+from ddb.client.recipe_keys import ROOT
 from ddb.errors import DdbError
 from ddb.state.commands import prefix_end
-from ddb.state.queue_keys import QUEUES, escaped
+from ddb.state.queue_keys import escaped
 from ddb.tools.cli.arguments import (
     COMMANDS,
     CREDENTIALS,
@@ -39,6 +40,11 @@ from ddb.tools.cli.console import OK, say
 from ddb.util.ranges import seconds
 
 COMPLETION_S: Final = 0.5
+RECIPES: Final = {  # the arguments of commands that name a recipe, with its kinds
+    ("queue", "QUEUE"): ("queue",),
+    ("once", "NAME"): ("once",),
+    ("locks", "LOCK"): ("lock", "rwlock", "election", "semaphore", "once"),
+}
 CANDIDATES_MAX: Final = 60
 
 SCRIPTS: Final = {
@@ -162,8 +168,9 @@ def offers(client: Client, given: Sequence[str], begun: str, timeout_s: float = 
     with contextlib.suppress(DdbError):
         if asking.value in ("KEY", "PREFIX"):
             return [(key, False) for key in levels(client, begun, timeout_s)]
-        if asking.value == "QUEUE":
-            parts = (level.removeprefix(QUEUES) for level in levels(client, QUEUES + escaped(begun), timeout_s))
+        if kinds := RECIPES.get((name, asking.value)):
+            roots = [f"{ROOT}{kind}/" for kind in kinds]
+            parts = [key[len(root) :] for root in roots for key in levels(client, root + escaped(begun), timeout_s)]
             return [(unquote(part[:-1]), True) for part in parts if part.endswith("/")]
         if asking.value == "NAME":
             names = sorted(member.name for member in client.members(timeout_s=timeout_s))

@@ -5,18 +5,20 @@ from __future__ import annotations
 import argparse
 
 from ddb.client.generated.client import Client
+from ddb.errors import DdbError
 from ddb.tools.admin import cluster_status
 from ddb.tools.cli.arguments import command
 from ddb.tools.cli.cluster import ask_members
 from ddb.tools.cli.console import ERROR, OK, say, say_json
 
 
-@command(examples=("ddb doctor", "ddb doctor --json"), exit_codes="1 if something is wrong")
+@command(examples=("ddb doctor", "ddb doctor --json"), exit_codes="1 if something is wrong with the cluster itself")
 def doctor(client: Client, args: argparse.Namespace) -> int:
     """Check the cluster for problems and suggest fixes.
 
     The checks cover the majority, data, versions, clocks, disks, the last backup, access control, and the connections
-    between all members.
+    between all members. The doctor also names failed items, queues that nobody serves, and overdue jobs. Those don't
+    change the exit code.
     """
     from ddb.tools.admin.doctor import examine  # imported here because only this command needs it
 
@@ -24,16 +26,29 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
     client.call({"op": "members", "forward": False})  # only to raise the usual error if no node answers
     found = examine(views)
     survives = cluster_status.survives(cluster_status.leader_of(views))
+    stuck = _stuck_work(client) if cluster_status.leader_of(views) else []
     if args.json:
         findings = [{"check": check, "message": message} for check, message in found]
-        say_json({"ok": not found, "members": len(views), "survives": survives, "findings": findings})
+        work = [{"check": check, "message": message} for check, message in stuck]
+        say_json({"ok": not found, "members": len(views), "survives": survives, "findings": findings, "work": work})
     else:
-        for check, message in found:
+        for check, message in [*found, *stuck]:
             say(f"{check}: {message}")
         if not found and any(view.is_hidden for view in views):
             say(
                 f"Nothing is wrong with {', '.join(view.name for view in views if view.status)}. Others were not asked."
             )
         elif not found:
-            say(f"Nothing is wrong. All {len(views)} members answer, and the cluster survives the loss of {survives}.")
+            verdict = "The nodes are well" if stuck else "Nothing is wrong"
+            say(f"{verdict}. All {len(views)} members answer, and the cluster survives the loss of {survives}.")
     return ERROR if found else OK
+
+
+def _stuck_work(client: Client) -> list[tuple[str, str]]:
+    """The findings about queues and jobs. A cluster that can't serve these reads still gets its own report."""
+    from ddb.tools.admin import job_summary, queue_summary
+
+    try:
+        return [*queue_summary.findings(client), *job_summary.findings(client)]
+    except DdbError as error:
+        return [("work", f"Queues and jobs were not checked. {error.message}")]

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from ddb.errors import LockLost, NotInTime
-from ddb.tools.cli import holders, main
+from ddb.tools.cli import completion, holders, main
 from tests.support.harness import wait
 
 NAME = 'a/"b"%2F\\🌊'
@@ -34,6 +34,7 @@ def test_the_list_has_each_holder_of_each_kind(client, run):
             ("r", "a"), ("r", "b"), (NAME, "\x1b[2J"), ("s", 1), ("s", 10**30),
         ]  # fmt: skip
         assert all(one["held_is_exact"] for one in listed) and "\x1b" not in run()
+        assert completion.offers(client, ["locks", "free"], "a/", 60) == [(NAME, True)]
         run("free", "s", "--yes", code=2)
         run("free", NAME, code=2)
         run("free", NAME, "--token", "1", "--yes", code=3)

@@ -1,0 +1,19 @@
+"""`ddb doctor` names work that is stuck."""
+
+import json
+
+import pytest
+
+from ddb.tools.cli import main
+
+
+def test_a_failed_item_is_named_but_does_not_change_the_exit_code(client, capsys, monkeypatch):
+    monkeypatch.setattr("ddb.tools.admin.doctor.examine", lambda views: [])  # a lone node always has findings
+    queue = client.queue("a b", attempts_max=1)
+    queue.put(1)
+    with pytest.raises(ArithmeticError), queue.take():
+        raise ArithmeticError
+    assert main.main(["--server", client.servers[0], "doctor"]) == 0
+    assert "`ddb queue show 'a b'`" in capsys.readouterr().out
+    assert main.main(["--server", client.servers[0], "doctor", "--json"]) == 0
+    assert [one["check"] for one in json.loads(capsys.readouterr().out)["work"]] == ["failed_items"]
