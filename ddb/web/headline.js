@@ -69,7 +69,7 @@ export function showWarnings({ members }) {
 /** Show why the page gets no trace: a node has refused it with the message `refusal`, or else no node answers. */
 export function showTrouble(refusal) {
   say($("#warnings"), "");
-  if (refusal) return show({ mood: "warn", headline: "You can only see keys on this page.", facts: refusal });
+  if (refusal) return show({ mood: "warn", headline: "You can only see keys and work here.", facts: refusal });
   if ($("#facts a")) return; // the message is shown already; rebuilding its links would disturb a click
   show({ mood: "bad", headline: "No member answers this page.", facts: "Still trying." });
   if (servers.length > 1) {

@@ -109,7 +109,6 @@ function mark(key) {
 }
 
 function summary({ prefix, rows, total, failure, isLoading, hasMore }) {
-  // The protocol does not tell users their rights, so the page can't list the prefixes that they may read.
   if (failure?.error === "forbidden") return `${failure.message} Or type a prefix that you may read.`;
   if (failure) return failure.message;
   if (isLoading) return "Loading …";

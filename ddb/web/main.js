@@ -15,6 +15,7 @@ import { showStory } from "./story.js";
 import { Tour } from "./tour.js";
 import { hint, valueIn } from "./values.js";
 import { pause } from "./words.js";
+import { showWork } from "./work.js";
 
 const old = saved(); // the saved recording, if this page was opened from a downloaded file
 const loaded = old ? null : parts();
@@ -88,11 +89,12 @@ $("#save").addEventListener("click", () => save(recording, loaded));
 
 function turnTo() {
   const [part] = location.hash.split("/"); // in "#keys/PREFIX", the part after the slash is for keys.js
-  const name = !old && ["#keys", "#health"].includes(part) ? part : "#live";
+  const name = !old && ["#keys", "#work", "#health"].includes(part) ? part : "#live";
   drawn = "";
   document.querySelectorAll("main").forEach((one) => (one.hidden = `#${one.id}` !== name));
   document.querySelectorAll("nav a").forEach((one) => one.setAttribute("aria-current", one.hash === name && "page"));
   if (name === "#keys") find();
+  if (name === "#work") showWork();
   if (name === "#health") showHealth();
 }
 

@@ -7,7 +7,7 @@ import { format, parse, peek } from "./connection.js";
 import { $, say, sleep } from "./page.js";
 import { preview } from "./values.js";
 
-const PEEK_CHARACTERS = 30000; // enough for the longest key, even if all of it is escaped, and for the value's start
+export const PEEK_CHARACTERS = 30000; // enough for the longest key, even if all is escaped, and for the value's start
 const SHORT_CHARACTERS = 1000; // a message that goes on for longer after the value's start has a value to be cut
 const KNOWN_MAX = 10000;
 const READERS_MAX = 3; // a browser opens six connections to a server, and the trace, watch and editor need three
@@ -76,7 +76,7 @@ function remember(into, key, rev, text) {
 }
 
 /** The preview of the value in `json`, which is a watch event or a reply to `get`. Its end may be missing. */
-function previewIn(json) {
+export function previewIn(json) {
   const field = ',"value":'; // this can't be part of the key, in which a quote would be escaped
   const start = json.indexOf(field) + field.length;
   if (json.length - start > SHORT_CHARACTERS) return preview(json.slice(start));

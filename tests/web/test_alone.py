@@ -66,7 +66,7 @@ def keys(page: Page) -> Page:
 def test_a_page_whose_user_may_not_see_the_trace_stays_at_its_node(keys: Page) -> None:
     asked = keys.wait("fake.traced.length > 3 && fake.traced")
     assert len(set(asked)) == 1
-    keys.wait_text("#headline", "You can only see keys on this page.")
+    keys.wait_text("#headline", "You can only see keys and work here.")
 
 
 def test_keyboard_and_screen_reader_are_told_what_concerns_them(browser: Browser, files: str, keys: Page) -> None:

@@ -1,0 +1,262 @@
+// The view of the work on the cluster: tables of locks, queues and jobs, and the buttons that repair them.
+//
+// The view polls, because a watch would bring every change of a busy queue. It reads only while it is visible, and
+// then rests much longer than the reading took, unless the visitor does something.
+
+import { ask } from "./connection.js";
+import { $, element, say } from "./page.js";
+import { FOLDERS, holds, items, jobs, mayWrite, now, prepare, queues } from "./recipes.js";
+import { keyIn, keyText, shortened } from "./values.js";
+import { clock, number } from "./words.js";
+
+const ROWS_MAX = 20;
+const REST_FACTOR = 20;
+const REST_MS_MIN = 1000;
+const CHECK_MS = 250;
+const TEXT_CHARACTERS = 1000;
+const UNITS_S = Object.entries({ d: 86400, h: 3600, min: 60 });
+
+let opened = null; // the `queue` and the `state` whose items are shown
+let dueAt = 0;
+let isReading = false;
+let view = 0; // increases when the visitor does something that outdates a read that is under way
+
+const isSeen = () => !document.hidden && !$("#work").hidden;
+const search = () => keyIn($("#work-find").value).replace(/\p{Cs}/gu, "\ufffd");
+const text = (value) => shortened(typeof value === "string" ? value : JSON.stringify(value), TEXT_CHARACTERS);
+const ago = (atS) => (Number.isFinite(atS) ? `${duration(now() / 1000 - atS)} ago` : "never");
+const age = ({ at, isExact }) => (at < Infinity ? `${isExact ? "" : "over "}${duration((now() - at) / 1000)}` : "?");
+const bad = (words) => element("b", { class: "bad" }, words);
+const button = (label, click) => element("button", { value: label.toLowerCase(), click }, label);
+
+function duration(seconds) {
+  const [unit, unitS] = UNITS_S.find(([, unitS]) => seconds >= 2 * unitS) ?? ["s", 1];
+  return `${Math.floor(Math.max(0, seconds) / unitS)} ${unit}`;
+}
+
+function period(seconds) {
+  const [unit, unitS] = UNITS_S.find(([, unitS]) => seconds % unitS === 0) ?? ["s", 1];
+  return `${seconds / unitS} ${unit}`;
+}
+
+/** One page of the rows that `list(start)` yields. `columns` has, for each heading, a function of a row's details. */
+class Table {
+  #starts = []; // the first key of each page after the first, up to the one that is shown
+  #next;
+  #lines = new Map();
+
+  constructor(section, list, columns) {
+    Object.assign(this, { list, columns: Object.entries(columns), body: element("tbody") });
+    this.back = button("Previous", () => this.#turn(this.#starts.slice(0, -1)));
+    this.on = button("Next", () => this.#next && this.#turn([...this.#starts, this.#next]));
+    this.note = element("p");
+    const headings = this.columns.map(([name]) => element("th", { scope: "col" }, name));
+    const table = element("table", {}, element("thead", {}, element("tr", {}, ...headings)), this.body);
+    section.append(table, element("footer", {}, this.note, this.back, this.on));
+    this.reset();
+  }
+
+  reset() {
+    [this.#starts, this.#next] = [[], undefined];
+    this.#show(new Map(), "Loading …");
+  }
+
+  #turn(starts) {
+    [this.#starts, this.#next] = [starts, undefined];
+    showWork();
+  }
+
+  async refresh(isWanted) {
+    const rows = new Map();
+    let next;
+    for await (const { key, read } of this.list(this.#starts.at(-1) ?? "")) {
+      if (rows.size === ROWS_MAX || !isWanted()) {
+        next = key;
+        break;
+      }
+      rows.set(key, await read());
+    }
+    if (!isWanted()) return;
+    this.#next = next;
+    const page = next || this.#starts.length ? `Page ${this.#starts.length + 1}` : "";
+    this.#show(rows, page || (rows.size ? "" : "None."));
+  }
+
+  /** A cell that stays the same is left alone, so it keeps the focus and a selection. */
+  #show(rows, note) {
+    for (const [key, line] of this.#lines) if (!rows.has(key)) line.remove();
+    const newLine = () => element("tr", {}, ...this.columns.map(([name]) => element("td", { "data-label": name })));
+    this.#lines = new Map([...rows.keys()].map((key) => [key, this.#lines.get(key) ?? newLine()]));
+    let next = this.body.firstChild;
+    for (const [key, line] of this.#lines) {
+      if (line === next) next = line.nextSibling;
+      else this.body.insertBefore(line, next);
+      line.details = rows.get(key);
+      this.columns.forEach(([, content], index) => {
+        const cell = line.cells[index].cloneNode();
+        cell.append(...[content(line.details)].flat().filter(Boolean));
+        if (!cell.isEqualNode(line.cells[index])) line.cells[index].replaceWith(cell);
+      });
+    }
+    say(this.note, note);
+    this.back.hidden = !this.#starts.length;
+    this.on.hidden = !this.#next;
+  }
+}
+
+const itemTable = new Table($("#items"), (start) => (opened ? items(opened.queue, opened.state, start) : []), {
+  Item: (item) => String(item.number),
+  Value: (item) => item.value,
+  State: ({ state, since, dueS }) => (dueS ? `due in ${duration(dueS)}` : `${state} for ${age(since)}`),
+  Attempts: (item) => text(item.attempts),
+  Worker: (item) => text(item.worker ?? ""),
+  Error: (item) => text(item.error ?? ""),
+  "": ({ queue, state }) =>
+    mayWrite(queue.prefix) && [state === "failed" && action("Retry", retry), action("Drop", drop)],
+});
+const lists = [
+  new Table($("#locks"), (start) => holds(search(), start), {
+    Name: (hold) => keyText(hold.name),
+    Kind: (hold) => hold.kind,
+    Holder: (hold) => hold.holder,
+    Token: (hold) => String(hold.item.created),
+    "Held for": (hold) => age(hold.since),
+    Waiters: ({ waiters, next }) => (waiters ? `${number(waiters)} (next: ${next})` : "0"),
+    "": (hold) => mayWrite(hold.prefix) && action("Free", free),
+  }),
+  new Table($("#queues"), (start) => queues(search(), start), {
+    Name: (queue) => keyText(queue.name),
+    ...Object.fromEntries(Object.keys(FOLDERS).map(countColumn)),
+    Oldest: ({ oldest }) => oldest && age(oldest),
+  }),
+  new Table($("#jobs"), (start) => jobs(search(), start), {
+    Name: (job) => keyText(job.name),
+    Every: ({ record }) => record && period(record.every_s),
+    "Last run": ({ run }) => run && `${ago(run.started_at)} on ${text(run.host ?? "?")}`,
+    Result: result,
+    Succeeded: ({ record, isOverdue }) => record && [ago(record.succeeded_at), isOverdue && bad(" (overdue)")],
+    "Turned away": ({ record }) => record?.turned_away_at && ago(record.turned_away_at),
+    "": (job) => job.item && mayWrite(job.prefix) && action("Free", free),
+  }),
+];
+
+function countColumn(state) {
+  const content = (queue) => {
+    const attributes = { value: state, title: `Show the ${state} items`, click: () => open(queue, state) };
+    return queue.counts[state] ? element("button", attributes, number(queue.counts[state])) : "0";
+  };
+  return [state[0].toUpperCase() + state.slice(1), content];
+}
+
+function result({ run, found }) {
+  if (!run) return found ? bad("The record is damaged.") : "not run yet";
+  if (["ok", "running"].includes(run.result)) return run.result;
+  return [bad(text(run.result ?? "?")), run.error && `: ${text(run.error)}`];
+}
+
+/** Read the lists now. */
+export function showWork() {
+  view += 1;
+  dueAt = 0;
+  refresh();
+}
+
+async function refresh() {
+  const mine = view;
+  let startedAt = performance.now();
+  if (isReading || !isSeen() || startedAt < dueAt) return;
+  const isWanted = () => view === mine && isSeen();
+  isReading = true;
+  try {
+    await prepare();
+    startedAt = performance.now(); // the first request may have waited for the visitor to sign in
+    for (const table of [itemTable, ...lists]) if (isWanted()) await table.refresh(isWanted);
+    if (isWanted()) say($("#work-read"), `As of ${clock(Date.now())}`);
+  } catch (failure) {
+    $("#work-read").replaceChildren(bad(`Not up to date. ${failure.error ? failure.message : "A read has failed."}`));
+  }
+  isReading = false;
+  const endedAt = performance.now();
+  if (isWanted()) dueAt = endedAt + REST_MS_MIN + REST_FACTOR * (endedAt - startedAt);
+}
+
+setInterval(refresh, CHECK_MS);
+
+// --- what the visitor does
+
+function open(queue, state) {
+  opened = { queue, state };
+  itemTable.reset();
+  say($("#items h2"), `The ${state} items of ${keyText(queue.name)}`);
+  $("#items").hidden = false;
+  $("#items h2").focus();
+  showWork();
+}
+
+/** A button that calls `act` with the details that its line shows, and reports the sentence that `act` returns. */
+function action(label, act) {
+  return button(label, async ({ target, detail: clicks }) => {
+    if (clicks > 1) return; // by the second click, another line may have moved under the pointer
+    const line = target.closest("tr");
+    say($("#work-told"), await act(line.details, line).catch((failure) => failure.message));
+    showWork();
+  });
+}
+
+async function write(request) {
+  const reply = await ask(request);
+  if (!reply.ok) throw reply;
+  return reply;
+}
+
+/** Show a copy of the table's `line`, and throw unless the visitor agrees. */
+async function confirmed(verb, what, consequence, line) {
+  const dialog = $("#destroy");
+  const cells = [...line.cells].filter((cell) => cell.dataset.label && cell.textContent);
+  const facts = cells.flatMap((cell) => [element("dt", {}, cell.dataset.label), element("dd", {}, cell.textContent)]);
+  $("#destroy dl").replaceChildren(...facts);
+  say($("#destroy h2"), `${verb} ${what}?`);
+  say($("#destroy p"), consequence);
+  say($("#destroy .main"), verb);
+  dialog.returnValue = "";
+  dialog.showModal();
+  await new Promise((done) => dialog.addEventListener("close", done, { once: true }));
+  if (dialog.returnValue !== "yes") throw new Error("Nothing was changed.");
+}
+
+async function retry({ queue, number }) {
+  const { found } = await write({ op: "queue_retry", queue: queue.name, number });
+  return `Item ${number} ${found ? "waits again" : "is no longer among the failed ones"}.`;
+}
+
+async function drop({ queue, number }, line) {
+  const consequence = "The item is removed, even if a worker has it.";
+  await confirmed("Drop", `this item of ${keyText(queue.name)}`, consequence, line);
+  const { found } = await write({ op: "queue_drop", queue: queue.name, number });
+  return `Item ${number} ${found ? "was dropped" : "was gone already"}.`;
+}
+
+async function free({ name, item: { key, rev } }, line) {
+  const consequence = "The next waiter takes over at once. The holder may work on until it next renews its lease.";
+  await confirmed("Free", keyText(name), consequence, line);
+  const listed = await ask({ op: "lease_list", key }, true);
+  if (!listed.ok && listed.error !== "forbidden") throw listed;
+  const { applied } = await write({ op: "delete", key, if: { rev } });
+  if (!applied) return "That hold has ended or changed meanwhile, so nothing was freed.";
+  // Clients up to 5.2.0 notice only the end of their lease. A lease that has ended meanwhile gives `bad_request`.
+  const lease = listed.leases?.[0]?.lease;
+  const reply = lease ? await ask({ op: "lease_revoke", lease }) : listed;
+  const freed = `Freed ${keyText(name)}.`;
+  if (reply.ok || reply.error === "bad_request") return freed;
+  return `${freed} Its lease could not be revoked, so a holder with ddb 5.2.0 or older does not learn of this.`;
+}
+
+$("#work-refresh").addEventListener("click", showWork);
+$("#work-find").addEventListener("input", () => {
+  lists.forEach((table) => table.reset());
+  showWork();
+});
+$("#items-close").addEventListener("click", () => {
+  opened = null;
+  $("#items").hidden = true;
+});

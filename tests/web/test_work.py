@@ -1,0 +1,217 @@
+"""The view *Work* of the live page, and the page's layout."""
+
+from __future__ import annotations
+
+import time
+from hashlib import sha256
+
+import pytest
+
+from ddb.client.recipe_keys import prefix_of
+from tests.support.browser import needs_chromium
+from tests.support.harness import Cluster, wait
+
+pytestmark = needs_chromium
+
+HOSTILE = '<img src=x onerror=alert(1)>"\\%2F/🦉'
+RECORDING = """
+const load = fetch;
+if (top === window) window.sent = [];
+window.fetch = (address, options) => {
+  if (options?.body) top.sent.push({ ...JSON.parse(options.body), at: top.performance.now() });
+  return load(address, options);
+};
+"""
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("work"), 1) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def db(cluster):
+    db = cluster.client()
+    db.call({"op": "delete_range", "prefix": "ddb/"})
+    return db
+
+
+@pytest.fixture
+def page(browser, cluster, db):
+    page = browser.open(f"http://{cluster.nodes[0].address}/#work", first=RECORDING)
+    page.wait_text("#work-read", "As of")
+    yield page
+    assert not page.run("document.images.length")
+    assert not page.complaints
+    page.close()
+
+
+def shows(page, section, label, texts):
+    page.click("#work-refresh")
+    cells = f"""[...document.querySelectorAll('#{section} [data-label="{label}"]')].map((one) => one.textContent)"""
+    wait(lambda: page.run(cells) == texts, what=f"{label}: {texts}")
+
+
+def grant(db):
+    return db.call({"op": "lease_grant", "ttl": 600})["lease"]
+
+
+def contend(db, kind, name, value, mark=""):
+    lease = grant(db)
+    key = f"{prefix_of(kind, name)}{mark}{lease:016x}"
+    return key, db.call({"op": "put", "key": key, "value": value, "lease": lease})["rev"]
+
+
+def take(db, queue, error=None):
+    request = {"queue": queue, "lease": grant(db)}
+    number = db.call({"op": "queue_take", "worker": "<b>w", "attempts_max": 1, **request})["number"]
+    if error:
+        db.call({"op": "queue_give_back", "number": number, "error": error, **request})
+
+
+def test_free_asks_and_the_holder_learns_of_it(db, page):
+    lock = db.lock(HOSTILE, ttl_s=3, value="<i>hung")
+    lock.acquire()
+    contend(db, "lock", HOSTILE, "second")
+    [lease] = db.call({"op": "lease_list", "key": next(iter(db.scan_all("ddb/lock/"))).key})["leases"]
+    shows(page, "locks", "Waiters", ["1 (next: second)"])
+    for answer, told in (("no", "Nothing was changed"), ("yes", f"Freed {HOSTILE}.")):
+        page.click("[value=free]")
+        assert HOSTILE in page.wait_text("#destroy", "<i>hung")
+        page.click(f"#destroy [value={answer}]")
+        page.wait_text("#work-told", told)
+    shows(page, "locks", "Holder", ["second"])
+    assert lease["lease"] not in [one["lease"] for one in db.call({"op": "lease_list"})["leases"]]
+    wait(lambda: lock.lost, what="the holder to learn of it")
+
+
+def test_free_ends_only_the_hold_that_it_showed(db, page):
+    key, _ = contend(db, "lock", "a", "first")
+    shows(page, "locks", "Holder", ["first"])
+    page.click("[value=free]")
+    db.call({"op": "put", "key": key, "value": "later", "lease": grant(db)})
+    shows(page, "locks", "Holder", ["later"])
+    page.click("#destroy .main")
+    page.wait_text("#work-told", "nothing was freed")
+    assert db.get(key).value == "later"
+
+
+def test_all_holders_are_listed_and_no_waiter(db, page):
+    contend(db, "election", "e", "leader")
+    for index, mark in enumerate("rrwr"):
+        contend(db, "rwlock", "rw", f"{mark}{index}", mark)
+    with db.semaphore("s", 20, value="s0"):
+        for index in range(1, 22):
+            contend(db, "semaphore", "s", f"s{index}", "20-")
+        shows(page, "locks", "Holder", ["leader", "r0", "r1", *(f"s{index}" for index in range(17))])
+        page.click("#locks [value=next]")
+        shows(page, "locks", "Holder", ["s17", "s18", "s19"])
+
+
+def test_failed_items_are_retried_and_dropped(db, page):
+    queue = db.queue(HOSTILE)
+    queue.put_all([10**30, "<img src=x>", "runs", "waits"])
+    queue.put("later", delay_s=600)
+    for error in (HOSTILE, "full", None):
+        take(db, HOSTILE, error)
+    shows(page, "queues", "Running", ["1"])
+    states = {"waiting": ["waits"], "running": ["runs"], "delayed": ["later"], "failed": [str(10**30), "<img src=x>"]}
+    for state, values in states.items():
+        assert page.text(f"#queues [value={state}]") == str(len(values))
+        page.click(f"#queues [value={state}]")
+        shows(page, "items", "Value", values)
+    shows(page, "items", "Error", [HOSTILE, "full"])
+    shows(page, "items", "Worker", ["<b>w"] * 2)
+    page.resize(360, 640)
+    assert page.run("document.documentElement.scrollWidth") <= 360
+    page.click("[value=retry]")
+    shows(page, "items", "Item", ["2"])
+    page.click("[value=drop]")
+    page.wait_text("#destroy", "<img src=x>")
+    assert len(queue.failed()) == 1
+    page.click("#destroy .main")
+    page.wait_text("#work-told", "Item 2 was dropped")
+    assert not queue.failed() and queue.get() == 10**30
+
+
+def test_jobs_show_whether_they_run_have_died_or_are_overdue(db, page):
+    at = time.time() - 7200
+    _, token = contend(db, "once", "a", "host")
+    for name, result, more in (("a", "running", {}), ("b", "running", {"overdue_s": 86400}), ("c", "failed", {})):
+        run = {"host": "h", "token": token, "started_at": at, "result": result, "error": name == "c" and HOSTILE}
+        db.put(f"ddb/once/{name}/record", {"every_s": 3600.0, "created_at": at, "runs": [run], **more})
+    db.put("ddb/once/d/record", {"runs": [None]})
+    shows(page, "jobs", "Result", ["running", "died", f"failed: {HOSTILE}", "The record is damaged."])
+    shows(page, "jobs", "Succeeded", ["never (overdue)", "never", "never (overdue)", ""])
+    shows(page, "jobs", "", ["Free", "", "", ""])
+
+
+def test_long_lists_come_in_pages_and_cost_few_reads(db, page):
+    page.run("location.hash = 'live'")
+    names = [f"q{index:03}" for index in range(1000)]
+    db._call_many([{"op": "queue_put", "queue": name, "value": 1} for name in names], None)
+    for _ in range(20):
+        db.queue("q000").put_all([1] * 1000)
+    page.run("sent.length = 0, location.hash = 'work'")
+    page.wait_text("#queues", "20,001")
+    sent = page.run("sent")
+    assert len(sent) < 100 and {one["op"] for one in sent} <= {"status", "ping", "scan", "count", "history"}
+    page.click("#queues [value=next]")
+    shows(page, "queues", "Name", names[20:40])
+    page.click("#queues [value=previous]")
+    shows(page, "queues", "Name", names[:20])
+    page.type("#work-find", "q99")
+    shows(page, "queues", "Name", names[990:])
+
+
+def test_the_lists_refresh_after_a_long_rest_and_only_while_visible(db, page):
+    # The page's clock moves only with its requests, 100 ms for each, and when the test says so.
+    page.run("window.skipped = 0, performance.now = () => skipped + 100 * sent.length")
+    ticks = "new Promise((done) => setTimeout(done, 600))"
+    page.run("document.querySelector('#work-read').textContent = '', document.querySelector('#work-refresh').click()")
+    page.wait_text("#work-read", "As of")
+    before = page.run("sent.length")
+    took_ms = 100 * (before - 1 - page.run("sent.findLastIndex((one) => one.op === 'ping')"))
+    db.queue("new").put(1)
+    page.run(f"skipped += {20 * took_ms}, {ticks}")
+    assert page.run("sent.length") == before
+    page.run(f"Object.defineProperty(document, 'hidden', {{value: true, configurable: true}}), skipped += 1e6, {ticks}")
+    assert page.run("sent.length") == before
+    page.run("delete document.hidden")
+    page.wait_text("#queues", "new")
+
+
+def test_users_see_what_they_may_read_and_repair_what_they_may_write(tmp_path, browser):
+    token = "t" * 43
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        db = cluster.client()
+        for name in ("a", "ab", "secret"):
+            contend(db, "lock", name, "host")
+        allow = {"ddb/lock/a": "r", "ddb/lock/ab/": "rw", "ddb/lock/secret/0": "r"}
+        db.call({"op": "user_add", "name": "app", "hash": sha256(token.encode()).hexdigest(), "allow": allow})
+        page = browser.open(f"https://{cluster.nodes[0].address}/#work")
+        page.wait("document.querySelector('#sign-in').open")
+        page.type("#sign-in input", token)
+        page.click("#sign-in button")
+        shows(page, "locks", "", ["", "Free"])
+        page.click("[value=free]")
+        page.click("#destroy .main")
+        page.wait_text("#work-told", "Freed ab. Its lease could not be revoked")
+        shows(page, "locks", "Name", ["a"])
+        page.close()
+
+
+def test_keys_use_the_width_and_a_phone_has_a_steady_header_and_pause_in_sight(page):
+    page.run("location.hash = 'keys'")
+    page.wait("document.querySelector('#list').offsetWidth > 0.9 * innerWidth")
+    page.resize(360, 560)
+    page.run("location.hash = 'live'")
+    page.wait("document.querySelector('#pause').offsetWidth")
+    assert "ddb" in page.text("#top")
+    assert page.run("scrollTo(0, 0), document.querySelector('#pause').getBoundingClientRect().bottom <= innerHeight")
+    short, long = page.run("""[1, 30].map((words) => {
+      document.querySelectorAll('#headline, #facts').forEach((one) => (one.textContent = 'word '.repeat(words)));
+      return document.querySelector('nav').offsetTop;
+    })""")
+    assert short == long
