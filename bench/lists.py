@@ -1,0 +1,105 @@
+"""Measures the lists of queues: how long the commands take, and what the page's tab Work costs the cluster.
+
+One cluster gets many queues of one item, and another gets one queue of many items.
+"""
+
+from __future__ import annotations
+
+import argparse
+import sys
+import time
+from collections import defaultdict
+from contextlib import ExitStack
+from dataclasses import replace
+from pathlib import Path
+from statistics import median
+
+import ddb
+from bench import browser, databases, interpreter, load
+from bench.cluster import measure, progress, table
+from bench.programs import Programs, programs_in
+from bench.rounds import await_quiet
+from bench.servers import Cluster, run_command
+from ddb.tracing.traces import RECORD_S
+from ddb.util.plural import plural
+
+CHECKOUT = Path(__file__).resolve().parent.parent
+NAME = "jobs-{:04}"
+FIRST = NAME.format(0)
+BATCH_ITEMS = 1000
+CLIENTS = 16
+
+
+def fill(cluster: Cluster, queues: int, items: int) -> None:
+    """Make so many `queues`, each with so many `items`."""
+    with ddb.connect(cluster.await_leader().address, timeout_s=60) as db:
+        for number in range(queues):
+            with db.queue(NAME.format(number)) as queue:
+                for first in range(0, items, BATCH_ITEMS):
+                    queue.put_all(list(range(first, min(first + BATCH_ITEMS, items))))
+
+
+def command_ms(programs: Programs, cluster: Cluster, rounds: int, *words: str) -> str:
+    """The median time of a command, with the start of its process. A first run caches the bytecode."""
+    command = [sys.executable, "-S", "-m", "ddb", *words, "--server", cluster.await_leader().address]
+    programs.run(command, CHECKOUT)
+    return f"{1000 * median(programs.time_s(command, CHECKOUT) for _ in range(rounds)):,.0f}"
+
+
+def page_rows(clusters: dict[str, Cluster], workload: load.Workload, rounds: int) -> list[list[str]]:
+    """The figures of puts while the leader's tab Work is closed and open, in turn."""
+    figures = defaultdict(list)
+    recording_ends_at = dict.fromkeys(clusters, 0.0)
+    with browser.chromium() as chromium:
+        for title, cluster in [*clusters.items()] * rounds:
+            # The nodes go on recording for a page that was closed, which would slow the run without it.
+            time.sleep(max(0.0, recording_ends_at[title] - time.monotonic()))
+            figures[title, "closed"].append(measure(cluster, workload))
+            with chromium.showing(f"http://{cluster.await_leader().address}/#work", FIRST):
+                figures[title, "open"].append(measure(cluster, workload))
+            recording_ends_at[title] = time.monotonic() + RECORD_S
+    rows = []
+    for titles, runs in figures.items():
+        rates = [run["ops_per_s"] for run in runs]
+        p99_ms = median(run["p99_ms"] for run in runs)
+        errors = sum(sum(run["errors"].values()) for run in runs)
+        spread = f"{min(rates):,.0f} to {max(rates):,.0f}"
+        rows.append([*titles, f"{median(rates):,.0f}", spread, f"{p99_ms:.2f}", str(errors)])
+    return rows
+
+
+def main() -> None:
+    """Measure both clusters, and print the tables."""
+    parser = argparse.ArgumentParser(prog="python -m bench.lists", description=(__doc__ or "").split("\n")[0])
+    parser.add_argument("--queues", type=int, default=1000, help="of one item each (default %(default)s)")
+    parser.add_argument("--items", type=int, default=1_000_000, help="in one queue (default %(default)s)")
+    parser.add_argument("--rounds", type=int, default=3, help="(default %(default)s)")
+    parser.add_argument("--nodes", type=int, default=3)
+    parser.add_argument("--dir", type=Path, help="where the data goes (default: a temporary directory)")
+    load.add_options(parser, seconds=3.0)
+    options = parser.parse_args()
+    if min(options.queues, options.items, options.rounds, options.nodes) < 1:
+        parser.error("all numbers must be positive")
+    workload = replace(load.workload_of(options), op="put", clients=CLIENTS)
+    interpreter.warn()
+    times, clusters = [], {}
+    with programs_in(options.dir) as programs, ExitStack() as running:
+        for queues, items in ((options.queues, 1), (1, options.items)):
+            title = f"{plural(queues, 'queue')} of {plural(items, 'item')}"
+            progress(title)
+            cluster = clusters[title] = running.enter_context(databases.cluster("ddb")(options.nodes, options.dir))
+            fill(cluster, queues, items)
+            load.fill(replace(workload, servers=(cluster.await_leader().address,)))
+            await_quiet([cluster])
+            commands = (("queue",), ("queue", "show", FIRST))
+            times.append([title, *(command_ms(programs, cluster, options.rounds, *one) for one in commands)])
+        puts = page_rows(clusters, workload, options.rounds) if browser.CHROMIUM else []
+    print(table(("data", "`ddb queue`, ms", "`ddb queue show`, ms"), times), end="\n\n")
+    if browser.CHROMIUM:
+        print(table(("data", "tab Work", f"puts/s, {CLIENTS} clients", "range", "p99 ms", "errors"), puts))
+    else:
+        print("The page was not measured, because Chromium is not installed.")
+
+
+if __name__ == "__main__":
+    sys.exit(run_command("bench.lists", main))
