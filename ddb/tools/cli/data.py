@@ -96,7 +96,7 @@ def put(client: Sender, args: argparse.Namespace) -> int:
         return CONDITION_NOT_MET
     reply = {"ok": True, "applied": True, **reply}  # --json always has `applied`, but a node sends it only after `if`
     rev = reply["rev"]
-    if args.type == "text" and reply.get("version") != 1 and console.reads_as_json(request["value"]):
+    if args.type == "text" and reply.get("version", 1) > 1 and console.reads_as_json(request["value"]):
         _warn_of_new_type(client, key, rev)
     return show_row(args, reply, f"revision {rev}", "rev", key=key, rev=rev, version=reply.get("version"))
 
@@ -192,12 +192,12 @@ def get(client: Sender, args: argparse.Namespace) -> int:
     return code
 
 
-def _show_items(items: list[dict[str, Any]]) -> None:
-    """Print each key, and its value if that was read. A person at a terminal also sees when the key expires."""
+def _show_items(items: list[dict[str, Any]], keys_only: bool = False) -> None:
+    """Print each key and its value. A person at a terminal also sees when the key expires."""
     has_times = sys.stdout.isatty() and any("ttl" in item for item in items)
     rows = []
     for item in items:
-        value = [one_line(item["value"])] if "value" in item else []
+        value = [] if keys_only else [one_line(item["value"])]
         note = [time_left(item)] if has_times else []
         rows.append([console.one_key(item["key"]), *value, *note])
     console.show_rows(rows)
@@ -312,7 +312,7 @@ def scan(client: Sender, args: argparse.Namespace) -> int:
         if sheet:
             sheet.show(page["items"])
         else:
-            _show_items(page["items"])
+            _show_items(page["items"], args.keys_only)
     if not page["items"] and (args.prefix or "").endswith("*"):
         complain(f"No key begins with {args.prefix!r}. A prefix is not a pattern, so leave out the *.")
     return OK
