@@ -108,7 +108,7 @@ def test_it_exits_with_0_if_nothing_is_wrong(
     assert main.main(["doctor", "--server", three.addresses]) == 0
     assert "All 3 members answer, and the cluster survives the loss of 1." in capsys.readouterr().out
     assert main.main(["doctor", "--server", three.addresses, "--json"]) == 0
-    assert json.loads(capsys.readouterr().out) == {"ok": True, "members": 3, "survives": 1, "findings": []}
+    assert json.loads(capsys.readouterr().out) == {"ok": True, "members": 3, "survives": 1, "findings": [], "work": []}
 
 
 def test_a_member_that_only_this_host_does_not_reach_need_not_be_started(healthy: Answers) -> None:
