@@ -31,7 +31,8 @@ WITH_JSON = (
     """txn '{"then":[{"op":"get","key":"n"}]}'""", "watch --from FIRST --limit 1", "history --from FIRST", "diff FIRST LAST",
     "undo LAST --dry-run", "elect e --observe --limit 1", "lease grant 60", "lease keepalive LEASE --once", "lease list", "lease revoke LEASE",
     "del --prefix n", "backup DIRECTORY/backup --force", "status", "members", "ping", "transfer n1", "promote n1",
-    "snapshot", "log --from 1", "upgrade", "once job --every 1w -- true", "once job",
+    "snapshot", "log --from 1", "upgrade", "once job --every 1w -- true", "once job", "once",
+    "queue put q 1", "queue", "queue show q", "queue retry q --all", "queue clear q --yes", "locks",
 )  # fmt: skip
 SLOW = ("bench --seconds 0.5 --clients 2 --keys 2", "verify --seconds 0.1", "sim --seed 1 --until 50")
 
