@@ -20,6 +20,7 @@ from ddb.state.queue_keys import (
     INFO,
     ITEM,
     LATER,
+    QUEUES,
     TICKETS,
     WITH_VALUE,
     ItemKey,
@@ -27,7 +28,7 @@ from ddb.state.queue_keys import (
     parse,
     place_of,
 )
-from ddb.tools.admin.recipes import Age, ages, prefixes
+from ddb.tools.admin.recipes import Age, ages, prefixes, readable
 from ddb.util.plural import plural
 
 K = TypeVar("K")
@@ -36,6 +37,7 @@ Json = dict[str, Any]
 STATES: Final = {"waiting": ITEM, "running": CLAIM, "delayed": LATER, "failed": DEAD}  # with the folder that tells
 UNSERVED_S: Final = 60.0  # nobody serves a queue if its items have waited this long, and no consumer was seen
 PIPELINE_REQUESTS: Final = 500  # each pipeline has the client's whole timeout
+PAGE_CHANGES: Final = 1000
 EDGE_KEYS: Final = 16
 
 
@@ -138,7 +140,7 @@ def findings(client: Client) -> list[tuple[str, str]]:
         for name, counts, oldest in listed
         if oldest and not counts["running"] and (oldest.seconds is None or oldest.seconds >= UNSERVED_S)
     }
-    unserved = stalled - _lately_served(client, stalled)
+    unserved = stalled.difference(_lately_served(client, stalled))
     found = []
     for name, counts, oldest in listed:
         quoted = shlex.quote(name)
@@ -155,17 +157,25 @@ def findings(client: Client) -> list[tuple[str, str]]:
     return found
 
 
-def _lately_served(client: Client, queues: Iterable[str]) -> set[str]:
+def _lately_served(client: Client, queues: set[str]) -> Iterator[str]:
     """The prefixes among `queues` in which a claim has ended, or an item has left, within UNSERVED_S. No claim shows a
     worker that is between two items, or a consumer that uses `get`."""
-    latest = {"op": "history", "reverse": True}
-    asked = {(prefix, folder): {**latest, "prefix": prefix + folder} for prefix in queues for folder in (CLAIM, ITEM)}
     since_ms = (client.call({"op": "ping"})["time"] - UNSERVED_S) * 1000
-    return {
-        prefix
-        for (prefix, _), reply in _ask(client, asked).items()
-        if any(change["event"] == "delete" and change["at"] > since_ms for change in reply["changes"])
-    }
+    for allowed in readable(client):
+        left = {prefix for prefix in queues if prefix.startswith(allowed)}
+        request: Json = {"op": "history", "reverse": True, "limit": PAGE_CHANGES}
+        while left:  # in one pass, because the node would search its whole history for each single queue
+            page = client.call({**request, "prefix": min(left) if len(left) == 1 else max(allowed, QUEUES, key=len)})
+            for change in page["changes"]:
+                if change["at"] <= since_ms:
+                    left.clear()
+                key = parse(change["key"]) if change["event"] == "delete" else None
+                if key and key.folder in (CLAIM, ITEM) and key.prefix in left:
+                    left.remove(key.prefix)
+                    yield key.prefix
+            if not page["more"]:
+                break
+            request["to"] = page["changes"][-1]["rev"] - 1
 
 
 # ------------------------------------------------------------------ reading

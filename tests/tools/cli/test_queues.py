@@ -163,6 +163,7 @@ def test_a_queue_is_unserved_only_without_signs_of_a_consumer(client, monkeypatc
     assert queue_summary.findings(client) == []
     monkeypatch.setattr(queue_summary, "ages", lambda _, revs: dict.fromkeys(revs, queue_summary.Age(7200, True)))
     client.queue("got").get()
+    client.queue("got").put_all([0] * queue_summary.PAGE_CHANGES)
     with client.queue("taken").take(ttl_s=HANG_S):
         ((check, message),) = queue_summary.findings(client)
     assert check == "unserved_queue" and "`ddb queue work idle -- COMMAND`" in message
