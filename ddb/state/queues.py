@@ -148,10 +148,11 @@ class Queues:
     # --- operators ----------------------------------------------------------------------------------------------
 
     def queue_retry(self, rev: int, prefix: str, number: int) -> Decision:
-        """Let a failed item wait in its old place, as if it had never been taken. That also frees a delayed item
-        whose `ttl` a put has removed."""
-        item = self._find(prefix, (DEAD, LATER), number, lambda key: (row := self._table.row(key)) and not row[ENDS])
-        return ([], b'"found":false') if item is None else (self._move(item, ITEM, Info()), b'"found":true')
+        """Let an item that has failed, or that waits for its next attempt, start anew in its old place."""
+        item = self._find(prefix, (DEAD, LATER), number, self._table.row)
+        if item is None or (self._row(item)[ENDS] and not self._info(item).attempts):  # a producer's delay stays
+            return [], b'"found":false'
+        return self._move(item, ITEM, Info()), b'"found":true'
 
     def queue_drop(self, rev: int, prefix: str, number: int) -> Decision:
         """Remove an item, whatever its state."""

@@ -111,8 +111,10 @@ const itemTable = new Table($("#items"), (start) => (opened ? items(opened.queue
   Attempts: (item) => text(item.attempts),
   Worker: (item) => text(item.worker ?? ""),
   Error: (item) => text(item.error ?? ""),
-  "": ({ queue, state }) =>
-    mayWrite(queue.prefix) && [state === "failed" && action("Retry", retry), action("Drop", drop)],
+  "": ({ queue, state, attempts }) => {
+    const hasFailed = state === "failed" || (state === "delayed" && attempts > 0);
+    return mayWrite(queue.prefix) && [hasFailed && action("Retry", retry), action("Drop", drop)];
+  },
 });
 const lists = [
   new Table($("#locks"), (start) => holds(search(), start), {

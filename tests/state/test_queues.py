@@ -231,9 +231,11 @@ def test_a_bad_field_is_refused(fields):
         prepare({"op": "queue_put", "queue": NAME, "value": 1, **fields})
 
 
-def test_a_retry_frees_a_delayed_item_only_if_it_has_lost_its_time():
+def test_a_retry_frees_a_delayed_item_only_from_a_backoff_or_if_it_has_lost_its_time():
     db = Db()
     db("put", value=1, delay=5)
     assert not db("retry", number=1)["found"]
     db.send(op="put", key=key("later", 1), value=2)
-    assert db("retry", number=1)["found"] and db("get")["value"] == 2
+    assert db("retry", number=1)["found"] and db("take", backoff=60)["value"] == 2
+    assert db("give_back", number=1)["state"] == "delayed"
+    assert db("retry", number=1)["found"] and db("take")["attempt"] == 1

@@ -180,8 +180,8 @@ class Queue(ExactlyOnceRecipe):
         return sorted(failed, key=lambda item: item.number)
 
     def retry(self, number: int) -> bool:
-        """Let the failed item `number` wait in its old place, with all its attempts ahead. Returns False if there is no
-        such failed item."""
+        """Let the failed item `number` wait in its old place, with all its attempts ahead. That also ends a
+        backoff. Returns False if there is no such item."""
         return self._once(self._request("queue_retry", number=number), lambda reply: bool(reply["found"]))
 
     def drop(self, number: int) -> bool:

@@ -67,15 +67,17 @@ def summaries(client: Client, on_damaged: Callable[[str], object]) -> list[Job]:
 
 
 def findings(client: Client) -> list[tuple[str, str]]:
-    """The check's name and a message for each job that is overdue, or whose record is damaged."""
+    """The check's name and a message for each job that is overdue, has failed, or whose record is damaged."""
     damaged: list[str] = []
-    overdue = [_advice(job) for job in summaries(client, damaged.append) if job.overdue]
-    return [("jobs", message) for message in overdue + damaged]
+    jobs = summaries(client, damaged.append)
+    unwell = [_advice(job) for job in jobs if job.overdue or job.runs[-1]["result"] not in ("ok", "running")]
+    return [("jobs", message) for message in unwell + damaged]
 
 
 def _advice(job: Job) -> str:
     last = job.runs[-1]
-    said = f"The job {job.name!r} has been overdue since {moment(job.overdue_at)}."
+    state = f"has been overdue since {moment(job.overdue_at)}" if job.overdue else "did not succeed in its last run"
+    said = f"The job {job.name!r} {state}."
     if last["result"] == "running":
         said += f" It is still running on {last['host']!r}."
     if job.name.startswith("-"):  # such a name reads as an option, so Python runs this job

@@ -38,6 +38,7 @@ STATES: Final = {"waiting": ITEM, "running": CLAIM, "delayed": LATER, "failed": 
 UNSERVED_S: Final = 60.0  # nobody serves a queue if its items have waited this long, and no consumer was seen
 PIPELINE_REQUESTS: Final = 500  # each pipeline has the client's whole timeout
 PAGE_CHANGES: Final = 1000
+FAILING_ATTEMPTS: Final = 3
 EDGE_KEYS: Final = 16
 
 
@@ -141,6 +142,7 @@ def findings(client: Client) -> list[tuple[str, str]]:
         if oldest and not counts["running"] and (oldest.seconds is None or oldest.seconds >= UNSERVED_S)
     }
     unserved = stalled.difference(_lately_served(client, stalled))
+    failing = _failing(client, [queues[one.name] for one in listed if sum(one.counts.values()) > one.counts["failed"]])
     found = []
     for name, counts, oldest in listed:
         quoted = shlex.quote(name)
@@ -150,11 +152,25 @@ def findings(client: Client) -> list[tuple[str, str]]:
             found.append(
                 ("failed_items", f"The queue {name!r} has {plural(counts['failed'], 'failed item')}. {advice}")
             )
+        elif queues[name] in failing:
+            advice = f"See why with `ddb queue show {last}`."
+            found.append(("failed_items", f"An item of the queue {name!r} keeps failing. {advice}"))
         if queues[name] in unserved:
             state = f"It has {plural(counts['waiting'], 'waiting item')} (oldest: {oldest})."
             advice = f"Start its worker, or run `ddb queue work {before_command} COMMAND`."
             found.append(("unserved_queue", f"Nobody serves the queue {name!r}. {state} {advice}"))
     return found
+
+
+def _failing(client: Client, queues: Iterable[str]) -> set[str]:
+    """The prefixes among `queues` in which one of the first items has had FAILING_ATTEMPTS. Without `attempts_max`,
+    such an item is never set aside."""
+    pages = _ask(client, {prefix: {"op": "scan", "prefix": prefix + INFO, "limit": EDGE_KEYS} for prefix in queues})
+    return {
+        prefix
+        for prefix, page in pages.items()
+        if any(info_from(item["value"]).attempts >= FAILING_ATTEMPTS for item in page["items"])
+    }
 
 
 def _lately_served(client: Client, queues: set[str]) -> Iterator[str]:

@@ -89,7 +89,7 @@ def locks(client: Client, args: argparse.Namespace) -> int:
         if args.json:
             say_json({"ok": True, "locks": shown})
         elif not holds:
-            say("No lock is held.")
+            say("No lock is held." if args.lock is args.token is None else "There is no such hold. Try `ddb locks`.")
         return OK
     if not holds:
         token = "" if args.token is None else f" with the token {args.token}"

@@ -67,7 +67,9 @@ def once(client: Client, args: argparse.Namespace) -> int:
     To make up for a failed or missed run, add --force to the job's line. It waits for a run that is under way, and the
     next scheduled run still takes place. At a terminal, ddb says why it does not run COMMAND.
 
-    Without COMMAND, ddb shows the last 20 runs, and when a call was last turned away. Without NAME, it lists all jobs.
+    Without COMMAND, ddb shows the last 20 runs, and when a call was last turned away. Calls within 30 s of a start
+    don't count as that. Without NAME, it lists all jobs. `ddb del --prefix ddb/once/NAME/` forgets a job.
+
     A job is overdue if no run has ended successfully within its --overdue. A run that has failed or is still under way
     does not count. If no run has ever succeeded, that time counts from the first start.
     """

@@ -17,3 +17,15 @@ def test_a_failed_item_is_named_but_does_not_change_the_exit_code(client, capsys
     assert "`ddb queue show 'a b'`" in capsys.readouterr().out
     assert main.main(["--server", client.servers[0], "doctor", "--json"]) == 0
     assert [one["check"] for one in json.loads(capsys.readouterr().out)["work"]] == ["failed_items"]
+
+
+def test_failures_are_named_before_an_item_is_set_aside_or_a_job_is_overdue(client, capsys):
+    client.queue("loop").put(1)
+    for _ in range(3):
+        with pytest.raises(ArithmeticError), client.queue("loop").take():
+            raise ArithmeticError
+    with pytest.raises(ArithmeticError):
+        client.once("report", lambda: 1 / 0, every_s=86400)
+    main.main(["--server", client.servers[0], "doctor"])
+    said = capsys.readouterr().out
+    assert "'loop' keeps failing" in said and "'report' did not succeed" in said

@@ -136,10 +136,11 @@ class Model:
     def _operate(self, command: Command, reply: dict[str, Any]) -> None:
         match command:
             case ["queue_retry", queue, number]:
-                found = [item for item in self.having("failed", queue=queue) if item.number == number]
+                found = [item for item in self.having("failed", "delayed", queue=queue) if item.number == number]
+                found = [item for item in found if item.state == "failed" or item.attempts]
                 self._require(reply["found"] == bool(found), KEPT, (command, found))
                 for item in found:
-                    item.state, item.attempts = "waiting", 0
+                    item.state, item.attempts, item.due_at = "waiting", 0, 0.0
             case ["queue_drop", queue, number]:
                 found = [item for item in self.having(*FOLDERS, queue=queue) if item.number == number]
                 self._remove(found, reply["found"])
