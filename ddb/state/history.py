@@ -224,15 +224,17 @@ class History:
                 return stored_floor
         return self.base
 
-    def records(self, after: int, start: str = "", end: str | None = None) -> Iterator[Record]:
+    def records(self, after: int, start: str = "", end: str | None = None, upto: int = 1 << 63) -> Iterator[Record]:
         """The changes after the revision `after` of the keys from `start` up to but not including `end`, in order.
 
         `after` must not be below `floor`. The iterator is valid until the next batch is applied. Raises Compacted if
-        the file is damaged.
+        the file is damaged. The search ends with the page that has the revision `upto`.
         """
-        if after < self.base and self.stored is not None:
-            yield from self._read(after, self.base, start, end, reverse=False)
+        if after < min(self.base, upto) and self.stored is not None:
+            yield from self._read(after, min(self.base, upto), start, end, reverse=False)
         for page in islice(self._pages, bisect_right(self._pages, after, key=_last), None):
+            if page.first > upto:
+                return
             yield from _within((record for record in page.records if record[RECORD_REV] > after), start, end)
 
     def backwards(self, before: int, start: str = "", end: str | None = None) -> Iterator[Record]:
@@ -312,7 +314,10 @@ class History:
         rev = 0
         is_partial = False
         more = b"false"
-        records = self.backwards(last + 1, start, end) if asked["reverse"] else self.records(first - 1, start, end)
+        if asked["reverse"]:
+            records = self.backwards(last + 1, start, end)
+        else:
+            records = self.records(first - 1, start, end, last)
         for record in records:
             if not first <= record[RECORD_REV] <= last:
                 break

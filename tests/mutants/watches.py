@@ -61,7 +61,7 @@ WATCHES: list[Mutant] = [
         "file and memory overlap",
         "changes that both the file and memory have are sent twice",
         HISTORY + "records",
-        "self._read(after, self.base, start, end, reverse=False)",
+        "self._read(after, min(self.base, upto), start, end, reverse=False)",
         "self._read(after, self.stored.history_span[1], start, end, reverse=False)",
         claim=IN_HISTORY + "test_the_last_entries_survive_checkpoints_and_restarts",
     ),
