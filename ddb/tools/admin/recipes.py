@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 from typing import Any, Final, NamedTuple
 
 from ddb.client.generated.client import Client
@@ -61,16 +62,34 @@ def ages(client: Client, revs: Mapping[str, int]) -> dict[str, Age]:
     """For each key in `revs`, the age of its change at that revision, by the cluster's clock."""
     if not revs:
         return {}
-    asked = [{"op": "history", "key": key, "from": rev, "to": rev} for key, rev in revs.items()]
-    times_s = [_first_time_s(outcome) for outcome in client._call_many(asked, None)]
+    changes = sorted((rev, key) for key, rev in revs.items())
+    times_s = _times_s(client, changes)
     now_s = client.call({"op": "ping"})["time"]
     bound = Age(None, False)
     if None in times_s:  # such a change is older than all that the history has
         oldest = [{"op": "history", "prefix": prefix, "limit": 1} for prefix in readable(client)]
         if known_s := [at_s for outcome in client._call_many(oldest, None) if (at_s := _first_time_s(outcome))]:
             bound = Age(round(max(now_s - min(known_s), 0), 3), False)
-    pairs = zip(revs, times_s, strict=True)
+    pairs = zip((key for _, key in changes), times_s, strict=True)
     return {key: bound if at_s is None else Age(round(max(now_s - at_s, 0), 3), True) for key, at_s in pairs}
+
+
+def _times_s(client: Client, changes: list[tuple[int, str]]) -> list[float | None]:
+    """The times of the sorted `changes`, to a second. Times grow with revisions, so this need not ask for the changes
+    between two that are that close, or that the history has both lost."""
+
+    @cache
+    def time_s(index: int) -> float | None:
+        rev, key = changes[index]
+        return _first_time_s(*client._call_many([{"op": "history", "key": key, "from": rev, "to": rev}], None))
+
+    def between(first: int, last: int) -> list[float | None]:
+        if last - first <= 1 or abs((time_s(last) or 0) - (time_s(first) or 0)) < 1:
+            return [time_s(first)] * (last - first)
+        middle = (first + last) // 2
+        return between(first, middle) + between(middle, last)
+
+    return [*between(0, len(changes) - 1), time_s(len(changes) - 1)]
 
 
 def _first_time_s(outcome: dict[str, Any] | DdbError) -> float | None:
