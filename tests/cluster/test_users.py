@@ -338,3 +338,12 @@ def test_the_list_of_locks_has_only_those_that_a_user_may_read(cluster: Cluster,
         assert [one["name"] for one in json.loads(capsys.readouterr().out)["locks"]] == ["mine too", "seen"]
         assert [main([*words, "free", name, "--yes"]) == 0 for name in ("mine too", "seen")] == [True, False]
     assert cluster.leader().ask(op="user_remove", name="lister")["ok"]
+
+
+def test_the_right_to_the_items_of_a_queue_is_enough_to_import_them(cluster: Cluster, tmp_path: Path) -> None:
+    path = user(cluster, tmp_path, "importer", "ddb/queue/imported/item/:rw")
+    file = tmp_path / "items.jsonl"
+    for name, code in ("imported", 0), ("another", 1):
+        file.write_text(json.dumps({"key": f"ddb/queue/{name}/item/64{1:014x}", "value": '"🌊"'}) + "\n")
+        assert main(["--server", cluster.addresses, "--credentials", str(path), "import", str(file)]) == code
+    assert cluster.client().queue("imported").get(wait_s=0) == '"🌊"'

@@ -305,7 +305,6 @@ class Importer:
             raise UsageError(f"{error.message} To start over, add --restart.") from None
         self._done = place
         if place.lines:
-            self.in_use.is_resumed = True
             complain(f"Resuming after {self._source.unit} {place.lines:,}. To start over, add --restart.")
         return session
 

@@ -7,6 +7,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections.abc import Sequence
@@ -15,6 +16,7 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client.generated.client import Client
 from ddb.client.values import to_wire
+from ddb.errors import Forbidden
 from ddb.state.queue_keys import INFO, ITEM, WITH_VALUE, ItemKey, counted_by, parse
 from ddb.tools.cli.leased_keys import all_leased
 from ddb.tools.cli.queue_items import runs_queues
@@ -29,14 +31,13 @@ SHOWN_MAX: Final = 3
 
 
 class KeysInUse:
-    """Sorts out the writes of one import. `is_resumed` says that an earlier run has stored a part of the input."""
+    """Sorts out the writes of one import."""
 
     def __init__(self, client: Client) -> None:
-        self.is_resumed = False
         self._client = client
         self._leased: set[str] = set()
         self._list_at = -math.inf
-        self._own_items: set[str] = set()  # the items that come from the input, so that its later lines may change them
+        self._own_items: set[str] = set()  # the items that this run has written, which later lines may change
         self._left_out: dict[str, str] = {}  # by key, the reason
 
     @property
@@ -59,8 +60,10 @@ class KeysInUse:
         folders = WITH_VALUE if items and runs_queues(self._client) else (ITEM,)
         guarded = sorted({item.within(folder) for item in items.values() for folder in (*folders, item.folder)})
         counters = [op["key"] for op in ops if counted_by(op["key"])]
-        with self._client.pipeline() as pipeline:
+        with contextlib.suppress(Forbidden), self._client.pipeline() as pipeline:
             reads = {key: pipeline.get(key) for key in guarded + counters}
+        # A user may have the right to only one folder of a queue.
+        reads = {key: read for key, read in reads.items() if not isinstance(read.error, Forbidden)}
         there = {key: read.result for key, read in reads.items() if read.result is not None}
         values = {key: to_wire(found.value) for key, found in there.items()}  # as the allowed writes leave them
         free = {_name(item) for item in items.values() if not _values_of(item, values)}
@@ -78,7 +81,7 @@ class KeysInUse:
                 values.pop(key, None)
                 if "value" in op:
                     values[key] = op["value"]
-        return allowed, [{"key": key, "rev": there[key].rev if key in there else 0} for key in guarded]
+        return allowed, [{"key": key, "rev": there[key].rev if key in there else 0} for key in guarded if key in reads]
 
     def written(self, ops: Sequence[Operation]) -> None:
         """Record that `ops` were applied."""
@@ -90,17 +93,14 @@ class KeysInUse:
         before this batch."""
         if not there:
             return True
-        key = item.key
         is_own = was_free or _name(item) in self._own_items
-        if "value" not in op:
-            return is_own or (self.is_resumed and key not in self._left_out)
-        if item.folder == INFO:
+        if "value" not in op or item.folder == INFO:
             return is_own
         if wire.encode(op["value"]) in there.values():
             return False  # it is there already, and writing it again would double it or take it from its worker
         if is_own and item.folder in there:
             return True
-        self._left_out[key] = TAKEN
+        self._left_out[item.key] = TAKEN
         return False
 
 

@@ -112,3 +112,14 @@ def test_a_key_keeps_its_lease(client, run):
         client.put("plain", 2)
         assert "Left out 1 key that a lease holds now: 'online'." in run("import", "saved")
     assert {item.key: item.value for item in client.scan()} == {"plain": 1}
+
+
+def test_a_deletion_in_a_resumed_input_removes_no_item_of_the_cluster(client, run, tmp_path):
+    queue = client.queue("resumed")
+    key = f"{queue.prefix}item/64{queue.put('new'):014x}"
+    first = json.dumps({"key": "plain", "value": 1}) + "\n" + json.dumps({"key": key, "value": "old"}) + "\n"
+    (tmp_path / "saved").write_text(first + "broken\n")
+    assert main.main(["--server", client.servers[0], "import", "saved"]) != 0
+    (tmp_path / "saved").write_text(first + json.dumps({"key": key, "deleted": True}) + "\n")
+    assert "Resuming after line 2" in run("import", "saved")
+    assert drained(queue) == ["new"]
