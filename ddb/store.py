@@ -255,7 +255,7 @@ class Store:
             self._gaps.add(start, end)
 
     def _cut(self, start: str, end: str | None, reverse: bool, changed_max: int) -> str | None:
-        """Where the next section of a scan ends: at a gap, or after `changed_max` keys of a memtable. None if the
+        """The end of a scan's next section: at a gap, or after `changed_max` keys of a memtable. None if the
         range ends first."""
         cuts = [memtable.cut(start, end, reverse, changed_max) for memtable in self._memtables]
         cuts.append(self._gaps.cut(start, end, reverse))

@@ -62,7 +62,7 @@ class ItemKey(NamedTuple):
 
 
 class Info(NamedTuple):
-    """What the cluster knows of an item's attempts. The fields from `token` on describe the latest one."""
+    """The record of an item's attempts. The fields from `token` on describe the latest one."""
 
     attempts: int = 0
     error: str = ""  # why the last failed attempt failed

@@ -64,7 +64,7 @@ class Write(NamedTuple):
 
 
 Decision = tuple[list[Write], bytes]
-"""What a command writes, and the fields of its reply."""
+"""A command's writes, and the fields of its reply."""
 
 
 class Queues:

@@ -47,7 +47,7 @@ class Gaps:
         return start, end
 
     def cut(self, start: str, end: str | None, reverse: bool) -> str | None:
-        """Where a scan of a trimmed range meets its first gap, or None if it meets none."""
+        """The key at which a scan of a trimmed range meets its first gap, or None if it meets none."""
         first = bisect_right(self.bounds, start)
         last = len(self.bounds) if end is None else bisect_left(self.bounds, end)
         if first >= last:

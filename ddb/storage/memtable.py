@@ -115,7 +115,7 @@ class Memtable:
         return ((key, rows[key]) for key in keys)
 
     def cut(self, start: str, end: str | None, reverse: bool, count: int) -> str | None:
-        """Where a scan of the range has passed `count` changed keys, or None if the range has no more than that."""
+        """The key at which a scan of the range has passed `count` changed keys, or None if it has no more."""
         first, last = self._bounds(start, end)
         if last - first <= count:
             return None

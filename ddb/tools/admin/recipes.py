@@ -1,4 +1,4 @@
-"""What the lists of locks, queues and jobs share: which names a user may see, and how long ago a revision was."""
+"""Shared by the lists of locks, queues and jobs: the names that a user may see, and the age of a revision."""
 
 from __future__ import annotations
 

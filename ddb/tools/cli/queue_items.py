@@ -1,4 +1,4 @@
-"""What undo, import and mirror must know about the items of queues."""
+"""Rules about the items of queues, which undo, import and mirror share."""
 
 from __future__ import annotations
 
