@@ -66,7 +66,9 @@ class Engine:
             raft = self._new_raft(name, data, raft_log)
             self._start_replica(ReplicaState(raft, send, self._now()), data, opened)
             self._start_upkeep(data, opened)
-            log.info("%r: node %s, data in %s, %d keys", self.replica, raft.id, data.path, self.store.key_count)
+            # The number of keys is not known yet, because the entries after the snapshot are applied later.
+            held = f"up to revision {raft_log.last_index}" if raft_log.last_index else "empty"
+            log.info("%r: node %s, data in %s, %s", self.replica, raft.id, data.path, held)
             self._opened = opened.pop_all()
 
     # --- start --------------------------------------------------------------------------------------------------
