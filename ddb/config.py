@@ -162,7 +162,8 @@ def node_parser() -> ServerParser:
         dest="replace_after_s",
         type=seconds(1, 1e7),
         metavar="SECONDS",
-        help="how long a voter must be down before it loses its vote to a spare (default: 30)",
+        help="how long a voter may be silent before a spare replaces it; without spares, five or more voters shrink "
+        "by two once two are silent, but never below three (default: 30)",
     )
     add(
         "--checkpoint-every",
