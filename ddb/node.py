@@ -93,6 +93,7 @@ class Node:
             disconnected=self._disconnected,
             configured=self._configured,
             stop_serving=self._stop_serving,
+            can_answer=self._can_answer,
             is_idle=lambda: replica.idle,
             ensure_administrator=self.engine.ensure_administrator,
             propose_config=self.engine.propose_config,
@@ -197,6 +198,8 @@ class Node:
     def _tick(self) -> None:
         """Let each part do its work that depends on time, such as heartbeats and timeouts."""
         now = self.loop.now()
+        if not self.is_leaving:
+            self.cluster.waiting.tick(now)
         # Beyond the paper: a node that may be running on an old copy of its data must not campaign or lead. Say A and B
         # committed a write that C lacks, and B is then restored from a backup. B and C would be a majority without that
         # write (cluster/incarnations.py).

@@ -9,6 +9,7 @@
 | incarnations.py | Does a member still have the data that it acknowledged? |
 | admission.py | May a node that introduces itself be heard? |
 | founding.py | Should this node found a cluster? |
+| waiting.py | What does it wait for, if it can't serve? |
 | departure.py | How does it leave? |
 
 These files use `Raft` and `ReplicaState`, and reach the rest of the node only through `Application`. None of them knows
@@ -32,6 +33,7 @@ from ddb.cluster.founding import Founder
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.incarnations import Incarnations
 from ddb.cluster.removals import Removals
+from ddb.cluster.waiting import Waiting
 from ddb.config import NodeSettings
 from ddb.errors import Timeout
 from ddb.net.addresses import Encrypt
@@ -61,6 +63,8 @@ class Application:
     """Called as `configured(before, config)` when the configuration changes. `before` is None at the start."""
     stop_serving: Callable[[], None]
     """Refuses the requests of clients from now on."""
+    can_answer: Callable[[], bool]
+    """Whether this node has caught up with a leader since its start, and can serve clients."""
     is_idle: Callable[[], bool]
     """Whether all requests have their replies."""
     ensure_administrator: Callable[[str, float], bool]
@@ -123,6 +127,16 @@ class Cluster:
             system,
             application.ensure_administrator,
             application.propose_config,
+        )
+        self.waiting = Waiting(
+            state,
+            self.peers,
+            self.contacts,
+            self._founder,
+            self._incarnations,
+            settings.expect,
+            application.can_answer,
+            loop.now,
         )
         self.departure = Departure(
             state, self.autopilot, loop, self.peers.send, application.stop_serving, application.is_idle

@@ -132,6 +132,11 @@ class Contacts:
         answered."""
         return len(self._listed) if self._listed_cluster is None else 0
 
+    def others(self) -> list[Contact]:
+        """The other nodes that the registry lists. Without a registry, those that this node has ever heard of."""
+        known = self._peers.contacts if self.discovery is None else self._listed
+        return [contact for id, contact in known.items() if id != self._identity.id]
+
     def _on_listed(self, contacts: dict[str, Contact], cluster: str | None) -> None:
         """Record the registry's latest list of nodes, and connect to those that this node needs."""
         self._listed = contacts

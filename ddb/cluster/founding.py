@@ -58,7 +58,18 @@ class Founder:
         self._propose_config = propose_config
         self._ask_at = 0.0
         self._finish_at = 0.0
-        self._has_warned = False
+        self._reply: dict[str, Any] = {}  # the registry's latest reply to `bootstrap`
+
+    @property
+    def new_nodes(self) -> int:
+        """How many registered nodes have no cluster, if this is one of them. Otherwise 0."""
+        count = self._reply.get("waiting")
+        return count if type(count) is int and self._identity.cluster_id is None else 0
+
+    @property
+    def refusal(self) -> str:
+        """The error with which the registry has last refused to let this node found a cluster, or ""."""
+        return str(self._reply.get("message", ""))
 
     def start(self) -> None:
         """Found a cluster now if that needs no permission: the node has no registry, was restored, or had begun to
@@ -99,13 +110,11 @@ class Founder:
     def _on_reply(self, reply: dict[str, Any]) -> None:
         if self._identity.cluster_id is not None:
             return
+        self._reply = reply
         if reply.get("granted") is True and type(reply.get("cluster")) is str:
             self._found(reply["cluster"], reply.get("nodes") or [], reply.get("admin"))
             if self._discovery is not None:
                 self._discovery.register()
-        elif type(reply.get("warning")) is str and not self._has_warned:
-            self._has_warned = True
-            log.warning("%s", reply["warning"])
 
     def _found(self, cluster: str, nodes: list[dict[str, Any]], admin: str | None = None) -> None:
         """Found `cluster`, with these `nodes` as its first voters, or with this one alone. `admin` is the hash of its

@@ -301,6 +301,11 @@ class Incarnations:
             self._give_up(is_duplicate)
         return not self._is_outdated and not is_duplicate and not self._may_be_alone(now)
 
+    @property
+    def kept_out_because(self) -> str:
+        """Why this node keeps out of its cluster, if its data is outdated or another node has its id. Otherwise ""."""
+        return self._refusal if self._is_outdated or self._is_duplicate() else ""
+
     def _give_up(self, is_duplicate: bool) -> None:
         """End the node, unless the others no longer refuse it."""
         self._removals.end_if_removed()

@@ -24,7 +24,10 @@ log = logging.getLogger(__name__)
 RETRY_S: Final = 0.2
 REPLY_TIMEOUT_S: Final = 2.0  # if the registry does not reply within this time, the node reconnects
 REGISTER_EVERY_S_MAX: Final = 60.0
-NOT_A_REGISTRY: Final = "it does not answer like one"
+CHECK_ADDRESS: Final = "-ra takes the address that the registry logs at its start (port 8080 by default)."
+NOT_A_REGISTRY: Final = f"it does not answer like one. {CHECK_ADDRESS}"
+IS_A_NODE: Final = f"it is a node. {CHECK_ADDRESS}"
+UNREACHED: Final = f"Start the registry if it is down. {CHECK_ADDRESS}"
 
 
 class Discovery:
@@ -44,9 +47,11 @@ class Discovery:
         on_replaced: Callable[[str], None],
         encrypt: Encrypt | None = None,
     ) -> None:
+        self.where = wire.format_address(*address)
         self.was_asked = False  # true once the first attempt to register has ended, with or without success
         self.registered = False  # the registry has accepted this node on the present connection
         self.warning: str | None = None  # the current problem with the registry, which `status` shows
+        self.remedy = UNREACHED  # what to do while the node is not registered
         self.removed: tuple[str, ...] = ()  # the nodes and machines that the registry lists as removed
         self._loop = loop
         self._address = address
@@ -99,18 +104,20 @@ class Discovery:
     def _on_close(self, channel: Connection) -> None:
         self._channel = None
         self.registered = False
+        if channel.parser.error is not None and not self._closed:  # a web server, for example
+            self._refused(NOT_A_REGISTRY)
         was_refused = self._was_refused
         self._was_refused = False
         self._waiting.clear()
         if self._closed:
             return
         if not was_refused:  # after a refusal, keep the registry's own explanation as the warning
-            where = wire.format_address(*self._address)
+            self.remedy = UNREACHED
             if self._logged_reasons and channel.reason not in self._logged_reasons:
-                log.info("The registry at %s still can't be reached (%s).", where, channel.reason)
+                log.info("The registry at %s still can't be reached (%s).", self.where, channel.reason)
             self._warn(
-                f"The registry at {where} can't be reached ({channel.reason}). New nodes can't join until it is back; "
-                "if they are given another registry, they begin a second cluster.",
+                f"The registry at {self.where} can't be reached ({channel.reason}). New nodes can't join until it is "
+                "back; if they are given another registry, they begin a second cluster.",
                 is_new=not self._logged_reasons,
             )
             self._logged_reasons.add(channel.reason)
@@ -133,7 +140,13 @@ class Discovery:
 
     def _registered(self, reply: dict[str, Any]) -> None:
         if reply.get("error") == Unauthorized.code and self._encrypt is None and self._introduce()["cluster"] is None:
-            raise Fatal("The registry is secured; start this node with --join and a code from `ddb invite`.")
+            raise Fatal(
+                f"The registry is secured; start this node with --join and a code from `ddb invite`. Or is "
+                f"{self.where} a secured node? {CHECK_ADDRESS}"
+            )
+        if str(reply.get("message")).startswith("There is no operation 'register'"):  # as a node answers
+            self._refused(IS_A_NODE)
+            return
         if reply.get("ok") is not True:
             is_our_registry = reply.get("error") not in (None, BadRequest.code, WrongCluster.code)
             self._refused(str(reply.get("message", NOT_A_REGISTRY)), is_our_registry)
@@ -167,7 +180,7 @@ class Discovery:
             self.warning = None
             if self._logged != "registered":
                 self._logged = "registered"
-                log.info("registered at the registry %s", wire.format_address(*self._address))
+                log.info("registered at the registry %s", self.where)
         if not self._closed:
             self._schedule(min(max(ttl_s / 3, RETRY_S), REGISTER_EVERY_S_MAX), self.register)
             self._on_nodes(contacts, cluster)
@@ -176,11 +189,11 @@ class Discovery:
         """Warn that the registration was refused, and retry in a second. `is_our_registry` is false if the server at
         that address serves another cluster, or is no registry at all."""
         self._was_refused = True
-        where = wire.format_address(*self._address)
+        self.remedy = why[:1].upper() + why[1:]
         if is_our_registry:
-            self._warn(f"The registry at {where} refuses this node: {why}")
+            self._warn(f"The registry at {self.where} refuses this node: {why}")
         else:
-            self._warn(f"{where} is not this node's registry: {why}")
+            self._warn(f"{self.where} is not this node's registry: {why}")
         self._schedule(1.0, self.register)
 
     def _warn(self, message: str, is_new: bool = True) -> None:

@@ -61,6 +61,7 @@ class BareNode:
             disconnected=lambda peer: self.state.disconnected(peer, self.loop.now()),
             configured=lambda before, config: None,
             stop_serving=lambda: None,
+            can_answer=lambda: True,
             is_idle=lambda: True,
             ensure_administrator=unused,
             propose_config=unused,

@@ -1,0 +1,160 @@
+"""What a node waits for while it can't serve clients, and the way out.
+
+`Waiting.reason` derives the answer from the node's present state, and changes nothing. A reason that lasts for
+LOG_AFTER_S is logged, and not again until the node has served.
+
+A node can't tell whether the others are down or gone for good. So each remedy begins with the step that loses no data,
+and none deletes anything.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterable
+from typing import Final, NamedTuple
+
+from ddb import wire
+from ddb.cluster.contacts import Contacts
+from ddb.cluster.founding import Founder
+from ddb.cluster.incarnations import Incarnations
+from ddb.config import REGISTRY_DATA_DIR
+from ddb.net.peers import Peers
+from ddb.protocol.messages import Contact, Member
+from ddb.replica.replica_state import ReplicaState
+
+log = logging.getLogger("ddb.node")
+
+CHECK_EVERY_S: Final = 0.25
+LOG_AFTER_S: Final = 2.0  # an ordinary start or election takes less
+
+
+class Wait(NamedTuple):
+    """Why a node does not serve."""
+
+    what: str  # one short line that begins with "waits"
+    remedy: str  # whole sentences
+
+
+class Waiting:
+    """Says what this node waits for. `expect` is the option --expect, and `can_answer` is that of `Application`."""
+
+    def __init__(
+        self,
+        state: ReplicaState,
+        peers: Peers,
+        contacts: Contacts,
+        founder: Founder,
+        incarnations: Incarnations,
+        expect: int,
+        can_answer: Callable[[], bool],
+        now: Callable[[], float],
+    ) -> None:
+        self._state = state
+        self._peers = peers
+        self._contacts = contacts
+        self._founder = founder
+        self._incarnations = incarnations
+        self._expect = expect
+        self._can_answer = can_answer
+        self._now = now
+        self._check_at = 0.0
+        self._what = ""  # the reason at the last check
+        self._began_at = 0.0  # when that reason was first seen
+        self._logged: set[str] = set()
+
+    def tick(self, now: float) -> None:
+        """Log a wait that lasts, and its end."""
+        if now < self._check_at:
+            return
+        self._check_at = now + CHECK_EVERY_S
+        wait = self.reason()
+        if wait is None:
+            if self._logged:
+                log.info("This node waits no longer.")
+            self._logged.clear()
+            self._what = ""
+        elif wait.what != self._what:
+            self._what = wait.what
+            self._began_at = now
+        elif now - self._began_at >= LOG_AFTER_S and wait.what not in self._logged:
+            self._logged.add(wait.what)
+            log.warning("This node %s. %s", wait.what, wire.printable(wait.remedy))
+
+    def reason(self) -> Wait | None:
+        """What this node waits for now, or None if it serves clients."""
+        state = self._state
+        raft = state.raft
+        if refusal := self._incarnations.kept_out_because:
+            return Wait(
+                "waits for the members to decide about its data",
+                f"{refusal} Start the other members, and stop any node that runs on a copy of this one's data.",
+            )
+        if not state.can_save:
+            return Wait("waits for its disk", "Check the disk." if state.stalled else "Free some space on it.")
+        if not raft.hears_leader(self._now()):
+            return self._for_leader() if raft.config.members else self._for_cluster()
+        if state.corrupt or not self._can_answer():
+            return Wait("waits to catch up with the cluster", "Leave it running. `ddb status` shows how far it lags.")
+        return None
+
+    def _for_leader(self) -> Wait:
+        """Why a node that knows the members has no leader."""
+        raft = self._state.raft
+        voters = [member for member in raft.config.members if member.voter]
+        # Require an introduction, because the kernel accepts connections even for a frozen node.
+        running = self._peers.introduced().keys() - self._peers.refusals().keys()
+        missing = [m for m in voters if m.id != raft.id and not (m.id in running and self._state.reaches(m.id))]
+        if 2 * len(missing) < len(voters):
+            return Wait(
+                "waits for a leader",
+                "If this lasts, run `ddb status`: other nodes may be frozen or cut off, or their disks may be full.",
+            )
+        return Wait(
+            f"waits for a majority: it reaches {len(voters) - len(missing)} of {len(voters)} voters",
+            f"It misses {self._listed(missing)}. Start them with their own data directories, or check the network. A "
+            "node with an empty directory is a new node, and can't vote in their place. Only if their data is gone "
+            "for good, see `ddb recover --help`.",
+        )
+
+    def _for_cluster(self) -> Wait:
+        """Why a node without data has neither joined a cluster nor founded one."""
+        registry = self._contacts.discovery
+        if registry is not None and not registry.registered:
+            return Wait(f"waits for the registry at {registry.where}", registry.remedy)
+        founders = self._contacts.registered_founders
+        if 0 < founders < self._expect:
+            return Wait(
+                f"waits for more nodes: {founders} of {self._expect} have registered",
+                f"Start the others with the same -ra and --expect {self._expect}.",
+            )
+        if founders:
+            return Wait(
+                "waits for the registry's permission to create a cluster",
+                self._founder.refusal
+                or "If the registry has lost its registry.json, put your copy back, or start the nodes that have data.",
+            )
+        others = self._contacts.others()
+        if len(others) < self._founder.new_nodes:  # `new_nodes` counts this node, too
+            return Wait(
+                "waits for the cluster that its registry remembers, but no member is registered",
+                "Start the members with their data directories. If their data is lost, see `ddb restore --help`. To "
+                "start over with an empty database instead, stop the registry, move its data directory away "
+                f"({REGISTRY_DATA_DIR} by default), and start it again. A secured node then needs a new join code.",
+            )
+        return Wait(
+            "waits for a leader to add it to the cluster",
+            f"It knows of {self._listed(others) or 'no other node'}. A majority of the members must run with their "
+            "data, and they and this node must reach each other. `ddb status` at a member says what is missing. Only "
+            "if no member is left, start over: stop the registry and all nodes, and move their data directories away.",
+        )
+
+    def _listed(self, nodes: Iterable[Member | Contact]) -> str:
+        """The names and addresses of `nodes`, each with the reason if this node has no connection to it."""
+        refusals = self._peers.refusals()
+        found = []
+        for node in nodes:
+            why = "" if self._state.reaches(node.id) else self._peers.failure(node.id)
+            if node.id in refusals:
+                why = f"refused: {refusals[node.id].get('message')}"
+            found.append(f"{node.name} at {node.address}" + (f" ({why.rstrip('.')})" if why else ""))
+        return ", ".join(sorted(found))
