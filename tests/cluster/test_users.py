@@ -345,5 +345,5 @@ def test_the_right_to_the_items_of_a_queue_is_enough_to_import_them(cluster: Clu
     file = tmp_path / "items.jsonl"
     for name, code in ("imported", 0), ("another", 1):
         file.write_text(json.dumps({"key": f"ddb/queue/{name}/item/64{1:014x}", "value": '"🌊"'}) + "\n")
-        assert main(["--server", cluster.addresses, "--credentials", str(path), "import", str(file)]) == code
+        assert processes.ddb(cluster.addresses, "import", str(file), DDB_CREDENTIALS=str(path)).returncode == code
     assert cluster.client().queue("imported").get(wait_s=0) == '"🌊"'
