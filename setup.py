@@ -24,6 +24,7 @@ setup(
         "Operating System :: POSIX :: Linux",
         "Programming Language :: Python :: 3 :: Only",
         "Programming Language :: Python :: 3.11",
+        "Programming Language :: Python :: 3.15",
         "Topic :: Database :: Database Engines/Servers",
         "Topic :: System :: Distributed Computing",
         "Typing :: Typed",
