@@ -10,6 +10,8 @@ RUN python -m compileall -q ddb && python -c "import ddb.node, ddb.registry, ddb
 RUN useradd --system ddb && mkdir /data && chown ddb /data
 USER ddb
 VOLUME /data
+# Commands such as `ddb user add` write to the current directory.
+WORKDIR /data
 
 FROM base AS registry
 EXPOSE 8080
