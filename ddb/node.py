@@ -36,7 +36,7 @@ from ddb.net.addresses import ALL_ADDRESSES
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.server import SOCKET, Server
 from ddb.net.ticker import Ticker
-from ddb.process import own_code, parent, standard_error
+from ddb.process import own_code, parent, standard_error, systemd
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.messages import Call, CallReply, Configuration, Message
 from ddb.security.joining import CERTIFICATE, is_exposed, unsecured
@@ -124,6 +124,14 @@ class Node:
     def report_readiness(self, expect: int) -> None:
         """Tell the program that started this node when the node is ready (cluster/readiness.py)."""
         Readiness(self.identity, self.engine.replica.state, self.cluster, expect, self._can_answer, self.loop)
+
+    def describe(self) -> str:
+        """This node's role, or what it waits for, as `systemctl status` shows it."""
+        if wait := self.cluster.waiting.reason():
+            return f"{wait.what}. {wait.remedy}"
+        state = self.engine.replica.state
+        role: str = state.raft.role_shown.value
+        return f"{role}, led by {state.leader.name}" if state.leader and not state.is_leader else role
 
     def _can_answer(self) -> bool:
         """Whether this node can serve clients: it has caught up with a leader at least once, and if the cluster is
@@ -296,6 +304,8 @@ def main(arguments: list[str] | None = None) -> int:
     end_on_signals(leave)
     parent.follow()
     own_code.keep()
+    notifier = systemd.Notifier()
+    notifier.report("opens its data and its certificate", is_ready=False)
     try:
         is_secured = settings.join or (settings.data_dir / CERTIFICATE).exists()
         if not is_secured and not settings.insecure and is_exposed(settings.host):
@@ -311,6 +321,7 @@ def main(arguments: list[str] | None = None) -> int:
                 node.service.health.begin()  # starts sampling for the live web page; simulated nodes skip this
                 if parent.exists():
                     node.report_readiness(settings.expect)
+                notifier.follow(node.loop, node.describe)
                 gc.collect()
                 gc.freeze()  # objects created so far live as long as the node, so the collector may skip them
                 node.run()

@@ -32,13 +32,14 @@ from ddb.net.http_api import Routes, registry_routes
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.loop import Loop
 from ddb.net.server import SOCKET, Server
-from ddb.process import own_code, parent, standard_error
+from ddb.process import own_code, parent, standard_error, systemd
 from ddb.protocol.help import Help
 from ddb.protocol.messages import Contact
 from ddb.protocol.operations import REGISTRY_OPERATIONS, REGISTRY_TOPICS
 from ddb.protocol.unknown_fields import check_unknown
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed, unsecured
 from ddb.tracing import prometheus
+from ddb.util.plural import plural
 from ddb.util.version import __version__
 
 log = logging.getLogger("ddb.registry")
@@ -336,6 +337,7 @@ def main(arguments: list[str] | None = None) -> int:
             if parent.exists():
                 log.info("%s", parent.started_message(registry.security.address, "serves nodes"))
             loop.every(min(0.1, settings.ttl / 10), registry.tick)
+            systemd.Notifier().follow(loop, lambda: f"lists {plural(len(registry.nodes), 'node')}")
             loop.run()
     except StartupError as error:
         sys.stderr.write(f"ddb-registry: {error.message}\n")

@@ -159,4 +159,4 @@ def test_systemd_understands_the_units(tmp_path: Path) -> None:
     done = subprocess.run(
         ["systemd-analyze", "verify", "--man=no", *units], capture_output=True, text=True, check=False
     )
-    assert (len(units), done.returncode, done.stderr) == (3, 0, "")
+    assert (len(units), done.returncode, done.stderr) == (5, 0, "")

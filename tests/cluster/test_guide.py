@@ -25,6 +25,7 @@ from tests.support.harness import wait
 from tests.support.manual import Shell, blocks, matches
 from tests.support.netns import Namespace, Unavailable
 from tests.support.processes import REPOSITORY, environment
+from tests.support.systemd import Manager, command_of
 
 PAGES = ["install.md", "security.md", "monitoring.md", "backup.md", "recovery.md", "operations.md", "upgrade.md"]
 HOSTS = {f"host{number}": f"10.0.0.{number}" for number in range(1, 5)}
@@ -49,8 +50,11 @@ class Host:
             if found[1] != "stop":
                 self.start(found[2])
             return ""
-        if command == "systemctl enable --now ddb-backup.timer":  # as on a Monday. test_recovery.py runs its unit
-            command = "ddb --credentials /etc/ddb-backup.ddb backup /var/backups/ddb/1.db > /dev/null"
+        if command == "systemctl enable --now ddb-backup.timer":
+            self.start("ddb-backup")
+            (file,) = (self.root / "var/backups/ddb").iterdir()
+            file.rename(file.with_name("1.db"))  # as on a Monday
+            return ""
         command = command.replace("useradd --system ddb", "true").replace("-o ddb ", "")
         return self.shell.run(self.here(command)).replace(str(self.root), "")
 
@@ -76,20 +80,14 @@ class Host:
     def start(self, unit: str) -> None:
         """Do what systemd does with a unit."""
         text = self.here((self.root / "etc/systemd/system" / f"{unit}.service").read_text())
-        settings = re.findall(r"^Environment=(.*)$", text, re.MULTILINE)
-        for file in re.findall(r"^EnvironmentFile=(.*)$", text, re.MULTILINE):
-            settings += Path(file).read_text().splitlines()
-        (command,) = re.findall(r"^ExecStart=(.*)$", text, re.MULTILINE)
-        log = self.home / f"{unit}.log"
-        with log.open("wb") as output:
-            self.servers[unit] = subprocess.Popen(
-                ["bash", "-c", f"exec {command}"],
-                cwd="/",
-                stdout=output,
-                stderr=output,
-                env={**self.variables, **dict(setting.split("=", 1) for setting in settings)},
-            )
-        wait(lambda: "listening on" in log.read_text(), 15, f"{unit} starts")
+        command, settings = command_of(text)
+        with (self.home / f"{unit}.log").open("wb") as output, Manager() as manager:
+            variables = {**self.variables, **settings, "NOTIFY_SOCKET": manager.name}
+            self.servers[unit] = subprocess.Popen(command, cwd="/", stdout=output, stderr=output, env=variables)
+            if "Type=oneshot" in text:
+                assert self.servers.pop(unit).wait() == 0
+            else:
+                manager.wait_for("READY=1")
 
     def stop(self, unit: str) -> None:
         """Stop a server, if it runs."""

@@ -16,6 +16,7 @@ import pytest
 
 from tests.support.harness import Cluster, NodeServer, wait
 from tests.support.processes import REPOSITORY, environment, run
+from tests.support.systemd import command_of, unit
 
 GUIDE = "".join((REPOSITORY / "docs" / page).read_text(encoding="utf-8") for page in ("backup.md", "recovery.md"))
 HOSTILE = {'"\\\n': "\x00\u2028", "😀": [10**30, {"": None}], "a": "", "b/ ": -0.5}
@@ -69,8 +70,9 @@ def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
         db = cluster.client()
         for key, value in HOSTILE.items():
             db.put(key, value)
-        (timer,) = re.findall(r"^ *ExecStart=(.*)$", GUIDE, re.MULTILINE)
-        words = shlex.split(timer.replace("%%", "%").replace("/var/backups/ddb", str(backups)))
+        words, _ = command_of(
+            unit("backup", REPOSITORY / "bin/ddb", tmp_path).replace("/var/backups/ddb", str(backups))
+        )
         path = f"{REPOSITORY / 'bin'}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         subprocess.run(words, env=environment(PATH=path, DDB_CREDENTIALS=credentials), check=True, timeout=30)
         (file,) = backups.iterdir()

@@ -49,6 +49,7 @@ def consul(client: Client, args: argparse.Namespace) -> int:
     from ddb import aio
     from ddb.net.addresses import listen_on_loopback
     from ddb.net.limits import raise_descriptor_limit
+    from ddb.process.systemd import Notifier
     from ddb.tools.consul import front
     from ddb.tools.consul.api import Agent
     from ddb.tools.consul.server import Guard
@@ -71,7 +72,7 @@ def consul(client: Client, args: argparse.Namespace) -> int:
 
     logging.basicConfig(format="ddb: %(message)s")
     db = aio.connect(client.given, timeout_s=args.timeout, discover=args.discover, exactly_once=True)
-    asyncio.run(front.serve(db, listeners, agent, guard, announce))
+    asyncio.run(front.serve(db, listeners, agent, guard, announce, Notifier().report))
     return OK
 
 

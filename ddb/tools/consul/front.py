@@ -26,9 +26,15 @@ REAPING_TASKS: Final = 16
 
 
 async def serve(
-    db: Client, listeners: Sequence[socket.socket], agent: Agent, guard: Guard, on_ready: Callable[[], None]
+    db: Client,
+    listeners: Sequence[socket.socket],
+    agent: Agent,
+    guard: Guard,
+    on_ready: Callable[[], None],
+    report: Callable[[str], None],
 ) -> None:
-    """Serve at the `listeners` until SIGTERM or Ctrl-C. Raises a DdbError if the cluster refuses the credentials."""
+    """Serve at the `listeners` until SIGTERM or Ctrl-C. Raises a DdbError if the cluster refuses the credentials.
+    Once the front serves, `report` is told whether the cluster answers."""
     loop = asyncio.get_running_loop()
     stopped = asyncio.Event()
     async with db:
@@ -40,9 +46,10 @@ async def serve(
         reaper = Reaper(db, sessions)
         connect = partial(Connection, Api(db, agent, queries, sessions).answer, guard, Limiter())
         async with asyncio.TaskGroup() as group:
-            works = [_follow(db, queries, reaper), reaper.sweep(), *(reaper.reap() for _ in range(REAPING_TASKS))]
+            works = [reaper.sweep(), *(reaper.reap() for _ in range(REAPING_TASKS))]
             tasks = [group.create_task(work) for work in works]
             servers = [await loop.create_server(connect, sock=listener, backlog=BACKLOG) for listener in listeners]
+            tasks.append(group.create_task(_follow(db, queries, reaper, report)))
             on_ready()
             await stopped.wait()
             for server in servers:
@@ -64,8 +71,9 @@ async def _check_rights(db: Client) -> None:
         pass  # `_follow` logs that the cluster is unreachable
 
 
-async def _follow(db: Client, queries: Queries, reaper: Reaper) -> None:
-    """Tell the `queries` and the `reaper` of every change. Never returns."""
+async def _follow(db: Client, queries: Queries, reaper: Reaper, report: Callable[[str], None]) -> None:
+    """Tell the `queries` and the `reaper` of every change, and `report` whether the cluster answers. Never returns."""
+    report("waits for the cluster")
     is_failing = False
     while True:
         try:
@@ -76,6 +84,7 @@ async def _follow(db: Client, queries: Queries, reaper: Reaper) -> None:
                 queries.wake_all()
                 reaper.sweep_soon()
                 while True:
+                    report("serves Consul's API")
                     event = await watch.wait(PROBE_EVERY_S)
                     if event is not None:
                         queries.wake(event.key)
@@ -88,6 +97,7 @@ async def _follow(db: Client, queries: Queries, reaper: Reaper) -> None:
             if not is_failing:
                 log.warning("The front can't use the cluster, and keeps trying. %s", explained(error))
             is_failing = True
+            report(f"waits for the cluster. {explained(error)}")
             queries.wake_all(error)
             await asyncio.sleep(RETRY_S)
 

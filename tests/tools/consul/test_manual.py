@@ -25,7 +25,7 @@ def test_the_first_steps_print_what_the_page_shows(front, alone, tmp_path):
 def test_the_units_command_starts_a_front_with_a_token(alone, tmp_path):
     unit = (REPOSITORY / "systemd/ddb-consul.service").read_text(encoding="utf-8")
     (state,) = re.findall("^StateDirectory=(.*)$", unit, re.MULTILINE)
-    (flags,) = re.findall(r"^ExecStart=\S+ consul (.*) \$DDB_CONSUL_OPTIONS$", unit, re.MULTILINE)
+    (flags,) = re.findall(r"/ddb consul (.*) \$DDB_CONSUL_OPTIONS$", unit, re.MULTILINE)
     with Front(tmp_path, alone.addresses, *shlex.split(flags.replace(f"/var/lib/{state}", str(tmp_path)))) as front:
         assert front.send("GET", "/v1/kv/k").status == 403
         assert front.send("GET", f"/v1/kv/k?token={(tmp_path / 'token').read_text().strip()}").status == 404

@@ -1,0 +1,166 @@
+"""Servers tell systemd that they are ready and what they do, and the units of systemd/ also start older releases."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+import ddb
+from ddb.process.systemd import Notifier
+from tests.support import releases
+from tests.support.consul import Front
+from tests.support.harness import Cluster, hold_port, wait
+from tests.support.processes import DDB, Forked, environment
+from tests.support.systemd import Manager, command_of, unit
+
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd runs only on Linux")
+SERVERS = {"node": "DDB_OPTIONS", "registry": "DDB_REGISTRY_OPTIONS", "consul": "DDB_CONSUL_OPTIONS"}
+
+
+@pytest.fixture
+def manager(monkeypatch):
+    monkeypatch.delenv("SYSTEMD_EXEC_PID", raising=False)
+    with Manager() as manager:
+        yield manager
+
+
+@contextlib.contextmanager
+def running(command, variables, start=Forked, **options):
+    with start(command, env=variables, **options) as process:
+        try:
+            yield process
+        finally:
+            os.kill(process.pid, 9)
+
+
+def as_service(server, manager, **variables):
+    port = server.port or hold_port(server, server.host)
+    server.address = f"{server.host}:{port}"
+    command = [sys.executable, "-m", *server.arguments(), *server.listening_at(port), *server.flags]
+    return running(command, environment(NOTIFY_SOCKET=manager.name, **variables))
+
+
+@pytest.mark.parametrize("is_abstract", [False, True])
+def test_a_status_is_one_line_that_fits_into_a_message(is_abstract, monkeypatch):
+    with Manager(is_abstract) as manager:
+        monkeypatch.setenv("NOTIFY_SOCKET", manager.name)
+        monkeypatch.setenv("SYSTEMD_EXEC_PID", str(os.getpid()))
+        Notifier().report('"\\\0\udc80\nREADY=1', is_ready=False)
+        assert manager.lines() == {'STATUS="\\   READY=1'}
+        Notifier().report("😀" * 5000)
+        assert manager.lines() == {"READY=1", "STATUS=" + "😀" * 1000}
+
+
+def test_a_full_or_missing_socket_stops_nobody_and_the_report_is_repeated(manager, monkeypatch):
+    monkeypatch.setenv("NOTIFY_SOCKET", manager.name)
+    notifier = Notifier()
+    for number in range(2000):
+        notifier.report(str(number), is_ready=False)
+    notifier.report("last")
+    assert "READY=1" not in manager.lines()
+    notifier.report("last")
+    assert manager.lines() == {"READY=1", "STATUS=last"}
+    manager.close()
+    notifier.report("nobody listens")
+
+
+def test_a_node_is_ready_without_a_majority_and_its_status_follows_the_cluster(manager, tmp_path):
+    with Cluster(tmp_path, 3) as cluster:
+        cluster.wait_equal()
+        node, other = cluster.followers()
+        leader = cluster.leader()
+        for one in (node, other, leader):
+            one.kill()
+        with as_service(node, manager):
+            manager.wait_for("READY=1")
+            assert node.status()["leader"] is None
+            manager.wait_for("STATUS=.*majority.*")
+            leader.start()
+            manager.wait_for(f"STATUS=(leader|follower, led by {leader.name})")
+            leader.kill()
+            manager.wait_for("STATUS=.*majority.*")
+
+
+def test_a_registry_counts_its_nodes_and_a_front_waits_for_them(manager, tmp_path):
+    with contextlib.closing(Cluster(tmp_path, 1)) as cluster, Manager(is_abstract=True) as of_front:
+        (node,) = cluster.nodes
+        node.address = f"127.0.0.1:{hold_port(node, node.host)}"
+        cluster.registry.remember_no_cluster()
+        front = Front(tmp_path, node.address, "--timeout", "0.5")
+        with as_service(cluster.registry, manager), as_service(front, of_front):
+            manager.wait_for("READY=1")
+            assert "STATUS=lists 0 nodes" in manager.lines()
+            of_front.wait_for("READY=1")
+            assert front.send("GET", "/v1/status/leader").status == 200
+            of_front.wait_for(r"STATUS=waits for the cluster\. .+")
+            node.start()
+            manager.wait_for("STATUS=lists 1 node")
+            of_front.wait_for("STATUS=serves Consul's API")
+
+
+def test_a_node_that_fails_to_start_is_never_ready(manager, tmp_path):
+    (tmp_path / "file").touch()
+    command = [*DDB, "node", "--port", "0", "--data-dir", tmp_path / "file/data"]
+    assert subprocess.run(command, env=environment(NOTIFY_SOCKET=manager.name)).returncode == 1
+    assert manager.lines() == {"STATUS=opens its data and its certificate"}
+
+
+def test_an_embedded_node_does_not_speak_for_its_program(manager, tmp_path, monkeypatch):
+    monkeypatch.setenv("NOTIFY_SOCKET", manager.name)
+    with ddb.start_node(tmp_path / "data", port=0):
+        pass
+    assert manager.lines() == set()
+
+
+def test_a_server_that_inherits_the_variables_does_not_speak_for_its_parent(manager, tmp_path):
+    (node,) = Cluster(tmp_path, 1, registry=False).nodes
+    with as_service(node, manager, SYSTEMD_EXEC_PID=str(os.getpid())):
+        wait(lambda: node.status()["leader"])
+    assert manager.lines() == set()
+
+
+@pytest.mark.parametrize("name", SERVERS)
+def test_a_unit_uses_no_unset_variable(name, tmp_path):
+    for file in ("ddb.conf", "ddb-consul.conf"):
+        (tmp_path / file).touch()
+    assert command_of(unit(name, "ddb", tmp_path))[1][SERVERS[name]] == ""
+
+
+@pytest.mark.skipif(shutil.which("systemd-notify") is None, reason="there is no systemd-notify")
+@pytest.mark.parametrize(
+    ("name", "release"),
+    [
+        ("node", None),
+        ("node", "5.2.0"),
+        *(pytest.param("node", old, marks=pytest.mark.slow) for old in ("5.1.0", "5.0.0")),
+        *(
+            pytest.param(name, one, marks=pytest.mark.slow)
+            for name in ("registry", "consul")
+            for one in (None, "5.2.0")
+        ),
+    ],
+)
+def test_a_unit_gets_ready_also_after_a_rollback(name, release, manager, tmp_path):
+    program = tmp_path / "program"
+    program.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m ddb "$@"\n')
+    program.chmod(0o755)
+    (tmp_path / "ddb-consul").mkdir()
+    for file in ("ddb.conf", "ddb-consul.conf"):
+        (tmp_path / file).write_text(
+            f"{SERVERS[name]}=--port 0\nDDB_SERVER=127.0.0.1:{hold_port(manager, '127.0.0.1')}"
+        )
+    command, variables = command_of(unit(name, program, tmp_path))
+    variables |= releases.environment(release) if release else environment()
+    variables["NOTIFY_SOCKET"] = manager.name
+    command = ["sh", "-c", 'export SYSTEMD_EXEC_PID=$$; exec "$@"', "sh", *command]
+    log = tmp_path / "log"
+    with log.open("w") as output, running(command, variables, subprocess.Popen, stdout=output, stderr=output):
+        manager.wait_for("READY=1")
+        # Today's server reports for itself, and so with a status.
+        assert any(line.startswith("STATUS=") for line in manager.lines()) == (release is None)
+        wait(lambda: manager.lines() and "listening on" in log.read_text())  # systemd-notify waits until it is read
