@@ -20,7 +20,9 @@ from bench.servers import Cluster, Server, run_command
 
 def aimed(workload: Workload, cluster: Cluster, node: Server) -> Workload:
     """`workload` for this `node` of `cluster`."""
-    return replace(workload, servers=(node.address,), database=cluster.name, credentials=cluster.credentials)
+    return replace(
+        workload, servers=(node.address,), database=cluster.name, credentials=cluster.credentials, tls=cluster.tls
+    )
 
 
 def measure(cluster: Cluster, workload: Workload, follower: bool = False) -> dict[str, Any]:
@@ -30,6 +32,7 @@ def measure(cluster: Cluster, workload: Workload, follower: bool = False) -> dic
     target = others[0] if follower else leader
     before, began = {node.name: node.cpu_s() for node in cluster.nodes}, time.monotonic()
     disk_bytes_before = leader.disk_bytes()
+    workload = replace(workload, node_pids=tuple(node.pid for node in cluster.nodes))
     figures = load.run(aimed(workload, cluster, target)).figures()
     seconds = time.monotonic() - began
     shares = {node.name: round(100 * (node.cpu_s() - before[node.name]) / seconds) for node in cluster.nodes}

@@ -22,16 +22,19 @@ from bench import (
     chart,
     client,
     command,
+    costs,
     databases,
     failover,
     features,
     idle,
     interpreter,
     join,
+    lists,
     load,
     locks,
     machine,
     memory,
+    queues,
     throughput,
 )
 from bench.cluster import numbers, progress
@@ -51,10 +54,12 @@ PARTS: dict[str, Callable[[Comparison], Iterator[str]]] = {
     "failover": failover.part,
     "memory": memory.part,
     "features": features.part,
+    "queues": queues.part,
+    "lists": lists.part,
+    "costs": costs.part,
 }
 """In this order, the first five share their clusters, and so do `many`, `join` and `quiet`."""
 DRAWN = ("small", "many", "large")
-JOINS = 2
 
 Options = argparse.Namespace
 
@@ -68,19 +73,23 @@ def read_options() -> Options:
     add("--against", type=Path, metavar="DIR", help="also measure this checkout, of 5.0.0 or later")
     add("--clients", type=numbers, default=[1, 64], metavar="N,…", help="(default 1,64)")
     add("--rounds", type=int, default=3, help="(default %(default)s)")
-    add("--rehearsal", type=float, default=30.0, metavar="SECONDS", help="of load before the first round (default 30)")
+    add(
+        "--rehearsal",
+        type=float,
+        default=30.0,
+        metavar="SECONDS",
+        help="of load before the first round, for ZooKeeper. The others get a fifth (default 30)",
+    )
     add("--many-keys", type=int, default=1_000_000, metavar="N", help="of a large store (default %(default)s)")
-    add("--joins", type=int, help=f"how often a node joins (default {JOINS}, or --rounds if that is less)")
+    add("--joins", type=int, default=1, help="how often a node joins (default %(default)s)")
     add("--failovers", type=int, default=3, help="how often to kill and to freeze a leader (default %(default)s)")
     add("--dir", type=Path, help="where the data goes: on the disk to measure (default: a temporary one)")
     add("--chart", type=Path, metavar="FILE", help=f"draw the ratios of {', '.join(DRAWN)} into this SVG file")
     load.add_options(parser, seconds=2.0)
-    parser.set_defaults(warm_up=0.5)
+    parser.set_defaults(warm_up=0.25)
     options = parser.parse_args()
     options.only = options.only.split(",")
     options.databases = list(dict.fromkeys(options.databases.split(",")))
-    if options.joins is None:
-        options.joins = min(JOINS, options.rounds)
     if not set(options.only) <= set(PARTS):
         parser.error(f"--only takes {', '.join(PARTS)}")
     if not set(options.databases) <= set(databases.NAMES):
@@ -122,7 +131,7 @@ def has_work(name: str, comparison: Comparison) -> bool:
         "quiet": ours,
         "failover": options.failovers,
         "memory": ours,
-        "features": "ddb" in options.databases,
+        **dict.fromkeys(("features", "queues", "lists", "costs"), "ddb" in options.databases),
     }
     return bool(needed.get(name, True))
 

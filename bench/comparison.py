@@ -41,7 +41,7 @@ class Comparison:
     def clusters(
         self, makers: dict[str, Callable[[], Cluster]], workload: Workload, rehearsal_s: float = 0.0
     ) -> list[Cluster]:
-        """The clusters of `makers`, with the keys of `workload`, after `rehearsal_s` of load or more. Others end."""
+        """The clusters of `makers`, with the keys of `workload`, after a rehearsal of `rehearsal_s`. Others end."""
         data = (workload.keys, workload.value_bytes)
         self.stop(keep=list(makers) if data == self._data else ())
         self._data = data

@@ -22,12 +22,16 @@ from typing import Any
 import ddb
 from bench import databases, interpreter
 from bench.cluster import progress, table
+from bench.comparison import Comparison
 from bench.servers import Server, run_command
 from ddb import wire
 
 COLUMNS = ("", "usual, ms", "measured, ms", "ratio", "goal")
 STATES = ("fresh", "rewritten", "deleted")
 VALUE = databases.value(256).decode()
+KEYS = 95_000
+ITEMS = 4500
+WATCHERS = 1000
 BATCH_KEYS = 1000
 PIPELINED = 100
 PUTS_PER_WATCHER = 40
@@ -151,32 +155,50 @@ def row(name: str, usual: float, measured: float, goal: str) -> list[str]:
     return [name, f"{usual:,.2f}", f"{measured:,.2f}", f"{measured / usual:.2f}" if usual else "", goal]
 
 
+def measure_all(
+    key_counts: Sequence[int], items: int, watchers: int, seconds: float, directory: Path | None
+) -> tuple[list[list[str]], str]:
+    """Measure each cost on a node of its own. Returns the rows for `COLUMNS`, and the table of all reads."""
+    costs: dict[str, dict[str, float]] = {}
+    for count in key_counts:
+        with new_node(directory) as (node, db):
+            fresh, rewritten, _ = found = [*reads(node, db, count, seconds / len(REQUESTS))]
+        costs |= {f"{count:,} {state}": column for state, column in zip(STATES, found, strict=True)}
+    rows = [row(f"{SCAN} after {key_counts[-1]:,} were rewritten", fresh[SCAN], rewritten[SCAN], "2")]
+    with new_node(directory) as (node, db):
+        rows.append(row(f"take after {items:,} items", *takes(node, db, items), "1.5"))
+    with new_node(directory) as (node, db):
+        rows.append(row(f"puts while {watchers:,} watchers resume", *resuming(node, db, watchers), "1.3"))
+    of_reads = [[name, *(f"{column[name]:.2f}" for column in costs.values())] for name in fresh]
+    return rows, table(("ms", *costs), of_reads)
+
+
+def part(comparison: Comparison) -> Iterator[str]:
+    """Both tables, as a part of the comparison: without the goals, and with one number of keys."""
+    options = comparison.options
+    keys, items, watchers = (max(10, size * options.keys // 10_000) for size in (KEYS, ITEMS, WATCHERS))
+    comparison.stop()
+    rows, of_reads = measure_all([keys], items, min(watchers, WATCHERS), options.seconds, options.dir)
+    yield "After many changes"
+    yield table(COLUMNS[:-1], [cells[:-1] for cells in rows])
+    yield of_reads
+
+
 def main() -> None:
-    """Measure each cost on a node of its own, and print two tables."""
+    """Measure each cost, and print two tables."""
     parser = argparse.ArgumentParser(prog="python -m bench.costs", description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--keys", type=int, default=95_000, help="to read among, and a tenth (default %(default)s)")
-    parser.add_argument("--items", type=int, default=4500, help="to take from a queue (default %(default)s)")
-    parser.add_argument("--watchers", type=int, default=1000, help="that resume (default %(default)s)")
+    parser.add_argument("--keys", type=int, default=KEYS, help="to read among, and a tenth (default %(default)s)")
+    parser.add_argument("--items", type=int, default=ITEMS, help="to take from a queue (default %(default)s)")
+    parser.add_argument("--watchers", type=int, default=WATCHERS, help="that resume (default %(default)s)")
     parser.add_argument("--seconds", type=float, default=1.5, help="of reads for each column (default %(default)s)")
     parser.add_argument("--dir", type=Path, help="where the data goes (default: a temporary one)")
     options = parser.parse_args()
     if min(options.keys, options.items) < 10 or options.watchers < 1:
         parser.error("it takes at least 10 keys, 10 items and one watcher")
     interpreter.warn()
-    costs: dict[str, dict[str, float]] = {}
-    for count in (options.keys // 10, options.keys):
-        with new_node(options.dir) as (node, db):
-            fresh, rewritten, _ = found = [*reads(node, db, count, options.seconds / len(REQUESTS))]
-        costs |= {f"{count:,} {state}": column for state, column in zip(STATES, found, strict=True)}
-    rows = [row(f"{SCAN} after {options.keys:,} were rewritten", fresh[SCAN], rewritten[SCAN], "2")]
-    with new_node(options.dir) as (node, db):
-        rows.append(row(f"take after {options.items:,} items", *takes(node, db, options.items), "1.5"))
-    with new_node(options.dir) as (node, db):
-        rows.append(
-            row(f"puts while {options.watchers:,} watchers resume", *resuming(node, db, options.watchers), "1.3")
-        )
-    print(table(COLUMNS, rows), end="\n\n")
-    print(table(("ms", *costs), [[name, *(f"{column[name]:.2f}" for column in costs.values())] for name in fresh]))
+    key_counts = (options.keys // 10, options.keys)
+    rows, of_reads = measure_all(key_counts, options.items, options.watchers, options.seconds, options.dir)
+    print(table(COLUMNS, rows), of_reads, sep="\n\n")
 
 
 if __name__ == "__main__":

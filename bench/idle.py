@@ -12,7 +12,7 @@ from bench.comparison import Comparison
 from bench.rounds import await_quiet
 from bench.servers import Cluster, Server
 
-IDLE_ROUND = 5  # a round takes so many times longer than one of load
+IDLE_ROUND = 2  # a round takes so many times longer than one of load
 
 
 def part(comparison: Comparison) -> Iterator[str]:

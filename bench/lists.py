@@ -9,6 +9,7 @@ import argparse
 import sys
 import time
 from collections import defaultdict
+from collections.abc import Iterator
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -17,6 +18,7 @@ from statistics import median
 import ddb
 from bench import browser, databases, interpreter, load
 from bench.cluster import measure, progress, table
+from bench.comparison import NODES, Comparison
 from bench.programs import Programs, programs_in
 from bench.rounds import await_quiet
 from bench.servers import Cluster, run_command
@@ -28,6 +30,7 @@ NAME = "jobs-{:04}"
 FIRST = NAME.format(0)
 BATCH_ITEMS = 1000
 CLIENTS = 16
+QUEUES = 1000
 
 
 def fill(cluster: Cluster, queues: int, items: int) -> None:
@@ -68,10 +71,43 @@ def page_rows(clusters: dict[str, Cluster], workload: load.Workload, rounds: int
     return rows
 
 
+def tables(
+    most_queues: int, most_items: int, workload: load.Workload, rounds: int, nodes: int, directory: Path | None
+) -> Iterator[str]:
+    """The table of the commands, and that of the page."""
+    workload = replace(workload, op="put", clients=CLIENTS)
+    times, clusters = [], {}
+    with programs_in(directory) as programs, ExitStack() as running:
+        for queues, items in ((most_queues, 1), (1, most_items)):
+            title = f"{plural(queues, 'queue')} of {plural(items, 'item')}"
+            progress(title)
+            cluster = clusters[title] = running.enter_context(databases.cluster("ddb")(nodes, directory))
+            fill(cluster, queues, items)
+            load.fill(replace(workload, servers=(cluster.await_leader().address,)))
+            await_quiet([cluster])
+            commands = (("queue",), ("queue", "show", FIRST))
+            times.append([title, *(command_ms(programs, cluster, rounds, *one) for one in commands)])
+        yield table(("data", "`ddb queue`, ms", "`ddb queue show`, ms"), times)
+        if browser.CHROMIUM:
+            columns = ("data", "tab Work", f"puts/s, {CLIENTS} clients", "range", "p99 ms", "errors")
+            yield table(columns, page_rows(clusters, workload, rounds))
+        else:
+            yield "The page was not measured, because Chromium is not installed."
+
+
+def part(comparison: Comparison) -> Iterator[str]:
+    """Both tables, as a part of the comparison. Its default sizes give those of this command."""
+    options = comparison.options
+    workload = replace(comparison.workload, seconds=1.5 * options.seconds)
+    comparison.stop()
+    yield "Looking at queues"
+    yield from tables(min(QUEUES, options.keys), options.many_keys, workload, options.rounds, NODES, options.dir)
+
+
 def main() -> None:
     """Measure both clusters, and print the tables."""
     parser = argparse.ArgumentParser(prog="python -m bench.lists", description=(__doc__ or "").split("\n")[0])
-    parser.add_argument("--queues", type=int, default=1000, help="of one item each (default %(default)s)")
+    parser.add_argument("--queues", type=int, default=QUEUES, help="of one item each (default %(default)s)")
     parser.add_argument("--items", type=int, default=1_000_000, help="in one queue (default %(default)s)")
     parser.add_argument("--rounds", type=int, default=3, help="(default %(default)s)")
     parser.add_argument("--nodes", type=int, default=3)
@@ -80,25 +116,9 @@ def main() -> None:
     options = parser.parse_args()
     if min(options.queues, options.items, options.rounds, options.nodes) < 1:
         parser.error("all numbers must be positive")
-    workload = replace(load.workload_of(options), op="put", clients=CLIENTS)
+    workload = load.workload_of(options)
     interpreter.warn()
-    times, clusters = [], {}
-    with programs_in(options.dir) as programs, ExitStack() as running:
-        for queues, items in ((options.queues, 1), (1, options.items)):
-            title = f"{plural(queues, 'queue')} of {plural(items, 'item')}"
-            progress(title)
-            cluster = clusters[title] = running.enter_context(databases.cluster("ddb")(options.nodes, options.dir))
-            fill(cluster, queues, items)
-            load.fill(replace(workload, servers=(cluster.await_leader().address,)))
-            await_quiet([cluster])
-            commands = (("queue",), ("queue", "show", FIRST))
-            times.append([title, *(command_ms(programs, cluster, options.rounds, *one) for one in commands)])
-        puts = page_rows(clusters, workload, options.rounds) if browser.CHROMIUM else []
-    print(table(("data", "`ddb queue`, ms", "`ddb queue show`, ms"), times), end="\n\n")
-    if browser.CHROMIUM:
-        print(table(("data", "tab Work", f"puts/s, {CLIENTS} clients", "range", "p99 ms", "errors"), puts))
-    else:
-        print("The page was not measured, because Chromium is not installed.")
+    print(*tables(options.queues, options.items, workload, options.rounds, options.nodes, options.dir), sep="\n\n")
 
 
 if __name__ == "__main__":

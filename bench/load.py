@@ -17,6 +17,7 @@ import random
 import resource
 import select
 import socket
+import ssl
 import struct
 import sys
 import threading
@@ -30,7 +31,7 @@ from typing import Any
 
 from bench import databases, interpreter
 from bench.databases import Codec
-from bench.servers import run_command
+from bench.servers import processes_cpu_s, run_command
 from ddb import wire
 from ddb.security.credentials import Credentials
 
@@ -65,6 +66,8 @@ class Workload:
     warm_up_s: float = 1.0
     processes: int = 1
     credentials: str = ""  # the file, for a secured cluster of ddb
+    tls: bool = False  # credentials imply it
+    node_pids: tuple[int, ...] = ()  # the processes whose processor time is measured
 
 
 @dataclass(slots=True)
@@ -75,10 +78,12 @@ class Result:
     errors: Counter[str] = field(default_factory=Counter)
     seconds: float = 0.0
     cpu_s: float = 0.0
+    nodes_cpu_s: float = 0.0
     warm_up_requests: int = 0
 
     def figures(self) -> dict[str, Any]:
-        """Requests a second, latencies in milliseconds, errors, and the generator's share of a core."""
+        """Requests a second, latencies in milliseconds, errors, the generator's share of a core, and the processor time
+        for a request. That leaves out the warm-up and the handshakes."""
         ordered = sorted(self.latencies_s) or [float("nan")]
         quantiles = {name: ordered[int(share * len(ordered))] for name, share in QUANTILES.items()}
         return {
@@ -88,13 +93,15 @@ class Result:
             "requests": len(self.latencies_s) + self.warm_up_requests,
             "errors": dict(self.errors),
             "load_cpu_percent": round(100 * self.cpu_s / self.seconds),
+            "load_cpu_us": round(1e6 * self.cpu_s / len(ordered), 1),
+            **({"nodes_cpu_us": round(1e6 * self.nodes_cpu_s / len(ordered), 1)} if self.nodes_cpu_s else {}),
         }
 
 
 class Client:
     """One connection and the times at which its open requests were sent."""
 
-    def __init__(self, address: str, codec: Codec, credentials: str = "") -> None:
+    def __init__(self, address: str, codec: Codec, credentials: str = "", tls: bool = False) -> None:
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
         self.socket = socket.create_connection((host, int(port)), NO_REPLY_S)
@@ -106,17 +113,22 @@ class Client:
         self._read: Callable[[int], bytes] = self.socket.recv
         if credentials:
             self._authenticate(Credentials.load(credentials), host)
+        elif tls:
+            self._encrypt(databases.unverified_tls("h2"), host)
         codec.greet(self.socket)
         # The kernel keeps the timeout. Python would make one more system call before each send and receive.
         self.socket.settimeout(None)
         for option in (socket.SO_SNDTIMEO, socket.SO_RCVTIMEO):
             self.socket.setsockopt(socket.SOL_SOCKET, option, struct.pack("ll", int(NO_REPLY_S), 0))
 
-    def _authenticate(self, credentials: Credentials, host: str) -> None:
-        self.socket = encrypted = credentials.context().wrap_socket(self.socket, server_hostname=host)
+    def _encrypt(self, context: ssl.SSLContext, host: str) -> None:
+        self.socket = encrypted = context.wrap_socket(self.socket, server_hostname=host)
         # `sendall` and `recv` of an SSLSocket do the same, through more layers of Python.
         self._write = encrypted.write
         self._read = encrypted.read
+
+    def _authenticate(self, credentials: Credentials, host: str) -> None:
+        self._encrypt(credentials.context(), host)
         self.send([wire.frame(credentials.introduction)])
         result = Result()
         while not self.receive(result):
@@ -170,7 +182,8 @@ class Clients:
         self._poller = select.epoll() if hasattr(select, "epoll") else select.poll()
         for number in range(count):
             address = workload.servers[number % len(workload.servers)]
-            client = Client(address, databases.codec(workload.database, workload.value_bytes), workload.credentials)
+            codec = databases.codec(workload.database, workload.value_bytes)
+            client = Client(address, codec, workload.credentials, workload.tls)
             self._clients[client.socket.fileno()] = client
             self._poller.register(client.socket.fileno(), select.POLLIN)
 
@@ -255,6 +268,7 @@ def run(workload: Workload) -> Result:
                 process.kill()
             raise
     total = Result(seconds=max(part.seconds for part in parts), cpu_s=sum(part.cpu_s for part in parts))
+    total.nodes_cpu_s = max(part.nodes_cpu_s for part in parts)  # all have watched the same nodes
     for part in parts:
         total.latencies_s.extend(part.latencies_s)
         total.errors.update(part.errors)
@@ -274,7 +288,9 @@ def _measure(workload: Workload, clients: int, start_at: float) -> Result:
     with Clients(workload, clients) as connected:
         time.sleep(max(0.0, start_at - time.time()))
         warm_up = connected.run(workload.pipeline, _requests(workload, workload.warm_up_s))
+        before_s = processes_cpu_s(workload.node_pids)
         result = connected.run(workload.pipeline, _requests(workload, workload.seconds))
+        result.nodes_cpu_s = processes_cpu_s(workload.node_pids) - before_s
     result.warm_up_requests = len(warm_up.latencies_s)
     return result
 

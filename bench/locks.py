@@ -95,7 +95,7 @@ def part(comparison: Comparison) -> Iterator[str]:
     rates: dict[str, dict[str, list[float]]] = {}
     clusters = comparison.clusters(comparison.makers(names()), comparison.workload, options.rehearsal)
     for cluster in clusters:
-        locks_per_s(cluster, max(CONTENDERS), options.rehearsal / 3)
+        locks_per_s(cluster, max(CONTENDERS), cluster.rehearsal_share * options.rehearsal / 3)
     works = {f"lock and release, {clients(n)}": partial(locks_per_s, contenders=n) for n in CONTENDERS}
     works["put, 1 client"] = puts_per_s
     for number in range(options.rounds):

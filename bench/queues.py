@@ -12,14 +12,14 @@ import runpy
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from statistics import median
 
 from bench import interpreter, jetstream, machine, queue_turn
 from bench.cluster import numbers, progress, table
-from bench.comparison import NODES
+from bench.comparison import NODES, Comparison
 from bench.databases import ddb
 from bench.programs import Programs, programs_in
 from bench.queue_turn import TIMEOUT_S, VALUE, connect
@@ -28,6 +28,7 @@ from bench.servers import Cluster, run_command
 from ddb.state.queue_keys import DEAD, INFO, PRIORITY, place_of, queue_prefix
 
 BATCH = 1000
+IDLE_WORKERS = 200
 Options = argparse.Namespace
 
 
@@ -175,8 +176,26 @@ PARTS: dict[str, Callable[[Options, Programs, Cluster], str]] = {
 }
 
 
+def tables(options: Options, names: Iterable[str]) -> Iterator[str]:
+    """Measure these PARTS, each with a new cluster."""
+    with programs_in(options.dir) as programs:
+        for name in names:
+            with ddb.Cluster(NODES, options.dir) as cluster:
+                yield PARTS[name](options, programs, cluster)
+
+
+def part(comparison: Comparison) -> Iterator[str]:
+    """All tables, as a part of the comparison. Its default sizes give those of this command."""
+    options = comparison.options
+    items = max(options.keys, 2 * 64)  # two for each worker
+    sizes = {"workers": None, "items": items, "waiting": options.many_keys, "idle": min(IDLE_WORKERS, options.keys)}
+    comparison.stop()
+    yield "Queues"
+    yield from tables(Options(**vars(options), **sizes), PARTS)
+
+
 def main() -> None:
-    """Measure each part with a new cluster, and print its table."""
+    """Measure each part, and print its table."""
     parser = argparse.ArgumentParser(prog="python -m bench.queues", description=(__doc__ or "").split("\n")[0])
     add = parser.add_argument
     add("--only", default=",".join(PARTS), metavar="PART,…", help="(default %(default)s)")
@@ -186,7 +205,7 @@ def main() -> None:
     add("--seconds", type=float, default=2.0, help="of a turn (default %(default)s)")
     add("--items", type=int, default=10_000, help="the most for a turn (default %(default)s)")
     add("--waiting", type=int, default=1_000_000, help="items of the longest queue (default %(default)s)")
-    add("--idle", type=int, default=200, help="workers that wait (default %(default)s)")
+    add("--idle", type=int, default=IDLE_WORKERS, help="workers that wait (default %(default)s)")
     add("--dir", type=Path, help="where the data goes: on the disk to measure (default: a temporary one)")
     options = parser.parse_args()
     if not set(options.only.split(",")) <= set(PARTS):
@@ -199,10 +218,8 @@ def main() -> None:
         parser.error(f"{options.against} is not a checkout of ddb")
     interpreter.warn()
     print(f"{ddb.Cluster.version()}.\n{machine.describe(options.dir)}.", flush=True)
-    with programs_in(options.dir) as programs:
-        for name in options.only.split(","):
-            with ddb.Cluster(NODES, options.dir) as cluster:
-                print(f"\n{PARTS[name](options, programs, cluster)}", flush=True)
+    for text in tables(options, options.only.split(",")):
+        print(f"\n{text}", flush=True)
 
 
 if __name__ == "__main__":

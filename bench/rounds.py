@@ -14,7 +14,7 @@ import contextlib
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from itertools import product
@@ -43,12 +43,12 @@ class Work:
 
 
 def warm_up(clusters: Sequence[Cluster], workload: Workload, seconds: float) -> None:
-    """Put every key of `workload`, and then give each cluster puts and gets for `seconds`."""
+    """Put every key of `workload`, and then give each cluster puts and gets for its share of `seconds`."""
     for cluster in clusters:
         progress(f"warming up {cluster.title}")
         load.fill(aimed(workload, cluster, cluster.await_leader()))
         for op in ("put", "get") if seconds else ():
-            _take_turn(cluster, replace(workload, op=op, seconds=seconds / 2, warm_up_s=0.0))
+            _take_turn(cluster, replace(workload, op=op, seconds=cluster.rehearsal_share * seconds / 2, warm_up_s=0.0))
 
 
 def in_turn(clusters: Sequence[Cluster], round_number: int) -> Iterator[Cluster]:
@@ -133,24 +133,48 @@ class Rounds:
                 found[work] = {other: rates[cluster] / rates[other] for other in others if rates.get(other)}
         return found
 
-    def table(self, clusters: Sequence[str], with_costs: bool = False) -> str:
+    def table(self, clusters: Sequence[str], with_costs: bool = False, plain: Sequence[str] = ()) -> str:
         """The medians of `clusters`, and the throughput of the first as a multiple of each other's. Failed requests get
-        a row of their own, and so do memory and disk `with_costs`."""
+        a row of their own, and so do memory and disk `with_costs`. If `plain` names a cluster without TLS for each of
+        `clusters`, further columns have the share of its throughput."""
         rows = []
         for work, by_cluster in self._figures.items():
             turns = [by_cluster[cluster] for cluster in clusters]
             first, *others = (_median(of_one, "ops_per_s") for of_one in turns)
             ratios = ", ".join(f"{first / other:.2f}×" if other else "-" for other in others)
-            rows.append([work, *map(_speed, turns), ratios])
+            shares = [
+                _share(_median(of_one, "ops_per_s"), _median(by_cluster[title], "ops_per_s"))
+                for of_one, title in zip(turns, plain, strict=False)
+            ]
+            rows.append([work, *map(_speed, turns), ratios, *shares])
             errors = [sum(sum(turn["errors"].values()) for turn in of_one) for of_one in turns]
             if any(errors):
-                rows.append(["failed requests", *(f"{count:,}" for count in errors), ""])
+                rows.append(["failed requests", *(f"{count:,}" for count in errors)])
             if with_costs and work.startswith("put"):
                 rows.append(
-                    ["KB to disk a put", *(f"{mean(x['disk_bytes_per_op'] for x in t) / 1000:,.1f}" for t in turns), ""]
+                    ["KB to disk a put", *(f"{mean(x['disk_bytes_per_op'] for x in t) / 1000:,.1f}" for t in turns)]
                 )
-                rows.append(["MiB of memory", *(f"{max(turn['memory_mib'] for turn in t):,}" for t in turns), ""])
-        return table(["a second (p50 / p99 in ms)", *clusters, "ratio"], rows)
+                rows.append(["MiB of memory", *(f"{max(turn['memory_mib'] for turn in t):,}" for t in turns)])
+        columns = ["a second (p50 / p99 in ms)", *clusters, "ratio", *(f"of plain {title}" for title in plain)]
+        return table(columns, [row + [""] * (len(columns) - len(row)) for row in rows])
+
+    def tls_costs(self, plain_of: Mapping[str, str]) -> str:
+        """The median processor time for a request, for each cluster with TLS and its plain twin. The generator's part
+        is its share of all that TLS adds. It is left out if either side seems to gain from TLS."""
+        rows = []
+        for (secured, plain), (work, by_cluster) in product(plain_of.items(), self._figures.items()):
+            sides = [
+                [median(turn.get(figure, 0.0) for turn in by_cluster[title]) for title in (plain, secured)]
+                for figure in ("load_cpu_us", "nodes_cpu_us")
+            ]
+            added = [after - before for before, after in sides]
+            part = _share(added[0], sum(added)) if min(added) > 0 else "-"
+            rows.append([f"{plain}: {work}", *(f"{before:,.1f} → {after:,.1f}" for before, after in sides), part])
+        return table(["µs a request, plain → with TLS", "generator", "all nodes", "generator's part of the rise"], rows)
+
+
+def _share(part: float, whole: float) -> str:
+    return f"{100 * part / whole:.0f} %" if whole else "-"
 
 
 def _median(turns: Sequence[dict[str, Any]], figure: str) -> float:

@@ -22,7 +22,6 @@ from types import FrameType
 
 REPOSITORY = Path(__file__).resolve().parent.parent
 READY_TIMEOUT_S = 60.0
-STOP_TIMEOUT_S = 10.0
 INTERRUPTED = 130
 PORTS = range(12_000, 32_000)
 """Below the ports of outgoing connections. One of these could take the port of a server that is killed and
@@ -38,6 +37,13 @@ def _kill_all() -> None:
         if process.poll() is None:
             process.kill()
             process.wait()
+
+
+def processes_cpu_s(pids: Sequence[int]) -> float:
+    """The processor time that these processes have used together. Only Linux tells it."""
+    if sys.platform != "linux":
+        return 0.0
+    return sum(time.clock_gettime(~pid << 3 | 2) for pid in pids)  # the clock that clock_getcpuclockid(3) returns
 
 
 class Server:
@@ -95,9 +101,7 @@ class Server:
 
     def precise_cpu_s(self) -> float:
         """Like `cpu_s`, but to the nanosecond and not to the clock tick. Threads that have ended count, too."""
-        if sys.platform != "linux":
-            return 0.0
-        return time.clock_gettime(~self.pid << 3 | 2)  # the clock that clock_getcpuclockid(3) returns
+        return processes_cpu_s([self.pid])
 
     def peak_mib(self) -> int:
         """The most resident memory that it has had, mapped files included."""
@@ -130,6 +134,9 @@ class Cluster(ABC):
     """Its column in a table."""
     credentials = ""
     """The file with which its clients prove who they are, if they must."""
+    tls = False
+    rehearsal_share = 0.2
+    """How much of a rehearsal it gets. Caches fill within seconds, and only a just-in-time compiler needs longer."""
 
     def __init__(self, count: int = 3, parent: Path | None = None) -> None:
         if parent is not None:
@@ -183,15 +190,10 @@ class Cluster(ABC):
         running = [server.process for server in (*self.nodes, *self.helpers) if server.process is not None]
         try:
             for process in running:
-                process.terminate()
-            deadline = time.monotonic() + STOP_TIMEOUT_S
+                process.kill()  # the data is removed anyway, so no server need save it or hand over its leadership
             for process in running:
-                with contextlib.suppress(subprocess.TimeoutExpired):
-                    process.wait(max(0.0, deadline - time.monotonic()))
-        finally:
-            for process in running:
-                process.kill()
                 process.wait()
+        finally:
             shutil.rmtree(self.directory, ignore_errors=True)
 
 

@@ -18,10 +18,11 @@ LARGE_VALUE_CLIENTS = 16
 MANY_KEYS_ROUND = 12
 LARGE_VALUES_ROUND = 6
 PEERS = (etcd.Cluster.title, zookeeper.Cluster.title)
+WITH_TLS = {ddb.Cluster: ddb.SecuredCluster, etcd.Cluster: etcd.TlsCluster}
 
 
 def small(comparison: Comparison) -> Iterator[str]:
-    """Few small keys. ddb also runs secured, and its clients are then an ordinary user."""
+    """Few small keys. ddb and etcd also run with TLS, and ddb's clients are then an ordinary user."""
     options, workload = comparison.options, comparison.workload
     most = max(options.clients)
     works = [
@@ -34,15 +35,21 @@ def small(comparison: Comparison) -> Iterator[str]:
         for title, op in (("get", "get"), ("stale get", "stale"))
     ]
     makers = comparison.makers()
-    if "ddb" in options.databases:
-        makers[ddb.SecuredCluster.title] = partial(ddb.SecuredCluster, NODES, options.dir)
+    plain_of = {}
+    for plain, secured in WITH_TLS.items():
+        if plain.title in makers:
+            makers[secured.title] = partial(secured, NODES, options.dir)
+            plain_of[secured.title] = plain.title
     rounds = Rounds.of(comparison.clusters(makers, workload, options.rehearsal), works, options.rounds)
     title = f"{workload.keys:,} keys of {workload.value_bytes:,} bytes"
     comparison.ratios[title] = rounds.ratios(ddb.Cluster.title, PEERS)
     yield title
     yield rounds.table(list(comparison.makers()))
-    if "ddb" in options.databases:
-        yield rounds.table([ddb.SecuredCluster.title, ddb.Cluster.title])
+    if plain_of:
+        yield "With TLS"
+        yield rounds.table(list(plain_of), plain=list(plain_of.values()))
+        yield "The processor time that TLS costs"
+        yield rounds.tls_costs(plain_of)
 
 
 def many(comparison: Comparison) -> Iterator[str]:

@@ -10,6 +10,7 @@ import functools
 import importlib
 import random
 import socket
+import ssl
 import string
 from typing import Protocol, cast
 
@@ -60,6 +61,16 @@ def codec(database: str, value_bytes: int) -> Codec:
 def cluster(database: str) -> type[Cluster]:
     """The class that runs a cluster of `database`."""
     return cast(type[Cluster], importlib.import_module(f"bench.databases.{database}").Cluster)
+
+
+@functools.cache
+def unverified_tls(protocol: str) -> ssl.SSLContext:
+    """A context for a benchmark's own servers, if they sign their own certificates. It asks for `protocol` by ALPN."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    context.set_alpn_protocols([protocol])
+    return context
 
 
 @functools.cache

@@ -145,6 +145,7 @@ class SecuredCluster(Cluster):
     """Nodes that speak only TLS. The clients are a user who may read and write the keys of the benchmark."""
 
     title = "ddb, secured"
+    tls = True
     registry_flags = ("--secure",)
 
     def start(self) -> None:

@@ -20,7 +20,7 @@ import subprocess
 from dataclasses import dataclass
 from typing import Any
 
-from bench import servers
+from bench import databases, servers
 from bench.servers import Server, free_ports
 
 DATA, HEADERS, SETTINGS, PING, GOAWAY, WINDOW_UPDATE = 0, 1, 4, 6, 7, 8
@@ -219,7 +219,8 @@ class Cluster(servers.Cluster):
     def configure(self, count: int) -> None:
         program = _program()
         ports = free_ports(2 * count)
-        urls = [f"http://127.0.0.1:{port}" for port in ports]
+        scheme, flags = ("https", ["--auto-tls", "--peer-auto-tls"]) if self.tls else ("http", [])
+        urls = [f"{scheme}://127.0.0.1:{port}" for port in ports]
         members = ",".join(f"n{i + 1}={url}" for i, url in enumerate(urls[:count]))
         for i in range(count):
             name, peer_url, url = f"n{i + 1}", urls[i], urls[count + i]
@@ -227,18 +228,25 @@ class Cluster(servers.Cluster):
                 program, "--name", name, "--data-dir", str(self.directory / name), "--log-level", "warn",
                 "--listen-client-urls", url, "--advertise-client-urls", url,
                 "--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url, "--initial-cluster", members,
-                "--quota-backend-bytes", str(QUOTA_BYTES),
+                "--quota-backend-bytes", str(QUOTA_BYTES), *flags,
             ]  # fmt: skip
             self.nodes.append(Server(name, command, self.directory, ports[count + i]))
 
     def find_leader(self) -> Server | None:
         try:
-            replies = [_status(node.address) for node in self.nodes]
+            replies = [_status(node.address, self.tls) for node in self.nodes]
         except (OSError, ValueError, http.client.HTTPException):
             return None
         leaders = {reply.get("leader") for reply in replies}
         ids = [reply["header"]["member_id"] for reply in replies]
         return self.nodes[ids.index(leader)] if len(leaders) == 1 and (leader := leaders.pop()) in ids else None
+
+
+class TlsCluster(Cluster):
+    """Servers that speak only TLS, to clients and to one another. They have no users, so they check no rights."""
+
+    title = "etcd with TLS"
+    tls = True
 
 
 def _program() -> str:
@@ -249,9 +257,13 @@ def _program() -> str:
     return program
 
 
-def _status(address: str) -> dict[str, Any]:
+def _status(address: str, tls: bool) -> dict[str, Any]:
     """A server's status. Raises OSError, ValueError or HTTPException if it isn't ready."""
-    connection = http.client.HTTPConnection(address, timeout=STATUS_TIMEOUT_S)
+    connection = (
+        http.client.HTTPSConnection(address, timeout=STATUS_TIMEOUT_S, context=databases.unverified_tls("http/1.1"))
+        if tls
+        else http.client.HTTPConnection(address, timeout=STATUS_TIMEOUT_S)
+    )
     try:
         connection.request("POST", "/v3/maintenance/status", "{}", {"Content-Type": "application/json"})
         response = connection.getresponse()

@@ -99,6 +99,7 @@ class Cluster(servers.Cluster):
 
     name = "zookeeper"
     title = "ZooKeeper"
+    rehearsal_share = 1.0
 
     @classmethod
     def version(cls) -> str:

@@ -45,7 +45,8 @@ def compare(directory: Path, *arguments: str) -> str:
 
 
 PARTS = {
-    "small": ["put, 4 clients", "ddb, secured"],
+    "small": ["put, 4 clients", "ddb, secured", "of plain ddb", "generator's part"],
+    "costs": ["take after 45 items", "first scan"],
     "failover": ["leader killed", "leader frozen"],
     "join": ["MB a second"],
     "quiet": ["without load", "restart, seconds"],
@@ -74,6 +75,20 @@ def test_the_table_has_medians_ratios_and_failures() -> None:
     assert rows[2:] == [["put", "300 (1.00 / 3.3)", "400 (1.00 / 2.5)", "0.75×"], ["failed requests", "0", "6", ""]]
 
 
+def test_tls_is_set_against_the_same_database_without_it() -> None:
+    rounds = Rounds()
+    turns = {"a": (1000, 5, 20), "a+": (800, 8, 29), "b": (400, 9, 90), "b+": (200, 12, 89)}
+    for title, turn in turns.items():
+        figures = dict(zip(("ops_per_s", "load_cpu_us", "nodes_cpu_us"), turn, strict=True))
+        rounds.add("put", title, {**figures, "p50_ms": 1, "p99_ms": 2, "errors": {"timeout": 1}})
+    _, speed, failed = rows_of(rounds.table(["a+", "b+"], plain=["a", "b"]))
+    assert speed[3:] == ["4.00×", "80 %", "50 %"] and failed == ["failed requests", "1", "1", "", "", ""]
+    assert rows_of(rounds.tls_costs({"a+": "a", "b+": "b"}))[1:] == [
+        ["a: put", "5.0 → 8.0", "20.0 → 29.0", "25 %"],
+        ["b: put", "9.0 → 12.0", "90.0 → 89.0", "-"],
+    ]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["etcd", "zookeeper"])
 def test_a_database_that_is_installed_is_compared(name: str, tmp_path: Path) -> None:
@@ -81,6 +96,7 @@ def test_a_database_that_is_installed_is_compared(name: str, tmp_path: Path) -> 
         pytest.skip(f"{name} is not installed")
     output = compare(tmp_path, "--databases", name, "--only", "small,large,locks", "--clients", "4")
     assert "stale get" in output and "put, 16 clients" in output and "failed requests" not in output
+    assert ("etcd with TLS" in output) == (name == "etcd")
 
 
 @pytest.mark.slow

@@ -27,7 +27,7 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells 
 
 def measured(directory: Path, part: str, names: str = "ddb") -> dict[str, list[str]]:
     """The cells of each row that a tiny run of `part` prints, by the row's title."""
-    forked = part not in ("client", "command")
+    forked = part not in ("client", "command", "queues,lists")
     output = output_of("compare", directory, *TINY, "--databases", names, "--only", part, forked=forked)
     return {title: cells for title, *cells in rows_of(output)}
 
@@ -135,6 +135,12 @@ def test_the_part_features_prints_three_tables_without_goals(tmp_path: Path) -> 
     assert rows[""] == ["measured", "note"] and number(rows["longest put while 200 keys end, s"][0]) > 0
     assert rows["8"][0] == "30" and number(rows["8"][1]) > 0
     assert rows["keys and prefixes"][0] == "15" and "the same key" in rows and "goal" not in rows
+
+
+@pytest.mark.slow
+def test_the_parts_queues_and_lists_take_their_sizes_from_the_comparison(tmp_path: Path) -> None:
+    rows = measured(tmp_path, "queues,lists")
+    assert rows["waiting"][0] == "2,000" and {"idle workers", "30 queues of 1 item"} <= rows.keys()
 
 
 def test_a_part_takes_over_clusters_only_if_they_have_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -41,6 +41,12 @@ def test_the_warm_up_is_not_counted() -> None:
         assert 0 < len(result.latencies_s) < len(server.requests)
 
 
+def test_the_processor_time_of_the_nodes_leaves_out_the_warm_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    with FakeServer() as server:
+        monkeypatch.setattr("bench.load.processes_cpu_s", lambda pids: 7e-6 * len(pids) * len(server.requests))
+        assert run(workload(server, warm_up_s=0.05, node_pids=(1, 2))).figures()["nodes_cpu_us"] == 14
+
+
 def test_replies_that_come_in_pieces_are_put_together() -> None:
     pieces = itertools.cycle([b"11", b'\n{"ok":tr', b'ue}\n11\n{"ok":true}\n11\n{"ok":true}\n'])
     with FakeServer(lambda request: next(pieces)) as server:
