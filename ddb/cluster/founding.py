@@ -74,6 +74,7 @@ class Founder:
     def start(self) -> None:
         """Found a cluster now if that needs no permission: the node has no registry, was restored, or had begun to
         found one before a crash."""
+        self._adopt_cluster_of_log()
         raft = self._raft
         founding = self._data.identity.founding
         if founding is not None and "former" in founding:  # the data comes from `ddb restore` or `ddb recover`
@@ -90,11 +91,23 @@ class Founder:
     def tick(self, now: float) -> None:
         """While this node has no cluster, ask the registry whether it may found one. Once it has founded one, do the
         remaining steps (`_finish`)."""
+        self._adopt_cluster_of_log()
         if self._identity.cluster_id is None and now >= self._ask_at:
             self._ask_registry(now)
         founding = self._data.identity.founding
         if founding is not None and self._is_established and now >= self._finish_at:
             self._finish(founding.get("admin"), now)
+
+    def _adopt_cluster_of_log(self) -> None:
+        """Record the cluster whose entries this node has, so that it never founds another one.
+
+        A node usually learns the id from a member's introduction (admission.py). But if A connects to B, and only then
+        founds the cluster, its introduction has named none.
+        """
+        config = self._raft.config
+        if self._identity.cluster_id is None and config.members:
+            log.info("%r: joins cluster %s", self._raft, config.cluster)
+            self._data.change(cluster=config.cluster)
 
     # --- found ----------------------------------------------------------------------------------------------------
 
@@ -108,6 +121,7 @@ class Founder:
         self._discovery.ask(request, self._on_reply)
 
     def _on_reply(self, reply: dict[str, Any]) -> None:
+        self._adopt_cluster_of_log()
         if self._identity.cluster_id is not None:
             return
         self._reply = reply
