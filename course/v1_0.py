@@ -1,7 +1,5 @@
 """ddb 1.0: a server that keeps keys in memory. The chapter about it is docs/course/v1_0.md.
-
 It listens at 127.0.0.1:8050, or at the address that you name. Ctrl-C stops it. In another terminal, try:
-
   echo '{"op":"put","key":"city","value":"Oslo"}' | nc 127.0.0.1 8050
   echo '{"op":"get","key":"city"}' | nc 127.0.0.1 8050
 """
@@ -86,6 +84,8 @@ def serve(server, name, address):
 
 
 if __name__ == "__main__":
+    if sys.platform == "win32":
+        sys.exit("On Windows, the course needs WSL: install it with `wsl --install`, and run this there.")
     if sys.version_info < (3, 11):
         sys.exit(f"The course needs Python 3.11 or later, and this is {sys.version.split()[0]}: get one at python.org.")
     print(__doc__)

@@ -8,7 +8,6 @@ Enter starts killed processes again, and Ctrl-C stops all. In another terminal, 
 """
 
 import atexit
-import fcntl
 import json
 import os
 import signal
@@ -18,6 +17,9 @@ import sys
 import threading
 import time
 from contextlib import suppress
+
+if sys.platform != "win32":  # Windows lacks it; see the end of this file
+    import fcntl
 
 NAMES = ("n1", "n2", "n3")  # of the nodes
 FIRST_PORT = int(os.environ.get("FIRST_PORT", 8049))  # of the registry; the nodes have the next ones
@@ -477,6 +479,8 @@ def launch():
 
 
 if __name__ == "__main__":
+    if sys.platform == "win32":
+        sys.exit("On Windows, the course needs WSL: install it with `wsl --install`, and run this there.")
     if sys.version_info < (3, 11):
         sys.exit(f"The course needs Python 3.11 or later, and this is {sys.version.split()[0]}: get one at python.org.")
     if len(sys.argv) == 1:
