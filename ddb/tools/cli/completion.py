@@ -47,14 +47,19 @@ RECIPES: Final = {  # the arguments of commands that name a recipe, with its kin
 }
 CANDIDATES_MAX: Final = 60
 
+# macOS has bash 3.2, without mapfile and compopt. There, only the space after a completed file name is missing.
 SCRIPTS: Final = {
     "bash": """\
 # ddb's completion for bash. In ~/.bashrc: eval "$(ddb completion bash)"
 _ddb() {
-    mapfile -t COMPREPLY < <("$1" completion bash -- "${COMP_LINE:0:COMP_POINT}" 2>/dev/null)
-    ((${#COMPREPLY[@]})) && compopt -o nospace 2>/dev/null
+    local line
+    COMPREPLY=()
+    while IFS= read -r line; do
+        COMPREPLY+=("$line")
+    done < <("$1" completion bash -- "${COMP_LINE:0:COMP_POINT}" 2>/dev/null)
+    ((${#COMPREPLY[@]})) || compopt +o nospace 2>/dev/null
 }
-complete -o default -F _ddb ddb""",
+complete -o default -o nospace -F _ddb ddb""",
     "zsh": """\
 # ddb's completion for zsh. In ~/.zshrc, after compinit: eval "$(ddb completion zsh)"
 _ddb() {

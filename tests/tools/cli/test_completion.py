@@ -145,6 +145,16 @@ def test_bash_completes(place: tuple[Path, dict[str, str]], typed: str, shown: s
 
 
 @pytest.mark.skipif(BASH is None, reason="there is no bash")
+def test_bash_completes_without_the_builtins_that_3_2_lacks(place: tuple[Path, dict[str, str]]) -> None:
+    files, env = place
+    (files.parent / "rc").write_text('enable -n mapfile readarray compopt\nPS1="ready> "\nsource "$SCRIPTS/bash"\n')
+    with Terminal([BASH, "--rcfile", str(files.parent / "rc"), "-i"], files, env) as terminal:
+        terminal.wait_for("ready>")
+        terminal.type("ddb sca\tuser/8\tn\t")
+        terminal.wait_for("ddb scan user/8/name")
+
+
+@pytest.mark.skipif(BASH is None, reason="there is no bash")
 def test_no_database_means_no_keys_and_no_noise(place: tuple[Path, dict[str, str]]) -> None:
     files, env = place
     (files.parent / "bin" / "ddb").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m ddb --timeout 0.1 "$@"\n')
