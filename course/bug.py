@@ -4,6 +4,7 @@ python3 -m course.bug 2.2 mine.py
 python3 -m course.check 2.2 mine.py
 """
 
+import shlex
 import sys
 from pathlib import Path
 
@@ -57,7 +58,8 @@ def main(arguments: list[str]) -> int:
     right, wrong = BUGS[version]
     program = Path(__file__).with_name(f"v{version.replace('.', '_')}.py").read_text(encoding="utf-8")
     copy.write_text(program.replace(right, wrong), encoding="utf-8")
-    print(f"{copy} is version {version} with one bug. See what it does: python3 -m course.check {version} {copy}")
+    check = f"python3 -m course.check {version} {shlex.quote(str(copy))}"
+    print(f"{copy} is version {version} with one bug. See what it does: {check}")
     return 0
 
 

@@ -124,8 +124,8 @@ def node_parser() -> ServerParser:
         8050,
         prog="ddb-node",
         description="Run one node of a ddb cluster. Without a registry, the node is a standalone database.",
-        epilog="example:\n  python -m ddb.registry &\n"
-        "  python -m ddb.node -ra 127.0.0.1:8080 --port 8051 --data-dir n1\n\n"
+        epilog="example:\n  python3 -m ddb.registry &\n"
+        "  python3 -m ddb.node -ra 127.0.0.1:8080 --port 8051 --data-dir n1\n\n"
         "exit codes: 0 after SIGTERM or SIGINT, 1 after a failure, 2 for invalid options,\n"
         "  3 if the node was removed from its cluster",
     )

@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import os
+import shlex
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -92,9 +93,9 @@ class SecuredRegistry:
 
     @property
     def _invite_command(self) -> str:
-        return (
-            "ddb invite" if self._directory == Path(REGISTRY_DATA_DIR) else f"ddb invite --data-dir {self._directory}"
-        )
+        if self._directory == Path(REGISTRY_DATA_DIR):
+            return "ddb invite"
+        return f"ddb invite --data-dir {shlex.quote(str(self._directory))}"
 
     # --- who is served ------------------------------------------------------------------------------------------
 

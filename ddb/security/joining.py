@@ -78,7 +78,7 @@ def command_of(server: str) -> str:
 
 def join_command(registry: str, code: str) -> str:
     """The command that an operator runs on a new node's host to join it with `code`."""
-    return f"{command_of('node')} -ra {registry} --host ITS-ADDRESS --join {code}"
+    return f"{command_of('node')} -ra {shlex.quote(registry)} --host ITS-ADDRESS --join {code}"
 
 
 def is_exposed(host: str) -> bool:

@@ -132,7 +132,7 @@ def blank(text: str) -> str:
     """`text` without what differs from run to run."""
     text = re.sub(r'("(?:rev|created)":)\d+', r"\1#", text)
     text = re.sub(r"(revision )\d+", r"\1#", text)
-    text = re.sub(r"(kill -9 )\d+", r"\1#", text)
+    text = re.sub(r"(kill -9 |is process )\d+", r"\1#", text)
     text = re.sub(r"^(id: )\d+$", r"\1#", text, flags=re.MULTILINE)  # of a server-sent event
     text = re.sub(r"^\d+$", "#", text, flags=re.MULTILINE) if '{"ok":' in text else text  # the length of a frame
     text = re.sub(r"^(n\d\s+\w+\s+)\d+(\s+\S+\s+\S+)(\s+\d+){2}$", r"\1#\2 # #", text, flags=re.MULTILINE)  # status

@@ -67,6 +67,9 @@ def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator
     yield ""
     yield f"The registry is at {registry.address}; data and logs are in {settings.directory}."
     yield f"Watch it work, and break it, at http{'s' if settings.credentials else ''}://{watched.address}/"
+    survives_kill = len(nodes) >= 3
+    if survives_kill:
+        yield f"The leader, {leading.name}, is process {leading.pid}."
     yield "In another terminal, try:"
     yield ""
     yield f"  export DDB_SERVER={addresses_of(nodes)}"
@@ -75,8 +78,8 @@ def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator
     ddb = _program()
     yield f"  {ddb} put city Oslo"
     yield f"  {ddb} get city"
-    if len(nodes) >= 3:  # a smaller cluster would not survive the kill
-        yield f"  kill -9 {leading.pid}    # {leading.name}, the leader"
+    if survives_kill:
+        yield f"  kill -9 {leading.pid}"  # no comment may follow: at its prompt, zsh takes one for arguments
         yield f"  {ddb} get city"
     yield f"  {ddb} status"
     yield ""

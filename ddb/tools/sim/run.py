@@ -71,7 +71,7 @@ class Options:
             "keep": None if self.keep is None else ",".join(map(str, self.keep)) or "none",
         }
         given = " ".join(f"--{name} {value}" for name, value in options.items() if value is not None)
-        return f"python -m ddb sim {given} --trace --until {step}"
+        return f"python3 -m ddb sim {given} --trace --until {step}"
 
 
 @dataclass(slots=True)

@@ -55,7 +55,8 @@ def test_one_command_runs_a_cluster_ctrl_c_stops_all_of_it_and_the_next_run_has_
     assert len(re.findall(r"^n[23] +follower ", running.said, re.MULTILINE)) == 2
     children = running.children()
     assert sorted(children) == ["n1", "n2", "n3", "registry"]
-    assert f"kill -9 {children['n1']} " in running.said
+    assert f"The leader, n1, is process {children['n1']}." in running.said
+    assert f"  kill -9 {children['n1']}\n" in running.said
     with connect(running.addresses[2]) as db:
         db.put("city", "Oslo")
         db.call({"op": "member_remove", "name": "n1"})

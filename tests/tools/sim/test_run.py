@@ -222,7 +222,7 @@ def test_a_violation_is_described_and_can_be_replayed() -> None:
     assert told[0] == f"VIOLATION: it must be true that {MAJORITY}"
     assert f"seed {result.options.seed}, step {result.steps}" in told[1]
     assert len(told) > 15
-    assert told[-1].strip() == f"python -m ddb sim --seed {result.options.seed} --trace --until {result.steps}"
+    assert told[-1].strip() == f"python3 -m ddb sim --seed {result.options.seed} --trace --until {result.steps}"
     again = run(replace(result.options, until=result.steps))
     assert again.violation is not None
     assert str(again.violation) == str(result.violation)

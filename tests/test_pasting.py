@@ -1,0 +1,85 @@
+"""The commands that the manual shows and ddb prints can be pasted on a Mac too, into zsh and with Apple's tools."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from ddb.security.joining import join_command
+from ddb.storage.log_segment import corrupt
+from tests.support.manual import blocks
+from tests.support.processes import REPOSITORY
+
+PAGES = [page for pattern in ("*.md", "docs/**/*.md", "bench/*.md") for page in sorted(REPOSITORY.glob(pattern))]
+PROGRAMS = r"(?:\./|bin/|(?:python3?|ddb[\w-]*|curl|nc|echo|kill|export|sudo|podman|systemctl|git|grep|cd|cp|rm) )"
+QUOTED = r"""\\.|'[^']*'|"(?:\\.|[^"\\])*\""""
+MISTAKES = {
+    r"(^|\s)#": "at its prompt, zsh has no comments: say it in the text",
+    r"(?<!\$)\?|\[[^\s\[]|\*(?!\S*\.\w)": "zsh refuses a pattern that matches no file: quote it",
+    r"\bnc [^|]*-\w*[Nq]": "Apple's nc has no -q, and another -N: write -w 1",
+    r"^python ": "macOS has only python3",
+    r"\b(mapfile|readarray)\b": "macOS has bash 3.2",
+    r"\b127\.(?!0\.0\.1\b)\d+\.\d": "macOS has only 127.0.0.1",
+}
+
+
+def commands(text: str) -> Iterator[str]:
+    """The lines after a prompt, those of scripts, and indented ones that begin with a program and are no synopsis."""
+    yield from re.findall(r"^ *\S*\$ ((?:\\\n|\n> |.)*)", text, re.MULTILINE)
+    for _, script in blocks(text, "(?:bash|shell|sh)"):
+        if not script.startswith("$ "):
+            yield from script.splitlines()
+    for line in re.findall(rf"^  +({PROGRAMS}(?:\\\n|.)*)", text, re.MULTILINE):
+        if not re.search(r" \[[A-Z]+[ \]]", line):
+            yield line
+
+
+def mistakes(text: str) -> list[str]:
+    found = []
+    for command in commands(text):
+        bare = re.sub(QUOTED, "_", re.sub(r"<<.*", "", command, flags=re.DOTALL))
+        found += [f"{command}: {why}" for pattern, why in MISTAKES.items() if re.search(pattern, bare)]
+    return found
+
+
+def test_no_command_in_the_manual_is_only_for_bash_on_linux() -> None:
+    assert [f"{page.name}: {one}" for page in PAGES for one in mistakes(page.read_text(encoding="utf-8"))] == []
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "kill -9 7  # n1",
+        "curl http://127.0.0.1:8050/kv?prefix=a",
+        "ddb scan user/*",
+        "ddb --server [::1]:8050 status",
+        "echo 'get a' | nc -N 127.0.0.1 8050",
+        "python -m ddb up",
+        "ddb node --host 127.0.0.2",
+    ],
+)
+def test_a_mistake_is_found_in_each_kind_of_block(command: str) -> None:
+    for block in ("```console\n$ {}\n```", "   host1$ {}", "```bash\n{}\n```", "    {}"):
+        assert len(mistakes(block.format(command))) == 1, block
+        assert not mistakes(block.format(f"echo {shlex.quote(command)}"))
+
+
+@pytest.mark.skipif(shutil.which("zsh") is None, reason="there is no zsh")
+@pytest.mark.parametrize(
+    ("message", "argument"),
+    [
+        (join_command("[::1]:8080", "CODE"), "[::1]:8080"),
+        (corrupt(Path("/Ada's data [1]/log/1.log"), 0, "").message, "/Ada's data [1]"),
+    ],
+    ids=["join", "repair"],
+)
+def test_zsh_keeps_the_arguments_of_a_command_in_a_message(message: str, argument: str) -> None:
+    arguments = message.partition("python3 ")[2]
+    ran = subprocess.run(["zsh", "-fc", f"printf '%s\\n' {arguments}"], capture_output=True, text=True, timeout=60)
+    assert argument in ran.stdout.splitlines(), ran.stderr
