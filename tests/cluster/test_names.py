@@ -20,6 +20,7 @@ from ddb.security.joining import own_certificate
 from ddb.wire import parse_address
 from tests.support import processes
 from tests.support.harness import Cluster, RegistryServer, hold_port, wait
+from tests.support.loopback import needs_loopback_range
 from tests.support.names.sitecustomize import resolver
 
 VALUE = {"ü": ['"\\\0', 10**30, "😀"]}
@@ -45,6 +46,7 @@ def invite(registry: RegistryServer, *flags: object) -> str:
 
 @pytest.mark.slow
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="there is no IPv6 here")
+@needs_loopback_range
 def test_three_nodes_with_names_of_several_addresses_join_with_one_file(tmp_path: Path) -> None:
     cluster, file = Cluster(tmp_path, 3, secure=True), tmp_path / "join.txt"
     registry = cluster.registry
@@ -91,6 +93,7 @@ def test_the_file_with_the_code_may_be_named_in_the_environment(monkeypatch: pyt
 
 
 @pytest.mark.slow
+@needs_loopback_range
 def test_a_code_renews_the_certificate_of_a_node_with_a_new_name_or_address(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=True) as cluster:
         (node,), registry, file = cluster.nodes, cluster.registry, tmp_path / "join.txt"

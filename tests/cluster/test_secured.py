@@ -10,6 +10,7 @@ import socket
 import ssl
 import stat
 import subprocess
+import sys
 import threading
 import uuid
 from collections.abc import Iterator
@@ -86,7 +87,9 @@ def test_programs_on_the_same_host_use_the_unix_socket_without_credentials(
     assert node.ask(op="put", key="local", value=VALUE)["ok"]
     monkeypatch.chdir(node.directory)  # nc and curl take only a short path
     if shutil.which("nc"):
-        assert json.loads(tool("nc", "-NU", "ddb.sock", stdin='{"op":"get","key":"local"}\n').stdout)["value"] == VALUE
+        options = "-U" if sys.platform == "darwin" else "-NU"  # Apple's nc hangs up by itself, and has another -N
+        found = tool("nc", options, "ddb.sock", stdin='{"op":"get","key":"local"}\n').stdout
+        assert json.loads(found)["value"] == VALUE
     if shutil.which("curl"):
         found = tool("curl", "-sS", "--unix-socket", "ddb.sock", "http://localhost/kv/local").stdout
         assert json.loads(found) == VALUE

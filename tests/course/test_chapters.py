@@ -101,10 +101,11 @@ class FirstTerminal:
     def press_enter(self, expected: str) -> None:
         """Press Enter, once as many processes have ended as are `expected` to start again. A kill takes a moment."""
         assert self._process is not None and self._process.stdin is not None
-        parent = ["ps", "-o", "stat=", "--ppid", str(self._process.pid)]
+        parent = str(self._process.pid)
 
         def killed() -> int:
-            states = subprocess.run(parent, capture_output=True, text=True, check=True).stdout.split()
+            lines = subprocess.check_output(["ps", "-A", "-o", "ppid=", "-o", "stat="], text=True).splitlines()
+            states = [state for ppid, state in map(str.split, lines) if ppid == parent]
             return sum(state.startswith("Z") and "l" not in state for state in states)  # "Zl" still has threads
 
         wait(lambda: killed() == len(expected.splitlines()), PATIENCE_S, "the killed processes have ended")

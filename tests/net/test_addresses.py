@@ -11,6 +11,7 @@ import pytest
 from ddb.errors import StartupError
 from ddb.net.addresses import dial, listen_at
 from tests.support.harness import hold_port
+from tests.support.loopback import needs_loopback_range
 from tests.support.names.sitecustomize import resolver
 
 ELSEWHERE = "198.51.100.7"  # an address reserved for documentation; nothing is sent there
@@ -21,6 +22,7 @@ NAMES = {
     "other.example": [ELSEWHERE],
 }
 
+pytestmark = needs_loopback_range
 needs_ipv6 = pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="there is no IPv6 here")
 
 

@@ -9,6 +9,7 @@ from typing import Any
 from ddb.net.connection import Connection
 from ddb.net.loop import Loop
 from tests.support.harness import hold_port, wait
+from tests.support.loopback import needs_loopback_range
 from tests.support.serving import TIMEOUT_S, frames, running, turn_until
 
 ECHO = {"op": "echo", "value": 1}
@@ -85,6 +86,7 @@ def test_a_connection_closed_while_it_opens_never_opens() -> None:
         assert peer.events == ["close"]
 
 
+@needs_loopback_range
 def test_an_outgoing_connection_comes_from_the_address_it_is_bound_to() -> None:
     with running() as server, Loop() as loop:
         peer = Peer(loop, server.server.address, bind_host="127.0.0.3")

@@ -33,6 +33,7 @@ REPOSITORY = Path(__file__).resolve().parents[2]
 BYTECODE = REPOSITORY / ".pytest_cache" / "bytecode"
 STREAMS = (os.O_RDONLY, *[os.O_WRONLY | os.O_CREAT | os.O_APPEND] * 2)
 TIMEOUT_S = 60.0
+HAS_PROC = Path("/proc/self/stat").exists()
 DDB = [sys.executable, "-m", "ddb"]
 
 Stream = Path | connection.Connection  # the second carries a descriptor into the new process
@@ -70,7 +71,12 @@ def gone(pid: int) -> bool:
 
 
 def servers_of(pid: int) -> dict[str, int]:
-    """The process ids of the servers that the process `pid` has started, by the names of their logs. It needs /proc."""
+    """The process ids of the servers that the process `pid` has started, by the names of their logs. Skips the test on
+    a system without /proc, like macOS."""
+    if not HAS_PROC:
+        import pytest  # imported here, so that the forked servers don't carry it
+
+        pytest.skip("this system has no /proc")
     found = {}
     for children in Path(f"/proc/{pid}/task").glob("*/children"):
         with contextlib.suppress(OSError):  # it has ended meanwhile

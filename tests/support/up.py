@@ -13,7 +13,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from tests.support.harness import wait
-from tests.support.processes import DDB, Forked, environment, gone, servers_of
+from tests.support.processes import DDB, HAS_PROC, Forked, environment, gone, servers_of
 
 READY = "Ctrl-C stops all of it."
 
@@ -68,7 +68,7 @@ class Up:
         return self
 
     def __exit__(self, *_: object) -> None:
-        children = self.children() if self.process.poll() is None else {}
+        children = self.children() if HAS_PROC and self.process.poll() is None else {}
         self.process.kill()
         self.process.wait()
         for pid in children.values():
