@@ -286,9 +286,9 @@ def test_a_registry_that_is_not_there_is_waited_for(tmp_path: Path) -> None:
 
 
 def warnings(node: Server) -> list[str]:
-    """The warnings in its log."""
+    """The warnings in its log, except those that say what it waits for."""
     assert "Traceback" not in node.log, node.log
-    return [line for line in node.log.splitlines() if " WARNING " in line]
+    return [line for line in node.log.splitlines() if " WARNING " in line and "This node waits" not in line]
 
 
 def waits_for_a_registry(directory: Path, address: str) -> None:
@@ -299,9 +299,10 @@ def waits_for_a_registry(directory: Path, address: str) -> None:
         node.start()
         said = wait(lambda: warnings(node), what="it says what is wrong")
         assert address in said[0], said
+        wait(lambda: f"This node waits for the registry at {address}" in node.log)
         until = time.monotonic() + 1.5
         wait(lambda: time.monotonic() > until, what="it has tried some more")
-        assert len(warnings(node)) == 1, node.log
+        assert len(warnings(node)) == node.log.count("This node waits") == 1, node.log
         status = node.status()
         assert (status["cluster"], status["leader"]) == (None, None)
         assert node.ask(op="put", key="k", value=1, timeout=0.2)["error"] == "no_leader"
