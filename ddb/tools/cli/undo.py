@@ -34,6 +34,7 @@ from ddb.state.kv import DELETED_BYTES_MAX, DELETED_ROWS_MAX
 from ddb.state.queue_keys import QUEUES
 from ddb.tools.cli.arguments import Argument, command, default_server, servers_in, utf8
 from ddb.tools.cli.changes import history_pages
+from ddb.tools.cli.confirmation import YES, confirm
 from ddb.tools.cli.console import (
     CONDITION_NOT_MET,
     ERROR,
@@ -41,7 +42,6 @@ from ddb.tools.cli.console import (
     OK,
     NotFound,
     UsageError,
-    agrees,
     complain,
     one_key,
     one_line,
@@ -103,7 +103,7 @@ def _written(revisions: Iterable[int]) -> str:
     Argument("--prefix PREFIX", "only keys with this prefix", utf8, ""),
     Argument("--skip-changed", "if some keys have changed since, undo the others"),
     Argument("--dry-run", "list all that would be done, and change nothing"),
-    Argument("--yes", "don't ask for confirmation"),
+    YES,
     examples=("ddb undo 12", "ddb undo 12-40 --prefix config/ --dry-run", "ddb undo 12,15 --yes"),
     timeout_s=30.0,
     exit_codes="3 if there is nothing that can be undone, 4 if keys have changed since",
@@ -129,7 +129,7 @@ def undo(client: Client, args: argparse.Namespace) -> int:
     made: list[int] = []
     wanted = [one for one in reversals if not one.reason]
     if wanted and not args.dry_run and not _is_refused(reversals, args):
-        if not args.yes and not _confirmed(wanted, args):
+        if not confirm(args, f"Undo this, with {_counted(wanted)}?"):
             say("Nothing was changed.")
             return ERROR
         saved = _save(wanted)
@@ -246,12 +246,6 @@ def _counted(reversals: Sequence[Reversal]) -> str:
     """Count the writes, like "2 keys put back and 1 key deleted"."""
     kinds = Counter("deleted" if one.old is None else "put back" for one in reversals)
     return " and ".join(f"{plural(kinds[kind], 'key')} {kind}" for kind in ("put back", "deleted") if kinds[kind])
-
-
-def _confirmed(wanted: Sequence[Reversal], args: argparse.Namespace) -> bool:
-    if args.json or not (sys.stdin.isatty() and sys.stdout.isatty()):
-        raise UsageError("Nothing was changed, because ddb can't ask for confirmation here. To undo, add --yes.")
-    return agrees(f"Undo this, with {_counted(wanted)}?")
 
 
 def _conclude(reversals: Sequence[Reversal], made: Sequence[int], args: argparse.Namespace) -> int:

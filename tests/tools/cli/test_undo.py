@@ -216,7 +216,7 @@ def test_time_runs_on_while_the_person_thinks(client: Client, run: Run, monkeypa
         monkeypatch.setattr("ddb.tools.cli.undo_plan.time", mock.Mock(monotonic=lambda: time.monotonic() + 1000))
         return True
 
-    monkeypatch.setattr(undo, "_confirmed", slowly)
+    monkeypatch.setattr(undo, "confirm", slowly)
     assert run("undo", revisions)[::2] == (0, "ddb: Left out 1 key (expired by now): 'minutes'.\n")
     assert rows(client) == {"hour": 1} and client.get("hour").ttl_s < 2600
 
