@@ -27,7 +27,7 @@ from ddb.client.requests import next_page
 from ddb.client.runtime.aio import opening
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.servers import ClusterView, new_cluster_view
-from ddb.client.transport.timeouts import seconds
+from ddb.client.transport.timeouts import SECONDS_MAX, seconds
 from ddb.errors import BadRequest
 from ddb.security.credentials import Credentials
 
@@ -57,8 +57,8 @@ def connect(
     requires `credentials`: a file written by `ddb user add`, which also lists servers. Without arguments, the client
     uses $DDB_SERVER and $DDB_CREDENTIALS, as the command line does.
 
-    `timeout_s` is the default timeout of a call. If no node can be reached at all, a call gives up after
-    `unreachable_s`, which defaults to `timeout_s`. Nothing is sent before the first call. Raises BadRequest if an
+    `timeout_s` is the default timeout of a call. A call waits for its whole timeout even if no node can be reached at
+    all, unless you give a shorter `unreachable_s`. Nothing is sent before the first call. Raises BadRequest if an
     address is invalid or missing.
 
     With `exactly_once`, the client retries each write until it is answered, and the cluster applies it only once. So a
@@ -70,7 +70,7 @@ def connect(
     True
     """
     if unreachable_s is None:
-        unreachable_s = timeout_s
+        unreachable_s = SECONDS_MAX
     return Client(
         servers,
         timeout_s,

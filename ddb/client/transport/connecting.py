@@ -17,6 +17,8 @@ FIRST_POLL_SHARE: Final = 0.75
 paused, for example by a debugger. A single wait would run out during the pause, and the client would blame the node.
 With two waits, the node still gets the second one to answer in."""
 
+_UNTRUSTED: Final = ("CERTIFICATE_VERIFY_FAILED", "WRONG_VERSION_NUMBER")  # OpenSSL's: a wrong certificate, or no TLS
+
 
 class ConnectAttempt:
     """One attempt to connect to `address` before `deadline_at`. It tries the IP addresses in `targets` one by one."""
@@ -27,6 +29,7 @@ class ConnectAttempt:
         self._targets = sorted(targets, key=lambda target: cluster.failed_at.get(str(target), 0.0))
         self._deadline_at = deadline_at
         self._reasons: dict[Target, str] = {}
+        self._is_untrusted = False
 
     def __iter__(self) -> Iterator[tuple[Target, float]]:
         """Yield each target with its timeout: half of the time that is left, or all of it for the last target. Targets
@@ -42,13 +45,14 @@ class ConnectAttempt:
     def failed(self, target: Target, error: OSError) -> None:
         """Note why there is no connection to `target`."""
         self._reasons[target] = reason_of(error)
+        self._is_untrusted |= getattr(error, "reason", None) in _UNTRUSTED
         self._cluster.failed_at[str(target)] = time.monotonic()
 
     def failure(self) -> Failed:
         """Return the failure to raise when no target has accepted the connection."""
         reasons = set(self._reasons.values())
         each = ", ".join(f"at {target.address[0]} {reason}" for target, reason in self._reasons.items())
-        return unconnected(reasons.pop() if len(reasons) == 1 else each)
+        return unconnected(reasons.pop() if len(reasons) == 1 else each, self._is_untrusted)
 
 
 class ChosenServer:

@@ -31,7 +31,7 @@ from ddb.client.transport import timeouts
 from ddb.client.transport.abandoned_writes import leaving_nothing_behind, outwait
 from ddb.client.transport.attempts import next_attempt
 from ddb.client.transport.call_state import CallState
-from ddb.client.transport.final_error import clearer, final_error, is_answer, unreachable
+from ddb.client.transport.final_error import clearer, final_error, is_answer, trusts_nobody, unreachable
 from ddb.client.transport.probes import ask_registry, greet, learn_members
 from ddb.client.transport.routing import next_server, unverified_timeout_s
 from ddb.client.transport.steps import (
@@ -184,6 +184,8 @@ class Call(CallState):
         # address then gives up at once. A cluster that answers may be electing a leader, and gets all the time.
         if not any(is_answer(self.failures[address]) for address in self.tried):
             end_at = min(end_at, self.began_at + (0 if self.at is not None else self.cluster.unreachable_s))
+        if trusts_nobody(self):  # waiting won't help, but a few tries may find another server behind a load balancer
+            end_at = min(end_at, self.began_at + timeouts.BRIEF_S)
         self.gave_up = self.now() + pause_s >= end_at
         if self.sets_state:
             self.cluster.set_state("lost" if self.gave_up else "suspended")

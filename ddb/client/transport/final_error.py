@@ -7,6 +7,7 @@ telling error of each server, and builds its message from all of them. These key
     silent    the request was sent, and no reply came
     late      the client's time for the attempt ran out
     resend    the server refused a write that arrived after its deadline
+    untrusted the server has a certificate that the client's credentials don't accept, or none
 """
 
 from __future__ import annotations
@@ -71,8 +72,16 @@ def clearer(call: CallState, earlier: DdbError | None, latest: DdbError) -> DdbE
 def unreachable(address: str, failure: Failed) -> Unreachable:
     """Return the error for a request to `address` that got no reply, and is safe to retry."""
     what = "did not answer" if failure.connected else "can't be reached"
-    marks = {name: True for name, holds in (("silent", failure.sent), ("late", failure.late)) if holds}
+    facts = {"silent": failure.sent, "late": failure.late, "untrusted": failure.untrusted}
+    marks = {name: True for name, holds in facts.items() if holds}
     return Unreachable(f"{address} {what} ({failure.reason})", **marks)
+
+
+def trusts_nobody(call: CallState) -> bool:
+    """Whether all servers of this round and the registry are there, but none fits the client's credentials."""
+    failures: list[DdbError | None] = [call.failures[address] for address in call.tried]
+    failures += [call.registry_failure] if call.cluster.registry else []
+    return all(error is not None and "untrusted" in error.fields for error in failures)
 
 
 def is_answer(error: DdbError) -> bool:

@@ -55,14 +55,15 @@ class Failed(Exception):
     """A request got no reply. `reason` says why in a few words, such as "connection refused".
 
     `sent` is False only if the server certainly did not receive the whole request. `connected` tells whether there was
-    a connection at all.
+    a connection at all. `untrusted` means that a server is there, but does not fit the client's credentials.
     """
 
-    def __init__(self, reason: str, *, sent: bool, connected: bool = True) -> None:
+    def __init__(self, reason: str, *, sent: bool, connected: bool = True, untrusted: bool = False) -> None:
         super().__init__(reason)
         self.reason = reason
         self.sent = sent
         self.connected = connected
+        self.untrusted = untrusted
 
     @property
     def late(self) -> bool:
@@ -70,9 +71,9 @@ class Failed(Exception):
         return self.reason == LATE
 
 
-def unconnected(reason: str) -> Failed:
+def unconnected(reason: str, untrusted: bool = False) -> Failed:
     """Return the failure of a request for which no connection could be opened."""
-    return Failed(reason, sent=False, connected=False)
+    return Failed(reason, sent=False, connected=False, untrusted=untrusted)
 
 
 Answer = bytes | Failed | DdbError

@@ -36,6 +36,12 @@ def test_without_a_node_every_call_ends_in_time() -> None:
                     call()
 
 
+def test_the_timeout_of_a_call_outlasts_that_of_its_client_while_no_node_answers(server: FakeServer) -> None:
+    with ddb.connect(server.address, timeout_s=0.001, discover=False) as db:
+        server.answer = lambda request: {"ok": True, "found": False, "rev": 1} if len(server.requests) > 3 else None
+        assert db.get("k", timeout_s=HOUR_S) is None
+
+
 def test_a_call_that_waits_for_nobody_else_still_waits_its_timeout_for_a_majority(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
