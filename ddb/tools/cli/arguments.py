@@ -28,6 +28,7 @@ from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
 UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 TIMEOUT_S: Final = 5.0
+UNREACHABLE_S: Final = 1.0  # without --timeout, a command gives up after this long if it reaches no node
 DEFAULT_SERVER: Final = "127.0.0.1:8050"
 NO_DISCOVER_VARIABLE: Final = "DDB_NO_DISCOVER"
 

@@ -124,6 +124,11 @@ def _fetch(
         request = {"op": "backup", "copy": number}
         try:
             if node is None:
+                # A call to one chosen node does not wait for it to start. Only a new copy needs a leader.
+                if offset:
+                    client.call({"op": "ping"}, timeout_s=patience_s)
+                else:
+                    calls.wait_for_leader(client, patience_s)
                 node, _ = calls.first_answer(client, {**request, "offset": offset}, ANSWER_S)
             reply = insist(client, {**request, "offset": offset}, patience_s, show, at=node)
         except Compacted:

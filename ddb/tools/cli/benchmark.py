@@ -30,6 +30,7 @@ from ddb.client.transport.servers import new_cluster_view
 from ddb.errors import DdbError, NoLeader, Timeout, Unreachable
 from ddb.tools.admin import cluster_status
 from ddb.tools.cli.arguments import Argument, command
+from ddb.tools.cli.cluster import ask_members
 from ddb.tools.cli.console import INTERRUPTED, OK, say, say_json, show_table
 from ddb.tools.cli.progress import Progress
 from ddb.tools.local.interrupts import Interrupts
@@ -124,7 +125,7 @@ def bench(client: Client, args: argparse.Namespace) -> int:
 
 def _nodes(client: Client, args: argparse.Namespace) -> tuple[cluster_status.View, list[str]]:
     """The leader, and the addresses of all nodes that answer. Raises a DdbError if no node knows a leader."""
-    views = cluster_status.ask_all_of(client, min(args.timeout / 2, cluster_status.TIMEOUT_S), args.discover)
+    views = ask_members(client, args)
     leader = cluster_status.leader_of(views)
     for view in views:
         if leader is None and view.status and view.status.get("leader"):

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from ddb.client.bare import Sender
 from ddb.client.requests import next_page
-from ddb.errors import Compacted, DdbError
+from ddb.errors import Compacted, DdbError, Forbidden
 
 Request = dict[str, Any]
 Reply = dict[str, Any]
@@ -40,6 +41,12 @@ def _request_after(request: Request, last: dict[str, Any]) -> Request:
     if request["op"] == "lease_list":
         return {**request, "from": last["lease"] + 1}
     return {**request, "to": last["rev"] - 1} if request.get("reverse") else {**request, "from": last["rev"] + 1}
+
+
+def wait_for_leader(client: Sender, timeout_s: float | None = None) -> None:
+    """Wait until the cluster serves a read, for as long as the client waits for any request. Raises a DdbError."""
+    with contextlib.suppress(Forbidden):  # that is an answer, too
+        client.call({"op": "count", "prefix": "ddb/none/"}, timeout_s=timeout_s)
 
 
 def first_answer(client: Sender, request: Request, timeout_s: float | None) -> tuple[str, Reply]:

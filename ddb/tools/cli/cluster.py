@@ -17,6 +17,7 @@ from ddb.client.transport.servers import OF_REGISTRY
 from ddb.errors import DdbError, Unreachable
 from ddb.tools.admin import cluster_status
 from ddb.tools.admin.cluster_status import View
+from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import Argument, command, non_empty, positive
 from ddb.tools.cli.console import ERROR, OK, UNREACHABLE, UsageError, agrees, complain, say, say_json, show
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet, sheet_for, show_row
@@ -56,7 +57,8 @@ def status(client: Client, args: argparse.Namespace) -> int:
 
 def ask_members(client: Client, args: argparse.Namespace) -> list[View]:
     """Ask all members for their status. Raises UsageError if --server names a registry without `registry=` before its
-    address."""
+    address. With --timeout, it waits that long for a leader, and then returns whatever the members say."""
+    end_at = time.monotonic() + args.timeout
     timeout_s = min(args.timeout / 2, cluster_status.TIMEOUT_S)
     views = cluster_status.ask_all_of(client, timeout_s, args.discover)
     has_registry = any(address.startswith(OF_REGISTRY) for address in client.given)
@@ -68,6 +70,10 @@ def ask_members(client: Client, args: argparse.Namespace) -> list[View]:
     for view in views:
         if view.status and view.status["role"] == "registry":
             raise UsageError(f"{view.address} is a registry. Use --server registry={view.address}.")
+    if args.waits and not (cluster_status.leader_of(views) or cluster_status.unreached_leader(views)):
+        with contextlib.suppress(DdbError):
+            calls.wait_for_leader(client, max(end_at - time.monotonic() - timeout_s, 0.0))
+        views = cluster_status.ask_all_of(client, timeout_s, args.discover)
     return views
 
 

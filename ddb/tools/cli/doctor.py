@@ -7,7 +7,7 @@ import argparse
 from ddb.client.generated.client import Client
 from ddb.errors import DdbError
 from ddb.tools.admin import cluster_status
-from ddb.tools.cli.arguments import command
+from ddb.tools.cli.arguments import UNREACHABLE_S, command
 from ddb.tools.cli.cluster import ask_members
 from ddb.tools.cli.console import ERROR, OK, say, say_json
 
@@ -23,7 +23,9 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
     from ddb.tools.admin.doctor import examine  # imported here because only this command needs it
 
     views = ask_members(client, args)
-    client.call({"op": "members", "forward": False})  # only to raise the usual error if no node answers
+    # This call only raises the usual error if no node answers. `ask_members` has done the waiting.
+    timeout_s = None if any(view.status for view in views) else min(args.timeout, UNREACHABLE_S)
+    client.call({"op": "members", "forward": False}, timeout_s=timeout_s)
     found = examine(views)
     survives = cluster_status.survives(cluster_status.leader_of(views))
     stuck = _stuck_work(client) if cluster_status.leader_of(views) else []

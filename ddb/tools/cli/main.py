@@ -3,6 +3,9 @@
 Each command is a function that gets a client and the arguments, and returns an exit code (arguments.py). The command
 line is parsed before anything is sent.
 
+A --timeout that the user has given holds for every outage. Without one, a command soon gives up if it reaches no node.
+The client that a command gets follows this rule. A command that asks in some other way finds the rule in `args.waits`.
+
 A short command spends most of its time on imports. So this file imports only what `ddb put` needs, and
 a test lists those modules.
 """
@@ -20,11 +23,13 @@ from typing import TYPE_CHECKING, Final
 from ddb.client.bare import BareClient
 from ddb.client.transport.servers import using
 from ddb.errors import BadRequest, DdbError, NoLeader, Timeout, Unreachable
+from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import (
     COMMANDS,
     DEFAULT_SERVER,
     GROUPS,
     NO_DISCOVER_VARIABLE,
+    UNREACHABLE_S,
     Command,
     default_server,
     explain,
@@ -56,11 +61,13 @@ from ddb.util.version import __version__
 if TYPE_CHECKING:
     from ddb.client.generated.client import Client
 
-UNREACHABLE_S: Final = 1.0
 DIAGNOSIS_S: Final = 0.5  # this part of --timeout is reserved for finding out why a request failed
 
 SHORT: Final = ("status", "members", "ping", "history", "diff", "user", "invite", "completion")
 """These commands and the `bare` ones end soon, so they save the time that it takes to keep a copy of ddb's code."""
+
+BRIEF_AT_FIRST: Final = ("export", "import")
+"""These commands retry their first request only briefly. With --timeout, they start once the cluster serves."""
 
 SYNONYMS: Final = {
     "set": "put",
@@ -138,9 +145,9 @@ def guarded(work: Callable[[], int]) -> int:
         return USAGE if error.filename else ERROR  # a file that can't be used counts as a wrong argument
 
 
-def run(argv: Sequence[str], client: Client | None = None) -> int:
-    """Run a command line and return its exit code. `client` is the shell's, which its commands share. Errors of the
-    command are not caught here: `guarded` turns them into messages.
+def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | None = None) -> int:
+    """Run a command line and return its exit code. `client` is the shell's, which its commands share, and
+    `timeout_s` is its --timeout. It catches no error of the command: `guarded` turns them into messages.
     """
     name, words = split(argv)
     if name == "help":
@@ -173,12 +180,13 @@ def run(argv: Sequence[str], client: Client | None = None) -> int:
     # The credentials and --no-discover are put into the environment. So they also apply to the commands within `ddb
     # shell`, and to a script that `ddb lock` runs.
     with using(args.credentials), contextlib.nullcontext() if args.discover else switched_on(NO_DISCOVER_VARIABLE):
-        return _run_online(one, args, client)
+        return _run_online(one, args, client, timeout_s)
 
 
-def _run_online(one: Command, args: argparse.Namespace, client: Client | None) -> int:
+def _run_online(one: Command, args: argparse.Namespace, client: Client | None, timeout_s: float | None) -> int:
     is_like_the_shell = args.server is None and args.timeout is None and args.credentials is None
-    args.timeout = args.timeout or one.timeout_s
+    args.waits = bool(args.timeout or timeout_s)
+    args.timeout = args.timeout or timeout_s or one.timeout_s
     if client is not None:
         if args.credentials is None:
             args.server = args.server or ",".join(client.given)
@@ -195,7 +203,7 @@ def _connect(one: Command, args: argparse.Namespace) -> Client | BareClient:
     """A client of the nodes in `--server`, or of the cluster whose registry is named there. Raises a DdbError if an
     address is invalid."""
     timeout_s = args.timeout - _diagnosis_s(args)
-    unreachable_s = timeout_s if args.server.startswith("registry=") else UNREACHABLE_S
+    unreachable_s = timeout_s if args.waits or args.server.startswith("registry=") else UNREACHABLE_S
     discover = one.discover and args.discover
     if one.bare:
         return BareClient(args.server, timeout_s=timeout_s, discover=discover, unreachable_s=unreachable_s)
@@ -212,6 +220,8 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace) ->
     """Run a command. If it times out or finds no leader, ask all members for their status, and put the cause into the
     error."""
     try:
+        if args.waits and one.name in BRIEF_AT_FIRST and not getattr(args, "dry_run", False):
+            calls.wait_for_leader(client)
         return one.run(client, args)
     except DdbError as error:
         if error.exit_code == UNREACHABLE or isinstance(error, Timeout):
@@ -230,8 +240,10 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace) ->
             raise NotFound(error.message.replace("lease_grant", "`ddb lease grant`")) from None
         if isinstance(error, Unreachable) and any(server in error.message for server in client.servers):
             if args.server == DEFAULT_SERVER:
-                hint = "Start a cluster with `ddb up`, or choose another with --server or DDB_SERVER."
-                raise Unreachable(f"{error.message} {hint}") from None
+                raise Unreachable(
+                    f"{error.message} If other nodes are running, name them in DDB_SERVER or --server, as in "
+                    "`export DDB_SERVER=127.0.0.1:8050,127.0.0.1:8051,127.0.0.1:8052`. If none is, run `ddb up`."
+                ) from None
             if args.server == os.environ.get("DDB_SERVER"):
                 raise Unreachable(f"{error.message} These addresses come from DDB_SERVER.") from None
         raise

@@ -313,4 +313,5 @@ def shell(client: Client, args: argparse.Namespace) -> int:
     """
     if not sys.stdin.isatty() and not isinstance(sys.stdin, Script):
         sys.stdin = Script(sys.stdin)
-    return Shell(client, lambda words: main.guarded(lambda: main.run(words, client))).run()
+    timeout_s = args.timeout if args.waits else None
+    return Shell(client, lambda words: main.guarded(lambda: main.run(words, client, timeout_s))).run()

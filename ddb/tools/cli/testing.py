@@ -10,6 +10,7 @@ from pathlib import Path
 
 from ddb.client.generated.client import Client
 from ddb.tools.admin import cluster_status
+from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import Argument, command, revision, switched_on
 from ddb.tools.cli.console import ERROR, OK, UsageError, complain, say, say_json
 from ddb.tools.cli.progress import Progress
@@ -48,6 +49,9 @@ def verify(client: Client, args: argparse.Namespace) -> int:
 
     if args.html is not None and not _can_be_written(args.html):
         raise UsageError(f"{args.html} can't be written. Choose another file for --html.")
+    # Here --timeout also limits each operation of the check, so it may be too short for a first contact.
+    if args.waits and args.timeout > run.UNREACHABLE_S and args.faults is None:
+        calls.wait_for_leader(client)
     servers = client.given or tuple(view.address for view in cluster_status.ask_all_of(client) if view.status)
     settings = run.Settings(
         servers=servers,

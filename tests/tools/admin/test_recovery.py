@@ -182,6 +182,8 @@ class OneNode:
         self.offsets: list[int] = []
 
     def call(self, request: dict[str, Any], at: str | None = None, timeout_s: float = 5.0) -> dict[str, Any]:
+        if request["op"] != "backup":
+            return {"ok": True}
         number, offset = request["copy"], request.get("offset", 0)
         self.offsets.append(offset)
         if offset and number not in self.copies:

@@ -291,7 +291,7 @@ def test_a_write_without_an_answer_is_6_and_a_read_is_5(server: FakeServer, run_
 
 def test_nobody_there_is_5(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: status_of("n1", "leader", 9, 9, [voter("n1", server.address)])
-    ran = run_here("mirror", NOBODY, "--timeout", "30")
+    ran = run_here("mirror", NOBODY)
     assert ran == Ran(5, "", f"ddb: No server answered: {NOBODY} can't be reached (connection refused).\n")
     server.close()
     for command in (["get", "k"], ["status"]):

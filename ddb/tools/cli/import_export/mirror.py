@@ -34,7 +34,7 @@ from ddb.errors import Compacted, DdbError, Timeout, Unauthorized
 from ddb.state.commands import prefix_end
 from ddb.state.queue_keys import INFO, ITEM, LATER, parse
 from ddb.tools.cli import calls
-from ddb.tools.cli.arguments import PREFIX, QUIET, Argument, command, utf8
+from ddb.tools.cli.arguments import PREFIX, QUIET, UNREACHABLE_S, Argument, command, utf8
 from ddb.tools.cli.changes import history_pages
 from ddb.tools.cli.console import OK, UsageError, complain
 from ddb.tools.cli.progress import Progress, Show, weight
@@ -45,7 +45,6 @@ POSITIONS: Final = "ddb.mirror/"
 PAGE_ITEMS: Final = 500
 STEP_OPS: Final = 2000
 STEP_BYTES: Final = 4 << 20
-UNREACHABLE_S: Final = 1.0
 PAUSE_MAX_S: Final = 5.0
 # Save the position this often even if no mirrored key changes. Other keys still advance the source's revision, and a
 # position older than its history would force a full copy.
@@ -101,7 +100,7 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
             credentials=args.target_credentials,
             discover=args.discover,
             timeout_s=args.timeout,
-            unreachable_s=UNREACHABLE_S,
+            unreachable_s=None if args.waits else UNREACHABLE_S,
         ) as target,
         Progress(sys.stderr) as progress,
     ):
