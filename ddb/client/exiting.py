@@ -5,6 +5,8 @@ cluster's limit of sessions. It does not revoke their leases, because a daemon t
 
 It uses blocking connections of its own, because no thread can start at that point, and the event loop may be gone. A
 forked child does not clean up what its parent has begun.
+
+A generator's `with` block ends even later, when Python can't import any more. So nothing that ends a block may import.
 """
 
 from __future__ import annotations
@@ -20,12 +22,15 @@ from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
 from ddb.client.runtime.owner import Owner
+from ddb.client.transport import dns
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.servers import ClusterView
 from ddb.client.undo import Request, Undo, pending
 
 # At most this many unclosed clients get their sessions closed at exit. The sessions of older ones are left to expire.
 FORGOTTEN_MAX: Final = 100
+
+dns.preload()
 
 
 class Pool(Protocol):

@@ -137,6 +137,16 @@ def test_a_program_ends_while_a_generator_is_in_a_block(
     assert client.queue("q").get(wait_s=0) == "letter"
 
 
+def test_the_client_needs_no_import_while_the_interpreter_shuts_down(
+    alone: Cluster, client: Client, tmp_path: Path
+) -> None:
+    program = (Path(__file__).parent / "programs/without_imports.py").read_text(encoding="utf-8")
+    before = client.leases()
+    run_program(program, tmp_path, str(alone.nodes[0].port))
+    assert len(client.leases()) <= len(before) and client.barrier("b").wait(0)
+    assert client.queue("q").get(wait_s=0) == "letter" and client["last"] == "words"
+
+
 @pytest.mark.parametrize("module", few(["ddb.aio", "ddb"]))
 def test_an_item_is_put_back_though_the_program_ends_right_after_the_error(
     relay: Relay, removal: str, client: Client, tmp_path: Path, module: str

@@ -4,6 +4,7 @@ name to try, and when to replace an open connection. Each client does the I/O it
 from __future__ import annotations
 
 import os
+import sys
 import time
 from collections.abc import Iterator, Sequence
 from typing import Final
@@ -78,7 +79,7 @@ def reason_of(error: OSError | UnicodeError) -> str:
     """Describe an error in a few words, without its number."""
     if isinstance(error, TimeoutError):
         return LATE
-    if hasattr(error, "library"):  # it is an ssl.SSLError
+    if hasattr(error, "library") and not sys.is_finalizing():  # it is an ssl.SSLError, and imports still work
         from ddb.security.tls import reason_of as reason_of_tls
 
         return reason_of_tls(error)  # type: ignore[arg-type]

@@ -233,7 +233,8 @@ def _dial(
     for target, timeout_s in attempt:
         with contextlib.ExitStack() as unless_used:
             try:
-                sock = unless_used.enter_context(_connected(*target, timeout_s))
+                sock = _connected(*target, timeout_s)
+                unless_used.callback(sock.close)  # `enter_context` imports in Python 3.15, which fails at shutdown
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 encryption = None
                 if context is not None:

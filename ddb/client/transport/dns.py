@@ -10,6 +10,7 @@ each address.
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import functools
 import os
@@ -45,6 +46,12 @@ def _future_class() -> type[Future[Any]]:
     from concurrent.futures import Future  # slow to load, and many clients have only IP addresses
 
     return Future
+
+
+def preload() -> None:
+    """Import now what a look-up needs. The first one may come while the interpreter shuts down."""
+    _future_class()
+    codecs.lookup("idna")  # `getaddrinfo` encodes each name with it
 
 
 class LookUp:
