@@ -13,7 +13,8 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Sequence
+import sys
+from collections.abc import Callable, Sequence
 from typing import Final
 
 from ddb.client import exiting
@@ -159,8 +160,9 @@ class SessionPool(Numbering):
         if requests := self._give_up():
             exiting.close_later(self._connections.cluster, self._connections.timeout_s, requests)
 
-    def __del__(self) -> None:
-        self._forget()
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing():  # by then exiting.py has run, and Python may have cleared the names of any module
+            self._forget()
 
 
 def _wants_more(requests: Sequence[Request], begun: Sequence[Request]) -> bool:

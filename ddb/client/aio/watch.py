@@ -19,6 +19,7 @@ from __future__ import annotations
 import contextlib
 import logging
 import random
+import sys
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -156,8 +157,9 @@ class Watch:
     async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
         await self.close()
 
-    def __del__(self) -> None:
-        self._feed.end()  # in case the program has dropped the watch without closing it
+    def __del__(self, is_finalizing: Callable[[], bool] = sys.is_finalizing) -> None:
+        if not is_finalizing():  # by then no task runs, and Python may have cleared the names of any module
+            self._feed.end()  # in case the program has dropped the watch without closing it
 
 
 @explains_keywords

@@ -25,6 +25,7 @@ import weakref
 from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
+from ddb.client.runtime import uwsgi
 from ddb.client.runtime.owner import Owner
 from ddb.errors import BadRequest
 from ddb.util.clock import now
@@ -286,6 +287,10 @@ class Background:
         self._ended = threading.Event()
         self._thread: threading.Thread | None = None
         try:
+            if not cleans_up:
+                uwsgi.check_new_thread()
+            elif uwsgi.will_fork():
+                raise RuntimeError("the thread could still run at the fork")
             self._begin()
         except RuntimeError:
             self._ended.set()
@@ -384,7 +389,7 @@ class Starter:
 
     def start(self, work: Callable[[Background], None], name: str, due_at: float) -> Background:
         """Start `work`, which has nothing to do before `due_at`."""
-        if due_at < now() + POLL_S:
+        if due_at < now() + POLL_S or uwsgi.will_fork():  # the polling thread outlasts the work
             return Background(work, name)
         postponed = _Postponed(work, name)
         with self._state.lock:

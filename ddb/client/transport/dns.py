@@ -22,6 +22,7 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ddb import wire
+from ddb.client.runtime import uwsgi
 
 if TYPE_CHECKING:
     from concurrent.futures import Future
@@ -61,7 +62,8 @@ class LookUp:
         self.future: Future[list[Target]] = _future_class()()
         self.future.set_running_or_notify_cancel()  # a caller that gives up can't cancel a running future
         self.expires_at = float("inf")
-        if sys.is_finalizing():  # Python 3.11 would wait for ever for a new thread
+        # At shutdown, Python 3.11 would wait for ever for a new thread. Under uWSGI, it could still run at the fork.
+        if sys.is_finalizing() or uwsgi.will_fork():
             self._ask(host, port)
             return
         try:
