@@ -23,7 +23,7 @@ from ddb.client.keywords import explains_keywords
 from ddb.client.requests import given
 from ddb.client.results import Event
 from ddb.client.runtime.aio import Background, opening
-from ddb.client.runtime.threads import renewed_after_fork
+from ddb.client.runtime.owner import renewed_after_fork
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.servers import OF_REGISTRY, State
 from ddb.client.transport.steps import CLOSED, Outcome

@@ -7,6 +7,8 @@ example, a child that revoked an inherited lease at its exit would release a loc
 from __future__ import annotations
 
 import os
+import weakref
+from typing import Any, Final
 
 
 class Owner:
@@ -21,3 +23,16 @@ class Owner:
     def is_inherited(self) -> bool:
         """Whether the object came to this process through a fork."""
         return self._pid != os.getpid()
+
+
+renewed_after_fork: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
+"""The objects that must be reset after a fork, such as monitors and connections. The child calls `_renew` on each."""
+
+
+def _renew_all() -> None:
+    for one in list(renewed_after_fork):
+        one._renew()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_renew_all)

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
 from ddb.client.runtime import uwsgi
-from ddb.client.runtime.owner import Owner
+from ddb.client.runtime.owner import Owner, renewed_after_fork
 from ddb.errors import BadRequest
 from ddb.util.clock import now
 
@@ -204,10 +204,6 @@ class Monitor:
             waiting.pop(place, None)
 
 
-renewed_after_fork: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
-"""The objects that must be reset after a fork, such as monitors and connections. The child calls `_renew` on each."""
-
-
 _resumed_after_fork: Final[weakref.WeakSet[Any]] = weakref.WeakSet()
 
 
@@ -222,8 +218,6 @@ def can_start_background() -> bool:
 
 
 def _forked() -> None:
-    for one in list(renewed_after_fork):
-        one._renew()
     # With `preexec_fn`, `subprocess` runs this hook, too. Its child is about to become another program.
     forker = sys._getframe().f_back
     is_subprocess = forker is not None and forker.f_globals.get("__name__") in ("subprocess", "gevent.subprocess")

@@ -27,8 +27,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from ddb import wire
-from ddb.client.runtime.owner import Owner
-from ddb.client.runtime.threads import renewed_after_fork
+from ddb.client.runtime.owner import Owner, renewed_after_fork
 from ddb.client.transport.abandoned_writes import outwait_interrupted
 from ddb.client.transport.connecting import FIRST_POLL_SHARE, ChosenServer, ConnectAttempt, reason_of
 from ddb.client.transport.dns import LOOK_UP_LATE, Target, looking_up, numeric
