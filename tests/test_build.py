@@ -25,6 +25,7 @@ def plant_modules(directory: Path) -> None:
         (directory / f"{name}.py").write_text(f"raise SystemExit('{name}.py of {directory} was imported')")
 
 
+@pytest.mark.slow
 def test_the_same_source_gives_the_same_bytes(tmp_path: Path) -> None:
     for folder in ("ddb", "bin"):
         shutil.copytree(REPOSITORY / folder, tmp_path / "copy" / folder, ignore=shutil.ignore_patterns("__pycache__"))
@@ -38,6 +39,7 @@ def test_the_same_source_gives_the_same_bytes(tmp_path: Path) -> None:
     assert {*ZipFile(one).namelist()} == {*sources, *bytecode, "__main__.py"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_same_python", [True, False])
 def test_the_bytecode_is_for_one_python_and_the_sources_for_all(tmp_path: Path, is_same_python: bool) -> None:
     """Either way, a traceback shows the lines of the source."""
@@ -60,6 +62,7 @@ def test_the_bytecode_is_for_one_python_and_the_sources_for_all(tmp_path: Path, 
     assert 'raise BadRequest("No server is named' in done.stderr
 
 
+@pytest.mark.slow
 def test_a_program_imports_the_client_from_the_file_by_either_path(tmp_path: Path) -> None:
     code = "import ddb; from ddb.client.client import Client; assert Client is ddb.Client; print(ddb.__file__)"
     environment = {"PYTHONPATH": str(build(tmp_path))}
@@ -144,6 +147,7 @@ def test_the_processes_of_the_simulator_import_nothing_from_the_current_director
     assert done.returncode == 0, done.stderr
 
 
+@pytest.mark.slow
 def test_the_file_can_be_given_another_python_as_the_units_say(tmp_path: Path) -> None:
     recipe = ["-m", "zipapp", build(tmp_path), "-p", sys.executable, "-o", tmp_path / "own.pyz"]
     subprocess.run([sys.executable, *recipe], check=True)

@@ -133,8 +133,9 @@ def test_the_simulator_notices_strings_that_a_restart_spoils_within_ten_seeds() 
         assert search("rot", range(1, 11)) is not None  # these faults restart nodes
 
 
+@pytest.mark.slow
 @pytest.mark.proof
-@pytest.mark.parametrize(("aim", "seed"), few(RUNS), ids=str)
+@pytest.mark.parametrize(("aim", "seed"), RUNS, ids=str)
 def test_without_a_mutant_the_simulator_finds_nothing(aim: str, seed: int, outcome: str | None) -> None:
     assert outcome is None
 

@@ -928,6 +928,7 @@ def test_what_has_changed_is_not_prefetched_from_the_file(path: Path) -> None:
         assert target.row("none") is None
 
 
+@pytest.mark.slow
 def test_a_damaged_schema_is_refused_also_where_sqlite_quotes_what_is_no_utf_8(
     path: Path, healthy: tuple[bytes, dict[str, Row]]
 ) -> None:

@@ -8,6 +8,7 @@ import pytest
 from ddb.storage import sqlite_snapshot
 from ddb.storage.memtable import Memtable
 from ddb.store import Store
+from tests.support.proving import few
 from tests.support.stores import checkpoint, fill, put, remove, row_of
 
 KEYS = 4000
@@ -171,7 +172,7 @@ def test_a_scan_after_a_few_hundred_new_keys_does_not_compare_all_others():
     assert len(compared) < 300 * 20
 
 
-@pytest.mark.parametrize("seed", range(12))
+@pytest.mark.parametrize("seed", few(range(12)))
 def test_scans_and_counts_agree_with_a_dict(store, seed, monkeypatch):
     monkeypatch.setattr("ddb.store.SECTION_KEYS_MIN", 1 + seed % 3)
     monkeypatch.setattr("ddb.storage.memtable.REMOVALS_MIN", 30)

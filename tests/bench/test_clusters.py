@@ -108,6 +108,7 @@ def test_the_chart_shows_the_ratios_of_the_table(tmp_path: Path) -> None:
     assert len(ratios) == 2 and all(f">{ratio}<" in chart.read_text(encoding="utf-8") for ratio in ratios)
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/cmdline").exists(), reason="processes are found in /proc")
 def test_an_interrupted_benchmark_ends_its_servers_and_removes_their_data(tmp_path: Path) -> None:
     process = start("cluster", tmp_path, *BRIEF, "--seconds", "60", stderr=subprocess.PIPE)

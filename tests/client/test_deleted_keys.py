@@ -108,6 +108,7 @@ async def test_a_release_that_is_repeated_is_no_loss(sim):
     assert sim.ops.count("lease_revoke") == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("then", ["true", "sleep 600"])
 def test_the_command_fails_if_its_key_is_deleted(client, then):
     script = f'{shlex.join(processes.DDB)} --server {client.servers[0]} del "$DDB_LOCK_KEY" && {then}'

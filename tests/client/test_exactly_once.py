@@ -23,7 +23,7 @@ from tests.support.either_client import Program, client_of
 from tests.support.fake_server import failure
 from tests.support.harness import Cluster, wait
 from tests.support.lost_replies import Message, Relay
-from tests.support.proving import few, size
+from tests.support.proving import size
 from tests.support.simulated_tests import Observed, simulated
 from tests.support.timeouts import HANG_S, HOUR_S
 
@@ -80,6 +80,7 @@ def test_each_kind_of_write_is_applied_once_if_its_reply_is_lost(do: Program, db
     assert do(db.count()) == 0 and len(relay.opened) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("removal")
 def test_dictionaries_transactions_and_recipes_survive_lost_replies(relay: Relay) -> None:
     relay.answer = relay.losing_first_replies
@@ -209,7 +210,8 @@ def test_a_full_disk_still_takes_deletes(do: Program, db: Any, relay: Relay, cli
 # Many at once
 
 
-@pytest.mark.parametrize("if_", few([{"key": "none", "exists": False}, None]), ids=["conditional", "plain"])
+@pytest.mark.slow
+@pytest.mark.parametrize("if_", [{"key": "none", "exists": False}, None], ids=["conditional", "plain"])
 def test_many_threads_or_tasks_share_few_sessions(do: Program, alone: Cluster, client: Client, if_: Any) -> None:
     before = sessions(alone)
     db = do.connect(alone.addresses)

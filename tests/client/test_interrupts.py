@@ -269,6 +269,7 @@ def test_an_old_error_of_a_block_gives_back_nothing_of_a_later_one() -> None:
     assert still_taken
 
 
+@pytest.mark.slow
 def test_ctrl_c_leaves_the_client_usable(alone: Cluster, client: Client) -> None:
     with ddb.connect(alone.addresses, timeout_s=HANG_S, exactly_once=True) as db:
         with interrupting(0.001) as call:
@@ -316,10 +317,9 @@ def test_a_barrier_that_could_not_be_raised_keeps_no_lease_alive(client: Client)
             barrier.token
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-@pytest.mark.parametrize(
-    "kind", few(["lock", "lasting barrier", "lease", "task", "semaphore", "barrier", "double barrier"], 2)
-)
+@pytest.mark.parametrize("kind", ["lock", "lasting barrier", "lease", "task", "semaphore", "barrier", "double barrier"])
 def test_an_interrupt_at_any_moment_of_a_block_leaves_nothing_held(client: Client, kind: str) -> None:
     queue, lasting = client.queue("q"), {"queue/", "item/", "info/", "tickets"}
     make: Callable[[], Any] = {

@@ -111,9 +111,8 @@ def test_a_lock_that_outlives_its_event_loop_is_named_in_a_warning(
 # The end of the program
 
 
-@pytest.mark.parametrize(
-    "block", few(["queue.take(ttl_s=600)", "db.barrier('b')", "db.lease(600)", "db.lock('l', 600)"], 2)
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("block", ["queue.take(ttl_s=600)", "db.barrier('b')", "db.lease(600)", "db.lock('l', 600)"])
 def test_a_program_ends_while_a_generator_is_in_a_block(
     alone: Cluster, client: Client, tmp_path: Path, block: str
 ) -> None:
@@ -147,7 +146,8 @@ def test_the_client_needs_no_import_while_the_interpreter_shuts_down(
     assert client.queue("q").get(wait_s=0) == "letter" and client["last"] == "words"
 
 
-@pytest.mark.parametrize("module", few(["ddb.aio", "ddb"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("module", ["ddb.aio", "ddb"])
 def test_an_item_is_put_back_though_the_program_ends_right_after_the_error(
     relay: Relay, removal: str, client: Client, tmp_path: Path, module: str
 ) -> None:
@@ -198,6 +198,7 @@ if __name__ == "__main__":
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("method", few(multiprocessing.get_all_start_methods()))
 def test_the_children_of_multiprocessing_close_their_sessions(
     alone: Cluster, client: Client, tmp_path: Path, method: str

@@ -25,6 +25,7 @@ def run_program(program: str, cluster: Cluster, *arguments: str) -> None:
     assert done.stdout == "done\n" and "Traceback" not in done.stderr, done.stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("library", "when"), few(itertools.product(["gevent", "eventlet"], ["early", "late"])))
 def test_green_threads_use_locks_watches_and_leases_over_tls(secured: Cluster, library: str, when: str) -> None:
     if importlib.util.find_spec(library) is None:

@@ -250,6 +250,7 @@ async def test_a_lone_producer_needs_one_request_for_an_item_and_a_lone_worker_t
     assert sim.ops == ["queue_take", "queue_complete"] * 5
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("either_level")
 @given(seed=SEEDS, loss=st.sampled_from([0, 0.2]))
 @examples(size(12, 200))
@@ -277,6 +278,7 @@ async def test_two_clients_keep_order_and_priorities(sim: Observed, seed: int, l
     assert await queues[0].size() == len(queued)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_a_value_that_a_producer_cannot_store_is_refused_and_blocks_nothing(sim: Observed) -> None:
@@ -312,6 +314,7 @@ async def test_a_lease_is_used_again_only_while_it_is_young_and_can_have_no_clai
     assert not sim.leases
 
 
+@pytest.mark.slow
 def test_a_write_that_would_fail_the_completion_is_refused_at_its_call(client: Client) -> None:
     queue = client.queue("q")
     queue.put("letter")

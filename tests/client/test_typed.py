@@ -144,6 +144,7 @@ def said(tmp_path_factory: pytest.TempPathFactory) -> str:
     return done.stdout
 
 
+@pytest.mark.slow
 def test_a_program_that_uses_the_client_is_strictly_typed(said: str) -> None:
     assert "program.py" not in said
 

@@ -186,6 +186,7 @@ def test_lookups_that_belong_to_an_iteration_see_its_revision(client: ddb.Client
     assert wait(lambda: view.copy() and not view._listings)
 
 
+@pytest.mark.slow
 def test_no_way_to_read_all_keys_tears_while_transactions_come(do: Program, db: Any, client: ddb.Client) -> None:
     def write() -> None:
         for n in range(60):
@@ -255,6 +256,7 @@ def test_a_view_needs_only_the_right_to_read_and_fails_while_that_is_revoked(
 # Other clusters
 
 
+@pytest.mark.slow
 def test_a_view_follows_a_restored_backup_and_then_an_empty_cluster(do: Program, tmp_path: Path) -> None:
     with node_alone(tmp_path) as node, ddb.connect(node.address, timeout_s=HANG_S) as other:
         other.put(P + "kept", VALUE)

@@ -59,6 +59,7 @@ def test_without_a_cluster_a_view_keeps_its_state_and_grows_old() -> None:
         sim.play(main())
 
 
+@pytest.mark.slow
 def test_a_view_loads_its_pages_again_when_the_history_has_passed_it(monkeypatch: pytest.MonkeyPatch) -> None:
     async def write() -> None:
         async with sim.connect() as db:

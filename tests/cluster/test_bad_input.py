@@ -207,6 +207,7 @@ THINGS = st.recursive(
 )
 
 
+@pytest.mark.slow
 @pytest.mark.proof
 @given(st.sampled_from(OPS), st.dictionaries(st.sampled_from(FIELDS + OTHER_FIELDS), THINGS, max_size=6))
 @settings(max_examples=size(50, 400), deadline=None, suppress_health_check=list(HealthCheck))
@@ -295,6 +296,7 @@ def test_clients_that_never_read_do_not_fill_the_memory(node: NodeServer) -> Non
     still_serves(node)
 
 
+@pytest.mark.slow
 def test_unfinished_giants_do_not_fill_the_memory(node: NodeServer) -> None:
     before = memory_bytes(node)
     refused = 0

@@ -409,6 +409,7 @@ def test_copies_are_refused_by_the_running_nodes_also_when_one_of_these_restarts
         assert [node.ask(op="get", key="after")["value"] for node in originals] == [1, 1, 1]
 
 
+@pytest.mark.slow
 def test_a_member_whose_old_data_is_restored_joins_anew_and_loses_nothing(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, replace_after=1) as cluster:
         restored = cluster.followers()[0]

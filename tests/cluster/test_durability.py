@@ -253,7 +253,8 @@ def test_a_flipped_byte_in_the_log_is_refused_until_it_is_repaired_from_the_lead
     repair(three, rotten)
 
 
-@pytest.mark.parametrize("how", few(["rotten", "cut", "garbage"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["rotten", "cut", "garbage"])
 def test_a_damaged_snapshot_is_refused_until_it_is_repaired_from_the_leader(three: Cluster, how: str) -> None:
     for n in range(3):
         revs = flood(three.leader(), 60, f"flood{n}/")

@@ -10,7 +10,6 @@ import ddb as library
 from tests.support import releases
 from tests.support.harness import Cluster, wait
 from tests.support.processes import ddb, run
-from tests.support.proving import few
 from tests.support.upgrading import agreed, replace
 
 KEY = 'a "\\🦉'
@@ -92,6 +91,7 @@ def test_a_mirror_copies_the_time_even_if_the_value_is_the_same(source, target):
     assert ddb(*mirror).returncode == 0 and times(target) == {KEY: None, "other": HOUR}
 
 
+@pytest.mark.slow
 def test_a_restored_key_goes_on_with_the_time_that_it_had_left(cluster, tmp_path):
     one = cluster(1, registry=False)
     (node,) = one.nodes
@@ -107,7 +107,8 @@ def test_a_restored_key_goes_on_with_the_time_that_it_had_left(cluster, tmp_path
         wait(lambda: times(db) == {KEY: HOUR}, 30, "only the key with the long time is left")
 
 
-@pytest.mark.parametrize("release", few(["4.0.0", "5.0.0", "5.1.0"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ["4.0.0", "5.0.0", "5.1.0"])
 def test_the_client_stores_no_key_at_a_node_that_would_ignore_its_time(cluster, release):
     one = cluster(1, start=False)
     releases.install(release, *one.servers)
@@ -121,6 +122,7 @@ def test_the_client_stores_no_key_at_a_node_that_would_ignore_its_time(cluster, 
         assert db.count() == 0 and db.put("k", 1)
 
 
+@pytest.mark.slow
 def test_a_ttl_is_refused_until_the_upgrade_and_the_way_back_stays_open(cluster):
     three = cluster(3, start=False)
     releases.install("5.1.0", *three.nodes)
@@ -146,6 +148,7 @@ def test_a_ttl_is_refused_until_the_upgrade_and_the_way_back_stays_open(cluster)
     agreed(three)
 
 
+@pytest.mark.slow
 def test_a_new_leader_ends_overdue_keys_for_followers_of_5_2_0_and_the_way_back_stays_open(cluster):
     three = cluster(3, start=False)
     releases.install("5.2.0", *three.nodes)

@@ -58,6 +58,7 @@ def ended(node: NodeServer, *words: str) -> None:
     assert "Traceback" not in node.log, node.log
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "role,call",
     few(cases(("leader", "sync"), ("follower", "write"), ("leader", "write"), ("follower", "sync"), brief=2)),

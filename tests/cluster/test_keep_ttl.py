@@ -113,6 +113,7 @@ def test_two_writes_in_a_transaction_give_the_end_that_they_give_outside(db):
         assert outcome(*case, in_transaction=True) == outcome(*case, in_transaction=False), case
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", ["5.2.0", pytest.param("5.0.0", marks=pytest.mark.slow)])
 def test_every_node_of_a_mixed_cluster_refuses_it_until_the_upgrade(cluster, release):
     three = cluster(3, start=False)

@@ -67,6 +67,7 @@ def test_a_node_without_a_registry_is_a_complete_database(cluster: Clusters) -> 
         assert alone.nodes[0].ask(op="snapshot")["ok"]
 
 
+@pytest.mark.slow
 def test_a_node_goes_on_and_ends_while_sqlite3_has_its_snapshot_open(cluster: Clusters) -> None:
     (node,) = cluster(1, registry=False).nodes
     assert node.ask(op="put", key="k", value=1)["ok"]
@@ -239,6 +240,7 @@ def test_all_nodes_may_move_at_once(cluster: Clusters) -> None:
     )
 
 
+@pytest.mark.slow
 def test_nodes_of_two_clusters_keep_apart(three: Cluster, cluster: Clusters) -> None:
     ours, theirs = three, cluster(1, registry=False)
     stranger = theirs.nodes[0]

@@ -9,7 +9,7 @@ import pytest
 
 from ddb.config import CheckpointPolicy
 from tests.support.healthy import Healthy, Writes
-from tests.support.proving import few, size
+from tests.support.proving import size
 from tests.support.secured import Talk
 from tests.support.simulated import Simulated
 
@@ -83,6 +83,7 @@ def test_a_member_is_shown_as_dead_after_two_seconds() -> None:
 # --- leadership and membership by hand
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("election", ["bully", "raft"])
 def test_leadership_goes_where_it_is_sent(election: str) -> None:
     sim = Healthy(election=election)
@@ -139,8 +140,9 @@ def test_two_nodes_that_were_started_by_mistake_keep_their_votes_until_they_are_
     assert sim.put("n1")["ok"]
 
 
+@pytest.mark.slow
 @pytest.mark.proof
-@pytest.mark.parametrize("asked", few(["a voter", "a spare"]))
+@pytest.mark.parametrize("asked", ["a voter", "a spare"])
 def test_the_removal_of_the_leader_is_confirmed_though_its_commit_overtakes_the_reply(asked: str) -> None:
     """The leader has two connections to each member. A member that learns of the removal on one of them closes both."""
     for seed in range(size(8, 300)):

@@ -254,6 +254,7 @@ def test_every_operation_answers_as_the_table_says_after_a_restart(restarted: St
     go_through_table(restarted, dialect, role)
 
 
+@pytest.mark.slow
 def test_every_node_answers_the_same_after_a_restart(restarted: Stages) -> None:
     read_again(restarted)
 

@@ -640,6 +640,7 @@ LIES: list[tuple[int, bytes]] = [
 """What could end a leader if a member said it, and by how much its term is higher than the cluster's."""
 
 
+@pytest.mark.slow
 def test_a_stranger_has_no_say_while_the_leader_is_well(cluster: Callable[..., Cluster]) -> None:
     three = cluster(3, election_timeout=5)
     three.client().put("kept", 1)

@@ -468,6 +468,7 @@ def test_of_twenty_that_ask_at_once_one_is_granted(server: RegistryServer) -> No
     assert len({reply["cluster"] for reply in replies if reply["cluster"]}) == 1
 
 
+@pytest.mark.slow
 def test_a_registry_that_learns_of_its_cluster_grants_no_second_one(server: RegistryServer) -> None:
     """test_failover_simulated.py wipes the registry of a running cluster, while a newcomer asks it."""
     server.start()

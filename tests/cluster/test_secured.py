@@ -234,6 +234,7 @@ def test_only_a_removal_explains_how_to_remove_a_machine_that_is_no_member(clust
     assert "removed" not in cluster.leader().ask(op="member_promote", name="n99")["message"]
 
 
+@pytest.mark.slow
 def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Cluster) -> None:
     leader, removed = cluster.leader(), cluster.followers()[0]
     id, to = removed.status()["id"], leader.status()["id"]

@@ -22,7 +22,6 @@ from ddb.errors import BadRequest, DdbError, NoLeader, StartupError
 from ddb.testing import Cluster, Node
 from tests.support.harness import ask, wait
 from tests.support.processes import environment, gone, run
-from tests.support.proving import few
 from tests.support.up import forked_servers
 
 KEY = 'a "key" \\ 🙂'
@@ -168,6 +167,7 @@ def test_a_killed_node_keeps_its_port_and_says_why_it_does_not_come_back() -> No
         assert node.fault == "killed"
 
 
+@pytest.mark.slow
 def test_a_directory_keeps_the_data_and_options_reach_the_nodes(tmp_path: Path) -> None:
     with Cluster(data_dir=tmp_path / "a b,é", election="raft") as cluster:
         cluster.connect(timeout_s=30).put(KEY, VALUE)
@@ -235,8 +235,9 @@ input()
 """
 
 
+@pytest.mark.slow
 @on_linux
-@pytest.mark.parametrize("killed", few([True, False]), ids=["killed", "forgets to close"])
+@pytest.mark.parametrize("killed", [True, False], ids=["killed", "forgets to close"])
 def test_no_server_outlives_the_program(tmp_path: Path, killed: bool) -> None:
     env = environment(TMPDIR=str(tmp_path))
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "start_new_session": True}

@@ -115,7 +115,8 @@ def test_after_the_upgrade_the_data_stay_and_only_a_release_of_a_lower_level_is_
     assert node.ask(op="get", key="text")["value"] == TEXT
 
 
-@pytest.mark.parametrize("release", few(ROLLING))
+@pytest.mark.slow
+@pytest.mark.parametrize("release", ROLLING)
 def test_the_command_line_of_a_release_works_with_todays_server(alone: Cluster, tmp_path: Path, release: str) -> None:
     """tests/compatibility/ does the same with the Python clients."""
 

@@ -108,6 +108,7 @@ def assert_old_or_new(directory: Path, files: dict[str, bytes]) -> bool:
     return is_old
 
 
+@pytest.mark.slow
 def test_a_crash_at_any_step_leaves_the_old_state_or_the_new(data: Path, before: dict[str, Any]) -> None:
     """A copy that is made between two steps is what SIGKILL would leave there."""
     files, copies = old_files(data), {}
@@ -303,6 +304,7 @@ def ask_ok(node: NodeServer, **request: Any) -> dict[str, Any]:
     return reply
 
 
+@pytest.mark.slow
 def test_strings_that_4_0_0_damaged_after_a_restart_are_mended(old: NodeServer) -> None:
     start(old, "4.0.0")
     for number, text in enumerate(STRINGS):

@@ -62,6 +62,7 @@ def test_a_program_of_a_release_works(cluster: Callable[..., Cluster], release: 
     assert_done(run_program(release, client, one.start().addresses), client)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "client", "node"),
     few([(old, *pair) for old in MIXABLE for pair in ((None, old), (old, None), (None, None))]),

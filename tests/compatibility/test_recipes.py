@@ -214,6 +214,7 @@ def test_both_clients_share_a_queue_across_an_upgrade(tmp_path, processes: Calla
         old("db.close()")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("release", releases.since("5.0.0"))
 def test_an_old_node_has_a_plain_queue_and_each_new_option_asks_for_an_upgrade(tmp_path, release) -> None:
     cluster = Cluster(tmp_path, 1, registry=False)
@@ -250,6 +251,7 @@ def test_both_clients_add_to_one_counter(client: Client, old: Old) -> None:
     assert [counter.incr(), old("db.counter(NAME).incr(10)"), counter.incr()] == [1, 11, 12]
 
 
+@pytest.mark.slow
 def test_many_items_go_into_a_cluster_whose_sessions_keep_only_short_replies(tmp_path) -> None:
     cluster = Cluster(tmp_path, 1, registry=False)
     releases.install("5.0.0", *cluster.nodes)

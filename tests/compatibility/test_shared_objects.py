@@ -80,6 +80,7 @@ def test_an_object_of_5_1_0_gets_lists_for_tuples_until_it_is_converted(client, 
     assert last_pair(3, ddb.Migration(2, convert=lambda state: state)) == (1, 2)
 
 
+@pytest.mark.slow
 def test_both_share_plain_json_across_snapshots_until_a_new_type_locks_5_1_0_out(client, old):
     pool = client.replicated("pool", Pool)
     for number in range(205):

@@ -28,7 +28,7 @@ from tests.course.programs import changed, program
 from tests.support.harness import wait
 from tests.support.manual import free_ports
 from tests.support.processes import REPOSITORY
-from tests.support.proving import examples
+from tests.support.proving import examples, few
 
 # --- the judge ------------------------------------------------------------------------------------------------------
 
@@ -122,14 +122,14 @@ def test_a_power_cut_leaves_what_was_synced(tmp_path: Path, code: str, left: dic
 
 @pytest.mark.parametrize(
     ("scenario", "old", "new", "said"),
-    [
+    few([
         (voting.votes_once, '"granted": granted}', '"granted": 1}', "should reply with `ok`, `term`, `granted`"),
         (voting.votes_once, 'return {"ok": True, "term": self.term, "granted": granted}', "return [1]", "should reply with"),
         (voting.gives_its_vote, '"log": log}', '"log": 3}', "has no proper `last`"),
         (voting.wins_with_a_majority, '"candidate": self.name,', "", "`candidate` is missing"),
         (voting.wins_with_a_majority, "self.votes = {self.name}", "os._exit(1)", "n3 has ended."),
         (appending.sends_heartbeats_and_writes, "self.log[start : start + ENTRIES_MAX]", "[7]", "makes no sense"),
-    ],
+    ]),
 )  # fmt: skip
 def test_a_message_of_the_wrong_form_gets_a_sentence(tmp_path: Path, scenario, old: str, new: str, said: str) -> None:
     assert said in Runner(changed(program("3.1"), [(old, new)], tmp_path), "3.1").run(scenario).wrong
@@ -145,6 +145,7 @@ def test_a_deadlock_is_named_with_its_place_and_blames_no_rule(tmp_path: Path) -
     assert "The rule that was being checked:" in said
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("scenario", "old", "new", "method"),
     [
@@ -227,6 +228,7 @@ def test_json_reports_each_scenario_also_after_a_failure(tmp_path: Path, capsys:
     assert failed["votes_once"]["wrong"] == "n3 has voted for n1 and for n2 in term 10."
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_check_leaves_no_process(tmp_path: Path, number: int) -> None:
     def running() -> str:

@@ -131,6 +131,7 @@ def test_a_program_says_that_its_port_is_taken(version: str) -> None:
     assert ran.stderr.startswith(f"Can't listen at 127.0.0.1:{port}. Stop `ddb up`") and ran.stderr.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_the_check_shows_one_traceback_and_the_last_steps(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     text = program("1.0").read_text(encoding="utf-8")
     copy = tmp_path / "mine.py"

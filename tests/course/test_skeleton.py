@@ -104,6 +104,7 @@ def test_the_command_overwrites_nothing_and_explains_each_failure(
 # --- the stages -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", few(range(len(STAGES)), 2))
 def test_the_stages_pass_one_after_the_other(tmp_path: Path, count: int, capsys: pytest.CaptureFixture[str]) -> None:
     """The check passes the first `count` stages, because it stops at the first that fails."""

@@ -131,6 +131,7 @@ def test_a_resting_leader_that_is_cut_off_steps_down_in_time(seed: int) -> None:
     sim.wait(lambda: raft.role is not Role.LEADER, within_s=TIMING.election_timeout_s + TIMING.tick_s + SLACK_S)
 
 
+@pytest.mark.slow
 @SEEDS
 def test_a_lease_in_an_idle_cluster_ends_in_time(seed: int) -> None:
     sim = idle(seed)
@@ -142,6 +143,7 @@ def test_a_lease_in_an_idle_cluster_ends_in_time(seed: int) -> None:
     rest(sim)
 
 
+@pytest.mark.slow
 @SEEDS
 def test_a_key_in_an_idle_cluster_ends_in_time(seed: int) -> None:
     sim = idle(seed)

@@ -83,6 +83,7 @@ def test_the_job_of_a_standby_ends_if_ddb_is_killed(installed, client):
             wait(lambda: not any(map(runs, pids)), HANG_S, "the job and its guard have ended")
 
 
+@pytest.mark.slow
 def test_a_shell_runs_commands_that_it_has_not_imported_yet(installed, client):
     with installed.running("shell", "--server", client.servers[0], "--timeout", str(HANG_S)) as shell:
         print("put city Oslo", file=shell.stdin, flush=True)
@@ -92,6 +93,7 @@ def test_a_shell_runs_commands_that_it_has_not_imported_yet(installed, client):
     assert shell.returncode == 0 and '"Oslo"' in printed and printed.endswith("sent\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("installed", ["file overwritten", "package upgraded"], indirect=True)
 def test_a_local_cluster_keeps_its_pages_and_restarts_its_nodes(installed):
     def serves_page(address):
@@ -122,6 +124,7 @@ def test_a_traceback_has_the_lines_of_the_old_file(installed):
         assert 'raise BadRequest("No server is named' in program.communicate("\n", HANG_S)[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("python", ["false", "./removed"])
 @pytest.mark.parametrize("command", ["lock", "once --every 1h --retry"])
 def test_a_job_whose_guard_fails_is_left_to_another_host(client, tmp_path, command, python):

@@ -78,6 +78,7 @@ def test_lines_for_a_reader_that_has_gone_are_counted() -> None:
         assert stream.dropped == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["ddb.node", "ddb.registry"])
 @pytest.mark.parametrize("is_read", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_a_server_serves_and_ends_with_a_full_pipe(tmp_path: Path, module: str, is_read: bool) -> None:
@@ -96,6 +97,7 @@ def test_a_server_serves_and_ends_with_a_full_pipe(tmp_path: Path, module: str, 
                 assert reader.read().endswith(b"stopped\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("module", ["ddb.node", "ddb.registry"])
 def test_the_last_line_says_why_a_server_has_ended(tmp_path: Path, module: str) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:

@@ -125,6 +125,7 @@ PIECES = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 def test_any_line_gives_a_request_that_json_could_have_carried_or_a_plain_error(seed: int) -> None:
     rng = random.Random(seed)

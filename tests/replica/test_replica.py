@@ -411,6 +411,7 @@ def test_a_leader_knows_who_distrusts_its_state_and_the_last_member_that_does_so
         cluster.until(lambda: False, within_s=30.0)
 
 
+@pytest.mark.slow
 def test_a_leader_that_hears_nobody_steps_down_soon_after_many_large_writes() -> None:
     cluster = ReplicaCluster()
     name = cluster.leader()
@@ -420,6 +421,7 @@ def test_a_leader_that_hears_nobody_steps_down_soon_after_many_large_writes() ->
     cluster.until(lambda: not cluster.replicas[name].state.is_leader, within_s=2.0)
 
 
+@pytest.mark.slow
 def test_a_large_write_has_its_time_though_one_before_it_was_acknowledged() -> None:
     cluster = ReplicaCluster()
     cluster.net.waived.add(MAJORITY)  # the acknowledgements are forged
@@ -644,6 +646,7 @@ def test_a_member_whose_turns_take_long_elects_a_leader_all_the_same(cluster: Re
     pytest.fail("it asks for no election")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("beside", [False, True])
 def test_a_leader_stays_while_a_large_message_keeps_answers_back(beside: bool) -> None:
     cluster = ReplicaCluster()

@@ -108,6 +108,7 @@ def test_nobody_gets_a_certificate_for_a_machine_that_has_joined(begin: Callable
     assert issuer.join(request(issuer.invite(), hosts=["10.0.0.3"]))[1], "a node that has moved keeps its key"
 
 
+@pytest.mark.slow
 def test_a_code_gives_as_many_certificates_as_it_has_uses(begin: Callable[..., Issuer], clock: Clock) -> None:
     issuer = begin(Authority.new())
     code, late = issuer.invite(3), issuer.invite(3)
@@ -138,6 +139,7 @@ def saved_forms(content: str) -> list[bytes]:
     ]  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("form", few(range(5)))
 def test_files_are_read_as_people_save_them(
     form: int, begin: Callable[..., Issuer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -92,6 +92,7 @@ def test_no_key_adds_a_series(three: Cluster) -> None:
     assert samples(scrape(three.nodes[0])).keys() == before
 
 
+@pytest.mark.slow
 def test_without_a_majority_a_node_is_up_and_not_ready(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster:
         stays, *others = cluster.nodes

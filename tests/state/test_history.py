@@ -341,6 +341,7 @@ steps = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(steps, max_size=25), st.integers(0, 10))
 @settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.function_scoped_fixture])
 def test_the_history_on_disk_and_in_memory_equals_a_list_of_all_changes(

@@ -104,6 +104,7 @@ def test_the_documents_name_the_oldest_sqlite(document: str) -> None:
     assert re.search(rf"SQLite\s{major}\.{minor}\b", (REPOSITORY / document).read_text(encoding="utf-8"))
 
 
+@pytest.mark.slow
 def test_the_simulator_says_in_a_line_that_it_needs_serialize() -> None:
     done = with_sqlite("sqlite3.Connection = type('Connection', (), {}); sqlite3.connect = None", "sim")
     assert done.returncode == 1 and done.stderr.count("\n") == 1 and "needs `serialize`" in done.stderr
@@ -206,6 +207,7 @@ def test_a_path_that_is_too_long_for_sqlite_is_called_that(tmp_path: Path) -> No
 # --------------------------------------------------------------------- names
 
 
+@pytest.mark.slow
 def test_any_name_of_a_directory_works(tmp_path: Path) -> None:
     home = tmp_path / os.fsdecode(b"caf\xe9 ?mode=ro #1 %41 '\"")
     try:

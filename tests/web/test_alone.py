@@ -69,6 +69,7 @@ def test_a_page_whose_user_may_not_see_the_trace_stays_at_its_node(keys: Page) -
     keys.wait_text("#headline", "You can only see keys and work here.")
 
 
+@pytest.mark.slow
 def test_keyboard_and_screen_reader_are_told_what_concerns_them(browser: Browser, files: str, keys: Page) -> None:
     for key in (" ", "ArrowLeft"):
         keys.press(key)
@@ -96,6 +97,7 @@ def test_an_address_with_an_unknown_part_shows_the_live_view(keys: Page) -> None
     keys.wait_text("nav [aria-current=page]", "Keys")
 
 
+@pytest.mark.slow
 def test_a_recording_that_has_lost_its_beginning_is_saved_and_shown(browser: Browser, files: str, keys: Page) -> None:
     lose = """
         import('/web/recording.js').then(({ Recording }) => {

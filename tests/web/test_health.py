@@ -53,6 +53,7 @@ def each(page: Page, selector: str, script: str = "one.textContent") -> list[lis
     return found
 
 
+@pytest.mark.slow
 def test_each_plot_has_round_ticks_a_unit_times_and_a_legend(five: tuple[Cluster, Page]) -> None:
     _, page = five
     page.run("window.made = true, location.hash = 'health'")
@@ -77,6 +78,7 @@ def test_each_plot_has_round_ticks_a_unit_times_and_a_legend(five: tuple[Cluster
     assert all(box["left"] >= 0 and box["right"] <= 390 for box in boxes)
 
 
+@pytest.mark.slow
 def test_the_samples_of_all_members_are_plotted_and_a_silent_one_is_named(five: tuple[Cluster, Page]) -> None:
     cluster, page = five
     dead = next(node for node in cluster.nodes if node.address != page.run("location.host"))

@@ -301,6 +301,7 @@ def test_a_new_key_starts_in_its_folder_and_replaces_nothing_unasked(db: Client,
     assert db.get("two\nlines/x").value == ""
 
 
+@pytest.mark.slow
 def test_a_key_is_edited_without_overwriting_what_others_wrote(db: Client, page: Page) -> None:
     db.put(HOSTILE, 9007199254740993)
     click(page, HOSTILE)
@@ -363,6 +364,7 @@ def test_an_edited_key_keeps_its_time(db: Client, page: Page) -> None:
     assert page.run("JSON.parse(net.put).keep_ttl")
 
 
+@pytest.mark.slow
 def test_an_edited_key_keeps_its_lease_and_is_followed_from_another_folder(db: Client, page: Page) -> None:
     several_lines = '"two\r\nlines\t'
     lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]
@@ -398,6 +400,7 @@ PREVIEWS = [
 ]
 
 
+@pytest.mark.slow
 def test_the_list_shows_the_beginning_of_each_value_and_follows_changes(db: Client, page: Page) -> None:
     keys = [f'x/{n:02},"value":' + "\1" * 4000 for n in range(len(PREVIEWS))]
     page.type("#find", "elsewhere")
@@ -446,6 +449,7 @@ def test_an_old_value_comes_back_exactly_and_the_key_keeps_its_time(db: Client, 
     assert not page.run("!!document.querySelector('#keys img')")
 
 
+@pytest.mark.slow
 def test_putting_back_loses_neither_an_edit_nor_what_others_wrote(db: Client, page: Page) -> None:
     lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]
     old = write(db, "guarded", "old")
@@ -493,6 +497,7 @@ def test_deleted_keys_are_found_and_a_lock_does_not_come_back_unasked(db: Client
     assert not page.run("!!document.querySelector('#gone [title=lock]')")
 
 
+@pytest.mark.slow
 def test_a_deleted_value_that_is_older_than_the_history_is_put_back_by_keyboard(
     tmp_path: Path, browser: Browser
 ) -> None:
@@ -553,6 +558,7 @@ def test_the_keys_of_a_replaced_cluster_are_forgotten(
     browser.events.clear()  # it complained of nodes that were no members yet
 
 
+@pytest.mark.slow
 def test_a_user_with_rights_to_one_prefix_works_there(tmp_path: Path, browser: Browser) -> None:
     token, folder = "t" * 43, "jobs & more/"
     with Cluster(tmp_path, 1, secure=True) as cluster:

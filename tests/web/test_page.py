@@ -72,6 +72,7 @@ def test_a_write_is_followed_from_the_click_until_all_have_applied_it(cluster: C
     assert f"write {rev}" in page.text("#diagram")
 
 
+@pytest.mark.slow
 def test_the_expiry_clock_is_folded_like_heartbeats(cluster: Cluster, page: Page) -> None:
     db = cluster.client()
     db.put("expiring", 1, ttl_s=3600)
@@ -250,6 +251,7 @@ def test_the_registry_leads_to_the_nodes(cluster: Cluster, browser: Browser) -> 
     page.close()
 
 
+@pytest.mark.slow
 def test_a_secured_cluster_wants_a_token(tmp_path: Path, browser: Browser) -> None:
     with Cluster(tmp_path, 3, secure=True) as cluster:
         assert cluster.registry

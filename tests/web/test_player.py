@@ -71,6 +71,7 @@ def test_the_logs_belong_to_the_row_also_in_a_saved_recording(browser: Browser, 
     offline.close()
 
 
+@pytest.mark.slow
 def test_the_arrow_keys_step_and_the_space_bar_replays(recorded: SimulatedPage) -> None:
     page = recorded.page
     page.run("document.activeElement.blur()")

@@ -99,6 +99,7 @@ def test_the_picture_of_each_step_shows_what_its_text_says(browser: Browser, tmp
     assert shown[15][old][index] == f"{others}, replaced an entry of term {term}"
 
 
+@pytest.mark.slow
 def test_the_tour_writes_its_own_key_and_tells_of_a_failure(browser: Browser, tmp_path: Path) -> None:
     with simulated_page(browser, tmp_path, 1) as simulated:
         page = simulated.page
@@ -131,12 +132,14 @@ def test_a_double_click_counts_once_and_a_preparation_is_announced(browser: Brow
             page.click("#skip")
 
 
+@pytest.mark.slow
 def test_the_tour_says_how_to_get_three_members(browser: Browser, tmp_path: Path) -> None:
     with simulated_page(browser, tmp_path, 1, members=1) as simulated:
         simulated.page.click("#guide")
         assert "Step" not in simulated.page.wait_text("#tour", "ddb up --nodes 3")
 
 
+@pytest.mark.slow
 def test_the_heads_of_five_members_fit_on_a_phone(browser: Browser, tmp_path: Path) -> None:
     with simulated_page(browser, tmp_path, 1, members=5) as simulated:
         page = simulated.page

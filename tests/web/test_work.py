@@ -86,6 +86,7 @@ def test_free_asks_and_the_holder_learns_of_it(db, page):
     wait(lambda: lock.lost, what="the holder to learn of it")
 
 
+@pytest.mark.slow
 def test_free_ends_only_the_hold_that_it_showed(db, page):
     key, _ = contend(db, "lock", "a", "first")
     shows(page, "locks", "Holder", ["first"])
@@ -97,6 +98,7 @@ def test_free_ends_only_the_hold_that_it_showed(db, page):
     assert db.get(key).value == "later"
 
 
+@pytest.mark.slow
 def test_all_holders_are_listed_and_no_waiter(db, page):
     contend(db, "election", "e", "leader")
     for index, mark in enumerate("rrwr"):
@@ -109,6 +111,7 @@ def test_all_holders_are_listed_and_no_waiter(db, page):
         shows(page, "locks", "Holder", ["s17", "s18", "s19"])
 
 
+@pytest.mark.slow
 def test_failed_items_are_retried_and_dropped(db, page):
     queue = db.queue(HOSTILE)
     queue.put_all([10**30, "<img src=x>", "runs", "waits"])
@@ -135,6 +138,7 @@ def test_failed_items_are_retried_and_dropped(db, page):
     assert not queue.failed() and queue.get() == 10**30
 
 
+@pytest.mark.slow
 def test_jobs_show_whether_they_run_have_died_or_are_overdue(db, page):
     at = time.time() - 7200
     _, token = contend(db, "once", "a", "host")
@@ -147,6 +151,7 @@ def test_jobs_show_whether_they_run_have_died_or_are_overdue(db, page):
     shows(page, "jobs", "", ["Free", "", "", ""])
 
 
+@pytest.mark.slow
 def test_long_lists_come_in_pages_and_cost_few_reads(db, page):
     page.run("location.hash = 'live'")
     names = [f"q{index:03}" for index in range(1000)]
@@ -165,6 +170,7 @@ def test_long_lists_come_in_pages_and_cost_few_reads(db, page):
     shows(page, "queues", "Name", names[990:])
 
 
+@pytest.mark.slow
 def test_the_lists_refresh_after_a_long_rest_and_only_while_visible(db, page):
     # The page's clock moves only with its requests, 100 ms for each, and when the test says so.
     page.run("window.skipped = 0, performance.now = () => skipped + 100 * sent.length")
@@ -182,6 +188,7 @@ def test_the_lists_refresh_after_a_long_rest_and_only_while_visible(db, page):
     page.wait_text("#queues", "new")
 
 
+@pytest.mark.slow
 def test_users_see_what_they_may_read_and_repair_what_they_may_write(tmp_path, browser):
     token = "t" * 43
     with Cluster(tmp_path, 1, secure=True) as cluster:
@@ -202,6 +209,7 @@ def test_users_see_what_they_may_read_and_repair_what_they_may_write(tmp_path, b
         page.close()
 
 
+@pytest.mark.slow
 def test_keys_use_the_width_and_a_phone_has_a_steady_header_and_pause_in_sight(page):
     page.run("location.hash = 'keys'")
     page.wait("document.querySelector('#list').offsetWidth > 0.9 * innerWidth")

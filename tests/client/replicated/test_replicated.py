@@ -244,6 +244,7 @@ def test_wrong_options_are_refused_at_once(db, options):
 # --- snapshots
 
 
+@pytest.mark.slow
 def test_snapshots_bound_the_log_even_if_each_program_calls_only_a_few_times(db):
     follower = journal(db)
     for start in range(0, CALLS_MIN + 15, 43):
@@ -669,6 +670,7 @@ def test_a_call_waits_for_the_end_of_a_pause(db, monkeypatch):
     assert old.call(Journal.add, "b") == 2 and lease.lost
 
 
+@pytest.mark.slow
 @simulated()
 async def test_calls_go_on_if_the_migrating_program_dies(sim):
     async def migrate():
@@ -844,6 +846,7 @@ def test_a_user_needs_rights_only_to_the_keys_of_the_object(cluster):
 # --- asyncio
 
 
+@pytest.mark.slow
 @simulated()
 async def test_tasks_share_an_object_and_wait_for_each_other(sim):
     db = sim.connect()

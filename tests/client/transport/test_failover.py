@@ -182,6 +182,7 @@ async def test_each_item_of_a_queue_is_got_by_one_consumer_though_some_are_kille
     assert len(got) == len(set(got)) >= len(put) - 2 > 8 and set(got) <= set(put)
 
 
+@pytest.mark.slow
 @simulated(3)
 async def test_every_acknowledged_call_of_a_replicated_object_is_there_once(sim: Observed, seed: int) -> None:
     places: dict[str, int] = {}

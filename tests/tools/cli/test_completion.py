@@ -15,7 +15,7 @@ from ddb.client.generated.client import Client, connect
 from ddb.tools.cli import completion, main
 from tests.support.harness import Cluster, wait
 from tests.support.processes import ddb, environment
-from tests.support.proving import size
+from tests.support.proving import few, size
 from tests.support.terminal import Terminal
 from tests.tools.cli.closed_ports import NOBODY
 
@@ -164,9 +164,9 @@ def test_no_database_means_no_keys_and_no_noise(place: tuple[Path, dict[str, str
 @pytest.mark.skipif(ZSH is None, reason="there is no zsh")
 @pytest.mark.parametrize(
     ("typed", "shown"),
-    [("ddb ver\t", "ddb verify"), ("ddb get user/8\t\t", "ddb get user/8/name"), ("ddb put --if-a\t", "ddb put --if-absent"),
+    few([("ddb ver\t", "ddb verify"), ("ddb get user/8\t\t", "ddb get user/8/name"), ("ddb put --if-a\t", "ddb put --if-absent"),
      ("ddb get --j\t", "ddb get --json"), ("ddb import da\t", "ddb import data.jsonl"),
-     ("ddb get cit\t\t", "cit\\ y")],
+     ("ddb get cit\t\t", "cit\\ y")]),
 )  # fmt: skip
 def test_zsh_completes(place: tuple[Path, dict[str, str]], typed: str, shown: str) -> None:
     assert ZSH is not None

@@ -37,6 +37,7 @@ def test_the_job_and_its_children_end_if_ddb_is_killed(client: Client, tmp_path:
         ddb.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("end", ["killed", "lost"])
 def test_at_a_terminal_the_job_ends_and_the_rest_of_its_group_goes_on(client: Client, tmp_path: Path, end: str) -> None:
     script = '"$@"; echo "ddb ended with $?"; read line; echo "then $line"'

@@ -463,6 +463,7 @@ def test_leases_are_granted_kept_listed_and_revoked(client: Client) -> None:
         assert ran.returncode == 3 and re.fullmatch(r"ddb: [^\n]+\n", ran.stderr)
 
 
+@pytest.mark.slow
 def test_a_lease_is_kept_alive_until_ctrl_c() -> None:
     with (
         FakeServer(lambda request: {"ok": True, "lease": 5, "ttl": 3}) as server,

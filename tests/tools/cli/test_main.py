@@ -29,7 +29,7 @@ from tests.support import processes
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import wait
 from tests.support.processes import REPOSITORY, Forked, environment
-from tests.support.proving import few, size
+from tests.support.proving import size
 from tests.support.terminal import CTRL_D, ENTER, Terminal
 from tests.tools.cli.closed_ports import NOBODY, NOBODY_2, NOBODY_3
 
@@ -813,7 +813,8 @@ def test_a_command_loads_only_what_it_needs(server: FakeServer) -> None:
     }
 
 
-@pytest.mark.parametrize("launcher", few(["ddb", "ddb-node", "ddb-registry"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("launcher", ["ddb", "ddb-node", "ddb-registry"])
 def test_the_launchers_work_from_any_directory_and_through_links(launcher: str, tmp_path: Path) -> None:
     link = tmp_path / launcher
     link.symlink_to(REPOSITORY / "bin" / launcher)

@@ -19,6 +19,7 @@ from ddb.tools.cli.completion import offers
 from ddb.tools.cli.main import main
 from tests.support.harness import wait
 from tests.support.processes import environment, gone
+from tests.support.proving import few
 from tests.support.timeouts import HANG_S
 
 NAME = 'a/"queue" \\ %2F 😀'
@@ -191,7 +192,7 @@ def test_a_command_that_cannot_start_stops_the_worker(run, client, worker, words
     assert shown(run, "attempts") == [(attempts,), (0,)]
 
 
-@pytest.mark.parametrize("end", ["terminate", "kill", "drop"])
+@pytest.mark.parametrize("end", few(["terminate", "kill", "drop"]))
 def test_the_command_ends_with_its_worker_or_its_claim(run, client, worker, tmp_path, end):
     number = client.queue(NAME).put(1)
     process = worker("--attempts-max=1", "--", "sh", "-c", HANGS)
@@ -202,6 +203,7 @@ def test_the_command_ends_with_its_worker_or_its_claim(run, client, worker, tmp_
         assert process.wait(HANG_S) == 0 and shown(run, "state", "attempts") == [("waiting", 0)]
 
 
+@pytest.mark.slow
 def test_a_worker_outlasts_an_outage(cluster, worker, tmp_path):
     node = cluster(1, registry=False).nodes[0]
     with ddb.connect(node.address, timeout_s=HANG_S) as db:

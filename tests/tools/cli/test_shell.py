@@ -348,6 +348,7 @@ def test_libedit_completes_with_tab_and_keeps_the_history(
     assert history == shell.history_file().read_text("utf-8").splitlines() == ["get a", "count", "get 🌊"]
 
 
+@pytest.mark.slow
 def test_the_shell_starts_where_nobody_answers(tmp_path: Path) -> None:
     argv = [sys.executable, "-m", "ddb", "--server", NOBODY, "--timeout", "0.2", "shell"]
     env = environment(XDG_STATE_HOME=str(tmp_path), HOME=str(tmp_path))

@@ -96,6 +96,7 @@ def test_it_waits_for_the_servers_of_a_run_that_was_killed(up: Callable[..., Up]
     assert all(gone(pid) for pid in children.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("options", [["--json"], ["-o", "json", "--nodes", "1", "--secure"]], ids=["open", "secured"])
 def test_a_program_reads_one_line_of_json_and_ends_the_cluster_with_sigterm(tmp_path: Path, options: list[str]) -> None:
     command = [*DDB, "up", "--port", "0", "--data-dir", 'a "b",é', *options]

@@ -15,7 +15,6 @@ from ddb.tools.consul.queries import PAGES_MAX, Queries, Scope
 from tests.support.consul import Front
 from tests.support.harness import wait
 from tests.support.processes import run
-from tests.support.proving import few
 from tests.support.up import forked_servers
 
 CHANGES = {
@@ -112,7 +111,8 @@ def test_a_deletion_that_the_history_has_forgotten_counts_as_a_change(cluster, t
         assert reply.status == 404 and reply.index > index
 
 
-@pytest.mark.parametrize("fault", few(["kill", "freeze", "isolate"]))
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["kill", "freeze", "isolate"])
 def test_a_query_wakes_whichever_node_fails(tmp_path, pool, fault):
     with forked_servers(), ddb.testing.Cluster(3) as three, Front(tmp_path, three.address, "--timeout", 30) as front:
         for node in three.nodes:  # one of them serves the front's watch
@@ -154,6 +154,7 @@ def test_a_query_wakes_if_a_new_cluster_took_the_address_unnoticed(cluster, tmp_
         assert answer.result().status == 200
 
 
+@pytest.mark.slow
 def test_queries_that_wake_together_get_each_their_own_form(filled):
     forms = ["a/?recurse&", "a/?keys&", "a/1?raw&"] * 5
     with ThreadPoolExecutor(len(forms)) as pool:

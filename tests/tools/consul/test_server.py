@@ -194,6 +194,7 @@ def test_it_stops_quietly_while_queries_wait(alone, tmp_path, number):
         assert front.wait_ended(30) == 0 and len(front.log.splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_it_starts_before_the_cluster(cluster, tmp_path):
     one = cluster(1, registry=False, start=False)
     (node,) = one.nodes

@@ -175,6 +175,7 @@ def test_patronis_tiny_delay_is_none(front, delay):
         front.send("PUT", f"/v1/session/destroy/{session}")
 
 
+@pytest.mark.slow
 def test_a_delay_that_is_over_before_its_commit_does_not_keep_the_lock(front):
     for n in range(10):
         session = create(front, LockDelay="1.1ms")

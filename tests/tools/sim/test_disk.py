@@ -363,6 +363,7 @@ def test_a_commit_that_a_crash_interrupts_has_happened_or_not(ending: str) -> No
     assert set(found) == {0, 1000}
 
 
+@pytest.mark.slow
 def test_a_commit_that_was_visible_after_a_restart_may_still_be_lost_as_a_whole() -> None:
     found = []
     for seed in range(200):

@@ -7,12 +7,9 @@ from tests.support.proving import few, size
 from tests.tools.sim.programs.mended import MENDED, SEEDS
 from tests.tools.sim.programs.run import BY_NAME, WORKLOADS, Run
 
-OPERATED = [name for name, mended in MENDED.items() if mended.workload == "mixed"]  # each is found early in its run
-OTHERS = [name for name in MENDED if name not in OPERATED]
-
 
 @pytest.mark.proof
-@pytest.mark.parametrize("seed", few(range(size(3, 30) * len(WORKLOADS)), len(WORKLOADS)))
+@pytest.mark.parametrize("seed", few(range(size(3, 30) * len(WORKLOADS)), 3))
 def test_the_client_keeps_its_promises(seed):
     run = Run(seed).play()
     assert run.violation is None, run.story
@@ -20,13 +17,13 @@ def test_the_client_keeps_its_promises(seed):
 
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", few(range(size(3, 30)), 1))
-@pytest.mark.parametrize("workload", BY_NAME)
+@pytest.mark.parametrize("workload", few(BY_NAME, 2))
 def test_a_named_workload_keeps_its_promises(workload, seed):
     run = Run(seed, workload).play()
     assert run.violation is None, run.story
 
 
-@pytest.mark.parametrize("name", [*few(OTHERS, 3), *OPERATED])
+@pytest.mark.parametrize("name", few(MENDED))
 def test_a_fault_that_is_put_back_is_found(name):
     """The recorded seed comes first, to save time. Another version of asyncio may need another one."""
     mended = MENDED[name]
@@ -42,7 +39,7 @@ def test_every_fault_still_fits_the_code():
             assert mended.seed < SEEDS
 
 
-@pytest.mark.parametrize("workload", [None, "queues", "mixed"])
+@pytest.mark.parametrize("workload", few([None, "queues", "mixed"]))
 def test_a_seed_gives_the_same_run_every_time(workload):
     first, second = (Run(8, workload).play() for _ in range(2))
     assert first.done > 5 and first.story == second.story

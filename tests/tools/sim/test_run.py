@@ -268,6 +268,7 @@ def test_stale_reads_that_claim_to_be_fresh_are_found_by_the_checker(monkeypatch
 # --- the command
 
 
+@pytest.mark.slow
 def test_the_command_reports_one_run(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sim", "--seed", "3", "--nodes", "3"]) == 0
     said = capsys.readouterr().out
@@ -284,6 +285,7 @@ def test_the_command_shows_every_node_where_it_ends(capsys: pytest.CaptureFixtur
     assert "700 steps" in said
 
 
+@pytest.mark.slow
 def test_the_command_runs_many_seeds_and_speaks_json(capsys: pytest.CaptureFixture[str]) -> None:
     import json
 

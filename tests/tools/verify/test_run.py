@@ -439,6 +439,7 @@ def test_servers_of_two_clusters_are_refused(ddb_verify: Callable[..., Ran]) -> 
     assert (ran.code, ran.out) == (1, "") and "belong to different clusters" in ran.err and ran.err.count("\n") == 1
 
 
+@pytest.mark.slow
 def test_what_is_no_database_is_one_sentence(ddb_verify: Callable[..., Ran]) -> None:
     with FakeServer(lambda request: failure("bad_request")) as server:  # a registry, say
         ran = ddb_verify(server.address, "--seconds", "1")
@@ -475,6 +476,7 @@ def test_an_answer_that_makes_no_sense_in_a_later_round_is_no_pass(
     assert found["linearizable"] is None and found["judged"] > 0
 
 
+@pytest.mark.slow
 def test_a_cluster_that_dies_meanwhile_ends_the_load_and_what_was_seen_is_judged(
     ddb_verify: Callable[..., Ran], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -729,6 +731,7 @@ def test_a_real_cluster_is_linearizable_while_its_leader_dies(
     assert three.running[0].ask(op="count", prefix="")["count"] == 0
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it looks at /proc")
 def test_a_cluster_of_its_own_is_harmed_and_leaves_nothing(start: Callable[..., Process], tmp_path: Path) -> None:
     running = start("127.0.0.1:1", "--faults", "--seconds", "2.5", "--json", "--seed", "5")

@@ -6,6 +6,8 @@ import itertools
 import random
 from html.parser import HTMLParser
 
+import pytest
+
 from ddb.tools.verify.checker import Counterexample, check
 from ddb.tools.verify.history import Operation
 from ddb.tools.verify.timeline import RECENT_MAX, layout, shown, to_html, to_text
@@ -43,6 +45,7 @@ def test_the_picture_shows_who_overlaps_and_who_cannot_be_explained() -> None:
     )
 
 
+@pytest.mark.slow
 def test_bars_of_one_row_never_overlap_and_the_order_of_moments_is_kept() -> None:
     pictures = 0
     for seed in range(60):
