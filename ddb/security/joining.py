@@ -345,7 +345,10 @@ def _join(registry: tuple[str, int], prefix: bytes, request: dict[str, Any]) -> 
         try:
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-            pem = str(ask(registry, context, {"op": "authority"})["authority"])
+            try:
+                pem = str(ask(registry, context, {"op": "authority"})["authority"])
+            except StartupError:  # a registry answers this to anybody
+                raise StartupError(f"The server at {where} is no registry. -ra takes the registry's address.") from None
             # Keep only the certificate that the fingerprint covers. Otherwise an attacker could append a second
             # authority to `pem`, and OpenSSL would trust both.
             authority = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(pem))

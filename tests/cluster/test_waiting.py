@@ -6,6 +6,7 @@ import threading
 
 import pytest
 
+from tests.support import processes
 from tests.support.harness import Cluster, wait
 from tests.support.simulated import Simulated
 
@@ -120,3 +121,10 @@ def test_a_node_that_joins_waits_to_catch_up_before_it_serves():
     for reasons in seen.values():
         assert reasons[0].startswith("waits for the registry at ")
         assert reasons[reasons.index(None) - 1] == "waits to catch up with the cluster"
+
+
+def test_a_join_code_at_a_node_says_that_this_is_no_registry(tmp_path):
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        words = ["-ra", cluster.nodes[0].address, "--port", "0", "--data-dir", str(tmp_path / "new")]
+        done = processes.run("ddb.node", *words, "--join", cluster.registry.ask(op="invite")["code"])
+    assert done.returncode != 0 and b"is no registry. -ra takes" in done.stderr
