@@ -23,7 +23,6 @@ from typing import TYPE_CHECKING, Final
 from ddb.client.bare import BareClient
 from ddb.client.transport.servers import using
 from ddb.errors import BadRequest, DdbError, NoLeader, Timeout, Unreachable
-from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import (
     COMMANDS,
     DEFAULT_SERVER,
@@ -65,9 +64,6 @@ DIAGNOSIS_S: Final = 0.5  # this part of --timeout is reserved for finding out w
 
 SHORT: Final = ("status", "members", "ping", "history", "diff", "user", "invite", "completion")
 """These commands and the `bare` ones end soon, so they save the time that it takes to keep a copy of ddb's code."""
-
-BRIEF_AT_FIRST: Final = ("export", "import")
-"""These commands retry their first request only briefly. With --timeout, they start once the cluster serves."""
 
 SYNONYMS: Final = {
     "set": "put",
@@ -220,8 +216,6 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace) ->
     """Run a command. If it times out or finds no leader, ask all members for their status, and put the cause into the
     error."""
     try:
-        if args.waits and one.name in BRIEF_AT_FIRST and not getattr(args, "dry_run", False):
-            calls.wait_for_leader(client)
         return one.run(client, args)
     except DdbError as error:
         if error.exit_code == UNREACHABLE or isinstance(error, Timeout):
@@ -242,7 +236,8 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace) ->
             if args.server == DEFAULT_SERVER:
                 raise Unreachable(
                     f"{error.message} If other nodes are running, name them in DDB_SERVER or --server, as in "
-                    "`export DDB_SERVER=127.0.0.1:8050,127.0.0.1:8051,127.0.0.1:8052`. If none is, run `ddb up`."
+                    "`export DDB_SERVER=127.0.0.1:8050,127.0.0.1:8051,127.0.0.1:8052`. Otherwise start your nodes "
+                    "again, or try `ddb up`, which runs a cluster of its own."
                 ) from None
             if args.server == os.environ.get("DDB_SERVER"):
                 raise Unreachable(f"{error.message} These addresses come from DDB_SERVER.") from None

@@ -13,7 +13,6 @@ import argparse
 import contextlib
 import hashlib
 import importlib
-import itertools
 import os
 import sys
 import time
@@ -29,7 +28,7 @@ from ddb.client.recipe_keys import is_held, value_to_copy
 from ddb.errors import BadRequest, Compacted, TooLarge
 from ddb.state.commands import KEY_BYTES_MAX
 from ddb.tools.cli import calls
-from ddb.tools.cli.arguments import END, QUIET, START, TIMEOUT_S, Argument, command, key_range, utf8
+from ddb.tools.cli.arguments import END, QUIET, START, Argument, command, key_range, utf8
 from ddb.tools.cli.changes import ask_about_the_past, history_pages
 from ddb.tools.cli.console import OK, UsageError, complain, new_file
 from ddb.tools.cli.progress import Progress, Show, insist
@@ -185,9 +184,7 @@ class Exporter:
         request: dict[str, Any] = {"op": "scan", **self._range, "limit": PAGE_ITEMS}
         if self._last_key is not None:
             request = next_page(request, self._last_key)
-        # Retry the first page only briefly: if the cluster is down from the start, the user should get an error soon.
-        patiences_s = itertools.chain([min(self._patience_s, TIMEOUT_S)], itertools.repeat(self._patience_s))
-        return calls.pages(lambda one: insist(self._client, one, next(patiences_s), self._show), request)
+        return calls.pages(lambda one: insist(self._client, one, self._patience_s, self._show), request)
 
     def _changes(self, out: BinaryIO, to_rev: int) -> bool:
         """Append the changes that were made while the pages were read, up to the revision `to_rev`. Returns False if

@@ -28,7 +28,7 @@ from ddb.client.generated.client import Client
 from ddb.client.recipe_keys import ROOT, replaced_log
 from ddb.errors import BadRequest, DdbError, TooLarge
 from ddb.state.queue_keys import QUEUES
-from ddb.tools.cli.arguments import QUIET, TIMEOUT_S, Argument, command, utf8
+from ddb.tools.cli.arguments import QUIET, Argument, command, utf8
 from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, one_key, one_line, say
 from ddb.tools.cli.import_export.import_formats.recognition import FORMATS
 from ddb.tools.cli.import_export.import_source import Place, Source, is_backup
@@ -275,10 +275,8 @@ class Importer:
         return reply.get("succeeded", reply.get("applied")) is not False
 
     def _call(self, request: dict[str, Any]) -> dict[str, Any]:
-        """Send a request, with retries. Until the first keys are stored, retry only briefly: if the cluster is down
-        from the start, the user should get an error soon."""
-        patience_s = self._patience_s if self.written else min(self._patience_s, TIMEOUT_S)
-        reply = insist(self._client, request, patience_s, self._show)
+        """Send a request, with retries."""
+        reply = insist(self._client, request, self._patience_s, self._show)
         self._session_used_at = time.monotonic()
         return reply
 
