@@ -30,6 +30,7 @@ from ddb.tools.cli.job_guard import MARK, READY, kill_job
 
 NOT_EXECUTABLE, NOT_THERE, OF_SIGNAL = 126, 127, 128  # the exit codes that POSIX shells use
 KILLED: Final = OF_SIGNAL + signal.SIGKILL
+WHY_LOST: Final = "Somebody has freed it, or it could not be renewed in time. A longer --ttl outlasts a longer outage."
 FROM_THE_TERMINAL: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP)
 PASSED_ON: Final = (*FROM_THE_TERMINAL, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 POLL_S: Final = 0.05  # how often to check that the lock is still held

@@ -125,6 +125,7 @@ def _hold(lock: Lock, args: argparse.Namespace) -> int:
     if lost or lease._had_no_keys:
         end = ", so the command was killed" if code == job.KILLED else ""
         complain(f"{lock.name!r} may have been lost{end}.")
+        complain(job.WHY_LOST)
         return ERROR
     return code
 

@@ -114,7 +114,7 @@ class _OnceCommand(Once):
             raise _Interrupted from None
         if self.lock.lost:
             end = ", so the command was killed" if self.exit_code == job.KILLED else ""
-            raise LockLost(f"The lock of the job {self.name!r} may have been lost{end}.")
+            raise LockLost(f"The lock of the job {self.name!r} may have been lost{end}. {job.WHY_LOST}")
         if self.exit_code != OK:
             is_ending = signals & {signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT}
             raise _Interrupted if is_ending else _Failed

@@ -60,7 +60,9 @@ class _CommandTask(Task):
         if code == OK:
             return
         if self.lost:
-            raise LockLost(f"The claim on item {self.number} may have been lost, so the command was killed.")
+            raise LockLost(
+                f"The claim on item {self.number} may have been lost, so the command was killed. {job.WHY_LOST}"
+            )
         raise KeyboardInterrupt if signals & ENDING else _Failed(code, bytes(tail))
 
     def _report(self, error: BaseException) -> None:

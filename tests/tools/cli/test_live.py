@@ -365,7 +365,8 @@ def test_a_lost_lock_kills_the_command_and_what_it_started(client: Client) -> No
         (lease,) = client.leases()
         client.lease_revoke(lease.id)
         assert process.wait(10) == 1
-        assert process.stderr.read() == "ddb: 'lost' may have been lost, so the command was killed.\n"
+        what, why = process.stderr.read().splitlines()
+        assert what == "ddb: 'lost' may have been lost, so the command was killed." and "A longer --ttl" in why
     wait(lambda: gone(grandchild), what="the grandchild is gone")
 
 
