@@ -33,6 +33,7 @@ WITH_JSON = (
     "del --prefix n", "backup DIRECTORY/backup --force", "status", "members", "ping", "transfer n1", "promote n1",
     "snapshot", "log --from 1", "upgrade", "once job --every 1w -- true", "once job", "once",
     "queue put q 1", "queue", "queue show q", "queue retry q --all", "queue clear q --yes", "locks",
+    "status --server 127.0.0.1:1 --timeout 0.2",  # a node that does not answer has other fields
 )  # fmt: skip
 SLOW = ("bench --seconds 0.5 --clients 2 --keys 2", "verify --seconds 0.1", "sim --seed 1 --until 50")
 
