@@ -182,7 +182,7 @@ def test_a_period_has_a_unit_or_is_seconds() -> None:
 
 def test_an_unreachable_cluster_is_an_error(once, client: Client, tmp_path: Path) -> None:
     nowhere = f"127.0.0.1:{hold_port(client, '127.0.0.1')}"
-    code, _, said = once("--server", nowhere, "--every", "1h", "--", "touch", str(tmp_path / "ran"))
+    code, _, said = once("--server", nowhere, "--timeout", "1", "--every", "1h", "--", "touch", str(tmp_path / "ran"))
     assert code == 5 and nowhere in said and not (tmp_path / "ran").exists()
 
 
