@@ -177,6 +177,12 @@ class ReplicaState:
         return [*self._full, *([self.raft.id] if self.read_only else ())]
 
     @property
+    def is_majority_full(self) -> bool:
+        """Whether most voters' disks are full, so that any leader would refuse an ordinary write."""
+        voters = self.raft.config.voters
+        return sum(id in voters for id in self.full_members) > len(voters) // 2
+
+    @property
     def space_for_writes(self) -> FreeSpace:
         """At the leader: the kinds of writes that both its own disk and a majority's disks have space for.
 

@@ -204,6 +204,9 @@ class Writes:
         elif raft.leader is not None and state.reaches(raft.leader) and state.leader_ahead_s is not None:
             # A follower must know the leader's clock first, to convert deadlines. `Reads.tick` asks for it.
             self._forward(raft.leader, now)
+        elif state.is_majority_full:
+            # Waiting for a leader is of no use, and full disks may be why there is none: a vote must be saved.
+            self._refuse_for_full_disks(FreeSpace.REMOVALS)
 
     def _propose_past_ttl(self, now: float) -> None:
         """While writes with a `ttl` must wait, propose those that follow no such write on their own connection. All
@@ -510,8 +513,10 @@ class Writes:
         space."""
         members = [self._raft.config.member(id) for id in self._state.full_members]
         names = ", ".join(sorted(member.name for member in members if member is not None))
-        way_out = "free some space there, or delete keys" if space is FreeSpace.REMOVALS else "free some space there"
-        refusal = ReadOnly(f"The disk of {names} is full: {way_out}. Reads still work.")
+        advice = "free some space there"
+        if self._state.is_leader:  # only the leader knows what still works
+            advice += ", or delete keys. Reads still work" if space is FreeSpace.REMOVALS else ". Reads still work"
+        refusal = ReadOnly(f"The disk of {names} is full: {advice}.")
         self._fail_waiting(lambda write: None if space is FreeSpace.REMOVALS and removes(write.command) else refusal)
 
     def _fail_waiting(self, why: Callable[[Write], DdbError | None]) -> None:

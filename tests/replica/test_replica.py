@@ -611,6 +611,21 @@ def test_while_a_majority_of_the_disks_is_full_only_deletions_are_taken() -> Non
     assert cluster.answer(cluster.write(leader, key="k", value=4))["ok"] is True
 
 
+@pytest.mark.parametrize("full,error", [(1, "no_leader"), (2, "read_only"), (3, "read_only")])
+def test_a_member_without_a_leader_names_a_majority_of_full_disks(full: int, error: str) -> None:
+    cluster = ReplicaCluster()
+    leader = cluster.leader()
+    states = [cluster.replicas[name].state for name in (leader, *followers(cluster))]
+    for state in states:
+        state.set_log_waits(True)  # so nobody campaigns
+    for state in states[:full]:
+        state.free_space = FreeSpace.NOTHING
+    states[0].raft.resign()
+    cluster.until(lambda: len(states[0].full_members) == full)
+    assert cluster.answer(cluster.write(leader, key="k", value=1))["error"] == error
+    assert cluster.answer(cluster.write(leader, "delete", key="k"))["error"] == "no_leader", "a leader may take it"
+
+
 # --------------------------------------------- large messages, busy members
 
 
