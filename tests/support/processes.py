@@ -62,10 +62,15 @@ def environment(**extra: str) -> dict[str, str]:
     return {**clean, **ours, "DDB_BALLAST": "1", **extra}
 
 
+def state(pid: int) -> str:
+    """The kernel's letter for the process: R runs, S sleeps, Z has ended. It needs /proc."""
+    return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
+
+
 def gone(pid: int) -> bool:
     """Whether the process has ended, even if its parent has not noticed yet. It needs /proc."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] == "Z"
+        return state(pid) == "Z"
     except OSError:
         return True
 

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Protocol
 
 from tests.support.harness import wait
+from tests.support.processes import HAS_PROC, state
 
 TMUX = shutil.which("tmux")
 COLUMNS, LINES = 100, 40
@@ -33,6 +34,7 @@ ENTER, TAB, UP, CTRL_C, CTRL_D = "\n", "\t", "\x1b[A", "\x03", "\x04"
 class _Kind(Protocol):
     def type(self, keys: str) -> None: ...
     def screen(self) -> str: ...
+    def pid(self) -> int: ...
     def alive(self) -> bool: ...
     def close(self) -> None: ...
 
@@ -63,6 +65,8 @@ class Terminal:
 
     def interrupt(self, prompt: str) -> None:
         """Ctrl-C, and wait for another `prompt`: what is typed before that, is lost."""
+        # Python's `input` overlooks a signal that comes after it has shown the prompt, and before it waits for a key.
+        wait(lambda: not HAS_PROC or state(self._kind.pid()) == "S", what="the program waits")
         before = self.screen().count(prompt)
         self.type(CTRL_C)
         try:
@@ -93,7 +97,7 @@ class _Tmux:
         self._directory = directory
         self._env = env
         settings = [f"{name}={value}" for name, value in env.items()]
-        command = shlex.join(["env", "-i", *settings, *argv])
+        command = shlex.join(["exec", "env", "-i", *settings, *argv])
         size = ["-x", str(COLUMNS), "-y", str(LINES)]
         self._tmux("-f", os.devnull, "new-session", "-d", "-c", str(directory), *size, command)
 
@@ -110,6 +114,9 @@ class _Tmux:
 
     def screen(self) -> str:
         return self._tmux("capture-pane", "-p", check=False).stdout
+
+    def pid(self) -> int:
+        return int(self._tmux("display-message", "-p", "#{pane_pid}").stdout)
 
     def alive(self) -> bool:
         return self._tmux("has-session", check=False).returncode == 0
@@ -141,6 +148,9 @@ class _Pty:
                     break
                 self._seen += data
         return ESCAPES.sub("", self._seen.decode(errors="replace"))
+
+    def pid(self) -> int:
+        return self._process.pid
 
     def alive(self) -> bool:
         self.screen()  # so that its output doesn't fill up

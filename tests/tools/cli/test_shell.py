@@ -320,7 +320,7 @@ def test_without_readline_all_else_works(client: Client, tmp_path: Path) -> None
     with Terminal([sys.executable, "-c", code], tmp_path, env, False) as terminal:
         terminal.wait_for("ddb>")
         terminal.type("get city" + ENTER)
-        terminal.wait_for("<city>")
+        terminal.wait_for("<city>\nddb>")
         terminal.interrupt("ddb>")
         terminal.type("count user/" + ENTER)
         terminal.wait_for("3")
