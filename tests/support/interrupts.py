@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import inspect
 import signal
 import sys
@@ -112,6 +113,7 @@ def interrupted_at_line(
         return look if frame.f_code.co_qualname.startswith(names) else None
 
     before = sys.gettrace()
+    gc.disable()  # it would close the generators that earlier calls have left, and Python drops an error in there
     sys.settrace(look)
     try:
         work()
@@ -120,5 +122,6 @@ def interrupted_at_line(
         return True
     finally:
         sys.settrace(before)
+        gc.enable()
     assert moment >= 0, "the interrupt was swallowed"
     return False
