@@ -234,7 +234,7 @@ def test_a_bit_that_rotted_while_a_node_was_down_is_never_served(cluster: Cluste
                 node.flags.append("--repair")
                 node.start()
                 node.flags.remove("--repair")
-            three.wait_ready()
-            # Its former self may still be a voter, and then the next fault would take the majority.
+            # While its former self is a voter, the next fault would take the majority. That one goes after it votes.
             three.wait(lambda node=node: node.status()["role"] != "learner", what="it votes again")
+            three.wait_ready()
             assert rows(node)
