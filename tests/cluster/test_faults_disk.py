@@ -45,9 +45,14 @@ def failing(started: Failing) -> Failing:
         disk.mend()
     some.start_nodes()
     some.wait_ready()
-    for node in some.nodes:  # a disk that was slow may still be in its last fsync
-        some.wait(lambda node=node: (log := node.status()["log"])["persisted"] == log["last"], what="its log is saved")
+    wait_saved(some)  # a disk that was slow may still be in its last fsync
     return some, disks
+
+
+def wait_saved(some: Cluster) -> None:
+    """Wait until every node has its whole log on disk."""
+    for node in some.nodes:
+        some.wait(lambda node=node: (log := node.status()["log"])["persisted"] == log["last"], what="its log is saved")
 
 
 def ended(node: NodeServer, *words: str) -> None:
@@ -153,6 +158,12 @@ def test_a_majority_of_slow_disks_makes_writes_slow_and_nothing_worse(failing: F
 
 def test_a_quota_ends_no_node_and_writing_goes_on_when_it_is_raised(failing: Failing) -> None:
     three, disks = failing
+    three.wait_equal()
+    for node in three.nodes:  # so that no checkpoint is due by itself
+        assert node.ask(op="snapshot")["ok"]
+    assert three.leader().ask(op="put", key="k", value=0)["ok"]  # a snapshot with nothing to write can't fail
+    three.wait_equal()
+    wait_saved(three)
     for disk in disks.values():
         disk.order(f"write /log/ errno {errno.EDQUOT}", f"write /state.db errno {errno.EDQUOT}")
     for node in three.nodes:
