@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import time
 from pathlib import Path
 from typing import Any
 
@@ -39,6 +40,12 @@ def assert_same_answers(node: NodeServer, answers: dict[str, Any]) -> None:
         if answers["statuses"]["n1"]["version"] not in WITH_TYPES:
             for change in today.get("changes", ()):
                 change.pop("user", None)
+        # The time that a replaced value has left runs with the time of day, so it shrinks as these files grow older.
+        for change, then in zip(today.get("changes", ()), reply.get("changes", ()), strict=True):
+            if ttl_s := (then.get("previous") or {}).get("ttl"):
+                age_s = max(time.time() - then["at"] / 1000, 0)
+                assert change["previous"]["ttl"] == pytest.approx(max(ttl_s - age_s, 0), abs=DAY_S)
+                change["previous"]["ttl"] = ttl_s
         assert {name: today.get(name) for name in reply} == reply, (node.name, request)
 
 
