@@ -103,6 +103,7 @@ def test_the_stream_may_come_byte_by_byte(server: Running, context: ssl.SSLConte
 def test_large_messages_of_all_sizes_arrive_whole_both_ways(server: Running, context: ssl.SSLContext) -> None:
     texts = ["x" * size for size in SIZES]
     with connect(server, context) as client:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 128 << 10)  # or it may grow to hold all replies
         for text in texts:
             client.sendall(frames({"op": "echo", "value": text}))
             assert read_frames(client, 1)[0]["value"] == text
