@@ -41,10 +41,11 @@ def assert_same_answers(node: NodeServer, answers: dict[str, Any]) -> None:
             for change in today.get("changes", ()):
                 change.pop("user", None)
         # The time that a replaced value has left runs with the time of day, so it shrinks as these files grow older.
+        # It does not if 5.2.0 has checkpointed the value (docs/upgrade.md).
         for change, then in zip(today.get("changes", ()), reply.get("changes", ()), strict=True):
             if ttl_s := (then.get("previous") or {}).get("ttl"):
                 age_s = max(time.time() - then["at"] / 1000, 0)
-                assert change["previous"]["ttl"] == pytest.approx(max(ttl_s - age_s, 0), abs=DAY_S)
+                assert ttl_s - age_s - DAY_S <= change["previous"]["ttl"] <= ttl_s
                 change["previous"]["ttl"] = ttl_s
         assert {name: today.get(name) for name in reply} == reply, (node.name, request)
 

@@ -19,6 +19,7 @@ import pytest
 
 from tests.support.harness import Cluster, NodeServer
 from tests.support.load import LONG, Load, Register
+from tests.support.processes import with_clock
 from tests.support.recording_clients import RecordingClients
 
 SEED = int(os.environ.get("DDB_TEST_FAULTS_SEED", "1"))
@@ -55,8 +56,7 @@ class Clock:
 
     def __init__(self, node: NodeServer) -> None:
         self._file = node.directory.with_suffix(".clock")
-        path = f"{HERE / 'skew'}{os.pathsep}{node.environment['PYTHONPATH']}"
-        node.environment = {**node.environment, "PYTHONPATH": path, "DDB_TEST_CLOCK_FILE": str(self._file)}
+        node.environment = with_clock(node.environment, self._file)
 
     def order(self, off_s: float = 0.0, rate: float = 1.0) -> None:
         """From now on the wall clock is `off_s` seconds off, and all time passes at `rate`."""

@@ -16,6 +16,7 @@ import itertools
 import multiprocessing
 import os
 import runpy
+import shutil
 import signal
 import subprocess
 import sys
@@ -59,7 +60,15 @@ def environment(**extra: str) -> dict[str, str]:
     clean = {name: value for name, value in os.environ.items() if not name.startswith("DDB_")}
     clean.pop("PYTHONDONTWRITEBYTECODE", None)
     ours = {"PYTHONPATH": str(REPOSITORY), "PYTHONPYCACHEPREFIX": str(BYTECODE), "PYTHONUNBUFFERED": "1"}
-    return {**clean, **ours, "DDB_BALLAST": "1", **extra}
+    variables = {**clean, **ours, "DDB_BALLAST": "1", **extra}
+    clock = os.environ.get("DDB_TEST_CLOCK_FILE")  # the tests themselves run with a shifted clock
+    return with_clock(variables, Path(clock)) if clock else variables
+
+
+def with_clock(variables: dict[str, str], file: Path) -> dict[str, str]:
+    """`variables` for a process whose clocks go as `file` says (skew/sitecustomize.py)."""
+    path = f"{Path(__file__).with_name('skew')}{os.pathsep}{variables['PYTHONPATH']}"
+    return {**variables, "PYTHONPATH": path, "DDB_TEST_CLOCK_FILE": str(file)}
 
 
 def state(pid: int) -> str:
@@ -73,6 +82,15 @@ def gone(pid: int) -> bool:
         return state(pid) == "Z"
     except OSError:
         return True
+
+
+def ps(*options: object) -> str:
+    """The output of `ps`, with lines of any length. Skips the test on a system without it."""
+    if shutil.which("ps") is None:
+        import pytest  # imported here, so that the forked servers don't carry it
+
+        pytest.skip("ps is not installed")
+    return subprocess.run(["ps", "-ww", *map(str, options)], capture_output=True, text=True, errors="replace").stdout
 
 
 def servers_of(pid: int) -> dict[str, int]:
