@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import contextlib
 import gc
-import inspect
 import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
+from pathlib import Path
 from typing import Any
 
 from ddb.client import prefetched_leases
-from ddb.client.generated import barriers, core, leases, locks, queues
+from ddb.client.generated import core
 from ddb.client.runtime import threads
 
 
@@ -63,8 +63,11 @@ def interrupting(
     assert interrupts
 
 
-# The bases of `Lock` count wherever they are defined.
-OWN = {inspect.getfile(one) for one in (*locks.Lock.__mro__[:-1], leases, barriers, queues, threads, prefetched_leases)}
+# Every request passes through these modules, so they would repeat the same moments many times. And an interrupt within
+# `numbering.end` makes the session's block wait for the client's whole timeout. `interrupting` reaches them.
+EXCLUDED = {"core", "operations", "numbering", "sessions", "session_pool"}
+OWN = {str(path) for path in Path(core.__file__).parent.glob("*.py") if path.stem not in EXCLUDED}
+OWN |= {threads.__file__, prefetched_leases.__file__}
 # A lock sends two of its requests through these.
 OWN_METHODS = {core.Core._call_outside_sessions.__code__, core.Core._read_stale_at_leader.__code__}
 
