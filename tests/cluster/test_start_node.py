@@ -24,7 +24,7 @@ from ddb.tools.local import embedded
 from ddb.tools.local.child import Child
 from ddb.tools.local.node_options import Tuning
 from tests.support.harness import Cluster, ask, hold_port, wait
-from tests.support.processes import BYTECODE, environment
+from tests.support.processes import BYTECODE, HAS_PROC, environment, gone, ps
 from tests.support.proving import few
 
 Start = Callable[..., ddb.NodeProcess]
@@ -60,11 +60,11 @@ def children(monkeypatch: pytest.MonkeyPatch) -> list[Child]:
 
 
 def shown(pid: int, field: str) -> str:
-    return subprocess.run(["ps", "-ww", "-o", f"{field}=", "-p", str(pid)], capture_output=True, text=True).stdout
+    return ps("-o", f"{field}=", "-p", pid)
 
 
 def is_gone(pid: int) -> bool:
-    return shown(pid, "stat").strip()[:1] in ("", "Z")
+    return gone(pid) if HAS_PROC else shown(pid, "stat").strip()[:1] in ("", "Z")
 
 
 def free_registry(cluster: Callable[..., Cluster], **options: Any) -> Any:

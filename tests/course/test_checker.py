@@ -27,7 +27,7 @@ from course.rules import appending, voting
 from tests.course.programs import changed, program
 from tests.support.harness import wait
 from tests.support.manual import free_ports
-from tests.support.processes import REPOSITORY
+from tests.support.processes import REPOSITORY, ps
 from tests.support.proving import examples, few
 
 # --- the judge ------------------------------------------------------------------------------------------------------
@@ -231,16 +231,17 @@ def test_json_reports_each_scenario_also_after_a_failure(tmp_path: Path, capsys:
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_an_interrupted_check_leaves_no_process(tmp_path: Path, number: int) -> None:
-    def running() -> str:
-        return subprocess.run(["pgrep", "-f", f"{copy} n"], capture_output=True, text=True).stdout
+    def running() -> bool:
+        return f"{copy} n" in ps("-A", "-o", "args=")
 
     copy = changed(program("3.1"), [], tmp_path)
+    assert not running()
     command = [sys.executable, "-m", "course.check", "3.1", copy]
     with subprocess.Popen(command, cwd=REPOSITORY, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as process:
         wait(running, 60, "a node runs")
         process.send_signal(number)
         assert (process.communicate(timeout=60)[1], process.returncode) == (b"", 130)
-    assert running() == ""
+    assert not running()
 
 
 @pytest.mark.parametrize(

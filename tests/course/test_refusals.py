@@ -14,7 +14,7 @@ from course.checker.runner import Runner, rule_of
 from course.rules import appending, committing, majorities, promises, reading, saving, sessions, voting
 from tests.course.mutants import MUTANTS, Mutant
 from tests.support.parallel import groups, in_parallel
-from tests.support.processes import REPOSITORY
+from tests.support.processes import REPOSITORY, ps
 from tests.support.proving import size
 
 DIFFERENT = size(list({(mutant.name, mutant.refused_by): mutant for mutant in MUTANTS}.values()), MUTANTS)
@@ -68,5 +68,4 @@ def test_a_failure_is_a_story_that_ends_in_the_rule(tmp_path: Path) -> None:
     story = ran.stdout[ran.stdout.index("This happened:") : ran.stdout.index("\nThe output of each process")]
     assert story.endswith("tells their sender the present one (§5.1).\n")
     assert story in (REPOSITORY / "docs" / "course" / "checker.md").read_text(encoding="utf-8")
-    left = subprocess.run(["pgrep", "-f", str(tmp_path)], capture_output=True, text=True)
-    assert left.stdout == ""
+    assert str(tmp_path) not in ps("-A", "-o", "args=")
