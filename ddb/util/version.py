@@ -1,3 +1,3 @@
 """The version of ddb."""
 
-__version__ = "5.3.0"
+__version__ = "5.4.0"

@@ -8,7 +8,8 @@
 
 From 5.1.0 on, the cluster also holds entries of feature level 2, the keys of recipes and of a replicated object
 (recipe_data.py), and those of the Consul front. From 5.2.0 on, it holds entries of level 3, keys that expire, replaced
-values in the history, jobs, and an object with more than JSON's types (typed_data.py).
+values in the history, jobs, and an object with more than JSON's types (typed_data.py). From 5.3.0 on, it holds entries
+of level 4, and a queue with items in every state (queue_data.py).
 
 The snapshots of the nodes end at different revisions, and n3 has never written one. So each node has to get another
 part of the data from its log. The keys and certificates in these files protect nothing.
@@ -25,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from ddb.tools.verify.hostile_values import DEEP, KEYS, SCALARS, STRINGS
-from tests.compatibility import recipe_data, typed_data
+from tests.compatibility import queue_data, recipe_data, typed_data
 from tests.support import releases
 from tests.support.consul import Front
 from tests.support.harness import Cluster, NodeServer, wait
@@ -34,6 +35,7 @@ DATA = Path(__file__).with_name("data")
 DAY_S = 24 * 3600
 YEAR_S = 365 * DAY_S
 FIRST_PORT = 18_049  # below the ports that the system hands out, because an unpacked node dials its old neighbours
+PROGRAMS = {"5.1.0": recipe_data, "5.2.0": typed_data, "5.3.0": queue_data}  # by the first release that runs each
 
 Request = dict[str, Any]
 
@@ -105,6 +107,10 @@ def write(release: str, node: NodeServer, part: str) -> list[Request]:
         ask(op="batch", ops=[{"op": "put", "key": f"{part}/expired", "value": 1, "ttl": 0.01}])
         wait(lambda: not ask(op="get", key=f"{part}/expired")["found"], what="the key expires")
         in_session.append({"op": "incr", "key": f"{part}/calls", "ttl": YEAR_S})
+    if release in releases.since("5.3.0"):
+        ask(op="put", key=f"{part}/expiring", value='"kept" \\', keep_ttl=True)
+        in_session.append({"op": "queue_put", "queue": part, "values": STRINGS})
+        in_session.append({"op": "queue_get", "queue": part})
     client = ask(op="session_open")["client"]
     requests = [{**request, "client": client, "seq": seq} for seq, request in enumerate(in_session, 1)]
     for request in requests:
@@ -131,7 +137,7 @@ def ask_front(front: Front, method: str, target: str, body: Any = None) -> Any:
 def run_programs(release: str, cluster: Cluster) -> dict[str, Any]:
     """Use the recipes and the Consul front of `release`. Returns the front's replies to GET, by their targets."""
     assert cluster.registry
-    for program in [recipe_data, typed_data] if release in releases.since("5.2.0") else [recipe_data]:
+    for program in [program for first, program in PROGRAMS.items() if release in releases.since(first)]:
         command = [sys.executable, program.__file__, cluster.addresses, cluster.registry.directory / "admin.ddb"]
         subprocess.run(command, env=releases.environment(release), check=True, timeout=120)
     front = front_of(cluster)

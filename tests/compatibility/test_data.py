@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import ddb
-from tests.compatibility import recipe_data, typed_data
+from tests.compatibility import queue_data, recipe_data, typed_data
 from tests.compatibility.fixtures import DATA, DAY_S, answer, ask_front, front_of, unpack
 from tests.compatibility.recipe_data import NAME, Diary
 from tests.support import processes
@@ -21,6 +21,7 @@ from tests.support.releases import RELEASES, since
 WITH_CREDENTIALS = since("5.0.0")
 WITH_RECIPES = since("5.1.0")
 WITH_TYPES = since("5.2.0")
+WITH_ATTEMPTS = since("5.3.0")
 
 
 def cluster_on(directory: Path) -> Cluster:
@@ -74,6 +75,21 @@ def assert_types_jobs_and_times_go_on(db: ddb.Client) -> None:
     assert round(db.get("a/expiring").ttl_s / DAY_S) == 200 and db.get("a/permanent").ttl_s is None
 
 
+def assert_items_keep_their_states(db: ddb.Client) -> None:
+    """`db` has what queue_data.py left behind."""
+    queue = db.queue(queue_data.NAME)
+    failed = [(item.number, item.attempts, item.error) for item in queue.failed()]
+    assert failed == [(queue_data.FAILED, 1, f"OSError: {queue_data.NAME}")]
+    assert queue.drop(queue_data.RUNNING)
+    for number, attempt in ((queue_data.TRIED, 2), (queue_data.ENQUEUED, 1)):
+        with queue.take(0, 600) as task:
+            assert (task.number, task.value, task.attempt) == (number, [number, queue_data.VALUE], attempt)
+    for number in (queue_data.BACKING_OFF, queue_data.FAILED):
+        assert queue.retry(number) and queue.get(0) == [number, queue_data.VALUE]
+    assert queue.drop(queue_data.DELAYED) and queue.size() == 0
+    assert queue.put("today") == queue_data.ENQUEUED + 1
+
+
 def test_every_release_has_its_files() -> None:
     assert {path.stem for path in DATA.iterdir()} == RELEASES.keys()
 
@@ -117,6 +133,8 @@ def test_the_entries_of_later_levels_lead_to_the_same_digest_as_then(release: st
     if release in WITH_TYPES:
         assert b'["timed",' in written and b'["expire",' in written
         assert re.search(rb'\["once",\d+,\d+,\[\d', written), "a write that follows another"
+    if release in WITH_ATTEMPTS:
+        assert b'["queue_take",' in written and b'["queue_give_back",' in written
     cluster = cluster_on(tmp_path)
     for node in cluster.nodes:
         node.module = "tests.support.without_logged_time"
@@ -152,6 +170,8 @@ def test_an_export_is_imported(release: str, tmp_path: Path) -> None:
             assert db.lock(NAME).acquire(30) and db.barrier(NAME).wait(30), "an export leaves out what programs hold"
         if release in WITH_TYPES:
             assert_types_jobs_and_times_go_on(db)
+        if release in WITH_ATTEMPTS:
+            assert_items_keep_their_states(db)
 
     def ordinary(items: list[dict[str, Any]]) -> list[tuple[str, Any]]:
         return [(item["key"], item["value"]) for item in items if not item["key"].startswith(("ddb/", "consul/alive/"))]
@@ -193,6 +213,8 @@ def test_recipes_replicated_objects_and_the_consul_front_go_on(release: str, tmp
         assert_object_and_queue_go_on(db, ["urgent"])
         if release in WITH_TYPES:
             assert_types_jobs_and_times_go_on(db)
+        if release in WITH_ATTEMPTS:
+            assert_items_keep_their_states(db)
         assert not db.lock(NAME).acquire(0) and not db.write_lock(NAME).acquire(0)
         assert db.semaphore(NAME, 2, 60).acquire(30) and not db.semaphore(NAME, 2).acquire(0)
         assert not db.barrier(NAME).wait(0)

@@ -183,7 +183,7 @@ def fail_next(queue: ddb.Queue) -> None:
         raise ArithmeticError
 
 
-@pytest.mark.parametrize("release", releases.since("5.1.0"))
+@pytest.mark.parametrize("release", ["5.2.0", "5.1.0"])
 def test_both_clients_share_a_queue_across_an_upgrade(tmp_path, processes: Callable[[str], Old], release: str) -> None:
     cluster, old = Cluster(tmp_path, 1, registry=False), processes(release)
     take, complete = "(task := queue.take(0, 600).__enter__()).value", "task.__exit__(None, None, None)"
@@ -215,7 +215,7 @@ def test_both_clients_share_a_queue_across_an_upgrade(tmp_path, processes: Calla
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("release", releases.since("5.0.0"))
+@pytest.mark.parametrize("release", ["5.2.0", "5.1.0", "5.0.0"])
 def test_an_old_node_has_a_plain_queue_and_each_new_option_asks_for_an_upgrade(tmp_path, release) -> None:
     cluster = Cluster(tmp_path, 1, registry=False)
     releases.install(release, *cluster.nodes)

@@ -23,6 +23,7 @@ RELEASES = {
     "5.0.0": "111e4fc",
     "5.1.0": "9f87714",
     "5.2.0": "295e97b",
+    "5.3.0": "623db47",
 }
 
 
@@ -32,25 +33,30 @@ def since(first: str) -> list[str]:
     return names[names.index(first) :][::-1]
 
 
+def extract(release: str, folder: str, directory: Path) -> None:
+    """Put a `folder` of `release` into `directory`. Skips the test if there is no history to take it from."""
+    if shutil.which("git") is None:
+        pytest.skip(f"git is not installed, so the code of {release} can't be taken from the history")
+    command = ["git", "-C", str(processes.REPOSITORY), "archive", "--format=zip", RELEASES[release], folder]
+    archive = subprocess.run(command, capture_output=True)
+    if archive.returncode != 0:
+        cause = archive.stderr.decode(errors="replace").strip().splitlines()[0]
+        pytest.skip(f"the code of {release} needs a clone with the whole history ({cause})")
+    zipfile.ZipFile(io.BytesIO(archive.stdout)).extractall(directory)
+
+
 @cache
 def checkout(release: str) -> Path:
-    """A directory that holds the package `ddb` of `release`. Skips the test if there is no history to take it from.
+    """A directory that holds the package `ddb` of `release`.
 
     It stays for other workers and later runs, because compiling a release takes longer than most tests.
     """
     directory = CHECKOUTS / RELEASES[release]
     if directory.exists():
         return directory
-    if shutil.which("git") is None:
-        pytest.skip(f"git is not installed, so the code of {release} can't be taken from the history")
-    command = ["git", "-C", str(processes.REPOSITORY), "archive", "--format=zip", RELEASES[release], "ddb"]
-    archive = subprocess.run(command, capture_output=True)
-    if archive.returncode != 0:
-        cause = archive.stderr.decode(errors="replace").strip().splitlines()[0]
-        pytest.skip(f"the code of {release} needs a clone with the whole history ({cause})")
     CHECKOUTS.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=CHECKOUTS) as draft:
-        zipfile.ZipFile(io.BytesIO(archive.stdout)).extractall(Path(draft, "all"))
+        extract(release, "ddb", Path(draft, "all"))
         with contextlib.suppress(OSError):  # another worker was first
             Path(draft, "all").rename(directory)
     return directory
