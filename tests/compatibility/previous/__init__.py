@@ -1,0 +1,1 @@
+"""The previous release's own tests of the client and the command line, run against today's code."""
