@@ -2,6 +2,7 @@
 
 import contextlib
 import http.client
+import itertools
 import json
 import os
 import shutil
@@ -14,6 +15,7 @@ import pytest
 
 from tests.support.harness import wait
 from tests.support.processes import environment
+from tests.support.proving import few
 from tests.support.timeouts import HANG_S
 
 UWSGI = os.environ.get("TEST_UWSGI") or shutil.which("uwsgi_python3") or shutil.which("uwsgi")
@@ -21,17 +23,29 @@ ADVISED = "--enable-threads --lazy-apps"
 WORKERS = "--master --processes 2"
 RESPAWNING = f"{WORKERS} --max-requests 3 --min-worker-lifetime 0 --forkbomb-delay 0"
 VALUE = ['"\\😀', 10**30]
-LASTING = [
-    "db.view('flags/')",
-    "db.on_change(print)",
-    "db.watch()",
-    "db.lease(1).keep()",
-    "db.lock('l').acquire()",
-    "db.election('e').campaign()",
-    "next(db.election('e').observe())",
-    "db.barrier('b', ttl_s=600).hold()",
-    "db.double_barrier('d', 1).enter()",
-]
+LASTING = {
+    "view": "kept = db.view('flags/')",
+    "acquire": "db.lock('l', 2).acquire()",
+    "on_change": "db.on_change(print)",
+    "watch": "kept = db.watch()",
+    "keep": "db.lease(600).keep()",
+    "campaign": "db.election('e', 2).campaign()",
+    "observe": "next(kept := db.election('e').observe())",
+    "hold": "db.barrier('b', ttl_s=2).hold()",
+    "enter": "db.double_barrier('d', 1, 2).enter()",
+}
+ENDED = """
+lock = db.lock('l', 600); lock.acquire(); lock.release()
+election = db.election('e', 600); election.campaign(); election.release()
+db.lease(600).keep().revoke()
+db.on_change(print).close()
+with db.watch('flags/a') as watch, db.view('flags/') as view:
+    db.put('flags/a', 1)
+    seen = view.wait(next(watch).rev) and view.copy()
+dropped = db.view('flags/').copy()
+"""
+FORKING = [WORKERS, f"{WORKERS} --threads 2", "--processes 2 --enable-threads"]
+IMPATIENT = "import ddb.client.runtime.uwsgi as guard; guard.ENDING_S = 0.1"
 COUNT_THREADS = "import threading; threads = threading.active_count()"
 
 pytestmark = pytest.mark.skipif(UWSGI is None, reason="uWSGI is not installed")
@@ -39,10 +53,11 @@ pytestmark = pytest.mark.skipif(UWSGI is None, reason="uWSGI is not installed")
 
 @pytest.fixture
 def uwsgi(alone, client, tmp_path):
-    """Runs programs/wsgi.py during a block, which gets a function that evaluates an expression in a worker."""
+    """Runs programs/wsgi.py during a block, which gets a function that evaluates an expression in a worker. With
+    `error`, uWSGI must end by itself, and its last exception must have these texts."""
 
     @contextlib.contextmanager
-    def running(options, at_load=""):
+    def running(options, at_load="", error=None):
         def ask(expression):
             with contextlib.closing(http.client.HTTPConnection(*address, timeout=HANG_S)) as connection:
                 connection.request("POST", "/", expression.encode())
@@ -53,7 +68,8 @@ def uwsgi(alone, client, tmp_path):
             address = listener.getsockname()
             command = [UWSGI, "--http-socket", f"fd://{listener.fileno()}", "--need-app", "--die-on-term"]
             process = subprocess.Popen(
-                [*command, "--wsgi-file", Path(__file__).parent / "programs/wsgi.py", *options.split()],
+                [*command, *([] if "--module" in options else ["--wsgi-file", "wsgi.py"]), *options.split()],
+                cwd=Path(__file__).parent / "programs",
                 env=environment(DDB_SERVER=f"localhost:{alone.nodes[0].port}", AT_LOAD=at_load),
                 pass_fds=[listener.fileno()],
                 stdin=subprocess.DEVNULL,
@@ -62,12 +78,17 @@ def uwsgi(alone, client, tmp_path):
                 start_new_session=True,
             )
         try:
+            assert error is None or process.wait(HANG_S)
             yield ask
         finally:
             with process, contextlib.suppress(ProcessLookupError):
                 os.killpg(process.pid, signal.SIGKILL)
             print(text := log.read_text(errors="replace"))
-        assert "Traceback" not in text and "Exception ignored" not in text
+        assert "Exception ignored" not in text
+        if error is None:
+            assert "Traceback" not in text
+        else:
+            assert [part for part in error if part not in text.rpartition("Traceback")[2]] == []
 
     return running
 
@@ -78,13 +99,31 @@ def until_respawned(ask):
     wait(lambda: workers.add(ask("os.getpid()")) or len(workers) > 2, HANG_S, "a new worker")
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("options", [WORKERS, f"{WORKERS} --threads 2", "--processes 2 --enable-threads"])
-def test_a_thread_that_would_run_at_the_fork_is_refused(uwsgi, client, options):
-    with uwsgi(options, f"errors = [str(attempt(one)) for one in {LASTING}]; {COUNT_THREADS}") as ask:
-        assert [call for call, error in zip(LASTING, ask("errors"), strict=True) if ADVISED not in error] == []
-        assert ask("threads") == 1 and client.count() == 0
-        assert [ask("work()") for _ in range(2)] == [1, 2]
+@pytest.mark.parametrize("options", few(FORKING))
+def test_an_application_may_use_any_thread_that_ends_while_it_loads(uwsgi, options):
+    with uwsgi(options, ENDED + "import sys, threading") as ask:
+        assert ask("seen, dropped") == [{"flags/a": 1}] * 2
+        assert ask("'(ddb-' in str(threading.enumerate()), sys.gettrace()") == [False, None]
+        assert [ask("work()") for _ in range(12)] == list(range(1, 13))
+
+
+@pytest.mark.parametrize(
+    ("method", "options"), few(zip(LASTING, itertools.cycle([*FORKING, f"{WORKERS} --module wsgi"])))
+)
+def test_an_application_that_leaves_a_thread_for_the_fork_is_refused(uwsgi, client, method, options):
+    with uwsgi(options, f"{IMPATIENT}; {LASTING[method]}", error=(f"`{method}`", ADVISED)):
+        wait(lambda: client.count("ddb/lock/") == 0, HANG_S, "the lock is free")
+
+
+def test_that_refusal_hides_no_error_of_the_application(uwsgi):
+    with uwsgi(WORKERS, f"{IMPATIENT}; kept = db.watch(); 1 / 0", error=["ZeroDivisionError"]):
+        pass
+
+
+def test_a_debugger_keeps_its_place(uwsgi, tmp_path):
+    traced = "import sys; sys.settrace(mine := lambda *_: None); db.watch().close(); is_kept = sys.gettrace() is mine"
+    with uwsgi(WORKERS, traced) as ask:
+        assert ask("is_kept") and ADVISED in (tmp_path / "log").read_text()
 
 
 # Not with --threads: such a worker of uWSGI 2.0.21 may hang at its end if the application merely imports `threading`.
@@ -99,12 +138,21 @@ def test_calls_sessions_and_blocks_work_with_any_options(uwsgi, options):
         assert counts == sorted(set(counts))
 
 
-def test_a_worker_without_threads_refuses_what_would_fall_behind(uwsgi):
-    with uwsgi(f"{WORKERS} --lazy-apps", "import uwsgi") as ask:
-        if ask("uwsgi.has_threads"):
+@pytest.mark.parametrize("options", few(["--master --lazy-apps", ""]))
+def test_without_threads_a_view_serves_the_request_that_opens_it_or_waits_for_it(uwsgi, client, options, tmp_path):
+    with uwsgi(options, "import uwsgi; views = [db.view('flags/')]") as ask:
+        has_threads, first = ask("uwsgi.has_threads, attempt('views[0].copy()')")
+        if has_threads:
             pytest.skip("this uWSGI always has threads")
-        assert ADVISED in ask("str(db.view('flags/'))") and ADVISED in ask("str(db.on_change(print))")
-        assert ask("db.lock('l').acquire()") is True
+        assert ADVISED in first
+        for number in range(3):
+            rev = client.put("flags/a", [number, VALUE]).rev
+            assert ask("views.append(db.view('flags/')) or views[-1]['flags/a']") == [number, VALUE]
+            assert ADVISED in ask("views[-1]['flags/a']")
+            assert ask(f"views[0].wait({rev}) and views[0]['flags/a']") == [number, VALUE]
+        assert ask("db.on_change(print).close()") is None and "only during requests" in (tmp_path / "log").read_text()
+    with uwsgi("", f"{IMPATIENT}; db.on_change(print)", error=("`on_change` would fall behind", ADVISED)):
+        pass
 
 
 @pytest.mark.slow

@@ -217,6 +217,11 @@ def can_start_background() -> bool:
     return True
 
 
+def current_request() -> int | None:
+    """The number of the web server's request, if background work stands still between requests. Else None."""
+    return uwsgi.current_request()
+
+
 def _forked() -> None:
     # With `preexec_fn`, `subprocess` runs this hook, too. Its child is about to become another program.
     forker = sys._getframe().f_back
@@ -281,9 +286,7 @@ class Background:
         self._ended = threading.Event()
         self._thread: threading.Thread | None = None
         try:
-            if not cleans_up:
-                uwsgi.check_new_thread()
-            elif uwsgi.will_fork():
+            if cleans_up and uwsgi.will_fork():
                 raise RuntimeError("the thread could still run at the fork")
             self._begin()
         except RuntimeError:
@@ -304,6 +307,7 @@ class Background:
             raise RuntimeError("can't create new thread at interpreter shutdown")
         self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
         self._thread.start()
+        uwsgi.note_thread(self._thread, self.end)
 
     def _run(self) -> None:
         try:

@@ -2,25 +2,34 @@
 
 By default, uWSGI loads the application once, and forks its workers without telling Python. If another thread holds or
 awaits the interpreter's lock at that moment, the worker hangs before it runs any of our code. So the process that forks
-must have no thread of ours left once it has loaded the application. A `with` block may have one, because it ends it.
+must have no thread of ours left once it has loaded the application. A call can't know whether the program will end its
+thread in time, so that is judged at the end of the loading.
 
-Without `--enable-threads`, a worker's threads run only during a request. That is enough for a lock within a request.
-But a view would give each request the keys that the previous one saw.
+Without `--enable-threads`, a worker's threads run only during a request. That is enough for a lock or a view within one
+request. But a view would give the next request the keys that the previous one saw.
 """
 
 from __future__ import annotations
 
+import functools
+import gc
+import logging
+import opcode
 import os
 import sys
+import threading
+from collections.abc import Callable
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ddb.errors import BadRequest
+from ddb.util.clock import now
 
-# The public methods whose thread must run between requests, and all those that return while their thread still runs.
-FOLLOWING: Final = {"view", "on_change"}
-LASTING: Final = FOLLOWING | {"watch", "keep", "acquire", "campaign", "enter", "hold", "observe", "shares"}
+_log = logging.getLogger("ddb.client")
+# The public methods that return while their thread still runs.
+LASTING: Final = {"view", "on_change", "watch", "keep", "acquire", "campaign", "enter", "hold", "observe", "shares"}
 ADVICE: Final = "Start uWSGI with --enable-threads --lazy-apps."
+ENDING_S: Final = 5.0  # the end of the loading waits this long for threads that are about to end
 
 
 def _server() -> Any:
@@ -41,16 +50,98 @@ def will_fork() -> bool:
     return server.numproc > 1 or "daemonize2" in server.opt
 
 
-def check_new_thread() -> None:
-    """Raise BadRequest if the method that the program is calling must not start a thread here."""
+def _pauses_threads() -> bool:
+    """Whether threads stand still between requests. gevent's loop and a mule keep running Python."""
     server = _server()
-    if server is None:
+    return server is not None and not (server.has_threads or "gevent" in server.opt or server.mule_id())
+
+
+def current_request() -> int | None:
+    """If threads stand still between requests, the number of the current one, or 0 before the first. Else None."""
+    if not _pauses_threads():
+        return None
+    server = _server()
+    return int(server.request_id() + (server.connection_fd() > 0))
+
+
+def note_thread(thread: threading.Thread, end: Callable[[], None]) -> None:
+    """Note that the client has started `thread`, which `end` asks to stop."""
+    if _server() is None or (method := _called_method()) not in LASTING:
         return
-    method = _called_method()
-    if method in LASTING and will_fork():
-        raise BadRequest(f"`{method}` starts a thread, and the workers that uWSGI then forks could hang. {ADVICE}")
-    if method in FOLLOWING and not server.has_threads:
-        raise BadRequest(f"`{method}` would fall behind, because uWSGI stops threads between requests. {ADVICE}")
+    if will_fork():
+        _loading.add(_Started(thread, end, f"the workers that uWSGI forks beside the thread of `{method}` could hang"))
+    elif method == "on_change" and _pauses_threads():
+        if current_request():
+            _warn_once("`on_change` calls back only during requests, because uWSGI stops threads between them")
+        else:
+            _loading.add(_Started(thread, end, "`on_change` would fall behind while uWSGI waits for a request"))
+
+
+@functools.cache
+def _warn_once(text: str) -> None:
+    _log.warning("%s. %s", text, ADVICE)
+
+
+class _Started(NamedTuple):
+    thread: threading.Thread
+    end: Callable[[], None]
+    danger: str  # if the thread outlasts the loading
+
+
+class _Loading:
+    """Lets the loading of the application fail if it leaves a thread behind.
+
+    uWSGI has no hook between the loading and the fork. But the loading ends when the outermost frame returns, and
+    Python tells that to a trace function. Tracing slows the program down, so it lasts only as long as the threads do.
+    """
+
+    def __init__(self) -> None:
+        self._started: list[_Started] = []
+
+    def add(self, started: _Started) -> None:
+        """Check at the end of the loading that this thread has ended."""
+        if threading.current_thread() is not threading.main_thread() or sys.gettrace() not in (None, self._on_call):
+            _warn_once(f"Unless it ends while the application loads, {started.danger}")  # don't displace a debugger
+            return
+        self._started.append(started)
+        frame = sys._getframe()
+        while frame.f_back is not None:
+            frame = frame.f_back
+        frame.f_trace = self._on_outermost
+        sys.settrace(self._on_call)
+
+    def _on_call(self, frame: FrameType, event: str, argument: object) -> None:
+        if not self._started:
+            sys.settrace(None)
+        elif not self._started[-1].thread.is_alive():
+            self._started.pop()
+
+    def _on_outermost(self, frame: FrameType, event: str, argument: object) -> Any:
+        if event == "return":
+            sys.settrace(None)
+            left = self._end_threads()
+            # A frame also "returns" if the program has raised an error of its own, which this must not hide.
+            if left and opcode.opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN"):
+                raise BadRequest(f"The application has left a thread of ddb running, and {left[0].danger}. {ADVICE}")
+        return self._on_outermost
+
+    def _end_threads(self) -> list[_Started]:
+        """Wait for the threads. Returns those that go on, and stops them, so that no lock stays held."""
+        started, self._started = self._started, []
+        gc.collect()  # this ends the views and watches that the program has dropped
+        end_at = now() + ENDING_S
+        for one in started:
+            one.thread.join(max(end_at - now(), 0.0))
+        for thread in threading.enumerate():  # those threads may have started others, as a view does for its watch
+            if thread.name == "ddb-watch" and will_fork():
+                thread.join(max(end_at - now(), 0.0))
+        left = [one for one in started if one.thread.is_alive()]
+        for one in left:
+            one.end()
+        return left
+
+
+_loading: Final = _Loading()
 
 
 def _called_method() -> str:
