@@ -152,6 +152,7 @@ def simulated_library(clock: Clock, rng: random.Random) -> Iterator[None]:
     seeded = {name: getattr(rng, name) for name in ("random", "randrange", "shuffle", "uniform")}
     stand_ins = {
         "time": types.SimpleNamespace(monotonic=now),
+        "thread_time": now,
         "random": types.SimpleNamespace(Random=lambda: random.Random(rng.random()), **seeded),
         "os": _like(os, getpid=lambda: PID, urandom=rng.randbytes),
         "select": types.SimpleNamespace(select=select),

@@ -5,7 +5,7 @@ uses the object, so there is no background work. The parts, from the bottom up:
 
 - replicated/typed_json.py turns values into JSON. replicated/declared_classes.py finds the program's classes for that.
 - replicated/sorted_sets.py and replicated/isolation.py make sure that a command does the same in every program.
-- replicated/user_class.py runs commands.
+- replicated/user_class.py runs commands. replicated/check_budget.py says how many of them get a trial run.
 - replicated/local_copy.py applies calls to a snapshot.
 - replicated_log.py keeps the calls and the snapshot in keys.
 - replicated_follower.py keeps a copy up to date with those.
@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
 from copy import deepcopy
 from typing import Any, Concatenate, Final, Generic, ParamSpec, TypeVar, overload
@@ -30,6 +31,7 @@ from ddb.client.aio.replicated_follower import Attempts, Follower
 from ddb.client.aio.replicated_log import Call, CallLog, Check, End, Head, Tip
 from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import at_least_one
+from ddb.client.replicated.check_budget import CheckBudget
 from ddb.client.replicated.isolation import raise_if_from_signal
 from ddb.client.replicated.local_copy import STATE_BYTES_PER_CALL, Copy, Snapshot
 from ddb.client.replicated.user_class import Migration, Outcome, ReplicatedClass
@@ -75,6 +77,8 @@ class Replicated(Generic[S]):
         # The outcomes of this program's calls that are under way, by the call's key. None means not applied yet.
         self._outcomes: dict[str, Outcome | None] = {}
         self._tried: set[str] = set()  # the commands that have passed a trial run on a scratch copy of the state
+        self._budgets: defaultdict[object, CheckBudget] = defaultdict(CheckBudget)  # by command, or by a read's line
+        self._watched: set[str] = set()  # the keys in `_outcomes` whose calls are checked
         self._calls = 0  # how many calls this program has prepared
         self._monitor = Monitor()
         self._user: Owner | None = None  # set while a task uses the follower
@@ -149,55 +153,64 @@ class Replicated(Generic[S]):
 
     async def _prepare(
         self, name: str, text: str, cutoff_at: float, may_be_outdated: bool
-    ) -> tuple[Head, Tip, Call] | None:
+    ) -> tuple[Head, Tip, Call, bool] | None:
         """Create the object if necessary, and test the encoded call `text` on a scratch copy. Returns the object's
-        `Head` and `Tip`, and the call to append. Returns None if the caller must try again, because the object first
-        had to be marked as holding types beyond JSON's, or because the call failed its test on an outdated copy."""
+        `Head` and `Tip`, the call to append, and whether to check the state after it. Returns None if the caller must
+        try again, because the object first had to be marked as holding types beyond JSON's, or because the call failed
+        its test on an outdated copy."""
         copy = await self._follower.sync(cutoff_at, create=True)
         tip = self._follower.tip
         assert tip.head is not None, "it was created"
         if tip.head.is_from_5_1:
             text = self._kind.for_object_of_5_1(text)
+        budget = self._budgets[name]
+        is_watched = budget.earn() and copy.is_watched
         try:
-            after = self._try_out(copy, name, text)
+            after = self._try_out(copy, name, text, is_watched)
         except (BadRequest, TooLarge):
+            budget.lift()
             # Another program's latest calls may make this one valid.
             if may_be_outdated and (await self._log.tip()).end.call_rev != tip.end.call_rev:
                 return None
             raise
+        if is_watched:
+            budget.spend(copy.size_bytes + len(text), self._kind.trial_s)
         if not await self._follower.admit(text):
             return None
         self._tried.add(name)
-        return tip.head, tip, Call(self._log.new_key(tip.head, self._check(copy, after)), text)
+        key = self._log.new_key(tip.head, self._check(copy, after, is_watched))
+        return tip.head, tip, Call(key, text), is_watched
 
-    def _try_out(self, copy: Copy[S], name: str, text: str) -> str | None:
+    def _try_out(self, copy: Copy[S], name: str, text: str, is_watched: bool) -> str | None:
         """Give the call `text` a trial run if one is due. Raises BadRequest or TooLarge if it fails. Returns the
         resulting state as JSON if other programs shall compare theirs with it."""
         # A state that can't be stored gets no snapshots, so its log would grow for ever. Then every call gets a trial
         # run, which refuses it unless it repairs the state.
         if name not in self._tried or not copy.is_storable:
             return self._kind.try_out(copy.state, name, text, 2 if len(copy.snapshot.text) < LARGE_BYTES else 1)
-        if copy.is_watched and copy.digest() is not None:  # this call is not to blame for an earlier one's flaw
+        if is_watched and copy.digest() is not None:  # this call is not to blame for an earlier one's flaw
             self._kind.try_out(copy.state, name, text, 1)
         return None
 
-    def _check(self, copy: Copy[S], after: str | None) -> Check:
+    def _check(self, copy: Copy[S], after: str | None, is_watched: bool) -> Check:
         """Build the `Check` that goes with a call on `copy`. `after` is the encoded state that the call's trial run has
         left, or None."""
         self._calls += 1
         last = copy.encoded or copy.snapshot
         size = len(last.text)
         is_early = (after is not None and size < LARGE_BYTES) or (self._calls <= CHECKED_CALLS and size < SMALL_BYTES)
-        is_due = copy.is_watched or copy.calls - last.calls >= size // STATE_BYTES_PER_CALL
+        is_due = is_watched or copy.calls - last.calls >= size // STATE_BYTES_PER_CALL
         before = copy.digest() if is_early or is_due else None
         predicted = Snapshot(copy.calls + 1, after).digest if before and after else ""
         return Check(copy.calls, self._follower.last_id, before or "", predicted)
 
-    async def _append(self, head: Head, tip: Tip, call: Call) -> Outcome | None:
+    async def _append(self, head: Head, tip: Tip, call: Call, is_watched: bool) -> Outcome | None:
         """Append `call`, and return its outcome. Returns None, and appends nothing, if the object is paused for a
         migration or its `Head` has changed."""
         self._outcomes[call.key] = None  # another task may apply it before this one gets the reply
         try:
+            if is_watched:
+                self._watched.add(call.key)
             sent_at = now()
             appended = await self._log.append(tip, call)
             if appended is None:
@@ -209,6 +222,7 @@ class Replicated(Generic[S]):
             outcome = self._outcomes[call.key]
         finally:
             del self._outcomes[call.key]
+            self._watched.discard(call.key)
         if outcome is None:
             raise self._result_lost("A snapshot replaced the call before this program could apply it.")
         if is_checkpoint:
@@ -231,7 +245,7 @@ class Replicated(Generic[S]):
         if key not in self._outcomes:
             return
         # The call has passed its trial, but another program's call may have come between.
-        if copy.is_watched and copy.is_spoiled_by_last_call():
+        if key in self._watched and copy.is_spoiled_by_last_call():
             reason = f"The state can't be stored after it. {copy.flaw} Pass a corrected copy of `read()` to `reset`."
             self._outcomes[key] = Outcome(error=self._result_lost(reason))
         else:
@@ -246,24 +260,32 @@ class Replicated(Generic[S]):
     # --- the copy -----------------------------------------------------------------------------------------------
 
     async def _read(self, function: Callable[[S], T], cutoff_at: float) -> T:
-        """Run `function` on the copy, and drop the copy if that has changed it. A large state is compared only if
-        `function` calls a command."""
+        """Run `function` on the copy, and drop the copy if a check finds that changed. A large state is checked only
+        if `function` calls a command."""
         copy = await self._follower.sync(cutoff_at)
-        before = copy.digest() if copy.is_watched and copy.is_storable else None
+        budget = self._budgets[_place_of(function)]
+        may_check = budget.earn()
+        before = copy.digest() if may_check and copy.is_watched and copy.is_storable else None
         has_called = False
 
         def on_command() -> None:
             nonlocal before, has_called
-            has_called = True
-            before = copy.digest()
+            if may_check:
+                has_called = True
+                before = copy.digest()
 
         self._follower.copy = None  # until it is known to be unchanged
         try:
             with self._kind.reading(copy.state, on_command):
                 result = _copied(function(copy.state))
         finally:
-            if not (before or has_called) or copy.still_has(before):
+            if not (before or has_called):
                 self._follower.copy = copy
+            elif copy.still_has(before):
+                self._follower.copy = copy
+                budget.spend(copy.size_bytes)
+            else:
+                budget.lift()
         if self._follower.copy is None:
             advice = "ddb has discarded the change. Change the state only with `call`."
             if has_called and before:
@@ -292,6 +314,12 @@ class Replicated(Generic[S]):
 
     def _is_free(self) -> bool:
         return self._user is None or self._user.is_inherited  # a task of the parent process never finishes here
+
+
+def _place_of(function: Callable[..., Any]) -> object:
+    """Identify the code of `function`. A lambda is a new object at each read."""
+    code = getattr(function, "__code__", None)
+    return type(function) if code is None else (code.co_filename, code.co_firstlineno)
 
 
 def _copied(result: T) -> T:

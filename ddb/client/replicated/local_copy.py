@@ -29,7 +29,8 @@ STATE_BYTES_PER_CALL: Final = 500
 LOG_BYTES_MIN: Final = 1 << 20
 
 WATCHED_BYTES: Final = 20_000
-"""A state whose JSON is shorter than this is quick to copy and to encode. So every call and every read is checked."""
+"""A state whose JSON is shorter than this is quick to copy and to encode. So calls and reads are checked, as far as
+their budgets allow (check_budget.py)."""
 
 
 class Snapshot(NamedTuple):
@@ -63,9 +64,14 @@ class Copy(Generic[S]):
         self._bytes_since = 0
 
     @property
+    def size_bytes(self) -> int:
+        """The length of the state's JSON when it was last encoded."""
+        return len((self.encoded or self.snapshot).text)
+
+    @property
     def is_watched(self) -> bool:
-        """Whether the state was under WATCHED_BYTES when it was last encoded."""
-        return len((self.encoded or self.snapshot).text) < WATCHED_BYTES
+        """Whether that is under WATCHED_BYTES."""
+        return self.size_bytes < WATCHED_BYTES
 
     def sort_sets(self) -> None:
         """From now on, keep the sets of the state sorted."""

@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextvars import ContextVar
 from dataclasses import dataclass
+from time import thread_time
 from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 from ddb.client.replicated.attributes import attributes_of, by_name, set_attributes
@@ -128,6 +129,7 @@ class ReplicatedClass(Generic[S]):
         self.commands = sorted(f"{name}({', '.join(one.parameters)})" for name, one in self._signatures.items())
         # The places in the code where a replay has confirmed that a command itself raises an exception (local_copy.py).
         self.own_errors: set[object] = set()
+        self.trial_s = 0.0  # the processor time of the command in the latest trial run
 
     # --- states -------------------------------------------------------------------------------------------------
 
@@ -336,8 +338,10 @@ class ReplicatedClass(Generic[S]):
         return states.pop()
 
     def _spy_on(self, state: S, text: str) -> tuple[str, Exception | None]:
+        began_at = thread_time()
         with InputSpy() as spy:
             error = self.run(state, text).error
+        self.trial_s = thread_time() - began_at
         return spy.found, error
 
     def _bytes_if_too_large(self, state: S) -> int:
