@@ -2,7 +2,7 @@
 
 Such a call raises at once if its request can't be encoded, or if every node would refuse it. The checks are the node's
 own (wire.py, state/commands.py), so the two can't disagree. The call keeps a copy of its value, so the program may
-change the original afterwards.
+reuse the original (originals.py).
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any, Final
 
 from ddb import wire
+from ddb.client.originals import Originals
 from ddb.client.requests import explain
 from ddb.client.values import from_wire, to_wire
 from ddb.errors import BadRequest, TooLarge
@@ -54,19 +55,21 @@ class Writes:
 
     def __init__(self, others: int) -> None:
         self.operations: list[dict[str, Any]] = []
+        self.originals = Originals()
         self._operations_max = OPERATIONS_MAX - others
         self._bytes = 0
 
     def add(self, write: dict[str, Any]) -> None:
         """Check `write`, and keep a copy. Raises TooLarge if the transaction has no room for it."""
-        write = checked_write(write)
-        size = self._bytes + len(wire.encode(to_wire(list(write.values()))))
+        kept = checked_write(write)
+        size = self._bytes + len(wire.encode(to_wire(list(kept.values()))))
         if len(self.operations) == self._operations_max or size > ENTRY_BYTES_MAX:
             raise TooLarge(
                 f"This write does not fit: the transaction takes {self._operations_max} writes, and "
                 f"{ENTRY_BYTES_MAX} bytes in all."
             )
-        self.operations.append(write)
+        self.operations.append(kept)
+        self.originals.note(write)
         self._bytes = size
 
 

@@ -172,6 +172,7 @@ class Attempt(Subscripts):
         self._writes: dict[str, dict[str, Any]] = {}
         self._anew: dict[str, dict[str, Any]] = {}  # for `put(anew=True)`: deletes that precede the writes
         self._enqueued = deferred.Writes(0)
+        self._originals = self._enqueued.originals
         self._items: dict[str, Item | None] = {}  # the items as they were read from the cluster
         self._values: dict[str, Any] = {}  # the values as this attempt sees them, including its own writes
         self._ranges: list[str] = []  # prefixes of which all keys were read
@@ -180,7 +181,7 @@ class Attempt(Subscripts):
         """Return the value under `key`, or `default` if there is no such key."""
         if key not in self._values:
             self.item(key)
-        value = self._values.get(key, MISSING)
+        value = self._value(key)
         return default if value is MISSING else value
 
     def item(self, key: str) -> Item | None:
@@ -222,7 +223,7 @@ class Attempt(Subscripts):
                 self._remember(item.key, item)
         for key in sorted(key for key in self._values if key.startswith(prefix)):
             if self._values[key] is not MISSING:
-                yield key, self._values[key]
+                yield key, self._value(key)
 
     def put(
         self,
@@ -235,7 +236,7 @@ class Attempt(Subscripts):
         anew: bool = False,
     ) -> None:
         """Set `key` when the block ends. `lease`, `ttl_s` and `keep_ttl` work as in the client's `put`. The value is
-        checked and copied now.
+        checked and copied now. If you change the original afterwards, the commit logs a warning.
 
         Only the last write to a key is sent, so a `delete` followed by a `put` counts as just the `put`. With `anew`,
         the key is deleted and created again. Its `created` and `version` then start over, and watchers see both
@@ -305,6 +306,14 @@ class Attempt(Subscripts):
             raise BadRequest("This attempt has no revision, because it was not committed. Ask after the transaction.")
         return self.committed.rev
 
+    def _value(self, key: str) -> Any:
+        """The value of `key` as this attempt sees it, or MISSING. If it comes from the attempt's own put, then the
+        program's changes to it are written."""
+        write = self._writes.get(key, {})
+        if "value" in write:
+            self._values[key] = write["value"] = self._originals.read_back(key, write["value"])
+        return self._values.get(key, MISSING)
+
     def _remember(self, key: str, item: Item | None) -> None:
         """Record that `item` was read. This never replaces an earlier read or write of `key`."""
         self._items.setdefault(key, item)
@@ -341,6 +350,7 @@ class Attempt(Subscripts):
     def _write(self, request: dict[str, Any], anew: bool = False) -> None:
         self._check_open()
         write = deferred.checked_write(request)
+        self._originals.note(request)
         earlier = self._writes.get(write["key"])
         if earlier is not None and "keep_ttl" in write and not anew:
             # The earlier write is never sent, so the cluster would keep the end that the key had before that write.
@@ -363,6 +373,7 @@ class Attempt(Subscripts):
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
         if kind is not None:
             return
+        self._originals.warn_of_changes()
         committed = TxnResult(True, (), 0)
         writes = [*self._anew.values(), *self._writes.values(), *self._enqueued.operations]
         if self._reads or writes:
