@@ -51,6 +51,7 @@ class Core(LeaseOwner):
     - for its leases: `_take_prefetched`, `_end_and_prefetch` and `_reuse_or_end`
     - to clean up after a failed write: `_begin_risk`, `_end_risk` and `_undo`
     - to choose a node or a timeout: `_cluster` and `_brief_s`
+    - to poll a queue: `_was_empty`
     """
 
     def __init__(self, connections: Connections, exactly_once: bool = False) -> None:
@@ -61,6 +62,7 @@ class Core(LeaseOwner):
         self._undoing: weakref.WeakSet[Background] = weakref.WeakSet()
         self._callback_watches: weakref.WeakSet[Watch] = weakref.WeakSet()  # the watches of `on_change`
         self._has_lost_callbacks = False  # True in a forked child until it has warned that `on_change` has ended
+        self._was_empty: dict[str, bool] = {}  # by a queue's prefix: whether the latest take found nothing
         renewed_after_fork.add(self)
 
     # ------------------------------------------------ requests and sessions

@@ -3,6 +3,8 @@
 The cluster numbers the items and hands them out (state/queues.py). So a put is one request, and a take with its
 completion two. A cluster that has not had `ddb upgrade` refuses those requests, and plain_queue.py then steps in.
 
+A take is a log entry even if it finds nothing. So a consumer that polls reads first, and takes only if an item is free.
+
 Invariant: the block of `take` never begins with a claim that is known to be lost.
 """
 
@@ -22,17 +24,31 @@ from ddb.client.aio.watch import DirectWatch
 from ddb.client.keywords import explains_keywords
 from ddb.client.recipe_keys import whoami
 from ddb.client.requests import Condition, HasId, given
-from ddb.client.results import FailedItem, Item
+from ddb.client.results import FailedItem, Item, ScanResult
 from ddb.client.runtime.aio import INTERRUPTS, interrupt_safe_exit
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import from_wire, to_wire
 from ddb.errors import BadRequest, DdbError, Forbidden, LockLost, NotInTime
 from ddb.state.commands import NOTE_LENGTH_MAX, TTL_MS_MAX, WHOLE_MAX
-from ddb.state.queue_keys import DEAD, INFO, ITEM, LATER, PRIORITY, PRIORITY_MAX, folder_end, info_from, parse, place_of
+from ddb.state.queue_keys import (
+    CLAIM,
+    DEAD,
+    INFO,
+    ITEM,
+    LATER,
+    PRIORITY,
+    PRIORITY_MAX,
+    folder_end,
+    info_from,
+    parse,
+    place_of,
+)
 
 _log = logging.getLogger("ddb.client")
 FINISH_WRITES: Final = 2  # the transaction that completes an item needs at most this many operations for that
 UPGRADE: Final = "`ddb upgrade`"  # each error that refuses an operation as too new names this command
+LOOKED_AT_MAX: Final = 200  # if a queue has more items than this, a consumer takes without reading their claims
+REMEMBERED_MAX: Final = 10_000  # a client remembers of this many queues whether they were empty
 
 
 @explains_keywords
@@ -209,14 +225,20 @@ class Queue(ExactlyOnceRecipe):
     ) -> None:
         """Call `take_first` until it has got an item, and wait while there is none. If the cluster refuses that, call
         `take_plainly` with one free item after another. Raises NotInTime at the `deadline`."""
+        # A consumer that will wait must have tried one take, which shows whether the cluster can tell it of an item.
+        reads_first = self._db._was_empty.get(self.prefix, not deadline.wait_s)
         while True:
             rev = None
             try:
-                if await take_first():
-                    return
+                if not (reads_first and await self._has_nothing_free()):
+                    is_taken = await take_first()
+                    self._remember(was_empty=not is_taken)
+                    if is_taken:
+                        return
             except DdbError as error:
                 if not self._goes_plainly(error):
                     raise
+                self._remember(was_empty=False)  # `race` reads first anyway
                 if (rev := await self._plain.race(take_plainly)) is None:
                     return
             if not deadline.wait_s:
@@ -225,6 +247,29 @@ class Queue(ExactlyOnceRecipe):
                 await self._wait_for_turn(deadline)
             else:
                 await self._plain.wait(rev, deadline)
+            reads_first = rev is None and not deadline.wait_s
+
+    def _remember(self, was_empty: bool) -> None:
+        if len(self._db._was_empty) > REMEMBERED_MAX:
+            self._db._was_empty.clear()
+        self._db._was_empty[self.prefix] = was_empty
+
+    async def _has_nothing_free(self) -> bool:
+        """Whether reads prove that no item was free at some moment of this call."""
+        try:
+            items = await self._first_keys(ITEM)
+            if items.more or not items.items:
+                return not items.more
+            claims = await self._first_keys(CLAIM)
+        except Forbidden:
+            return False
+        # A newer claim does not count, because its item was free at the first read.
+        claimed = {claim.key for claim in claims.items if claim.rev <= items.rev}
+        return claimed.issuperset(map(self._plain.claim_key, items.items))
+
+    async def _first_keys(self, folder: str) -> ScanResult:
+        request = requests.ranged("scan", self.prefix + folder, limit=LOOKED_AT_MAX, keys_only=True)
+        return await self._db._ask(request, results.scan_result, self._db.timeout_s)
 
     async def _wait_for_turn(self, deadline: Deadline) -> None:
         """Wait until a node tells this consumer of a free item (service/idle_workers.py), or until the `deadline`."""
@@ -349,7 +394,8 @@ class Task:
         keep_ttl: bool = False,
     ) -> None:
         """Set `key` at the end of the block, in the transaction that removes the item. `lease`, `ttl_s` and `keep_ttl`
-        work as in the client's `put`. Raises BadRequest or TooLarge at once if `value` can't be stored."""
+        work as in the client's `put`. Raises BadRequest or TooLarge at once if `value` can't be stored. The value is
+        copied now. If you change the original afterwards, the end of the block logs a warning."""
         end = requests.leased(lease) | requests.expiring(ttl_s, keep_ttl)
         self._writes.add({"op": "put", "key": key, "value": value, **end})
 
@@ -424,6 +470,7 @@ class Task:
         queue, writes = self._queue, self._writes.operations
         if lease._owner.is_inherited:
             raise LockLost("This item was taken by the process from which this one was forked.")
+        self._writes.originals.warn_of_changes()
         if not attempt:
             await queue.finish(item, lease.id, writes)
             return

@@ -51,7 +51,7 @@ def test_a_call_that_waits_for_nobody_else_still_waits_its_timeout_for_a_majorit
         for work in (lambda: db.lock("l").acquire(wait_s=0), lambda: db.queue("q").get(wait_s=0)):
             with pytest.raises(errors.NoLeader):
                 work()
-    assert server.ops == ["lease_grant"] * 3 + ["session_open"] * 3
+    assert server.ops == ["lease_grant"] * 3 + ["scan"] * 3
 
 
 def test_a_wait_for_a_change_ends_in_time_also_while_no_node_answers(

@@ -1,0 +1,125 @@
+"""A transaction or a task copies each value. It keeps the value's class, and never drops a change in silence."""
+
+import asyncio
+import collections
+import threading
+
+import pytest
+
+import ddb
+
+KEY = 'cart/"\\🛒'
+Point = collections.namedtuple("Point", "x y")
+
+
+class Attributes(dict):
+    def __init__(self):
+        self.__dict__ = self
+
+
+class Guarded(dict):
+    def __init__(self):
+        self.lock = threading.Lock()  # which can't be copied
+
+
+def run(client, code, how="transaction"):
+    """Run `code` with a writer `tx`, and return what is stored under KEY."""
+
+    def work(tx):
+        exec(compile(code, "shop.py", "exec"), {**vars(collections), **globals(), "tx": tx, "db": client})
+
+    if how == "transaction":
+        client.transact(work)
+    else:
+        client.queue("q").put(1)
+        with client.queue("q").take(0, 600) as task:
+            work(task)
+    return client.get(KEY, None)
+
+
+@pytest.mark.parametrize("how", ["transaction", "task"])
+@pytest.mark.parametrize(
+    ("value", "change"),
+    [
+        ([], "v.append('milk')"),
+        ({"a": [{"b": 10**30}]}, "v['a'][0]['b'] += 1"),
+        ({"a": 1}, "v['a'] = True"),
+        ({"a": 1}, "v['b'] = v.pop('a')"),
+        ([2, 1], "v.sort()"),
+        ([1], "v[0] = v"),
+        ([1], "v[0] = object()"),
+        (bytearray(b"\xff"), "v.append(0)"),
+        ([], "tx.put('other', v); tx.delete('other'); v.append(1)"),
+        ([], "v.append(1); tx.put('order', {'items': v})"),
+    ],
+)
+def test_a_later_change_is_reported_with_its_key_and_the_line_of_the_put(client, caplog, how, value, change):
+    assert run(client, f"v = {value!r}\ntx.put(KEY, v)\n{change}", how) == value
+    (warning,) = caplog.messages
+    assert warning.startswith("shop.py:2: ") and repr(KEY) in warning
+
+
+@pytest.mark.parametrize("then", ["", "tx[KEY] = tx[KEY] + ['egg']"])
+def test_the_milk_is_not_dropped_in_silence(client, caplog, then):
+    assert "milk" not in run(client, f"items = tx[KEY] = tx.get(KEY, [])\nitems.append('milk')\n{then}")
+    assert [message[:10] for message in caplog.messages] == ["shop.py:1:"]
+
+
+@pytest.mark.parametrize("how", ["transaction", "task"])
+@pytest.mark.parametrize(
+    "code",
+    [
+        "row = {}\nfor row['n'], key in enumerate([KEY, 'b', 'c']): tx.put(key, row)",
+        "row = {}\nfor row['n'], key in enumerate([KEY, 'b']): tx.put(key, row); row.clear()",
+        "row = {'n': 0}\nfor key in (KEY, 'b'): tx.put(key, row); row['n'] += 1",
+        "row = {}\nfor row['n'] in (1, 0): tx.put(str(row), [row])\ntx.put(KEY, row)",
+        "row = {'n': 0}; tx.put(KEY, row); row['n'] = 1; tx.enqueue(db.queue('next'), row)",
+        "row = {}; tx.put(KEY, row); row['n'] = 0; tx.put(KEY, row)",
+        "row = {}; tx.put(KEY, row); row['n'] = 0; tx.put(KEY, dict(row))",
+        "row = {}; tx.put('a', row); row['n'] = 0; tx.delete('a'); tx.put(KEY, {**row})",
+        "row = {'n': 0}; tx.put(KEY, row); row['m'] = 1; del row['m']",
+        "row = [[1.5], bytearray(2)]; tx.put('a', row); row[0] = [1.5]; tx.put(KEY, {'n': 0})",
+        "db['n'] = 0\nwith db.view('n') as view: tx.put(KEY, view)",
+    ],
+)
+def test_a_program_that_reuses_a_value_or_loses_no_change_gets_no_warning(client, caplog, how, code):
+    assert run(client, code, how) == {"n": 0}
+    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(
+    ("value", "use", "stored"),
+    [
+        ("Counter()", "tx[KEY]['ada'] += 1; tx[KEY]['ada'] += 1", {"ada": 2}),
+        ("Counter()", "dict(tx.items('cart/'))[KEY]['ada'] += 1", {"ada": 1}),
+        ("{'by': [defaultdict(list)]}", "tx[KEY]['by'][0]['a'].append(b'\\xff')", {"by": [{"a": [b"\xff"]}]}),
+        ("OrderedDict(a=1, b=2)", "tx[KEY].popitem(last=False)", {"b": 2}),
+        ("UserDict(a=(1,))", "tx[KEY].data['a'].append(2)", {"a": [1, 2]}),
+        ("Attributes()", "tx[KEY].a = 1", {"a": 1}),
+        ("bytearray(b'a')", "tx[KEY].extend(b'b')", b"ab"),
+        ("Point(1, 2)", "tx[KEY][0] = tx[KEY].y", [2, 2]),
+        ("(1,)", "tx[KEY].append(2)", [1, 2]),
+        ("[[0]] * 2", "tx[KEY][0][0] = 1", [[1], [0]]),
+        ("types.MappingProxyType({})", "tx[KEY]['a'] = 1", {"a": 1}),
+        ("Guarded()", "tx[KEY]['a'] = 1", {"a": 1}),
+    ],
+)
+def test_a_value_that_is_read_back_has_its_class_and_its_changes_are_written(client, caplog, value, use, stored):
+    assert run(client, f"import types; v = tx[KEY] = {value}; {use}; assert v == {value}") == stored
+    assert caplog.messages == []
+
+
+def test_the_asyncio_client_does_the_same(client, caplog):
+    async def work(tx):
+        tx.put("counts", collections.Counter())
+        (await tx.get("counts"))["ada"] += 1
+        tx.put(KEY, items := [])
+        items.append("milk")
+
+    async def main():
+        async with ddb.aio.connect(client.servers, timeout_s=60) as db:
+            await db.transact(work)
+
+    asyncio.run(main())
+    assert dict(client.items()) == {"counts": {"ada": 1}, KEY: []}
+    assert f"{__file__}:{work.__code__.co_firstlineno + 3}: " in caplog.text
