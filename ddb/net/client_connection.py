@@ -43,7 +43,7 @@ from ddb.net.dialects import Dialect
 from ddb.net.http import HttpParser
 from ddb.net.limits import Limiter
 from ddb.net.loop import Loop
-from ddb.net.streams import Event, Stream, as_frame, as_line, as_sse
+from ddb.net.streams import LAST_CHUNK, Event, Stream, as_frame, as_line, as_sse, as_sse_chunk
 from ddb.protocol import unknown_fields, words
 from ddb.protocol.help import as_text
 from ddb.protocol.operations import Action, Operation, Ordering, properties
@@ -822,14 +822,16 @@ class HttpResponder(Responder):
             self.reply(failure(error))
 
     def open(self, body: bytes, rev: int | None, kind: bytes = b"watch") -> Stream:
-        stream = Stream(self.connection, as_sse)
+        assert self.message is not None
+        encoding, ending = (as_sse_chunk, LAST_CHUNK) if self.message.minor else (as_sse, b"")
+        stream = Stream(self.connection, encoding, ending)
         self.connection.stream = stream
         if self.out is None:
             self.tally[""] += 1
             # Without X-Accel-Buffering, an nginx proxy would hold the events back in its buffer.
             headers = (("Cache-Control", "no-store"), ("X-Accel-Buffering", "no"))
             head = http.Response(200, None, http.EVENTS_TYPE, headers)
-            self._respond(head, Event(kind, body, rev).encoded(as_sse, last=True))
+            self._respond(head, Event(kind, body, rev).encoded(encoding, last=True))
         return stream
 
     def _respond(self, response: http.Response, more: bytes = b"") -> None:

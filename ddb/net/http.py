@@ -22,7 +22,7 @@ from functools import lru_cache
 from http import HTTPStatus
 from ipaddress import ip_address
 from typing import ClassVar, Final, TypeVar
-from urllib.parse import parse_qsl
+from urllib.parse import parse_qsl, quote_from_bytes
 
 from ddb.errors import DdbError, Forbidden
 from ddb.wire import too_large
@@ -33,16 +33,16 @@ CHUNK_LINE_BYTES_MAX: Final = 4096
 METHODS: Final = frozenset({"GET", "HEAD", "POST", "PUT", "DELETE", "OPTIONS", "PATCH", "TRACE", "CONNECT"})
 JSON_TYPE: Final = "application/json"
 TEXT_TYPE: Final = "text/plain; charset=utf-8"
-EVENTS_TYPE: Final = "text/event-stream"
+EVENTS_TYPE: Final = "text/event-stream; charset=utf-8"
 METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 # The parser returns this in place of a request if a client waits for permission to send its body (`Expect:
 # 100-continue`).
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 _NO_REQUEST_LINE: Final = "The request line is not of the form METHOD TARGET HTTP/1.1."
-_REQUEST_LINE = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+) ([\x21-\x7e]+) HTTP/([0-9])\.([0-9])")
+_REQUEST_LINE = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+) ([\x21-\x7e\x80-\xff]+) HTTP/([0-9])\.([0-9])")
 _HEADER = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+):[ \t]*+([^\x00-\x08\x0a-\x1f\x7f]*)")
-_NOT_ASCII = re.compile(rb"[\x80-\xff]")
+_ASCII: Final = bytes(range(128))
 _HEAD_END = re.compile(rb"\n\r?\n")
 _HOST = re.compile(r"(\[[^\]]*\]|[^:]*)(?::[0-9]*)?")
 _ABSOLUTE = re.compile(r"https?://([^/?#]+)(.*)", re.IGNORECASE)
@@ -87,8 +87,8 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """One HTTP response. If `body` is None, the response is a stream that lasts until the connection closes (RFC 9112
-    §6.3)."""
+    """One HTTP response. If `body` is None, the response is a stream, after which the connection closes. It comes in
+    chunks, except for an HTTP/1.0 client, which does not know them (RFC 9112 §6.1)."""
 
     status: int
     body: bytes | None = b""
@@ -107,8 +107,7 @@ class HttpParser:
     """Cuts a stream of bytes into HTTP requests.
 
     `host_names` are the names, in lower case, that the `Host` header may have. A PUT or POST that declares no length is
-    refused if `needs_length` is set, and otherwise has an empty body. With `raw_utf8`, a request target may hold bytes
-    beyond ASCII, as some libraries send them. The parser percent-encodes those, so the target is an ordinary one.
+    refused if `needs_length` is set, and otherwise has an empty body.
     """
 
     def __init__(
@@ -116,11 +115,9 @@ class HttpParser:
         body_bytes_max: int,
         host_names: Collection[str] = ("localhost",),
         needs_length: bool = True,
-        raw_utf8: bool = False,
     ) -> None:
         self.error: DdbError | None = None
         self._needs_length = needs_length
-        self._raw_utf8 = raw_utf8
         self._body_bytes_max = body_bytes_max
         self._host_names = host_names
         self._input = bytearray()
@@ -184,8 +181,7 @@ class HttpParser:
             yield
         if rest[max(0, end) : end + 4] != b"\r\n\r\n":
             raise HttpError(400, "Lines of an HTTP head end with CR LF, not with LF alone.")
-        data = bytes(rest[:end])
-        head = parse_head(_with_ascii_target(data) if self._raw_utf8 else data)
+        head = parse_head(bytes(rest[:end]))
         _refuse_foreign_host(head, self._host_names)
         del rest[: end + 4]
         return head
@@ -268,7 +264,10 @@ def parse_head(head: bytes) -> Request:
     if matched is None:
         raise HttpError(400, _NO_REQUEST_LINE)
     method = matched[1].decode()
-    target = matched[2].decode()
+    try:
+        target = matched[2].decode("ascii")
+    except UnicodeDecodeError:  # curl and some libraries send UTF-8 as it was typed
+        target = quote_from_bytes(matched[2], _ASCII)
     if matched[3] != b"1":
         raise HttpError(505, "Only HTTP/1.1 and HTTP/1.0 are spoken here.")
     if method not in METHODS:
@@ -285,12 +284,6 @@ def parse_head(head: bytes) -> Request:
     tokens = {token.strip() for token in headers.get("connection", "").lower().split(",")}
     keep_alive = "close" not in tokens and (minor > 0 or "keep-alive" in tokens)
     return Request(method, target, path, query, headers, b"", keep_alive, minor)
-
-
-def _with_ascii_target(head: bytes) -> bytes:
-    """`head`, with the bytes beyond ASCII in its request line percent-encoded."""
-    request_line, line_end, headers = head.partition(b"\r\n")
-    return _NOT_ASCII.sub(lambda byte: b"%%%02X" % byte[0][0], request_line) + line_end + headers
 
 
 def _parse_headers(lines: list[bytes]) -> dict[str, str]:
@@ -345,6 +338,8 @@ def _split_target(target: str) -> tuple[str, dict[str, str]]:
         raise HttpError(400, "The request target must begin with a slash, and have no fragment; encode # as %23.")
     try:
         return path, dict(parse_qsl(query, keep_blank_values=True, errors="strict", max_num_fields=100))
+    except UnicodeDecodeError:
+        raise HttpError(400, "The query is not UTF-8; send its text as percent-encoded UTF-8.") from None
     except ValueError:
         raise HttpError(400, "The query is not of the form NAME=VALUE&…, percent-encoded UTF-8.") from None
 
@@ -364,6 +359,8 @@ def render(response: Response, request: Request | None) -> bytes:
         lines += [f"Content-Type: {response.content_type}", "X-Content-Type-Options: nosniff"]
         if body is not None:
             lines.append(f"Content-Length: {len(body)}")
+        elif request is not None and request.minor:
+            lines.append("Transfer-Encoding: chunked")
     lines += [f"{name}: {value}" for name, value in response.headers]
     if request is None or not request.keep_alive or body is None:
         lines.append("Connection: close")

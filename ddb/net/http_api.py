@@ -90,7 +90,8 @@ class NativeRequest:
         status = STATUS.get(content["error"], 500)
         if status == 504 and self.source.method in ("GET", "HEAD"):
             status = 503  # a read that timed out has changed nothing, so the client may retry it
-        if status == 503 and self.source.path == "/watch" and EVENTS_TYPE in self.source.headers.get("accept", ""):
+        accepted = self.source.headers.get("accept", "")
+        if status == 503 and self.source.path == "/watch" and "text/event-stream" in accepted:
             # A browser's EventSource never reconnects after a status other than 200. So send the error as an event.
             return Response(200, b"event: error\ndata: %b\n\n" % reply, EVENTS_TYPE)
         return _failed(status, reply)

@@ -17,6 +17,9 @@ from ddb.wire import splice
 
 STREAM_BYTES_MAX: Final = 1 << 20  # a stream with more unsent output than this takes no events until it has drained
 JOINED_BYTES_MAX: Final = 1 << 14  # events up to this total size are joined and sent as one piece
+LAST_CHUNK: Final = b"0\r\n\r\n"  # without it, an HTTP client reports that the response was cut off
+# JSON allows these in a string, but Python's `splitlines`, and so `requests`, would end the event's line there.
+_LINE_BREAKS: Final = tuple((one.encode(), b"\\u%04x" % ord(one)) for one in "\x85\u2028\u2029")
 
 
 class Event:
@@ -59,7 +62,17 @@ def as_sse(event: Event, body: bytes, last: bool) -> bytes:
     # A browser that reconnects resumes after the last `id` that it saw. If an earlier event of the revision had the
     # `id`, the browser could miss the rest of that revision. So only the last event has one.
     id = b"id: %d\n" % event.rev if last and event.rev is not None else b""
+    if not body.isascii():
+        for line_break, escape in _LINE_BREAKS:
+            body = body.replace(line_break, escape)
     return b"event: %b\n%bdata: %b\n\n" % (event.kind, id, body)
+
+
+def as_sse_chunk(event: Event, body: bytes, last: bool) -> bytes:
+    """Encode an event as a server-sent event in a chunk of its own (RFC 9112 §7.1). Many HTTP libraries pass a chunk on
+    at once, but hold other bytes back until their buffer is full."""
+    data = as_sse(event, body, last)
+    return b"%x\r\n%b\r\n" % (len(data), data)
 
 
 class Output(Protocol):
@@ -82,15 +95,17 @@ class Output(Protocol):
 
 
 class Stream:
-    """Sends events on one connection, and tells the sender when the connection's buffer has room again."""
+    """Sends events on one connection, and tells the sender when the connection's buffer has room again. The
+    `ending` follows the last event."""
 
-    __slots__ = ("_encoding", "_is_waiting", "_output", "on_drain")
+    __slots__ = ("_encoding", "_ending", "_is_waiting", "_output", "on_drain")
 
-    def __init__(self, output: Output, encoding: Encoding) -> None:
+    def __init__(self, output: Output, encoding: Encoding, ending: bytes = b"") -> None:
         self.on_drain: Callable[[], None] = lambda: None
         self._is_waiting = False  # the sender has called `wait_for_drain`, and `on_drain` has not run yet
         self._output = output
         self._encoding = encoding
+        self._ending = ending
 
     @property
     def is_writable(self) -> bool:
@@ -129,4 +144,6 @@ class Stream:
 
     def close(self) -> None:
         """End the stream once all replies and events have been sent."""
+        if self._ending:
+            self._output.send(self._ending)
         self._output.end_stream()

@@ -95,7 +95,7 @@ def requested(node: Server, place: Place) -> tuple[int, Any]:
     try:
         connection.request(place.method, place.target, body and body.encode(), headers | place.headers)
         response = connection.getresponse()
-        if response.headers["Content-Type"] != "text/event-stream":
+        if response.headers["Content-Type"] != "text/event-stream; charset=utf-8":
             return response.status, json.loads(response.read() or b"null")
         while not (said := response.readline()).startswith(b"data: "):
             pass

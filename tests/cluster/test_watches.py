@@ -163,8 +163,9 @@ def sse(stream: Any) -> dict[str, str]:
     """The next server-sent event: its fields."""
     fields: dict[str, str] = {}
     while (text := stream.readline().decode().rstrip("\n")) or not fields:
-        name, _, value = text.partition(": ")
-        fields[name] = value
+        if not text.endswith("\r"):  # such a line begins or ends a chunk
+            name, _, value = text.partition(": ")
+            fields[name] = value
     return fields
 
 
@@ -188,7 +189,7 @@ def events_from(node: NodeServer, target: str, **headers: str) -> Any:
 def test_server_sent_events_carry_ids_to_resume_behind(node: NodeServer) -> None:
     with events_from(node, "/watch?prefix=h1/") as stream:
         status, headers = head(stream)
-        assert status == 200 and headers["content-type"] == "text/event-stream"
+        assert status == 200 and headers["content-type"] == "text/event-stream; charset=utf-8"
         assert headers["cache-control"] == "no-store" and "content-length" not in headers
         first = sse(stream)
         assert first["event"] == "watch" and json.loads(first["data"])["rev"] == int(first["id"])
@@ -211,7 +212,7 @@ def test_a_watch_over_http_that_can_not_be_is_a_plain_failure(node: NodeServer) 
         assert one.send(http("GET", "/watch?key=a&prefix=b")).response().status == 400
         assert one.send(http("GET", "/watch", last_event_id="x")).response().status == 400
         reply = one.send(http("HEAD", "/watch")).response("HEAD")
-        assert (reply.status, reply.headers["content-type"]) == (200, "text/event-stream")
+        assert (reply.status, reply.headers["content-type"]) == (200, "text/event-stream; charset=utf-8")
         assert one.send(http("GET", "/kv/nothing")).response().status == 404, "the connection goes on"
 
 

@@ -101,9 +101,8 @@ def test_a_read_without_a_line_feed_is_answered(served: Served) -> None:
     assert json.loads(served[0].send(b"get a").finish().line())["key"] == "a"
 
 
-def test_a_parser_may_take_unescaped_utf8_in_the_target() -> None:
+def test_the_parser_takes_unescaped_utf8_in_the_target() -> None:
     data = "GET /kv/café?key=🐬%21 HTTP/1.1\r\nHost: localhost\r\nNote: é\r\n\r\n".encode()
-    (request,) = HttpParser(100, raw_utf8=True).feed(data)
+    (request,) = HttpParser(100).feed(data)
     assert isinstance(request, Request) and (request.path, request.query) == ("/kv/caf%C3%A9", {"key": "🐬!"})
     assert request.headers["note"].encode("latin-1") == "é".encode()
-    assert HttpParser(100).feed(data) == []

@@ -222,7 +222,7 @@ H = b" HTTP/1.1\r\nHost: localhost\r\n"
         (b"GET /#fragment" + H + b"\r\n", 400),
         (b"GET /?x=%ff" + H + b"\r\n", 400),
         (b"GET /?" + b"x=1&" * 200 + H + b"\r\n", 400),
-        (b"GET /\xc3\xa9" + H + b"\r\n", 400),
+        (b"GET /\xc3\xa9\x7f" + H + b"\r\n", 400),
         (b"GET / HTTP/1.1\r\n\r\n", 400),  # no Host
         (b"GET /" + H + b"Host: y\r\n\r\n", 400),
         (b"GET / HTTP/2.0\r\nHost: localhost\r\n\r\n", 505),
@@ -569,7 +569,7 @@ def test_a_browsers_watch_that_can_t_begin_now_is_told_so_in_a_way_that_lets_it_
     browser = {"accept": "text/event-stream"}
     no_leader, wrong = wire.failure(NoLeader("No.")), wire.failure(BadRequest("No."))
     response = routed("GET", "/watch", headers=browser).show(no_leader)
-    assert (response.status, response.content_type) == (200, "text/event-stream")
+    assert (response.status, response.content_type) == (200, "text/event-stream; charset=utf-8")
     assert response.body == b"event: error\ndata: " + no_leader + b"\n\n"
     assert routed("GET", "/watch").show(no_leader).status == 503
     assert routed("GET", "/watch", headers=browser).show(wrong).status == 400

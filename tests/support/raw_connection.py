@@ -112,9 +112,8 @@ class Talk:
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
         status = int(status_line.split(" ")[1])
         bodiless = method == "HEAD" or status in (100, 204, 304)
-        if (
-            not bodiless and headers.get("content-type") == "text/event-stream"
-        ):  # without an end; this is the first event
+        if not bodiless and headers.get("content-type", "").startswith("text/event-stream"):
+            # A stream has no end, so this is its first event.
             return Response(status, headers, self._until(b"\n\n").partition(b"data: ")[2])
         body = b"" if bodiless else self._exactly(int(headers["content-length"]))
         return Response(status, headers, body)

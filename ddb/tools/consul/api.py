@@ -7,6 +7,7 @@ failure of the ddb cluster is always a 500, because that is the only status that
 from __future__ import annotations
 
 import base64
+import contextlib
 import json
 import posixpath
 import re
@@ -140,7 +141,8 @@ class Api:
             return Response(404, b"", TEXT_TYPE, headers)
         if "raw" in query and not is_prefix:
             sandbox = ("Content-Security-Policy", "sandbox")
-            return Response(200, Entry.of(read.items[0]).value, "text/plain", (*headers, sandbox))
+            value = Entry.of(read.items[0]).value
+            return Response(200, value, _raw_type(value), (*headers, sandbox))
         separator = query.get("separator", query.get("seperator", ""))  # Consul knows both spellings
         form = separator, "pretty" in query
         if form not in read.bodies:
@@ -360,6 +362,15 @@ def explained(error: DdbError) -> str:
 
 def _json(request: Request, content: Any, headers: Headers = ()) -> Response:
     return Response(200, _encoded(request, content), JSON_TYPE, headers)
+
+
+def _raw_type(value: bytes) -> str:
+    """The content type of a raw value. Consul names no charset, but without one, libraries read UTF-8 as Latin-1."""
+    if not value.isascii():
+        with contextlib.suppress(UnicodeDecodeError):
+            value.decode()
+            return TEXT_TYPE
+    return "text/plain"
 
 
 def _encoded(request: Request, content: Any) -> bytes:

@@ -142,9 +142,7 @@ class Connection(asyncio.Protocol):
         self._answer = answer
         self._guard = guard
         self._limiter = limiter
-        self._parser: HttpParser | None = HttpParser(
-            BODY_BYTES_MAX, guard.host_names, needs_length=False, raw_utf8=True
-        )
+        self._parser: HttpParser | None = HttpParser(BODY_BYTES_MAX, guard.host_names, needs_length=False)
         self._requests: deque[Request | bytes] = deque()
         # Wakes the task: set when input arrives or ends, when an answer is ready, and when the output has been sent.
         self._changed = asyncio.Event()

@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote
 
 import pytest
+import requests
 
 from tests.support.consul import Front
 
@@ -47,6 +48,14 @@ def test_an_entry_has_consuls_fields_and_headers(front):
     assert (missing.status, missing.body) == (404, b"") and missing.index >= reply.index
     for one in (reply, missing):
         assert (one.headers["x-consul-knownleader"], one.headers["x-consul-lastcontact"]) == ("true", "0")
+
+
+def test_a_raw_value_names_its_charset_if_it_is_utf8_beyond_ascii(front):
+    url = f"http://{front.host}:{front.port}/v1/kv/Zürich"
+    requests.put(url, "Zoë".encode(), timeout=60)
+    assert requests.get(f"{url}?raw", timeout=60).text == "Zoë"
+    requests.put(url, b"Zo\xeb", timeout=60)
+    assert requests.get(f"{url}?raw", timeout=60).headers["content-type"] == "text/plain"
 
 
 def test_a_raw_value_is_never_a_web_page(front):
