@@ -148,8 +148,8 @@ def node_parser() -> ServerParser:
         "--election-timeout",
         dest="timing",
         type=_timing,
-        metavar="SECONDS",
-        help="replace a leader that is silent for this long; use the same value on all nodes (default: 0.75)",
+        metavar="TIME",
+        help="replace a leader that is silent for this long; use the same value on all nodes (default: 0.75s)",
     )
     add(
         "--expect",
@@ -161,9 +161,9 @@ def node_parser() -> ServerParser:
         "--replace-after",
         dest="replace_after_s",
         type=seconds(1, 1e7),
-        metavar="SECONDS",
+        metavar="TIME",
         help="how long a voter may be silent before a spare replaces it; without spares, five or more voters shrink "
-        "by two once two are silent, but never below three (default: 30)",
+        "by two once two are silent, but never below three (default: 30s)",
     )
     add(
         "--checkpoint-every",
@@ -245,8 +245,8 @@ def registry_parser() -> ServerParser:
         "--ttl",
         type=seconds(0.1, 3600),
         default=3.0,
-        metavar="SECONDS",
-        help="forget a node that is silent for this long (default: 3)",
+        metavar="TIME",
+        help="forget a node that is silent for this long (default: 3s)",
     )
     parser.add_argument(
         "--secure",

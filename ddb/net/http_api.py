@@ -31,6 +31,7 @@ from ddb.net.http import EVENTS_TYPE, JSON_TYPE, METRICS_TYPE, TEXT_TYPE, HttpEr
 from ddb.protocol.foreign_fields import ddb_word, refuse_restraint
 from ddb.protocol.operations import OPERATIONS, Action, Operation
 from ddb.protocol.unknown_fields import find_near_miss
+from ddb.util.ranges import A_TIME, seconds_in
 from ddb.wire import decode, decode_trusted, decode_value, encode, failure
 
 _ETAG = re.compile(r'"[0-9]{1,18}"')
@@ -452,6 +453,16 @@ def _number(text: str, name: str) -> Any:
     raise BadRequest(f"`{name}` must be a number.")
 
 
+def _time(text: str, name: str) -> Any:
+    """The seconds in `text`, which is a number or a time with units."""
+    try:
+        return _number(text, name)
+    except BadRequest:
+        if (time_s := seconds_in(text)) is None:
+            raise BadRequest(f"`{name}` must be a number of seconds, or {A_TIME}.") from None
+        return time_s
+
+
 def _flag(text: str, name: str) -> bool:
     try:
         return {"": True, "1": True, "true": True, "0": False, "false": False}[text.lower()]
@@ -463,7 +474,8 @@ COMMON_FIELDS: Final = ("timeout", "forward")
 READ_FIELDS: Final = (*COMMON_FIELDS, "read", "max_lag")
 FIELDS: Final[dict[str, Callable[[str, str], Any]]] = {
     **dict.fromkeys(("key", "prefix", "start", "end", "read", "queue"), lambda text, name: text),
-    **dict.fromkeys(("rev", "from", "to", "limit", "client", "seq", "lease", "ttl", "timeout", "max_lag"), _number),
+    **dict.fromkeys(("rev", "from", "to", "limit", "client", "seq", "lease"), _number),
+    **dict.fromkeys(("ttl", "timeout", "max_lag"), _time),
     **dict.fromkeys(("forward", "reverse", "keys_only", "previous", "keep_ttl"), _flag),
 }
 """For each parameter of a query string, the function that converts its text to the value of the request's field."""

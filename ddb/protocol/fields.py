@@ -100,6 +100,9 @@ _JSON: Final = {
 }
 _MEANINGS: Final = _TEXT | _JSON
 
+TIMES: Final = ("ttl", "timeout", "timeout_max", "max_lag", "delay", "backoff")
+"""The fields whose value is a number of seconds. Words may give it with units, as in `ttl=5m`."""
+
 
 def meaning(op: str, field: str) -> str:
     """What `field` means in the operation `op`."""

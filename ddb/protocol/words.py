@@ -5,6 +5,7 @@ A word is one of:
 
 - a string in double quotes, with the escapes of JSON
 - a JSON object or list, which may hold spaces
+- a time like `5m`, in a field that takes seconds
 - anything else up to the next space. If it is JSON, like `5` or `true`, it has that value. Otherwise it is a string.
 
 Invariants:
@@ -23,9 +24,10 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.errors import BadRequest, TooLarge
-from ddb.protocol.fields import is_text
+from ddb.protocol.fields import TIMES, is_text
 from ddb.protocol.operations import Operation
 from ddb.protocol.spelling import suggestion
+from ddb.util.ranges import seconds_in
 
 ALIASES: Final = {"del": "delete"}
 QUOTING: Final = 'Write text in double quotes if it has spaces, quotes or `=`: put city "New York".'
@@ -122,6 +124,8 @@ def _value(text: str, at: int, name: str, is_string: bool) -> tuple[bytes, int]:
     if '"' in word or word.startswith(_OTHER_QUOTES):
         raise BadRequest(f"`{name}` has a stray quote, so nothing was done. {QUOTING}")
     if is_string or not _SCALAR.fullmatch(word):
+        if name in TIMES and (time_s := seconds_in(word)) is not None:
+            return wire.encode(time_s), at + len(word)
         return wire.encode_string(word), at + len(word)
     if name == "value":
         _refuse_altered_number(word)

@@ -26,7 +26,6 @@ from ddb.util.paths import expanded
 from ddb.util.ranges import seconds, whole
 from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
-UNITS_S: Final = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 7 * 86400}
 TIMEOUT_S: Final = 5.0
 UNREACHABLE_S: Final = 1.0  # without --timeout, a command gives up after this long if it reaches no node
 DEFAULT_SERVER: Final = "127.0.0.1:8050"
@@ -127,14 +126,14 @@ class Command:
     @property
     def options(self) -> list[Argument]:
         """The command's own options, plus the common ones for connecting (--server, …) and printing (--json, …)."""
-        timeout = f"give up if the cluster does not answer for S seconds (default: {self.timeout_s:g})"
+        timeout = f"give up if the cluster does not answer for this long (default: {self.timeout_s:g}s)"
         given = [
             Argument(
                 "--server HOST:PORT", f"nodes, comma-separated (default: $DDB_SERVER or {DEFAULT_SERVER})", non_empty
             ),
             NO_DISCOVER,
             CREDENTIALS,
-            Argument("--timeout S", timeout, seconds(0.001, 1e6)),
+            Argument("--timeout TIME", timeout, seconds(0.001, 1e6)),
         ]
         printing = [
             Argument(f"-o, --output {'|'.join(self.formats)}", "the output format"),
@@ -267,15 +266,7 @@ def integer(text: str) -> int:
         raise argparse.ArgumentTypeError(wrong) from None
 
 
-def duration(text: str) -> float:
-    """Parse a time such as `90s` or `1.5h`, and return its seconds. A number without a unit is seconds."""
-    found = re.fullmatch(r"([0-9]*\.?[0-9]+)([smhdw]?)", text)
-    duration_s = float(found[1]) * UNITS_S[found[2]] if found else 0.0
-    if not 0.001 <= duration_s <= 1e9:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a time such as 90s, 5m, 1h, 1d or 1w, above 0")
-    return duration_s
-
-
+duration: Final = seconds(0.001, 1e9)
 revision: Final = whole(0, (1 << 63) - 1)
 positive: Final = whole(1, (1 << 63) - 1)
 

@@ -76,7 +76,7 @@ class Figures:
 
 
 @command(
-    Argument("--seconds S", "how long to measure (default: 10)", seconds(0.5, 60), 10.0),
+    Argument("--seconds TIME", "how long to measure (default: 10s)", seconds(0.5, 60), 10.0),
     Argument("--clients N", "the number of concurrent clients (default: 64)", whole(1, 256), 64),
     Argument("--value-size BYTES", "the size of each value (default: 256)", whole(0, 1 << 20), 256),
     Argument("--keys N", "the number of keys (default: 1000)", whole(1, 100_000), 1000),

@@ -266,7 +266,7 @@ def entry_shown(entry: dict[str, Any]) -> str:
     ),
     Argument("--election bully|raft", "the election algorithm of a new cluster (default: bully)"),
     Argument(
-        "--ready-timeout S", "how long to wait for the cluster to be ready (default: 30)", seconds(0.001, 1e6), 30.0
+        "--ready-timeout TIME", "how long to wait for the cluster to be ready (default: 30s)", seconds(0.001, 1e6), 30.0
     ),
     Argument("--secure", "create a secured cluster, with certificates and users"),
     examples=("ddb up", "ddb up --nodes 5 --data-dir /tmp/five", "ddb up --json --port 0 --data-dir /tmp/test"),

@@ -78,8 +78,8 @@ compdef _ddb ddb""",
     NO_DISCOVER,  # has no effect here, but is accepted because a shell alias for ddb may include it
     CREDENTIALS,
     Argument(
-        "--timeout S",
-        f"stop looking for keys after S seconds (default: {COMPLETION_S:g})",
+        "--timeout TIME",
+        f"stop looking for keys after this time (default: {COMPLETION_S:g}s)",
         seconds(0.001, 1e6),
         COMPLETION_S,
     ),

@@ -30,7 +30,7 @@ TOKEN: Final = re.compile(r"[!-~]{16,1000}")
     Argument("--token-file FILE", "require the token in FILE from callers; a missing FILE is created", Path),
     Argument("--node NAME", "the node that sessions belong to (default: this machine's name)", non_empty),
     Argument("--datacenter NAME", "the datacenter that callers may name (default: dc1)", non_empty, "dc1"),
-    Argument("--session-ttl-min S", "the shortest TTL of a session (default: 10)", seconds(1, 86400), 10.0),
+    Argument("--session-ttl-min TIME", "the shortest TTL of a session (default: 10s)", seconds(1, 86400), 10.0),
     Argument("--allow-host NAME …", "also accept this name in the HTTP headers Host and Origin", host_names),
     examples=("ddb consul", "ddb consul --credentials consul.ddb --token-file consul.token"),
     json=False,

@@ -48,7 +48,7 @@ _CONDITIONS: Final = (
 )
 _READING: Final = (
     Argument("--stale", "read the node's local data, which may be slightly out of date"),
-    Argument("--max-lag S", "with --stale: fail if the data may be more than S seconds old", seconds(0.001, 1e6)),
+    Argument("--max-lag TIME", "with --stale: fail if the data may be older than this", seconds(0.001, 1e6)),
 )
 
 

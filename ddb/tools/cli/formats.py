@@ -19,6 +19,7 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client.values import from_wire
 from ddb.tools.cli.console import OK, one_line, printable_json, say, show, write
+from ddb.util.ranges import UNITS_S
 from ddb.util.terminal import CELL_COLUMNS_MAX, dimmed, wants_colour, width_of
 
 ALL_FORMATS: Final = ("table", "json", "csv", "raw")
@@ -94,8 +95,8 @@ def time_left(item: Row) -> str:
     if "ttl" not in item:
         return ""
     rest, parts = math.ceil(item["ttl"]), []
-    for unit, unit_s in (("d", 86400), ("h", 3600), ("m", 60), ("s", 1)):
-        count, rest = divmod(rest, unit_s)
+    for unit in "dhms":
+        count, rest = divmod(rest, UNITS_S[unit])
         if count:
             parts.append(f"{count}{unit}")
     return f"(expires in {' '.join(parts[:2])})"

@@ -51,9 +51,12 @@ POLL_S: Final = 0.05  # how often to check that the lock is still held
 
 _HOLDING: Final = (
     Argument(
-        "--ttl S", "if the holder dies, the next takes over after S seconds (default: 10)", seconds(0.1, 86400), 10.0
+        "--ttl TIME",
+        "if the holder dies, the next takes over after this time (default: 10s)",
+        seconds(0.1, 86400),
+        10.0,
     ),
-    Argument("--wait S", "give up after waiting S seconds (default: wait forever)", seconds(0, 1e9)),
+    Argument("--wait TIME", "give up after waiting this long (default: wait forever)", seconds(0, 1e9)),
     Argument("--value TEXT", "identify the holder to others (default: its host and process id)", utf8),
     Argument("[-- COMMAND …]", "the command to run (default: hold until Ctrl-C)"),
 )
@@ -168,7 +171,7 @@ def _observe(election: Election, args: argparse.Namespace) -> int:
 
 @command(
     Argument("grant|keepalive|revoke|list", "the action"),
-    Argument("[NUMBER]", "with grant, the time to live in seconds; otherwise the lease's ID"),
+    Argument("[NUMBER]", "with grant, the time to live, such as 60 or 5m; otherwise the lease's ID"),
     Argument("--once", "with keepalive: renew the lease once and exit"),
     examples=("ddb lease grant 60", "ddb lease keepalive 17", "ddb lease revoke 17", "ddb lease list"),
     formats=ALL_FORMATS,

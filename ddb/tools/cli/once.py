@@ -39,7 +39,7 @@ LIST_COLUMNS: Final = ("name", "every", "started", "result", "overdue", "error")
     Argument("--overdue TIME", "the job is overdue after this long without a success (default: 1.5 periods)", duration),
     Argument("--force", "run COMMAND even if it is not due, and leave the schedule as it is"),
     Argument("--retry", "wait for the host that runs the job, and make another attempt if it dies"),
-    Argument("--ttl S", "a host counts as dead after S seconds of silence (default: 10)", seconds(0.1, 86400)),
+    Argument("--ttl TIME", "a host counts as dead if silent for this long (default: 10s)", seconds(0.1, 86400)),
     Argument("[-- COMMAND …]", "the command to run (default: show the last runs)"),
     examples=(
         "ddb once backup --every 1d -- ./backup.sh /data",

@@ -20,7 +20,7 @@ from ddb.state.queue_keys import PRIORITY, PRIORITY_MAX
 from ddb.tools.admin import queue_summary, recipes
 from ddb.tools.admin.queue_summary import STATES, Summary
 from ddb.tools.cli import console
-from ddb.tools.cli.arguments import Argument, command, duration, positive, utf8
+from ddb.tools.cli.arguments import Argument, command, positive, utf8
 from ddb.tools.cli.confirmation import YES, confirm
 from ddb.tools.cli.console import CELL_MAX, ERROR, OK, NotFound, UsageError, complain, one_line, say_json
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet, show_row
@@ -42,20 +42,16 @@ _ACTIONS: Final = {  # the words that follow each action, and its options
 }
 
 
-def _wait_s(text: str) -> float:
-    return 0.0 if text in ("0", "0s") else duration(text)
-
-
 _OPTIONS: Final = (
     Argument("--limit N", f"show: N items of each state (default: {SHOWN_ITEMS}); work: stop after N runs", positive),
     Argument("-t, --type text|json|bytes|base64", "put: the type of the value (default: text)"),
     Argument("--priority N", f"put: 0 goes first, {PRIORITY_MAX} last (default: {PRIORITY})", whole(0, PRIORITY_MAX)),
-    Argument("--delay TIME", "put: hold the item back for this time: seconds, or 5m, 2h, 7d", _wait_s),
+    Argument("--delay TIME", "put: hold the item back for this time: seconds, or 5m, 2h, 7d", seconds(0, 1e9)),
     Argument("--all", "retry: all failed items"),
     YES,
     Argument("--attempts-max N", "work: an item has failed after N attempts (default: no limit)", whole(1, WHOLE_MAX)),
-    Argument("--backoff TIME", "work: an item's pause after a failure, which doubles (default: 1s)", _wait_s),
-    Argument("--ttl S", "work: a worker counts as dead after S silent seconds (default: 10)", seconds(0.1, 86400)),
+    Argument("--backoff TIME", "work: an item's pause after a failure, which doubles (default: 1s)", seconds(0, 1e9)),
+    Argument("--ttl TIME", "work: a worker counts as dead if silent for this long (default: 10s)", seconds(0.1, 86400)),
 )
 
 

@@ -42,7 +42,7 @@ OWN_HELP: Final = r"""
 The shell's own commands:
 
   \timing           toggle showing how long each command takes
-  \watch S COMMAND  run COMMAND every S seconds until Ctrl-C
+  \watch S COMMAND  run COMMAND every S seconds (or 500ms, 5m) until Ctrl-C
   \o [FORMAT]       set the output format (table, json, csv or raw), or reset it
   exit, \q          leave the shell, like Ctrl-D"""
 _OWN: Final = re.compile(r"\s*(\\watch\s+\S+|\\(?:timing|watch|o|q|\?)(?!\S)|)")

@@ -22,7 +22,7 @@ _ELECTION = Argument("--election bully|raft", "with --faults: the election algor
 
 
 @command(
-    Argument("--seconds S", "how long to test (default: 10)", seconds(0.1, 1e6), 10.0),
+    Argument("--seconds TIME", "how long to test (default: 10s)", seconds(0.1, 1e6), 10.0),
     Argument("--clients N", "the number of concurrent clients (default: 8)", whole(1, 256), 8),
     Argument("--keys N", "the number of keys in use at a time (default: 6, more with many clients)", whole(1, 3000)),
     Argument("--rate N", "at most N operations per second (default: 1000)", whole(1, 1_000_000), 1000),
