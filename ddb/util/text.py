@@ -7,10 +7,13 @@ module hides those differences from the parsers. Values that ddb stores unchange
 from __future__ import annotations
 
 import codecs
+import errno
 import io
 import os
 from typing import IO, Any, Final
 
+FILE_BYTES_MAX: Final = 64 << 20  # `read` is for small files, so a larger one was named by mistake
+PIECE_BYTES: Final = 1 << 20
 ENCODINGS: Final = (
     (codecs.BOM_UTF32_LE, "utf-32"),  # must come first, because this mark starts with the UTF-16 LE mark
     (codecs.BOM_UTF32_BE, "utf-32"),
@@ -30,9 +33,22 @@ def decode(data: bytes, errors: str = "strict", keep_ends: bool = False) -> str:
 
 
 def read(path: str | os.PathLike[str], errors: str = "strict") -> str:
-    """The text of a file, as `decode` returns it."""
+    """The text of a file, as `decode` returns it. Raises OSError, also if it has more than FILE_BYTES_MAX."""
     with open(path, "rb") as file:
-        return decode(file.read(), errors)
+        content = read_within(file, FILE_BYTES_MAX)
+    if content is None:
+        raise OSError(errno.EFBIG, f"File is larger than {FILE_BYTES_MAX >> 20} MiB", os.fspath(path))
+    return decode(content, errors)
+
+
+def read_within(source: IO[bytes], bytes_max: int) -> bytes | None:
+    """All bytes of the buffered stream `source`, or None as soon as it has given more than `bytes_max`."""
+    content = io.BytesIO()
+    # A single `read` would reserve memory for `bytes_max`, however short the input is.
+    while wanted := min(PIECE_BYTES, bytes_max + 1 - content.tell()):
+        if content.write(source.read(wanted)) < wanted:  # at a terminal, another read would need a second Ctrl-D
+            return content.getvalue()
+    return None
 
 
 def stream(source: IO[bytes], errors: str = "strict", keep_ends: bool = False) -> io.TextIOWrapper:

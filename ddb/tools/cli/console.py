@@ -34,7 +34,9 @@ if TYPE_CHECKING:
 
 OK, ERROR, USAGE, NOT_FOUND, CONDITION_NOT_MET, UNREACHABLE, INTERRUPTED, BROKEN_PIPE = 0, 1, 2, 3, 4, 5, 130, 141
 
-INPUT_BYTES_MAX: Final = 256 << 20
+INPUT_BYTES_MAX: Final = 256 << 20  # input that is parsed may be much longer than any request that comes of it
+VALUE_BYTES_MAX: Final = 16 << 20  # no node stores more in one write (state/commands.py)
+ANSWER_CHARACTERS_MAX: Final = 4096
 _LIKE_JSON: Final = re.compile(r'\s*([{["\d-]|true|false|null)')
 CELL_MAX: Final = 60  # `show_table` shortens a cell to this many characters, since its tables are only for people
 
@@ -122,7 +124,7 @@ def agrees(question: str) -> bool:
     """Ask the user a yes/no question, and return whether the answer is yes."""
     sys.stdout.write(f"{question} [y/N] ")
     sys.stdout.flush()
-    return sys.stdin.readline().strip().lower() in ("y", "yes")
+    return sys.stdin.readline(ANSWER_CHARACTERS_MAX).strip().lower() in ("y", "yes")
 
 
 def say_json(value: Any) -> None:
@@ -234,11 +236,12 @@ def parse_json(text: str, what: str) -> Any:
         raise UsageError(error.message.replace("The message", what)) from None
 
 
-def _all_of(stream: IO[bytes], name: str) -> bytes:
-    """Read all of `stream`. Raises UsageError if it has more than INPUT_BYTES_MAX bytes."""
-    content = stream.read(INPUT_BYTES_MAX + 1)
-    if len(content) > INPUT_BYTES_MAX:
-        raise UsageError(f"{name} is larger than {INPUT_BYTES_MAX >> 20} MiB. Send it in smaller parts.")
+def _all_of(stream: IO[bytes], name: str, is_parsed: bool) -> bytes:
+    """Read all of `stream`. Raises UsageError as soon as it has given more than could be used."""
+    bytes_max = INPUT_BYTES_MAX if is_parsed else min(INPUT_BYTES_MAX, VALUE_BYTES_MAX)
+    content = ddb.util.text.read_within(stream, bytes_max)
+    if content is None:
+        raise UsageError(f"{name} is larger than {bytes_max >> 20} MiB. Send it in smaller parts.")
     return content
 
 
@@ -282,15 +285,15 @@ def _is_file_or_stdin(argument: str) -> bool:
     return argument == "-" or (argument.startswith("@") and not argument.startswith("@@"))
 
 
-def _content(argument: str) -> bytes:
+def _content(argument: str, is_parsed: bool = False) -> bytes:
     if argument == "-":
-        return _all_of(sys.stdin.buffer, "Standard input")
+        return _all_of(sys.stdin.buffer, "Standard input", is_parsed)
     if not _is_file_or_stdin(argument):
         return os.fsencode(argument.removeprefix("@") if argument.startswith("@@") else argument)
     if argument == "@":
         raise UsageError("Put a file name after @. For text that starts with @, write @@.")
     with open(expanded(argument[1:]), "rb") as file:
-        return _all_of(file, argument[1:])
+        return _all_of(file, argument[1:], is_parsed)
 
 
 def is_utf8(argument: str) -> bool:
@@ -303,7 +306,7 @@ def text_to_parse(argument: str, keep_ends: bool = False) -> str:
     if not _is_file_or_stdin(argument):
         return text(argument)
     try:
-        return ddb.util.text.decode(_content(argument), keep_ends=keep_ends)
+        return ddb.util.text.decode(_content(argument, is_parsed=True), keep_ends=keep_ends)
     except UnicodeDecodeError:
         source = "Standard input" if argument == "-" else argument[1:]
         raise UsageError(f"{source} is neither UTF-8 nor UTF-16 with a byte order mark.") from None

@@ -121,8 +121,8 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def guarded(work: Callable[[], int]) -> int:
-    """Run `work` and return its exit code. A DdbError or an OSError is printed as a message, without a traceback.
-    Broken pipes and Ctrl-C are left to the caller.
+    """Run `work` and return its exit code. A DdbError, MemoryError or OSError is printed as a message, without a
+    traceback. Broken pipes and Ctrl-C are left to the caller.
     """
     try:
         code = work()
@@ -131,6 +131,9 @@ def guarded(work: Callable[[], int]) -> int:
     except DdbError as error:
         complain(error.message)
         return error.exit_code
+    except MemoryError:
+        complain("This process has run out of memory. If its input is large, send it in smaller parts.")
+        return ERROR
     except BrokenPipeError:
         raise
     except OSError as error:

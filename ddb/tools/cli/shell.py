@@ -37,6 +37,7 @@ except ImportError:  # this Python was built without readline
     readline = None  # type: ignore[assignment]
 
 HISTORY_LINES: Final = 10_000
+LINE_CHARACTERS_MAX: Final = 64 << 20
 
 OWN_HELP: Final = r"""
 The shell's own commands:
@@ -60,13 +61,15 @@ class Script:
         self.isatty = stream.isatty
         self._lines = ddb.util.text.stream(stream.buffer, "surrogateescape") if hasattr(stream, "buffer") else stream
 
-    def readline(self) -> str:
-        """Read the script's next line. Raises UsageError if the script is not valid in its encoding."""
+    def readline(self, size: int = LINE_CHARACTERS_MAX) -> str:
+        """Read the script's next line. Raises UsageError if it is longer than `size`, or not valid in its encoding."""
         try:
-            # Scripts that were joined with `cat` may have a byte order mark at the start of any line.
-            return self._lines.readline().removeprefix("\ufeff")
+            line = self._lines.readline(size + 1)
         except UnicodeDecodeError as error:
             raise UsageError(f"The script is not valid {error.encoding.upper()}, so the rest was not run.") from None
+        if len(line) > size:
+            raise UsageError(f"A line of the script has more than {size:,} characters.")
+        return line.removeprefix("\ufeff")  # scripts that were joined with `cat` may have this mark in any line
 
     @property
     def buffer(self) -> NoReturn:

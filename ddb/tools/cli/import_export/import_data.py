@@ -35,6 +35,7 @@ from ddb.tools.cli.import_export.import_source import Place, Source, is_backup
 from ddb.tools.cli.import_export.keys_in_use import KeysInUse
 from ddb.tools.cli.progress import Progress, Show, insist, weight
 from ddb.tools.cli.queue_items import check_delays, copied_ttl
+from ddb.util import text
 from ddb.util.plural import plural
 
 BATCH_OPS: Final = 1000
@@ -287,7 +288,7 @@ class Importer:
         """Load the progress of an interrupted import into this cluster, and skip the input that it has stored. Returns
         the id of that import's session, or None if there is nothing to resume."""
         try:
-            kept = json.loads(self._state.read_bytes()) if self._state else {}
+            kept = json.loads(text.read(self._state)) if self._state else {}
             kept = {"format": "jsonl", "prefix": "", **kept}  # files from older versions lack these fields
             if {name: kept[name] for name in self._identity} != self._identity:
                 return None

@@ -35,6 +35,7 @@ if TYPE_CHECKING:
 
 SQLITE: Final = b"SQLite format 3\0"  # a backup begins with these bytes
 WHOLE_BYTES_MAX: Final = 256 << 20  # a larger file is refused, unless it has one record per line and can be streamed
+BLANK_BYTES_MAX: Final = 1 << 20  # of empty lines among the first ones, which stay in memory until the format is known
 
 
 class Place(NamedTuple):
@@ -169,11 +170,15 @@ class Source:
         taken = []
 
         def first_lines() -> Iterator[bytes]:
+            blank_bytes = 0
             for line in self._lines:
                 taken.append(line)
-                yield _bare(line)
+                if bare := _bare(line):
+                    yield bare
+                elif (blank_bytes := blank_bytes + len(line)) > BLANK_BYTES_MAX:
+                    raise Refused(f"This begins with more than {BLANK_BYTES_MAX >> 20} MiB of empty lines.")
 
-        found = recognition.of_lines(filter(None, first_lines()), asked)
+        found = recognition.of_lines(first_lines(), asked)
         self._lines = itertools.chain(taken, self._lines)
         return found
 
