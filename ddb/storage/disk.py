@@ -75,6 +75,14 @@ class Disk:
             return False
         return True
 
+    def is_at(self, handle: int, path: Path) -> bool:
+        """Whether `path` still leads to the open file `handle`."""
+        try:
+            # Like SQLite, ignore the device, for which an overlay file system may give two different numbers.
+            return os.stat(path).st_ino == os.fstat(handle).st_ino
+        except (FileNotFoundError, NotADirectoryError):
+            return False
+
     def free_bytes(self, directory: Path) -> int:
         """How many bytes new files in `directory` may take."""
         status = os.statvfs(directory)
@@ -108,7 +116,10 @@ class Disk:
 
     def lock(self, path: Path) -> int:
         """Open `path`, and lock it for this process until the handle is closed or the process ends. Raises
-        BlockingIOError if another process has it locked."""
+        BlockingIOError if another process has it locked.
+
+        Never lock a file that SQLite opens. On macOS, NFS and SMB, this lock conflicts with those of SQLite.
+        """
         handle = self.open(path)
         try:
             fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -17,6 +17,7 @@ import contextlib
 import random
 import sys
 import time
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any, Final
@@ -24,7 +25,7 @@ from typing import Any, Final
 from ddb.client.generated.client import Client
 from ddb.errors import Compacted, CorruptStore, DdbError, ReadOnly
 from ddb.storage import sqlite_snapshot
-from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, write_all
+from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, remove_if_there, write_all
 from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import Argument, command
 from ddb.tools.cli.console import ERROR, OK, UsageError, agrees, complain, new_file, say, say_json
@@ -71,11 +72,7 @@ def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: D
     sqlite_snapshot.expect_version()
     disk = disk or Disk()
     part = target.with_name(f"{target.name}.part")
-    try:
-        handle = disk.lock(part)
-    except BlockingIOError:
-        raise UsageError(f"Another backup is writing to {part}.") from None
-    try:
+    with _open_exclusively(disk, part) as handle:
         disk.make_private(part)  # the backup has all data of the cluster, so other users must not read it
         number, offset = int.from_bytes(disk.pread(handle, 4, COPY_NUMBER_OFFSET), "big"), disk.size(handle)
         for _ in range(2):
@@ -94,18 +91,37 @@ def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: D
         meta = sqlite_snapshot.verify(disk, part)
         disk.rename(part, target)
         fsync_directory(disk, target.parent)
-    except OSError as error:
-        if error.errno not in NO_SPACE:
-            raise
-        raise ReadOnly(f"The disk is full. Free some space for {part}, and run the same command again.") from error
-    finally:
-        if not disk.size(handle):
-            disk.remove(part)
-        disk.close(handle)
     with contextlib.suppress(DdbError):  # if this fails, the node deletes its snapshot copy later
         client.call({**request, "done": True}, at=node, timeout_s=ANSWER_S)
     about = {"cluster": meta.configuration.cluster if meta.configuration else None, "digest": f"{meta.digest:016x}"}
     return {"rev": meta.applied, "keys": meta.count, **about, "size": reply["size"], "sha256": reply["sha256"]}
+
+
+@contextlib.contextmanager
+def _open_exclusively(disk: Disk, part: Path) -> Iterator[int]:
+    """Open `part`, and keep other backups away from it. If it is empty in the end, remove it."""
+    lock_path = Path(f"{part}.lock")  # not `part` itself, which SQLite opens: see Disk.lock
+    in_use = UsageError(f"Another backup is writing to {part}.")
+    with contextlib.ExitStack() as opened:
+        try:
+            lock = disk.lock(lock_path)
+        except BlockingIOError:
+            raise in_use from None
+        opened.callback(disk.close, lock)
+        if not disk.is_at(lock, lock_path):  # its last holder has just removed it, so this lock keeps nobody out
+            raise in_use
+        opened.callback(remove_if_there, disk, lock_path)
+        handle = disk.open(part)
+        opened.callback(disk.close, handle)
+        try:
+            yield handle
+        except OSError as error:
+            if error.errno not in NO_SPACE:
+                raise
+            raise ReadOnly(f"The disk is full. Free some space for {part}, and run the same command again.") from error
+        finally:
+            if not disk.size(handle):
+                disk.remove(part)
 
 
 def _fetch(

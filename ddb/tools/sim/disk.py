@@ -302,6 +302,9 @@ class SimDisk(Disk):
         self._called("exists", path)
         return path in self.names or path in self.directories
 
+    def is_at(self, handle: int, path: Path) -> bool:
+        return self._file(handle) is self.names.get(path)
+
     def rename(self, old: Path, new: Path) -> None:
         self._called("rename", old)
         file = self._existing(old)

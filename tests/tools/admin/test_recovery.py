@@ -213,6 +213,9 @@ def test_a_backup_that_is_killed_leaves_the_old_file_or_the_new_and_goes_on(busy
         if disk.content(FILE) == old:
             back_up_to(disk)
             resumed += node.offsets[0] > 0
+        elif disk.exists(Path(f"{FILE}.part.lock")):  # it was killed at its last step, and the next backup cleans up
+            assert sqlite_snapshot.verify(disk, FILE).applied == made["rev"]
+            back_up_to(disk)
         assert disk.list(FILE.parent) == [FILE.name]
         assert sqlite_snapshot.verify(disk, FILE).applied == made["rev"]
     assert resumed

@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import fcntl
+import os
+import struct
 from pathlib import Path
 from unittest.mock import MagicMock
 
 import pytest
 
+from ddb import connect
 from ddb.protocol.messages import Configuration
 from ddb.tools.admin import recovery
 from ddb.tools.cli import main
+from ddb.tools.cli.backups import back_up
 from tests.support.alone import node_alone
 
 
@@ -56,3 +61,31 @@ def test_each_mistake_gets_a_sentence_and_changes_nothing(
             assert sentence in said and "Traceback" not in said, (words, said)
         assert Path("notes.txt").read_text() == "buy milk"
         assert main.main(["restore", "good.db", "--data-dir", "empty"]) == 0
+
+
+@pytest.mark.skipif(not hasattr(fcntl, "F_OFD_SETLK"), reason="needs Linux to imitate the flock of other systems")
+@pytest.mark.usefixtures("capsys")
+def test_backups_work_where_flock_conflicts_with_the_locks_of_sqlite(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As on macOS, NFS and SMB."""
+    whole_file = struct.pack("hhqqi4x", fcntl.F_WRLCK, os.SEEK_SET, 0, 0, 0)
+    monkeypatch.chdir(tmp_path)
+    with node_alone(tmp_path) as node:
+        monkeypatch.setenv("DDB_SERVER", node.address)
+        monkeypatch.setattr(fcntl, "flock", lambda file, _: fcntl.fcntl(file, fcntl.F_OFD_SETLK, whole_file))
+        for words in "put buy milk", "backup b.db", "del buy", "import b.db --all", "restore b.db --data-dir new":
+            assert main.main(words.split()) == 0, words
+    assert [path.name for path in tmp_path.glob("b.db*")] == ["b.db"]
+
+
+def test_a_second_backup_to_a_file_is_refused_until_the_first_has_ended(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    file = tmp_path / "b.db"
+    with node_alone(tmp_path) as node, connect(node.address) as client:
+        second = ["backup", str(file), "--force", "--server", node.address]
+        exit_codes = set()
+        back_up(client, file, 30.0, lambda step: exit_codes.add(main.main(second)))
+        assert exit_codes == {2} and "Another backup is writing" in capsys.readouterr().err
+        assert main.main(second) == 0
