@@ -6,6 +6,9 @@ each chunk with the offset up to which it has written the file. A smaller offset
 over. If no acknowledgement comes, the sender sends an empty chunk as a *probe*. It resends chunks only if the answer to
 the probe shows that they were lost.
 
+A receiver whose disk is full keeps the chunk that did not fit, and answers nothing until it has written that chunk. So
+the sender only probes meanwhile.
+
 Invariants:
 - A snapshot replaces nothing before its SHA-256, every row's checksum and the digest of all rows have been verified.
 - The leader keeps the log entries that follow a snapshot while it sends the snapshot. Afterwards it keeps them until
@@ -46,6 +49,9 @@ SEND_TIMEOUT_S: Final = 60.0  # a transfer is given up after this long without p
 # chunks were lost, which happens if there was no connection when they were sent.
 PROBE_AFTER_S: Final = 0.25
 REQUEST_EVERY_S: Final = 2.0
+# Some file systems, such as NFS, report a full disk only at the fdatasync. The whole file must then be sent again, and
+# the receiver lets this much time pass first.
+RECEIVE_AGAIN_S: Final = 30.0
 SYNC_EVERY_BYTES: Final = 32 << 20  # the receiver syncs this often, to avoid one very long sync at the end
 
 
@@ -58,6 +64,7 @@ class _Sending:
     deadline: float
     probe_at: float
     has_probed: bool = False  # whether a probe was sent since the last acknowledgement
+    window_chunks: int = 1  # becomes CHUNKS_IN_FLIGHT once the receiver has shown that it can write a chunk
 
 
 class SnapshotTransfer:
@@ -98,6 +105,7 @@ class SnapshotTransfer:
         self._incoming: IncomingFile | None = None
         self.lacks_space = False  # whether this member's disk is too full for the leader's snapshot
         self._request_at = 0.0
+        self._receive_at = 0.0
 
     def work(self, ready: Ready, now: float) -> None:
         """Do the snapshot work that Raft hands over in `ready`: serve the members that need a snapshot, and handle the
@@ -145,7 +153,8 @@ class SnapshotTransfer:
         leader = self._raft.leader
         if file is not None and not file.is_complete and leader not in (None, file.chunk.src):
             self._stop_receiving()  # a former leader sends no more
-        needs_one = self._state.corrupt and self._incoming is None and leader != self._raft.id
+        is_receiving = self._incoming is not None and not self.lacks_space  # the leader gives up on a full disk
+        needs_one = self._state.corrupt and not is_receiving and leader != self._raft.id
         if needs_one and leader is not None and now >= self._request_at and self._raft.term_is_durable:
             self._request_at = now + REQUEST_EVERY_S
             self._state.send(SnapshotRequest(self._raft.id, leader, self._raft.term))
@@ -198,7 +207,7 @@ class SnapshotTransfer:
         copy = self._copy
         if copy is None or not self._state.is_leader:
             return  # a chunk carries the current term, so its receiver would take this node for the leader
-        window_end = min(sending.acknowledged + CHUNKS_IN_FLIGHT * self._chunk_bytes, copy.size_bytes)
+        window_end = min(sending.acknowledged + sending.window_chunks * self._chunk_bytes, copy.size_bytes)
         for _ in range(CHUNKS_AT_ONCE):
             if sending.next >= window_end:
                 return
@@ -236,10 +245,13 @@ class SnapshotTransfer:
                 self._drop_copy()
             self._checkpoints.verify()
             return
-        if m.offset < sending.acknowledged:
-            sending.next = m.offset  # the receiver has started over
-        elif m.offset == sending.acknowledged and sending.has_probed:
-            sending.next = m.offset  # the probe has arrived, so the chunks sent before it were lost
+        if m.offset > sending.acknowledged:
+            sending.next = max(sending.next, m.offset)  # the receiver may have a part from an earlier transfer
+            sending.window_chunks = CHUNKS_IN_FLIGHT
+        elif m.offset < sending.acknowledged or sending.has_probed:
+            # The receiver has started over. Or the probe has arrived, so the chunks sent before it were lost.
+            sending.next = m.offset
+            sending.window_chunks = 1
         sending.has_probed = False
         sending.acknowledged = m.offset
 
@@ -261,6 +273,12 @@ class SnapshotTransfer:
         if self._is_useless(m.index):
             self._acknowledge(m, m.size, installed=True)
             return
+        if self._now < self._receive_at:
+            return
+        # A newer snapshot must wait for space, too, unless it is so small that it fits in place of this part.
+        if file is not None and file.unwritten is not None and m.size > file.written:
+            self._write(file, *file.unwritten)
+            return
         if file is None or not file.includes(m):
             if file is not None and file.is_complete:
                 return  # it is being verified; the sender will try again
@@ -281,27 +299,37 @@ class SnapshotTransfer:
     def _write(self, file: IncomingFile, data: bytes, offset: int) -> None:
         """Have the worker thread write a chunk, and acknowledge the chunk only afterwards. So the sender's
         CHUNKS_IN_FLIGHT limits how many chunks wait in this member's memory."""
-        file.received += len(data)
+        file.received = offset + len(data)
 
         def written(upto: int | None, error: Exception | None) -> None:
             if file is not self._incoming:
                 return
-            self.lacks_space = isinstance(error, OSError) and error.errno in NO_SPACE
             if upto is not None:
+                if upto < offset:
+                    return  # an earlier chunk did not fit
+                file.unwritten = None
+                file.received = max(file.received, upto)
+                self.lacks_space = False
                 self._acknowledge(file.chunk, upto)
                 if upto >= file.chunk.size and not file.is_complete:
                     file.is_complete = True
                     self._background(file.verify, self._on_verified)
                 return
             file.received = file.written  # a chunk that is not acknowledged is sent again
-            if self.lacks_space:
-                log.error("%r: there is no space for the leader's snapshot; free some, and it continues", self._replica)
+            if _is_no_space(error):
+                file.unwritten = (data, offset)
+                self._report_full_disk()
             elif isinstance(error, CorruptStore):
                 self._refuse(error)
             elif error is not None:
                 raise error
 
         self._background(lambda: file.write(data, offset), written)
+
+    def _report_full_disk(self) -> None:
+        if not self.lacks_space:
+            log.error("%r: there is no space for the leader's snapshot; free some, and it continues", self._replica)
+        self.lacks_space = True
 
     def _acknowledge(self, m: InstallSnapshot, offset: int, installed: bool = False) -> None:
         if installed and m.index > self._raft.durable:
@@ -323,6 +351,9 @@ class SnapshotTransfer:
 
     def _refuse(self, error: Exception | None) -> None:
         log.error("%r: the snapshot received is of no use: %s", self._replica, error or "it is another one")
+        if error is not None and _is_no_space(error.__cause__):
+            self._receive_at = self._now + RECEIVE_AGAIN_S
+            self._report_full_disk()
         self._stop_receiving()
 
     def _install(self, file: IncomingFile, meta: Meta) -> None:
@@ -341,6 +372,10 @@ class SnapshotTransfer:
             self._background(file.drop, lambda result, error: None)  # if this fails, the next start removes the file
 
 
+def _is_no_space(error: BaseException | None) -> bool:
+    return isinstance(error, OSError) and error.errno in NO_SPACE
+
+
 class IncomingFile:
     """A snapshot that is being received into the file `path`. `chunk` is any one of its chunks, and identifies it.
 
@@ -353,6 +388,7 @@ class IncomingFile:
         self.chunk = chunk
         self.received = 0  # the number of bytes handed to the worker thread
         self.written = 0  # the number of bytes that the worker thread has written
+        self.unwritten: tuple[bytes, int] | None = None  # the chunk that found the disk full, and its offset
         self.is_complete = False
         self.meta: Meta | None = None  # set once the file is verified
         self._disk = disk

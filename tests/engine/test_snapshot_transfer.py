@@ -12,7 +12,7 @@ from unittest import mock
 
 import pytest
 
-from ddb.config import CheckpointPolicy
+from ddb.config import Bounds, CheckpointPolicy
 from ddb.engine.checkpoints import RETRY_S, Checkpoints
 from ddb.engine.log_retention import CATCH_UP_TIMEOUT_S
 from ddb.engine.snapshot_transfer import SEND_TIMEOUT_S, IncomingFile, SnapshotTransfer
@@ -29,6 +29,7 @@ from ddb.storage.sqlite_snapshot import Copy
 from ddb.store import Store
 from ddb.tools.sim.disk import SimDisk
 from tests.support.proving import few
+from tests.support.simulated import CALM, Simulated
 from tests.support.storing_member import HOME, StoringMember, at_once
 
 CHUNK_BYTES = 3000
@@ -157,6 +158,8 @@ def test_what_the_disk_failed_to_keep_replaces_nothing_and_is_sent_anew(
     with mock.patch.object(receiver.disk, "fdatasync", side_effect=OSError(28, "No space left on device")):
         assert receiver.offer(copied, content, CHUNK_BYTES) == []
     assert "of no use" in caplog.text and receiver.disk.list(HOME) == ["state.db"]
+    assert receiver.offer(copied, content, 2 * CHUNK_BYTES) == [], "the disk is probably still full"
+    receiver.snapshots.tick(30.0)
     assert receiver.offer(copied, content, 2 * CHUNK_BYTES) == [(0, False)], "it has to begin anew"
     assert receiver.offer_all(copied, content)[-1] == (copied.size_bytes, True)
 
@@ -316,6 +319,52 @@ def test_a_member_without_room_for_a_snapshot_is_given_up_after_a_while() -> Non
                 pair.receiver.snapshots.work(Ready(chunks=[message]), pair.now)
             for reply in pair.said(pair.receiver.replica):
                 pair.snapshots.work(Ready(chunks=[reply]), pair.now)
+
+
+@pytest.mark.parametrize("needs", ["snapshot", "log"])
+def test_a_member_without_room_is_sent_next_to_nothing_until_it_has_some(needs: str) -> None:
+    policy = CheckpointPolicy(entries=5, retain_entries=0) if needs == "snapshot" else CheckpointPolicy()
+    sim = Simulated(timing=CALM, policy=policy, bounds=Bounds(snapshot_chunk_bytes=CHUNK_BYTES), replace_after_s=1e4)
+    sim.settle()
+    full = sim.followers[0]
+    sim.cluster.kill(full, False, 5.0)
+    for n in range(20):
+        sim.cluster.ask({"op": "put", "key": f"k{n}", "value": "x" * 20_000}, at=sim.leader, done=lambda reply: None)
+        sim.run(0.1)
+    disk = sim.cluster.hosts[full].disk
+    disk.room_bytes = 100_000
+    peers = sim.node(sim.leader).cluster.peers
+    sent_bytes = []
+    with mock.patch.object(peers, "send", wraps=peers.send) as send:
+        for _ in range(3):
+            sim.run(0.75 * SEND_TIMEOUT_S)
+            sim.put(sim.leader)  # so each new transfer has another file
+            messages = [call.args[0] for call in send.call_args_list]
+            parts = [part for m in messages for part in getattr(m, "batches", [m])]
+            sent_bytes.append(sum(len(getattr(part, "data", b"")) for part in parts))
+    assert 100_000 < sent_bytes[0] < 1_000_000 and sent_bytes[-1] - sent_bytes[0] < 3 * CHUNK_BYTES
+    assert any("Free some space" in warning for warning in sim.node(full).service.status.warnings())
+    disk.room_bytes = None
+    sim.wait(lambda: sim.raft(full).durable == sim.raft(sim.leader).commit, within_s=3.0)
+
+
+def test_an_older_member_that_answers_probes_without_room_gets_one_chunk_for_each() -> None:
+    with closing(Pair()) as pair:
+        pair.snapshots.work(Ready(needs_snapshot=["id2"]), 0.0)
+        for second in range(1, 5):
+            for _ in range(10):
+                pair.snapshots.work(Ready(), second)
+            assert sum(len(chunk.data) for chunk in pair.said(pair.replica)) == CHUNK_BYTES
+            pair.snapshots.tick(second + 0.5)
+            pair.snapshots.work(Ready(chunks=[SnapshotReply("id2", "id1", 3, 50, 0, False)]), second + 0.5)
+
+
+def test_a_corrupt_member_without_room_keeps_asking_for_a_snapshot(receiver: Receiver) -> None:
+    receiver.replica.raft.leader, receiver.replica.state.corrupt = "id1", True
+    receiver.disk.room_bytes = 0
+    receiver.offer(*leaders_copy(), 0)
+    receiver.snapshots.tick(2 * SEND_TIMEOUT_S)
+    assert [type(call.args[0]) for call in receiver.replica.state.send.call_args_list] == [SnapshotRequest]
 
 
 def test_half_a_snapshot_of_a_former_leader_is_dropped_and_the_next_one_is_asked(receiver: Receiver) -> None:
