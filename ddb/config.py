@@ -320,6 +320,10 @@ class ServerParser(argparse.ArgumentParser):
                 setattr(found, option.dest, self._from_environment(variable, option))
         return argparse.Namespace(**{name: one for name, one in vars(found).items() if one is not argparse.SUPPRESS})
 
+    def variables(self) -> list[str]:
+        """The names of the environment variables that set options."""
+        return list(self._variables)
+
     def _from_environment(self, variable: str, option: argparse.Action) -> Any:
         text = os.environ.get(variable)
         # For each service, Kubernetes sets NAME_PORT=tcp://HOST:PORT in all pods. A service called "ddb" would thus set

@@ -37,6 +37,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb import wire
+from ddb.config import node_parser, registry_parser
 from ddb.errors import BadRequest, Forbidden, ReadOnly, StartupError
 from ddb.net.addresses import ALL_ADDRESSES, dial, why
 from ddb.security.certificates import Authority, Key, fingerprint, is_for, is_host, is_of
@@ -74,6 +75,22 @@ def command_of(server: str) -> str:
     if root.is_dir():
         return f"python3 -m ddb.{server}"
     return f"{'python3 ' if root.suffix else ''}{root.name} {server}"  # the zip file ddb.pyz, perhaps renamed to ddb
+
+
+def own_command(server: str, arguments: Sequence[str] | None) -> str:
+    """The shell command that starts this "node" or "registry" again with the same options, including those from its
+    environment. It leaves out the join code, because others may read the log."""
+    parser = node_parser() if server == "node" else registry_parser()
+    names = [name for name in parser.variables() if os.environ.get(name) and name != "DDB_JOIN"]
+    words = [f"{name}={shlex.quote(os.environ[name])}" for name in names]
+    words.append(command_of(server))
+    given = iter(sys.argv[1:] if arguments is None else arguments)
+    for word in given:
+        if word == "--join":
+            next(given, None)
+        elif not word.startswith("--join="):
+            words.append(shlex.quote(word))
+    return " ".join(words)
 
 
 def join_command(registry: str, code: str) -> str:
@@ -222,7 +239,7 @@ def _bytes(request: dict[str, Any], field: str) -> bytes:
 def unsecured(server: str, arguments: Sequence[str] | None, cause: str, secure: str) -> StartupError:
     """The error for a server that would be open to other machines without security. Its message gives the `cause`, and
     two ways to start the server: with the option `secure`, or with --insecure."""
-    command = f"{command_of(server)} {shlex.join(sys.argv[1:] if arguments is None else arguments)}"
+    command = own_command(server, arguments)
     return StartupError(
         f"{cause}\n  {command} {secure}\n"
         f"If everybody who reaches it may read and change everything:\n  {command} --insecure"
