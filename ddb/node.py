@@ -39,7 +39,7 @@ from ddb.net.ticker import Ticker
 from ddb.process import own_code, parent, standard_error, systemd
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.messages import Call, CallReply, Configuration, Message
-from ddb.security.joining import CERTIFICATE, is_exposed, unsecured
+from ddb.security.joining import CERTIFICATE, is_exposed, own_command, unsecured
 from ddb.service.handlers import NodeService
 from ddb.storage.data_directory import DataDirectory
 
@@ -336,6 +336,8 @@ def main(arguments: list[str] | None = None) -> int:
                 is_damaged = True
             settings = _set_aside_to_rejoin(settings, node, why, is_damaged)
             gc.unfreeze()  # lets the garbage collector free the old node
+    except (CorruptLog, CorruptStore) as error:
+        log.error("%s Run as the same user: %s --repair", error.message, own_command("node", arguments))
     except StartupError as error:
         log.error("%s", error.message)
     except Removed as error:

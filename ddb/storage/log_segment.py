@@ -22,7 +22,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import shlex
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -147,11 +146,10 @@ def disk_full(path: Path) -> ReadOnly:
 
 
 def corrupt(path: Path, offset: int, reason: str) -> CorruptLog:
-    """The error that says where the log is damaged, and which command repairs it."""
-    data_dir = shlex.quote(str(path.parent.parent))
+    """The error that says where the log is damaged, and how to repair it."""
     return CorruptLog(
         f"the log is damaged before records that are valid: {path}, byte {offset}: {reason}. Nothing has been changed. "
-        f"To set this data aside and join the cluster anew: python3 -m ddb.node --data-dir {data_dir} --repair",
+        "Start the node once with --repair to set its data aside and join the cluster anew.",
         file=str(path),
         offset=offset,
     )

@@ -101,7 +101,7 @@ def test_a_changed_byte_before_a_later_group_is_refused_with_file_and_offset() -
             with pytest.raises(CorruptLog) as refused:
                 Log(DIRECTORY, disk=disk)
             assert refused.value.fields == {"file": str(FIRST), "offset": built.starts[built.record_at(offset)]}
-            assert "python3 -m ddb.node --data-dir /data --repair" in refused.value.message
+            assert "Start the node once with --repair" in refused.value.message
             assert disk.content(FIRST) == damaged, "what is refused is not changed"
 
 

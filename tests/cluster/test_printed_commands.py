@@ -1,0 +1,52 @@
+"""A command that a node prints starts the same node again, also from a shell that lacks the node's environment."""
+
+from __future__ import annotations
+
+import shlex
+from pathlib import Path
+
+import pytest
+
+from ddb.config import NodeSettings, node_settings
+from ddb.security import joining
+from tests.support.alone import node_alone
+from tests.support.harness import NodeServer
+
+
+def settings_of(command: str, monkeypatch: pytest.MonkeyPatch) -> NodeSettings:
+    variables, arguments = command.split("python3 -m ddb.node")
+    for assignment in shlex.split(variables):
+        monkeypatch.setenv(*assignment.split("=", 1))
+    return node_settings(shlex.split(arguments))
+
+
+def last_words(node: NodeServer) -> str:
+    node.environment = {**node.environment, "DDB_REGISTRY": "127.0.0.1:1", "DDB_TOKEN": "secret"}
+    node.spawn()
+    assert node.wait_ended() == 1 and "secret" not in node.log
+    return node.log.splitlines()[-1]
+
+
+@pytest.mark.parametrize("damaged", ["log/00000001.log", "state.db"])
+def test_the_repair_command_has_all_options(tmp_path: Path, damaged: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    home = tmp_path / "Zoë's data"
+    home.mkdir()
+    with node_alone(home, "--cache", "7") as node:
+        node.term()
+        (node.directory / damaged).write_bytes(b"garbage" * 1000)
+        again = settings_of(last_words(node).rpartition(": ")[2], monkeypatch)
+    assert (again.name, again.port, again.data_dir) == (node.name, node.port, node.directory)
+    assert (again.repair, again.cache_bytes_max, again.registry) == (True, 7 << 20, ("127.0.0.1", 1))
+
+
+def test_the_command_for_an_unsecured_node_has_all_options(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = NodeServer("n1", tmp_path / "n1")
+    node.address = "0.0.0.0:0"
+    again = settings_of(last_words(node), monkeypatch)
+    assert (again.insecure, again.name, again.registry) == (True, "n1", ("127.0.0.1", 1))
+
+
+def test_no_join_code_is_printed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("DDB_JOIN", "secret")
+    command = joining.own_command("node", ["--join", "secret", "--join=secret", "--join-file", "code.txt"])
+    assert command == "python3 -m ddb.node --join-file code.txt"
