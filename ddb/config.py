@@ -20,6 +20,7 @@ from typing import Any, Final, NoReturn
 from ddb import wire
 from ddb.errors import BadRequest
 from ddb.util.ranges import seconds, whole
+from ddb.util.terminal import escaped
 
 ELECTIONS: Final = ("bully", "raft")
 REGISTRY_DATA_DIR: Final = "ddb-data-registry"
@@ -338,7 +339,7 @@ class ServerParser(argparse.ArgumentParser):
 
     def error(self, message: str) -> NoReturn:
         """End the process with `message` in one line."""
-        self.exit(USAGE, f"{self.prog}: {message}; see --help\n")
+        self.exit(USAGE, f"{self.prog}: {escaped(message)}; see --help\n")
 
     def setting(
         self, *flags: str, type: Callable[[str], Any] = str, default: Any = argparse.SUPPRESS, help: str, **more: Any

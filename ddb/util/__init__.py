@@ -2,5 +2,5 @@
 
 clock.py measures durations, histogram.py counts them for the metrics, paths.py expands `~`, plural.py writes "1 key"
 and "2 keys", and text.py reads files as editors save them. ranges.py parses numbers and times, and terminal.py
-aligns and colours output. system.py tells whether this is Unix, and version.py has the version of ddb.
+aligns, colours and escapes output. system.py tells whether this is Unix, and version.py has the version of ddb.
 """

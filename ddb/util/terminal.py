@@ -1,4 +1,4 @@
-"""Output for a terminal: aligned columns, and colours."""
+"""Output for a terminal: aligned columns, colours, and text that can't command it."""
 
 from __future__ import annotations
 
@@ -11,11 +11,35 @@ from typing import Final, TextIO
 # A column is padded to at most this width, so that one very wide cell does not push the other rows off the screen.
 CELL_COLUMNS_MAX: Final = 60
 
+# Matches a control character, or one that ends a line or reorders it. `str.isprintable` would also reject parts of
+# ordinary text, such as the joiners in emoji. The pattern is compiled on first use, because few commands need it.
+CONTROL: Final = r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]"
+
 _DIM: Final = "\x1b[2m"
 _PLAIN: Final = "\x1b[0m"
 _ESCAPES = re.compile(r"\x1b\[[0-9;]*m")
 # Matches a cell that is aligned to the right: a number like 1,024.5, or the dash that stands for a missing value.
 _NUMBER = re.compile(r"-?[\d,]*(\.\d+)?")
+
+
+def escaped(text: str) -> str:
+    r"""`text` with each control character written like `\u001b`. So a line of JSON keeps its meaning."""
+    return text if text.isprintable() else re.sub(CONTROL, lambda found: f"\\u{ord(found[0]):04x}", text)
+
+
+def safe_for(stream: TextIO, text: str) -> str:
+    """`text`, `escaped` if `stream` is a terminal. A program that reads a pipe or a file needs it unchanged."""
+    return text if text.isprintable() or not stream.isatty() else escaped(text)
+
+
+def safe_command(stream: TextIO, text: str) -> str:
+    r"""Like `safe_for`, for text whose names `shlex.quote` has quoted. They can still be pasted into a shell, because
+    they look like `'a'$'\x1b''b'`."""
+
+    def quoted(found: re.Match[str]) -> str:
+        return "'$'" + "".join(f"\\x{byte:02x}" for byte in found[0].encode()) + "''"
+
+    return re.sub(f"{CONTROL}+", quoted, text) if stream.isatty() else text
 
 
 def aligned(rows: Sequence[Sequence[str]], heading: bool = False, colour: bool = False) -> list[str]:

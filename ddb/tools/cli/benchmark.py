@@ -117,7 +117,8 @@ def bench(client: Client, args: argparse.Namespace) -> int:
         show_table(["LOAD", "CLIENTS", "OPS/S", "P50 MS", "P95 MS", "P99 MS", "MAX MS"], rows)
         if disk is not None:
             disks = "the disk" if len(addresses) == 1 else "a majority of disks"
-            say(f"\nDisks: each write waited {disk:.2f} ms for {disks}: {word} ({why}).")
+            say("")
+            say(f"Disks: each write waited {disk:.2f} ms for {disks}: {word} ({why}).")
     if failure is not None and not interrupts.requested:
         raise failure
     return INTERRUPTED if interrupts.requested else OK

@@ -33,9 +33,9 @@ from ddb.tools.cli.console import (
     complain,
     one_key,
     one_line,
-    say,
     say_json,
     say_pages,
+    say_verbatim,
     show_table,
 )
 from ddb.tools.cli.formats import ALL_FORMATS, sheet_for
@@ -86,7 +86,7 @@ def watch(client: Client, args: argparse.Namespace) -> int:
             else:
                 value = [one_line(message["value"])] if event.kind == "put" else []
                 value += [f"({event.reason})"] if event.reason else []
-                say("\t".join([str(event.rev), event.kind, one_key(event.key), *value]))
+                say_verbatim("\t".join([str(event.rev), event.kind, one_key(event.key), *value]))
             sys.stdout.flush()
             shown += 1
             if shown == args.limit:
@@ -264,7 +264,7 @@ def _say_differences(changes: Sequence[dict[str, Any]]) -> None:
     for change in changes:
         for sign, name in (("-", "old"), ("+", "new")):
             if name in change:
-                say(f"{sign} {one_key(change['key'])}\t{one_line(change[name])}")
+                say_verbatim(f"{sign} {one_key(change['key'])}\t{one_line(change[name])}")
 
 
 def _before(client: Client, key: str, rev: int, first: dict[str, Any]) -> dict[str, Any]:

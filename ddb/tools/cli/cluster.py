@@ -8,6 +8,7 @@ import json
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
@@ -19,10 +20,21 @@ from ddb.tools.admin import cluster_status
 from ddb.tools.admin.cluster_status import View
 from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import Argument, command, non_empty, positive
-from ddb.tools.cli.console import ERROR, OK, UNREACHABLE, UsageError, agrees, complain, say, say_json, show
+from ddb.tools.cli.console import (
+    ERROR,
+    OK,
+    UNREACHABLE,
+    UsageError,
+    agrees,
+    complain,
+    say,
+    say_json,
+    say_verbatim,
+    show,
+)
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet, sheet_for, show_row
 from ddb.util.ranges import seconds, whole
-from ddb.util.terminal import wants_colour
+from ddb.util.terminal import safe_for, wants_colour
 
 _TABLES: Final = ("table", "json", "csv")
 _NAME: Final = Argument("NAME", "the member's name or id")
@@ -46,7 +58,8 @@ def status(client: Client, args: argparse.Namespace) -> int:
     elif args.output:
         _show_logs(args, views)
     elif answered:
-        say("\n".join(cluster_status.status_lines(views, wants_colour(sys.stdout))))
+        shown = [replace(view, address=safe_for(sys.stdout, view.address)) for view in views]  # it may be a path
+        say_verbatim("\n".join(cluster_status.status_lines(shown, wants_colour(sys.stdout))))
     if not answered:
         reasons = [view.error.message.removeprefix("No server answered: ").rstrip(".") for view in views if view.error]
         raise Unreachable(f"No server answered: {'; '.join(dict.fromkeys(reasons))}.")
@@ -184,8 +197,9 @@ def remove(client: Client, args: argparse.Namespace) -> int:
             say("Nothing was changed.")
             return ERROR
     reply = client.call({"op": "member_remove", "name": args.name})
-    gone = f"{args.name} was removed at revision {reply['rev']}"
-    return show_row(args, reply, f"{gone}\nThe cluster {outlook}.", "rev", name=args.name, rev=reply["rev"])
+    if not (args.json or args.output):
+        say(f"{args.name} was removed at revision {reply['rev']}")
+    return show_row(args, reply, f"The cluster {outlook}.", "rev", name=args.name, rev=reply["rev"])
 
 
 @command(examples=("ddb upgrade",))
@@ -301,6 +315,7 @@ def up(_: None, args: argparse.Namespace) -> int:
         if args.json:
             say_now(json.dumps(description(settings, children), separators=(",", ":")))
         else:
-            say_now("\n".join(welcome(settings, children, wants_colour(sys.stdout))))
+            say_verbatim("\n".join(welcome(settings, children, wants_colour(sys.stdout))))
+            sys.stdout.flush()
 
     return run(settings, complain if args.json else say_now, announce)

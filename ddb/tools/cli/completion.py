@@ -36,7 +36,7 @@ from ddb.tools.cli.arguments import (
     servers_in,
     split,
 )
-from ddb.tools.cli.console import OK, say
+from ddb.tools.cli.console import OK, say, say_verbatim
 from ddb.util.ranges import seconds
 
 COMPLETION_S: Final = 0.5
@@ -96,7 +96,7 @@ def completion(_: None, args: argparse.Namespace) -> int:
     if args.choice == "keys":
         _say_keys(args)
     elif args.line is None:
-        say(SCRIPTS[args.choice])
+        say_verbatim(SCRIPTS[args.choice])
     else:
         for line in _for_shell(args):
             say(line)

@@ -2,6 +2,7 @@
 
 Invariants:
 - Results go to standard output, everything else to standard error.
+- No control character in a name reaches a terminal. Only `say_verbatim` and `write` leave that to their callers.
 - A failure is printed as a short message after `ddb: `, never as a traceback. The exit code tells the kind of failure.
 - In place of a key or a value, `-` reads standard input and `@FILE` reads a file. `@@x` stands for the string `@x`.
 - A key that was read this way loses one trailing newline, because editors add one. A value of text or bytes keeps every
@@ -27,7 +28,7 @@ import ddb.util.text
 from ddb import wire
 from ddb.errors import BadRequest, DdbError
 from ddb.util.paths import expanded
-from ddb.util.terminal import aligned, wants_colour
+from ddb.util.terminal import aligned, escaped, safe_for, wants_colour
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -89,7 +90,12 @@ def use_utf8() -> None:
     if hasattr(sys.stdout, "reconfigure"):
         sys.stdout.reconfigure(newline="\n")  # Windows would change the line ends within values
     if logging.lastResort is not None:  # this handler prints warnings if logging is not configured
-        logging.lastResort.setFormatter(logging.Formatter("ddb: %(message)s"))
+        logging.lastResort.setFormatter(_WarningFormatter("ddb: %(message)s"))
+
+
+class _WarningFormatter(logging.Formatter):
+    def formatMessage(self, record: logging.LogRecord) -> str:
+        return safe_for(sys.stderr, super().formatMessage(record))
 
 
 def discard_output(stream: TextIO) -> None:
@@ -102,11 +108,17 @@ def discard_output(stream: TextIO) -> None:
 
 def say(line: str) -> None:
     """Print a line of the command's result to standard output."""
-    sys.stdout.write(f"{line}\n")
+    sys.stdout.write(f"{safe_for(sys.stdout, line)}\n")
 
 
-def complain(sentence: str) -> None:
+def say_verbatim(text: str) -> None:
+    """Like `say`, but keep line breaks, tabs and colours. The caller must have escaped each name in `text`."""
+    sys.stdout.write(f"{text}\n")
+
+
+def complain(*lines: str) -> None:
     """Print a message to standard error."""
+    message = "\n".join(safe_for(sys.stderr, line) for line in lines)
     try:
         sys.stdout.flush()
     except BrokenPipeError:
@@ -114,7 +126,7 @@ def complain(sentence: str) -> None:
     except OSError:
         discard_output(sys.stdout)
     try:
-        sys.stderr.write(f"ddb: {sentence}\n")
+        sys.stderr.write(f"ddb: {message}\n")
         sys.stderr.flush()
     except OSError:
         discard_output(sys.stderr)  # the message is lost, but the exit code still shows the failure
@@ -122,7 +134,7 @@ def complain(sentence: str) -> None:
 
 def agrees(question: str) -> bool:
     """Ask the user a yes/no question, and return whether the answer is yes."""
-    sys.stdout.write(f"{question} [y/N] ")
+    sys.stdout.write(f"{safe_for(sys.stdout, question)} [y/N] ")
     sys.stdout.flush()
     return sys.stdin.readline(ANSWER_CHARACTERS_MAX).strip().lower() in ("y", "yes")
 
@@ -148,7 +160,7 @@ def say_pages(args: argparse.Namespace, pages: Iterable[dict[str, Any]], name: s
             head = {field: value for field, value in page.items() if field not in (name, "more")}
             before = f'{wire.encode(head).decode()[:-1]},"{name}":['
         for item in page[name]:
-            sys.stdout.write(before + wire.encode(item).decode())
+            sys.stdout.write(safe_for(sys.stdout, before + wire.encode(item).decode()))
             before = ","
     say(f'{before.removesuffix(",")}],"more":{wire.encode(page.get("more", False)).decode()}}}')
 
@@ -181,16 +193,17 @@ def show(args: argparse.Namespace, reply: dict[str, Any], plain: object) -> int:
 def show_rows(rows: Sequence[Sequence[str]]) -> None:
     """Print `rows` in aligned columns on a terminal, and separated by tabs if the output is a pipe or a file."""
     if sys.stdout.isatty() and rows:
-        say("\n".join(aligned(rows)))
+        say_verbatim("\n".join(aligned([[escaped(cell) for cell in row] for row in rows])))
     else:
         for row in rows:
-            say("\t".join(row))
+            say_verbatim("\t".join(row))
 
 
 def show_table(heading: Sequence[str], rows: Sequence[Sequence[Any]]) -> None:
     """Print `rows` in aligned columns under `heading`. Cells of more than CELL_MAX characters are shortened."""
-    cells = [[text if len(text) <= CELL_MAX else f"{text[: CELL_MAX - 1]}…" for text in map(str, row)] for row in rows]
-    say("\n".join(aligned([heading, *cells], heading=True, colour=wants_colour(sys.stdout))))
+    texts = [[safe_for(sys.stdout, str(cell)) for cell in row] for row in rows]
+    cells = [[text if len(text) <= CELL_MAX else f"{text[: CELL_MAX - 1]}…" for text in row] for row in texts]
+    say_verbatim("\n".join(aligned([heading, *cells], heading=True, colour=wants_colour(sys.stdout))))
 
 
 def one_line(value: Any) -> str:

@@ -44,7 +44,6 @@ def consul(client: Client, args: argparse.Namespace) -> int:
     state of its own. In front of a secured cluster, it needs --token-file.
     """
     import asyncio  # imported here because they are slow to load
-    import logging
 
     from ddb import aio
     from ddb.net.addresses import listen_on_loopback
@@ -70,7 +69,6 @@ def consul(client: Client, args: argparse.Namespace) -> int:
         say(f"Consul's API is listening on 127.0.0.1:{listeners[0].getsockname()[1]} for the cluster at {args.server}")
         sys.stdout.flush()
 
-    logging.basicConfig(format="ddb: %(message)s")
     db = aio.connect(client.given, timeout_s=args.timeout, discover=args.discover, exactly_once=True)
     asyncio.run(front.serve(db, listeners, agent, guard, announce, Notifier().report))
     return OK

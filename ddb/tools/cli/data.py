@@ -210,7 +210,7 @@ def _say_value(value: Any) -> None:
     if isinstance(raw, bytes) and not sys.stdout.isatty():
         console.write(raw)
     elif isinstance(value, str):
-        say(value)
+        console.say_verbatim(value)
     else:
         say_json(value)
 

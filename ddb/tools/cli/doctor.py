@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import sys
 
 from ddb.client.generated.client import Client
 from ddb.errors import DdbError
@@ -10,6 +11,7 @@ from ddb.tools.admin import cluster_status
 from ddb.tools.cli.arguments import UNREACHABLE_S, command
 from ddb.tools.cli.cluster import ask_members
 from ddb.tools.cli.console import ERROR, OK, say, say_json
+from ddb.util.terminal import safe_command
 
 
 @command(examples=("ddb doctor", "ddb doctor --json"), exit_codes="1 if something is wrong with the cluster itself")
@@ -35,7 +37,7 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
         say_json({"ok": not found, "members": len(views), "survives": survives, "findings": findings, "work": work})
     else:
         for check, message in [*found, *stuck]:
-            say(f"{check}: {message}")
+            say(f"{check}: {safe_command(sys.stdout, message)}")
         if not found and any(view.is_hidden for view in views):
             say(
                 f"Nothing is wrong with {', '.join(view.name for view in views if view.status)}. Others were not asked."

@@ -4,6 +4,7 @@ Invariants:
 - A table shows printable strings as they are, and all other values as JSON. CSV shows every string as it is.
 - At a terminal, a table quotes a stored value that is text but reads as JSON, and says when a key expires.
 - The raw format has only the value: a string as UTF-8, bytes unchanged, and anything else as JSON.
+- At a terminal, CSV and the raw format escape control characters, except in stored values.
 - Only one page of rows is in memory. So a table's column is as wide as its widest cell so far, and may widen later.
 """
 
@@ -18,9 +19,9 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.client.values import from_wire
-from ddb.tools.cli.console import OK, one_line, printable_json, say, show, write
+from ddb.tools.cli.console import OK, one_line, printable_json, say, say_verbatim, show, write
 from ddb.util.ranges import UNITS_S
-from ddb.util.terminal import CELL_COLUMNS_MAX, dimmed, wants_colour, width_of
+from ddb.util.terminal import CELL_COLUMNS_MAX, dimmed, escaped, wants_colour, width_of
 
 ALL_FORMATS: Final = ("table", "json", "csv", "raw")
 _STORED: Final = ("value", "old", "new")  # the columns that hold the value of a key
@@ -44,6 +45,8 @@ class Sheet:
 
     def show(self, rows: Sequence[Row]) -> None:
         """Print the next `rows`, and the heading before the first ones."""
+        if self._is_for_person and self._form != "table":
+            rows = [_with_names_escaped(row) for row in rows]
         if self._form == "table":
             self._show_table(rows)
         elif self._form == "csv":
@@ -60,7 +63,7 @@ class Sheet:
         numeric = {name for name in self._columns if all(type(row.get(name, 0)) in (int, float) for row in rows)}
         if not self._has_heading:
             heading = self._aligned({name: name.upper() for name in self._columns}, numeric)
-            say(dimmed(heading, wants_colour(sys.stdout)))
+            say_verbatim(dimmed(heading, wants_colour(sys.stdout)))
         for row, line in zip(rows, lines, strict=True):
             # This is no column, because the first key that expires may come long after the heading.
             note = time_left(row) if self._is_for_person and "key" in row and "event" not in row else ""
@@ -83,6 +86,10 @@ class Sheet:
         if not self._has_heading:
             writer.writerow(self._columns)
         writer.writerows([_text(row.get(name, "")) for name in self._columns] for row in rows)
+
+
+def _with_names_escaped(row: Row) -> Row:
+    return {column: cell if column in _STORED else escaped(_text(cell)) for column, cell in row.items()}
 
 
 def sheet_for(args: argparse.Namespace, columns: Sequence[str], raw: str) -> Sheet | None:

@@ -40,6 +40,7 @@ from ddb.tools.cli.formats import ALL_FORMATS, sheet_for, show_row
 from ddb.tools.local.interrupts import Interrupts
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
+from ddb.util.terminal import safe_for
 
 L = TypeVar("L", bound=Lock)
 
@@ -157,6 +158,8 @@ def _observe(election: Election, args: argparse.Namespace) -> int:
         if args.json:
             say_json({"token": None if leader is None else leader.token, "value": value})
         elif sheet:
+            if isinstance(value, str):  # this value is the leader's name
+                value = safe_for(sys.stdout, value)
             sheet.show([{} if leader is None else {"token": leader.token, "value": value}])
         else:
             say("nobody leads" if leader is None else f"{one_line(value)} leads, token {leader.token}")

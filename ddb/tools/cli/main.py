@@ -16,13 +16,14 @@ import argparse
 import contextlib
 import errno
 import os
+import re
 import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from ddb.client.bare import BareClient
 from ddb.client.transport.servers import using
-from ddb.errors import BadRequest, DdbError, NoLeader, Timeout, Unreachable
+from ddb.errors import BadRequest, DdbError, NoLeader, StartupError, Timeout, Unreachable
 from ddb.tools.cli.arguments import (
     COMMANDS,
     DEFAULT_SERVER,
@@ -52,7 +53,7 @@ from ddb.tools.cli.console import (
     complain,
     discard_output,
     replace_closed_streams,
-    say,
+    say_verbatim,
     use_utf8,
 )
 from ddb.util.version import __version__
@@ -128,6 +129,9 @@ def guarded(work: Callable[[], int]) -> int:
         code = work()
         sys.stdout.flush()
         return code
+    except StartupError as error:  # it may go on in indented lines, as when it quotes a server's log
+        complain(*re.split(r"\n(?=  )", error.message))
+        return error.exit_code
     except DdbError as error:
         complain(error.message)
         return error.exit_code
@@ -154,7 +158,7 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
     own = words[: words.index("--")] if "--" in words else words
     wants_help = "--help" in own or "-h" in own
     if not name and (wants_help or "--version" in own):
-        say(overview() if wants_help else f"ddb {__version__}")
+        say_verbatim(overview() if wants_help else f"ddb {__version__}")
         return OK
     if not name:
         sys.stderr.write(f"{overview()}\n")
@@ -167,7 +171,7 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
     if not runs_here(name):  # the placeholder reports that the command needs Unix, before any parsing
         return one.run(None, argparse.Namespace())
     if wants_help:
-        say(explain(one))
+        say_verbatim(explain(one))
         return OK
     args = parse(one, words)
     if not one.bare and name not in SHORT:

@@ -10,6 +10,7 @@ from typing import Any, Final, TextIO
 
 from ddb.client.bare import Sender
 from ddb.errors import DdbError
+from ddb.util.terminal import safe_for
 
 LINES_S: Final = 10.0  # the least time between two progress lines in a file or a pipe
 CHANGES_S: Final = 0.1  # the least time between two updates of the progress line on a terminal
@@ -39,6 +40,7 @@ class Progress:
         if time.monotonic() < self._due_at:
             return
         self._due_at = time.monotonic() + (CHANGES_S if self._changing else LINES_S)
+        text = safe_for(self._stream, text)
         if self._changing:
             self._write(_CLEAR + text[: self._width() - 1])
         else:

@@ -24,12 +24,12 @@ from ddb.errors import DdbError
 from ddb.tools.cli import main
 from ddb.tools.cli.arguments import COMMANDS, command, find, split
 from ddb.tools.cli.completion import last_word, offers
-from ddb.tools.cli.console import INTERRUPTED, OK, USAGE, UsageError, complain, say
+from ddb.tools.cli.console import INTERRUPTED, OK, USAGE, UsageError, complain, say, say_verbatim
 from ddb.tools.cli.formats import ALL_FORMATS
 from ddb.tools.cli.shell_words import Unfinished, words_of
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
-from ddb.util.terminal import dimmed, wants_colour
+from ddb.util.terminal import CONTROL, dimmed, safe_for, wants_colour
 
 try:
     import readline
@@ -142,9 +142,9 @@ class Shell:
         ordinary command. `words` is the rest of the line."""
         match [*own, *words]:
             case ["help" | "?" | r"\?"]:
-                say(f"{main.overview()}\n{OWN_HELP}")
+                say_verbatim(f"{main.overview()}\n{OWN_HELP}")
             case ["help" | "?" | r"\?", "timing" | "o" | "q" | "exit"]:
-                say(OWN_HELP.lstrip())
+                say_verbatim(OWN_HELP.lstrip())
             case ["?" | r"\?", *about]:
                 return self._execute(["help", *about])
             case _ if not own:
@@ -171,7 +171,7 @@ class Shell:
         began_at = time.perf_counter()
         code = self._execute([f"--output={self._format}", *words] if has_format else words)
         if self._is_timing:
-            say(dimmed(f"took {(time.perf_counter() - began_at) * 1000:.1f} ms", wants_colour(sys.stdout)))
+            say_verbatim(dimmed(f"took {(time.perf_counter() - began_at) * 1000:.1f} ms", wants_colour(sys.stdout)))
         return code
 
     def _repeat(self, pause: str, words: Sequence[str]) -> int:
@@ -183,7 +183,7 @@ class Shell:
             return USAGE
         while True:
             heading = f"{time.strftime('%H:%M:%S')}, every {pause_s:g} s; Ctrl-C to stop: {' '.join(words)}"
-            say(dimmed(heading, wants_colour(sys.stdout)))
+            say_verbatim(dimmed(safe_for(sys.stdout, heading), wants_colour(sys.stdout)))
             self._timed(words)
             sys.stdout.flush()
             time.sleep(pause_s)
@@ -225,7 +225,8 @@ class Shell:
             given = given[2:]
         skip = len(self._begun) + begin - start  # the length of the word's part before `begin`
         mark = '"' if whole[start : start + 1] == '"' else "'"
-        found = offers(self._client, given, typed)
+        # readline shows the control characters of ASCII like ^[, but may send the others to the terminal.
+        found = [one for one in offers(self._client, given, typed) if "".join(re.findall(CONTROL, one[0])).isascii()]
         return [(quoted(text, mark) + " " * is_whole)[max(skip, 0) :] for text, is_whole in found if text]
 
     # ------------------------------------------------------------- history

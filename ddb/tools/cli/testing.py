@@ -12,7 +12,7 @@ from ddb.client.generated.client import Client
 from ddb.tools.admin import cluster_status
 from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import Argument, command, revision, switched_on
-from ddb.tools.cli.console import ERROR, OK, UsageError, complain, say, say_json
+from ddb.tools.cli.console import ERROR, OK, UsageError, complain, say_json, say_verbatim
 from ddb.tools.cli.progress import Progress
 from ddb.tools.verify.workload import MIX, Fault, mix_shown, parse_faults, parse_mix
 from ddb.util.ranges import seconds, whole
@@ -73,7 +73,7 @@ def verify(client: Client, args: argparse.Namespace) -> int:
     if args.json:
         say_json(findings.to_json())
     else:
-        say("\n".join(findings.lines(wants_colour(sys.stdout))))
+        say_verbatim("\n".join(findings.lines(wants_colour(sys.stdout))))
     if findings.refuted and args.html is not None:
         args.html.write_text(findings.to_html(), encoding="utf-8")
         complain(f"The diagram is in {args.html}.")
@@ -114,7 +114,7 @@ def sim(_: None, args: argparse.Namespace) -> int:
         raise UsageError(str(error)) from None
     seed = secrets.randbelow(1 << 32) if args.seed is None else args.seed
     asked = run.Options(seed, args.nodes, args.election, faults, kept, args.until, args.steps)
-    output = (lambda line: None) if args.json else say  # with --json, print nothing but the JSON
+    output = (lambda line: None) if args.json else say_verbatim  # with --json, print nothing but the JSON
     # multiprocessing may start new interpreters. Without PYTHONSAFEPATH, a file in the current directory could shadow
     # one of their standard modules.
     with Progress(sys.stderr) as progress, switched_on("PYTHONSAFEPATH"):

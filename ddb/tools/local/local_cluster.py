@@ -242,10 +242,10 @@ def _await_ready(settings: Settings, nodes: list[Child]) -> None:
             if not node.running:
                 raise node.failure("ended early")
         if time.monotonic() > deadline:
-            table = "\n".join([*cluster_status.status_lines(views), *cluster_status.warnings(views)])
+            table = "\n  ".join([*cluster_status.status_lines(views), *cluster_status.warnings(views)])
             raise StartupError(
                 f"The cluster was not ready within {settings.ready_timeout_s:g} s; the logs are "
-                f"{settings.directory}/*.out.\n{table}"
+                f"{settings.directory}/*.out.\n  {table}"
             )
         time.sleep(POLL_S)
 

@@ -16,6 +16,7 @@ from ddb.tools.local.child import FAULTS, Child
 from ddb.tools.local.faults_and_restarts import FaultInjector
 from ddb.tools.local.interrupts import Interrupts
 from ddb.tools.local.local_cluster import Say, Settings, addresses_of, cluster, views_of
+from ddb.util.terminal import safe_command, safe_for
 
 POLL_S: Final = 0.1
 
@@ -65,7 +66,7 @@ def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator
     watched = next((node for node in nodes if node is not leading), leading)
     yield from cluster_status.status_lines(views, colour)
     yield ""
-    yield f"The registry is at {registry.address}; data and logs are in {settings.directory}."
+    yield safe_for(sys.stdout, f"The registry is at {registry.address}; data and logs are in {settings.directory}.")
     yield f"Watch it work, and break it, at http{'s' if settings.credentials else ''}://{watched.address}/"
     survives_kill = len(nodes) >= 3
     if survives_kill:
@@ -74,7 +75,7 @@ def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator
     yield ""
     yield f"  export DDB_SERVER={addresses_of(nodes)}"
     if settings.credentials:
-        yield f"  export DDB_CREDENTIALS={shlex.quote(settings.credentials)}"
+        yield f"  export DDB_CREDENTIALS={safe_command(sys.stdout, shlex.quote(settings.credentials))}"
     ddb = _program()
     yield f"  {ddb} put city Oslo"
     yield f"  {ddb} get city"

@@ -33,6 +33,7 @@ from ddb.tools.cli.changes import ask_about_the_past, history_pages
 from ddb.tools.cli.console import OK, UsageError, complain, new_file
 from ddb.tools.cli.progress import Progress, Show, insist
 from ddb.util.plural import plural
+from ddb.util.terminal import escaped
 
 PAGE_ITEMS: Final = 2000
 VERSION: Final = 1
@@ -176,6 +177,8 @@ class Exporter:
         )
 
     def _write(self, out: BinaryIO, lines: list[bytes], about_keys: bool = True) -> None:
+        if out.isatty():  # escape first, so that the checksum fits what a program captures from the terminal
+            lines = [escaped(line[:-1].decode()).encode() + b"\n" for line in lines]
         self.sums.add(lines, about_keys)
         out.write(b"".join(lines))
         out.flush()  # so that an export that is killed resumes after its last page

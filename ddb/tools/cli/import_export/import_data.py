@@ -29,7 +29,7 @@ from ddb.client.recipe_keys import ROOT, replaced_log
 from ddb.errors import BadRequest, DdbError, TooLarge
 from ddb.state.queue_keys import QUEUES
 from ddb.tools.cli.arguments import QUIET, Argument, command, utf8
-from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, one_key, one_line, say
+from ddb.tools.cli.console import ERROR, NOT_FOUND, OK, UsageError, complain, one_key, one_line, say_verbatim
 from ddb.tools.cli.import_export.import_formats.recognition import FORMATS
 from ddb.tools.cli.import_export.import_source import Place, Source, is_backup
 from ddb.tools.cli.import_export.keys_in_use import KeysInUse
@@ -125,7 +125,7 @@ def _show(source: Source) -> str:
     count = 0
     for record, _ in source.lines():
         key = one_key(record["key"])
-        say(f"put\t{key}\t{one_line(record['value'])}" if "value" in record else f"delete\t{key}")
+        say_verbatim(f"put\t{key}\t{one_line(record['value'])}" if "value" in record else f"delete\t{key}")
         count += 1
     return f"{plural(count, 'key')} would be written."
 
