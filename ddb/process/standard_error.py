@@ -22,6 +22,7 @@ from collections import deque
 from typing import Final
 
 from ddb.util.plural import plural
+from ddb.util.terminal import escaped
 
 WAITING_BYTES_MAX: Final = 1 << 20
 PIECE_BYTES: Final = 4096  # on Linux, a write of up to this size to a pipe is never mixed with those of others
@@ -29,12 +30,16 @@ ENDING_S: Final = 3.0
 
 
 class LineWriter(io.TextIOBase):
-    """A text stream to the descriptor `handle` that drops lines rather than wait. `dropped` counts them."""
+    """A text stream to the descriptor `handle` that drops lines rather than wait. `dropped` counts them.
+
+    For a terminal, it escapes control characters. It has no `fileno`, because Python would then colour tracebacks.
+    """
 
     def __init__(self, handle: int, encoding: str = "utf-8") -> None:
         self.dropped = 0
         self._handle = handle
         self._encoding = encoding
+        self._is_terminal = os.isatty(handle)
         self._changed = threading.Condition()
         self._partial_line = ""  # the text written since the last newline
         self._lines: deque[bytes] = deque()
@@ -43,13 +48,10 @@ class LineWriter(io.TextIOBase):
         self._is_writing = False
         threading.Thread(target=self._work, name="stderr", daemon=True).start()
 
-    def fileno(self) -> int:
-        return self._handle
-
     def write(self, text: str) -> int:
         with self._changed:
             *lines, self._partial_line = (self._partial_line + text).split("\n")
-            for line in lines:
+            for line in map(escaped, lines) if self._is_terminal else lines:
                 self._lines.append(f"{line}\n".encode(self._encoding, "backslashreplace"))
                 self._waiting_bytes += len(self._lines[-1])
             self._keep_last(WAITING_BYTES_MAX)
@@ -108,9 +110,9 @@ def never_wait() -> None:
     try:
         handle = sys.stderr.fileno()
         is_file = stat.S_ISREG(os.fstat(handle).st_mode)
-    except (AttributeError, OSError):  # standard error is closed, or is an object without a file descriptor
+    except (AttributeError, OSError):  # standard error is closed, or has no file descriptor, like a LineWriter
         return
-    if not is_file and not isinstance(sys.stderr, LineWriter):
+    if not is_file:
         sys.stderr = writer = LineWriter(handle, sys.stderr.encoding)
         atexit.register(writer.finish)
 
