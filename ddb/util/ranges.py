@@ -38,13 +38,13 @@ def seconds(least: float, most: float) -> Callable[[str], float]:
     def parse(text: str) -> float:
         value: float | None
         try:
-            value, shown = float(text), repr(text)
+            value = float(text)
         except ValueError:
-            if (value := seconds_in(text)) is None:
-                raise argparse.ArgumentTypeError(f"{text!r} is not a number of seconds, or {A_TIME}") from None
-            shown = f"{text!r} ({value:.10g} s)"
+            value = seconds_in(text)
+        if value is None:
+            raise argparse.ArgumentTypeError(f"{text!r} is not {A_TIME}")
         if not least <= value <= most:
-            raise argparse.ArgumentTypeError(f"{shown} is not a number of seconds from {least:.10g} to {most:.10g}")
+            raise argparse.ArgumentTypeError(f"{text!r} is not a time from {least:.10g} to {most:.10g} seconds")
         return value
 
     return parse
