@@ -80,6 +80,8 @@ class BackupCopy:
             raise BadRequest(f"`copy` is a number up to {NUMBER_MAX} that you choose, and `offset` one from 0 on.")
         if self._replica.state.read_only and not offset:
             raise ReadOnly("The disk of this node is full, so it can't copy its data; ask another node.")
+        if not request.get("done") and not self._disk.exists(self._path):
+            self.close()  # if there was a copy, another program has deleted it
         if number != self._number:
             if offset or request.get("done"):
                 raise Compacted(GONE)

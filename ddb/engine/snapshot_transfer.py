@@ -125,8 +125,13 @@ class SnapshotTransfer:
                 self._on_chunk(m)
             elif type(m) is SnapshotReply:
                 self._on_acknowledged(m, now)
-        for peer, sending in self._sendings.items():
-            self._send_chunks(peer, sending)
+        try:
+            for peer, sending in self._sendings.items():
+                self._send_chunks(peer, sending)
+        except FileNotFoundError:
+            for peer in list(self._sendings):
+                self._give_up(peer, f"another program has deleted {self._copy_path}")
+            self._drop_copy()
 
     def tick(self, now: float) -> None:
         """Probe the receivers that have gone silent, or give their transfers up. Retry the install of a received

@@ -105,3 +105,11 @@ def test_a_node_that_finds_damage_in_its_copy_gets_the_data_of_another_member() 
     assert isinstance(failure, ReadOnly) and "is damaged" in failure.message and not reader.disk.exists(COPY)
     reader.cluster.run(5.0)
     assert reader.read(3)["size"]
+
+
+def test_a_backup_starts_over_if_its_copy_is_deleted() -> None:
+    reader = Reader()
+    reader.read(1)
+    reader.disk.remove(COPY)
+    assert isinstance(reader.ask(copy=1, offset=5), Compacted)
+    reader.read(2)

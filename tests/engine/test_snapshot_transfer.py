@@ -489,3 +489,13 @@ def test_a_member_that_lags_gets_the_checkpoint_under_way_and_a_corrupt_one_the_
     assert {call.args[0].index for call in leader.replica.state.send.call_args_list} == {index}
     snapshots.close()
     leader.close()
+
+
+def test_a_leader_whose_copy_is_deleted_makes_another() -> None:
+    with closing(Pair()) as pair:
+        pair.snapshots.work(Ready(needs_snapshot=["id2"]), 0.0)
+        pair.disk.remove(HOME / "outgoing.db")
+        pair.snapshots.work(Ready(), 0.0)
+        pair.replica.raft.snapshot_sent.assert_called_once_with("id2", None)
+        pair.run(random.Random(1), 0.0)
+        assert pair.receiver.store.meta == pair.store.meta
