@@ -179,6 +179,7 @@ class Node:
     def run(self) -> None:
         """Run the event loop, until the shutdown that `leave` begins is complete, or until a fatal error is raised."""
         self.loop.run()
+        self.engine.has_stopped_in_order = True
         log.info("%r: left", self)
 
     def _flush(self) -> None:
@@ -206,6 +207,9 @@ class Node:
     def _tick(self) -> None:
         """Let each part do its work that depends on time, such as heartbeats and timeouts."""
         now = self.loop.now()
+        self.engine.missing_files.tick(now)
+        if self.engine.missing_files.found:
+            self.leave()  # closing the engine writes them again
         if not self.is_leaving:
             self.cluster.waiting.tick(now)
         # Beyond the paper: a node that may be running on an old copy of its data must not campaign or lead. Say A and B
@@ -244,6 +248,7 @@ class Node:
     def leave(self) -> None:
         """Begin a graceful shutdown (cluster/departure.py). `run` returns when that is done."""
         if not self.is_leaving:
+            self.engine.missing_files.stop_begins()
             log.info("%r: leaving", self)
             self.server.stop_accepting()
             self.cluster.leave()
@@ -313,9 +318,11 @@ def main(arguments: list[str] | None = None) -> int:
         if settings.registry and is_exposed(settings.registry[0]) and not is_exposed(settings.host):
             log.warning("nodes on other hosts can't reach this one at %s; --host gives it an address", settings.host)
         migrate(settings.data_dir)
-        while True:  # each further round starts an empty node, after the old data was set aside
+        accident = ""
+        while True:  # another round follows after the old data was set aside, or missing files were written again
             try:
                 node = Node(settings)
+                node.engine.accident = accident
                 if asked_to_leave:
                     node.loop.post(node.leave)
                 node.service.health.begin()  # starts sampling for the live web page; simulated nodes skip this
@@ -325,16 +332,18 @@ def main(arguments: list[str] | None = None) -> int:
                 gc.collect()
                 gc.freeze()  # objects created so far live as long as the node, so the collector may skip them
                 node.run()
-                return 0
+                node.close()
+                missing = node.engine.missing_files
+                if asked_to_leave or missing.has_failed or not missing.found:
+                    return 1 if missing.has_failed else 0
+                accident = missing.description
+                settings = replace(settings, port=node.server.address[1], accept_outdated=False, repair=False)
             except Superseded as error:
-                why = str(error)
-                is_damaged = False
+                settings = _set_aside_to_rejoin(settings, node, str(error), is_damaged=False)
             except (CorruptLog, CorruptStore) as error:
                 if not settings.repair:
                     raise
-                why = error.message
-                is_damaged = True
-            settings = _set_aside_to_rejoin(settings, node, why, is_damaged)
+                settings = _set_aside_to_rejoin(settings, node, error.message, is_damaged=True)
             gc.unfreeze()  # lets the garbage collector free the old node
     except (CorruptLog, CorruptStore) as error:
         log.error("%s Run as the same user: %s --repair", error.message, own_command("node", arguments))

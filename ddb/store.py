@@ -140,6 +140,10 @@ class Store:
         """The descriptor of the open file."""
         return self._file.handle
 
+    def open_files(self) -> dict[Path, int]:
+        """The handles of the file and of SQLite's side files, by their paths."""
+        return self._file.open_files
+
     # --- the table (see state/table.py) -------------------------------------------------------------------------
 
     def row(self, key: str) -> Row | None:
@@ -414,6 +418,15 @@ class Store:
             # would leave them out, and they would be lost when the log is dropped.
             self._set_changed(self._end_checkpoint(checkpoint).under(self.changed))
             self.system_records.give_back(checkpoint.records)
+
+    def write_last_checkpoint(self, applied: int, term: int, configuration: Configuration) -> None:
+        """Write a checkpoint without history on this thread, after the worker threads have ended."""
+        if self._checkpoint is not None:
+            self.abandon_checkpoint(self._checkpoint)
+        self.ending = False
+        checkpoint = self.begin_checkpoint(applied, term, configuration)
+        checkpoint.write()
+        self.finish_checkpoint(checkpoint)
 
     def _end_checkpoint(self, checkpoint: Checkpoint) -> Memtable:
         """Forget the running checkpoint, and return its rows."""

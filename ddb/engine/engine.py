@@ -9,6 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from pathlib import Path
 
 from ddb.config import NodeSettings
 from ddb.election import STRATEGIES, Election
@@ -18,6 +19,7 @@ from ddb.engine.disk_space import DiskSpace
 from ddb.engine.idleness import Idleness
 from ddb.engine.key_expiry import KeyExpiry
 from ddb.engine.lease_expiry import LeaseExpiry
+from ddb.engine.missing_files import WIPED, MissingFiles
 from ddb.engine.snapshot_transfer import SnapshotTransfer
 from ddb.errors import CorruptStore, Fatal
 from ddb.process.operating_system import OperatingSystem
@@ -31,6 +33,7 @@ from ddb.replica.replica_state import ReplicaState
 from ddb.state.commands import prepare
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
+from ddb.storage import log_segment
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.log import Log
 from ddb.store import Store
@@ -56,20 +59,28 @@ class Engine:
         transfer_leadership: Callable[[], bool],
     ) -> None:
         self.path = data.path
-        self._losses = {folder: why for folder, why in data.reasons_set_aside().items() if why.startswith(LOST)}
+        self.accident = ""  # which files the previous node of this process has missed, and written again
+        self.has_stopped_in_order = False  # if not, the state in memory may be half changed
+        reasons = data.reasons_set_aside()
+        self._losses = {folder: why for folder, why in reasons.items() if why.startswith((LOST, WIPED))}
         self._settings = settings
         self._system = system
         self._now = system.loop.now
         self._transfer_leadership = transfer_leadership
         with ExitStack() as opened:
             raft_log = self._open_files(data, opened)
+            self.missing_files = MissingFiles(data, self.log, self.store, system.wall_ms)
+            opened.callback(self.missing_files.replace_truncated_log, lambda: self._write_log_anew(data.log_path))
             raft = self._new_raft(name, data, raft_log)
             self._start_replica(ReplicaState(raft, send, self._now()), data, opened)
             self._start_upkeep(data, opened)
             # The number of keys is not known yet, because the entries after the snapshot are applied later.
             held = f"up to revision {raft_log.last_index}" if raft_log.last_index else "empty"
             log.info("%r: node %s, data in %s, %s", self.replica, raft.id, data.path, held)
-            self._opened = opened.pop_all()
+            self._opened = ExitStack()
+            self._opened.callback(self.missing_files.save)
+            self._opened.enter_context(opened.pop_all())
+            self._opened.callback(self.missing_files.hold)
 
     # --- start --------------------------------------------------------------------------------------------------
 
@@ -250,6 +261,8 @@ class Engine:
         """Yield a message for each problem with this member's data or disk. Each says what the operator can do."""
         replica = self.replica
         name = replica.raft.name
+        if self.accident:
+            yield f"{self.accident} {name} has saved its data. Keep that program away, then restart {name}."
         if self.checkpoints.failure:
             yield self.checkpoints.failure
         for folder, loss in self._losses.items():
@@ -269,6 +282,20 @@ class Engine:
                 "The members' data differs, and no majority says whose is right. Compare `ddb export` of each node, "
                 "and remove the one that is wrong."
             )
+
+    # --- end ----------------------------------------------------------------------------------------------------
+
+    def _write_log_anew(self, directory: Path) -> None:
+        """Save the state in memory as a checkpoint, and the entries after it as a new log. All threads have ended."""
+        raft = self.replica.raft
+        is_saved = self.log.last == (raft.log.last_index, raft.log.last_term)
+        if not self.has_stopped_in_order or self.replica.state.corrupt or not is_saved:
+            raise CorruptStore("The data in memory can't replace the log.")
+        applied = self.replica.machine.applied
+        term = raft.log.term_at(applied) or 0
+        self.store.write_last_checkpoint(applied, term, raft.config_at(applied))
+        batches = [raft.log.bytes_of(batch.first) for batch in raft.log.batches(applied)]
+        log_segment.replace_all(self.store.disk, directory, self.log.hard_state, (applied, term), batches)
 
     def close(self) -> None:
         """Finish the saves under way, and close all files and threads in the reverse order of opening. May be called

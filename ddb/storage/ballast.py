@@ -48,6 +48,10 @@ class Ballast:
             return FreeSpace.EVERYTHING
         return FreeSpace.REMOVALS if own_bytes * LOW_SHARE >= self.size_bytes else FreeSpace.NOTHING
 
+    def open_files(self) -> dict[Path, int]:
+        """The handle of the file by its path, while it is open."""
+        return {} if self._handle is None else {self.path: self._handle}
+
     def give(self) -> bool:
         """Release half of the reserved space, because a write found the disk full. Returns whether to try the write
         again."""

@@ -108,7 +108,7 @@ class Checkpoint:
         with (
             errors(file.path),
             file.disk.flushing(file.path, file.handle),
-            closing(sqlite_snapshot.connect(file.disk, file.path)) as connection,
+            closing(file.connect_to_write()) as connection,
         ):
             connection.execute(f"PRAGMA cache_size=-{WRITER_CACHE_KIB}")
             # SQLite saves each page that an INSERT of many rows changes, in case that statement fails. In a temporary
@@ -133,7 +133,7 @@ class Checkpoint:
         new = sqlite_snapshot.make_new(file.disk, file.path)
         with (
             errors(file.path),
-            closing(sqlite_snapshot.connect(file.disk, file.path)) as old,
+            closing(file.connect_to_write()) as old,
             closing(sqlite_snapshot.connect(file.disk, new)) as connection,
         ):
             (old_pages,) = old.execute("PRAGMA page_count").fetchone()
@@ -170,7 +170,7 @@ def shrink(file: SnapshotFile) -> bool:
     """Return some unused pages of the file to the operating system; for a worker thread. It takes a few milliseconds.
     Returns whether to call it again. Raises ReadOnly if the disk is full or the file is locked, CorruptStore if the
     file is damaged, and OSError if the disk fails."""
-    with errors(file.path), closing(sqlite_snapshot.connect(file.disk, file.path)) as connection:
+    with errors(file.path), closing(file.connect_to_write()) as connection:
         (pages,) = connection.execute("PRAGMA page_count").fetchone()
         (unused,) = connection.execute("PRAGMA freelist_count").fetchone()
         if unused <= max(UNUSED_PAGES_MIN, pages // 10):

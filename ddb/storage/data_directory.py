@@ -139,6 +139,10 @@ class DataDirectory:
             disk.close(self._lock)
             raise
 
+    def open_files(self) -> dict[Path, int]:
+        """The handles of the lock and the ballast, by their paths."""
+        return {} if self._lock is None else {self.path / "lock": self._lock, **self.ballast.open_files()}
+
     def expect_log(self) -> None:
         """Raise CorruptLog if this node once had a log, but the log's folder is now missing or has no log files."""
         names = self._disk.list(self.log_path) if self._disk.exists(self.log_path) else []
@@ -187,9 +191,7 @@ class DataDirectory:
         If this is interrupted, either nothing has happened, or the next start finishes it. Raises OSError and
         StartupError.
         """
-        time = datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%Y-%m-%dT%H-%M-%S")
-        names = (f"set-aside-{time}{'' if n == 0 else f'-{n}'}" for n in count())
-        folder = next(self.path / name for name in names if not self._disk.exists(self.path / name))
+        folder = new_set_aside_folder(self._disk, self.path, at_ms)
         old = self.identity
         self._disk.make_directory(folder)
         replace_durably(self._disk, folder / "why.txt", f"{why}\n".encode(errors="backslashreplace"))
@@ -229,6 +231,13 @@ class DataDirectory:
         if self._lock is not None:
             self._disk.close(self._lock)
             self._lock = None
+
+
+def new_set_aside_folder(disk: Disk, path: Path, at_ms: int) -> Path:
+    """An unused name for a `set-aside-…` folder in the directory `path`."""
+    time = datetime.fromtimestamp(at_ms / 1000, UTC).strftime("%Y-%m-%dT%H-%M-%S")
+    names = (f"set-aside-{time}{'' if n == 0 else f'-{n}'}" for n in count())
+    return next(path / name for name in names if not disk.exists(path / name))
 
 
 def encode_identity(identity: Identity) -> bytes:

@@ -83,6 +83,10 @@ class Disk:
         except (FileNotFoundError, NotADirectoryError):
             return False
 
+    def has_name(self, handle: int) -> bool:
+        """Whether the open file `handle` has a name anywhere, and so outlives its handles."""
+        return os.fstat(handle).st_nlink > 0
+
     def free_bytes(self, directory: Path) -> int:
         """How many bytes new files in `directory` may take."""
         status = os.statvfs(directory)
@@ -127,6 +131,10 @@ class Disk:
             os.close(handle)
             raise
         return handle
+
+    def duplicate(self, handle: int) -> int:
+        """Another handle of the open file `handle`."""
+        return os.dup(handle)
 
     def close(self, handle: int) -> None:
         """Close the file or directory that is open as `handle`."""

@@ -30,7 +30,7 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Final
 
@@ -292,6 +292,16 @@ class Log:
             oldest = self.base[INDEX] + 1
         raise Compacted(f"the log keeps no batch that begins at {first}; it begins at {oldest}", oldest=oldest)
 
+    @contextlib.contextmanager
+    def open_files(self) -> Iterator[dict[Path, int]]:
+        """Yield the handles of the segments, by their paths. The log drops none of them during the `with` block."""
+        with self._lock:
+            yield {segment.path: segment.handle for segment in self.segments if not segment.is_dropped}
+
+    def truncated_files(self) -> list[Path]:
+        """The segments that another program has cut short. Call this within `open_files`."""
+        return [segment.path for segment in self.segments if segment.is_truncated(self._disk)]
+
     def last_before(self, newest_bytes: int) -> int:
         """Skip the newest segments until their sizes add up to at least `newest_bytes`, and return the index of the
         last entry before them."""
@@ -315,10 +325,13 @@ class Log:
                 oldest = self.segments[0]
                 if oldest is self.segments[-1] or (oldest.last or self.base)[INDEX] > index:
                     return self.base
+                is_retry = oldest.is_dropped
+                oldest.is_dropped = True
             # Each removal is made durable before the next, or a crash could bring back segment 1 without segment 2. If
             # the fsync fails, the segment stays in the list. The next call then fails at `remove`, and so never retries
             # the fsync.
-            self._disk.remove(oldest.path)
+            if is_retry or self._disk.exists(oldest.path):  # another program may have deleted it
+                self._disk.remove(oldest.path)
             fsync_directory(self._disk, self._path)
             with self._lock:
                 self.segments.remove(oldest)

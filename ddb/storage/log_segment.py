@@ -28,7 +28,8 @@ from pathlib import Path
 from typing import Final
 
 from ddb.errors import CorruptLog, ReadOnly
-from ddb.storage.disk import NO_SPACE, UNREADABLE, Disk, replace_durably, write_all
+from ddb.protocol.messages import HardState
+from ddb.storage.disk import NO_SPACE, UNREADABLE, Disk, fsync_directory, replace_durably, write_all
 from ddb.storage.log_record import FILL, Header, Record, decode, encode, encode_group, line_at, lines, search
 
 # A write that grows the file also appends up to this many line feeds, the *reserve*, for later writes to overwrite.
@@ -59,6 +60,7 @@ class Segment:
     reserved: int = 0
     places: dict[int, Place] = field(default_factory=dict)
     may_reserve: bool = True  # becomes False once a write finds the disk full
+    is_dropped: bool = False  # whether the log has begun to remove the file
 
     @property
     def last(self) -> tuple[int, int] | None:
@@ -112,6 +114,11 @@ class Segment:
             raise corrupt(self.path, offset, "a record that was whole before has changed")
         return line.payload
 
+    def is_truncated(self, disk: Disk) -> bool:
+        """Whether another program has cut the file short. A later write restores its length, but leaves zeros."""
+        end = self.end  # before the size, because another thread may be appending
+        return disk.size(self.handle) < end or disk.pread(self.handle, 1, 0) == b"\0"
+
     def finish(self, disk: Disk) -> None:
         """Truncate the file after its last record, which removes the unused reserve."""
         if self.reserved > self.end:
@@ -138,6 +145,20 @@ def create(disk: Disk, directory: Path, header: Header) -> Segment:
             raise disk_full(path) from error
         raise
     return Segment(header.segment, path, disk.open(path), len(line), len(line))
+
+
+def replace_all(
+    disk: Disk, directory: Path, hard_state: HardState, after: tuple[int, int], batches: list[bytes]
+) -> None:
+    """Replace the closed log in `directory` with one segment whose `batches` follow the entry `after`. Raises
+    OSError."""
+    old = list_segments(disk, directory)
+    header = Header(max(old, default=0) + 1, hard_state, after)
+    content = b"".join(encode_group([encode(header), *batches], 0))
+    replace_durably(disk, segment_path(directory, header.segment), content)
+    for number in old:
+        disk.remove(segment_path(directory, number))
+    fsync_directory(disk, directory)
 
 
 def disk_full(path: Path) -> ReadOnly:

@@ -12,12 +12,12 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
-from ddb.errors import Compacted, invariant
+from ddb.errors import Compacted, StartupError, invariant
 from ddb.state.history import Record
 from ddb.state.table import Row
 from ddb.storage import sqlite_history, sqlite_snapshot
@@ -64,6 +64,7 @@ class SnapshotFile:
         self.path = path
         self.disk = disk
         self.handle = -1
+        self.open_files: dict[Path, int] = {}  # the handles of the file and of SQLite's side files, by their paths
         self.meta = Meta()
         self._reader: sqlite3.Connection | None = None
 
@@ -78,7 +79,7 @@ class SnapshotFile:
         # SQLite would open a write-protected file, too, and fail only at the first checkpoint. The handle must stay
         # open for as long as the connections, or they lose their locks: see Disk.database.
         try:
-            self.handle = self.disk.open(self.path)
+            self.handle = self.open_files[self.path] = self.disk.open(self.path)
         except OSError as error:
             raise sqlite_snapshot.not_writable(self.path, error) from error
         with errors(self.path):
@@ -87,15 +88,27 @@ class SnapshotFile:
             self._reader.execute("PRAGMA journal_mode=WAL")
             self._reader.execute(f"PRAGMA cache_size=-{READER_CACHE_KIB}")
             self._reader.create_function("changed", 1, is_changed)
+            self._reader.execute("PRAGMA schema_version").fetchall()  # the first read creates the side files
+        for side in filter(self.disk.exists, (Path(f"{self.path}-wal"), Path(f"{self.path}-shm"))):
+            self.open_files[side] = self.disk.open(side)
+
+    def connect_to_write(self) -> sqlite3.Connection:
+        """Another connection, for a worker thread. Raises StartupError if the path leads to another file by now. A
+        checkpoint would go into that one, and the log that this one needs would be dropped."""
+        for path, handle in self.open_files.items():
+            with suppress(PermissionError):  # `connect` reports that
+                if not self.disk.is_at(handle, path):
+                    raise StartupError(f"Another program has deleted or replaced {path}.")
+        return sqlite_snapshot.connect(self.disk, self.path)
 
     def close(self) -> None:
         """Close the file. May be called twice."""
         if self._reader is not None:
             self._reader.close()
             self._reader = None
-        if self.handle >= 0:
-            self.disk.close(self.handle)
-            self.handle = -1
+        self.handle = -1
+        while self.open_files:
+            self.disk.close(self.open_files.popitem()[1])
 
     def replace_with(self, new: Path, is_changed: Callable[[str], bool]) -> None:
         """Replace the file with the database at `new`, durably, and open that. The caller updates `meta`."""

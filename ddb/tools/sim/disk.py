@@ -305,6 +305,9 @@ class SimDisk(Disk):
     def is_at(self, handle: int, path: Path) -> bool:
         return self._file(handle) is self.names.get(path)
 
+    def has_name(self, handle: int) -> bool:
+        return self._file(handle) in self.names.values()
+
     def rename(self, old: Path, new: Path) -> None:
         self._called("rename", old)
         file = self._existing(old)
@@ -357,6 +360,9 @@ class SimDisk(Disk):
         self._called("open_directory", path)
         self._expect_directory(path)
         return self._handle(path)
+
+    def duplicate(self, handle: int) -> int:
+        return self._handle(self._file(handle))
 
     def lock(self, path: Path) -> int:
         if path in self.locks:
