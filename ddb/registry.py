@@ -23,6 +23,7 @@ import ddb.process.unix_only  # noqa: F401
 from ddb import web, wire
 from ddb.config import end_on_signals, registry_settings
 from ddb.discovery.founder_grant import Bootstrap, GrantFile
+from ddb.discovery.missing_files import MissingFiles
 from ddb.discovery.secured_registry import SecuredRegistry
 from ddb.errors import BadRequest, DdbError, Overloaded, StartupError, WrongCluster
 from ddb.net.access import Access
@@ -38,6 +39,7 @@ from ddb.protocol.messages import Contact
 from ddb.protocol.operations import REGISTRY_OPERATIONS, REGISTRY_TOPICS
 from ddb.protocol.unknown_fields import check_unknown
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed, unsecured
+from ddb.storage.rescue import CHECK_EVERY_S
 from ddb.tracing import prometheus
 from ddb.util.plural import plural
 from ddb.util.version import __version__
@@ -135,6 +137,12 @@ class Registry:
         for node in [node for node in self.nodes.values() if now - node.given_at >= self._ttl_s]:
             self._silent[node.id] = self.nodes.pop(node.id)
             log.info("Forgot node %s (%s) at %s: silent for %g s", node.id, node.name, node.address, self._ttl_s)
+
+    def watch_files(self) -> MissingFiles:
+        """Return the part that writes this registry's files again if somebody deletes them."""
+        return MissingFiles(
+            self._file.path, self._bootstrap.change, lambda: any(node.cluster for node in self.nodes.values())
+        )
 
     # --- operations ---------------------------------------------------------------------------------------------
 
@@ -329,6 +337,7 @@ def main(arguments: list[str] | None = None) -> int:
                     requires_tls=lambda: registry.security.requires_tls,
                     admits=registry.security.admits,
                 )
+            files = registry.watch_files()
             server.serve(registry, access)
             where = wire.format_address(settings.host or server.address[0], server.address[1])
             log.info("registry listening on %s, data in %s", where, settings.data_dir)
@@ -337,8 +346,11 @@ def main(arguments: list[str] | None = None) -> int:
             if parent.exists():
                 log.info("%s", parent.started_message(registry.security.address, "serves nodes"))
             loop.every(min(0.1, settings.ttl / 10), registry.tick)
+            loop.every(CHECK_EVERY_S, files.check)
             systemd.Notifier().follow(loop, lambda: f"lists {plural(len(registry.nodes), 'node')}")
             loop.run()
+            if settings.data_dir.is_dir():  # `kill PID; rm -r DIR` must leave nothing behind
+                files.check()
     except StartupError as error:
         sys.stderr.write(f"ddb-registry: {error.message}\n")
         return error.exit_code
