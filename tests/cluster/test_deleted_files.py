@@ -1,0 +1,199 @@
+"""Other programs delete, replace and truncate the files of running servers. No acknowledged write is lost."""
+
+from __future__ import annotations
+
+import sqlite3
+import subprocess
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.alone import node_alone, wait_leading
+from tests.support.harness import Cluster, NodeServer, Server, wait
+from tests.support.proving import few
+from tests.support.small_disks import Small, small  # noqa: F401
+
+SMALL_SEGMENTS = {"segment_bytes_max": 8192}
+ACCIDENTS = {
+    "clean-up": "find . -name '*.log' -delete",
+    "copytruncate": "for f in log/*.log; do cp $f $f.1; : > $f; done",
+    "snapshot": "rm state.db*",
+    "logrotate": "for f in log/*.log; do mv $f $f.1; : > $f; done",
+    "newest segment": "rm $(ls log/*.log | tail -n 1)",
+    "hard links": "mkdir ../links; ln log/*.log ../links; rm log/*.log",
+    "replaced snapshot": "cp state.db copy; mv copy state.db",
+    "all but the log": "rm state.db* identity.json lock ballast ddb.sock",
+    **{
+        name: f"rm {name}"
+        for name in ["state.db", "state.db-wal", "state.db-shm", "identity.json", "lock", "ballast", "ddb.sock"]
+    },
+}
+
+
+def happen(server: Server, script: str) -> None:
+    """Run `script` in the server's directory. The server sees all of its effects at once."""
+    server.stop_signal()
+    subprocess.run(["sh", "-ec", script], cwd=server.directory, check=True)
+    server.cont()
+
+
+class Writes:
+    """Writes to `node`, at first into both its snapshot and its log, and remembers what was acknowledged."""
+
+    def __init__(self, node: NodeServer, value_bytes: int = 1000) -> None:
+        self.node = node
+        self.acknowledged: dict[str, Any] = {}
+        self._numbers = count()
+        assert all(self.put(value_bytes) for _ in range(20))
+        assert node.ask(op="snapshot")["ok"]
+        assert all(self.put(1000) for _ in range(20))
+
+    def put(self, value_bytes: int = 0) -> bool:
+        key = f'"k\\{next(self._numbers)}'
+        value = ["Zoë\n" + "x" * value_bytes, key]
+        if self.node.ask(op="put", key=key, value=value)["ok"]:
+            self.acknowledged[key] = value
+        return key in self.acknowledged
+
+    def check_after_restart(self) -> None:
+        self.node.restart()
+        wait(lambda: self.node.ask(op="ready")["ok"])
+        assert {key: self.node.ask(op="get", key=key).get("value") for key in self.acknowledged} == self.acknowledged
+
+
+def warns(node: NodeServer, words: str = "has saved its data") -> bool:
+    return any(words in warning for warning in node.status()["warnings"])
+
+
+@pytest.mark.parametrize("accident", few(list(ACCIDENTS), 3))
+def test_a_node_writes_its_files_again_says_so_and_goes_on(tmp_path: Path, accident: str) -> None:
+    with node_alone(tmp_path, "--retain", "0", tuned=SMALL_SEGMENTS) as node:
+        writes, id = Writes(node), node.status()["id"]
+        happen(node, ACCIDENTS[accident])
+        wait(lambda: writes.put() and warns(node))
+        assert {"lock", "ballast", "ddb.sock"} <= {path.name for path in node.directory.iterdir()}
+        assert any(node.directory.rglob("*.found-1")) == (accident in ("logrotate", "replaced snapshot"))
+        writes.check_after_restart()
+        assert node.status()["id"] == id and not warns(node)
+
+
+@pytest.mark.parametrize("script", few(["rm -r log", *ACCIDENTS.values()]))
+def test_a_stop_right_after_the_accident_loses_nothing(tmp_path: Path, script: str) -> None:
+    with node_alone(tmp_path, "--retain", "0", tuned=SMALL_SEGMENTS) as node:
+        writes = Writes(node)
+        happen(node, f"{script}; kill {node.pid}")
+        assert node.wait_ended() == 0
+        said = node.log
+        writes.check_after_restart()
+        assert "has written its files again" in said
+
+
+@pytest.mark.parametrize("script", few(["rm state.db-wal", "rm state.db*", "rm state.db"]))
+def test_a_checkpoint_that_is_still_in_the_write_ahead_log_is_saved(tmp_path: Path, script: str) -> None:
+    with node_alone(tmp_path, "--retain", "0", tuned=SMALL_SEGMENTS) as node:
+        with closing(sqlite3.connect(node.directory / "state.db", isolation_level=None)) as reader:
+            reader.execute("BEGIN")
+            reader.execute("SELECT * FROM meta").fetchall()
+            writes = Writes(node)
+            assert (node.directory / "state.db-wal").stat().st_size
+            happen(node, script)
+            wait(lambda: warns(node))
+        writes.check_after_restart()
+
+
+@pytest.mark.parametrize("script", few(["rm -r ../n1", "rm -r ./*", "rm -r ../n1; kill {}"]))
+def test_the_data_of_a_wiped_directory_is_set_aside(tmp_path: Path, script: str) -> None:
+    with node_alone(tmp_path) as node:
+        writes = Writes(node)
+        happen(node, script.format(node.pid))
+        assert node.wait_ended() == 1
+        (folder,) = node.directory.iterdir()
+        assert f"saved in {folder}" in node.log and not folder.stat().st_mode & 0o077
+        node.start()
+        wait_leading(node)
+        assert warns(node, str(folder)) and not node.ask(op="scan")["items"]
+        node.term()
+        subprocess.run(["sh", "-ec", "rm -r log state.db*; mv set-aside-*/* ."], cwd=node.directory, check=True)
+        writes.check_after_restart()
+
+
+@pytest.mark.parametrize(
+    "script", few(["cd ..; mv n1 new; ln -s new n1", "cp identity.json a; mv a identity.json; ln state.db ../link"])
+)
+def test_harmless_changes_are_no_accident(tmp_path: Path, script: str) -> None:
+    with node_alone(tmp_path, "--retain", "0", tuned=SMALL_SEGMENTS) as node:
+        happen(node, script)
+        writes = Writes(node)
+        assert node.term() == 0 and "Another program" not in node.log
+        writes.check_after_restart()
+
+
+def test_files_larger_than_the_ballast_are_saved_on_a_full_disk(small: Small) -> None:  # noqa: F811
+    cluster, disks = small(1, 64 << 20)
+    (node,) = cluster.nodes
+    writes = Writes(node, 500_000)
+    disks[node.name].fill()
+    happen(node, "rm log/*.log state.db")
+    wait(lambda: warns(node))
+    writes.check_after_restart()
+
+
+@pytest.mark.slow
+def test_a_node_that_has_no_space_for_its_files_waits_for_some(small: Small) -> None:  # noqa: F811
+    cluster, disks = small(1, 64 << 20)
+    (node,) = cluster.nodes
+    writes = Writes(node, 500_000)
+    disks[node.name].fill()
+    happen(node, "mv state.db renamed")
+    size_bytes = (node.directory / "renamed").stat().st_size
+    wait(lambda: "There is no space to save" in node.log)
+    disks[node.name].free()
+    wait(lambda: warns(node))
+    writes.check_after_restart()
+    assert (node.directory / "renamed").stat().st_size == size_bytes
+
+
+@pytest.mark.parametrize("accident", few(["clean-up", "copytruncate"]))
+def test_a_secured_cluster_survives_the_same_accident_on_all_hosts(tmp_path: Path, accident: str) -> None:
+    with Cluster(tmp_path, 3, secure=True) as cluster:
+        registry = cluster.registry
+        assert registry
+        writes = Writes(cluster.leader())
+        keys = [registry.directory / "authority.pem", *(node.directory / "certificate.pem" for node in cluster.nodes)]
+        before = [path.read_bytes() for path in keys], [node.status()["id"] for node in cluster.nodes]
+        happen(registry, "rm *.json *.pem")
+        for node in cluster.nodes:
+            happen(node, f"{ACCIDENTS[accident]}; rm *.json *.pem")
+        wait(lambda: writes.put() and all(warns(node, f"{node.name} has saved") for node in cluster.nodes))
+        wait(lambda: "registry.json. The registry has written it again" in registry.log)
+        cluster.close()
+        cluster.start()
+        assert ([path.read_bytes() for path in keys], [node.status()["id"] for node in cluster.nodes]) == before
+        assert not any(path.stat().st_mode & 0o077 for path in keys)
+        assert registry.ask(op="status")["cluster"] == cluster.leader().status()["cluster"]
+        writes.check_after_restart()
+
+
+@pytest.mark.slow
+def test_a_wiped_registry_sets_the_key_of_its_authority_aside(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        registry = cluster.registry
+        assert registry
+        key = (registry.directory / "authority.pem").read_bytes()
+        happen(registry, "rm -r ../registry")
+        wait(lambda: "one level up" in registry.log)
+        assert [path.read_bytes() for path in registry.directory.glob("set-aside-*/*")] == [key]
+
+
+@pytest.mark.slow
+def test_a_registry_without_members_forgets_its_cluster_if_the_record_is_deleted(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1) as cluster:
+        registry = cluster.registry
+        assert registry
+        cluster.nodes[0].term()
+        wait(lambda: not registry.ask(op="nodes")["nodes"])
+        happen(registry, "rm registry.json")
+        assert registry.term() == 0 and not (registry.directory / "registry.json").exists()
