@@ -14,7 +14,6 @@ from statistics import median
 from bench import databases, interpreter, steady_turn
 from bench.cluster import progress, table
 from bench.programs import programs_in
-from bench.rounds import in_turn
 from bench.servers import run_command
 
 
@@ -33,7 +32,7 @@ def main() -> None:
         turns: dict[Path, list[dict[str, list[float]]]] = {checkout: [] for checkout in checkouts}
         command = [sys.executable, "-P", steady_turn.__file__, node.address, str(options.count)]
         for number in range(options.rounds):
-            for checkout in in_turn(checkouts, number):
+            for checkout in checkouts[:: -1 if number % 2 else 1]:
                 progress(f"round {number + 1}: {checkout.name}")
                 turns[checkout].append(json.loads(programs.run(command, checkout)))
     rows = []
