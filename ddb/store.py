@@ -34,7 +34,7 @@ from typing import Final
 
 from ddb.errors import CorruptStore, ReadOnly, invariant
 from ddb.protocol.messages import Configuration
-from ddb.state.expiry import was_ttl_used
+from ddb.state.expiry import has_ended, was_ttl_used
 from ddb.state.history import Extract, Record
 from ddb.state.system_records import SystemRecords
 from ddb.state.table import VALUE, Row, Rows
@@ -56,6 +56,7 @@ PREFETCHED_PART: Final = 4  # `prefetch` stops once the values that it read exce
 SECTION_KEYS_MIN: Final = 64
 SECTION_KEYS_MAX: Final = 1024
 SECTION_KEYS_PER_ROW: Final = 16  # a section may have this many changed keys for each row that the last one yielded
+SHORT_RANGE_KEYS: Final = 20_000  # in a longer range, the index of the ends finds an ended key sooner
 REPLAY_PAUSE_FACTOR: Final = 200  # a worker pauses this many times as long while the node replays its log
 
 
@@ -319,6 +320,15 @@ class Store:
         """The first keys whose time is over when the expiry clock shows `clock_ms`; see `ExpiryIndex.ended`."""
         heaps = [memtable.ends for memtable in (self.changed, self.flushing) if memtable is not None]
         return self._expiry_index.ended(clock_ms, heaps, self.row, keys_max)
+
+    def has_ended(self, start: str, end: str | None, clock_ms: int) -> bool:
+        """Whether the time of a key in the range is over at `clock_ms`. This costs about as much as a count."""
+        for memtable in self._memtables:
+            rows = map(self.row, memtable.may_have_ended(start, end, clock_ms))
+            if any(row is not None and has_ended(row, clock_ms) for row in rows):
+                return True
+        is_long = self.count(start, end, SHORT_RANGE_KEYS) > SHORT_RANGE_KEYS
+        return self._file.has_ended(start, end, clock_ms, by_ends=is_long)
 
     def _is_changed(self, key: str) -> bool:
         """Whether memory has something newer for `key` than the file has."""

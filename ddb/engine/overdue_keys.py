@@ -4,6 +4,8 @@ A command uses a key if its reply or its effect depends on the key's row. A put 
 
 A key that a command names is simply looked up. A range is searched only if some key in the store is overdue by more
 than GRACE_MS. So in a healthy cluster, no range is read twice.
+
+Invariant: a range without overdue keys is never refused, however large it is.
 """
 
 from __future__ import annotations
@@ -22,6 +24,7 @@ GRACE_MS: Final = 500  # a read, or a write that looks at a range, may use a key
 FEW_KEYS: Final = 50  # if no more keys than this are overdue, they are compared with a range instead of searching it
 SEARCHED_ROWS_MAX: Final = 2000  # a search gives up after this many rows beyond those that a scan returns
 SEARCHED_BYTES_MAX: Final = 16 << 20
+STANDS_FOR: Final = "stands_for"  # in the range of a count: the range that a worker will really count (reading.py)
 
 
 def overdue_keys(
@@ -31,7 +34,7 @@ def overdue_keys(
     since `late_ms` may be missing.
 
     `deleted_before()` bounds how many keys are deleted before a scan runs, so that it reaches further than it would
-    now. Raises Overloaded if a range is too large to search, and CorruptStore.
+    now. Raises Overloaded if a range has overdue keys and is too large to search, and CorruptStore.
     """
     for used in _used_by(command):
         if "key" in used:
@@ -42,7 +45,11 @@ def overdue_keys(
         if next_ms is None or next_ms >= late_ms:
             yield from (key for key in late if used["start"] <= key and (used["end"] is None or key < used["end"]))
         else:
-            yield from _search(store, used, clock_ms, deleted_before())
+            try:
+                yield from _search(store, used, clock_ms, deleted_before())
+            except Overloaded:
+                if store.has_ended(used["start"], used["end"], late_ms):
+                    raise
 
 
 def is_overdue(store: Store, key: str, clock_ms: int) -> bool:
@@ -60,7 +67,7 @@ def _used_by(command: Command) -> Iterator[Mapping[str, Any]]:
         for key in named_keys(part):
             yield {"key": key}
         if part[OP] in ("scan", "count"):
-            yield part[RANGE]
+            yield part[RANGE].get(STANDS_FOR, part[RANGE])
 
 
 def _search(store: Store, range: Mapping[str, Any], clock_ms: int, deleted_before: int) -> Iterator[str]:

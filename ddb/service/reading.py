@@ -9,6 +9,7 @@ from typing import Any, Final
 from ddb import wire
 from ddb.engine.checkpoints import Checkpoints
 from ddb.engine.lease_expiry import LeaseExpiry
+from ddb.engine.overdue_keys import STANDS_FOR
 from ddb.errors import BadRequest, CorruptStore, DdbError, NoLeader, TooLarge
 from ddb.net.client_connection import Responder
 from ddb.protocol.grammar import Command
@@ -67,7 +68,7 @@ class Reading:
         if op == "count" and asked[1] != ALL_KEYS and self._replica.machine.table.count() > COUNTED_AT_ONCE:
             if is_of_the_past:
                 raise TooLarge("There are too many keys here to count them as they were; ask without `rev`.")
-            command = ["count", ALL_KEYS]
+            command = ["count", {**ALL_KEYS, STANDS_FOR: asked[1]}]
             reader = Then(responder, partial(self._count, asked[1], responder))
         if user:
             command = ["as", user, asked, command]

@@ -131,6 +131,14 @@ class Memtable:
         keys = self._order[first:last]
         return sum(map(self.created.__contains__, keys)) - sum(map(self.removed.__contains__, keys))
 
+    def may_have_ended(self, start: str, end: str | None, clock_ms: int) -> list[str]:
+        """Changed keys of the range, among which are all that have ended before `clock_ms`. They come from the range or
+        from `ends`, whichever is shorter."""
+        first, last = self._bounds(start, end)
+        if last - first <= len(self.ends):
+            return self._order[first:last]
+        return [key for ends_ms, key in self.ends if ends_ms < clock_ms and start <= key and (end is None or key < end)]
+
     def _bounds(self, start: str, end: str | None) -> tuple[int, int]:
         order = self._order
         rows = self.rows

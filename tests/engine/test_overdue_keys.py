@@ -4,11 +4,12 @@ import asyncio
 
 import pytest
 
-from ddb import errors
+from ddb import errors, store
 from ddb.engine import key_expiry, overdue_keys
 from ddb.engine.checkpoints import Checkpoints
 from ddb.protocol.messages import FreeSpace
 from ddb.replica.replica_state import ReplicaState
+from ddb.service import reading
 from tests.support.simulated_tests import simulated
 from tests.tools.sim.programs.overdue import READS, USES, is_seen
 
@@ -91,6 +92,32 @@ async def test_a_range_that_is_too_large_to_search_waits_for_the_backlog(sim, mo
         assert len((await db.scan("a/")).items) == 20
     count, done = await asyncio.gather(db.count(), sim.connect().txn({"prefix": "", "count": 20}))
     assert count == 20 and done
+
+
+@pytest.mark.parametrize("is_in_file", [False, True])
+@pytest.mark.parametrize("is_huge", [False, True])
+@simulated()
+async def test_a_range_is_refused_only_if_it_has_an_overdue_key(sim, monkeypatch, is_in_file, is_huge):
+    if is_huge:
+        monkeypatch.setattr(store, "SHORT_RANGE_KEYS", 10, raising=False)
+        monkeypatch.setattr(reading, "COUNTED_AT_ONCE", 10)
+    db = sim.connect(timeout_s=1)
+    delay_deletions(sim, 600)
+    await db.queue("mail").put_all([KEY] * (100 if is_huge else 3000), delay_s=1)
+    for prefix in ("a/", "b/", "z/"):
+        await db.batch(puts(prefix, 2500))
+    for key in ("a.", "a/00000", "a/00001", "a/deleted", "a0", "b/01000"):
+        await db.put(key, 1, ttl_s=1)
+    if is_in_file:
+        await db.snapshot()
+    await db.batch(puts("a/", 2, ttl=3600) + puts("a/", 1) + [{"op": "delete", "key": "a/deleted"}])
+    await asyncio.sleep(3)
+    for within in ({"prefix": "a/"}, {"start": "z/"}):
+        done = await db.txn({**within, "count": 2500}, [{"op": "count", **within}, *puts("c/", 1)])
+        assert done.results[0]["count"] == await db.count(**within) == 2500
+    for use in (db.count("b/"), db.txn({"prefix": "b/", "count": 2500})):
+        with pytest.raises(errors.Overloaded):
+            await use
 
 
 @simulated()
