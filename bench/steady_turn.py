@@ -45,6 +45,11 @@ def uses(db: ddb.Client) -> Iterator[tuple[str, Callable[[], object]]]:
         for number, row in enumerate(rows):
             writer.put(f"row/{number}", row)
 
+    def append_rows(tx: Any) -> None:
+        tx["rows"] = []
+        for row in rows[:30]:
+            tx["rows"] += [row]
+
     def pipeline() -> None:
         with db.pipeline() as pipe:
             put_rows(pipe)
@@ -60,6 +65,7 @@ def uses(db: ddb.Client) -> Iterator[tuple[str, Callable[[], object]]]:
 
     yield "transaction, 1 dictionary", partial(db.transact, lambda tx: tx.put("row", tx.get("row", ROW)))
     yield "transaction, 100 dictionaries", partial(db.transact, put_rows)
+    yield "transaction, 30 puts of a growing list", partial(db.transact, append_rows)
     yield "pipeline, 100 dictionaries", pipeline
     yield "task, 100 dictionaries", task
     yield "empty `get`", partial(poll, lambda: db.queue("empty").get(0))

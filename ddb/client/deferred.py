@@ -12,7 +12,7 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client.originals import Originals
 from ddb.client.requests import explain
-from ddb.client.values import from_wire, to_wire
+from ddb.client.values import from_wire, json_copy, to_wire
 from ddb.errors import BadRequest, TooLarge
 from ddb.protocol.grammar import READS
 from ddb.state.commands import ENTRY_BYTES_MAX, OPERATIONS_MAX, SHORT_KEY_LENGTH_MAX, prepare, prepare_read
@@ -45,9 +45,11 @@ def checked_write(write: dict[str, Any]) -> dict[str, Any]:
     if "value" not in write:
         check(write, in_txn=True)
         return dict(write)
-    value = to_wire(write["value"])
-    check({**write, "value": value}, in_txn=True)
-    return {**write, "value": from_wire(value)}
+    value = write["value"]
+    copied = json_copy(value) if type(value) in (dict, list) else None
+    sent = {**write, "value": to_wire(value) if copied is None else copied}
+    check(sent, in_txn=True)
+    return {**write, "value": from_wire(sent["value"])} if copied is None else sent
 
 
 class Writes:
@@ -69,7 +71,7 @@ class Writes:
                 f"{ENTRY_BYTES_MAX} bytes in all."
             )
         self.operations.append(kept)
-        self.originals.note(write)
+        self.originals.note(write.get("key"), write.get("value"), kept.get("value"))
         self._bytes = size
 
 

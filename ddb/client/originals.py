@@ -14,43 +14,30 @@ from __future__ import annotations
 import contextlib
 import copy
 import logging
-import operator
+import marshal
 import sys
-from collections.abc import Mapping, MutableMapping
-from dataclasses import dataclass
-from typing import Any, Final
+from collections import deque
+from collections.abc import Iterable, Mapping, MutableMapping
+from typing import Any, Final, NamedTuple
 
-from ddb.client.values import from_wire, to_wire
+from ddb import wire
+from ddb.client.values import JSON_SCALARS, from_wire, json_copy, to_wire
 
 _log = logging.getLogger("ddb.client")
-_SCALARS: Final = {str, int, float, bool, bytes, type(None)}
+_SCALARS: Final = {*JSON_SCALARS, bytes}
+REPLACED_MAX: Final = 20  # of the puts that were read back and replaced, older ones are compared early and forgotten
+
+_Part = tuple[int, int]
+"""A container within an original: its id, and its depth there."""
 
 
-@dataclass(slots=True)
-class _Part:
-    """A `container` within an original. It had this `content` when it was last passed, under `key`."""
+class _Put(NamedTuple):
+    """At this `place` in its code, the program has put `original` under `key`, or into a queue if that is None. `kept`
+    is the copy, which never changes."""
 
-    container: Any
-    content: list[Any]
     key: str | None
-    is_reused: bool = False
-
-    @property
-    def has_changed(self) -> bool:
-        try:
-            before, after = self.content, _content(self.container)
-        except Exception:  # the program has closed it, as it may close a view
-            return False
-        return len(before) != len(after) or not (all(map(operator.is_, before, after)) or _is_same(before, after))
-
-
-@dataclass(slots=True)
-class _Put:
-    """The program has put `original` under `key`, at this `place` in its code."""
-
-    key: str
     original: Any
-    parts: list[_Part]
+    kept: Any
     place: str
 
 
@@ -58,59 +45,133 @@ class Originals:
     """The originals of one transaction or task."""
 
     def __init__(self) -> None:
-        self._parts: dict[tuple[int, int], _Part] = {}  # by the container's id, and its depth in the original
-        self._unread: dict[str, _Put] = {}
-        # A put that the program has read back counts even if a later one replaces it, because that may build on it.
-        self._read: list[_Put] = []
+        self._latest: dict[str, _Put] = {}
+        self._read: set[str] = set()  # the keys whose latest put the program has read back
+        # Such a put still counts when another one replaces it, because that may build on it.
+        self._replaced: deque[_Put] = deque()
+        self._others: list[_Put] = []  # enqueues, and replaced puts that were found changed
 
-    def note(self, write: Mapping[str, Any]) -> None:
+    def note(self, key: str | None, original: Any, kept: Any) -> None:
         """Note a put, a delete or an enqueue that has passed its check."""
-        key, value = write.get("key"), write.get("value")
-        parts: list[_Part] = []
-        if type(value) not in _SCALARS:
-            self._collect(value, 0, key, parts)
-        if key is not None:
-            self._unread.pop(key, None)
-            if parts:
-                self._unread[key] = _Put(key, value, parts, _place_in_program())
+        if key is None:
+            self._others.append(_Put(key, original, kept, ""))
+            return
+        earlier = self._latest.pop(key, None)
+        if earlier is not None and key in self._read:
+            self._read.remove(key)
+            if earlier.original is not original:
+                self._replaced.append(earlier)
+            if len(self._replaced) > REPLACED_MAX:
+                self._others += _changed([self._replaced.popleft()])
+        if type(original) not in _SCALARS:
+            self._latest[key] = _Put(key, original, kept, _place_in_program())
 
-    def _collect(self, container: Any, depth: int, key: str | None, parts: list[_Part]) -> None:
-        content = _content(container)
-        part = _Part(container, content, key)
-        known = self._parts.setdefault((id(container), depth), part)
-        if known is not part:
-            known.is_reused |= key != known.key and known.has_changed
-            known.content, known.key = content, key
-        parts.append(known)
-        for inner in content:
-            if type(inner) not in _SCALARS:
-                self._collect(inner, depth + 1, key, parts)
-
-    def read_back(self, key: str, kept: Any) -> Any:
-        """Return the value that the program shall get for `key`, whose copy is `kept`. That copy has only JSON's types.
-        So the first read replaces it by an equal one with the original's classes, such as `Counter`."""
-        put = self._unread.pop(key, None)
-        if put is not None:
-            self._read.append(put)
-            with contextlib.suppress(Exception):  # not every class can be copied
-                if _is_same(typed := _copy_with_classes(put.original), kept):
-                    return typed
-        return kept
+    def read_back(self, key: str, value: Any) -> Any:
+        """Return what the program shall get for `key`, under which `value` is to be written. The first read gets a new
+        copy, with the original's classes, such as `Counter`."""
+        put = self._latest.get(key)
+        if put is None or key in self._read:
+            return value
+        self._read.add(key)
+        if _fingerprint(put.original) and (copied := json_copy(value)) is not None:
+            return copied
+        with contextlib.suppress(Exception):  # not every class can be copied
+            if _is_same(copied := _copy_with_classes(put.original), value):
+                return copied
+        return _copy_with_classes(value)
 
     def warn_of_changes(self) -> None:
         """Log a warning for each key whose original has changed since its put."""
-        changed = {
-            put.key: put.place
-            for put in (*self._read, *self._unread.values())
-            if any(not part.is_reused and part.has_changed for part in put.parts)
-        }
-        for key, place in changed.items():
+        puts = [*self._others, *self._replaced, *self._latest.values()]
+        if not (changed := _changed(put for put in puts if put.key is not None)):
+            return
+        passed_again = _passed_again(puts)
+        places = {}
+        for put in changed:
+            with contextlib.suppress(Exception):  # an original may be unreadable by now, as a closed view is
+                if _loses_change(put.original, put.kept, 0, passed_again):
+                    places[put.key] = put.place
+        for key, place in places.items():
             _log.warning(
                 "%s: the value for the key %r was changed after this put, which had copied it. That change is not "
                 "written. Put the value after its last change.",
                 place,
                 key,
             )
+
+
+def _place_in_program() -> str:
+    """The file and the line from which the program has called the client."""
+    frame = sys._getframe(2)
+    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("ddb.client."):
+        frame = frame.f_back
+    return f"{frame.f_code.co_filename}:{frame.f_lineno}"
+
+
+# --- finding changes --------------------------------------------------------------------------------------------
+
+
+def _changed(puts: Iterable[_Put]) -> list[_Put]:
+    return [put for put in puts if not _is_same(put.original, put.kept)]
+
+
+def _passed_again(puts: list[_Put]) -> set[_Part]:
+    """The containers that the program has reused for another key, or has passed again after their last change."""
+    first: dict[_Part, tuple[str | None, Any]] = {}
+    found: set[_Part] = set()
+
+    def visit(key: str | None, original: Any, kept: Any, depth: int) -> None:
+        part = id(original), depth
+        if type(original) in _SCALARS or part in found:
+            return
+        first_key, first_kept = first.setdefault(part, (key, kept))
+        if first_kept is not kept and not _is_same(first_kept, kept) and (key != first_key or _is_same(original, kept)):
+            found.add(part)
+        for inner, inner_kept in _pairs(original, kept):
+            visit(key, inner, inner_kept, depth + 1)
+
+    for put in puts:
+        with contextlib.suppress(Exception):  # the original is unreadable
+            visit(put.key, put.original, put.kept, 0)
+    return found
+
+
+def _loses_change(original: Any, kept: Any, depth: int, passed_again: set[_Part]) -> bool:
+    """Whether `original` differs from `kept`, apart from the containers that were `passed_again`."""
+    if (id(original), depth) in passed_again or _is_same(original, kept):
+        return False
+    pairs = _pairs(original, kept)
+    return not pairs or any(_loses_change(inner, inner_kept, depth + 1, passed_again) for inner, inner_kept in pairs)
+
+
+def _pairs(original: Any, kept: Any) -> list[tuple[Any, Any]]:
+    """Each value in `original` with its copy in `kept`. Empty unless both have the same names, or the same length."""
+    if isinstance(kept, dict) and isinstance(original, Mapping) and [*original] == [*kept]:
+        return [*zip(original.values(), kept.values())]
+    if isinstance(kept, list) and isinstance(original, list | tuple) and len(original) == len(kept):
+        return [*zip(original, kept)]
+    return []
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Whether two values would be stored alike. `==` would take 1 for True."""
+    if (fingerprint := _fingerprint(one)) and fingerprint == _fingerprint(other):
+        return True
+    try:
+        return wire.encode(to_wire(one)) == wire.encode(to_wire(other))
+    except Exception:  # a changed original may hold anything
+        return False
+
+
+def _fingerprint(value: Any) -> bytes | None:
+    """Bytes that stand for `value`, made at the speed of C. None if it holds more than Python's basic types."""
+    try:
+        return marshal.dumps(value, 2)  # later versions also tell which objects are shared
+    except ValueError:
+        return None
+
+
+# --- keeping classes --------------------------------------------------------------------------------------------
 
 
 class _NamedList(list[Any]):
@@ -129,7 +190,7 @@ def _copy_with_classes(value: Any) -> Any:
     if type(value) in _SCALARS:
         return value
     if isinstance(value, MutableMapping | list | bytearray) and type(value) not in (dict, list):
-        content = _content(value)
+        content = [*(value.values() if isinstance(value, Mapping) else value)]
         copied: Any = copy.deepcopy(value, {id(inner): _copy_with_classes(inner) for inner in content})
         if getattr(value, "__dict__", None) is value:  # its items are its attributes
             copied.__dict__ = copied
@@ -144,27 +205,3 @@ def _copy_with_classes(value: Any) -> Any:
     if isinstance(value, list | tuple):
         return [*map(_copy_with_classes, value)]
     return from_wire(to_wire(value))
-
-
-def _content(value: Any) -> list[Any]:
-    """The objects that are directly in `value`, including the names of a dictionary."""
-    if isinstance(value, (list, tuple)):
-        return [*value]
-    if isinstance(value, (dict, Mapping)):
-        return [*value, *value.values()]
-    return [bytes(value)] if isinstance(value, bytearray) else []
-
-
-def _is_same(one: Any, other: Any) -> bool:
-    """Whether two values would be stored alike. `==` would take 1 for True."""
-    with contextlib.suppress(Exception):  # a changed original may hold anything
-        return repr(to_wire(one)) == repr(to_wire(other))
-    return False
-
-
-def _place_in_program() -> str:
-    """The file and the line from which the program has called the client."""
-    frame = sys._getframe()
-    while frame.f_back is not None and str(frame.f_globals.get("__name__")).startswith("ddb.client."):
-        frame = frame.f_back
-    return f"{frame.f_code.co_filename}:{frame.f_lineno}"

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import base64
 import binascii
+import marshal
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
+from ddb import wire
 from ddb.errors import BadRequest
+
+JSON_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 
 
 def to_wire(value: Any) -> Any:
@@ -22,7 +26,7 @@ def to_wire(value: Any) -> Any:
     if isinstance(value, (bytes, bytearray, memoryview)):
         return {"$b64": base64.b64encode(value).decode()}
     try:
-        if isinstance(value, Mapping):
+        if type(value) is not list and isinstance(value, (dict, Mapping)):  # the test for a Mapping is slow
             for name in value:
                 if not isinstance(name, str):
                     raise BadRequest(
@@ -54,6 +58,19 @@ def from_wire(value: Any) -> Any:
     if isinstance(value, list):
         return [from_wire(inner) for inner in value]
     return value
+
+
+def json_copy(value: Any) -> Any:
+    """A copy of `value` if it is plain JSON, which `to_wire` would not change, and otherwise None. This is much faster
+    than `to_wire`, because it runs in C."""
+    try:
+        marshal.dumps(value, 2)  # this refuses subclasses, whose own methods JSON's encoder may pass over
+        text = wire.encode(value)
+        copied = wire.decode_trusted(text)
+        # The copy differs if JSON has turned a tuple into a list, or the name 1 into "1".
+        return copied if b"$b64" not in text and copied == value else None
+    except (BadRequest, RecursionError, ValueError):
+        return None
 
 
 def _looks_like_bytes(name: str) -> bool:

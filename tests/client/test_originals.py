@@ -7,6 +7,7 @@ import threading
 import pytest
 
 import ddb
+from ddb.tools.verify.hostile_values import SCALARS, STRINGS
 
 KEY = 'cart/"\\🛒'
 Point = collections.namedtuple("Point", "x y")
@@ -59,7 +60,7 @@ def test_a_later_change_is_reported_with_its_key_and_the_line_of_the_put(client,
     assert warning.startswith("shop.py:2: ") and repr(KEY) in warning
 
 
-@pytest.mark.parametrize("then", ["", "tx[KEY] = tx[KEY] + ['egg']"])
+@pytest.mark.parametrize("then", ["", "tx[KEY] = tx[KEY] + ['egg']", "for n in range(50): tx[KEY] += [n]"])
 def test_the_milk_is_not_dropped_in_silence(client, caplog, then):
     assert "milk" not in run(client, f"items = tx[KEY] = tx.get(KEY, [])\nitems.append('milk')\n{then}")
     assert [message[:10] for message in caplog.messages] == ["shop.py:1:"]
@@ -98,6 +99,9 @@ def test_a_program_that_reuses_a_value_or_loses_no_change_gets_no_warning(client
         ("Attributes()", "tx[KEY].a = 1", {"a": 1}),
         ("bytearray(b'a')", "tx[KEY].extend(b'b')", b"ab"),
         ("Point(1, 2)", "tx[KEY][0] = tx[KEY].y", [2, 2]),
+        ("[http.HTTPStatus.OK]", "tx[KEY].append(tx[KEY][0].phrase)", [200, "OK"]),
+        ("[bytearray()]", "tx[KEY][0].append(0)", [b"\0"]),
+        ("[{'$b64': 'AA=='}]", "tx[KEY] += [1]; tx[KEY].append(2)", [{"$b64": "AA=="}, 1, 2]),
         ("(1,)", "tx[KEY].append(2)", [1, 2]),
         ("[[0]] * 2", "tx[KEY][0][0] = 1", [[1], [0]]),
         ("types.MappingProxyType({})", "tx[KEY]['a'] = 1", {"a": 1}),
@@ -105,8 +109,28 @@ def test_a_program_that_reuses_a_value_or_loses_no_change_gets_no_warning(client
     ],
 )
 def test_a_value_that_is_read_back_has_its_class_and_its_changes_are_written(client, caplog, value, use, stored):
-    assert run(client, f"import types; v = tx[KEY] = {value}; {use}; assert v == {value}") == stored
+    assert run(client, f"import http, types; v = tx[KEY] = {value}; {use}; assert v == {value}") == stored
     assert caplog.messages == []
+
+
+def test_an_original_that_is_read_back_changed_and_put_again_gets_no_warning(client, caplog):
+    assert run(client, "v = []\nfor n in range(50): v.append(n); tx[KEY] = v; assert tx[KEY] == v") == [*range(50)]
+    assert caplog.messages == []
+
+
+class Proxy(dict):
+    def items(self):
+        return [("a", 1)]
+
+
+VALUES = [*STRINGS, *SCALARS, (1,), b"\xff", {"$b64": "AA=="}, {"$$b64": 1}, "$b64", {}, Proxy(), Point(1, 2)]
+
+
+@pytest.mark.parametrize("how", ["transaction", "task"])
+def test_the_copy_stores_what_a_plain_put_stores(client, how):
+    for number, value in enumerate(VALUES):
+        client.put("plain", [value])
+        assert repr(run(client, f"tx.put(KEY, [VALUES[{number}]])", how)) == repr(client["plain"])
 
 
 def test_the_asyncio_client_does_the_same(client, caplog):

@@ -347,7 +347,7 @@ class Attempt(Subscripts):
     def _write(self, request: dict[str, Any], anew: bool = False) -> None:
         self._check_open()
         write = deferred.checked_write(request)
-        self._originals.note(request)
+        self._originals.note(write["key"], request.get("value"), write.get("value"))
         earlier = self._writes.get(write["key"])
         if earlier is not None and "keep_ttl" in write and not anew:
             # The earlier write is never sent, so the cluster would keep the end that the key had before that write.
