@@ -21,7 +21,7 @@ def main() -> None:
     """Let the clients take turns at one node of this checkout, and print the medians."""
     parser = argparse.ArgumentParser(prog="python -m bench.steady", description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--against", type=Path, nargs="*", default=[], metavar="DIR", help="other checkouts of ddb")
-    parser.add_argument("--count", type=int, default=400, help="repetitions of each use (default %(default)s)")
+    parser.add_argument("--seconds", type=float, default=1.0, help="of each measurement (default %(default)s)")
     parser.add_argument("--rounds", type=int, default=3, help="(default %(default)s)")
     parser.add_argument("--dir", type=Path, help="put the data on this disk (default: a temporary directory)")
     options = parser.parse_args()
@@ -30,7 +30,7 @@ def main() -> None:
         node = cluster.await_leader()
         checkouts = [node.checkout, *(path.resolve() for path in options.against)]
         turns: dict[Path, list[dict[str, list[float]]]] = {checkout: [] for checkout in checkouts}
-        command = [sys.executable, "-P", steady_turn.__file__, node.address, str(options.count)]
+        command = [sys.executable, "-P", steady_turn.__file__, node.address, str(options.seconds)]
         for number in range(options.rounds):
             for checkout in checkouts[:: -1 if number % 2 else 1]:
                 progress(f"round {number + 1}: {checkout.name}")

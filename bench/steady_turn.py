@@ -76,18 +76,20 @@ def _row() -> Any:
     return json.loads(json.dumps(ROW))
 
 
-def main(servers: str, count: int) -> None:
-    """Measure `count` repetitions of each use, after as many for a warm-up."""
+def main(servers: str, seconds: float) -> None:
+    """Measure each use for `seconds`, after a warm-up of the same length."""
     costs = {}
     with ddb.connect(servers, timeout_s=60) as db:
         for title, use in uses(db):
             for _ in range(2):
                 rev, began_at = db.scan("none").rev, time.process_time()
-                for _ in range(count):
+                count, end_at = 0, time.monotonic() + seconds
+                while not count or time.monotonic() < end_at:
                     use()
+                    count += 1
                 costs[title] = (time.process_time() - began_at) / count, (db.scan("none").rev - rev) / count
     print(json.dumps(costs))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]))
+    main(sys.argv[1], float(sys.argv[2]))

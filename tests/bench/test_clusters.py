@@ -28,7 +28,7 @@ BRIEF = ["--warm-up", "0", "--keys", "100"]
             ("cluster", ["--nodes", "1", "--clients", "1,8", *BRIEF], ["| put   |       8 |", "| stale |       8 |"]),
             ("growth", ["--only", "values", "--values", "16"], ["| values  | 16 | get |"]),
             ("replicated", ["--writers", "2", "--entries", "10", "--rounds", "1"], ["| calls/s |", "| 2  "]),
-            ("steady", ["--count", "2", "--rounds", "1"], ["| call on 16,000 bytes", "log entries"]),
+            ("steady", ["--rounds", "1"], ["| call on 16,000 bytes", "log entries"]),
             ("expiry", ["--rounds", "1", "--many-keys", "3000", *BRIEF], ["clients: 64", "on disk", "300 keys end"]),
             ("costs", ["--keys", "300", "--items", "40", "--watchers", "5"], ["| scan of ten", "5 watchers resume"]),
             ("profile", ["--clients", "4", *BRIEF], ["µs a request", "| all"]),
