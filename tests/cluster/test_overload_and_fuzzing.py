@@ -260,7 +260,7 @@ SMUGGLINGS = {
     "two blanks": smuggling(b"GET  /healthz HTTP/1.1\nHost: localhost"),
     "tab": smuggling(b"GET\t/healthz HTTP/1.1\nHost: localhost"),
     "a fragment": smuggling(b"GET /healthz#x HTTP/1.1\nHost: localhost"),
-    "not in the target": smuggling("GET /kv/é HTTP/1.1\nHost: localhost".encode()),
+    "not in the target": smuggling(b"GET /kv/\x7f HTTP/1.1\nHost: localhost"),
     "no slash": smuggling(b"GET healthz HTTP/1.1\nHost: localhost"),
     "101 headers": smuggling(b"GET /healthz HTTP/1.1\nHost: localhost" + b"\nX: y" * 100),
     "a long header": smuggling(b"GET /healthz HTTP/1.1\nHost: localhost\nX: " + b"y" * 70_000),
