@@ -19,6 +19,7 @@ from ddb.state.commands import ENTRY_BYTES_MAX, OPERATIONS_MAX, SHORT_KEY_LENGTH
 
 PLAIN_LENGTH_MAX: Final = ENTRY_BYTES_MAX // 8  # such a string fits even if each character needs an escape of 6 bytes
 PLAIN_NUMBER_MAX: Final = 1e300
+SHORT_JSON_BYTES: Final = wire.VALUES_MAX // 2  # such a value is far below each limit of size
 
 
 def check(request: dict[str, Any], in_txn: bool = False) -> None:
@@ -46,10 +47,13 @@ def checked_write(write: dict[str, Any]) -> dict[str, Any]:
         check(write, in_txn=True)
         return dict(write)
     value = write["value"]
-    copied = json_copy(value) if type(value) in (dict, list) else None
-    sent = {**write, "value": to_wire(value) if copied is None else copied}
-    check(sent, in_txn=True)
-    return {**write, "value": from_wire(sent["value"])} if copied is None else sent
+    copied, size = json_copy(value) if isinstance(value, (dict, list)) else (None, 0)
+    if copied is None:
+        value = to_wire(value)
+        check({**write, "value": value}, in_txn=True)
+        return {**write, "value": from_wire(value)}
+    check({**write, "value": copied if size > SHORT_JSON_BYTES else None}, in_txn=True)
+    return {**write, "value": copied}
 
 
 class Writes:

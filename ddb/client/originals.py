@@ -12,19 +12,15 @@ dictionary for many keys. That program relies on the copies, and gets no warning
 from __future__ import annotations
 
 import contextlib
-import copy
 import logging
-import marshal
 import sys
 from collections import deque
-from collections.abc import Iterable, Mapping, MutableMapping
+from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
-from ddb import wire
-from ddb.client.values import JSON_SCALARS, from_wire, json_copy, to_wire
+from ddb.client.copies import SCALARS, copy_like, is_same
 
 _log = logging.getLogger("ddb.client")
-_SCALARS: Final = {*JSON_SCALARS, bytes}
 REPLACED_MAX: Final = 20  # of the puts that were read back and replaced, older ones are compared early and forgotten
 
 _Part = tuple[int, int]
@@ -46,7 +42,7 @@ class Originals:
 
     def __init__(self) -> None:
         self._latest: dict[str, _Put] = {}
-        self._read: set[str] = set()  # the keys whose latest put the program has read back
+        self._read: dict[str, Any] = {}  # by key: what the program has got when it read the latest put back
         # Such a put still counts when another one replaces it, because that may build on it.
         self._replaced: deque[_Put] = deque()
         self._others: list[_Put] = []  # enqueues, and replaced puts that were found changed
@@ -58,12 +54,14 @@ class Originals:
             return
         earlier = self._latest.pop(key, None)
         if earlier is not None and key in self._read:
-            self._read.remove(key)
+            read = self._read.pop(key)
             if earlier.original is not original:
                 self._replaced.append(earlier)
+            elif not is_same(read, kept):  # the original replaces a copy, which the program may have changed
+                self._replaced.append(earlier._replace(original=read))
             if len(self._replaced) > REPLACED_MAX:
                 self._others += _changed([self._replaced.popleft()])
-        if type(original) not in _SCALARS:
+        if type(original) not in SCALARS:
             self._latest[key] = _Put(key, original, kept, _place_in_program())
 
     def read_back(self, key: str, value: Any) -> Any:
@@ -72,13 +70,8 @@ class Originals:
         put = self._latest.get(key)
         if put is None or key in self._read:
             return value
-        self._read.add(key)
-        if _fingerprint(put.original) and (copied := json_copy(value)) is not None:
-            return copied
-        with contextlib.suppress(Exception):  # not every class can be copied
-            if _is_same(copied := _copy_with_classes(put.original), value):
-                return copied
-        return _copy_with_classes(value)
+        self._read[key] = copy_like(put.original, value)
+        return self._read[key]
 
     def warn_of_changes(self) -> None:
         """Log a warning for each key whose original has changed since its put."""
@@ -108,11 +101,8 @@ def _place_in_program() -> str:
     return f"{frame.f_code.co_filename}:{frame.f_lineno}"
 
 
-# --- finding changes --------------------------------------------------------------------------------------------
-
-
 def _changed(puts: Iterable[_Put]) -> list[_Put]:
-    return [put for put in puts if not _is_same(put.original, put.kept)]
+    return [put for put in puts if not is_same(put.original, put.kept)]
 
 
 def _passed_again(puts: list[_Put]) -> set[_Part]:
@@ -122,10 +112,13 @@ def _passed_again(puts: list[_Put]) -> set[_Part]:
 
     def visit(key: str | None, original: Any, kept: Any, depth: int) -> None:
         part = id(original), depth
-        if type(original) in _SCALARS or part in found:
+        if type(original) in SCALARS or part in found:
             return
         first_key, first_kept = first.setdefault(part, (key, kept))
-        if first_kept is not kept and not _is_same(first_kept, kept) and (key != first_key or _is_same(original, kept)):
+        differs = first_kept is not kept and not is_same(first_kept, kept)
+        # Even equal rows show reuse, if the loop empties its container after each put.
+        is_reused = key != first_key and (differs or not original)
+        if is_reused or (differs and is_same(original, kept)):
             found.add(part)
         for inner, inner_kept in _pairs(original, kept):
             visit(key, inner, inner_kept, depth + 1)
@@ -138,7 +131,7 @@ def _passed_again(puts: list[_Put]) -> set[_Part]:
 
 def _loses_change(original: Any, kept: Any, depth: int, passed_again: set[_Part]) -> bool:
     """Whether `original` differs from `kept`, apart from the containers that were `passed_again`."""
-    if (id(original), depth) in passed_again or _is_same(original, kept):
+    if (id(original), depth) in passed_again or is_same(original, kept):
         return False
     pairs = _pairs(original, kept)
     return not pairs or any(_loses_change(inner, inner_kept, depth + 1, passed_again) for inner, inner_kept in pairs)
@@ -151,57 +144,3 @@ def _pairs(original: Any, kept: Any) -> list[tuple[Any, Any]]:
     if isinstance(kept, list) and isinstance(original, list | tuple) and len(original) == len(kept):
         return [*zip(original, kept)]
     return []
-
-
-def _is_same(one: Any, other: Any) -> bool:
-    """Whether two values would be stored alike. `==` would take 1 for True."""
-    if (fingerprint := _fingerprint(one)) and fingerprint == _fingerprint(other):
-        return True
-    try:
-        return wire.encode(to_wire(one)) == wire.encode(to_wire(other))
-    except Exception:  # a changed original may hold anything
-        return False
-
-
-def _fingerprint(value: Any) -> bytes | None:
-    """Bytes that stand for `value`, made at the speed of C. None if it holds more than Python's basic types."""
-    try:
-        return marshal.dumps(value, 2)  # later versions also tell which objects are shared
-    except ValueError:
-        return None
-
-
-# --- keeping classes --------------------------------------------------------------------------------------------
-
-
-class _NamedList(list[Any]):
-    """The copy of a named tuple. It is a list, as the copy of any tuple is, but its fields keep their names."""
-
-    _kind: Any = None
-
-    def __getattr__(self, name: str) -> Any:
-        if name.startswith("__") or not hasattr(self._kind, name):
-            raise AttributeError(name)
-        return getattr(self._kind._make(self), name)
-
-
-def _copy_with_classes(value: Any) -> Any:
-    """Return a deep copy in which each container that can be changed keeps its class."""
-    if type(value) in _SCALARS:
-        return value
-    if isinstance(value, MutableMapping | list | bytearray) and type(value) not in (dict, list):
-        content = [*(value.values() if isinstance(value, Mapping) else value)]
-        copied: Any = copy.deepcopy(value, {id(inner): _copy_with_classes(inner) for inner in content})
-        if getattr(value, "__dict__", None) is value:  # its items are its attributes
-            copied.__dict__ = copied
-        if copied is not value:
-            return copied
-    if isinstance(value, Mapping):
-        return {name: _copy_with_classes(inner) for name, inner in value.items()}
-    if isinstance(value, tuple) and hasattr(value, "_make"):
-        named = _NamedList(map(_copy_with_classes, value))
-        named._kind = type(value)
-        return named
-    if isinstance(value, list | tuple):
-        return [*map(_copy_with_classes, value)]
-    return from_wire(to_wire(value))

@@ -5,12 +5,14 @@ from __future__ import annotations
 import base64
 import binascii
 import marshal
+from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Mapping
 from typing import Any, Final
 
 from ddb import wire
-from ddb.errors import BadRequest
+from ddb.errors import BadRequest, TooLarge
 
+STANDARD_DICTS: Final = (Counter, OrderedDict, defaultdict)
 JSON_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
 
 
@@ -34,9 +36,9 @@ def to_wire(value: Any) -> Any:
                     )
             if len(value) == 1 and _looks_like_bytes(name):
                 return {f"${name}": to_wire(value[name])}
-            return {name: to_wire(inner) for name, inner in value.items()}
+            return {name: inner if type(inner) in JSON_SCALARS else to_wire(inner) for name, inner in value.items()}
         if isinstance(value, (list, tuple)):
-            return [to_wire(inner) for inner in value]
+            return [inner if type(inner) in JSON_SCALARS else to_wire(inner) for inner in value]
     except RecursionError:
         raise BadRequest("The value contains itself, or is nested too deeply.") from None
     return value
@@ -60,17 +62,23 @@ def from_wire(value: Any) -> Any:
     return value
 
 
-def json_copy(value: Any) -> Any:
-    """A copy of `value` if it is plain JSON, which `to_wire` would not change, and otherwise None. This is much faster
-    than `to_wire`, because it runs in C."""
+def json_copy(value: Any) -> tuple[Any, int]:
+    """If `value` is plain JSON, which `to_wire` would not change, return a copy and about its size in bytes. Otherwise
+    return None and 0. This is much faster than `to_wire`, because it runs in C."""
+    value = as_dict(value)
     try:
         marshal.dumps(value, 2)  # this refuses subclasses, whose own methods JSON's encoder may pass over
-        text = wire.encode(value)
-        copied = wire.decode_trusted(text)
-        # The copy differs if JSON has turned a tuple into a list, or the name 1 into "1".
-        return copied if b"$b64" not in text and copied == value else None
-    except (BadRequest, RecursionError, ValueError):
-        return None
+        text = wire.encode([[[value]]])  # as deep as in a transaction
+        (((copied,),),) = wire.decode_value(text)
+    except (BadRequest, TooLarge, ValueError):
+        return None, 0
+    # The copy differs if JSON has turned a tuple into a list, or the name 1 into "1".
+    return (copied, len(text)) if b"$b64" not in text and copied == value else (None, 0)
+
+
+def as_dict(value: Any) -> Any:
+    """A plain `dict` if `value` is one of the STANDARD_DICTS, and otherwise `value` itself."""
+    return dict(value) if type(value) in STANDARD_DICTS else value
 
 
 def _looks_like_bytes(name: str) -> bool:

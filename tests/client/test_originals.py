@@ -23,6 +23,14 @@ class Guarded(dict):
         self.lock = threading.Lock()  # which can't be copied
 
 
+class Dotted(dict):
+    __getattr__ = dict.__getitem__
+
+
+class Frozen(dict):
+    __setitem__ = update = None
+
+
 def run(client, code, how="transaction"):
     """Run `code` with a writer `tx`, and return what is stored under KEY."""
 
@@ -72,6 +80,7 @@ def test_the_milk_is_not_dropped_in_silence(client, caplog, then):
     [
         "row = {}\nfor row['n'], key in enumerate([KEY, 'b', 'c']): tx.put(key, row)",
         "row = {}\nfor row['n'], key in enumerate([KEY, 'b']): tx.put(key, row); row.clear()",
+        "row = {}\nfor key in (KEY, 'b'): row['n'] = 0; tx.put(key, row); row.clear()",
         "row = {'n': 0}\nfor key in (KEY, 'b'): tx.put(key, row); row['n'] += 1",
         "row = {}\nfor row['n'] in (1, 0): tx.put(str(row), [row])\ntx.put(KEY, row)",
         "row = {'n': 0}; tx.put(KEY, row); row['n'] = 1; tx.enqueue(db.queue('next'), row)",
@@ -102,6 +111,9 @@ def test_a_program_that_reuses_a_value_or_loses_no_change_gets_no_warning(client
         ("[http.HTTPStatus.OK]", "tx[KEY].append(tx[KEY][0].phrase)", [200, "OK"]),
         ("[bytearray()]", "tx[KEY][0].append(0)", [b"\0"]),
         ("[{'$b64': 'AA=='}]", "tx[KEY] += [1]; tx[KEY].append(2)", [{"$b64": "AA=="}, 1, 2]),
+        ("Dotted(a=[])", "tx[KEY].a.append(1)", {"a": [1]}),
+        ("Frozen(a=1)", "tx[KEY]['a'] = 2", {"a": 2}),
+        ("Counter(a=0, b=-1)", "for n in range(30): c = tx[KEY]; c['c'] += 1; tx[KEY] = c", {"a": 0, "b": -1, "c": 30}),
         ("(1,)", "tx[KEY].append(2)", [1, 2]),
         ("[[0]] * 2", "tx[KEY][0][0] = 1", [[1], [0]]),
         ("types.MappingProxyType({})", "tx[KEY]['a'] = 1", {"a": 1}),
@@ -109,8 +121,13 @@ def test_a_program_that_reuses_a_value_or_loses_no_change_gets_no_warning(client
     ],
 )
 def test_a_value_that_is_read_back_has_its_class_and_its_changes_are_written(client, caplog, value, use, stored):
-    assert run(client, f"import http, types; v = tx[KEY] = {value}; {use}; assert v == {value}") == stored
+    assert run(client, f"import http, types; v = tx[KEY] = {value}\n{use}\nassert v == {value}") == stored
     assert caplog.messages == []
+
+
+def test_a_change_to_the_copy_is_reported_if_the_original_replaces_it(client, caplog):
+    assert run(client, "items = tx[KEY] = []; tx[KEY].append('milk'); tx[KEY] = items") == []
+    assert len(caplog.messages) == 1
 
 
 def test_an_original_that_is_read_back_changed_and_put_again_gets_no_warning(client, caplog):
