@@ -83,7 +83,9 @@ def own_command(server: str, arguments: Sequence[str] | None) -> str:
     parser = node_parser() if server == "node" else registry_parser()
     names = [name for name in parser.variables() if os.environ.get(name) and name != "DDB_JOIN"]
     words = [f"{name}={shlex.quote(os.environ[name])}" for name in names]
-    words.append(command_of(server))
+    called = sys.argv[0]  # a program in bin/ also works where `python3 -m` can't find ddb
+    launchers = {"ddb": [called, server], f"ddb-{server}": [called]}
+    words.append(shlex.join(launchers.get(Path(called).name, ())) or command_of(server))
     given = iter(sys.argv[1:] if arguments is None else arguments)
     for word in given:
         if word == "--join":

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import shlex
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -11,6 +13,7 @@ from ddb.config import NodeSettings, node_settings
 from ddb.security import joining
 from tests.support.alone import node_alone
 from tests.support.harness import NodeServer
+from tests.support.processes import REPOSITORY, environment
 
 
 def settings_of(command: str, monkeypatch: pytest.MonkeyPatch) -> NodeSettings:
@@ -50,3 +53,10 @@ def test_no_join_code_is_printed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DDB_JOIN", "secret")
     command = joining.own_command("node", ["--join", "secret", "--join=secret", "--join-file", "code.txt"])
     assert command == "python3 -m ddb.node --join-file code.txt"
+
+
+@pytest.mark.parametrize("launcher", [["ddb", "node"], ["ddb-node"]])
+def test_a_node_that_a_launcher_has_started_prints_that_launcher(tmp_path: Path, launcher: list[str]) -> None:
+    command = [str(REPOSITORY / "bin" / launcher[0]), *launcher[1:], "--host", "0.0.0.0", "--port", "0"]
+    done = subprocess.run([sys.executable, *command], cwd=tmp_path, env=environment(), capture_output=True, text=True)
+    assert shlex.split(done.stderr.splitlines()[-1]) == ["DDB_BALLAST=1", *command, "--insecure"]
