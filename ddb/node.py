@@ -30,6 +30,7 @@ from ddb.cluster.repair import member_after_repair, set_data_aside
 from ddb.config import NodeSettings, end_on_signals, node_settings
 from ddb.engine.engine import Engine
 from ddb.engine.migration import migrate
+from ddb.engine.missing_files import MissingFiles
 from ddb.errors import CorruptLog, CorruptStore, DdbError, Fatal, InvariantError, Removed, StartupError, Superseded
 from ddb.net.access import Access
 from ddb.net.addresses import ALL_ADDRESSES
@@ -290,6 +291,13 @@ def _set_aside_to_rejoin(settings: NodeSettings, node: Node | None, why: str, is
     return replace(settings, accept_outdated=False, repair=False)
 
 
+def _restart(settings: NodeSettings, missing: MissingFiles) -> Node:
+    """Start the next node of this process, after the previous one has written its `missing` files again."""
+    node = missing.restart(lambda disk: Node(settings, OperatingSystem(disk)))
+    node.engine.accident = missing.description
+    return node
+
+
 def main(arguments: list[str] | None = None) -> int:
     """Run a node until it is told to end. Returns the exit code, which `--help` explains."""
     settings = node_settings(arguments)
@@ -318,11 +326,11 @@ def main(arguments: list[str] | None = None) -> int:
         if settings.registry and is_exposed(settings.registry[0]) and not is_exposed(settings.host):
             log.warning("nodes on other hosts can't reach this one at %s; --host gives it an address", settings.host)
         migrate(settings.data_dir)
-        accident = ""
+        missing: MissingFiles | None = None  # those of the previous round
         while True:  # another round follows after the old data was set aside, or missing files were written again
             try:
-                node = Node(settings)
-                node.engine.accident = accident
+                node = Node(settings) if missing is None else _restart(settings, missing)
+                missing = None
                 if asked_to_leave:
                     node.loop.post(node.leave)
                 node.service.health.begin()  # starts sampling for the live web page; simulated nodes skip this
@@ -332,21 +340,23 @@ def main(arguments: list[str] | None = None) -> int:
                 gc.collect()
                 gc.freeze()  # objects created so far live as long as the node, so the collector may skip them
                 node.run()
-                node.close()
                 missing = node.engine.missing_files
+                missing.will_restart = not asked_to_leave
+                node.close()
                 if asked_to_leave or missing.has_failed or not missing.found:
                     return 1 if missing.has_failed else 0
-                accident = missing.description
                 settings = replace(settings, port=node.server.address[1], accept_outdated=False, repair=False)
             except Superseded as error:
                 settings = _set_aside_to_rejoin(settings, node, str(error), is_damaged=False)
+                missing = None
             except (CorruptLog, CorruptStore) as error:
                 if not settings.repair:
                     raise
                 settings = _set_aside_to_rejoin(settings, node, error.message, is_damaged=True)
             gc.unfreeze()  # lets the garbage collector free the old node
     except (CorruptLog, CorruptStore) as error:
-        log.error("%s Run as the same user: %s --repair", error.message, own_command("node", arguments))
+        command = f" Run as the same user: {own_command('node', arguments).replace(' --repair', '')} --repair"
+        log.error("%s%s", error.message, command if "--repair" in error.message else "")
     except StartupError as error:
         log.error("%s", error.message)
     except Removed as error:

@@ -26,7 +26,7 @@ their own SQLite connections.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from heapq import merge
 from operator import itemgetter
 from pathlib import Path
@@ -144,6 +144,13 @@ class Store:
     def open_files(self) -> dict[Path, int]:
         """The handles of the file and of SQLite's side files, by their paths."""
         return self._file.open_files
+
+    @contextmanager
+    def file_closed(self) -> Iterator[None]:
+        """Close the file during the block, which may replace it by a copy. No worker thread may use it."""
+        self._file.close()
+        yield
+        self._file.open(self._is_changed)
 
     # --- the table (see state/table.py) -------------------------------------------------------------------------
 

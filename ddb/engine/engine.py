@@ -263,6 +263,8 @@ class Engine:
         name = replica.raft.name
         if self.accident:
             yield f"{self.accident} {name} has saved its data. Keep that program away, then restart {name}."
+        if self.missing_files.warning:
+            yield f"{self.missing_files.warning} Restart {name} when it suits you."
         if self.checkpoints.failure:
             yield self.checkpoints.failure
         for folder, loss in self._losses.items():
@@ -285,7 +287,7 @@ class Engine:
 
     # --- end ----------------------------------------------------------------------------------------------------
 
-    def _write_log_anew(self, directory: Path) -> None:
+    def _write_log_anew(self, directory: Path) -> Path:
         """Save the state in memory as a checkpoint, and the entries after it as a new log. All threads have ended."""
         raft = self.replica.raft
         is_saved = self.log.last == (raft.log.last_index, raft.log.last_term)
@@ -295,7 +297,7 @@ class Engine:
         term = raft.log.term_at(applied) or 0
         self.store.write_last_checkpoint(applied, term, raft.config_at(applied))
         batches = [raft.log.bytes_of(batch.first) for batch in raft.log.batches(applied)]
-        log_segment.replace_all(self.store.disk, directory, self.log.hard_state, (applied, term), batches)
+        return log_segment.replace_all(self.store.disk, directory, self.log.hard_state, (applied, term), batches)
 
     def close(self) -> None:
         """Finish the saves under way, and close all files and threads in the reverse order of opening. May be called

@@ -2,13 +2,14 @@
 
 The system does not tell a process that its open file was deleted: writes and fsyncs go on succeeding. So the node looks
 for its files every second. If one is missing, the node stops in the orderly way. Every stop then writes the missing
-files again (storage/rescue.py), and the process goes on with a new node.
+files again (storage/rescue.py), and the process goes on with a new node. Files without data cause no stop.
 
 A directory that has lost *all* its files may have been wiped on purpose. Then the data goes into a `set-aside-…`
 folder, the process ends, and the next start is that of an empty node.
 
 Invariants:
 - Files are copied only after all writers have ended, so the copies have every acknowledged write.
+- The files stay open until the new node has them, so a second deletion loses nothing either.
 - If the copying is interrupted, the next start has all data or refuses. So the newest segment of the log comes first,
   because a log without its end looks whole. And SQLite's write-ahead log comes before its database.
 """
@@ -17,16 +18,17 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol, TypeVar
 
 from ddb.errors import DdbError
 from ddb.storage.data_directory import DataDirectory, encode_identity, new_set_aside_folder
-from ddb.storage.disk import read_file
+from ddb.storage.disk import Disk, read_file
 from ddb.storage.log import Log
-from ddb.storage.rescue import CHECK_EVERY_S, copy_open_file, wait_for_space, write_private
+from ddb.storage.rescue import CHECK_EVERY_S, RETRY_S, DiskWithHeldFiles, put_back, wait_for_space, write_private
 from ddb.store import Store
 
 log = logging.getLogger("ddb.node")
@@ -34,15 +36,27 @@ log = logging.getLogger("ddb.node")
 WIPED: Final = "The data directory was deleted or replaced while its node ran."
 
 
+class Closable(Protocol):
+    """A node, as far as a restart needs it."""
+
+    def close(self) -> None: ...
+
+
+N = TypeVar("N", bound=Closable)
+
+
 class MissingFiles:
     """Watches the files of the directory `data`, in which `disk_log` and `store` are open.
 
-    At the node's end, call `hold` before those two are closed, and `save` afterwards.
+    At the node's end, call `hold` before those two are closed, and `save` afterwards. If `will_restart` is set by
+    then, the files stay open for `restart`.
     """
 
     def __init__(self, data: DataDirectory, disk_log: Log, store: Store, wall_ms: Callable[[], int]) -> None:
         self.found: list[Path] = []  # the files that were last seen to be missing
         self.has_failed = False  # whether the directory is left without the node's data
+        self.will_restart = False
+        self.warning = ""  # about missing files that hold no data
         self._data = data
         self._log = disk_log
         self._store = store
@@ -51,12 +65,12 @@ class MissingFiles:
         self._check_at = 0.0
         self._was_whole_at_stop = False
         self._is_log_truncated = False
-        self._is_written_anew = False  # whether a checkpoint and a new log have made the held files obsolete
         self._held: dict[Path, int] = {}
         # The node does not keep these files open. An operator may replace them, as with a renewed certificate.
-        closed = (data.path / name for name in ("identity.json", "certificate.pem", "ddb.sock"))
-        self._closed_files = [path for path in closed if disk.exists(path)]
-        self._contents = {path.name: read_file(disk, path) for path in self._closed_files if path.suffix == ".pem"}
+        certificates = [*filter(disk.exists, [data.path / "certificate.pem"])]
+        self._closed_files = [data.path / "identity.json", *certificates]
+        self._contents = {path.name: read_file(disk, path) for path in certificates}
+        self._without_data = [*filter(disk.exists, [data.ballast.path, data.path / "ddb.sock"])]
 
     @property
     def description(self) -> str:
@@ -85,15 +99,31 @@ class MissingFiles:
             files = segments | self._store.open_files() | self._data.open_files()
             if not disk.exists(self._data.path) and all(map(disk.has_name, files.values())):
                 return  # the directory was moved, and nothing is lost
-            missing = [path for path, handle in files.items() if not disk.is_at(handle, path)]
+            gone = [path for path, handle in files.items() if not disk.is_at(handle, path)]
+            missing = [path for path in gone if path not in self._data.open_files()]
             missing += [path for path in self._closed_files if not disk.exists(path)]
             truncated = self._log.truncated_files()
             self._is_log_truncated |= bool(truncated)
             missing += truncated
+            missing = missing or self._check_files_without_data(gone)
             is_news = missing and not self.found
             self.found = missing or self.found
             if is_news:
                 log.error("%s The node stops to save its data.", self.description)
+
+    def _check_files_without_data(self, gone: list[Path]) -> list[Path]:
+        """Warn if the lock, the ballast or the socket is missing. Returns the lock if another process has it now."""
+        if (lock := self._data.path / "lock") in gone:
+            try:
+                self._data.lock_again()
+            except BlockingIOError:
+                return [lock]
+            log.warning("Another program has deleted or replaced %s. The node has locked it again.", lock)
+        names = " and ".join(path.name for path in self._without_data if not self._disk.exists(path))
+        if names and names not in self.warning:
+            self.warning = f"Another program has deleted {names} in {self._data.path}. No data is lost."
+            log.warning("%s A restart creates what is missing.", self.warning)
+        return []
 
     # --- saving -------------------------------------------------------------------------------------------------
 
@@ -106,46 +136,75 @@ class MissingFiles:
                 files = segments | self._store.open_files()
                 self._held = {path: self._disk.duplicate(handle) for path, handle in files.items()}
 
-    def replace_truncated_log(self, write_anew: Callable[[], None]) -> None:
-        """If a segment was truncated, it has nothing left to copy. Then `write_anew` must replace the whole log."""
+    def replace_truncated_log(self, write_anew: Callable[[], Path]) -> None:
+        """If a segment was truncated, it has nothing left to copy. Then `write_anew` must replace the whole log by a
+        checkpoint and one segment, and return that."""
         if not self._is_log_truncated:
             return
         try:
-            write_anew()
+            if not self._claim_directory():
+                raise DdbError(WIPED)
+            of_store = [*self._store.open_files()]
+            with self._store.file_closed():  # the checkpoint needs the snapshot, which may be missing, too
+                self._put_back(of_store, self._data.path)
+                self._let_go(of_store)
+            segment = write_anew()
+            self._let_go([*self._held])
+            self._held = {path: self._disk.duplicate(handle) for path, handle in self._store.open_files().items()}
+            self._held[segment] = self._disk.open(segment)
         except (OSError, DdbError) as error:
             self._fail(error)
-        else:
-            self._is_written_anew = True
 
     def save(self) -> None:
         """Write the missing files again, and log the outcome. Waits while the disk is full."""
         if not self.found:
             return
         try:
-            with contextlib.ExitStack() as locked:
-                is_own = self._claim_directory(locked)
-                self._data.ballast.close()  # a deleted ballast takes space until then
-                if is_own:
-                    self._write_to(self._data.path)
-                elif self._was_whole_at_stop:
-                    log.warning("%s was deleted after the node was told to stop, so nothing is saved.", self._data.path)
-                else:
-                    self._set_aside()
+            is_own = self._claim_directory()
+            self._data.ballast.close()  # a deleted ballast takes space until then
+            if is_own:
+                self._write_to(self._data.path)
+            elif self._was_whole_at_stop:
+                log.warning("%s was deleted after the node was told to stop, so nothing is saved.", self._data.path)
+            else:
+                self._set_aside()
         except OSError as error:
             self._fail(error)
         finally:
-            while self._held:
-                self._disk.close(self._held.popitem()[1])
+            if self.has_failed or not self.will_restart:
+                self._let_go([*self._held])
 
-    def _claim_directory(self, locked: contextlib.ExitStack) -> bool:
-        """Return whether the directory still has a file of this node, and no other process has taken it."""
-        disk = self._disk
-        files = self._held | self._data.open_files()
-        in_place = [path for path, handle in files.items() if disk.is_at(handle, path)]
-        lock = self._data.path / "lock"
-        if in_place and lock not in in_place:
+    def restart(self, start: Callable[[Disk], N]) -> N:
+        """Return the next node, which `start` opens on the given disk. If files vanish meanwhile, write them again, and
+        start over."""
+        is_retry = False
+        while True:
+            disk = DiskWithHeldFiles(self._held)
             try:
-                locked.callback(disk.close, disk.lock(lock))
+                node = start(disk)
+            except (OSError, DdbError) as error:
+                # A failed start removes SQLite's write-ahead log, so that file can't tell why it has failed.
+                held = {path: handle for path, handle in self._held.items() if not path.name.endswith("-wal")}
+                is_whole = all(map(disk.is_at, held.values(), held)) and all(map(disk.exists, self._closed_files))
+                if (is_retry and is_whole) or (isinstance(error, DdbError) and error.fields.get("in_use")):
+                    raise
+            else:
+                # The new node watches all other files, but it must not serve if it has found no certificate.
+                if all(disk.exists(self._data.path / name) for name in self._contents):
+                    disk.hand_over()
+                    return node
+                node.close()
+            is_retry = True
+            time.sleep(RETRY_S)
+            self._write_to(self._data.path)
+
+    def _claim_directory(self) -> bool:
+        """Return whether the directory still has a file of this node, and no other process has taken it."""
+        files = self._held | self._data.open_files()
+        in_place = [path for path, handle in files.items() if self._disk.is_at(handle, path)]
+        if in_place and self._data.path / "lock" not in in_place:
+            try:
+                self._data.lock_again()
             except BlockingIOError:
                 return False
         return bool(in_place)
@@ -162,19 +221,23 @@ class MissingFiles:
         """Write each file that `folder` lacks. A start creates the ballast, the lock and the socket."""
         disk = self._disk
         data = self._data
-        for path in sorted(self._held, reverse=True):
-            target = folder / path.relative_to(data.path)
-            # SQLite rebuilds the -shm file. It may have removed the -wal file itself, but replaying that does no harm.
-            is_needless = self._is_written_anew or path.name.endswith("-shm")
-            if not is_needless and not disk.is_at(self._held[path], target):
-                copy_open_file(disk, self._held[path], target)
-            disk.close(self._held.pop(path))  # this frees the space for the next one
+        self._put_back([*self._held], folder)
         contents = {name: content for name, content in self._contents.items() if not disk.exists(folder / name)}
         contents["identity.json"] = encode_identity(data.identity)
         for name, content in contents.items():
             wait_for_space(folder / name, partial(write_private, disk, folder / name, content))
         if not self.has_failed:
             log.warning("The node has written its files again.")
+
+    def _put_back(self, paths: list[Path], folder: Path) -> None:
+        # SQLite rebuilds the -shm file. It may have removed the -wal file itself, but replaying that does no harm.
+        self._let_go([path for path in paths if path.name.endswith("-shm")])
+        for path in sorted(self._held.keys() & paths, reverse=True):
+            self._held[path] = put_back(self._disk, self._held.pop(path), folder / path.relative_to(self._data.path))
+
+    def _let_go(self, paths: list[Path]) -> None:
+        for path in sorted(self._held.keys() & paths):
+            self._disk.close(self._held.pop(path))
 
     def _fail(self, error: Exception) -> None:
         self.has_failed = True

@@ -24,7 +24,7 @@ GRACE_MS: Final = 500  # a read, or a write that looks at a range, may use a key
 FEW_KEYS: Final = 50  # if no more keys than this are overdue, they are compared with a range instead of searching it
 SEARCHED_ROWS_MAX: Final = 2000  # a search gives up after this many rows beyond those that a scan returns
 SEARCHED_BYTES_MAX: Final = 16 << 20
-STANDS_FOR: Final = "stands_for"  # in the range of a count: the range that a worker will really count (reading.py)
+STANDS_FOR: Final = "stands_for"  # in a count's range: the range that a worker will really count (service/reading.py)
 
 
 def overdue_keys(

@@ -29,9 +29,9 @@ Done = Callable[[Any, Exception | None], None]
 class OperatingSystem:
     """Sockets, threads, and the machine's clocks and files, as one node sees them from its start to its end."""
 
-    def __init__(self) -> None:
+    def __init__(self, disk: Disk | None = None) -> None:
         self.loop = Loop()
-        self.disk = Disk()
+        self.disk = disk or Disk()
         self.rng = random.Random()
 
     def wall_ms(self) -> int:

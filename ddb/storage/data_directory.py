@@ -143,6 +143,12 @@ class DataDirectory:
         """The handles of the lock and the ballast, by their paths."""
         return {} if self._lock is None else {self.path / "lock": self._lock, **self.ballast.open_files()}
 
+    def lock_again(self) -> None:
+        """Replace a lock whose file is gone. Raises BlockingIOError if another process has the directory by now."""
+        old, self._lock = self._lock, self._disk.lock(self.path / "lock")
+        if old is not None:
+            self._disk.close(old)
+
     def expect_log(self) -> None:
         """Raise CorruptLog if this node once had a log, but the log's folder is now missing or has no log files."""
         names = self._disk.list(self.log_path) if self._disk.exists(self.log_path) else []

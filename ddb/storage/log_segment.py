@@ -29,7 +29,7 @@ from typing import Final
 
 from ddb.errors import CorruptLog, ReadOnly
 from ddb.protocol.messages import HardState
-from ddb.storage.disk import NO_SPACE, UNREADABLE, Disk, fsync_directory, replace_durably, write_all
+from ddb.storage.disk import NO_SPACE, UNREADABLE, Disk, fsync_directory, remove_if_there, replace_durably, write_all
 from ddb.storage.log_record import FILL, Header, Record, decode, encode, encode_group, line_at, lines, search
 
 # A write that grows the file also appends up to this many line feeds, the *reserve*, for later writes to overwrite.
@@ -149,16 +149,18 @@ def create(disk: Disk, directory: Path, header: Header) -> Segment:
 
 def replace_all(
     disk: Disk, directory: Path, hard_state: HardState, after: tuple[int, int], batches: list[bytes]
-) -> None:
-    """Replace the closed log in `directory` with one segment whose `batches` follow the entry `after`. Raises
-    OSError."""
+) -> Path:
+    """Replace the closed log in `directory` with one segment whose `batches` follow the entry `after`. Returns its
+    path. Raises OSError."""
+    disk.make_directory(directory)
     old = list_segments(disk, directory)
     header = Header(max(old, default=0) + 1, hard_state, after)
     content = b"".join(encode_group([encode(header), *batches], 0))
     replace_durably(disk, segment_path(directory, header.segment), content)
     for number in old:
-        disk.remove(segment_path(directory, number))
+        remove_if_there(disk, segment_path(directory, number))
     fsync_directory(disk, directory)
+    return segment_path(directory, header.segment)
 
 
 def disk_full(path: Path) -> ReadOnly:

@@ -9,6 +9,7 @@ Invariants:
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import os
 import time
@@ -18,7 +19,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, replace_durably, write_all
+from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, remove_if_there, replace_durably, write_all
 
 log = logging.getLogger(__name__)
 
@@ -27,16 +28,70 @@ PIECE_BYTES: Final = 256 << 10
 RETRY_S: Final = 0.5
 
 
-def copy_open_file(disk: Disk, source: int, path: Path) -> None:
-    """Copy the open file `source` to `path`, durably. Waits while the disk is full. Raises OSError.
+class DiskWithHeldFiles(Disk):
+    """A disk on which the open files `held` can be found and opened, even if somebody deletes them.
+
+    It hands out their own handles, because closing a duplicate would release SQLite's locks (see Disk.database).
+    """
+
+    def __init__(self, held: dict[Path, int]) -> None:
+        self._held = held
+        self._in_use: set[int] = set()
+
+    def list(self, directory: Path) -> list[str]:
+        return [*{*super().list(directory), *(path.name for path in self._held if path.parent == directory)}]
+
+    def exists(self, path: Path) -> bool:
+        return path in self._held or super().exists(path)
+
+    def open(self, path: Path) -> int:
+        if path not in self._held:
+            return super().open(path)
+        self._in_use.add(self._held[path])
+        return self._held[path]
+
+    def close(self, handle: int) -> None:
+        if handle in self._in_use:
+            self._in_use.remove(handle)
+        else:
+            super().close(handle)
+
+    def hand_over(self) -> None:
+        """Become an ordinary disk. Each held file belongs to the caller that has opened it, or else is closed."""
+        held, in_use = self._held, self._in_use
+        self._held, self._in_use = {}, set()
+        for handle in {*held.values()} - in_use:
+            super().close(handle)
+
+
+def put_back(disk: Disk, handle: int, path: Path) -> int:
+    """Make sure that `path` has the content of the open file `handle`, durably. Returns the handle that replaces that
+    one. Waits while the disk is full. Raises OSError."""
+    path = Path(os.path.realpath(path))  # a symbolic link stays, and gets its target back
+    beside = Path(f"{path}.new")
+    while not disk.is_at(handle, path):
+        with contextlib.suppress(FileNotFoundError):  # the copy or its directory was deleted, too
+            source, handle = handle, _copy(disk, handle, beside)
+            disk.close(source)  # this frees its space
+            with contextlib.suppress(FileNotFoundError):  # usually nothing has taken the name
+                names = (Path(f"{path}.found-{number}") for number in count(1))
+                disk.rename(path, next(name for name in names if not disk.exists(name)))
+            disk.rename(beside, path)
+            fsync_directory(disk, path.parent)
+            break
+        time.sleep(RETRY_S)
+    return handle
+
+
+def _copy(disk: Disk, source: int, path: Path) -> int:
+    """Copy the open file `source` to a new file at `path`, and return the handle of that.
 
     The copy runs backwards. So on a full disk, a deleted `source` can give up the end that is copied already, and a
     file of any size needs only PIECE_BYTES of free space.
     """
-    path = Path(os.path.realpath(path))  # a symbolic link stays, and gets its target back
-    beside = Path(f"{path}.new")
     wait_for_space(path, partial(disk.make_directory, path.parent))
-    target = disk.open(beside)
+    remove_if_there(disk, path)
+    target = disk.open(path)
 
     def copy_piece(offset: int) -> None:
         piece = disk.pread(source, PIECE_BYTES, offset)
@@ -49,17 +104,13 @@ def copy_open_file(disk: Disk, source: int, path: Path) -> None:
             write_all(disk, target, piece, offset)
 
     try:
-        disk.truncate(target, 0)
         for offset in reversed(range(0, disk.size(source), PIECE_BYTES)):
             wait_for_space(path, partial(copy_piece, offset))
         disk.fdatasync(target)
-    finally:
+    except OSError:
         disk.close(target)
-    if disk.exists(path):
-        names = (Path(f"{path}.found-{number}") for number in count(1))
-        disk.rename(path, next(name for name in names if not disk.exists(name)))
-    disk.rename(beside, path)
-    fsync_directory(disk, path.parent)
+        raise
+    return target
 
 
 def write_private(disk: Disk, path: Path, content: bytes) -> None:

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from ddb.storage.disk import Disk
 from tests.support.alone import node_alone, wait_leading
 from tests.support.harness import Cluster, NodeServer, Server, wait
 from tests.support.proving import few
@@ -23,13 +24,11 @@ ACCIDENTS = {
     "snapshot": "rm state.db*",
     "logrotate": "for f in log/*.log; do mv $f $f.1; : > $f; done",
     "newest segment": "rm $(ls log/*.log | tail -n 1)",
+    "emptied log and no snapshot": "for f in log/*.log; do : > $f; done; rm state.db*",
     "hard links": "mkdir ../links; ln log/*.log ../links; rm log/*.log",
     "replaced snapshot": "cp state.db copy; mv copy state.db",
     "all but the log": "rm state.db* identity.json lock ballast ddb.sock",
-    **{
-        name: f"rm {name}"
-        for name in ["state.db", "state.db-wal", "state.db-shm", "identity.json", "lock", "ballast", "ddb.sock"]
-    },
+    **{name: f"rm {name}" for name in ["state.db", "state.db-wal", "state.db-shm", "identity.json"]},
 }
 
 
@@ -78,6 +77,16 @@ def test_a_node_writes_its_files_again_says_so_and_goes_on(tmp_path: Path, accid
         assert any(node.directory.rglob("*.found-1")) == (accident in ("logrotate", "replaced snapshot"))
         writes.check_after_restart()
         assert node.status()["id"] == id and not warns(node)
+
+
+def test_a_deleted_file_without_data_interrupts_nothing(tmp_path: Path) -> None:
+    with node_alone(tmp_path) as node:
+        happen(node, "rm lock ballast ddb.sock")
+        wait(lambda: warns(node, "deleted ballast and ddb.sock"))
+        with pytest.raises(BlockingIOError):
+            wait(lambda: "locked it again" in node.log)
+            Disk().lock(node.directory / "lock")
+        assert "leaving" not in node.log
 
 
 @pytest.mark.parametrize("script", few(["rm -r log", *ACCIDENTS.values()]))

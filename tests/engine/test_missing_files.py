@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import random
 import shutil
+import subprocess
 from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
@@ -14,15 +15,18 @@ import pytest
 from ddb.config import NodeSettings
 from ddb.errors import CorruptLog, StartupError
 from ddb.node import Node
+from ddb.process.operating_system import OperatingSystem
 from ddb.storage.disk import Disk
 from ddb.storage.log import Log
 from ddb.store import Store
 from ddb.tools.sim.disk import Crash, SimDisk
+from tests.support.alone import node_alone
+from tests.support.harness import Cluster
 from tests.support.log_batches import batch
 from tests.support.simulated import Simulated
 
 
-@pytest.mark.parametrize("name", ["log/00000001.log", "state.db", "identity.json", "ballast", "lock"])
+@pytest.mark.parametrize("name", ["log/00000001.log", "state.db", "identity.json"])
 def test_an_idle_node_notices_a_deleted_file_after_about_a_second(name: str) -> None:
     sim = Simulated(1)
     sim.settle()
@@ -89,3 +93,47 @@ def test_a_node_puts_nothing_back_into_a_directory_that_another_process_has_take
         lock = Disk().lock(tmp_path / "lock")
     Disk().close(lock)
     assert [path.parent.name[:9] for path in tmp_path.rglob("state.db")] == ["set-aside"]
+
+
+@pytest.mark.parametrize(
+    "again", ["rm log/*", "rm $(ls log/*.log | tail -n 1)", "rm state.db*", "rm *.json", "rm -r *"]
+)
+def test_a_second_deletion_just_before_the_restart_loses_nothing(tmp_path: Path, again: str) -> None:
+    with node_alone(tmp_path, "--retain", "0", tuned={"segment_bytes_max": 2000}) as process:
+        for number in range(10):
+            assert process.ask(op="put", key=str(number), value="x" * 1000)["ok"]
+            assert number != 4 or process.ask(op="snapshot")["ok"]
+    settings, scripts = NodeSettings(process.directory, name=process.name, port=0), [again, again]
+
+    def content(node: Node) -> tuple:
+        return node.engine.replica.raft.id, node.engine.store.meta.applied, node.engine.log.base
+
+    def start(disk: Disk) -> Node:
+        subprocess.run(["sh", "-ec", scripts.pop() if scripts else ""], cwd=settings.data_dir, check=True)
+        return Node(settings, OperatingSystem(disk))
+
+    with closing(Node(settings)) as node:
+        before, last, missing = content(node), node.engine.log.last, node.engine.missing_files
+        shutil.rmtree(settings.data_dir / "log")
+        missing.will_restart = True
+    missing.restart(start).close()
+    with closing(Node(settings)) as node:
+        assert content(node) == before and node.engine.log.last >= last
+
+
+def test_no_node_restarts_without_its_certificate(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        settings = NodeSettings(cluster.nodes[0].directory, name="n1", port=0)
+    victims = [settings.data_dir / name for name in ("certificate.pem", "log/00000001.log")]
+
+    def start(disk: Disk) -> Node:
+        while victims:
+            victims.pop().unlink()
+        return Node(settings, OperatingSystem(disk))
+
+    with closing(Node(settings)) as node:
+        last, missing = node.engine.log.last, node.engine.missing_files
+        victims[1].unlink()
+        missing.will_restart = True
+    with closing(missing.restart(start)) as node:
+        assert node.identity.certificate is not None and node.engine.log.last >= last
