@@ -296,7 +296,8 @@ def test_a_large_reply_is_framed_and_has_its_id_like_a_small_one(size: int) -> N
 # --- bounds
 
 
-def test_a_connection_with_too_many_requests_in_flight_is_not_read() -> None:
+def test_a_connection_with_too_many_requests_in_flight_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Loop, "slice_is_over", False)  # its end would pause the connection below the limit
     service = Echo()
     with running(service, Limits(in_flight_max=10)) as server, server.connect() as client, server.connect() as other:
         sent = frames(*({"op": "hold", "value": n} for n in range(1000)))
