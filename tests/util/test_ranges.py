@@ -1,4 +1,4 @@
-"""What is a time, and what only looks like one."""
+"""The parser of times accepts the usual spellings, and refuses typos."""
 
 import argparse
 
