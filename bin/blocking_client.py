@@ -27,7 +27,7 @@ PACKAGE = '''\
 
 NAMES = {
     r"\basync (?=def|with|for)": "",
-    r"\baio_connections\b": "connections",
+    r"\baio_(connections|runner)\b": r"\1",
     r"\bruntime([./])aio\b": r"runtime\1threads",
     r"\bddb\.client\.aio\.": "ddb.client.generated.",
     r"\b__a(?=enter__|exit__|iter__|next__)": "__",

@@ -10,7 +10,7 @@ import pytest
 from ddb import config, registry, wire
 from ddb.client import periods
 from ddb.client.aio import client, core, once, recipe, session_pool, view_follower
-from ddb.client.aio.queues import FINISH_WRITES
+from ddb.client.aio.queue_attempt import FINISH_WRITES
 from ddb.client.replicated import user_class
 from ddb.client.transport import aio_connections
 from ddb.engine import backup_copy, checkpoint_schedule, lease_expiry
@@ -22,7 +22,7 @@ from ddb.service import deadlines, handlers
 from ddb.state import commands, conditions, history, kv, leases, queue_keys, queues, sessions, users
 from ddb.state.queries import SCAN_BYTES_MAX
 from ddb.storage import group_commit, sqlite_snapshot
-from ddb.tools.cli import changes, undo
+from ddb.tools.cli import formats, undo
 from ddb.tools.consul import api, layout, queries, server, verbs
 from ddb.tools.consul import sessions as consul_sessions
 from ddb.tools.local import local_cluster
@@ -120,7 +120,7 @@ LIMITS: dict[str, list[float]] = {
     "Sessions that a client opens by itself": [session_pool.SESSIONS_MAX],
     "State or call of a replicated object": [user_class.TEXT_BYTES_MAX],
     "Atomic `ddb undo`": [commands.OPERATIONS_MAX, undo.STEP_BYTES],
-    "`DDB_VALUE` for `ddb watch --exec`": [changes.VARIABLE_BYTES_MAX],
+    "`DDB_VALUE` for `ddb watch --exec` and `ddb queue work`": [formats.VARIABLE_BYTES_MAX],
     "Consul key": [layout.KEY_BYTES_MAX],
     "Value, or body of a transaction": [server.BODY_BYTES_MAX],
     "Operations in a transaction": [api.OPERATIONS_MAX],

@@ -17,13 +17,23 @@ import os
 import signal
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from types import FrameType
 from typing import Final, Literal
 
 from ddb.client.runtime.owner import Owner
+from ddb.client.runtime.runner import CutShort
+from ddb.errors import LockLost
 
 ENDING: Final = {one for one in signal.Signals if one.name in ("SIGTERM", "SIGHUP", "SIGINT", "SIGQUIT")}
+
+
+class Failure(Exception):
+    """Work has failed, and the message alone says why."""
+
+
+class OutOfTime(LockLost, Failure, TimeoutError):
+    """An attempt has lasted longer than its queue's `time_limit_s`."""
 
 
 class Ending:
@@ -74,6 +84,42 @@ class Ending:
                 os.write(other, missed)
 
 
+def was_told_to_stop(error: BaseException, earlier: BaseException | None) -> bool:
+    """Whether the work on an item has raised `error` because its program was told to stop. A cancellation or an alarm
+    alone does not say that: both also enforce time limits, and an item that hangs must use up its attempts."""
+    return isinstance(error, CutShort) or any(map(_is_stop, _chain(error, earlier)))
+
+
+def ending_worker(error: BaseException | None, earlier: BaseException | None) -> BaseException | None:
+    """Return the `error` of a worker's function if it is meant for the worker, too."""
+    if type(error).__name__ == "GreenletExit":  # gevent's cancellation
+        return error
+    is_for_program = not isinstance(error, CutShort) and any(map(_is_stop, _chain(error, earlier)))
+    return error if is_for_program else None
+
+
+def is_of_stopped_process(error: BaseException | None) -> bool:
+    """Whether `error` says, as `subprocess` does, that a signal to end has killed a process or its shell."""
+    return any(getattr(error, "returncode", 0) in (-number, 128 + number) for number in ENDING) if error else False
+
+
+def _is_stop(error: BaseException) -> bool:
+    if isinstance(error, KeyboardInterrupt) or (type(error).__name__ == "CancelledError" and _asyncio_got_ctrl_c()):
+        return True
+    if isinstance(error, CutShort):  # the worker's own handler has raised it
+        return False
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    if isinstance(error, SystemExit) and _ends_in_loop_callback(frames):
+        return True
+    return any(_is_signal_handler(*pair, ENDING) for pair in itertools.pairwise(frames))
+
+
+def _asyncio_got_ctrl_c() -> bool:
+    """`asyncio.run` turns Ctrl-C into a cancellation, and only its handler's object knows of that."""
+    method = getattr(signal.getsignal(signal.SIGINT), "func", None)
+    return bool(getattr(getattr(method, "__self__", None), "_interrupt_count", 0))
+
+
 def _chain(error: BaseException | None, earlier: BaseException | None) -> Iterator[BaseException]:
     """Yield `error` and the job's exceptions that led to it."""
     seen = {id(earlier)}
@@ -97,17 +143,18 @@ def _ends_in_loop_callback(frames: list[FrameType]) -> bool:
     return any(frame.f_code.co_qualname == "Handle._run" for frame in outside_tasks)
 
 
-def _is_signal_handler(caller: FrameType, frame: FrameType) -> bool:
-    """Whether `frame` has interrupted `caller`. Python passes each handler the frame that it interrupts."""
+def _is_signal_handler(caller: FrameType, frame: FrameType, numbers: Collection[int] = ()) -> bool:
+    """Whether `frame` has interrupted `caller`, for one of the signals `numbers` if there are any. Python passes each
+    handler the signal, and the frame that it interrupts."""
     names, rest_name, _, values = inspect.getargvalues(frame)
     rest = values.get(rest_name) if rest_name else ()
     arguments = [*map(values.get, names), *(rest if isinstance(rest, tuple) else ())]
     if any(argument is caller for argument in arguments):
-        return True
+        return not numbers or any(isinstance(argument, int) and argument in numbers for argument in arguments)
     # Some handlers begin with `del number, frame`.
-    return (rest is None or any(name not in values for name in names)) and frame.f_code in _code_of_handlers()
+    return (rest is None or any(name not in values for name in names)) and frame.f_code in _code_of_handlers(numbers)
 
 
-def _code_of_handlers() -> Iterator[object]:
-    for handler in map(signal.getsignal, signal.valid_signals()):
+def _code_of_handlers(numbers: Collection[int]) -> Iterator[object]:
+    for handler in map(signal.getsignal, numbers or signal.valid_signals()):
         yield getattr(getattr(handler, "func", handler), "__code__", None)  # a `partial` has `func`

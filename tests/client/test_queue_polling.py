@@ -3,7 +3,7 @@
 import pytest
 
 import ddb
-from ddb.client.aio import queues
+from ddb.client.aio import queue_line
 from tests.support.simulated_tests import simulated
 
 NAME = 'mail/"\\📬'
@@ -41,7 +41,7 @@ async def test_only_the_first_poll_after_an_item_writes(sim, wait_s):
 
 @simulated()
 async def test_a_poll_finds_the_item_behind_more_claimed_ones_than_it_reads(sim, monkeypatch):
-    monkeypatch.setattr(queues, "LOOKED_AT_MAX", 2)
+    monkeypatch.setattr(queue_line, "LOOKED_AT_MAX", 2)
     other = sim.connect().queue(NAME)
     await other.put_all([1, 2, 3])
     async with other.take(0, 600), other.take(0, 600):
@@ -54,7 +54,7 @@ async def test_a_poll_finds_an_item_if_one_was_free_all_the_time(sim):
     first_keys = queue._first_keys
 
     async def overtaken(folder):
-        if folder == queues.CLAIM:
+        if folder == queue_line.CLAIM:
             await other.put(2)
             await other.take(0, 600).__aenter__()
         return await first_keys(folder)

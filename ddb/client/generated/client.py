@@ -267,19 +267,27 @@ class Client(Core):
         """
         return DoubleBarrier(self, name, count, ttl_s)
 
-    def queue(self, name: str, *, attempts_max: int | None = None, backoff_s: float | None = None) -> Queue:
+    def queue(
+        self,
+        name: str,
+        *,
+        attempts_max: int | None = None,
+        backoff_s: float | None = None,
+        time_limit_s: float | None = None,
+    ) -> Queue:
         """Return a queue. Each item goes to one consumer, first in, first out.
 
-        The options say what follows if an attempt fails that began with this object's `take`. The item waits for
-        `backoff_s` while others go on, and twice as long after each further failure, up to an hour. After
-        `attempts_max` attempts it is set aside, for `Queue.failed`. Without them, it is free again at once, for ever.
+        The options hold for the attempts of this object's `take` and `work`. An attempt fails if it lasts longer than
+        `time_limit_s`. After a failure, the item waits for `backoff_s` while others go on, and twice as long after each
+        further failure, up to an hour. After `attempts_max` attempts it is set aside, for `Queue.failed`. Without these
+        two, it is tried for ever: at once after `take`, and with a backoff of one second after `work`.
 
         >>> with db.queue("letters") as queue:
         ...     _ = queue.put("to Ada")
         ...     queue.get(wait_s=1)
         'to Ada'
         """
-        return Queue(self, name, attempts_max=attempts_max, backoff_s=backoff_s)
+        return Queue(self, name, attempts_max=attempts_max, backoff_s=backoff_s, time_limit_s=time_limit_s)
 
     def counter(self, name: str) -> Counter:
         """Return a counter that applies each increment exactly once.

@@ -105,12 +105,12 @@ class PlainQueue(ExactlyOnceRecipe):
         """Build the transaction that deletes `item` unless another consumer has it."""
         return requests.txn(self._is_free(item), requests.delete(item.key), ())
 
-    def complete(self, item: Item, lease: int, writes: Sequence[Mapping[str, Any]]) -> bool:
-        """Remove `item` and apply `writes`, if `lease` still has its claim. Returns whether it had."""
+    def completion(self, item: Item, lease: int, writes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
+        """Build the transaction that removes `item` and applies `writes`, if `lease` still has its claim."""
         claim = self.claim_key(item)
         mine: list[Condition] = [{"key": claim, "value": lease}, {"key": item.key, "rev": item.rev}]
         remove = [requests.delete(item.key), requests.delete(claim)]  # `ddb undo` knows a completion by this order
-        return bool(self._once(requests.txn(mine, [*remove, *writes], ()), results.txn_result))
+        return requests.txn(mine, [*remove, *writes], ())
 
     def claim_key(self, item: Item) -> str:
         """The key with which a consumer claims `item`."""

@@ -6,35 +6,34 @@
 The cluster numbers the items and hands them out (state/queues.py). So a put is one request, and a take with its
 completion two. A cluster that has not had `ddb upgrade` refuses those requests, and plain_queue.py then steps in.
 
-A take is a log entry even if it finds nothing. So a consumer that polls reads first, and takes only if an item is free.
-
-Invariant: the block of `take` never begins with a claim that is known to be lost.
+This file has the public classes. queue_line.py waits for an item, queue_attempt.py claims and ends it, and
+queue_worker.py does so in a loop.
 """
 
 from __future__ import annotations
 
-import logging
+import contextlib
+import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from typing import Any, Protocol
 
-from ddb.client import deferred, requests, results
+from ddb.client import requests, results
 from ddb.client.generated.core import Core
-from ddb.client.generated.leases import Lease
-from ddb.client.generated.plain_queue import PlainQueue
+from ddb.client.generated.queue_attempt import Attempt
+from ddb.client.generated.queue_line import UPGRADE, QueueLine, checked_wait_s
 from ddb.client.generated.queue_removal import Removal
-from ddb.client.generated.recipe import POLL_S, ExactlyOnceRecipe, outlast_outage, putting
-from ddb.client.generated.watch import DirectWatch
+from ddb.client.generated.queue_worker import Worker
+from ddb.client.generated.recipe import ExactlyOnceRecipe
+from ddb.client.job_endings import Failure
 from ddb.client.keywords import explains_keywords
-from ddb.client.recipe_keys import whoami
 from ddb.client.requests import Condition, HasId, given
-from ddb.client.results import FailedItem, Item, ScanResult
-from ddb.client.runtime.threads import INTERRUPTS, interrupt_safe_exit
+from ddb.client.results import FailedItem, Item
+from ddb.client.runtime.threads import INTERRUPTS, as_job, interrupt_safe_exit
+from ddb.client.runtime.runner import CutShort
 from ddb.client.transport.timeouts import Deadline
-from ddb.client.values import from_wire, to_wire
-from ddb.errors import BadRequest, DdbError, Forbidden, LockLost, NotInTime
-from ddb.state.commands import NOTE_LENGTH_MAX, TTL_MS_MAX, WHOLE_MAX
+from ddb.client.values import to_wire
+from ddb.errors import BadRequest, DdbError, Forbidden
 from ddb.state.queue_keys import (
-    CLAIM,
     DEAD,
     INFO,
     ITEM,
@@ -44,39 +43,19 @@ from ddb.state.queue_keys import (
     folder_end,
     info_from,
     parse,
-    place_of,
 )
 
-_log = logging.getLogger("ddb.client")
-FINISH_WRITES: Final = 2  # the transaction that completes an item needs at most this many operations for that
-UPGRADE: Final = "`ddb upgrade`"  # each error that refuses an operation as too new names this command
-LOOKED_AT_MAX: Final = 200  # if a queue has more items than this, a consumer takes without reading their claims
-REMEMBERED_MAX: Final = 10_000  # a client remembers of this many queues whether they were empty
+
+class StopEvent(Protocol):
+    """An event of `threading`, `multiprocessing` or `asyncio`."""
+
+    def is_set(self) -> bool:
+        """Whether the worker must stop."""
 
 
 @explains_keywords
-class Queue(ExactlyOnceRecipe):
+class Queue(QueueLine):
     """A queue, first in, first out, whose items go to one consumer each. Made by `Client.queue`."""
-
-    kind = "queue"
-    _prefetches = True
-
-    def __init__(self, db: Core, name: str, *, attempts_max: int | None = None, backoff_s: float | None = None) -> None:
-        super().__init__(db, name)
-        self._plain = PlainQueue(db, name)
-        self._options = given(attempts_max=attempts_max, backoff=_wait_s(backoff_s, "backoff_s"))
-        is_whole = isinstance(attempts_max, int) and not isinstance(attempts_max, bool)
-        if attempts_max is not None and not (is_whole and 1 <= attempts_max <= WHOLE_MAX):
-            raise BadRequest(f"`attempts_max` must be a whole number from 1 to {WHOLE_MAX}, or None for no limit.")
-
-    def _request(self, op: str, **fields: Any) -> dict[str, Any]:
-        return {"op": op, "queue": self.name, **fields}
-
-    def _goes_plainly(self, error: DdbError) -> bool:
-        """Whether `error` has refused an operation on the queue that `PlainQueue` may yet carry out: because the
-        cluster is too old, or because the user has the right to only some of the queue's keys."""
-        is_too_new = isinstance(error, BadRequest) and UPGRADE in error.message
-        return not self._options and (is_too_new or (isinstance(error, Forbidden) and error.definite))
 
     def put(self, value: Any, *, priority: int = PRIORITY, delay_s: float | None = None) -> int:
         """Add `value` at the end, exactly once. Returns the item's number, which grows from item to item.
@@ -145,7 +124,8 @@ class Queue(ExactlyOnceRecipe):
 
         The item is removed when the block ends. If the block raises an exception or the program dies, the attempt has
         failed, and the queue's options say what follows. The cluster notices a death within `ttl_s`. So work on an item
-        may start more than once, but it completes only once.
+        may start more than once, but it completes only once. Ctrl-C, or an exception from a handler of SIGTERM, costs
+        no attempt. During an outage, the end of the block keeps trying to complete the item for `ttl_s`.
 
         >>> with db.queue("letters") as queue:
         ...     _ = queue.put("to Ada")
@@ -156,14 +136,32 @@ class Queue(ExactlyOnceRecipe):
         """
         return Task(self, wait_s, ttl_s)
 
+    def work(self, function: Callable[[Task], object], *, stop: StopEvent | None = None) -> None:
+        """Call `function` with a `Task` for one item after another. If it returns, the item is completed. If it raises,
+        the attempt has failed, and the traceback is logged. The worker goes on, also through outages of the cluster.
+
+        Returns after the current item once the event `stop` is set. Without `stop`, SIGTERM and Ctrl-C do that in the
+        main thread. A second signal interrupts the function, and its item then loses no attempt.
+
+        >>> from threading import Event
+        >>> done = Event()
+        >>> def send(task):
+        ...     print("sent", task.value)
+        ...     done.set()
+        >>> _ = db.queue("letters").put("to Ada")
+        >>> db.queue("letters").work(send, stop=done)
+        sent to Ada
+        """
+        _check_function(function)
+        if stop is not None and not hasattr(stop, "is_set"):
+            raise BadRequest(f"`stop` must be an Event, and not of type {type(stop).__name__}.")
+        Worker(self, self.take, function, None if stop is None else stop.is_set).run()
+
     def finish(self, item: Item, lease: int, writes: Sequence[Mapping[str, Any]] = ()) -> None:
         """Remove an `item` that was claimed with `lease`, and apply `writes` in the same transaction, as the block of
         `take` does at its end. Raises LockLost if the claim is gone."""
-        if not self._plain.complete(item, lease, writes):
+        if not self._once(self._plain.completion(item, lease, writes), results.txn_result):
             raise self._claim_lost()
-
-    def _claim_lost(self) -> LockLost:
-        return LockLost(f"The claim on an item of the queue {self.name!r} ran out or was deleted before it was done.")
 
     def size(self) -> int:
         """Count the items that are still to be done: those that wait, run or are delayed. Failed ones don't count."""
@@ -219,73 +217,15 @@ class Queue(ExactlyOnceRecipe):
             start, upto = reply["next"], reply["upto"]
         return dropped
 
-    def _first(
-        self,
-        take_first: Callable[[], bool],
-        take_plainly: Callable[[Item], bool],
-        deadline: Deadline,
-        wait_s: float | None,
-    ) -> None:
-        """Call `take_first` until it has got an item, and wait while there is none. If the cluster refuses that, call
-        `take_plainly` with one free item after another. Raises NotInTime at the `deadline`."""
-        # A consumer that will wait must have tried one take, which shows whether the cluster can tell it of an item.
-        reads_first = self._db._was_empty.get(self.prefix, not deadline.wait_s)
-        while True:
-            rev = None
-            try:
-                if not (reads_first and self._has_nothing_free()):
-                    is_taken = take_first()
-                    self._remember(was_empty=not is_taken)
-                    if is_taken:
-                        return
-            except DdbError as error:
-                if not self._goes_plainly(error):
-                    raise
-                self._remember(was_empty=False)  # `race` reads first anyway
-                if (rev := self._plain.race(take_plainly)) is None:
-                    return
-            if not deadline.wait_s:
-                raise NotInTime(f"The queue {self.name!r} had nothing free for {wait_s} s.")
-            if rev is None:
-                self._wait_for_turn(deadline)
-            else:
-                self._plain.wait(rev, deadline)
-            reads_first = rev is None and not deadline.wait_s
 
-    def _remember(self, was_empty: bool) -> None:
-        if len(self._db._was_empty) > REMEMBERED_MAX:
-            self._db._was_empty.clear()
-        self._db._was_empty[self.prefix] = was_empty
-
-    def _has_nothing_free(self) -> bool:
-        """Whether reads prove that no item was free at some moment of this call."""
-        try:
-            items = self._first_keys(ITEM)
-            if items.more or not items.items:
-                return not items.more
-            claims = self._first_keys(CLAIM)
-        except Forbidden:
-            return False
-        # A newer claim does not count, because its item was free at the first read.
-        claimed = {claim.key for claim in claims.items if claim.rev <= items.rev}
-        return claimed.issuperset(map(self._plain.claim_key, items.items))
-
-    def _first_keys(self, folder: str) -> ScanResult:
-        request = requests.ranged("scan", self.prefix + folder, limit=LOOKED_AT_MAX, keys_only=True)
-        return self._db._ask(request, results.scan_result, self._db.timeout_s)
-
-    def _wait_for_turn(self, deadline: Deadline) -> None:
-        """Wait until a node tells this consumer of a free item (service/idle_workers.py), or until the `deadline`."""
-        with self._db._open_watch(DirectWatch, self._request("watch"), None, self._db.timeout_s) as watch:
-            while deadline.wait_s and not watch.closed and not watch.wait(min(deadline.wait_s, POLL_S)):
-                outlast_outage(self._db, self.prefix, deadline)
-
-    def _item(self, reply: Mapping[str, Any]) -> Item | None:
-        """Read the reply to `queue_take` or `queue_get`."""
-        if not reply["found"]:
-            return None
-        key = self.prefix + ITEM + place_of(reply["priority"], reply["number"])
-        return Item(key, from_wire(reply["value"]), reply["created"], reply["created"], 1)
+def _check_function(function: Callable[..., object]) -> None:
+    """Raise BadRequest if `function` would fail each item without running."""
+    as_job(function)
+    try:
+        with contextlib.suppress(ValueError):  # a built-in function may have no signature
+            inspect.signature(function, follow_wrapped=False).bind(None)
+    except TypeError:
+        raise BadRequest("The function of `work` must take one argument, which is a `Task`.") from None
 
 
 def enqueuing(db: Core, queue: Queue, value: Any, priority: int, delay_s: float | None) -> dict[str, Any]:
@@ -300,54 +240,12 @@ def enqueuing(db: Core, queue: Queue, value: Any, priority: int, delay_s: float 
 def _put_options(priority: int, delay_s: float | None) -> dict[str, Any]:
     if not isinstance(priority, int) or not 0 <= priority <= PRIORITY_MAX:
         raise BadRequest(f"`priority` must be a whole number from 0 to {PRIORITY_MAX}. Lower ones come first.")
-    return given(priority=int(priority), delay=_wait_s(delay_s, "delay_s"))
-
-
-def _wait_s(wait_s: float | None, name: str) -> float | None:
-    """Check the argument `name`. Returns None if it asks for no wait."""
-    if wait_s is None:
-        return None
-    if isinstance(wait_s, bool) or not isinstance(wait_s, int | float) or not 0 <= wait_s <= TTL_MS_MAX // 1000:
-        raise BadRequest(f"`{name}` must be a number of seconds from 0 to {TTL_MS_MAX // 1000}, not {wait_s!r:.60}.")
-    return wait_s or None
-
-
-def _described(error: BaseException) -> str:
-    """The text that the cluster keeps of `error`."""
-    try:
-        text = str(error)[:NOTE_LENGTH_MAX]
-    except Exception:
-        text = ""
-    return f"{type(error).__name__}: {text}".removesuffix(": ").encode(errors="backslashreplace").decode()
-
-
-class _Claim(NamedTuple):
-    """A consumer's claim on an `item`. It lasts as long as `lease`, and was made at the revision `token`. `attempt` is
-    0 if the cluster does not count them."""
-
-    item: Item
-    lease: Lease
-    token: int
-    attempt: int
+    return given(priority=int(priority), delay=checked_wait_s(delay_s, "delay_s"))
 
 
 @explains_keywords
-class Task:
-    """An item of a queue on which this program works. Made by `Queue.take`."""
-
-    def __init__(self, queue: Queue, wait_s: float | None, ttl_s: float) -> None:
-        self._queue = queue
-        self._db = queue._db
-        self._wait_s = wait_s
-        self._ttl_s = ttl_s
-        self._claimed: _Claim | None = None
-        self._writes = deferred.Writes(FINISH_WRITES)
-
-    @property
-    def _claim(self) -> _Claim:
-        if self._claimed is None:
-            raise BadRequest("Take an item in a `with` statement, and use it within.")
-        return self._claimed
+class Task(Attempt):
+    """An item of a queue on which this program works. Made by `Queue.take` or `Queue.work`."""
 
     @property
     def value(self) -> Any:
@@ -357,9 +255,7 @@ class Task:
     @property
     def number(self) -> int:
         """The number that `put` has returned for the item. It is the same in each attempt."""
-        key = parse(self._claim.item.key)
-        assert key is not None
-        return key.number
+        return self._claim.number
 
     @property
     def attempt(self) -> int:
@@ -420,89 +316,9 @@ class Task:
         self._writes.add(enqueuing(self._db, queue, value, priority, delay_s))
 
     def __enter__(self) -> Task:
-        deadline = Deadline(self._wait_s)
-
-        def claim(lease: Lease) -> bool:
-            lease._on_lost = lambda: self._lost(lease)
-            lease.keep()
-            self._queue._first(
-                lambda: self._take_first(lease), lambda item: self._take_plainly(item, lease), deadline, self._wait_s
-            )
-            return True
-
-        self._queue._with_lease(self._ttl_s, deadline, claim)
+        self._take(Deadline(self._wait_s))
+        self._begin()
         return self
-
-    def _take_first(self, lease: Lease) -> bool:
-        """Claim the first free item, and return whether there was one. Raises LockLost if the lease may have ended."""
-        queue = self._queue
-
-        def read(reply: dict[str, Any]) -> _Claim | None:
-            item = queue._item(reply)
-            return None if item is None else _Claim(item, lease, reply["rev"], reply["attempt"])
-
-        self._check(lease)
-        take = queue._request("queue_take", lease=lease.id, worker=whoami(), **queue._options)
-        # If this call fails or is cancelled, the block never runs, and the item must not lose an attempt.
-        if queue._options:
-            lease._last_requests = [queue._request("queue_release", lease=lease.id)]
-        try:
-            with putting(queue.prefix):
-                is_held = self._hold(queue._once(take, read))
-        except BadRequest:  # an old node would also refuse the release, and the revocation with it
-            lease._last_requests = []
-            raise
-        lease._last_requests = []
-        return is_held
-
-    def _take_plainly(self, item: Item, lease: Lease) -> bool:
-        self._check(lease)
-        token = self._queue._plain.claim(item, lease)
-        return self._hold(None if token is None else _Claim(item, lease, token, 0))
-
-    def _hold(self, claim: _Claim | None) -> bool:
-        if claim is not None:
-            item, lease, token, _ = claim
-            self._check(lease)
-            lease._stands_for = {self._queue._plain.claim_key(item): token, item.key: item.created}
-            self._claimed = claim
-        return claim is not None
-
-    def _complete(self) -> None:
-        item, lease, _, attempt = self._claim
-        queue, writes = self._queue, self._writes.operations
-        if lease._owner.is_inherited:
-            raise LockLost("This item was taken by the process from which this one was forked.")
-        self._writes.originals.warn_of_changes()
-        if not attempt:
-            queue.finish(item, lease.id, writes)
-            return
-        complete = queue._request("queue_complete", number=self.number, lease=lease.id)
-        try:
-            queue._once(requests.txn((), [complete, *writes], ()) if writes else complete, results.rev)
-        except BadRequest as error:
-            if "number" not in error.fields:
-                raise
-            raise queue._claim_lost() from None
-
-    def _report(self, error: BaseException) -> None:
-        """Tell the cluster why the attempt has failed, in the round trip that revokes the lease."""
-        _, lease, _, attempt = self._claim
-        if attempt:
-            fields = {"number": self.number, "lease": lease.id, "error": _described(error)}
-            lease._last_requests = [self._queue._request("queue_give_back", **fields)]
-
-    def _check(self, lease: Lease) -> None:
-        if lease.lost:
-            raise LockLost(f"The lease for an item of the queue {self._queue.name!r} ran out; give it more `ttl_s`.")
-
-    def _lost(self, lease: Lease) -> None:
-        """Log the loss of a claim. A consumer that loses its lease while it waits for an item just gets a new one."""
-        claimed = self._claimed
-        if claimed is not None and claimed.lease is lease:
-            _log.warning(
-                "the claim on %s is lost: it was deleted, or lease %d may have ended", claimed.item.key, lease.id
-            )
 
     def _holding(self) -> object:
         """Return the claim that the block holds, or None. `interrupt_safe_exit` uses this to tell whether the block's
@@ -511,30 +327,13 @@ class Task:
 
     @interrupt_safe_exit
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None = None, *_: object) -> None:
-        _item, lease, _token, attempt = self._claim
-        is_finished = False
-        try:
-            lease._stands_for = {}  # deleting the claim and the item is no loss from here on
-            if kind is None:
-                self._complete()
-                is_finished = True
-            elif error is not None:
-                self._report(error)
-        except DdbError as failure:
-            self._report(failure)
-            raise
-        finally:
-            lease._stop_renewing()
-            # Only a lease with a claim blocks an item. Its revocation must go on even if this thread is interrupted.
-            ending = None if is_finished else lease._give_back()
-            self._writes = deferred.Writes(FINISH_WRITES)
-            self._claimed = None
-            if ending is not None:
-                ending.wait()
-            elif not attempt:  # without a session, a delayed copy of a failed claim could still use this lease
-                self._db._end_and_prefetch(lease)
-            else:
-                self._db._reuse_or_end(lease)
+        if kind is not None and error is None:  # GeneratorExit says that a signal has hit the block's entry or exit
+            error = CutShort() if kind is GeneratorExit else Failure(kind.__name__)
+        is_own_interrupt = self._limit is not None and self._limit.runner.takes_back(error)
+        late = self._time_up(error)
+        self._end(late or error)
+        if late is not None and (error is None or is_own_interrupt):
+            raise late
 
 
 class Counter(ExactlyOnceRecipe):

@@ -21,6 +21,7 @@ BRIEF_S: Final = 1.0
 BRIEF_ROUND_TRIPS: Final = 4
 # A longer timeout is cut to this, about eleven days, because system calls take timeouts as milliseconds in 31 bits.
 SECONDS_MAX: Final = 1e6
+LOOK_S: Final = 0.2
 
 
 def seconds(given: float, name: str) -> float:
@@ -66,3 +67,25 @@ class Deadline:
     def wait_s(self) -> float:
         """The seconds that are left, or 0 if the deadline has passed."""
         return min(max(self._end_at - now(), 0.0), SECONDS_MAX)
+
+    @property
+    def is_withdrawn(self) -> bool:
+        """Whether the caller no longer wants what it has waited for, even if that is free now."""
+        return False
+
+
+class Until(Deadline):
+    """A deadline that passes as soon as `is_over()` is true. Until then it is always LOOK_S away, so that a waiter
+    asks again. That works with any kind of event, and with a flag that a signal's handler sets."""
+
+    def __init__(self, is_over: Callable[[], bool]) -> None:
+        super().__init__(None)
+        self._is_over = is_over
+
+    @property
+    def wait_s(self) -> float:
+        return 0.0 if self._is_over() else LOOK_S
+
+    @property
+    def is_withdrawn(self) -> bool:
+        return self._is_over()

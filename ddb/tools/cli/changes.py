@@ -38,11 +38,10 @@ from ddb.tools.cli.console import (
     say_verbatim,
     show_table,
 )
-from ddb.tools.cli.formats import ALL_FORMATS, sheet_for
+from ddb.tools.cli.formats import ALL_FORMATS, as_variables, sheet_for
 
 PAGE_CHANGES: Final = 1000
 # `watch --exec` leaves out an environment variable that is longer than this. Linux limits each to 128 KiB.
-VARIABLE_BYTES_MAX: Final = 100_000
 
 
 # -------------------------------------------------------------------- watch
@@ -130,15 +129,8 @@ def variables(message: dict[str, Any]) -> dict[str, str]:
     named = {"DDB_EVENT": message["event"], "DDB_KEY": message["key"], "DDB_REV": str(message["rev"])}
     named |= {f"DDB_{name.upper()}": message[name] for name in ("reason", "user") if name in message}
     if message["event"] == "put":
-        value = message["value"]
-        named["DDB_VALUE"] = value if isinstance(value, str) else wire.encode(value).decode()
-        named["DDB_VERSION"] = str(message["version"])
-    fitting = {}
-    for name, text in named.items():
-        with contextlib.suppress(UnicodeEncodeError):  # skip a value that this locale can't encode
-            if "\0" not in text and len(os.fsencode(text)) <= VARIABLE_BYTES_MAX:
-                fitting[name] = text
-    return fitting
+        named |= {"DDB_VALUE": message["value"], "DDB_VERSION": message["version"]}
+    return as_variables(named)
 
 
 # ------------------------------------------------------------ history, diff

@@ -11,8 +11,10 @@ Invariants:
 from __future__ import annotations
 
 import argparse
+import contextlib
 import csv
 import math
+import os
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
@@ -23,6 +25,7 @@ from ddb.tools.cli.console import OK, one_line, printable_json, say, say_verbati
 from ddb.util.ranges import UNITS_S
 from ddb.util.terminal import CELL_COLUMNS_MAX, dimmed, escaped, wants_colour, width_of
 
+VARIABLE_BYTES_MAX: Final = 100_000
 ALL_FORMATS: Final = ("table", "json", "csv", "raw")
 _STORED: Final = ("value", "old", "new")  # the columns that hold the value of a key
 
@@ -123,6 +126,17 @@ def raw_bytes(value: Any) -> bytes:
     """Encode `value` for `--output raw`: bytes unchanged, a string as UTF-8, and anything else as JSON."""
     held = from_wire(value)
     return held if isinstance(held, bytes) else _text(value).encode()
+
+
+def as_variables(values: dict[str, Any]) -> dict[str, str]:
+    """Environment variables for `values`: strings as they are, and the rest as JSON. Leaves out what does not fit."""
+    fitting = {}
+    for name, value in values.items():
+        text = _text(value)
+        with contextlib.suppress(UnicodeEncodeError):  # skip a value that this locale can't encode
+            if "\0" not in text and len(os.fsencode(text)) <= VARIABLE_BYTES_MAX:
+                fitting[name] = text
+    return fitting
 
 
 def _text(value: Any) -> str:

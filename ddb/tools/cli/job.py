@@ -5,6 +5,8 @@ Invariants:
 - If the lock may be lost, or this process is killed, COMMAND and all processes that it has started are killed
   (job_guard.py). That is not possible if COMMAND runs as another user, as with sudo.
 - If this process receives one of the signals in PASSED_ON, COMMAND gets it too.
+- After a signal to end, `run` returns only when no process of the job lives. Otherwise the child of a wrapper script
+  would work on without the lock.
 
 On a terminal, COMMAND stays in the foreground and gets Ctrl-C from the terminal itself. Otherwise it gets its own
 process group.
@@ -18,15 +20,18 @@ import select
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Final
 
 from ddb.client.generated.locks import Lock
 from ddb.client.generated.queues import Task
+from ddb.client.job_endings import ENDING
 from ddb.errors import DdbError
 from ddb.process import own_code
 from ddb.tools.cli.console import ERROR, complain
-from ddb.tools.cli.job_guard import MARK, READY, kill_job
+from ddb.tools.cli.job_guard import MARK, READY, kill_job, living
+from ddb.util.clock import now
 
 NOT_EXECUTABLE, NOT_THERE, OF_SIGNAL = 126, 127, 128  # the exit codes that POSIX shells use
 KILLED: Final = OF_SIGNAL + signal.SIGKILL
@@ -34,6 +39,7 @@ WHY_LOST: Final = "Somebody has freed it, or it could not be renewed in time. A 
 FROM_THE_TERMINAL: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP)
 PASSED_ON: Final = (*FROM_THE_TERMINAL, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 POLL_S: Final = 0.05  # how often to check that the lock is still held
+LEFT_BEHIND_S: Final = 8.0  # processes that must end with COMMAND are killed this long after it
 GUARD_START_S: Final = 60.0
 _GUARD: Final = "import sys; exec(sys.stdin.buffer.read(int(sys.argv[2]))); main()"
 
@@ -57,97 +63,154 @@ def run(words: Sequence[str], lock: Lock, on_signal: Callable[[int], object] = l
     """Run COMMAND while `lock` is held, and forward the signals in PASSED_ON. Returns its exit code, as a shell
     would. `on_signal` gets each such signal that this process receives. Raises NoGuard."""
     try:
-        return run_guarded(words, lock, {"DDB_LOCK": lock.name, "DDB_LOCK_KEY": lock.key}, on_signal)
+        return Job(words, lock, on_signal).run({**os.environ, "DDB_LOCK": lock.name, "DDB_LOCK_KEY": lock.key})
     except NotStarted as error:
         complain(str(error))
         return error.code
 
 
-def run_guarded(
-    words: Sequence[str],
-    lock: Lock | Task,
-    variables: Mapping[str, str],
-    on_signal: Callable[[int], object],
-    stdin: int | None = None,
-    stderr: int | None = None,
-) -> int:
-    """Like `run`, with these environment `variables` and file descriptors. The claim on a queue's item may stand for
-    the lock. Raises NoGuard or NotStarted."""
-    env = {**os.environ, **variables, "DDB_TOKEN": str(lock.token)}
-    at_terminal = sys.stdin.isatty()
-    # Even if standard input is a pipe, this process may be the foreground job of a terminal.
-    with contextlib.suppress(OSError), open("/dev/tty", "rb") as terminal:
-        at_terminal = at_terminal or os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
-    sys.stdout.flush()
-    with _signals(on_signal) as received, _guard() as (guard, pipe):
-        if lock.lost:  # while the guard started
-            return ERROR
+class Job:
+    """One run of COMMAND under a `lock`, for which the claim on a queue's item may stand."""
 
+    def __init__(self, words: Sequence[str], lock: Lock | Task, on_signal: Callable[[int], object]) -> None:
+        self._was_told_to_end = False  # whether a signal in ENDING has reached COMMAND
+        self._words = words
+        self._lock = lock
+        self._on_signal = on_signal
+        self._at_terminal = _is_at_terminal()
+        self._pending: list[int] = []  # the signals to pass on
+        self._pid = self._guard = 0
+        self._members: set[int] = set()  # the processes that lived at the last look
+        self._is_ours = True
+
+    def run(self, env: Mapping[str, str], stdin: int | None = None, stderr: int | None = None) -> int:
+        """Run COMMAND with this environment and these file descriptors, and return its exit code. Raises NoGuard or
+        NotStarted."""
+        sys.stdout.flush()
+        with _catching(self._receive), _guard() as (self._guard, pipe):
+            if not self._may_start():  # after the guard's start, which takes a while
+                return ERROR
+            process = self._start(env, stdin, stderr, pipe)
+            self._pid = process.pid
+            while process.returncode is None:
+                self._steer()
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    process.wait(POLL_S)
+            code = process.returncode if process.returncode >= 0 else OF_SIGNAL - process.returncode
+            if self._must_end_whole(code):
+                self._end_the_rest()
+            return code
+
+    def _start(
+        self, env: Mapping[str, str], stdin: int | None, stderr: int | None, pipe: int
+    ) -> subprocess.Popen[bytes]:
         def tell_guard() -> None:  # runs in the child between fork and exec, so COMMAND never runs unguarded
             os.write(pipe, b"%d %d" % (os.getpid(), os.getsid(0)))
 
         try:
-            process = subprocess.Popen(
-                words,
+            return subprocess.Popen(
+                self._words,
                 stdin=stdin,
                 stderr=stderr,
-                env={**env, MARK: str(guard)},
-                process_group=None if at_terminal else 0,
+                env={**env, "DDB_TOKEN": str(self._lock.token), MARK: str(self._guard)},
+                process_group=None if self._at_terminal else 0,
                 preexec_fn=tell_guard,
             )
         except OSError as error:
             code = NOT_THERE if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE
-            raise NotStarted(words[0], error.strerror, code) from None
+            raise NotStarted(self._words[0], error.strerror, code) from None
         except UnicodeEncodeError as error:  # `ddb shell` reads UTF-8, but exec encodes with the locale
             reason = f"this locale can't encode {error.object[error.start]!r}"
-            raise NotStarted(words[0], reason, NOT_EXECUTABLE) from None
-        is_ours = True
-        while True:
-            if lock.lost:
-                received.append(signal.SIGKILL)
-            while received:
-                number = received.pop(0)
-                try:
-                    if number == signal.SIGKILL:
-                        kill_job(process.pid, os.getsid(0), guard)
-                    elif not (at_terminal and number in FROM_THE_TERMINAL):
-                        (os.kill if at_terminal else os.killpg)(process.pid, number)
-                except ProcessLookupError:
-                    pass
-                except PermissionError:  # as with sudo
-                    if is_ours:
-                        complain(f"{words[0]} runs as another user, so ddb can't signal it. Waiting for it to exit.")
-                    is_ours = False
-                # Ctrl-Z: suspend this process, too. It can't renew the lock meanwhile, so when it continues, it kills
-                # COMMAND if the lock may be lost.
-                if number == signal.SIGTSTP:
-                    caught = signal.signal(number, signal.SIG_DFL)
-                    # Unlike SIGSTOP, SIGTSTP is ignored if there is no shell that could resume this process.
-                    signal.raise_signal(number)
-                    signal.signal(number, caught)
-                    received.append(signal.SIGKILL if lock.lost else signal.SIGCONT)
-            with contextlib.suppress(subprocess.TimeoutExpired):
-                code = process.wait(POLL_S)
-                return code if code >= 0 else OF_SIGNAL - code
+            raise NotStarted(self._words[0], reason, NOT_EXECUTABLE) from None
+
+    def _may_start(self) -> bool:
+        return not self._lock.lost
+
+    def _must_end_whole(self, code: int) -> bool:
+        """Whether COMMAND, which has exited with `code`, may leave no process behind."""
+        return self._was_told_to_end or not ENDING.isdisjoint(self._pending)
+
+    def _has_got(self, number: int) -> bool:
+        """Whether COMMAND has got the signal `number` together with this process."""
+        return self._at_terminal and number in FROM_THE_TERMINAL
+
+    def _receive(self, number: int) -> None:
+        self._pending.append(number)
+        self._on_signal(number)
+
+    def _steer(self) -> None:
+        """Pass the signals on, and kill the job if the lock may be lost."""
+        if self._lock.lost:
+            self._pending.append(signal.SIGKILL)
+        while self._pending:
+            number = self._pending.pop(0)
+            if number in ENDING:
+                self._was_told_to_end = True
+                self._look()  # now, while the children of COMMAND still have their parent
+            if number == signal.SIGKILL:
+                for pid in (self._pid, *self._look()):
+                    self._try(kill_job, pid, os.getsid(0), self._guard)
+            elif not self._has_got(number):
+                self._try(os.kill if self._at_terminal else os.killpg, self._pid, number)
+            if number == signal.SIGTSTP:
+                self._suspend()
+
+    def _suspend(self) -> None:
+        """Ctrl-Z suspends this process, too. It can't renew the lock meanwhile, so when it continues, it kills COMMAND
+        if the lock may be lost."""
+        caught = signal.signal(signal.SIGTSTP, signal.SIG_DFL)
+        # Unlike SIGSTOP, SIGTSTP is ignored if there is no shell that could resume this process.
+        signal.raise_signal(signal.SIGTSTP)
+        signal.signal(signal.SIGTSTP, caught)
+        self._pending.append(signal.SIGKILL if self._lock.lost else signal.SIGCONT)
+
+    def _end_the_rest(self) -> None:
+        kill_at = now() + LEFT_BEHIND_S
+        is_told = False
+        # Look twice, because a process may fork and exit while the list is read.
+        while self._look() or self._look():
+            if now() >= kill_at:
+                if not is_told:
+                    complain(f"{self._words[0]} has left processes behind for {LEFT_BEHIND_S:g} s, so ddb kills them.")
+                is_told = True
+                self._pending.append(signal.SIGKILL)
+            self._steer()
+            time.sleep(POLL_S)
+
+    def _look(self) -> set[int]:
+        with contextlib.suppress(OSError):  # this system has neither /proc nor ps
+            self._members = living({self._pid, *self._members}, os.getsid(0), self._guard)
+        return self._members
+
+    def _try(self, send: Callable[..., None], *arguments: int) -> None:
+        try:
+            send(*arguments)
+        except ProcessLookupError:
+            pass
+        except PermissionError:  # as with sudo
+            if self._is_ours:
+                complain(f"{self._words[0]} runs as another user, so ddb can't signal it. Waiting for it to exit.")
+            self._is_ours = False
+
+
+def _is_at_terminal() -> bool:
+    # Even if standard input is a pipe, this process may be the foreground job of a terminal.
+    with contextlib.suppress(OSError), open("/dev/tty", "rb") as terminal:
+        if os.tcgetpgrp(terminal.fileno()) == os.getpgrp():
+            return True
+    return sys.stdin.isatty()
 
 
 @contextlib.contextmanager
-def _signals(on_signal: Callable[[int], object]) -> Iterator[list[int]]:
-    """Catch the signals in PASSED_ON during the `with` block, and append them to the list that this yields. So a signal
-    that arrives before COMMAND has started is not lost."""
-    received: list[int] = []
-
-    def catch(number: int, frame: object) -> None:
-        received.append(number)
-        on_signal(number)
-
+def _catching(receive: Callable[[int], None]) -> Iterator[None]:
+    """Give the signals in PASSED_ON to `receive` during the `with` block."""
     before = {
-        number: signal.signal(number, catch)
+        number: signal.signal(number, lambda number, frame: receive(number))
         for number in PASSED_ON
         if signal.getsignal(number) is not signal.SIG_IGN  # an ignored signal stays ignored, as nohup expects
     }
     try:
-        yield received
+        yield
     finally:
         for number, handler in before.items():
             signal.signal(number, handler)

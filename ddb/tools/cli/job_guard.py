@@ -46,11 +46,7 @@ def kill_job(pid: int, session: int, guard: int) -> None:
     _send(pid, signal.SIGSTOP)
     try:
         while True:
-            new = {
-                one
-                for one, parent, leader in _processes()
-                if one not in found and (parent in found or leader in found or _has_mark(one, session, guard))
-            }
+            new = _relatives(found, session, guard)
             found |= new
             # End when no further process was stopped. Another user's process can't be stopped, and might fork for ever.
             if not sum(_send(one, signal.SIGSTOP) for one in new):
@@ -60,6 +56,22 @@ def kill_job(pid: int, session: int, guard: int) -> None:
         for one in found - {pid}:
             _send(one, signal.SIGKILL)
         os.kill(pid, signal.SIGKILL)
+
+
+def living(known: set[int], session: int, guard: int) -> set[int]:
+    """The processes in `session` that still live of a job to which those in `known` belong, or have belonged."""
+    found = set(known)
+    while new := _relatives(found, session, guard):
+        found |= new
+    return {pid for pid in found if _is_in(pid, session) and not _is_zombie(pid)}
+
+
+def _relatives(found: set[int], session: int, guard: int) -> set[int]:
+    return {
+        one
+        for one, parent, leader in _processes()
+        if one not in found and (parent in found or leader in found or _has_mark(one, session, guard))
+    }
 
 
 def _send(pid: int, number: int) -> bool:
@@ -80,14 +92,28 @@ def _processes() -> Iterator[tuple[int, ...]]:
         yield from (tuple(map(int, line.split())) for line in listed.stdout.splitlines())
         return
     for name in filter(str.isdigit, os.listdir("/proc")):
-        # Parse from the last ")" on, because the process's name before it may contain spaces and parentheses.
-        if fields := _read(f"/proc/{name}/stat").rpartition(b")")[2].split():
+        if fields := _stat(int(name)):
             yield int(name), int(fields[1]), int(fields[2])
 
 
+def _stat(pid: int) -> list[bytes]:
+    # Parse from the last ")" on, because the process's name before it may contain spaces and parentheses.
+    return _read(f"/proc/{pid}/stat").rpartition(b")")[2].split()
+
+
+def _is_zombie(pid: int) -> bool:
+    """Whether all threads of a process have ended. In a container without an init, it may stay listed for ever."""
+    fields = _stat(pid)
+    return bool(fields) and fields[0] == b"Z" and int(fields[17]) <= 1
+
+
 def _has_mark(pid: int, session: int, guard: int) -> bool:
+    return _is_in(pid, session) and f"{MARK}={guard}".encode() in _read(f"/proc/{pid}/environ").split(b"\0")
+
+
+def _is_in(pid: int, session: int) -> bool:
     with contextlib.suppress(OSError):  # the process may have ended meanwhile
-        return os.getsid(pid) == session and f"{MARK}={guard}".encode() in _read(f"/proc/{pid}/environ").split(b"\0")
+        return os.getsid(pid) == session
     return False
 
 

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import signal
 import sys
 from collections.abc import Sequence
 from typing import Final
@@ -19,6 +18,7 @@ from typing import Final
 from ddb.client import periods
 from ddb.client.generated.client import Client
 from ddb.client.generated.once import Once, State, read_state, read_time
+from ddb.client.job_endings import ENDING
 from ddb.client.recipe_keys import prefix_of
 from ddb.errors import LockLost
 from ddb.tools.admin.job_summary import moment, period_text, summaries, summary
@@ -116,8 +116,7 @@ class _OnceCommand(Once):
             end = ", so the command was killed" if self.exit_code == job.KILLED else ""
             raise LockLost(f"The lock of the job {self.name!r} may have been lost{end}. {job.WHY_LOST}")
         if self.exit_code != OK:
-            is_ending = signals & {signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT}
-            raise _Interrupted if is_ending else _Failed
+            raise _Interrupted if signals & ENDING else _Failed
 
     def _describe(self, error: BaseException) -> str:
         return f"exit code {self.exit_code}" if self.exit_code else super()._describe(error)

@@ -38,7 +38,7 @@ _ACTIONS: Final = {  # the words that follow each action, and its options
     "retry": ("QUEUE [NUMBER …]", ("all",)),
     "drop": ("QUEUE NUMBER …", ("yes",)),
     "clear": ("QUEUE", ("yes",)),
-    "work": ("QUEUE -- COMMAND …", ("limit", "attempts_max", "backoff", "ttl")),
+    "work": ("QUEUE -- COMMAND …", ("limit", "attempts_max", "backoff", "ttl", "time_limit", "grace")),
 }
 
 
@@ -52,6 +52,8 @@ _OPTIONS: Final = (
     Argument("--attempts-max N", "work: an item has failed after N attempts (default: no limit)", whole(1, WHOLE_MAX)),
     Argument("--backoff TIME", "work: an item's pause after a failure, which doubles (default: 1s)", seconds(0, 1e9)),
     Argument("--ttl TIME", "work: a worker counts as dead if silent for this long (default: 10s)", seconds(0.1, 86400)),
+    Argument("--time-limit TIME", "work: kill COMMAND after this time (default: no limit)", seconds(0.001, 1e9)),
+    Argument("--grace TIME", "work: after SIGTERM, let COMMAND go on for this long (default: 8s)", seconds(0, 1e9)),
 )
 
 
@@ -63,7 +65,8 @@ _OPTIONS: Final = (
     examples=(
         "ddb queue",
         "ddb queue put mail ada@example.com",
-        "ddb queue work mail --attempts-max 5 -- ./send.sh",
+        "ddb queue work mail --attempts-max 5 --time-limit 3min -- ./send.sh",
+        """ddb queue work print -- sh -c 'lp -- "$DDB_VALUE"'""",
         "ddb queue show mail",
         "ddb queue retry mail 7",
     ),
@@ -82,10 +85,16 @@ def queue(client: Client, args: argparse.Namespace) -> int:
       ddb queue clear QUEUE            remove all items that don't run; counts them, and asks
       ddb queue work QUEUE -- COMMAND  run COMMAND for one item after another, until Ctrl-C
 
-    COMMAND gets the value on standard input, and the variables DDB_QUEUE, DDB_ITEM (the number), DDB_ATTEMPT and
-    DDB_TOKEN. Exit code 0 completes the item. Any other fails the attempt, and the last line of standard error is kept.
-    As under `ddb lock`, COMMAND gets ddb's signals, and is killed if ddb is, or if its claim on the item may be lost.
-    The worker waits through outages of the cluster, but stops if COMMAND can't be run.
+    COMMAND gets the variables DDB_VALUE, DDB_QUEUE, DDB_ITEM (the number), DDB_ATTEMPT and DDB_TOKEN. Standard input
+    has the exact value, too. No newline follows it there, so `while read` would miss it: use "$DDB_VALUE" in scripts.
+    That variable is unset if the value has over 100,000 bytes, or a NUL character.
+
+    Exit code 0 completes the item. Any other fails the attempt, and the last line of standard error is kept. COMMAND is
+    killed if ddb is, or if its claim on the item may be lost. The worker waits through outages of the cluster, but
+    stops if COMMAND can't be run at all.
+
+    After SIGTERM, the worker takes no more items. COMMAND gets the signal only after --grace, or at a second one. At a
+    terminal, it gets Ctrl-C at once. Its item then waits again and loses no attempt, whatever the exit code.
     """
     _check(args)
     if args.choice == "list":

@@ -14,6 +14,7 @@ from tests.mutants.planting import Mutant, mutant
 from tests.tools.sim.programs import expiry, jobs, keys, overdue, program, recipes, views
 from tests.tools.sim.programs.mixed import planted as mixed
 from tests.tools.sim.programs.queues import planted as queues
+from tests.tools.sim.programs.queues import workers
 
 SEEDS = 1000
 TRANSPORT = "ddb.client.transport."
@@ -128,7 +129,7 @@ MENDED = dict(
         _mended(
             "lost-claim", 49, recipes.NOT_LOST,
             "a worker that has waited begins its block with a lease that is lost",
-            "ddb.client.aio.queues:Task._check", "if lease.lost:", "if False:",
+            "ddb.client.aio.queue_attempt:Attempt._check", "if lease.lost:", "if False:",
         ),
         _mended(
             "waiter-gives-up", 119, recipes.OUTLASTS,
@@ -161,6 +162,7 @@ MENDED |= {
         "views": views,
         "jobs": jobs,
         "queues": queues,
+        "workers": workers,
         "mixed": mixed,
     }.items()
     for bug, invariant, seed in module.PLANTED

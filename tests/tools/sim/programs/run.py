@@ -20,6 +20,7 @@ from tests.tools.sim.programs import expiry, jobs, keys, overdue, recipes, views
 from tests.tools.sim.programs.faults import Faults, Scenario, set_fsync
 from tests.tools.sim.programs.mixed.workload import Mixed
 from tests.tools.sim.programs.program import Program
+from tests.tools.sim.programs.queues.workers import Workers
 from tests.tools.sim.programs.queues.workload import FailingWork
 
 WORKLOADS = [
@@ -42,6 +43,7 @@ BY_NAME = {
     "jobs": jobs.Jobs,
     "series": recipes.Series,
     "queues": FailingWork,
+    "workers": Workers,
     "mixed": Mixed,
 }
 """The workloads that run only if they are named."""

@@ -3,7 +3,6 @@
 from tests.mutants.planting import mutant
 from tests.tools.sim.programs.mixed import holds, keys, queues
 
-QUEUES = "ddb.client.aio.queues:"
 PLAIN = "ddb.client.aio.plain_queue:"
 UNDO = "ddb.tools.cli.undo:"
 PLAN = "ddb.tools.cli.undo_plan:"
@@ -25,7 +24,7 @@ PLANTED = [
     ), holds.LEARNS, 0),
     (mutant(
         "claim-deleted-unnoticed", "a worker renews its lease, and never looks for its claim",
-        QUEUES + "Task._hold", "lease._stands_for =", "_ =",
+        "ddb.client.aio.queue_attempt:Attempt._hold", "lease._stands_for =", "_ =",
     ), holds.LEARNS, 3),
     (mutant(
         "undo-revives-item", "an undo takes the completion of an item for a deletion",

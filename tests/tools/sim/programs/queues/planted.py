@@ -4,7 +4,7 @@ from tests.mutants.planting import mutant
 from tests.tools.sim.programs.queues import model, workload
 
 QUEUES = "ddb.state.queues:Queues."
-TASK = "ddb.client.aio.queues:Task."
+ATTEMPT = "ddb.client.aio.queue_attempt:Attempt."
 
 PLANTED = [
     (mutant(
@@ -41,8 +41,8 @@ PLANTED = [
     ), model.ATTEMPTS, 5),
     (mutant(
         "enqueue-after-completion", "the last write of a block follows its completion in a request of its own",
-        TASK + "_complete", "[complete, *writes], ()) if writes else complete, results.rev)",
-        "[complete, *writes[:-1]], ()), results.rev); await queue._once(writes[-1], results.rev)",
+        ATTEMPT + "_complete", "[complete, *writes], ()) if writes else complete",
+        "writes[-1:], ()); await queue._once(requests.txn((), [complete, *writes[:-1]], ()), results.rev)",
     ), workload.ATOMIC, 0),
     (mutant(
         "dead-worker-called", "a node calls only one idle worker for an item, even if that one never comes",

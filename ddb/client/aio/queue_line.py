@@ -1,0 +1,151 @@
+"""The base of `Queue`: its options, and how a consumer waits for the first free item.
+
+A take is a log entry even if it finds nothing. So a consumer that polls reads first, and takes only if an item is free.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Any, Final
+
+from ddb.client import requests, results
+from ddb.client.aio.core import Core
+from ddb.client.aio.plain_queue import PlainQueue
+from ddb.client.aio.recipe import POLL_S, ExactlyOnceRecipe, outlast_outage
+from ddb.client.aio.watch import DirectWatch
+from ddb.client.requests import given
+from ddb.client.results import Item, ScanResult
+from ddb.client.transport.timeouts import Deadline
+from ddb.client.values import from_wire
+from ddb.errors import BadRequest, DdbError, Forbidden, LockLost, NotInTime
+from ddb.state.commands import TTL_MS_MAX, WHOLE_MAX
+from ddb.state.queue_keys import (
+    CLAIM,
+    ITEM,
+    place_of,
+)
+from ddb.util.clock import now
+
+UPGRADE: Final = "`ddb upgrade`"  # each error that refuses an operation as too new names this command
+LOOKED_AT_MAX: Final = 200  # if a queue has more items than this, a consumer takes without reading their claims
+REMEMBERED_MAX: Final = 10_000  # a client remembers of this many queues whether they were empty
+
+
+class QueueLine(ExactlyOnceRecipe):
+    """What the consumers of a queue need of it."""
+
+    kind = "queue"
+    _prefetches = True
+
+    def __init__(
+        self,
+        db: Core,
+        name: str,
+        *,
+        attempts_max: int | None = None,
+        backoff_s: float | None = None,
+        time_limit_s: float | None = None,
+    ) -> None:
+        super().__init__(db, name)
+        self._plain = PlainQueue(db, name)
+        self._options = given(attempts_max=attempts_max, backoff=checked_wait_s(backoff_s, "backoff_s"))
+        self._backoff_s = backoff_s
+        self._time_limit_s = checked_wait_s(time_limit_s, "time_limit_s")
+        if time_limit_s == 0:
+            raise BadRequest("`time_limit_s` must be above 0, or None for no limit.")
+        is_whole = isinstance(attempts_max, int) and not isinstance(attempts_max, bool)
+        if attempts_max is not None and not (is_whole and 1 <= attempts_max <= WHOLE_MAX):
+            raise BadRequest(f"`attempts_max` must be a whole number from 1 to {WHOLE_MAX}, or None for no limit.")
+
+    def _request(self, op: str, **fields: Any) -> dict[str, Any]:
+        return {"op": op, "queue": self.name, **fields}
+
+    def _goes_plainly(self, error: DdbError) -> bool:
+        """Whether `error` has refused an operation on the queue that `PlainQueue` may yet carry out: because the
+        cluster is too old, or because the user has the right to only some of the queue's keys."""
+        is_too_new = isinstance(error, BadRequest) and UPGRADE in error.message
+        return not self._options and (is_too_new or (isinstance(error, Forbidden) and error.definite))
+
+    def _claim_lost(self) -> LockLost:
+        return LockLost(f"The claim on an item of the queue {self.name!r} ran out or was deleted before it was done.")
+
+    async def _first(
+        self,
+        take_first: Callable[[], Awaitable[bool]],
+        take_plainly: Callable[[Item], Awaitable[bool]],
+        deadline: Deadline,
+        wait_s: float | None,
+    ) -> None:
+        """Call `take_first` until it has got an item, and wait while there is none. If the cluster refuses that, call
+        `take_plainly` with one free item after another. Raises NotInTime at the `deadline`."""
+        # A consumer that will wait must have tried one take, which shows whether the cluster can tell it of an item.
+        reads_first = self._db._was_empty.get(self.prefix, not deadline.wait_s)
+        while not deadline.is_withdrawn:
+            rev = None
+            try:
+                if not (reads_first and await self._has_nothing_free()):
+                    is_taken = await take_first()
+                    self._remember(was_empty=not is_taken)
+                    if is_taken:
+                        return
+            except DdbError as error:
+                if not self._goes_plainly(error):
+                    raise
+                self._remember(was_empty=False)  # `race` reads first anyway
+                if (rev := await self._plain.race(take_plainly)) is None:
+                    return
+            if not deadline.wait_s:
+                break
+            if rev is None:
+                await self._wait_for_turn(deadline)
+            else:
+                await self._plain.wait(rev, deadline)
+            reads_first = rev is None and not deadline.wait_s
+        raise NotInTime(f"The queue {self.name!r} had nothing free for {wait_s} s.")
+
+    def _remember(self, was_empty: bool) -> None:
+        if len(self._db._was_empty) > REMEMBERED_MAX:
+            self._db._was_empty.clear()
+        self._db._was_empty[self.prefix] = was_empty
+
+    async def _has_nothing_free(self) -> bool:
+        """Whether reads prove that no item was free at some moment of this call."""
+        try:
+            items = await self._first_keys(ITEM)
+            if items.more or not items.items:
+                return not items.more
+            claims = await self._first_keys(CLAIM)
+        except Forbidden:
+            return False
+        # A newer claim does not count, because its item was free at the first read.
+        claimed = {claim.key for claim in claims.items if claim.rev <= items.rev}
+        return claimed.issuperset(map(self._plain.claim_key, items.items))
+
+    async def _first_keys(self, folder: str) -> ScanResult:
+        request = requests.ranged("scan", self.prefix + folder, limit=LOOKED_AT_MAX, keys_only=True)
+        return await self._db._ask(request, results.scan_result, self._db.timeout_s)
+
+    async def _wait_for_turn(self, deadline: Deadline) -> None:
+        """Wait until a node tells this consumer of a free item (service/idle_workers.py), or until the `deadline`."""
+        async with await self._db._open_watch(DirectWatch, self._request("watch"), None, self._db.timeout_s) as watch:
+            look_at = now() + POLL_S
+            while deadline.wait_s and not watch.closed and not await watch.wait(min(deadline.wait_s, POLL_S)):
+                if now() >= look_at:
+                    await outlast_outage(self._db, self.prefix, deadline)
+                    look_at = now() + POLL_S
+
+    def _item(self, reply: Mapping[str, Any]) -> Item | None:
+        """Read the reply to `queue_take` or `queue_get`."""
+        if not reply["found"]:
+            return None
+        key = self.prefix + ITEM + place_of(reply["priority"], reply["number"])
+        return Item(key, from_wire(reply["value"]), reply["created"], reply["created"], 1)
+
+
+def checked_wait_s(wait_s: float | None, name: str) -> float | None:
+    """Check the argument `name`. Returns None if it asks for no wait."""
+    if wait_s is None:
+        return None
+    if isinstance(wait_s, bool) or not isinstance(wait_s, int | float) or not 0 <= wait_s <= TTL_MS_MAX // 1000:
+        raise BadRequest(f"`{name}` must be a number of seconds from 0 to {TTL_MS_MAX // 1000}, not {wait_s!r:.60}.")
+    return wait_s or None

@@ -1,0 +1,173 @@
+"""The loop of `Queue.work` and of `ddb queue work`. queue_attempt.py has the rule for how each attempt ends.
+
+A worker knows that it wants another item, so it sends a completion and the next take in one round trip.
+
+Invariants:
+- No work begins after the worker was told to stop. An item that it has already claimed then loses no attempt.
+- No item and no passing trouble of the cluster ends the loop.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+from collections.abc import Callable
+from typing import Final, Generic, TypeVar
+
+from ddb.client import job_endings
+from ddb.client.aio.insisting import may_pass
+from ddb.client.aio.queue_attempt import Attempt, Claim, described
+from ddb.client.aio.queue_line import QueueLine
+from ddb.client.runtime import stop_signals
+from ddb.client.runtime.aio import sleep
+from ddb.client.runtime.aio_runner import Runner
+from ddb.client.runtime.runner import CutShort
+from ddb.client.transport.timeouts import Until
+from ddb.errors import DdbError, Internal, LockLost, SessionExpired
+from ddb.util.clock import now
+
+_log = logging.getLogger("ddb.client")
+A = TypeVar("A", bound=Attempt)
+BACKOFF_S: Final = 1.0  # for a queue without options, whose first bad item would otherwise keep the worker busy
+PAUSE_S: Final = 1.0  # after a trouble of the cluster
+WARN_EVERY_S: Final = 60.0  # of the same kind of trouble
+
+
+class Worker(Generic[A]):
+    """Calls `function` for each item of `queue`, with an attempt from `new`. It stops when `is_stopped` says so, or
+    without that at a signal."""
+
+    def __init__(
+        self,
+        queue: QueueLine,
+        new: Callable[[], A],
+        function: Callable[[A], object],
+        is_stopped: Callable[[], bool] | None,
+    ) -> None:
+        self._queue = queue
+        self._new = new
+        self._function = function
+        self._is_stopped = is_stopped
+        self._until = Until(self._must_stop)
+        self._signals = 0
+        self._runner: Runner | None = None
+        self._warned_at: dict[str, float] = {}  # by the code of an error
+
+    async def run(self) -> None:
+        """Work until told to stop. Raises the errors that waiting can't cure, such as Forbidden."""
+        current = following = self._attempt()
+        with contextlib.nullcontext() if self._is_stopped else stop_signals.listening(self._on_signal):
+            try:
+                while not self._must_stop():
+                    if following._claimed is None:
+                        await self._take(following)
+                    else:
+                        current, following = following, self._attempt()
+                        await self._work(current, following)
+            finally:
+                for attempt in (current, following):
+                    if attempt._claimed is not None:
+                        attempt._patience = None
+                        await attempt._end(attempt._time_up(None) or CutShort())
+
+    def _attempt(self) -> A:
+        attempt = self._new()
+        attempt._options = attempt._options or {"backoff": BACKOFF_S if self._queue._backoff_s is None else 0}
+        ttl_s = attempt._ttl_s
+        attempt._patience = lambda error, waited_s: self._patience(error, ttl_s - waited_s)
+        return attempt
+
+    async def _take(self, attempt: A) -> None:
+        try:
+            await attempt._take(self._until)
+        except DdbError as error:
+            if self._must_stop():
+                return
+            if not (may_pass(error) or isinstance(error, LockLost | SessionExpired | Internal)):
+                raise
+            self._warn(error)
+            await self._pause()
+
+    async def _work(self, attempt: A, following: A) -> None:
+        claim = attempt._claim
+        self._warned_at.clear()
+        runner = self._runner = Runner()
+        attempt._begin(runner)
+        raised = await runner.run(self._function, attempt, attempt._limit.end_at if attempt._limit else math.inf)
+        if claim.lease._owner.is_inherited:  # a child that the function has forked must not become a second worker
+            raise SystemExit if raised is None else raised
+        error = attempt._time_up(raised) or self._judge(raised, runner)
+        leaving = runner.cancellation or job_endings.ending_worker(raised, attempt._earlier)
+        if leaving is not None:
+            attempt._patience = None
+        if error is not None:
+            self._not_done(claim, error, job_endings.was_told_to_stop(error, attempt._earlier))
+        try:
+            await attempt._end(error, following if leaving is None and self._wants_another() else None)
+        except DdbError as failure:
+            _log.warning("The work on %s is done, but its completion has failed. %s", self._name(claim), failure)
+            error = failure
+        self._ended(claim, error)
+        if leaving is not None:
+            raise leaving
+        if error is not None and not claim.attempt:  # this cluster has no backoff
+            await self._pause()
+
+    def _judge(self, raised: BaseException | None, runner: Runner) -> BaseException | None:
+        """Return the error of work that has ended in time, or None if it has succeeded."""
+        # An interrupted function may swallow that and return. And Ctrl-C also reaches its subprocesses.
+        if runner.was_interrupted or (job_endings.is_of_stopped_process(raised) and self._must_stop()):
+            return CutShort()
+        if isinstance(raised, SystemExit) and job_endings.Ending().result_of(raised) == "ok":
+            return None
+        return raised
+
+    # --- stopping and waiting
+
+    def _must_stop(self) -> bool:
+        return self._is_stopped() if self._is_stopped else self._signals > 0
+
+    def _wants_another(self) -> bool:
+        return not self._must_stop()
+
+    def _on_signal(self) -> None:
+        self._signals += 1
+        if self._signals > 1:
+            stop_signals.restore()  # so a third signal ends even a function that can't be interrupted
+            if self._runner is not None:
+                self._runner.interrupt_from_handler()
+
+    def _patience(self, error: DdbError, claim_left_s: float) -> float:
+        """A lease does not age while the whole cluster is down, so a claim may outlast any outage."""
+        self._warn(error)
+        if not self._must_stop():
+            return math.inf
+        return 0.0 if self._signals > 1 else claim_left_s
+
+    async def _pause(self) -> None:
+        end_at = now() + PAUSE_S
+        while now() < end_at and (wait_s := self._until.wait_s):
+            await sleep(wait_s)
+
+    # --- what the worker says
+
+    def _name(self, claim: Claim) -> str:
+        return f"item {claim.number} of the queue {self._queue.name!r}"
+
+    def _warn(self, error: DdbError) -> None:
+        if now() >= self._warned_at.get(error.code, -math.inf) + WARN_EVERY_S:
+            self._warned_at[error.code] = now()
+            _log.warning("%s The worker goes on.", error.message)
+
+    def _not_done(self, claim: Claim, error: BaseException, is_cut_short: bool) -> None:
+        """Say why the work has not succeeded, before the cluster is told."""
+        if is_cut_short:
+            _log.warning("The worker stops, so %s is not completed. It loses no attempt.", self._name(claim))
+        else:
+            attempt = f"Attempt {claim.attempt}" if claim.attempt else "An attempt"
+            _log.error("%s at %s has failed: %s", attempt, self._name(claim), described(error), exc_info=error)
+
+    def _ended(self, claim: Claim, error: BaseException | None) -> None:
+        """Note the end of an attempt, after the cluster was told."""
+        _log.debug("%s: %s", self._name(claim), "completed" if error is None else "not completed")

@@ -1,0 +1,65 @@
+"""The time limit of one attempt at a queue's item.
+
+When the time is over, the work is interrupted, and keeps its claim for CLEANUP_S. So it does not overlap with the next
+attempt. Work that can't be interrupted loses its claim at once.
+"""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Callable, Iterable
+from types import FrameType
+
+from ddb.client.job_endings import OutOfTime
+from ddb.client.runtime.aio import Background, Starter
+from ddb.client.runtime.aio_runner import Runner
+from ddb.client.runtime.runner import CLEANUP_S, CutShort
+from ddb.util.clock import now
+
+
+class TimeLimit:
+    """Gives `runner` the next `limit_s` seconds. `give_up` ends its claim."""
+
+    def __init__(self, limit_s: float, runner: Runner, starter: Starter, give_up: Callable[[OutOfTime], None]) -> None:
+        self.end_at = now() + limit_s
+        self.runner = runner
+        self._limit_s = limit_s
+        self._give_up = give_up
+        self._error: OutOfTime | None = None
+        self._background = starter.start(self._enforce, "ddb-time-limit", self.end_at)
+
+    def end(self, raised: BaseException | None) -> OutOfTime | None:
+        """Note that the work has ended, and what it has `raised`. Returns an error if that was too late."""
+        self._background.end()  # before reading the clock, so that work which is in time can't lose its claim
+        if self._error is None and now() < self.end_at:
+            return None
+        # The work may have kept the background task from running.
+        lines = list(traceback.walk_tb(raised.__traceback__)) if isinstance(raised, CutShort) else []
+        error = self._error or self._error_at(reversed(lines))
+        error.__cause__ = raised
+        return error
+
+    async def _enforce(self, background: Background) -> None:
+        await background.sleep(max(self.end_at - now(), 0.0))
+        self._error = self._error_at((frame, frame.f_lineno) for frame in self.runner.frames())
+        if self.runner.interrupt():
+            await background.sleep(CLEANUP_S)
+        self._give_up(self._error)
+        while self.runner.interrupt():  # the work has swallowed the interrupt, or hangs in its cleanup
+            await background.sleep(CLEANUP_S)
+
+    def _error_at(self, lines: Iterable[tuple[FrameType, int]]) -> OutOfTime:
+        return OutOfTime(f"The time limit of {self._limit_s:g} s ran out{_place(lines)}.")
+
+
+def _place(lines: Iterable[tuple[FrameType, int]]) -> str:
+    """Name the first of `lines` that is the program's own, or else the first in an installed package."""
+    places: list[str] = []
+    for frame, line in lines:
+        package = str(frame.f_globals.get("__name__")).partition(".")[0]
+        if package == "ddb" and places:  # the worker, which has called the function
+            break
+        if package != "ddb" and package not in sys.stdlib_module_names:
+            places.append(f" at {frame.f_code.co_filename}, line {line}, in {frame.f_code.co_name}")
+    return min(places, key=lambda place: "-packages" in place, default="")

@@ -1,0 +1,326 @@
+"""`Queue.work` and the ends of an attempt, on simulated time. test_worker_programs.py has signals and threads."""
+
+import asyncio
+import contextlib
+import inspect
+import sys
+
+import pytest
+
+from ddb import errors
+from ddb.client.runtime.runner import CLEANUP_S
+from tests.support.simulated_tests import simulated
+
+NAME = 'a/"b"\\🌊'
+VALUE = ['"\\😀', 10**30, b"\xff", None]
+
+
+@contextlib.asynccontextmanager
+async def working(queue, function):
+    stop = asyncio.Event()
+    worker = asyncio.create_task(queue.work(function, stop=stop))
+    yield stop
+    stop.set()
+    await worker
+
+
+async def work_off(queue, function):
+    async with working(queue, function):
+        while await queue.size():
+            await asyncio.sleep(0.5)
+
+
+async def next_attempt(queue):
+    async with queue.take(0) as task:
+        return task.value, task.attempt
+
+
+async def errors_of(queue):
+    return [item.error for item in await queue.failed()]
+
+
+@pytest.mark.parametrize("loss", [0, 0.3])
+@pytest.mark.usefixtures("either_level")
+@simulated()
+async def test_each_item_is_done_once_in_order_with_its_result(sim, loss):
+    db, seen = sim.connect(), []
+    values = [VALUE, "x" * 40_000, *range(10)]
+    await db.queue(NAME).put_all(values)
+    sim.loss = loss
+
+    async def note(task):
+        seen.append(task.value)
+        task.put(f"done/{task.number:02}", task.value)
+
+    await work_off(db.queue(NAME), note)
+    assert seen == values == [item.value for item in await db.scan("done/")]
+    await db.close()
+    assert not sim.leases
+
+
+@simulated()
+async def test_an_item_costs_one_round_trip(sim):
+    queue, moments = sim.connect().queue(NAME), []
+    await queue.put_all(range(25))
+    sim.set_round_trip("main", 0.1)
+
+    async def note(task):
+        moments.append(sim.now)
+
+    await work_off(queue, note)
+    assert 2.0 <= moments[24] - moments[4] < 2.6
+
+
+@simulated()
+async def test_no_ending_of_an_item_ends_the_worker(sim, caplog):
+    db = sim.connect()
+    queue = db.queue(NAME, attempts_max=1)
+    raised = [KeyError("k"), SystemExit(3), asyncio.CancelledError(), errors.NotInTime("own"), BaseException("panic")]
+    await queue.put_all([*range(len(raised)), "refused", "dropped", "exit", "good"])
+
+    async def function(task):
+        task.put(f"done/{task.value}", task.attempt, lease=987654 if task.value == "refused" else None)
+        if isinstance(task.value, int):
+            raise raised[task.value]
+        if task.value == "dropped":
+            await queue.drop(task.number)
+        if task.value == "exit":
+            sys.exit(0)
+
+    await work_off(queue, function)
+    *failures, refusal = await errors_of(queue)
+    assert failures == ["KeyError: 'k'", "SystemExit: 3", "CancelledError", "NotInTime: own", "BaseException: panic"]
+    assert "987654" in refusal and caplog.text.count("raise raised[task.value]") == len(raised)
+    assert [(item.key, item.value) for item in await db.scan("done/")] == [("done/exit", 1), ("done/good", 1)]
+
+
+@simulated()
+async def test_without_options_a_bad_item_does_not_keep_the_worker_busy(sim):
+    queue, seen = sim.connect().queue(NAME), []
+    await queue.put_all([0, 1])
+
+    async def divide(task):
+        seen.append(task.value)
+        return 1 / task.value
+
+    async with working(queue, divide):
+        await asyncio.sleep(2)
+    assert seen == [0, 1, 0]
+
+
+@pytest.mark.parametrize("during", ["the work", "queue_complete"])
+@simulated()
+async def test_a_worker_that_is_stopped_finishes_its_item_and_leaves_the_next_untouched(sim, during):
+    queue = sim.connect().queue(NAME, attempts_max=1)
+    await queue.put_all(["first", VALUE])
+
+    async def function(task):
+        if during == "the work":
+            stop.set()
+        await asyncio.sleep(12)
+
+    async with working(queue, function) as stop:
+        sim.on_request = lambda request: request["op"] == during and stop.set()
+        await stop.wait()
+    assert sim.ops.count("queue_take") == (1 if during == "the work" else 2)
+    assert await next_attempt(queue) == (VALUE, 1)
+
+
+@simulated()
+async def test_a_deleted_claim_costs_only_its_own_attempt(sim):
+    db, attempts = sim.connect(), []
+    await db.queue(NAME).put(VALUE)
+
+    async def function(task):
+        attempts.append(task.attempt)
+        if task.attempt == 1:
+            await db.delete(task.guard["key"])
+
+    await work_off(db.queue(NAME, attempts_max=2), function)
+    assert attempts == [1, 2]
+
+
+@pytest.mark.usefixtures("either_level")
+@simulated()
+async def test_an_idle_worker_is_quiet_and_stops_at_once(sim):
+    with sim.takes(11, 11.3):
+        async with working(sim.connect().queue(NAME), print):
+            await asyncio.sleep(1)
+            sim.asked.clear()
+            await asyncio.sleep(10)
+    assert set(sim.ops) == {"lease_keepalive", "lease_revoke"}
+
+
+@simulated()
+async def test_a_cancelled_worker_ends_and_has_used_an_attempt(sim):
+    queue = sim.connect().queue(NAME, attempts_max=1)
+    await queue.put_all([1, 2])
+
+    async def hang(task):
+        await asyncio.Event().wait()
+
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(queue.work(hang, stop=asyncio.Event()), 1)
+    assert await errors_of(queue) == ["CancelledError"] and await next_attempt(queue) == (2, 1)
+
+
+@pytest.mark.parametrize(("error", "attempt"), [(KeyboardInterrupt(), 1), (SystemExit(0), 2), (SystemExit(1), 2)])
+@simulated()
+async def test_a_block_that_exits_does_not_complete_its_item(sim, error, attempt):
+    queue = sim.connect().queue(NAME)
+    await queue.put(VALUE)
+    with pytest.raises(type(error)):
+        async with queue.take():
+            raise error
+    assert await next_attempt(queue) == (VALUE, attempt)
+
+
+# Outages
+
+
+def crash_at(sim, op, is_applied, down_s):
+    """Kill the only node when it first gets `op`."""
+
+    def crash(request):
+        if request["op"] == op:
+            sim.on_request = lambda request: None
+            request.lose_reply()
+            sim.clock.after(0.019 if is_applied else 0, None, sim.kill, "n1", True, down_s)
+
+    sim.on_request = crash
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.parametrize("op", ["lease_grant", "queue_take", "queue_complete", "queue_give_back"])
+@simulated()
+async def test_a_long_outage_at_any_request_repeats_nothing_and_fails_nothing(sim, op, is_applied, caplog):
+    queue, seen = sim.connect().queue(NAME, attempts_max=1), []
+    await queue.put_all([1, 2, 0, 3])
+    crash_at(sim, op, is_applied, 50)
+
+    async def divide(task):
+        seen.append(task.value)
+        return 1 / task.value
+
+    async with working(queue, divide):
+        await sim.until(lambda: 3 in seen, 100)
+    assert seen == [1, 2, 0, 3] and await errors_of(queue) == ["ZeroDivisionError: division by zero"]
+    assert 1 <= caplog.text.count("The worker goes on") <= 3 and "completion has failed" not in caplog.text
+
+
+@pytest.mark.parametrize("is_applied", [False, True])
+@pytest.mark.usefixtures("either_level")
+@simulated()
+async def test_a_block_tries_to_complete_for_as_long_as_its_claim_may_last(sim, is_applied):
+    db = sim.connect()
+    await db.queue(NAME).put(VALUE)
+    async with db.queue(NAME).take(ttl_s=60) as task:
+        task.put("done", 1)
+        crash_at(sim, "txn", is_applied, 40)
+    assert (await db.queue(NAME).size(), (await db.get("done")).version) == (0, 1)
+
+
+@simulated()
+async def test_a_block_that_gives_up_says_that_the_outcome_is_unknown(sim):
+    queue = sim.connect(timeout_s=2).queue(NAME)
+    await queue.put(VALUE)
+    with sim.takes(19, 23), pytest.raises(errors.OutcomeUnknown):
+        async with queue.take(ttl_s=20):
+            crash_at(sim, "queue_complete", True, 600)
+
+
+@simulated()
+async def test_a_completion_that_a_full_disk_refuses_costs_no_attempt(sim):
+    queue = sim.connect().queue(NAME, attempts_max=1)
+    await queue.put(VALUE)
+    sim.on_request = lambda request: request["op"] == "txn" and request.responder.fail(errors.ReadOnly("full"))
+    with pytest.raises(errors.ReadOnly):
+        async with queue.take() as task:
+            task.put("done", 1)
+    assert await next_attempt(queue) == (VALUE, 1)
+
+
+@simulated()
+async def test_a_worker_ends_with_its_client(sim):
+    db = sim.connect()
+    with pytest.raises(errors.BadRequest, match="closed"):
+        async with working(db.queue(NAME), print):
+            await asyncio.sleep(1)
+            await db.close()
+            await asyncio.sleep(5)
+
+
+# Time limits
+
+
+async def hang():
+    await asyncio.wait_for(asyncio.Event().wait(), 9999)
+
+
+HUNG = f"The time limit of 5 s ran out at {__file__}, line {inspect.getsourcelines(hang)[1] + 1}, in hang."
+
+
+@pytest.mark.parametrize("swallowed", [0, 1, 3])
+@simulated()
+async def test_work_that_hangs_fails_at_its_line_and_writes_nothing(sim, swallowed):
+    db = sim.connect()
+    queue = db.queue(NAME, attempts_max=1, time_limit_s=5)
+    await queue.put_all(["hangs", "slow", "slow"])
+
+    async def function(task):
+        task.put(f"done/{task.number}", 1)
+        if task.value == "slow":
+            return await asyncio.sleep(4.9)
+        for _ in range(swallowed):
+            with contextlib.suppress(asyncio.CancelledError):
+                await hang()
+        return swallowed or await hang()
+
+    await work_off(queue, function)
+    assert await errors_of(queue) == [HUNG] and [item.key for item in await db.scan("done/")] == ["done/2", "done/3"]
+
+
+@simulated()
+async def test_a_block_is_cancelled_at_its_limit_and_cleans_up_with_its_claim(sim):
+    db = sim.connect()
+    queue = db.queue(NAME, attempts_max=1, time_limit_s=5)
+    await queue.put(VALUE, delay_s=20)  # the wait for an item does not count
+    with sim.takes(25 + CLEANUP_S / 2, 25 + CLEANUP_S), pytest.raises(errors.LockLost, match="time limit"):
+        async with queue.take() as task:
+            try:
+                await hang()
+            finally:
+                await asyncio.sleep(CLEANUP_S / 2)
+                assert await db.put("cleaned", 1, if_=task.guard)
+    assert await errors_of(queue) == [HUNG] and not asyncio.current_task().cancelling()
+
+
+@simulated()
+async def test_a_limit_does_not_swallow_the_programs_own_cancellation(sim):
+    queue = sim.connect().queue(NAME, time_limit_s=5)
+    await queue.put(VALUE)
+
+    async def block():
+        async with queue.take():
+            try:
+                await hang()
+            finally:
+                running.cancel()
+                await hang()
+
+    running = asyncio.create_task(block())
+    await asyncio.wait([running])
+    assert running.cancelled() and await next_attempt(queue) == (VALUE, 2)
+
+
+def test_bad_arguments_are_refused_before_an_item_is_taken(client):
+    async def for_asyncio(task): ...
+
+    for bad in (0, -1, True, "1", float("nan"), float("inf")):
+        with pytest.raises(errors.BadRequest, match="time_limit_s"):
+            client.queue(NAME, time_limit_s=bad)
+    for bad in (None, lambda: 1, lambda a, b: 1, lambda task: (yield), for_asyncio):
+        with pytest.raises(errors.BadRequest):
+            client.queue(NAME).work(bad)
+    with pytest.raises(errors.BadRequest, match="stop"):
+        client.queue(NAME).work(print, stop=True)
