@@ -48,6 +48,13 @@ def take(servers: str, name: str, steps: Iterator[None]) -> None:
                     return
 
 
+def work_loop(servers: str, name: str, steps: Iterator[None]) -> None:
+    """A worker that uses `Queue.work`. An item counts when the next one begins, which is after its completion."""
+    stop = threading.Event()
+    with connect(servers) as db:
+        db.queue(name).work(lambda task: next(steps, True) and stop.set(), stop=stop)
+
+
 def run(work: Work, servers: str, name: str, workers: int, items: int, seconds: float) -> tuple[int, float]:
     """Each process does one item to warm up. Then all work for `seconds`, or until they have done their share of
     `items`. Returns how many they did after the warm-up, and how long the last one took."""
@@ -90,7 +97,7 @@ if __name__ == "__main__":
     if kind == "jetstream":
         chosen = runpy.run_path(str(JETSTREAM))["take"]
     else:
-        chosen = {"put": put, "take": take}[kind]
+        chosen = {"put": put, "take": take, "work": work_loop}[kind]
         with connect(addresses) as client:
             client.queue(queue_name)  # the workers share the modules that this imports
     print(*run(chosen, addresses, queue_name, int(sizes[0]), int(sizes[1]), float(sizes[2])))

@@ -102,20 +102,22 @@ def speed(options: Options, programs: Programs, ours: Cluster) -> str:
         except RuntimeError as error:
             print(f"\nJetStream is left out: {error}.")
         for cluster in clusters:
-            fill(cluster, "jobs", options.items)
+            fill(cluster, "jobs", options.items + max(counts))  # `work` does one item after the last that counts
+        loops = [(ours, "work"), *((cluster, "take") for cluster in clusters)]
+        titles = [f"{cluster.title}, `{kind}`" if cluster.name == "ddb" else cluster.title for cluster, kind in loops]
         for number in range(options.rounds):
             for workers in counts:
-                for cluster in in_turn(clusters, number):
-                    count, took_s = turn(programs, cluster, "take", "jobs", workers, options.items, options.seconds)
-                    rates[workers, cluster].append(count / took_s)
-                    progress(f"round {number + 1}, workers {workers}: {cluster.title} {count / took_s:,.0f}/s")
-                    fill(cluster, "jobs", count + workers)
+                for cluster, kind in in_turn(loops, number):
+                    count, took_s = turn(programs, cluster, kind, "jobs", workers, options.items, options.seconds)
+                    rates[workers, cluster, kind].append(count / took_s)
+                    progress(f"round {number + 1}, workers {workers}: {cluster.title} {kind} {count / took_s:,.0f}/s")
+                    fill(cluster, "jobs", count + workers * (2 if kind == "work" else 1))
     rows = []
     for workers in counts:
-        found = [median(rates[workers, cluster]) for cluster in clusters]
+        found = [median(rates[workers, *loop]) for loop in loops]
         ratios = ", ".join(f"{found[0] / rate:.2f}×" for rate in found[1:])
         rows.append([str(workers), *(f"{rate:,.0f}" for rate in found), ratios])
-    return table(("items a second, by workers", *(cluster.title for cluster in clusters), "ratio"), rows)
+    return table(("items a second, by workers", *titles, "ratio"), rows)
 
 
 def long(options: Options, programs: Programs, cluster: Cluster) -> str:
