@@ -32,15 +32,16 @@ Command = list[Any]
 Prepared = tuple[bytes, Command]
 """A checked write in two forms: `(entry, command)`. The entry is the command encoded as JSON, for the log."""
 
-LEVELS: Final = (1, 4)
+LEVELS: Final = (1, 5)
 """The lowest and the highest feature level that this version knows (cluster/upgrades.py). A new cluster begins with the
-highest. Level 2 came with 5.1.0, level 3 with 5.2.0, and level 4 with 5.3.0."""
+highest. Level 2 came with 5.1.0, level 3 with 5.2.0, level 4 with 5.3.0, and level 5 with 5.4.0."""
 LIMITS_LEVEL: Final = 2  # a session also stores long replies, and the conditions of an entry read each range only once
 LEASE_TIME_LEVEL: Final = 2  # the leader logs when overdue leases end
 ORDER_LEVEL: Final = 3  # a write in a session can name the write that must be applied before it
 EXPIRY_LEVEL: Final = 3  # a key can have a `ttl`
 KEEP_TTL_LEVEL: Final = 4  # a put can have `keep_ttl`
 QUEUE_LEVEL: Final = 4  # the cluster numbers and hands out the items of queues
+QUEUE_REPAIR_LEVEL: Final = 5  # a queue keeps its rules even if other commands change its keys
 
 
 class Form(NamedTuple):

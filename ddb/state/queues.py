@@ -201,6 +201,11 @@ class Queues:
             self._table.system_records.set(_LEVEL, b"%d" % level if level >= QUEUE_LEVEL else None)
 
     @property
+    def level(self) -> int:
+        """The cluster's feature level at this point of the log, or 0 if it is below QUEUE_LEVEL."""
+        return int(self._table.system_records.by_name.get(_LEVEL, 0))
+
+    @property
     def _is_upgraded(self) -> bool:
         return _LEVEL in self._table.system_records.by_name
 
