@@ -1,10 +1,16 @@
 """The seeded programs of tests/tools/sim/programs/ find nothing in the client, and each fault that is put back."""
 
+import random
+from unittest import mock
+
 import pytest
 
+from ddb.errors import Unreachable
 from tests.mutants.planting import planted
 from tests.support.proving import few, size
+from tests.tools.sim.programs.faults import Conditions, Scenario, Trouble
 from tests.tools.sim.programs.mended import MENDED, SEEDS
+from tests.tools.sim.programs.program import Program
 from tests.tools.sim.programs.run import BY_NAME, WORKLOADS, Run
 
 
@@ -31,6 +37,23 @@ def test_a_fault_that_is_put_back_is_found(name):
     with planted(mended.bug):
         violations = (Run(seed, mended.workload).play().violation for seed in [mended.seed, *others])
         assert mended.invariant in (violation.invariant for violation in violations if violation)
+
+
+@pytest.mark.parametrize(
+    ("hit", "began_at", "timeout_s", "is_excused"),
+    [("p1", 3.9, 1.0, True), ("p2", 3.9, 1.0, False), ("p1", 4.1, 1.0, False), ("p1", 3.9, 5.0, False)],
+)
+def test_dropped_packets_excuse_only_a_call_that_met_them_and_had_no_time_to_leave(
+    hit, began_at, timeout_s, is_excused
+):
+    run = mock.Mock(scenario=Scenario(timeouts_s=(timeout_s,), discovering=0), conditions=Conditions())
+    run.faults.troubles = [Trouble("drop packets", hit, began_at=3.0, ends_at=4.0, served_at=4.0, over_at=6.0)]
+    run.sim.followers = ["n1"]
+    run.sim.now = began_at
+    with pytest.raises(Unreachable), Program(run, "p1", random.Random(0)).expecting("take"):
+        run.sim.now += timeout_s
+        raise Unreachable("No server answered.")
+    assert run.fail.called != is_excused
 
 
 def test_every_fault_still_fits_the_code():

@@ -190,8 +190,9 @@ class Program:
         return any(trouble.served_at > self.run.sim.now - within_s for trouble in self._troubles)
 
     def _met_a_silent_node(self, at: float) -> bool:
-        """Whether a node answered nothing at that moment, without closing its connections."""
-        return any(one.kind in ("pause", "power") and one.began_at <= at < one.ends_at for one in self._troubles)
+        """Whether a node gave this program no answer at that moment, without closing its connections."""
+        silent = ("pause", "power", "drop packets")
+        return any(one.kind in silent and one.began_at <= at < one.ends_at for one in self._troubles)
 
     def _had_only_a_failover(self, since_at: float) -> bool:
         """Whether a connected client with the default timeout has only lost one node. The manual promises that it
