@@ -21,7 +21,7 @@ from typing import Any, Final
 from ddb.client.results import Item
 from ddb.errors import BadRequest, TooLarge
 from ddb.state.commands import PREFIX_BYTES_MAX
-from ddb.state.queue_keys import CLAIM, ITEM, escaped, parse
+from ddb.state.queue_keys import escaped
 from ddb.util.plural import plural
 
 ROOT: Final = "ddb/"
@@ -91,12 +91,6 @@ def is_held(key: str) -> bool:
     """Whether `key` stands for a program that holds or awaits something, such as a lock. Exports and mirrors skip such
     keys. A copy would have no lease, and so block the lock for ever."""
     return bool(_HELD.fullmatch(key) or _HELD_BY_CONSUL.fullmatch(key))
-
-
-def claim_of(key: str) -> str | None:
-    """Return the key with which a worker claims the queue's item `key`, or None if `key` is no such item."""
-    item = parse(key)
-    return item.within(CLAIM) if item and item.folder == ITEM else None
 
 
 def value_to_copy(item: Mapping[str, Any]) -> Any:

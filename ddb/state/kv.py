@@ -51,8 +51,8 @@ from ddb.state.conditions import TXN_ROWS_MAX, ConditionReader, holds
 from ddb.state.expiry import EXPIRED, LoggedClock, has_ended, ttl_field
 from ddb.state.leases import Leases, seconds
 from ddb.state.queries import answer, count_reply, scan_reply
-from ddb.state.queue_keys import QUEUES, queue_prefix
-from ddb.state.queues import Queues, Write
+from ddb.state.queue_keys import QUEUES, Write, queue_prefix
+from ddb.state.queues import Queues
 from ddb.state.rights import Rights
 from ddb.state.sessions import REPLIES_BYTES_MAX, Sessions, check_reply
 from ddb.state.table import (

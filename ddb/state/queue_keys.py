@@ -61,6 +61,15 @@ class ItemKey(NamedTuple):
         return f"{self.prefix}{folder}{self.place}"
 
 
+class Write(NamedTuple):
+    """Put `value` under `key`, until `ends_ms` or with `lease` if one of them is not 0. None deletes the key."""
+
+    key: str
+    value: bytes | None = None
+    ends_ms: int = 0
+    lease: int = 0
+
+
 class Info(NamedTuple):
     """The record of an item's attempts. The fields from `token` on describe the latest one."""
 
@@ -108,6 +117,12 @@ def parse(key: str) -> ItemKey | None:
     """The parts of `key`, or None if it belongs to no item."""
     found = _KEY.fullmatch(key)
     return None if found is None else ItemKey._make(found.groups())
+
+
+def folder_of(key: str) -> str:
+    """The folder of `key`, or an empty string if it belongs to no item."""
+    item = parse(key)
+    return item.folder if item else ""
 
 
 def counted_by(key: str) -> str | None:

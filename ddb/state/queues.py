@@ -14,7 +14,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from heapq import merge
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from ddb.errors import BadRequest
 from ddb.protocol.grammar import QUEUE_LEVEL, Command
@@ -34,6 +34,7 @@ from ddb.state.queue_keys import (
     WITH_VALUE,
     Info,
     ItemKey,
+    Write,
     counted_by,
     folder_end,
     info_from,
@@ -41,6 +42,7 @@ from ddb.state.queue_keys import (
     place_of,
 )
 from ddb.state.queue_numbers import Numbers, counter_value
+from ddb.state.queue_orders import completing, dropping, getting, moving
 from ddb.state.table import ENDS, REV, VALUE, Row, Table
 from ddb.wire import decode_trusted, encode
 
@@ -52,15 +54,6 @@ WORKER_LOST: Final = "The worker's lease ended before the item was done."
 
 _LEVEL: Final = "feature_level"
 _PRIORITIES: Final = (PRIORITY, *range(PRIORITY_MAX + 1))  # the likeliest first
-
-
-class Write(NamedTuple):
-    """Put `value` under `key`, until `ends_ms` or with `lease` if one of them is not 0. None deletes the key."""
-
-    key: str
-    value: bytes | None = None
-    ends_ms: int = 0
-    lease: int = 0
 
 
 Decision = tuple[list[Write], bytes]
@@ -102,18 +95,16 @@ class Queues:
         return [claim, _info_write(item, info)], b'%b,"attempt":%d' % (self._found(item), info.attempts)
 
     def queue_get(self, rev: int, prefix: str) -> Decision:
-        """Remove the first free item, and reply with it. The counter is written last: that tells `ddb undo` that a
-        consumer has got the item."""
+        """Remove the first free item, and reply with it."""
         item = self.fronts.first_free(prefix)
         if item is None:
             return [], b'"found":false'
-        counter = Write(prefix + TICKETS, b"%d" % self.numbers.last(prefix))
-        return [Write(item.key), Write(item.within(INFO)), counter], self._found(item)
+        return getting(item.key, item.within(INFO), self._counter(prefix)), self._found(item)
 
     def queue_complete(self, rev: int, prefix: str, number: int, lease: int) -> Decision:
-        """Remove a claimed item. `ddb undo` knows a completion by the order of these deletions."""
+        """Remove a claimed item."""
         item, _ = self._claimed(prefix, number, lease)
-        return [Write(item.within(folder)) for folder in (ITEM, CLAIM, INFO)], b'"state":"completed"'
+        return [*completing(item.key, item.within(CLAIM)), Write(item.within(INFO))], b'"state":"completed"'
 
     def queue_give_back(self, rev: int, prefix: str, number: int, lease: int, error: str) -> Decision:
         """End a claim whose attempt has failed."""
@@ -159,7 +150,8 @@ class Queues:
         item = self._find(prefix, WITH_VALUE, number, self._table.row)
         if item is None:
             return [], b'"found":false'
-        return self._removal(prefix, [item.within(CLAIM), item.within(INFO), item.key]), b'"found":true'
+        keys = [item._replace(folder=folder) for folder in (INFO, item.folder, CLAIM)]
+        return dropping(keys, self._counter(prefix)), b'"found":true'
 
     def queue_clear(self, rev: int, prefix: str, start: str, upto: int | None) -> Decision:
         """Remove some of the items that don't run, from the place `start` on, and up to the number `upto`.
@@ -185,13 +177,8 @@ class Queues:
             if item and self._table.row(item.within(CLAIM)) is None:
                 found.append(item)
         dropped = sum(item.folder != INFO for item in found)
-        writes = self._removal(prefix, [item.key for item in found]) if found else []
+        writes = dropping(found, self._counter(prefix)) if found else []
         return writes, b'"dropped":%d,"next":%b,"upto":%d' % (dropped, encode(following), upto)
-
-    def _removal(self, prefix: str, keys: list[str]) -> list[Write]:
-        """Delete `keys` for an operator. The counter is written first: that tells `ddb undo` that no consumer has got
-        these items, so that they may come back."""
-        return [Write(prefix + TICKETS, b"%d" % self.numbers.last(prefix)), *map(Write, keys)]
 
     # --- what other commands do to a queue ----------------------------------------------------------------------
 
@@ -263,6 +250,9 @@ class Queues:
         item = parse(key)
         return item if item and item.folder == folder and self._is_upgraded else None
 
+    def _counter(self, prefix: str) -> Write:
+        return Write(prefix + TICKETS, b"%d" % self.numbers.last(prefix))
+
     def _new_keys(self, prefix: str, folder: str, priority: int, count: int) -> list[ItemKey]:
         """The keys for the next `count` numbers. Only a number that `Numbers` has ignored can be taken."""
         last = self.numbers.last(prefix)
@@ -279,7 +269,7 @@ class Queues:
         there = self._table.row(moved.key)
         if there is not None and there[VALUE] != value:  # somebody has copied another queue's item to that key
             (moved,) = self._new_keys(item.prefix, folder, item.priority, 1)
-        return [Write(item.key), Write(moved.key, value, ends_ms), _info_write(moved, info)]
+        return [*moving(item.key, Write(moved.key, value, ends_ms)), _info_write(moved, info)]
 
     def _claimed(self, prefix: str, number: int, lease: int) -> tuple[ItemKey, Row]:
         """The item that `lease` has claimed, and the row of the claim. Raises BadRequest if one of them is gone, or if

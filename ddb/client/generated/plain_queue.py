@@ -20,6 +20,7 @@ from ddb.client.results import Event, Item
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import TooLarge
 from ddb.state.queue_keys import CLAIM, ITEM, PLACE_LENGTH, TICKETS, parse, place_of
+from ddb.state.queue_orders import completing
 
 # A consumer asks for this many items in one scan, plus two for each item that another consumer has claimed.
 PAGE: Final = 16
@@ -109,7 +110,7 @@ class PlainQueue(ExactlyOnceRecipe):
         """Build the transaction that removes `item` and applies `writes`, if `lease` still has its claim."""
         claim = self.claim_key(item)
         mine: list[Condition] = [{"key": claim, "value": lease}, {"key": item.key, "rev": item.rev}]
-        remove = [requests.delete(item.key), requests.delete(claim)]  # `ddb undo` knows a completion by this order
+        remove = [requests.delete(write.key) for write in completing(item.key, claim)]
         return requests.txn(mine, [*remove, *writes], ())
 
     def claim_key(self, item: Item) -> str:

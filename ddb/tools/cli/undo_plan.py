@@ -24,9 +24,10 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ddb import wire
-from ddb.client.recipe_keys import ROOT, claim_of, is_held, value_to_copy
+from ddb.client.recipe_keys import ROOT, is_held, value_to_copy
 from ddb.errors import DdbError
-from ddb.state.queue_keys import INFO, QUEUES, WITH_VALUE, counted_by, parse
+from ddb.state.queue_keys import QUEUES, WITH_VALUE, counted_by, folder_of, parse
+from ddb.state.queue_orders import Intent, intent_of
 from ddb.tools.cli.queue_items import is_delayed
 
 Change = dict[str, Any]
@@ -86,37 +87,13 @@ class Reversal:
 
 def completions(changes: Iterable[Change]) -> dict[int, str]:
     """Find the revisions in which a consumer has removed an item from a queue, and give each the reason COMPLETED.
-    Those that have moved an item to another folder get MANAGED.
-
-    `take` deletes the item and then its claim. `get` deletes the item and then writes the counter, or in older clients
-    deletes just the item, in a session. `ddb del` uses no session, and deletes a prefix in the order of the keys, so
-    claims first. `drop` and `clear` write the counter first.
-    """
+    Those that have moved an item to another folder get MANAGED."""
     found = {}
-    of_queues = (change for change in changes if change["key"].startswith(QUEUES) and _folder(change) != INFO)
-    for rev, group in itertools.groupby(of_queues, lambda change: change["rev"]):
-        its = list(group)
-        for change, after in itertools.zip_longest(its, its[1:]):
-            if change["event"] != "delete" or _folder(change) not in WITH_VALUE:
-                continue
-            claim = claim_of(change["key"])
-            if after is None:
-                is_consumed = len(its) == 1 and "client" in change
-            elif after["event"] == "delete":
-                is_consumed = after["key"] == claim
-            else:
-                is_consumed = len(its) == 2 and counted_by(after["key"]) is not None
-                if _folder(after) in WITH_VALUE:
-                    found[rev] = MANAGED
-            if claim and is_consumed:
-                found[rev] = COMPLETED
-                break
+    of_queues = (change for change in changes if change["key"].startswith(QUEUES))
+    for rev, revision in itertools.groupby(of_queues, lambda change: change["rev"]):
+        if intent := intent_of(revision):
+            found[rev] = COMPLETED if intent is Intent.CONSUMED else MANAGED
     return found
-
-
-def _folder(change: Change) -> str:
-    item = parse(change["key"])
-    return item.folder if item else ""
 
 
 def plan(
@@ -175,7 +152,7 @@ def _why_it_stays(change: Change, staying: Mapping[int, str]) -> str:
     """The reason for which `change` is never undone, or an empty string."""
     if change["event"] == "put" and _owner_of(change["key"]):
         return MANAGED
-    if staying.get(change["rev"]) == MANAGED and not _folder(change):
+    if staying.get(change["rev"]) == MANAGED and not folder_of(change["key"]):
         return ""
     return "" if is_held(change["key"]) else staying.get(change["rev"], "")
 
