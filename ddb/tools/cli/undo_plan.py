@@ -103,49 +103,89 @@ def plan(
     the first of them until now. `staying` has the revisions that must not be undone, each with the reason. Raises
     DdbError if the history lacks a value that a change has replaced. `is_upgraded` says that the cluster never
     reuses the number of an item."""
-    found: dict[str, Reversal] = {}
-    kept: dict[str, str] = {}  # the keys with a change that stays, each with the reason
-    back: set[str] = set()
-    held: set[str] = set()
-    anew: set[str] = set()  # the prefixes of recipes that were used again after a deletion
+    planner = _Planner(staying, is_upgraded)
     for change in changes:
+        planner.note_arrival(change)
+        if any(change["rev"] in some for some in revisions):
+            planner.note_chosen(change)
+        else:
+            planner.note_other(change)
+    return planner.reversals()
+
+
+class _Planner:
+    """What `plan` knows of each key while it reads the history in order."""
+
+    def __init__(self, staying: Mapping[int, str], is_upgraded: bool) -> None:
+        self._staying = staying
+        self._is_upgraded = is_upgraded
+        self._found: dict[str, Reversal] = {}
+        self._kept: dict[str, str] = {}  # the keys with a change that stays, each with the reason
+        self._is_back: dict[str, bool] = {}
+        self._held: set[str] = set()
+        self._anew: set[str] = set()  # the prefixes of recipes that were used again after a deletion
+
+    def note_arrival(self, change: Change) -> None:
+        """Refuse a deleted item if `change` brings it back in another folder."""
+        item = parse(change["key"])
+        if item and change["event"] == "put" and item.folder in WITH_VALUE:
+            for other in self._found.keys() & {item.within(folder) for folder in WITH_VALUE} - {item.key}:
+                self._found[other].reason = CHANGED
+
+    def note_chosen(self, change: Change) -> None:
+        """Note a change by one of the revisions to undo."""
         key = change["key"]
-        is_put = change["event"] == "put"
-        is_chosen = any(change["rev"] in some for some in revisions)
-        item = parse(key)
-        if item and is_put and item.folder in WITH_VALUE:  # a deleted item may have come back in another folder
-            for other in found.keys() & {item.within(folder) for folder in WITH_VALUE} - {key}:
-                found[other].reason = CHANGED
-        if is_chosen and is_upgraded and counted_by(key):
-            kept[key] = REMEMBERED
-        elif is_chosen and (reason := _why_it_stays(change, staying)):
-            # This has replaced any earlier mistake. A later mistake is undone back to here.
-            kept[key] = reason
-            held.discard(key)
-            if replaced := found.pop(key, None):
-                anew.add(replaced.owner)
-        elif is_chosen and key not in found:
-            found[key] = _reversal_of(change)
-            found[key].owner = item.prefix + item.place if item and is_upgraded else _owner_of(key)
-        if (one := found.get(key)) is None:
-            continue
-        one.rev = change["rev"] if is_put else 0
-        if is_chosen:
+        if self._is_upgraded and counted_by(key):
+            self._kept[key] = REMEMBERED
+        elif reason := _why_it_stays(change, self._staying):
+            self._keep(key, reason)
+        else:
+            one = self._found.get(key) or self._add(change)
+            # A put of the same value is still undone, because it may have given the key more time.
+            self._follow(one, change, puts_back=False)
             if _is_lock(key, change) or _is_lock(key, one.old or {}):
-                held.add(key)
-        elif change.get("reason") != "expired":
-            one.reason, one.changed_at = CHANGED, 0 if _owner_of(key) else change["rev"]
-        # A chosen put of the same value is still undone, because it may have given the key more time.
-        is_back = not is_chosen and _is_same(one.old, change) if is_put else one.old is None
-        back.add(key) if is_back else back.discard(key)
-    reversals = list(found.values())
-    for one in reversals:
-        one.check_time()
-        one.reason = BACK if one.key in back else HELD if one.key in held else one.reason
-    _leave_out_misfits(reversals, anew, {_owner_of(key) for key in kept})
-    refuse_together(reversals)
-    reversals += [Reversal(key, None, reason=reason) for key, reason in kept.items() if key not in found]
-    return sorted(reversals, key=lambda one: one.key)
+                self._held.add(key)
+
+    def note_other(self, change: Change) -> None:
+        """Note a change by a revision that is not to be undone."""
+        if one := self._found.get(change["key"]):
+            self._follow(one, change, puts_back=change["event"] == "put" and _is_same(one.old, change))
+            if change.get("reason") != "expired":
+                one.reason = CHANGED
+                one.changed_at = 0 if _owner_of(one.key) else change["rev"]
+
+    def reversals(self) -> list[Reversal]:
+        """The plan, once all changes are noted."""
+        found = list(self._found.values())
+        for one in found:
+            one.check_time()
+            if self._is_back[one.key]:
+                one.reason = BACK
+            elif one.key in self._held:
+                one.reason = HELD
+        _leave_out_misfits(found, self._anew, set(map(_owner_of, self._kept)))
+        refuse_together(found)
+        kept = [Reversal(key, None, reason=reason) for key, reason in self._kept.items() if key not in self._found]
+        return sorted(found + kept, key=lambda one: one.key)
+
+    def _keep(self, key: str, reason: str) -> None:
+        """A change that stays has replaced any earlier mistake. A later mistake is undone back to here."""
+        self._kept[key] = reason
+        self._held.discard(key)
+        if replaced := self._found.pop(key, None):
+            self._anew.add(replaced.owner)
+
+    def _add(self, change: Change) -> Reversal:
+        one = _reversal_of(change)
+        item = parse(one.key)
+        one.owner = item.prefix + item.place if item and self._is_upgraded else _owner_of(one.key)
+        self._found[one.key] = one
+        return one
+
+    def _follow(self, one: Reversal, change: Change, puts_back: bool) -> None:
+        is_put = change["event"] == "put"
+        one.rev = change["rev"] if is_put else 0
+        self._is_back[one.key] = puts_back if is_put else one.old is None
 
 
 def _why_it_stays(change: Change, staying: Mapping[int, str]) -> str:
