@@ -28,8 +28,6 @@ from ddb.state.queue_keys import (
     INFO,
     ITEM,
     LATER,
-    PRIORITY,
-    PRIORITY_MAX,
     TICKETS,
     WITH_VALUE,
     Info,
@@ -43,6 +41,7 @@ from ddb.state.queue_keys import (
 )
 from ddb.state.queue_numbers import Numbers, counter_value
 from ddb.state.queue_orders import completing, dropping, getting, moving
+from ddb.state.queue_priorities import Priorities
 from ddb.state.table import ENDS, REV, VALUE, Row, Table
 from ddb.wire import decode_trusted, encode
 
@@ -53,7 +52,6 @@ INFO_BYTES_MAX: Final = 16 << 10  # the cluster writes no longer `Info`, and rea
 WORKER_LOST: Final = "The worker's lease ended before the item was done."
 
 _LEVEL: Final = "feature_level"
-_PRIORITIES: Final = (PRIORITY, *range(PRIORITY_MAX + 1))  # the likeliest first
 
 
 Decision = tuple[list[Write], bytes]
@@ -70,6 +68,7 @@ class Queues:
         self._table = table
         self._leases = leases
         self._clock = clock
+        self._priorities = Priorities(table, leases.of)
 
     # --- producers and workers ----------------------------------------------------------------------------------
 
@@ -140,14 +139,14 @@ class Queues:
 
     def queue_retry(self, rev: int, prefix: str, number: int) -> Decision:
         """Let an item that has failed, or that waits for its next attempt, start anew in its old place."""
-        item = self._find(prefix, (DEAD, LATER), number, self._table.row)
+        item = self._find(prefix, (DEAD, LATER), number)
         if item is None or (self._row(item)[ENDS] and not self._info(item).attempts):  # a producer's delay stays
             return [], b'"found":false'
         return self._move(item, ITEM, Info()), b'"found":true'
 
     def queue_drop(self, rev: int, prefix: str, number: int) -> Decision:
         """Remove an item, whatever its state."""
-        item = self._find(prefix, WITH_VALUE, number, self._table.row)
+        item = self._find(prefix, WITH_VALUE, number)
         if item is None:
             return [], b'"found":false'
         keys = [item._replace(folder=folder) for folder in (INFO, item.folder, CLAIM)]
@@ -203,6 +202,7 @@ class Queues:
             if self._is_upgraded and (prefix := counted_by(key)):
                 self.numbers.note(rev, prefix, counter_value(row or old))
         elif item.folder != INFO:
+            self._priorities.note(item, row is not None)
             if item.folder == (CLAIM if row is None else ITEM):
                 self.fronts.offer(item)
             if item.folder != CLAIM and self._is_upgraded:
@@ -274,7 +274,8 @@ class Queues:
     def _claimed(self, prefix: str, number: int, lease: int) -> tuple[ItemKey, Row]:
         """The item that `lease` has claimed, and the row of the claim. Raises BadRequest if one of them is gone, or if
         the item was written since, because its worker has not seen that value."""
-        found = self._find(prefix, (CLAIM,), number, lambda key: self._leases.of.get(key) == lease)
+        claims = self._priorities.claims(prefix, number)
+        found = next((claim for claim in claims if self._leases.of.get(claim.key) == lease), None)
         if found is not None:
             item = ItemKey(prefix, ITEM, found.place)
             claim, row = self._row(found), self._table.row(item.key)
@@ -282,10 +283,10 @@ class Queues:
                 return item, claim
         raise BadRequest(f"Lease {lease} has no claim on item {number} (any more), so nothing was done.", number=number)
 
-    def _find(self, prefix: str, folders: tuple[str, ...], number: int, fits: Callable[[str], Any]) -> ItemKey | None:
-        """The key with `number` in one of `folders` that `fits`, whatever its priority."""
-        items = (ItemKey(prefix, folder, place_of(priority, number)) for priority in _PRIORITIES for folder in folders)
-        return next((item for item in items if fits(item.key)), None)
+    def _find(self, prefix: str, folders: tuple[str, ...], number: int) -> ItemKey | None:
+        """The key with `number` in one of `folders`, whatever its priority."""
+        items = self._priorities.candidates(prefix, folders, number)
+        return next((item for item in items if self._table.row(item.key)), None)
 
     def _places(self, folder: str, start: str) -> Iterator[tuple[str, str, Row]]:
         return ((key[len(folder) :], key, row) for key, row in self._table.rows(folder + start, folder_end(folder)))

@@ -1,6 +1,7 @@
 """Queues in the state machine. The leader's readings of the clock are given by hand."""
 
 import random
+from unittest import mock
 
 import pytest
 
@@ -9,7 +10,7 @@ from ddb.protocol.codec import encode_batch
 from ddb.protocol.grammar import at_level, removes, timed, unwrapped
 from ddb.state import queue_fronts, queues
 from ddb.state.commands import prepare, well_formed
-from ddb.state.queue_keys import parse, place_of, queue_prefix
+from ddb.state.queue_keys import ItemKey, parse, place_of, queue_prefix
 from ddb.state.table import ENDS
 from ddb.tools.verify import hostile_values
 from ddb.wire import decode, decode_value
@@ -174,6 +175,43 @@ def test_a_take_does_not_pass_the_running_items_again(monkeypatch):
     db("give_back", number=1)
     assert [db("take")["number"] for _ in "12"] == [1, 501]
     assert len(reads) < 30
+
+
+@pytest.mark.parametrize("op", ["complete", "give_back", "retry", "drop"])
+def test_an_item_is_found_by_its_number_without_trying_each_priority_or_claim(op, monkeypatch):
+    db = Db()
+    for number in range(1, 1001):
+        db("put", value=0, priority=number % 256 if op in ("complete", "give_back") else 255)
+        db("take", attempts_max=1)
+    if op == "retry":
+        db.send(op="lease_revoke", lease=db.lease)
+    db.restore()
+    keys = []
+    within = ItemKey.within
+    monkeypatch.setattr(ItemKey, "within", lambda *args: (keys.append(args), within(*args))[1])
+    monkeypatch.setattr(db.table, "rows", mock.Mock(wraps=db.table.rows))
+    for number in range(1, 1001):
+        assert (reply := db(op, number=number)).get("found", reply["ok"])
+    assert len(keys) < 20 * 1000 and db.table.rows.call_count < 10
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+@pytest.mark.parametrize("op", ["complete", "drop"])
+def test_every_member_finds_the_same_of_several_items_with_one_number(op, restarts):
+    db = Db()
+    assert not db("drop", number=1)["found"]
+    for stray in ("", "0", "07", "0g🦉", "~"):
+        db.send(op="put", key=f"{PREFIX}item/{stray}", value=0)
+    for priority in (255, 7, 100, 16):
+        db.send(op="put", key=key("item", 1, priority), value=0)
+        db("take")
+    refused = {"op": "put", "key": "a", "value": 1, "lease": 10**9}
+    for priority in (100, 7, 16, 255):
+        assert not db.send(op="txn", then=[{"op": "delete_range", "prefix": PREFIX}, refused])["ok"]
+        if restarts:
+            db.restore()
+        db(op, number=1)
+        assert db.table.row(key("item", 1, priority)) is None
 
 
 def test_an_item_that_moves_replaces_no_other():
