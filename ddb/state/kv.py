@@ -52,7 +52,7 @@ from ddb.state.expiry import EXPIRED, LoggedClock, has_ended, ttl_field
 from ddb.state.leases import Leases, seconds
 from ddb.state.queries import answer, count_reply, scan_reply
 from ddb.state.queue_keys import QUEUES, Write, queue_prefix
-from ddb.state.queues import Queues
+from ddb.state.queues import NOT_FOUND, Queues
 from ddb.state.rights import Rights
 from ddb.state.sessions import REPLIES_BYTES_MAX, Sessions, check_reply
 from ddb.state.table import (
@@ -195,16 +195,23 @@ class StateMachine:
 
     def _apply_entry(self, rev: int, command: Command) -> bytes:
         """Apply one entry, and return its reply. Most entries are puts that can't fail, and take a short cut."""
-        if is_sure_put(command):
+        is_sure = command[OP] == "put" and (len(command) == PLAIN_PUT_LENGTH or is_sure_put(command))  # saves a call
+        if is_sure and QUEUES not in command[KEY]:  # a repair needs the whole old row
             return self._put(rev, command, is_final=True)
-        return self._put_if_admitted(rev, command) or self._apply(rev, command)
+        if reply := self._put_if_admitted(rev, command):
+            return reply
+        reply = self._apply(rev, command)
+        if self.queues.plainly_written:
+            for writes in self.queues.repairs():
+                self._write_all(rev, writes)
+        return reply
 
     def _put_if_admitted(self, rev: int, command: Command) -> bytes | None:
         """The short cut for a put that can't fail, if `_as` and `_once` would certainly let it pass. For any other
         command or wrapper, this does nothing and returns None."""
         write = command[INNER] if command[OP] == "as" else command
         put = write[INNER] if write[OP] == "once" else write
-        if not is_sure_put(put):
+        if not is_sure_put(put) or QUEUES in put[KEY]:
             return None
         user, owner, client, seq = None, 0, 0, 0
         if write is not command:
@@ -244,6 +251,7 @@ class StateMachine:
             # txn that debits one key and then fails to credit another would be half applied.
             self._undo(*mark)
             self.queues.numbers.undo(rev)
+            self.queues.plainly_written.clear()
             return failure(error)
 
     def _charge_reply(self, op: str, reply: bytes) -> None:
@@ -362,7 +370,8 @@ class StateMachine:
         if old is not None:
             self._change(rev, key, old, None)
             self._attach(key, 0)
-            self._write_all(rev, self.queues.after_delete(key))
+            if info := self.queues.after_delete(key):
+                self._delete(rev, ["delete", info])
         applied = b',"applied":true' if options else b""
         return b'{"ok":true%b,"deleted":%d,"rev":%d}' % (applied, old is not None, rev)
 
@@ -382,6 +391,8 @@ class StateMachine:
         for key, row in found:
             self._change(rev, key, row, None)
             self._attach(key, 0)
+        if following != b"null":
+            self.queues.expect_deletion(end)
         return b'{"ok":true,"deleted":%d,"next":%b,"rev":%d}' % (len(found), following, rev)
 
     def _delete_whole_range(self, rev: int, command: Command) -> tuple[bytes, int]:
@@ -453,8 +464,15 @@ class StateMachine:
         op, name, *parts = command
         if op == "queue_take":
             self.leases.require(command[TAKE_LEASE], self._owner)
-        writes, fields = getattr(self.queues, op)(rev, queue_prefix(name), *parts)
-        self._write_all(rev, writes)
+        rows = size = 0
+        while rows < DELETED_ROWS_MAX and size <= DELETED_BYTES_MAX:
+            writes, fields = getattr(self.queues, op)(rev, queue_prefix(name), *parts)
+            self._write_all(rev, writes)
+            if fields != NOT_FOUND or not writes:
+                break
+            # A take has set an item aside. It goes on to the next, with as much work as a `delete_range` may do.
+            rows += len(writes)
+            size += sum(len(write.value or b"") for write in writes)
         return b'{"ok":true,%b,"rev":%d}' % (fields, rev)
 
     def _write_all(self, rev: int, writes: list[Write]) -> None:
@@ -465,6 +483,7 @@ class StateMachine:
             elif old is not None:
                 self._change(rev, key, old, None)
             self._attach(key, lease)
+            self.queues.plainly_written.pop(key, None)  # the queue has decided this write itself
 
     # --- elections and upgrades ---------------------------------------------------------------------------------
 

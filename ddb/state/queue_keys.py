@@ -81,6 +81,11 @@ class Info(NamedTuple):
     attempts_max: int = 0
     backoff_ms: int = 0
 
+    @property
+    def is_used_up(self) -> bool:
+        """Whether the latest attempt is the last one."""
+        return 0 < self.attempts_max <= self.attempts
+
 
 def info_from(value: Any) -> Info:
     """Read the value of a key below `info/`. Anybody may have written it, so a field that does not fit is ignored."""

@@ -8,6 +8,8 @@ Invariants:
 - Only a completion, `queue_get`, `queue_drop` and `queue_clear` remove an item. No item replaces another.
 - An attempt counts from its claim. It fails by the same rule whether its worker gives it back or its lease ends.
 - Below QUEUE_LEVEL, a queue's keys are keys like any others, as they are for the older members.
+- From QUEUE_REPAIR_LEVEL on, no *plain write* strands an item or gives it an attempt. That is any change to a queue's
+  keys that this module has not decided. `repairs` answers it within its entry.
 """
 
 from __future__ import annotations
@@ -17,7 +19,7 @@ from heapq import merge
 from typing import Any, Final
 
 from ddb.errors import BadRequest
-from ddb.protocol.grammar import QUEUE_LEVEL, Command
+from ddb.protocol.grammar import QUEUE_LEVEL, QUEUE_REPAIR_LEVEL, Command
 from ddb.state.commands import milliseconds
 from ddb.state.expiry import LoggedClock, was_ttl_used
 from ddb.state.leases import Leases
@@ -50,8 +52,11 @@ CLEARED_ROWS_MAX: Final = 1000  # one `queue_clear` looks at this many keys, or 
 CLEARED_BYTES_MAX: Final = 4 << 20
 INFO_BYTES_MAX: Final = 16 << 10  # the cluster writes no longer `Info`, and reads none
 WORKER_LOST: Final = "The worker's lease ended before the item was done."
+CLAIM_LOST: Final = "The worker's claim was deleted or replaced before the item was done."
+NOT_FOUND: Final = b'"found":false'
 
 _LEVEL: Final = "feature_level"
+_FAILING: Final = "failing/"
 
 
 Decision = tuple[list[Write], bytes]
@@ -59,12 +64,16 @@ Decision = tuple[list[Write], bytes]
 
 
 class Queues:
-    """All queues in `table`. `on_change` is called with a queue's prefix when its first free item may have changed."""
+    """All queues in `table`. `on_change` is called with a queue's prefix when its first free item may have changed.
+
+    `plainly_written` has the keys that the current entry has changed by plain writes, each with its row before them.
+    """
 
     def __init__(self, table: Table, leases: Leases, clock: LoggedClock) -> None:
         self.fronts = Fronts(table)
         self.numbers = Numbers(table)
         self.on_change: Callable[[str], None] = lambda prefix: None
+        self.plainly_written: dict[str, Row | None] = {}
         self._table = table
         self._leases = leases
         self._clock = clock
@@ -83,11 +92,17 @@ class Queues:
     def queue_take(
         self, rev: int, prefix: str, lease: int, worker: str, attempts_max: int | None, backoff_s: float
     ) -> Decision:
-        """Claim the first free item. The worker's options are stored, because they must also hold if it dies."""
+        """Claim the first free item. The worker's options are stored, because they must also hold if it dies.
+
+        If that item has no attempt left, this only sets it aside, and the caller tries again. An undo or an import can
+        bring such an item back. It must not move any earlier, because in a mirror every running item lacks its claim.
+        """
         item = self.fronts.first_free(prefix)
         if item is None:
-            return [], b'"found":false'
+            return [], NOT_FOUND
         old = self._info(item)
+        if old.is_used_up and self.level >= QUEUE_REPAIR_LEVEL:
+            return self._move(item, DEAD, old._replace(error=CLAIM_LOST)), NOT_FOUND
         since_ms = self._clock.batch_at_ms
         info = Info(old.attempts + 1, old.error, rev, worker, since_ms, attempts_max or 0, milliseconds(backoff_s))
         claim = Write(item.within(CLAIM), b"%d" % lease, lease=lease)
@@ -97,7 +112,7 @@ class Queues:
         """Remove the first free item, and reply with it."""
         item = self.fronts.first_free(prefix)
         if item is None:
-            return [], b'"found":false'
+            return [], NOT_FOUND
         return getting(item.key, item.within(INFO), self._counter(prefix)), self._found(item)
 
     def queue_complete(self, rev: int, prefix: str, number: int, lease: int) -> Decision:
@@ -124,9 +139,10 @@ class Queues:
     def _after_failure(self, item: ItemKey, claim: Row, error: str) -> tuple[list[Write], bytes]:
         """Decide what becomes of `item` after a failed attempt. Returns the writes, and the name of its new state."""
         info = self._info(item)._replace(error=error)
+        self._note_failure(item, info)
         if info.token != claim[REV]:
             return [], b"waiting"  # an older client has claimed it, which has no options
-        if 0 < info.attempts_max <= info.attempts:
+        if info.is_used_up:
             return self._move(item, DEAD, info), b"failed"
         # A take with a backoff has started the expiry clock, unless somebody has made this `info` up.
         if info.backoff_ms and was_ttl_used(self._table.system_records):
@@ -141,14 +157,14 @@ class Queues:
         """Let an item that has failed, or that waits for its next attempt, start anew in its old place."""
         item = self._find(prefix, (DEAD, LATER), number)
         if item is None or (self._row(item)[ENDS] and not self._info(item).attempts):  # a producer's delay stays
-            return [], b'"found":false'
+            return [], NOT_FOUND
         return self._move(item, ITEM, Info()), b'"found":true'
 
     def queue_drop(self, rev: int, prefix: str, number: int) -> Decision:
         """Remove an item, whatever its state."""
         item = self._find(prefix, WITH_VALUE, number)
         if item is None:
-            return [], b'"found":false'
+            return [], NOT_FOUND
         keys = [item._replace(folder=folder) for folder in (INFO, item.folder, CLAIM)]
         return dropping(keys, self._counter(prefix)), b'"found":true'
 
@@ -201,7 +217,9 @@ class Queues:
         if item is None:
             if self._is_upgraded and (prefix := counted_by(key)):
                 self.numbers.note(rev, prefix, counter_value(row or old))
-        elif item.folder != INFO:
+            return
+        self.plainly_written.setdefault(key, old)
+        if item.folder != INFO:
             self._priorities.note(item, row is not None)
             if item.folder == (CLAIM if row is None else ITEM):
                 self.fronts.offer(item)
@@ -214,10 +232,10 @@ class Queues:
         prefix = counted_by(key) if self._is_upgraded else None
         return value if prefix is None else max(value, self.numbers.last(prefix))
 
-    def after_delete(self, key: str) -> list[Write]:
-        """An older client completes an item by deleting `key`, and would leave its `Info` behind."""
+    def after_delete(self, key: str) -> str | None:
+        """The key to delete with `key`. An older client completes an item that way, and would leave its `Info`."""
         item = self._in(ITEM, key)
-        return [] if item is None else [Write(item.within(INFO))]
+        return None if item is None else item.within(INFO)
 
     def after_lease(self, key: str, row: Row) -> list[Write]:
         """`key` has ended with its lease. If it was a claim, its attempt has failed."""
@@ -243,6 +261,69 @@ class Queues:
             case ["lease_revoke", *leases] | ["lease_expire", leases] if is_running:
                 return any(self._in(CLAIM, key) for lease in leases for key in self._leases.keys(lease))
         return False
+
+    # --- repairs after plain writes -----------------------------------------------------------------------------
+
+    def repairs(self) -> Iterator[list[Write]]:
+        """Answer the plain writes of an entry. The caller applies each list before it asks for the next.
+
+        This waits for the end of the entry, because a txn or a range may well delete a claim together with its item.
+        """
+        before, self.plainly_written = self.plainly_written, {}
+        if self.level < QUEUE_REPAIR_LEVEL:
+            return
+        written = list(filter(None, map(parse, before)))
+        yield from (self._keep_attempts(one, before) for one in written if one.folder == INFO)
+        yield from (self._end_claim(one, before[one.key]) for one in written if one.folder == CLAIM)
+        yield from (self._keep_delay(one, before[one.key]) for one in written if one.folder == LATER)
+
+    def expect_deletion(self, end: str | None) -> None:
+        """Note that further entries will delete the rest of a range, up to `end`. Its items need no repair. That would
+        write to the part of the range that is done, and so leave keys behind."""
+        for one in list(filter(None, map(parse, self.plainly_written))):
+            if end is None or one.within(LATER) < end:
+                del self.plainly_written[one.key]
+
+    def _keep_attempts(self, info: ItemKey, before: dict[str, Row | None]) -> list[Write]:
+        """Write the `info` of an item back if the item stays, and would have more attempts ahead."""
+
+        def existed(folder: str) -> bool:
+            key = info.within(folder)
+            return before.get(key, self._table.row(key)) is not None
+
+        old, new = _info_in(before[info.key]), self._info(info)
+        if not old.attempts or (new.attempts >= old.attempts and new.attempts_max == old.attempts_max):
+            return []
+        # A queue without workers may be a mirror, which must follow its source when that takes an attempt back.
+        has_workers = _FAILING + info.prefix in self._table.system_records.by_name or existed(CLAIM)
+        is_queued = any(self._table.row(info.within(folder)) for folder in (ITEM, LATER))
+        stays = is_queued and (existed(ITEM) or existed(LATER))
+        return [_info_write(info, old)] if has_workers and stays else []
+
+    def _end_claim(self, claim: ItemKey, old: Row | None) -> list[Write]:
+        """Delete a `claim` that would never end. If the claim of a last attempt is gone, set its item aside."""
+        row = self._table.row(claim.key)
+        if row is not None and (row[ENDS] or claim.key in self._leases.of):
+            return []
+        writes = [] if row is None else [Write(claim.key)]
+        if old is not None and self._table.row(claim.within(ITEM)):
+            info = self._info(claim)
+            self._note_failure(claim, info)
+            if info.is_used_up:
+                writes += self._move(claim._replace(folder=ITEM), DEAD, info._replace(error=CLAIM_LOST))
+        return writes
+
+    def _keep_delay(self, item: ItemKey, old: Row | None) -> list[Write]:
+        """A delayed `item` without a `ttl` would never be due. It keeps the time that it had, or else is due now."""
+        row = self._table.row(item.key)
+        if row is None or row[ENDS]:
+            return []
+        return [Write(item.key, row[VALUE], old[ENDS])] if old and old[ENDS] else self.when_due(item.key)
+
+    def _note_failure(self, item: ItemKey, info: Info) -> None:
+        records = self._table.system_records
+        if info.attempts and _FAILING + item.prefix not in records.by_name and self.level >= QUEUE_REPAIR_LEVEL:
+            records.set(_FAILING + item.prefix, b"true")
 
     # --- shared steps -------------------------------------------------------------------------------------------
 
@@ -297,13 +378,16 @@ class Queues:
         return row
 
     def _info(self, item: ItemKey) -> Info:
-        row = self._table.row(item.within(INFO))
-        return info_from(decode_trusted(row[VALUE])) if row and len(row[VALUE]) <= INFO_BYTES_MAX else Info()
+        return _info_in(self._table.row(item.within(INFO)))
 
     def _found(self, item: ItemKey) -> bytes:
         value, _, created, *_ = self._row(item)
         fields = item.number, value, item.priority, created
         return b'"found":true,"number":%d,"value":%b,"priority":%d,"created":%d' % fields
+
+
+def _info_in(row: Row | None) -> Info:
+    return info_from(decode_trusted(row[VALUE])) if row and len(row[VALUE]) <= INFO_BYTES_MAX else Info()
 
 
 def _info_write(item: ItemKey, info: Info) -> Write:

@@ -106,7 +106,7 @@ async def test_a_large_item_is_got_though_somebody_claims_it_first_or_no_answer_
     sim.delays_s[removal] = 0.1
     getting = asyncio.create_task(queue.get(wait_s=1))
     await sim.until(lambda: removal in sim.ops)
-    await sim.operate(op="put", key=claim, value=1)
+    await sim.operate(op="put", key=claim, value=1, ttl=600)
     with pytest.raises(errors.NotInTime):
         await getting
     await sim.operate(op="delete", key=claim)

@@ -1,6 +1,7 @@
 """Queues in the state machine. The leader's readings of the clock are given by hand."""
 
 import random
+from collections import Counter
 from unittest import mock
 
 import pytest
@@ -8,10 +9,10 @@ import pytest
 from ddb.errors import BadRequest, TooLarge
 from ddb.protocol.codec import encode_batch
 from ddb.protocol.grammar import at_level, removes, timed, unwrapped
-from ddb.state import queue_fronts, queues
+from ddb.state import kv, queue_fronts, queues
 from ddb.state.commands import prepare, well_formed
-from ddb.state.queue_keys import ItemKey, parse, place_of, queue_prefix
-from ddb.state.table import ENDS
+from ddb.state.queue_keys import ItemKey, info_from, parse, place_of, queue_prefix
+from ddb.state.table import ENDS, VALUE
 from ddb.tools.verify import hostile_values
 from ddb.wire import decode, decode_value
 from tests.support.state_machines import MemoryMachine, whole_digest
@@ -25,7 +26,7 @@ def key(folder, number, priority=100):
 
 
 class Db(MemoryMachine):
-    def __init__(self, level=4):
+    def __init__(self, level=5):
         super().__init__()
         self.machine.queues.set_level(level)
         self.clock_ms = 1000
@@ -159,6 +160,8 @@ def test_a_take_gets_the_first_free_item_whatever_happens_to_the_keys(seed, monk
     for _ in range(300):
         rng.choice(actions)()
         items = [item for key, _ in db.table.rows() if (item := parse(key)) and item.folder == "item/"]
+        infos = {item: decode_value(row[VALUE]) for item in items if (row := db.table.row(item.within("info/")))}
+        items = [item for item in items if info_from(infos.get(item)).attempts < 3]  # no copy of a failed item
         free = [item.number for item in items if db.table.row(item.within("claim/")) is None]
         taken = db("take", attempts_max=3, backoff=rng.choice([0, 1]))
         assert taken.get("number") == next(iter(free), None)
@@ -270,10 +273,149 @@ def test_a_bad_field_is_refused(fields):
 
 
 def test_a_retry_frees_a_delayed_item_only_from_a_backoff_or_if_it_has_lost_its_time():
-    db = Db()
+    db = Db(level=4)
     db("put", value=1, delay=5)
     assert not db("retry", number=1)["found"]
     db.send(op="put", key=key("later", 1), value=2)
+    db.machine.queues.set_level(5)
     assert db("retry", number=1)["found"] and db("take", backoff=60)["value"] == 2
     assert db("give_back", number=1)["state"] == "delayed"
     assert db("retry", number=1)["found"] and db("take")["attempt"] == 1
+
+
+# --- plain writes
+
+
+def error_of(db, number):
+    return decode(db.table.row(key("info", number))[VALUE])["error"]
+
+
+@pytest.mark.parametrize("in_session", [False, True])
+@pytest.mark.parametrize(
+    "harm",
+    [
+        {"op": "delete", "key": key("claim", 1)},
+        {"op": "put", "key": key("claim", 1), "value": '"\\🦉'},
+        {"op": "delete_range", "prefix": PREFIX + "claim/"},
+        {"op": "batch", "ops": [{"op": "delete", "key": key(folder, 1)} for folder in ("claim", "info")]},
+    ],
+)
+def test_an_item_that_loses_its_claim_is_free_at_once_and_fails_after_its_last_attempt(harm, in_session):
+    db = Db()
+    db("put", value=1)
+    client = db.open()
+    for attempt in (1, 2):
+        assert db("take", attempts_max=2, backoff=60)["attempt"] == attempt
+        session = {"client": client, "seq": attempt} if in_session and harm["op"] != "delete_range" else {}
+        assert db.send(**harm, **session)["ok"]
+    assert (db.numbers("dead"), db.numbers("claim"), error_of(db, 1)) == ([1], [], queues.CLAIM_LOST)
+
+
+def test_at_level_4_nothing_is_repaired():
+    db = Db(level=4)
+    db("put", value=1)
+    db("take", attempts_max=1)
+    db.send(op="delete", key=key("claim", 1))
+    assert db("take")["attempt"] == 2
+    db("give_back", number=1)
+    db.send(op="delete", key=key("info", 1))
+    db.send(op="put", key=key("claim", 1), value=0)
+    db.send(op="put", key=key("later", 2), value=0)
+    assert [db.numbers(folder) for folder in ("info", "claim", "later")] == [[], [1], [2]]
+    assert not any(name.startswith("failing/") for name in db.table.system_records.by_name)
+
+
+def test_a_delayed_item_that_is_put_without_a_ttl_keeps_its_time_or_is_due():
+    db = Db()
+    db("put", value="old", delay=5)
+    db.send(op="put", key=key("later", 1), value="edited")
+    db.send(op="put", key=key("later", 2), value="new")
+    db.wait(5000)
+    assert [db("get").get("value") for _ in "12"] == ["new", None]
+    db.wait(1)
+    assert db("get")["value"] == "edited"
+
+
+def test_a_copy_follows_its_source_until_takes_set_its_used_up_items_aside(monkeypatch):
+    monkeypatch.setattr(kv, "DELETED_ROWS_MAX", 9)
+    db = Db()
+    for number in range(1, 6):
+        db.send(op="put", key=key("item", number), value=0)
+        db.send(op="put", key=key("info", number), value={"attempts": 1, "attempts_max": 1})
+    db.send(op="delete", key=key("info", 5))  # the source has released this one
+    assert (db.numbers("info"), db.numbers("dead")) == ([1, 2, 3, 4], [])
+    assert not db("take")["found"] and db.numbers("dead") == [1, 2, 3]
+    assert db("take")["number"] == 5 and error_of(db, 4) == queues.CLAIM_LOST
+
+
+def test_a_queue_that_is_deleted_in_steps_leaves_no_key(monkeypatch):
+    monkeypatch.setattr(kv, "DELETED_ROWS_MAX", 2)
+    db = Db()
+    db("put", values=[0] * 5)
+    db("take", backoff=60)
+    db("give_back", number=1)
+    for _ in range(3):
+        db("take", attempts_max=1)
+    start = PREFIX
+    while start:
+        start = db.apply(["delete_range", start, PREFIX + "~"])["next"]
+    assert not list(db.table.rows())
+
+
+def plain_write(rng, lease):
+    """A write to the keys of the items 1 to 6 that neither adds an item nor removes one."""
+    target = key(rng.choice(["claim", "info"]), rng.randint(1, 6))
+    value = rng.choice([None, '"\\🦉', lease, {"attempts": 1}, {"attempts": 2, "attempts_max": 9}, "x" * 20_000])
+    end = rng.choice([{}, {}, {"ttl": 1}, {"lease": lease}, {"keep_ttl": True}, {"lease": 10**9}])
+    return rng.choice(
+        [
+            {"op": "put", "key": target, "value": value, **end},
+            {"op": "put", "key": target, "value": value},
+            {"op": "incr", "key": target},
+            {"op": "delete", "key": target},
+            {"op": "delete_range", "prefix": target[:-1]},
+        ]
+    )
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_no_plain_write_strands_an_item_or_gives_it_an_extra_attempt(seed):
+    rng = random.Random(seed)
+    db = Db()
+    db("put", values=[0] * 6, delay=0.1)
+    runs = Counter()
+    attempts_max = rng.randint(1, 3)
+
+    def take():
+        if number := db("take", attempts_max=attempts_max, backoff=rng.choice([0, 1])).get("number"):
+            runs[number] += 1
+            assert runs[number] <= attempts_max
+
+    def die():
+        db.send(op="lease_revoke", lease=db.lease)
+        db.lease = db.grant()
+
+    def rewrite():
+        old, new = rng.choices(["item", "later"], k=2)
+        for number in db.numbers(old)[:1]:
+            delete = [{"op": "delete", "key": key(old, number)}] * (old != new)
+            db.send(op="batch", ops=[*delete, {"op": "put", "key": key(new, number), "value": "🦉"}])
+
+    actions = [
+        take,
+        take,
+        die,
+        rewrite,
+        db.restore,
+        lambda: db.wait(600),
+        lambda: db("give_back", number=rng.randint(1, 6)),
+        lambda: db.send(**plain_write(rng, db.lease)),
+        lambda: db.send(op="txn", then=[plain_write(rng, db.lease) for _ in range(3)]),
+    ]
+    for _ in range(100):
+        rng.choice(actions)()
+    for _ in range(20):
+        db.wait(10**7)
+        take()
+        die()
+    assert db.numbers("dead") == [1, 2, 3, 4, 5, 6]

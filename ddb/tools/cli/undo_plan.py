@@ -26,7 +26,7 @@ from typing import Any, Final
 from ddb import wire
 from ddb.client.recipe_keys import ROOT, is_held, value_to_copy
 from ddb.errors import DdbError
-from ddb.state.queue_keys import QUEUES, WITH_VALUE, counted_by, folder_of, parse
+from ddb.state.queue_keys import INFO, QUEUES, WITH_VALUE, counted_by, folder_of, parse
 from ddb.state.queue_orders import Intent, intent_of
 from ddb.tools.cli.queue_items import is_delayed
 
@@ -172,7 +172,8 @@ class _Planner:
         """A change that stays has replaced any earlier mistake. A later mistake is undone back to here."""
         self._kept[key] = reason
         self._held.discard(key)
-        if replaced := self._found.pop(key, None):
+        replaced = self._found.pop(key, None)
+        if replaced and folder_of(key) != INFO:  # the cluster writes that key again for the same item
             self._anew.add(replaced.owner)
 
     def _add(self, change: Change) -> Reversal:

@@ -8,6 +8,9 @@ import pytest
 
 # A name without brackets stands for all cases of its test.
 EXPECTED = {
+    "tests/client/test_queues.py::test_a_large_item_is_got_though_somebody_claims_it_first_or_no_answer_comes[upgraded]": (
+        "It makes up a claim without a lease. That would strand the item, so the cluster deletes it."
+    ),
     "tests/client/test_uwsgi.py::test_a_thread_that_would_run_at_the_fork_is_refused": (
         "The refusal comes at the end of the loading. At the call, it also hit programs that end their thread in time."
     ),

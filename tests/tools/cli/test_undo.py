@@ -551,3 +551,25 @@ def test_deleted_items_and_counters_come_back_though_programs_used_them_in_the_r
     assert list(rows(client, f"{queue.prefix}item/").values()) == ["a", "b", "c"] and counter.get() == 7
     code, _, err = run("undo", span(client, lambda: (client.delete_prefix(queue.prefix), queue.put("d"))), "--yes")
     assert (code, queue.size()) == (0, 4), err
+
+
+def test_an_undo_gives_an_item_no_extra_attempt(client: Client, run: Run) -> None:
+    queue = client.queue('"jobs"/🦉', attempts_max=1)
+    queue.put_all(["dropped", "next"])
+    with pytest.raises(ddb.LockLost), queue.take() as task:
+        revisions = span(client, lambda: queue.drop(task.number))
+    assert run("undo", revisions, "--yes")[0] == 0
+    with queue.take(0) as task:
+        assert task.value == "next"
+    assert [(item.value, item.attempts) for item in queue.failed()] == [("dropped", 1)]
+
+
+def test_an_item_whose_keys_were_deleted_one_by_one_comes_back_with_its_attempts(client: Client, run: Run) -> None:
+    queue = client.queue("jobs", attempts_max=2)
+    queue.put("a")
+    with pytest.raises(KeyError), queue.take():
+        raise KeyError
+    revisions = span(client, lambda: [run("del", key) for key in rows(client, queue.prefix)])
+    assert not rows(client, queue.prefix) and run("undo", revisions, "--yes")[0] == 0
+    with queue.take(0) as task:
+        assert task.attempt == 2

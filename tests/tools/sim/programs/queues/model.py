@@ -13,6 +13,7 @@ from ddb.protocol.grammar import WRAPPERS, Command
 from ddb.protocol.messages import Batch
 from ddb.state.kv import StateMachine
 from ddb.state.queue_keys import CLAIM, DEAD, ITEM, LATER, QUEUES, WITH_VALUE, folder_end, parse, place_of, queue_prefix
+from ddb.state.queues import CLAIM_LOST
 from ddb.state.table import VALUE
 from ddb.tracing.observer import hook
 
@@ -197,7 +198,10 @@ class Model:
             if start <= item.key() < end:
                 item.state = "removed"
             elif item.state == "running" and start <= item.key(CLAIM) < end:
-                item.state = "waiting"  # this is no failure, so even the last attempt is followed by another
+                if item.attempts_max and item.attempts >= item.attempts_max:
+                    self._fail(item, CLAIM_LOST)
+                else:
+                    item.state = "waiting"  # without a backoff
 
     def _compare(self, machine: StateMachine) -> None:
         rows = machine.table.rows(QUEUES, folder_end(QUEUES))

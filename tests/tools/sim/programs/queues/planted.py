@@ -17,12 +17,16 @@ PLANTED = [
     ), model.IN_ORDER, 0),
     (mutant(
         "one-attempt-more", "an item fails only when it has exceeded `attempts_max`",
-        QUEUES + "_after_failure", "<= info.attempts:", "< info.attempts:",
+        QUEUES + "_after_failure", "info.is_used_up", "0 < info.attempts_max < info.attempts",
     ), model.ATTEMPTS, 4),
     (mutant(
         "death-is-no-failure", "the item of a killed worker is free again, whatever its attempts",
-        QUEUES + "after_lease", "return writes", "return []",
+        QUEUES + "after_lease", "return writes", "return []", QUEUES + "_end_claim", "info.is_used_up", "False",
     ), model.ATTEMPTS, 7),
+    (mutant(
+        "deleted-claim-is-no-failure", "an item waits again when the claim of its last attempt is deleted",
+        QUEUES + "_end_claim", "info.is_used_up", "False",
+    ), model.ATTEMPTS, 4),
     (mutant(
         "backoff-from-old-reading", "the backoff after a killed worker counts from the last logged reading",
         QUEUES + "needs_clock", "leases] if is_running:", "leases] if False:",
