@@ -43,15 +43,16 @@ def test_a_fault_that_is_put_back_is_found(name):
     ("hit", "began_at", "timeout_s", "is_excused"),
     [("p1", 3.9, 1.0, True), ("p2", 3.9, 1.0, False), ("p1", 4.1, 1.0, False), ("p1", 3.9, 5.0, False)],
 )
+@pytest.mark.parametrize("earlier_requests_s", [0, 2])
 def test_dropped_packets_excuse_only_a_call_that_met_them_and_had_no_time_to_leave(
-    hit, began_at, timeout_s, is_excused
+    hit, began_at, timeout_s, is_excused, earlier_requests_s
 ):
     run = mock.Mock(scenario=Scenario(timeouts_s=(timeout_s,), discovering=0), conditions=Conditions())
     run.faults.troubles = [Trouble("drop packets", hit, began_at=3.0, ends_at=4.0, served_at=4.0, over_at=6.0)]
     run.sim.followers = ["n1"]
-    run.sim.now = began_at
+    run.sim.now = began_at - earlier_requests_s
     with pytest.raises(Unreachable), Program(run, "p1", random.Random(0)).expecting("take"):
-        run.sim.now += timeout_s
+        run.sim.now = began_at + timeout_s
         raise Unreachable("No server answered.")
     assert run.fail.called != is_excused
 

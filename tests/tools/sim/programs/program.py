@@ -128,7 +128,9 @@ class Program:
             needed_s = run.conditions.request_s(size) + (requests - 1) * run.conditions.request_s()
             took_s = run.sim.now - began_at
             # A client that was idle when a node went silent must still wait for that node once, however late it calls.
-            leave_s = READ_ATTEMPT_S if self._met_a_silent_node(began_at) else 0.0
+            # In a call of several requests, that may happen to the last one.
+            asked_at = (began_at, max(began_at, run.sim.now - self.timeout_s))
+            leave_s = READ_ATTEMPT_S if any(map(self._met_a_silent_node, asked_at)) else 0.0
             had_no_time = leave_s + needed_s > self.timeout_s or self.was_unserved(needed_s)
             is_excused = had_no_time and took_s >= self.timeout_s - UNUSED_S - 2 * run.conditions.round_trip_s
             is_excused &= not (limited and requests == 1 and size < 1000 and self._had_only_a_failover(began_at))
