@@ -126,15 +126,17 @@ async def test_a_worker_that_is_stopped_finishes_its_item_and_leaves_the_next_un
     assert await next_attempt(queue) == (VALUE, 1)
 
 
+@pytest.mark.parametrize("is_deleted", [True, False])
 @simulated()
-async def test_a_deleted_claim_costs_only_its_own_attempt(sim):
+async def test_a_deleted_claim_or_an_overwritten_item_costs_exactly_one_attempt(sim, is_deleted):
     db, attempts = sim.connect(), []
     await db.queue(NAME).put(VALUE)
 
     async def function(task):
         attempts.append(task.attempt)
-        if task.attempt == 1:
-            await db.delete(task.guard["key"])
+        if len(attempts) == 1:
+            claim = task.guard["key"]
+            await (db.delete(claim) if is_deleted else db.put(claim.replace("/claim/", "/item/"), "new"))
 
     await work_off(db.queue(NAME, attempts_max=2), function)
     assert attempts == [1, 2]

@@ -236,8 +236,13 @@ class Attempt:
         """The work has succeeded, but its completion has raised `error`."""
         if may_pass(error) or isinstance(error, SessionExpired) or was_told_to_stop(error, self._earlier):
             self._release(claim)  # the item is not to blame
-        elif not isinstance(error, LockLost):  # after a loss, the following take may have claimed the same item
+        elif not isinstance(error, LockLost):
             self._fail(claim, error)
+        elif claim.lease._last_requests:
+            # Only the following take must be released, and that may have got the same item. This claim still exists if
+            # somebody has overwritten its item.
+            key = self._queue._plain.claim_key(claim.item)
+            claim.lease._last_requests.insert(0, requests.delete(key, {"rev": claim.token}))
 
     async def _report(self, error: BaseException) -> None:
         """Tell the cluster why the item is not completed. A block does that with the revocation of its lease."""
