@@ -168,6 +168,7 @@ class StateMachine:
                 self.sessions.expire(list(self.sessions.last_uses()))
                 self.leases.renew(list(self.leases.overdue))
             self.queues.set_level(batch.config.level)
+            self._jump_numbers(batch, batch.config.level)
             self._digest_records()
             return [b'{"ok":true,"rev":%d}' % rev]
         commands = batch.commands if batch.commands is not None else decode_batch(batch.data).commands
@@ -184,6 +185,13 @@ class StateMachine:
                 self.on_changes(batch, self._changes)
             self._changes = []
         return replies
+
+    def _jump_numbers(self, batch: Batch, level: int) -> None:
+        """Keep the queues of a restored cluster from using the old cluster's numbers again."""
+        for key, number in self.queues.numbers.jump(batch.last, level, begins_cluster(batch)).items():
+            if old := self.table.row(key):
+                self._store(batch.last, key, old, b"%d" % number, old[ENDS])
+        self._changes.clear()  # the history of a new cluster begins after this batch
 
     def _digest_records(self) -> None:
         """Update the table's digest (its checksum) for the changes to sessions, leases and users since the last

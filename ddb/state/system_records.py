@@ -12,6 +12,7 @@ A record is a short compact JSON text under a name that begins with its kind:
     user/NAME        [ID, HASH OF THE TOKEN, {PREFIX: RIGHT, …}]
     numbered/PREFIX  the highest number that an item of this queue has had (queue_numbers.py)
     failing/PREFIX   true, once an attempt at an item of this queue has failed in this cluster (queues.py)
+    numbered_from    in a restored cluster, the number above which all queues go on (queue_numbers.py)
     feature_level    the cluster's feature level, from level 4 on (queues.py)
 
 There is one record for each fact, so a write costs the same however many replies a session keeps, or keys a lease has.

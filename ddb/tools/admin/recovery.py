@@ -9,6 +9,7 @@ Invariants:
   or the new one.
 - No revision is issued twice, because people use them as fencing tokens. The new cluster begins at the number of
   microseconds since 1970. No cluster makes a million revisions a second, so none can have got that far.
+- The numbers of queues' items jump with the revisions (state/queue_numbers.py).
 - The cluster has a new id. So members of the old cluster are refused, and can't bring back stale data.
 """
 
@@ -30,6 +31,7 @@ from ddb.errors import CorruptStore, StartupError
 from ddb.protocol.messages import Configuration
 from ddb.raft_losses import LOST
 from ddb.security.tls import machine_of
+from ddb.state.queue_numbers import EARLIEST_US
 from ddb.storage import sqlite_snapshot
 from ddb.storage.data_directory import RESTORING, DataDirectory
 from ddb.storage.disk import Disk, fsync_directory, read_file, write_all
@@ -40,7 +42,6 @@ from ddb.tools.admin.other_files import BEGINNING_BYTES, what_else
 from ddb.wire import parse_address
 
 COPIED_BYTES: Final = 1 << 20  # a backup is copied in chunks of this size
-EARLIEST_US: Final = 1_700_000_000_000_000  # November 2023; a clock that shows an earlier time must be wrong
 
 
 class OwnersDisk(Disk):

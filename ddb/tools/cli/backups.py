@@ -24,6 +24,8 @@ from typing import Any, Final
 
 from ddb.client.generated.client import Client
 from ddb.errors import Compacted, CorruptStore, DdbError, ReadOnly
+from ddb.protocol.grammar import QUEUE_REPAIR_LEVEL
+from ddb.protocol.messages import Configuration
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, remove_if_there, write_all
 from ddb.tools.cli import calls
@@ -191,6 +193,7 @@ def restore(_: None, args: argparse.Namespace) -> int:
     else:
         keys = plural(meta.count, "key")
         say(f"Restored {keys} at revision {meta.applied} to {args.data_dir}. Now start a node on it.")
+    _warn_of_old_numbers(meta.configuration)
     return OK
 
 
@@ -223,7 +226,16 @@ def recover(_: None, args: argparse.Namespace) -> int:
             return ERROR
         found.begin_cluster()
     say("Done. Start this node as before, and the others with empty data directories.")
+    _warn_of_old_numbers(found.configuration)
     return OK
+
+
+def _warn_of_old_numbers(config: Configuration | None) -> None:
+    if config is not None and config.level < QUEUE_REPAIR_LEVEL:
+        complain(
+            "This data is from an older version. If you use queues, run `ddb upgrade` before their producers start. "
+            "Until then, new items may get the numbers of old ones."
+        )
 
 
 def _directory(args: argparse.Namespace) -> Path:
