@@ -21,6 +21,7 @@ from typing import Final
 from ddb.config import CheckpointPolicy
 from ddb.protocol.messages import Batch
 from ddb.raft_state import RaftState
+from ddb.state.queue_keys import QUEUES, folder_end
 from ddb.store import Store
 
 # The checkpoint of a large file waits for this many bytes of log per byte of that file, within `policy.stretch_max`.
@@ -36,6 +37,10 @@ REMOVED_DUE: Final = 100_000
 REMOVED_DUE_FULL: Final = 1_500
 NEARLY_FULL_BYTES: Final = 256 << 20
 REMOVAL_BYTES: Final = 16 << 10  # a disk also counts as nearly full with less than this free for each deleted key
+# A checkpoint writes each changed row up to four times: to the data and the history, through SQLite's write-ahead log.
+# So it is due while the disk still has this many bytes for each changed one, unless there are very few.
+FREE_BYTES_PER_CHANGED_BYTE: Final = 6
+CHANGED_BYTES_MIN: Final = 512 << 10
 # A lull makes a checkpoint due if a start would replay this many entries or changed keys, or this many bytes of log.
 # Fractions of the two add up.
 LULL_ENTRIES: Final = 5_000
@@ -135,6 +140,20 @@ class CheckpointSchedule:
         """A fraction that differs between the voters: 1/3, 2/3 and 1 if there are three."""
         voters = self._raft.config.voters
         return (voters.index(self._raft.id) + 1) / len(voters) if self._raft.id in voters else 1.0
+
+
+def has_much_to_write(store: Store) -> bool:
+    """Whether queues are in use, and so many rows have changed that a later checkpoint might not fit on the disk. The
+    log could then never be dropped, and the workers would only make it longer.
+
+    Without queues, the log is better kept. A new member can join from it, while a full disk can send no snapshot.
+    """
+    changed_bytes = store.changed.bytes
+    if changed_bytes < CHANGED_BYTES_MIN:
+        return False
+    if store.disk.free_bytes(store.path.parent) >= changed_bytes * FREE_BYTES_PER_CHANGED_BYTE:
+        return False
+    return store.changed.cut(QUEUES, folder_end(QUEUES), reverse=False, count=0) is not None
 
 
 def has_much_to_remove(store: Store) -> bool:

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb.config import CheckpointPolicy
-from ddb.engine.checkpoint_schedule import CheckpointSchedule, has_much_to_remove
+from ddb.engine.checkpoint_schedule import CheckpointSchedule, has_much_to_remove, has_much_to_write
 from ddb.engine.log_retention import LogRetention
 from ddb.errors import CorruptStore, Overloaded, ReadOnly, StartupError, invariant
 from ddb.protocol.codec import begins_cluster
@@ -96,6 +96,7 @@ class Checkpoints:
         self.failure = ""  # why the last checkpoint failed, if not because the disk is full
         self.retry_at = 0.0
         self._now = 0.0
+        self._has_much_to_write = False  # as of the last tick, which spares each write a system call
         self._full_since = 0  # on a full disk, the log may be dropped up to this index
         self._begun: _Begun | None = None
         self._waiters: list[tuple[int, Waiter]] = []  # requests for a checkpoint, each with the index it must cover
@@ -111,6 +112,11 @@ class Checkpoints:
         """Whether entries from before the start are being applied. That is not so while they wait for a leader to
         commit them, or for a checkpoint to free memory."""
         return self._replica.machine.applied < self._replay_end and self._raft.has_more
+
+    @property
+    def index(self) -> int:
+        """The last index that a finished checkpoint covers."""
+        return self._store.meta.applied
 
     @property
     def writing(self) -> bool:
@@ -138,17 +144,22 @@ class Checkpoints:
         the time at the maximum. Deleted keys slow writes in the same way, from REMOVED_HELD keys to twice as many.
         After a failed checkpoint, the rows that it did not write count, too.
 
-        On a nearly full disk, writes wait as soon as deletions make a checkpoint due, because a larger checkpoint might
+        On a nearly full disk, writes wait as soon as changes make a checkpoint due, because a larger checkpoint might
         not fit. If that checkpoint fails anyway, writes resume: once most keys are deleted, the rest fits into a small
         new file.
         """
-        if has_much_to_remove(self._store) and not (self.lacks_space or self.failure):
+        if self._is_urgent:
             return True
         if not self._is_behind:
             return False
         removed = len(self._store.changed.removed)
         excess = max(2 * self._waiting_bytes / self._waiting_bytes_max, removed / REMOVED_HELD) - 1
         return excess > 0 and now % HOLD_PERIOD_S < excess * HOLD_PERIOD_S
+
+    @property
+    def _is_urgent(self) -> bool:
+        """Whether a checkpoint may still fit on the disk now, but a larger one might not."""
+        return (self._has_much_to_write or has_much_to_remove(self._store)) and not (self.lacks_space or self.failure)
 
     @property
     def may_apply(self) -> bool:
@@ -180,8 +191,11 @@ class Checkpoints:
         self._is_replacement_waiting = False  # a replacement that still has to wait sets this again
         if self._begun is not None:
             self._write()
+        self._has_much_to_write = has_much_to_write(self._store)
         if now >= self.retry_at and self._state.read_only:
             self._free_space(now)
+        elif self._is_urgent:
+            self.checkpoint(None, now)
         elif self._waiters or (now >= self.retry_at and self._schedule.is_due(self._replica.machine.applied)):
             self.checkpoint(None, now)  # a waiter remains if another checkpoint was running when it asked
 
@@ -206,6 +220,7 @@ class Checkpoints:
         term = self._raft.log.term_at(applied)
         invariant(term is not None, "the log still has the last applied entry")
         self._schedule.start_over()
+        self._forget_removed()
         extract = self._history.extract(applied)
         checkpoint = store.begin_checkpoint(applied, term or 0, self._raft.config_at(applied), extract)
         done = partial(self._written, checkpoint)
@@ -273,17 +288,20 @@ class Checkpoints:
         """Free space on a full disk: drop the log up to the last checkpoint, and write another checkpoint.
 
         The log after the last checkpoint stays. A member that lags slightly would otherwise need a snapshot, and may
-        have no space for it. If keys were deleted, the history is dropped, too, because it still holds their values.
+        have no space for it.
         """
         self.retry_at = now + FREE_EVERY_S
         self._full_since = self._store.meta.applied
-        if self._store.changed.removed or self._store.key_count < self._store.meta.count:
-            self._history.forget(self._replica.machine.applied)
         self._compact()
         if self._replica.machine.applied > self._full_since:
             self.checkpoint(None, now)
         else:
             self._shrink(True, None)
+
+    def _forget_removed(self) -> None:
+        """On a full disk, drop the history if keys were deleted, because it still holds their values."""
+        if self._state.read_only and self._store.changed.removed:
+            self._history.forget(self._replica.machine.applied)
 
     def _compact(self) -> None:
         """Drop the log up to the last checkpoint, except for a tail that lagging members may need (Raft §7).
@@ -298,8 +316,10 @@ class Checkpoints:
         upto = self.retention.droppable(upto)
         if upto > self._raft.log.base_index:
             self._raft.compact(upto)
-            base = self._raft.log.base_index
-            self._maintenance(lambda: self._drop_log_below(base), self._dropped)
+        elif not self._state.read_only:  # a full disk ends segments early, so there may be one more to drop
+            return
+        base = self._raft.log.base_index
+        self._maintenance(lambda: self._drop_log_below(base), self._dropped)
 
     def _dropped(self, _: object, error: Exception | None) -> None:
         # An earlier fsync failed (see Log.drop_below), so the node must restart.

@@ -1,8 +1,9 @@
 """A node keeps working while its disk is full.
 
-It serves reads, and takes only writes that remove data, for which a file called the *ballast* reserves space
-(storage/ballast.py). A leader hands over to a member that has free space. If there is none, it stays leader. A leader
-also hands over if its checkpoints fail for another reason, for example because another program has locked the snapshot.
+It serves reads, and takes only writes that remove data or work off a queue (replica/full_disks.py). A file called the
+*ballast* reserves space for them (storage/ballast.py). A leader hands over to a member that has free space. If there is
+none, it stays leader. A leader also hands over if its checkpoints fail for another reason, for example because another
+program has locked the snapshot.
 """
 
 from __future__ import annotations
@@ -46,6 +47,7 @@ class DiskSpace:
         self._hand_over = hand_over
         self._hand_over_at = 0.0
         self._refill_at = 0.0
+        self._checkpointed = checkpoints.index
         ballast.take()
 
     def check(self, now: float) -> None:
@@ -56,7 +58,7 @@ class DiskSpace:
         state = self._replica.state
         space = FreeSpace.NOTHING if state.log_waits else ballast.free_space
         if checkpoints.lacks_space:
-            space = min(space, FreeSpace.REMOVALS)
+            space = min(space, FreeSpace.WORKERS)
         if space is not state.free_space:
             if space is FreeSpace.EVERYTHING:
                 log.warning("%r: the disk has free space again", self._replica)
@@ -73,6 +75,12 @@ class DiskSpace:
             self._hand_over_at = now + HAND_OVER_EVERY_S
         if space is FreeSpace.EVERYTHING and not ballast.lent_bytes and not checkpoints.failure:
             return
+        if checkpoints.index != self._checkpointed and not state.log_waits:
+            # The log never drops the segment that it writes to, and only a save begins the next one.
+            self._checkpointed = checkpoints.index
+            self._log.begin_segment()
+            self._replica.save_commit()
+            self._refill_at = now  # before other writes use what the checkpoint has borrowed
         if now >= self._refill_at and not (state.log_waits or checkpoints.writing):
             self._refill_at = now + REFILL_EVERY_S
             self._background(ballast.take, lambda result, error: None)

@@ -28,6 +28,7 @@ from ddb.protocol.waiter import Continuation
 from ddb.raft import UNSAVED_BATCHES_MAX, Raft
 from ddb.raft_losses import LOST
 from ddb.raftlog import HELD_BYTES_MAX, RaftLog
+from ddb.replica.full_disks import WorkerBudget
 from ddb.replica.replica import Callbacks, Replica
 from ddb.replica.replica_state import ReplicaState
 from ddb.state.commands import prepare
@@ -152,6 +153,7 @@ class Engine:
         )
         first_request_id = system.rng.getrandbits(48)
         self.replica = Replica(state, machine, self.log_writer, callbacks, system.wall_ms, self._now, first_request_id)
+        self.replica.writes.worker_budget = WorkerBudget(data.ballast.size_bytes)
         self.history.clock_ms = self.replica.clock.read_ms
         self.history.wall_ms = system.wall_ms
         self.history.leads_in = lambda term: state.is_leader and self.replica.raft.term == term

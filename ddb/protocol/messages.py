@@ -47,8 +47,9 @@ class FreeSpace(enum.IntEnum):
     """The kinds of writes that a member's disk has space for."""
 
     NOTHING = 0  # no client's write; votes and changes of the configuration are still saved
-    REMOVALS = 1  # writes that only remove data
-    EVERYTHING = 2
+    REMOVALS = 1  # writes that only remove data, and completions of a queue's items
+    WORKERS = 2  # also sessions, leases and takes; members up to 5.3.0 read this as REMOVALS
+    EVERYTHING = 3
 
 
 @dataclass(frozen=True, slots=True)

@@ -340,6 +340,7 @@ class Replica:
             self.writes.expire(now)
             self.reads.expire(now)
             self._check_disks(now)
+            self.writes.renew_budget(now)
             self._save_commit_if_idle(now)
 
     def connected(self, peer: str) -> None:
@@ -399,7 +400,11 @@ class Replica:
         """Save the commit index by itself. Usually it is saved with the next entries, but an idle cluster has none."""
         is_idle = not self._saving and now - self._saved_at >= SAVE_COMMIT_AFTER_S
         if is_idle and self._has_unsaved_commit and not self.state.read_only:
-            self._saving.append(_Saving(self._log_writer.save(self._with_commit(None)), 0, 0, None, []))
+            self.save_commit()
+
+    def save_commit(self) -> None:
+        """Start a save that has nothing but the commit index."""
+        self._saving.append(_Saving(self._log_writer.save(self._with_commit(None)), 0, 0, None, []))
 
     # --- corrupt data, and the snapshot that replaces it ----------------------------------------------------------
 

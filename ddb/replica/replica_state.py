@@ -159,7 +159,7 @@ class ReplicaState:
         if m.stalled:
             self._stalled[m.src] = now
         else:
-            self._full[m.src] = _FullDisk(now, FreeSpace(min(m.room, FreeSpace.REMOVALS)))
+            self._full[m.src] = _FullDisk(now, FreeSpace(min(m.room, FreeSpace.WORKERS)))
 
     def expire_disk_reports(self, now: float) -> None:
         """Forget the reports of full or stalled disks that were not repeated in time. Those disks have recovered."""

@@ -51,10 +51,12 @@ from ddb.protocol.grammar import (
 )
 from ddb.protocol.messages import Batch, Configuration, Forward, ForwardReply, FreeSpace
 from ddb.protocol.waiter import Waiter
+from ddb.replica.full_disks import WorkerBudget, space_needed
 from ddb.replica.replica_state import ReplicaState
 from ddb.replica.running_clock import RunningClock
 from ddb.state.commands import well_formed
 from ddb.state.kv import StateMachine
+from ddb.storage.ballast import BALLAST_BYTES
 from ddb.util.histogram import Histogram
 
 log = logging.getLogger(__name__)
@@ -125,6 +127,7 @@ class Writes:
         clear_way: Callable[[list[Write]], list[Write]] = lambda writes: writes,
     ) -> None:
         self.commit_times = Histogram()  # how long this member's batches took from being proposed to being applied
+        self.worker_budget = WorkerBudget(BALLAST_BYTES)  # the engine sets one for the size of its own ballast
         self._state = state
         self._raft = state.raft
         self._bounds = state.raft.bounds
@@ -139,6 +142,7 @@ class Writes:
         self._half_full_count = (self._bounds.writes_waiting_max + 1) // 2
         self._half_full_bytes = (self._bounds.writes_waiting_bytes_max + 1) // 2
         self._last_number = 0  # the `number` of the newest write
+        self._budgeted_number = 0  # and of the newest one that `worker_budget` has counted
         # By user id: the fraction of the queue that the user's writes take. `_admits` computes it when needed, and
         # `expire` discards it.
         self._shares: dict[int, float] | None = None
@@ -191,22 +195,28 @@ class Writes:
                 return  # it can't compute replies, and leads only for a moment (`Replica._lead_as_last_resort`)
             # During a leadership transfer, nothing is refused for lack of space: the next leader may have some.
             if raft.transfer_to is None and state.space_for_writes is not FreeSpace.EVERYTHING:
-                self._refuse_for_full_disks(state.space_for_writes)
-            if self._holds_writes(now):
-                return
-            if not self._clock.may_log and any(write.has_ttl or not write.is_sure_put for write in self._queue):
-                return  # a new leader must first apply the readings of the expiry clock that earlier leaders logged
-            while self._queue and raft.accepts_writes:
-                if self._holds_ttl():
-                    self._propose_past_ttl(now)
-                    break
-                self._propose(now)
+                self._propose_to_full_disks(state.space_for_writes, now)
+            else:
+                self._propose_queued(now)
         elif raft.leader is not None and state.reaches(raft.leader) and state.leader_ahead_s is not None:
             # A follower must know the leader's clock first, to convert deadlines. `Reads.tick` asks for it.
             self._forward(raft.leader, now)
         elif state.is_majority_full:
             # Waiting for a leader is of no use, and full disks may be why there is none: a vote must be saved.
-            self._refuse_for_full_disks(FreeSpace.REMOVALS)
+            refusal = self._full_disks_error(FreeSpace.NOTHING)
+            self._fail_waiting(lambda write: None if space_needed(write.command) < FreeSpace.EVERYTHING else refusal)
+
+    def _propose_queued(self, now: float) -> None:
+        """As the leader, propose as many of the queued writes as may go now."""
+        if self._holds_writes(now):
+            return
+        if not self._clock.may_log and any(write.has_ttl or not write.is_sure_put for write in self._queue):
+            return  # a new leader must first apply the readings of the expiry clock that earlier leaders logged
+        while self._queue and self._raft.accepts_writes:
+            if self._holds_ttl():
+                self._propose_past_ttl(now)
+                break
+            self._propose(now)
 
     def _propose_past_ttl(self, now: float) -> None:
         """While writes with a `ttl` must wait, propose those that follow no such write on their own connection. All
@@ -507,17 +517,43 @@ class Writes:
         leases = self._machine.leases
         return 1 + leases.key_count(command[1]) if command[OP] == "lease_revoke" else cost(command)
 
-    def _refuse_for_full_disks(self, space: FreeSpace) -> None:
-        """Fail the queued writes that the leader, or a majority, has no disk space for. Otherwise they would wait until
-        their deadlines. If `space` allows removals, those stay queued, because deleting keys is how a user frees
-        space."""
+    def _propose_to_full_disks(self, space: FreeSpace, now: float) -> None:
+        """Propose the queued writes that the leader and a majority have `space` for (full_disks.py). A write that may
+        fit soon waits, and so do those behind it. The others fail, or they would wait until their deadlines."""
+        held: list[Write] = []
+        for write in self._take_all():
+            needed = space_needed(write.command)
+            if not held and needed <= space and self._is_in_budget(write, space, now):
+                self._queue.append(write)
+            elif needed < FreeSpace.EVERYTHING and (held or self.worker_budget.may_fit_soon(len(write.entry), now)):
+                held.append(write)
+            else:
+                write.waiter.fail(self._full_disks_error(space))
+                continue
+            self._queue_bytes += write.size
+        self._propose_queued(now)
+        self._queue.extend(held)
+
+    def renew_budget(self, now: float) -> None:
+        """Tell the workers' budget how much space the disks have now."""
+        is_unsaved = bool(self._proposed or (self._queue and self._queue[0].number <= self._budgeted_number))
+        self.worker_budget.tick(self._state.space_for_writes, is_unsaved, now)
+
+    def _is_in_budget(self, write: Write, space: FreeSpace, now: float) -> bool:
+        """Count `write` against the workers' budget, once. Deletions are free, because they are how users make room."""
+        if write.number > self._budgeted_number and not removes(write.command):
+            if not self.worker_budget.spend(len(write.entry), space, now):
+                return False
+            self._budgeted_number = write.number
+        return True
+
+    def _full_disks_error(self, space: FreeSpace) -> ReadOnly:
         members = [self._raft.config.member(id) for id in self._state.full_members]
         names = ", ".join(sorted(member.name for member in members if member is not None))
         advice = "free some space there"
         if self._state.is_leader:  # only the leader knows what still works
-            advice += ", or delete keys. Reads still work" if space is FreeSpace.REMOVALS else ". Reads still work"
-        refusal = ReadOnly(f"The disk of {names} is full: {advice}.")
-        self._fail_waiting(lambda write: None if space is FreeSpace.REMOVALS and removes(write.command) else refusal)
+            advice += ", or delete keys. Reads still work" if space >= FreeSpace.REMOVALS else ". Reads still work"
+        return ReadOnly(f"The disk of {names} is full: {advice}.")
 
     def _fail_waiting(self, why: Callable[[Write], DdbError | None]) -> None:
         """Fail each queued write for which `why` returns an error, and keep the others in the queue."""

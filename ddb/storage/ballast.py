@@ -41,11 +41,13 @@ class Ballast:
 
     @property
     def free_space(self) -> FreeSpace:
-        """The writes that the disk has space for: all if the ballast has its full size, only removals if at least a
-        quarter of it is left, and otherwise none."""
+        """The writes that the disk has space for: all if the ballast has its full size, those of a queue's workers if
+        half of it is left, only removals if a quarter is left, and otherwise none."""
         own_bytes = self.held_bytes + self.lent_bytes
         if own_bytes >= self.size_bytes:
             return FreeSpace.EVERYTHING
+        if own_bytes >= self.size_bytes // 2:
+            return FreeSpace.WORKERS
         return FreeSpace.REMOVALS if own_bytes * LOW_SHARE >= self.size_bytes else FreeSpace.NOTHING
 
     def open_files(self) -> dict[Path, int]:

@@ -26,6 +26,7 @@ from ddb.errors import DdbError
 from ddb.protocol.grammar import REMOVALS
 from ddb.protocol.operations import OPERATIONS
 from ddb.registry import Registry
+from ddb.replica.full_disks import BEGIN_WORK
 from ddb.state.commands import WRITES
 from ddb.tools.cli import main
 from tests.support.harness import Cluster, NodeServer, Server
@@ -302,7 +303,7 @@ def test_with_full_disks_all_writes_but_deletions_are_refused_and_reads_go_on(st
             row, reply={"error": "read_only"}, status=503, place=row.place and replace(row.place, status=503)
         )
         for row in reversed(table(g))
-        if row.op in WRITES - REMOVALS
+        if row.op in WRITES - REMOVALS - BEGIN_WORK
     }
     deletion = next(row for row in table(g) if row.op == "delete" and row.reply == {"deleted": 0})
     with full_disks(stages):

@@ -30,7 +30,7 @@ def test_a_full_disk_gets_room_step_by_step_but_not_the_last_of_it() -> None:
     rooms = []
     while one.give():
         rooms.append((one.free_space, disk.room_bytes))
-    assert rooms[0] == (FreeSpace.REMOVALS, SIZE // 2)
+    assert rooms[:2] == [(FreeSpace.WORKERS, SIZE // 2), (FreeSpace.REMOVALS, SIZE * 3 // 4)]
     assert rooms[-1] == (FreeSpace.NOTHING, SIZE - SIZE // 32)
     one.close()
     ballast(disk)
@@ -54,7 +54,7 @@ def test_as_much_is_taken_back_as_there_is_room_for() -> None:
     one = ballast(disk)
     disk.room_bytes = SIZE // 2 + 100
     one.take()
-    assert (one.free_space, disk.room_bytes) == (FreeSpace.REMOVALS, 100)
+    assert (one.free_space, disk.room_bytes) == (FreeSpace.WORKERS, 100)
     disk.room_bytes = SIZE
     one.take()
     assert one.free_space is FreeSpace.EVERYTHING

@@ -68,9 +68,9 @@ class SessionPool(Numbering):
                     self._opener = begun
                 self._open(requests, begun, self._wait_s(began_at, timeout_s))
         except (ReadOnly, Forbidden):
-            # The cluster opens no session, but the request itself may still be allowed. A full disk accepts deletes,
-            # and a read-only user can read in a transaction. So send the request without a session. It is then never
-            # retried after an unknown outcome.
+            # The cluster opens no session, but the request itself may still be allowed. A disk that is too full for
+            # sessions accepts deletes, and a read-only user can read in a transaction. So send the request without a
+            # session. It is then never retried after an unknown outcome.
             return begun or list(requests)
         except BaseException:
             self._end_opening(begun)  # an interrupt may have come outside the `try` of `_open`
