@@ -107,7 +107,8 @@ def speed(options: Options, programs: Programs, ours: Cluster) -> str:
         titles = [f"{cluster.title}, `{kind}`" if cluster.name == "ddb" else cluster.title for cluster, kind in loops]
         for number in range(options.rounds):
             for workers in counts:
-                for cluster, kind in in_turn(loops, number):
+                for cluster, kind in loops[number % len(loops) :] + loops[: number % len(loops)]:
+                    await_quiet(clusters)
                     count, took_s = turn(programs, cluster, kind, "jobs", workers, options.items, options.seconds)
                     rates[workers, cluster, kind].append(count / took_s)
                     progress(f"round {number + 1}, workers {workers}: {cluster.title} {kind} {count / took_s:,.0f}/s")
