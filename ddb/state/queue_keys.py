@@ -54,7 +54,7 @@ class ItemKey(NamedTuple):
     @property
     def number(self) -> int:
         """The item's number."""
-        return int(self.place[2:], 16)
+        return number_of(self.place)
 
     def within(self, folder: str) -> str:
         """The key of the same item in `folder`."""
@@ -111,6 +111,11 @@ def queue_prefix(name: str) -> str:
 def place_of(priority: int, number: int) -> str:
     """The place of an item. Places sort in the order in which items are handed out."""
     return f"{priority:02x}{number:014x}"
+
+
+def number_of(key: str) -> int:
+    """The number in a place, or in a `key` that ends with one."""
+    return int(key[2 - PLACE_LENGTH :], 16)
 
 
 def folder_end(folder: str) -> str:

@@ -33,7 +33,7 @@ from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest, DdbError, LockLost, SessionExpired
 from ddb.state.commands import NOTE_LENGTH_MAX
-from ddb.state.queue_keys import parse
+from ddb.state.queue_keys import number_of
 
 _log = logging.getLogger("ddb.client")
 FINISH_WRITES: Final = 2  # the transaction that completes an item needs at most this many operations for that
@@ -51,9 +51,7 @@ class Claim(NamedTuple):
     @property
     def number(self) -> int:
         """The item's number."""
-        key = parse(self.item.key)
-        assert key is not None
-        return key.number
+        return number_of(self.item.key)
 
 
 class Attempt:

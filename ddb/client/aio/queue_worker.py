@@ -169,5 +169,4 @@ class Worker(Generic[A]):
             _log.error("%s at %s has failed: %s", attempt, self._name(claim), described(error), exc_info=error)
 
     def _ended(self, claim: Claim, error: BaseException | None) -> None:
-        """Note the end of an attempt, after the cluster was told."""
-        _log.debug("%s: %s", self._name(claim), "completed" if error is None else "not completed")
+        """Note the end of an attempt, after the cluster was told. The shell worker counts and prints it."""

@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterator
 from types import FrameType
 from typing import Any, Final
 
-from ddb.client.runtime.threads import as_job
+from ddb.client.runtime.threads import check_done
 from ddb.util.clock import now
 
 CLEANUP_S: Final = 3.0  # work that has run out of time is interrupted again after this long
@@ -42,7 +42,7 @@ class Runner:
             if is_timed:
                 self._due_at = end_at
                 signal.setitimer(signal.ITIMER_VIRTUAL, max(end_at - now(), 0.001), CLEANUP_S)
-            _interruptible(self, as_job(lambda: function(argument)))
+            _interruptible(self, function, argument)
         except BaseException as error:
             return error
         finally:
@@ -80,9 +80,9 @@ def outwards(frame: FrameType | None) -> Iterator[FrameType]:
         frame = frame.f_back
 
 
-def _interruptible(runner: Runner, job: Callable[[], None]) -> None:
+def _interruptible(runner: Runner, function: Callable[[Any], object], argument: object) -> None:
     """A handler raises only while this frame is on the stack. So a late signal can't hit the worker's own code."""
-    job()
+    check_done(function(argument))
 
 
 def _running() -> list[Runner]:

@@ -35,6 +35,7 @@ INTERRUPTS = (BaseException,)
 """The exceptions that can interrupt a call at any moment: KeyboardInterrupt, and whatever else a signal handler raises,
 such as a test runner's timeout."""
 MISSING: Final = object()
+IS_ASYNC: Final = "The blocking client can't run an async job. Use the client of `ddb.aio`."
 STOP_S: Final = 3.0  # how long `Background.stop` waits for a thread
 # Work resumes this long after a fork. By then the child has set itself up: it may close the files that it has
 # inherited, or let gevent patch Python, and neither is safe while another thread works.
@@ -145,19 +146,18 @@ def run_callback(name: str, callback: Callable[..., object], *arguments: object)
 
 def as_job(job: Callable[[], object]) -> Callable[[], None]:
     """Return a function that runs a program's `job` to its end. Raises BadRequest if calling `job` would not run it."""
-    is_async = "The blocking client can't run an async job. Use the client of `ddb.aio`."
     if not callable(job) or inspect.isgeneratorfunction(job) or inspect.isasyncgenfunction(job):
         raise BadRequest("The job must be a function, and no generator. Pass `report`, and not `report()`.")
     if inspect.iscoroutinefunction(job):
-        raise BadRequest(is_async)
+        raise BadRequest(IS_ASYNC)
+    return lambda: check_done(job())
 
-    def run() -> None:
-        result = job()
-        if inspect.iscoroutine(result):  # as from `lambda: send(report)`
-            result.close()
-            raise BadRequest(is_async)
 
-    return run
+def check_done(result: object) -> None:
+    """Raise BadRequest if the `result` of a job shows that it has not run, as that of `lambda: send(report)` may."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise BadRequest(IS_ASYNC)
 
 
 class Monitor:
