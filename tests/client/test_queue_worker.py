@@ -223,6 +223,22 @@ async def test_a_block_tries_to_complete_for_as_long_as_its_claim_may_last(sim, 
 
 
 @simulated()
+async def test_long_work_keeps_its_item_through_an_outage(sim):
+    queue, attempts = sim.connect().queue(NAME), []
+    await queue.put(VALUE)
+
+    async def function(task):
+        attempts.append(task.attempt)
+        await asyncio.sleep(60)
+
+    async with working(queue, function), working(sim.connect().queue(NAME), function):
+        await sim.until(lambda: attempts)
+        sim.kill("n1", restart_s=20)
+        await asyncio.sleep(61)
+    assert attempts == [1] and not await queue.size()
+
+
+@simulated()
 async def test_a_block_that_gives_up_says_that_the_outcome_is_unknown(sim):
     queue = sim.connect(timeout_s=2).queue(NAME)
     await queue.put(VALUE)

@@ -178,3 +178,8 @@ def test_work_that_cannot_be_stopped_loses_its_claim_and_its_result(run, client,
     """
     left, (error,) = run(source)
     assert left == [2, 3] and error.endswith("in function.") and "result" not in client
+
+
+def test_a_generator_completes_no_item(run):
+    left, (error,) = run("queue().work(lambda task: raise_signal(SIGTERM) or (step for step in ()))")
+    assert left == [2, 3] and "generator" in error

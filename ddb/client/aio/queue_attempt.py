@@ -21,13 +21,14 @@ from typing import Any, Final, NamedTuple
 
 from ddb.client import deferred, requests, results
 from ddb.client.aio.insisting import Insisting, Patience, may_pass
-from ddb.client.aio.leases import Lease
+from ddb.client.aio.leases import KEEPALIVES_PER_TTL, TRIES_PER_TTL, Lease
 from ddb.client.aio.queue_line import QueueLine
 from ddb.client.aio.recipe import putting
 from ddb.client.aio.time_limit import TimeLimit
 from ddb.client.job_endings import Failure, OutOfTime, was_told_to_stop
 from ddb.client.recipe_keys import whoami
 from ddb.client.results import Item
+from ddb.client.runtime.aio import sleep
 from ddb.client.runtime.aio_runner import Runner
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import Deadline
@@ -138,12 +139,21 @@ class Attempt:
         if lease.lost:
             raise LockLost(f"The lease for an item of the queue {self._queue.name!r} ran out; give it more `ttl_s`.")
 
-    def _lost(self, lease: Lease) -> None:
+    async def _lost(self, lease: Lease) -> None:
         claimed = self._claimed
         if claimed is not None and claimed.lease is lease and lease._stands_for:
             _log.warning(
                 "the claim on %s is lost: it was deleted, or lease %d may have ended", claimed.item.key, lease.id
             )
+        # A lease does not age while the whole cluster is down, so it may well exist. A worker's function runs on, and
+        # another worker would get its item if the renewals ended here.
+        while self._patience is not None and self._claimed is not None and not lease._has_stopped_renewing:
+            try:
+                await self._db.lease_keepalive(lease.id, timeout_s=lease.ttl_s / KEEPALIVES_PER_TTL)
+            except DdbError as error:
+                if not may_pass(error):
+                    return
+            await sleep(lease.ttl_s / TRIES_PER_TTL)
 
     # --- the work
 

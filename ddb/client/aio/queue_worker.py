@@ -140,8 +140,8 @@ class Worker(Generic[A]):
 
     def _patience(self, error: DdbError, claim_left_s: float) -> float:
         """A lease does not age while the whole cluster is down, so a claim may outlast any outage."""
-        self._warn(error)
         if not self._must_stop():
+            self._warn(error)
             return math.inf
         return 0.0 if self._signals > 1 else claim_left_s
 

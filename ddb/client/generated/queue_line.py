@@ -35,7 +35,7 @@ REMEMBERED_MAX: Final = 10_000  # a client remembers of this many queues whether
 
 
 class QueueLine(ExactlyOnceRecipe):
-    """What the consumers of a queue need of it."""
+    """The part of a queue that its consumers need."""
 
     kind = "queue"
     _prefetches = True

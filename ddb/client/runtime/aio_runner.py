@@ -39,7 +39,7 @@ class Runner:
         def in_thread() -> object:
             self._thread = runner.Runner()
             try:
-                return function(argument)
+                return runner.no_generator(function(argument))
             except StopIteration as error:  # a future can't carry it, and would never end
                 raise RuntimeError("the function raised StopIteration") from error
             finally:
@@ -79,7 +79,7 @@ class Runner:
         return isinstance(error, asyncio.CancelledError) and self._task.cancelling() <= self._cancelled_before
 
     def frames(self) -> list[FrameType]:
-        """Where the task waits now, innermost frame first."""
+        """The task's current frames, the innermost first."""
         if (thread := self._thread) is not None:
             return thread.frames()
         frames = []

@@ -13,10 +13,11 @@ import signal
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from types import FrameType
+from types import AsyncGeneratorType, FrameType, GeneratorType
 from typing import Any, Final
 
 from ddb.client.runtime.threads import check_done
+from ddb.errors import BadRequest
 from ddb.util.clock import now
 
 CLEANUP_S: Final = 3.0  # work that has run out of time is interrupted again after this long
@@ -69,8 +70,15 @@ class Runner:
         return False
 
     def frames(self) -> list[FrameType]:
-        """Where the thread is now, innermost frame first."""
+        """The thread's current frames, the innermost first."""
         return list(outwards(sys._current_frames().get(self._thread)))
+
+
+def no_generator(result: object) -> object:
+    """Return a function's `result`. Raises BadRequest for a generator, whose work has not been done."""
+    if isinstance(result, (GeneratorType, AsyncGeneratorType)):
+        raise BadRequest("The function has returned a generator, whose body has not run.")
+    return result
 
 
 def outwards(frame: FrameType | None) -> Iterator[FrameType]:
@@ -82,7 +90,7 @@ def outwards(frame: FrameType | None) -> Iterator[FrameType]:
 
 def _interruptible(runner: Runner, function: Callable[[Any], object], argument: object) -> None:
     """A handler raises only while this frame is on the stack. So a late signal can't hit the worker's own code."""
-    check_done(function(argument))
+    check_done(no_generator(function(argument)))
 
 
 def _running() -> list[Runner]:
