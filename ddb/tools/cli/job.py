@@ -73,7 +73,7 @@ class Job:
     """One run of COMMAND under a `lock`, for which the claim on a queue's item may stand."""
 
     def __init__(self, words: Sequence[str], lock: Lock | Task, on_signal: Callable[[int], object]) -> None:
-        self._was_told_to_end = False  # whether a signal in ENDING has reached COMMAND
+        self._endings: set[int] = set()  # the signals in ENDING that have reached COMMAND
         self._words = words
         self._lock = lock
         self._on_signal = on_signal
@@ -128,7 +128,9 @@ class Job:
 
     def _must_end_whole(self, code: int) -> bool:
         """Whether COMMAND, which has exited with `code`, may leave no process behind."""
-        return self._was_told_to_end or not ENDING.isdisjoint(self._pending)
+        endings = self._endings | ENDING.intersection(self._pending)
+        # A program that succeeds after SIGHUP has taken it as the order to reload.
+        return bool(endings if code else endings - {signal.SIGHUP})
 
     def _has_got(self, number: int) -> bool:
         """Whether COMMAND has got the signal `number` together with this process."""
@@ -145,7 +147,7 @@ class Job:
         while self._pending:
             number = self._pending.pop(0)
             if number in ENDING:
-                self._was_told_to_end = True
+                self._endings.add(number)
                 self._look()  # now, while the children of COMMAND still have their parent
             if number == signal.SIGKILL:
                 for pid in (self._pid, *self._look()):
@@ -167,6 +169,11 @@ class Job:
     def _end_the_rest(self) -> None:
         kill_at = now() + LEFT_BEHIND_S
         is_told = False
+        if signal.SIGTERM in self._endings:  # it has missed the processes outside of COMMAND's own group
+            for pid in self._look():
+                with contextlib.suppress(OSError):
+                    if os.getpgid(pid) != self._pid:
+                        os.kill(pid, signal.SIGTERM)
         # Look twice, because a process may fork and exit while the list is read.
         while self._look() or self._look():
             if now() >= kill_at:

@@ -117,7 +117,7 @@ class ItemJob(Job):
         self.is_out_of_time &= code == KILLED or not self._is_ours  # or else it has just made it
         self._held_back, self._kill_at = None, math.inf
         is_hit = self._stop.requested and (code - OF_SIGNAL in ENDING or self._has_witness_died(is_last=True))
-        self.was_cut_short = self._was_told_to_end or is_hit
+        self.was_cut_short = bool(self._endings) or is_hit
         return self.was_cut_short or code != OK
 
     @contextlib.contextmanager

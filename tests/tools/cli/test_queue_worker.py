@@ -168,3 +168,22 @@ def test_work_that_ends_during_a_restart_is_completed(cluster, start, tmp_path):
         wait(lambda: says(tmp_path, "The worker goes on"))
         node.start()
         assert worker.wait(HANG_S) == 0 and items(db) == [] and (tmp_path / "runs").read_text() == "\n"
+
+
+def test_a_child_in_another_process_group_is_told_to_end_before_it_is_killed(client, start, tmp_path):
+    client.queue(NAME).put(1)
+    (tmp_path / "child").write_text(f"trap ': > told; exit' TERM; {WAITS}")
+    worker = start(*work("timeout 999 sh child; true", "--grace=0"))
+    with started(tmp_path / "pids"):
+        worker.terminate()
+        assert worker.wait(HANG_S) == 0 and (tmp_path / "told").exists()
+
+
+@pytest.mark.skipif(signal.getsignal(signal.SIGHUP) is signal.SIG_IGN, reason="SIGHUP is ignored")
+def test_the_job_of_a_lock_may_leave_a_process_after_a_reload(start, tmp_path):
+    process = start("lock", NAME, "--", "sh", "-c", f"trap ': > go' HUP; {WAITS}; sleep 999 & echo $! > left")
+    wait((tmp_path / "pids").exists)
+    process.send_signal(signal.SIGHUP)
+    assert process.wait(HANG_S) == 0
+    with started(tmp_path / "left") as (left,):
+        assert runs(left)
