@@ -149,7 +149,7 @@ class Model:
                 idle = self.having("waiting", "delayed", "failed", queue=queue)
                 older = [item for item in idle if upto is None or item.number <= upto]
                 self._remove([item for item in older if start <= item.place < (reply["next"] or "~")], reply["dropped"])
-            case ["delete", key, *_]:
+            case ["delete", key, *_] if reply.get("applied", True):
                 self._delete(key, key + "\0")
             case ["delete_range", start, end]:
                 self._delete(start, end)

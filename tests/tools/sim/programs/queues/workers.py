@@ -19,7 +19,7 @@ ENDINGS = "an attempt ends as its work has: completed, failed, or cut short with
 STOPS = "a worker ends when it is told to stop, and begins no more work (docs/queues.md)"
 
 LIMIT_S = 0.6
-# What the log may do with a claim, by what has become of its work. Only a fault or a cancellation excuses the others.
+# The request that must end a claim, by the state of its work. Only a fault or a cancellation excuses the others.
 RIGHT = {"unbegun": "queue_release", "done": "queue_complete", "failed": "queue_give_back"}
 
 

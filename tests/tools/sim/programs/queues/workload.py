@@ -77,7 +77,9 @@ class FailingWork(Workload):
         priority, delay_s = me.rng.choice([0, PRIORITY, PRIORITY, 255]), me.rng.choice([0, 0, 0, 0.25, 2.0])
         self._asked |= dict.fromkeys(values, (priority, self.run.sim.now + delay_s))
         is_order = me.rng.random() < 0.3
-        with put.trying(), me.expecting(f"put {values}", retried=me.exactly_once or not is_order):
+        retried = me.exactly_once or not is_order
+        # One `timeout_s` covers both attempts of an order's transaction.
+        with put.trying(), me.expecting(f"put {values}", retried=retried, requests=2 if is_order else 1):
             if is_order:
                 await self._order(me.db, values, priority=priority, delay_s=delay_s)
             else:
