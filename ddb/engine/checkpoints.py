@@ -25,6 +25,7 @@ from ddb.engine.checkpoint_schedule import CheckpointSchedule, has_much_to_remov
 from ddb.engine.log_retention import LogRetention
 from ddb.errors import CorruptStore, Overloaded, ReadOnly, StartupError, invariant
 from ddb.protocol.codec import begins_cluster
+from ddb.protocol.grammar import QUEUE_REPAIR_LEVEL
 from ddb.protocol.messages import Batch
 from ddb.protocol.waiter import Waiter
 from ddb.replica.replica import Replica
@@ -191,7 +192,9 @@ class Checkpoints:
         self._is_replacement_waiting = False  # a replacement that still has to wait sets this again
         if self._begun is not None:
             self._write()
-        self._has_much_to_write = has_much_to_write(self._store)
+        # Early checkpoints fill a disk sooner. Older members would go on writing, and use up this node's ballast.
+        is_upgraded = self._replica.machine.queues.level >= QUEUE_REPAIR_LEVEL
+        self._has_much_to_write = is_upgraded and has_much_to_write(self._store)
         if now >= self.retry_at and self._state.read_only:
             self._free_space(now)
         elif self._is_urgent:
