@@ -227,6 +227,7 @@ class Pair:
             digests=mock.Mock(disputed=False), state=mock.MagicMock(corrupt=False, is_leader=True)
         )
         self.replica.machine.applied = 50
+        self.replica.machine.queues.level = 0
         raft = self.replica.raft
         raft.id, raft.term, raft.durable = "id1", 3, 1000
         raft.log.base_index = raft.log.evicted_index = raft.log.last_index = 0

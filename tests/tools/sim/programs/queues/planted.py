@@ -9,7 +9,7 @@ ATTEMPT = "ddb.client.aio.queue_attempt:Attempt."
 PLANTED = [
     (mutant(
         "numbers-start-over", "a queue forgets its numbers when its keys are deleted",
-        "ddb.state.queue_numbers:Numbers.last", "return int(remembered)", "pass",
+        "ddb.state.queue_numbers:Numbers.last", "return max(floor, int(remembered))", "pass",
     ), model.NUMBERED, 0),
     (mutant(
         "urgent-item-waits", "an item that becomes free goes behind the candidates that are known",
