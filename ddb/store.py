@@ -77,7 +77,7 @@ class Store:
         self.verified = False  # whether all checksums in the file have been compared since it was opened
         self.ending = False  # set at shutdown, so that worker threads stop their work on the file
         # A checkpoint that finds the disk full calls this function to free reserved space (storage/ballast.py).
-        self.lend_space: Callable[[bool], object] = lambda grows: None
+        self.lend_space: Callable[[bool], bool] = lambda keeps_half: False
         # Whether the event loop is busy with the log that it found at the start. Worker threads call this function.
         self.is_replaying: Callable[[], bool] = lambda: False
         self._file = SnapshotFile(path, disk)
@@ -500,7 +500,7 @@ class Store:
     def shrink(self) -> bool:
         """Return some unused pages of the file to the operating system; for a worker thread. Returns whether to call
         it again. See `checkpoint_writer.shrink` for the errors."""
-        return not self.ending and checkpoint_writer.shrink(self._file)
+        return not self.ending and checkpoint_writer.shrink(self._file, self.lend_space)
 
     def pause_or_cancel(self) -> None:
         """Sleep briefly, so that the event loop gets Python's global lock. A worker thread calls this every few hundred

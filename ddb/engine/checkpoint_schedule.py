@@ -142,18 +142,21 @@ class CheckpointSchedule:
         return (voters.index(self._raft.id) + 1) / len(voters) if self._raft.id in voters else 1.0
 
 
-def has_much_to_write(store: Store) -> bool:
-    """Whether queues are in use, and so many rows have changed that a later checkpoint might not fit on the disk. The
-    log could then never be dropped, and the workers would only make it longer.
+def changed_bytes_max(store: Store) -> int:
+    """How many bytes of changed rows a checkpoint can safely write to the space that is free now."""
+    return max(CHANGED_BYTES_MIN, store.disk.free_bytes(store.path.parent) // FREE_BYTES_PER_CHANGED_BYTE)
+
+
+def has_much_to_write(store: Store, bytes_max: float) -> bool:
+    """Whether queues are in use, and `bytes_max` of rows are not in the file yet, so that a later checkpoint might not
+    fit on the disk. The log could then never be dropped, and the workers would only make it longer.
 
     Without queues, the log is better kept. A new member can join from it, while a full disk can send no snapshot.
     """
-    changed_bytes = store.changed.bytes
-    if changed_bytes < CHANGED_BYTES_MIN:
+    changed, flushing = store.changed, store.flushing
+    if changed.bytes + (0 if flushing is None else flushing.bytes) < bytes_max:
         return False
-    if store.disk.free_bytes(store.path.parent) >= changed_bytes * FREE_BYTES_PER_CHANGED_BYTE:
-        return False
-    return store.changed.cut(QUEUES, folder_end(QUEUES), reverse=False, count=0) is not None
+    return changed.cut(QUEUES, folder_end(QUEUES), reverse=False, count=0) is not None
 
 
 def has_much_to_remove(store: Store) -> bool:

@@ -14,6 +14,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -21,7 +22,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb.config import CheckpointPolicy
-from ddb.engine.checkpoint_schedule import CheckpointSchedule, has_much_to_remove, has_much_to_write
+from ddb.engine.checkpoint_schedule import CheckpointSchedule, changed_bytes_max, has_much_to_remove, has_much_to_write
 from ddb.engine.log_retention import LogRetention
 from ddb.errors import CorruptStore, Overloaded, ReadOnly, StartupError, invariant
 from ddb.protocol.codec import begins_cluster
@@ -97,7 +98,7 @@ class Checkpoints:
         self.failure = ""  # why the last checkpoint failed, if not because the disk is full
         self.retry_at = 0.0
         self._now = 0.0
-        self._has_much_to_write = False  # as of the last tick, which spares each write a system call
+        self._changed_bytes_max = math.inf  # as of the last tick, which spares each write a system call
         self._full_since = 0  # on a full disk, the log may be dropped up to this index
         self._begun: _Begun | None = None
         self._waiters: list[tuple[int, Waiter]] = []  # requests for a checkpoint, each with the index it must cover
@@ -160,7 +161,9 @@ class Checkpoints:
     @property
     def _is_urgent(self) -> bool:
         """Whether a checkpoint may still fit on the disk now, but a larger one might not."""
-        return (self._has_much_to_write or has_much_to_remove(self._store)) and not (self.lacks_space or self.failure)
+        if self.lacks_space or self.failure:
+            return False
+        return has_much_to_write(self._store, self._changed_bytes_max) or has_much_to_remove(self._store)
 
     @property
     def may_apply(self) -> bool:
@@ -193,9 +196,9 @@ class Checkpoints:
         if self._begun is not None:
             self._write()
         # Early checkpoints fill a disk sooner. Older members would go on writing, and use up this node's ballast.
-        is_upgraded = self._replica.machine.queues.level >= QUEUE_REPAIR_LEVEL
-        self._has_much_to_write = is_upgraded and has_much_to_write(self._store)
-        if now >= self.retry_at and self._state.read_only:
+        if self._replica.machine.queues.level >= QUEUE_REPAIR_LEVEL:
+            self._changed_bytes_max = changed_bytes_max(self._store)
+        if self._state.read_only and (now >= self.retry_at or (self._is_urgent and not self._store.checkpointing)):
             self._free_space(now)
         elif self._is_urgent:
             self.checkpoint(None, now)
@@ -302,8 +305,11 @@ class Checkpoints:
             self._shrink(True, None)
 
     def _forget_removed(self) -> None:
-        """On a full disk, drop the history if keys were deleted, because it still holds their values."""
-        if self._state.read_only and self._store.changed.removed:
+        """Drop the history if keys were deleted and the disk has no room for it, because it holds their values."""
+        store = self._store
+        is_filling = has_much_to_write(store, self._changed_bytes_max)
+        is_short = is_filling and store.disk.free_bytes(store.path.parent) < self._policy.retain_bytes
+        if (self._state.read_only or is_short) and store.changed.removed:
             self._history.forget(self._replica.machine.applied)
 
     def _compact(self) -> None:

@@ -80,8 +80,8 @@ class DiskSpace:
             self._checkpointed = checkpoints.index
             self._log.begin_segment()
             self._replica.save_commit()
-            self._refill_at = now  # before other writes use what the checkpoint has borrowed
-        if now >= self._refill_at and not (state.log_waits or checkpoints.writing):
+        # A loan is taken back at once, before other writes or other programs use the space.
+        if (ballast.lent_bytes or now >= self._refill_at) and not (state.log_waits or checkpoints.writing):
             self._refill_at = now + REFILL_EVERY_S
             self._background(ballast.take, lambda result, error: None)
         if now >= self._hand_over_at and state.raft.transfer_to is None and self._hand_over():

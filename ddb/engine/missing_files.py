@@ -131,7 +131,7 @@ class MissingFiles:
         """If a file is missing, keep all data open beyond the closing of the log and the store."""
         self._check()
         if self.found:
-            self._data.ballast.lend(grows=False)
+            self._data.ballast.lend_all()
             with self._log.open_files() as segments:
                 files = segments | self._store.open_files()
                 self._held = {path: self._disk.duplicate(handle) for path, handle in files.items()}

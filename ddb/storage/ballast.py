@@ -5,9 +5,10 @@ checkpoint can shrink the data. To serve reads after a restart, the members must
 written, too. So a write that finds no free space gives up a part of the ballast, and tries again.
 
 Invariants:
-- A write that finds no space releases half of the remaining ballast, so that some is left for later writes. The last
-  1/32 is released only when the node starts.
-- A checkpoint that adds keys to the snapshot may use at most half of the ballast. The rest is kept for deletions.
+- Space is released in small steps, because the program that has filled the disk may take whatever is free. The last
+  step is released only when the node starts.
+- A checkpoint that enlarges the snapshot with more keys or with history may use at most half of the ballast. The rest
+  is kept for deletions.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from ddb.protocol.messages import FreeSpace
 from ddb.storage.disk import Disk
 
 BALLAST_BYTES: Final = 32 << 20  # enough for the largest write, plus other writes that are in flight with it
-LAST_SHARE: Final = 32  # 1/32 of the ballast is always kept, so that the node can start again
+STEPS: Final = 32  # the ballast shrinks by 1/32 of its full size at a time
 LOW_SHARE: Final = 4  # with less than 1/4 of BALLAST_BYTES still reserved, the node refuses even deletions
 
 
@@ -33,6 +34,7 @@ class Ballast:
         self.size_bytes = size_bytes
         self.held_bytes = 0
         self.lent_bytes = 0
+        self._step_bytes = max(1, size_bytes // STEPS)
         self._disk = disk
         self.path = path
         self._lock = threading.Lock()
@@ -55,22 +57,30 @@ class Ballast:
         return {} if self._handle is None else {self.path: self._handle}
 
     def give(self) -> bool:
-        """Release half of the reserved space, because a write found the disk full. Returns whether to try the write
+        """Release a step of the reserved space, because a write found the disk full. Returns whether to try the write
         again."""
-        return self._shrink_to(self.held_bytes // 2) > 0
+        return self._shrink_to(self.held_bytes - self._step_bytes) > 0
 
-    def lend(self, grows: bool) -> None:
-        """Release space for a checkpoint, until the next `take` reserves it again.
+    def lend(self, keeps_half: bool) -> bool:
+        """Release space for work on the snapshot, until the next `take` reserves it again. Returns whether there was
+        any. The first call lends a step, and each further one quadruples the loan.
 
-        If the checkpoint `grows` the snapshot, the ballast shrinks to half of its full size. Otherwise it shrinks to
-        1/32. Lent space still counts as reserved, so `free_space` does not change.
+        With `keeps_half`, half of the full size stays. Lent space still counts as reserved, so `free_space` does not
+        change.
         """
-        self.lent_bytes += self._shrink_to(self.size_bytes // (2 if grows else LAST_SHARE))
+        kept_bytes = self.held_bytes - max(self._step_bytes, 3 * self.lent_bytes)
+        lent_bytes = self._shrink_to(max(kept_bytes, self.size_bytes // 2 if keeps_half else 0))
+        self.lent_bytes += lent_bytes
+        return lent_bytes > 0
+
+    def lend_all(self) -> None:
+        """Release all but the last step, until the next `take`."""
+        self.lent_bytes += self._shrink_to(0)
 
     def _shrink_to(self, size_bytes: int) -> int:
-        """Shrink to `size_bytes`, but not below 1/32 of the full size. Returns how many bytes were released."""
+        """Shrink to `size_bytes`, but keep the last step. Returns how many bytes were released."""
         with self._lock:
-            given_bytes = self.held_bytes - max(size_bytes, self.size_bytes // LAST_SHARE)
+            given_bytes = self.held_bytes - max(size_bytes, self._step_bytes)
             if self._handle is None or given_bytes <= 0:
                 return 0
             self.held_bytes -= given_bytes
@@ -80,15 +90,17 @@ class Ballast:
     def take(self) -> None:
         """Grow to the full size, or as far as the free space allows."""
         with self._lock:
-            wanted = self.size_bytes
-            while self._handle is not None and wanted > self.held_bytes and wanted * LAST_SHARE >= self.size_bytes:
+            growth_bytes = self.size_bytes
+            while self._handle is not None and self.held_bytes < self.size_bytes and growth_bytes >= self._step_bytes:
+                wanted = min(self.size_bytes, self.held_bytes + growth_bytes)
                 try:
                     self._disk.allocate(self._handle, wanted)
                     self._disk.fdatasync(self._handle)  # the reservation must survive a power failure
                     self.held_bytes = wanted
                 except OSError:
                     self._disk.truncate(self._handle, self.held_bytes)  # the failed call may have allocated a part
-                    wanted //= 2
+                    steps = (wanted - self.held_bytes) // self._step_bytes
+                    growth_bytes = steps // 2 * self._step_bytes
             self.lent_bytes = 0
 
     def close(self) -> None:

@@ -14,22 +14,25 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final
+from typing import Final, TypeVar
 
 from ddb.errors import ReadOnly
 from ddb.state.history import Extract
 from ddb.state.system_records import Records
 from ddb.state.table import Rows
 from ddb.storage import sqlite_history, sqlite_snapshot
-from ddb.storage.disk import pause
+from ddb.storage.disk import pause, remove_database
 from ddb.storage.header_cache import HeaderCache
 from ddb.storage.snapshot_file import SnapshotFile
 from ddb.storage.sqlite_rows import RowWriter
 from ddb.storage.sqlite_snapshot import Meta, errors, translated
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 KEYS_AT_ONCE: Final = 512  # the worker writes this many keys, and then pauses so that the event loop can run
 RUN_KEYS: Final = 2048  # the worker sorts this many keys, in under a millisecond, and then pauses
@@ -47,7 +50,7 @@ class Checkpoint:
     `file`, as the state `meta`. It also updates these rows in the header cache `headers`.
 
     It calls `pause_or_cancel()` every few hundred rows, which may raise to cancel it. On a full disk it calls
-    `lend_space(grows)`, which may free some of the ballast (ballast.py).
+    `lend_space(keeps_half)`, which returns whether it has freed some of the ballast (ballast.py).
     """
 
     def __init__(
@@ -60,7 +63,7 @@ class Checkpoint:
         *,
         headers: HeaderCache,
         pause_or_cancel: Callable[[], None],
-        lend_space: Callable[[bool], object],
+        lend_space: Callable[[bool], bool],
     ) -> None:
         self.meta = meta
         self.records = records
@@ -79,30 +82,38 @@ class Checkpoint:
         """Write the rows and the state in one transaction, durably; for a worker thread.
 
         On a full disk, this borrows reserved space (ballast.py) and tries again. Deleting keys must free space, but
-        SQLite needs space to delete them. So unless the number of keys grows, the last attempt writes all remaining
-        rows to a `new` file instead.
+        SQLite needs space to delete them. So an attempt that can't enlarge the file may borrow more, and the last one
+        writes all remaining rows to a `new` file instead.
 
         Raises ReadOnly if the disk is full. The caller then abandons the checkpoint, and a later one may succeed.
         Raises CorruptStore or OSError if the file can't be used any more.
         """
-        file = self._file
-        grows = self.meta.count > file.meta.count
-        attempts = [self._write, self._write]
-        if not grows:
-            attempts.append(self._write_new)
-        while attempts:
+        borrower = _Borrower(self._file, self._lend_space)
+        for attempt, grows in self._attempts():
             try:
-                attempts.pop(0)()
-                return
+                return borrower.run(attempt, grows)
             except ReadOnly as error:
                 if not sqlite_snapshot.is_full(error):
                     raise
-                sqlite_snapshot.expect_full(file.disk, file.path)
-                if not attempts:
-                    raise
-                self._lend_space(grows)
+                failure = error
+        raise failure
 
-    def _write(self) -> None:
+    def _attempts(self) -> Iterator[tuple[Callable[[], None], bool]]:
+        """The ways to write, in the order in which to try them, and whether each may keep the space that it takes."""
+        adds_keys = self.meta.count > self._file.meta.count
+        grows = adds_keys or self._has_history
+        yield self._write, grows
+        # More keys may well take less space, for example if small results replace the large items of a queue.
+        if not adds_keys or None in self._rows.values():
+            if grows:
+                yield partial(self._write, may_grow=False), False
+            yield self._write_new, False
+
+    @property
+    def _has_history(self) -> bool:
+        return self._extract.floor < self.meta.applied
+
+    def _write(self, may_grow: bool = True) -> None:
         started = time.monotonic()
         file = self._file
         with (
@@ -117,6 +128,12 @@ class Checkpoint:
             # First move SQLite's write-ahead log into the database. On a full disk this raises, which keeps the
             # write-ahead log from growing further.
             connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+            if not may_grow:
+                _limit_growth(connection, 0)
+            elif self._has_history:
+                # New pages must fit twice. A commit that is stuck in the write-ahead log blocks all later ones, even
+                # those that delete. It is better to fail, because the next checkpoint then drops the history.
+                _limit_growth(connection, file.disk.free_bytes(file.path.parent) // 2)
             try:
                 connection.execute("BEGIN IMMEDIATE")
                 sqlite_snapshot.raise_format(connection, file.path, self.meta.format)
@@ -166,14 +183,60 @@ class Checkpoint:
         connection.execute("COMMIT")
 
 
-def shrink(file: SnapshotFile) -> bool:
+class _Borrower:
+    """Works on `file`, and on a full disk tries again for as long as `lend_space` frees more."""
+
+    def __init__(self, file: SnapshotFile, lend_space: Callable[[bool], bool]) -> None:
+        self._file = file
+        self._lend_space = lend_space
+        self._is_loan_gone = False
+
+    def run(self, work: Callable[[], T], grows: bool) -> T:
+        """Do `work`. Half of the ballast stays if it `grows` the file, or if another program takes what is lent."""
+        file = self._file
+        before_loan_bytes = -1
+        while True:
+            try:
+                return work()
+            except ReadOnly as error:
+                if not sqlite_snapshot.is_full(error):
+                    raise
+                sqlite_snapshot.expect_full(file.disk, file.path)
+                remove_database(file.disk, Path(f"{file.path}.new"))
+                room_bytes = file.disk.free_bytes(file.path.parent) + file.disk.size(file.handle)
+                if before_loan_bytes >= 0:
+                    self._is_loan_gone = room_bytes <= before_loan_bytes
+                before_loan_bytes = room_bytes
+                if not self._lend_space(grows or self._is_loan_gone):
+                    raise
+
+
+def _limit_growth(connection: sqlite3.Connection, growth_bytes: int) -> None:
+    """Have SQLite report a full disk if the database would grow by more than `growth_bytes`."""
+    (pages,) = connection.execute("PRAGMA page_count").fetchone()
+    (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+    (pages_max,) = connection.execute("PRAGMA max_page_count").fetchone()
+    connection.execute(f"PRAGMA max_page_count={min(pages_max, pages + growth_bytes // page_bytes)}")
+
+
+def shrink(file: SnapshotFile, lend_space: Callable[[bool], bool]) -> bool:
     """Return some unused pages of the file to the operating system; for a worker thread. It takes a few milliseconds.
     Returns whether to call it again. Raises ReadOnly if the disk is full or the file is locked, CorruptStore if the
     file is damaged, and OSError if the disk fails."""
+    return _Borrower(file, lend_space).run(partial(_shrink, file), grows=False)
+
+
+def _shrink(file: SnapshotFile) -> bool:
     with errors(file.path), closing(file.connect_to_write()) as connection:
+        # The last commit may have had no room to move out of the write-ahead log.
+        (_, wal_pages, moved_pages) = connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
+        if moved_pages == wal_pages > 0:
+            _empty_wal(connection, file.path)
         (pages,) = connection.execute("PRAGMA page_count").fetchone()
         (unused,) = connection.execute("PRAGMA freelist_count").fetchone()
-        if unused <= max(UNUSED_PAGES_MIN, pages // 10):
+        (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
+        free_pages = file.disk.free_bytes(file.path.parent) // page_bytes
+        if unused <= max(UNUSED_PAGES_MIN, min(pages // 10, free_pages)):
             return False
         connection.execute("BEGIN IMMEDIATE")
         for _ in range(min(SHRINK_PAGES, unused)):

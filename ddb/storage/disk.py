@@ -28,6 +28,7 @@ from urllib.parse import quote
 DATABASE_BUSY_TIMEOUT_S: Final = 0.5  # SQLite waits this long for a lock on the database, and then fails
 FLUSH_EVERY_S: Final = 0.01
 PAUSE_S: Final = 0.0005  # long enough for a waiting thread to get Python's global lock
+EXT4_OWN_BYTES: Final = 16 << 20
 NO_SPACE: Final = frozenset({errno.ENOSPC, errno.EDQUOT})
 UNREADABLE: Final = frozenset({errno.EIO, errno.EBADMSG, getattr(errno, "EUCLEAN", errno.EIO)})
 """The error numbers of a read that hit a bad sector, or a checksum error in the file system."""
@@ -90,7 +91,11 @@ class Disk:
     def free_bytes(self, directory: Path) -> int:
         """How many bytes new files in `directory` may take."""
         status = os.statvfs(directory)
-        return status.f_bavail * status.f_frsize
+        if not status.f_blocks:  # some network and FUSE file systems report no size
+            return sys.maxsize
+        # Root may use the blocks that ext4 keeps from other users, except for those that ext4 needs itself.
+        root_bytes = status.f_bfree * status.f_frsize - EXT4_OWN_BYTES if os.geteuid() == 0 else 0
+        return max(status.f_bavail * status.f_frsize, root_bytes)
 
     def rename(self, old: Path, new: Path) -> None:
         """Rename `old` to `new`, replacing any file of that name."""

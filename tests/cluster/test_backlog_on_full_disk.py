@@ -157,16 +157,37 @@ async def test_a_worker_that_writes_its_own_claims_goes_on(sim):
 
 
 @pytest.mark.slow
-def test_a_backlog_that_has_filled_a_real_disk_is_worked_off(small):
-    one, _ = small(1, 40 << 20)
-    node = one.leader()
-    with ddb.connect(node.address) as db, pytest.raises(errors.ReadOnly):
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_a_backlog_that_has_filled_a_real_disk_is_worked_off(small, nodes):
+    one, _ = small(nodes, 40 << 20)
+    address = one.leader().address
+    with ddb.connect(address) as db, pytest.raises(errors.ReadOnly):
         while True:
             count = db.queue(NAME).put_all([VALUE * 5] * 5)
-    one.wait(lambda: node.ask(op="snapshot")["ok"], what="the backlog has left room for its checkpoint")
-    with ddb.connect(node.address) as db:
+    with ddb.connect(address) as db:
         for _ in range(count):
             with db.queue(NAME, attempts_max=1).take(0) as task:
                 task.put(f"result/{task.number}", VALUE[:3])
         assert (db.queue(NAME).size(), db.count("result/")) == (0, count)
-    one.wait(lambda: node.ask(op="put", key="k", value=1)["ok"], what="writes go on")
+    one.wait(lambda: one.leader().ask(op="put", key="k", value=1)["ok"], what="writes go on")
+
+
+@simulated(**PLAN)
+async def test_deletions_work_after_another_program_has_taken_all_that_the_workers_released(sim):
+    db = sim.connect()
+    await db.queue(NAME).put_all(range(2000))
+    await db.call({"op": "snapshot"})
+
+    async def keep_filling():
+        while True:
+            sim.cluster.hosts["n1"].disk.room_bytes = 0
+            await asyncio.sleep(0.2)
+
+    filler = asyncio.create_task(keep_filling())
+    with pytest.raises(errors.ReadOnly, match="delete keys"):
+        while True:
+            async with db.queue(NAME).take(0):
+                await asyncio.sleep(0.05)
+    await asyncio.sleep(30)
+    assert await db.queue(NAME).clear() > 0
+    filler.cancel()

@@ -15,6 +15,8 @@ from pathlib import Path
 import pytest
 
 from ddb.errors import ReadOnly
+from ddb.protocol.messages import FreeSpace
+from ddb.storage.ballast import Ballast
 from ddb.store import Store
 from tests.support.harness import NodeServer
 from tests.support.load import Load, Register, rows
@@ -172,15 +174,17 @@ def test_a_checkpoint_of_deletions_needs_no_more_room_than_what_is_left(tmp_path
                 if n % 10:
                     remove(store, f"{n:06}")
             before = {file.name: file.stat().st_size for file in disk.path.iterdir()}
-            store.lend_space = lambda grows: None
+            store.lend_space = lambda grows: False
             begun = store.begin_checkpoint(40_001, 1, None)
             with pytest.raises(ReadOnly):
                 begun.write()
             store.abandon_checkpoint(begun)
             assert {file.name: file.stat().st_size for file in disk.path.iterdir()} == before
 
-            def lend_space(grows: bool) -> None:
-                os.truncate(disk.path / "filler", (disk.path / "filler").stat().st_size - (2 << 20))
+            def lend_space(grows: bool) -> bool:
+                had_bytes = (disk.path / "filler").stat().st_size
+                os.truncate(disk.path / "filler", before["filler"] - (2 << 20))
+                return had_bytes == before["filler"]
 
             store.lend_space = lend_space
             checkpoint(store, 40_001)
@@ -193,3 +197,43 @@ def test_a_checkpoint_of_deletions_needs_no_more_room_than_what_is_left(tmp_path
             assert store.verify().applied == 40_002 and dict(store.rows()) == rows
     finally:
         disk.close()
+
+
+def test_a_checkpoint_with_more_keys_that_take_less_space_may_borrow_the_whole_reserve(tmp_path):
+    with closing(Disk(tmp_path / "disk", 24 << 20)) as disk, Store.open(disk.path / "state.db") as store:
+        for n in range(100):
+            put(store, f"item/{n}", b"x" * 100_000, n + 1)
+        checkpoint(store, 100)
+        reserve = Ballast(store.disk, disk.path / "ballast", 2 << 20)
+        reserve.take()
+        store.lend_space = reserve.lend
+        while reserve.free_space >= FreeSpace.WORKERS:
+            reserve.give()
+        disk.fill()
+        remove(store, "item/0")
+        for n in range(10):
+            put(store, f"result/{n}", b"1", 101)
+        checkpoint(store, 101)
+        reserve.close()
+        assert store.verify().count == 109
+
+
+def test_a_program_that_takes_each_loan_gets_only_half_of_the_reserve(tmp_path):
+    with closing(Disk(tmp_path / "disk")) as disk, Store.open(disk.path / "state.db") as store:
+        put(store, "k", b"1", 1)
+        checkpoint(store, 1)
+        reserve = Ballast(store.disk, disk.path / "ballast", 2 << 20)
+        reserve.take()
+        disk.fill()
+
+        def lend_to_the_filler(keeps_half):
+            has_lent = reserve.lend(keeps_half)
+            disk.fill()
+            return has_lent
+
+        store.lend_space = lend_to_the_filler
+        remove(store, "k")
+        with pytest.raises(ReadOnly):
+            checkpoint(store, 2)
+        reserve.close()
+        assert reserve.held_bytes == 1 << 20

@@ -30,7 +30,8 @@ def test_a_full_disk_gets_room_step_by_step_but_not_the_last_of_it() -> None:
     rooms = []
     while one.give():
         rooms.append((one.free_space, disk.room_bytes))
-    assert rooms[:2] == [(FreeSpace.WORKERS, SIZE // 2), (FreeSpace.REMOVALS, SIZE * 3 // 4)]
+    assert rooms[0] == (FreeSpace.WORKERS, SIZE // 32)
+    assert dict(rooms)[FreeSpace.WORKERS] == SIZE // 2 and dict(rooms)[FreeSpace.REMOVALS] == SIZE * 3 // 4
     assert rooms[-1] == (FreeSpace.NOTHING, SIZE - SIZE // 32)
     one.close()
     ballast(disk)
@@ -49,12 +50,25 @@ def test_a_start_after_a_power_failure_has_the_room_too(seed: int) -> None:
     assert disk.room_bytes == SIZE
 
 
-def test_as_much_is_taken_back_as_there_is_room_for() -> None:
+@pytest.mark.parametrize("steps", range(16, 32))
+def test_as_much_is_taken_back_as_there_is_room_for(steps) -> None:
     disk = SimDisk()
     one = ballast(disk)
-    disk.room_bytes = SIZE // 2 + 100
+    disk.room_bytes = steps * SIZE // 32 + 100
     one.take()
     assert (one.free_space, disk.room_bytes) == (FreeSpace.WORKERS, 100)
     disk.room_bytes = SIZE
     one.take()
     assert one.free_space is FreeSpace.EVERYTHING
+
+
+@pytest.mark.parametrize(("grows", "steps"), [(True, [1, 4, 16]), (False, [1, 4, 16, 31])])
+def test_a_loan_begins_small_so_that_another_program_gets_little_of_it(grows, steps):
+    disk = SimDisk()
+    one = ballast(disk)
+    one.take()
+    disk.room_bytes = 0
+    lent = []
+    while one.lend(grows):
+        lent.append(disk.room_bytes * 32 // SIZE)
+    assert lent == steps and one.free_space is FreeSpace.EVERYTHING
