@@ -49,7 +49,7 @@ class Insisting:
         begun: list[Request] = []
         try:
             begun = list(writes) if numbering is None else await numbering.begin(writes, self._timeout_s)
-            outcomes = await self._db._connections.call_many(begun, self._timeout_s) if begun else []
+            outcomes = await self._try(begun) if begun else []
             is_expired = [numbering and numbering._note(*sent) for sent in zip(begun, outcomes, strict=True)]
             outcomes = [await self._find_out(*sent) for sent in zip(begun, outcomes, strict=True)]
         except DdbError as error:  # nothing was sent
@@ -59,6 +59,14 @@ class Insisting:
         if not begun or is_expired[0]:  # the session has ended, so the write gets another
             outcomes[:1] = await self._send(writes[:1])
         return outcomes
+
+    async def _try(self, writes: list[Request]) -> list[Outcome]:
+        if len(writes) > 1:
+            return await self._db._connections.call_many(writes, self._timeout_s)
+        try:  # a single call costs less
+            return [await self._db._connections.call(writes[0], None, self._timeout_s)]
+        except DdbError as error:
+            return [error]
 
     async def _find_out(self, write: Request, outcome: Outcome) -> Outcome:
         """Repeat `write` while its `outcome` is unknown, unless it needs a sequence number and has got none."""
