@@ -31,7 +31,7 @@ from ddb.protocol.grammar import Command, unwrapped
 from ddb.protocol.operations import OPERATIONS, Action, Operation, Who
 from ddb.replica.replica import Replica
 from ddb.security.credentials import hash_token
-from ddb.state.users import User
+from ddb.state.users import REVOKED, User
 
 NEW: Final = "This node is new, and waits to join a cluster. Its log says why if that takes long."
 LEADERLESS: Final = "The node at {} runs, but has no leader, so it can't check credentials. Start the other nodes."
@@ -194,7 +194,7 @@ class Authentication:
                     "ddb --server DATA-DIR/ddb.sock user add NAME --admin"
                 )
             if user is None:
-                raise Unauthorized("This token is invalid or was revoked; ask an administrator for new credentials.")
+                raise Unauthorized(REVOKED)
             return user
 
         replica = self._replica

@@ -19,6 +19,7 @@ from ddb.state.rights import Rights
 from ddb.state.system_records import SystemRecords
 from ddb.wire import decode_trusted, encode
 
+REVOKED: Final = "This token is invalid or was revoked; ask an administrator for new credentials."
 USERS_MAX: Final = 10_000
 
 _KIND: Final = "user/"
@@ -58,7 +59,7 @@ class Users:
         """The user `id`. Raises Unauthorized if it was removed."""
         user = self.by_id.get(id)
         if user is None:
-            raise Unauthorized("These credentials are not valid any more; ask an administrator for new ones.")
+            raise Unauthorized(REVOKED)
         return user
 
     def add(self, id: int, name: str, token_hash: str, allow: dict[str, str]) -> None:
