@@ -1,6 +1,7 @@
 """Runs scenarios, several at a time, and tells a failure as a story."""
 
 import inspect
+import signal
 import tempfile
 import textwrap
 import threading
@@ -21,6 +22,7 @@ from course.checker.story import Interrupted, Step, Wrong
 AT_ONCE = 8  # scenarios; their processes mostly wait
 ATTEMPTS = 10
 ATTEMPTS_S = 20.0  # no third attempt begins after this
+ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 STEPS_SHOWN = 18
 WIDTH = 116
 
@@ -108,14 +110,23 @@ class Runner:
 
     def run_all(self, scenarios: Sequence[Scenario]) -> Generator[tuple[Scenario, Failure | None], None, None]:
         """The results, in the order of the scenarios. Closing the generator ends those that still run."""
-        with ThreadPoolExecutor(AT_ONCE if self._program != DDB else 2) as pool:
+        with ThreadPoolExecutor(AT_ONCE if self._program != DDB else 2, initializer=self._admit_signals) as pool:
             try:
-                yield from zip(scenarios, pool.map(self.run, scenarios), strict=True)
+                # Python loses track of a thread if Ctrl-C interrupts its start. So signals wait until all have begun.
+                with self._lock:
+                    signal.pthread_sigmask(signal.SIG_BLOCK, ENDING_SIGNALS)
+                    results = pool.map(self.run, scenarios)
+                self._admit_signals()
+                yield from zip(scenarios, results, strict=True)
             finally:
                 with self._lock:
                     self._is_over = True
                     for processes in self._running:
                         processes.cancel()
+
+    def _admit_signals(self) -> None:
+        with self._lock:
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)
 
     def run(self, scenario: Scenario) -> Failure | None:
         """Run a scenario, and again if the timing has spoilt it. None if the program has kept the rule."""
