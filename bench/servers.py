@@ -23,7 +23,9 @@ from types import FrameType
 REPOSITORY = Path(__file__).resolve().parent.parent
 READY_TIMEOUT_S = 60.0
 INTERRUPTED = 130
-PORTS = range(12_000, 32_000)
+RESERVED_PORTS_MAX = 64
+_reservations: list[socket.socket] = []
+PORTS = range(10_000, 12_000)  # the course's check and the tests of the manual use higher ones
 """Below the ports of outgoing connections. One of these could take the port of a server that is killed and
 restarted."""
 
@@ -198,11 +200,22 @@ class Cluster(ABC):
 
 
 def free_ports(count: int) -> list[int]:
-    """`count` ports on which nobody listens now."""
+    """`count` ports on which nobody listens now. The UDP ports with the same numbers stay taken for a while, so that no
+    other benchmark chooses one before its server has started."""
+    while len(_reservations) > RESERVED_PORTS_MAX:
+        _reservations.pop(0).close()
     found: list[int] = []
     for port in random.sample(PORTS, len(PORTS)):
-        with contextlib.suppress(OSError), socket.create_server(("127.0.0.1", port)):
-            found.append(port)
+        reservation = socket.socket(type=socket.SOCK_DGRAM)
+        try:
+            reservation.bind(("127.0.0.1", port))
+            socket.create_server(("127.0.0.1", port)).close()
+        except OSError:
+            reservation.close()
+            continue
+        atexit.register(reservation.close)
+        _reservations.append(reservation)
+        found.append(port)
         if len(found) == count:
             return found
     raise RuntimeError(f"There are no {count} free ports from {PORTS.start} to {PORTS.stop}.")
