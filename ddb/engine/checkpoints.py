@@ -16,6 +16,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -197,7 +198,8 @@ class Checkpoints:
             self._write()
         # Early checkpoints fill a disk sooner. Older members would go on writing, and use up this node's ballast.
         if self._replica.machine.queues.level >= QUEUE_REPAIR_LEVEL:
-            self._changed_bytes_max = changed_bytes_max(self._store)
+            with suppress(OSError):  # the directory may be gone, which missing_files.py deals with
+                self._changed_bytes_max = changed_bytes_max(self._store)
         if self._state.read_only and (now >= self.retry_at or (self._is_urgent and not self._store.checkpointing)):
             self._free_space(now)
         elif self._is_urgent:

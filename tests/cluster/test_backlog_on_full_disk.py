@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
@@ -191,3 +192,13 @@ async def test_deletions_work_after_another_program_has_taken_all_that_the_worke
     await asyncio.sleep(30)
     assert await db.queue(NAME).clear() > 0
     filler.cancel()
+
+
+@simulated(**PLAN)
+async def test_looking_for_free_space_does_not_end_a_node_whose_directory_is_being_moved(sim):
+    db = sim.connect()
+    await db.queue(NAME).put(VALUE)
+    with mock.patch.object(sim.cluster.hosts["n1"].disk, "free_bytes", side_effect=FileNotFoundError) as looked:
+        await asyncio.sleep(0.5)
+        assert await db.queue(NAME).put(VALUE) == 2
+    assert looked.call_count > 1
