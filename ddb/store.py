@@ -30,7 +30,7 @@ from contextlib import contextmanager, suppress
 from heapq import merge
 from operator import itemgetter
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 from ddb.errors import CorruptStore, ReadOnly, invariant
 from ddb.protocol.messages import Configuration
@@ -80,6 +80,8 @@ class Store:
         self.lend_space: Callable[[bool], bool] = lambda keeps_half: False
         # Whether the event loop is busy with the log that it found at the start. Worker threads call this function.
         self.is_replaying: Callable[[], bool] = lambda: False
+        # Each checkpoint saves what this function returns, for `saved_times` (activity/activity.py).
+        self.times_to_save: Callable[[], dict[str, Any]] = dict
         self._file = SnapshotFile(path, disk)
         self._file_has_rows = False
         self._prefetched: Rows = {}
@@ -362,6 +364,14 @@ class Store:
         """The row that the put of `key` at `rev` has replaced, if that put has seen only its header."""
         return self._file.replaced(rev, key)
 
+    def saved_times(self) -> tuple[int, dict[str, Any]]:
+        """The revision of the last checkpoint that has saved `times_to_save()`, and those times."""
+        return self._file.read_times()
+
+    def times_in_history(self, after: int) -> list[tuple[int, int]]:
+        """Each revision after `after` that the stored history has, with its time."""
+        return self._file.times_in_history(after)
+
     # --- checkpoints --------------------------------------------------------------------------------------------
 
     @property
@@ -397,6 +407,7 @@ class Store:
             self.flushing.rows,
             self.system_records.take_changes(),
             extract or Extract([], applied, 0),
+            times=self.times_to_save(),
             headers=self._headers,
             pause_or_cancel=self.pause_or_cancel,
             lend_space=self.lend_space,

@@ -30,7 +30,7 @@ LAYERS = (
     "election net raftlog read_index state",
     "raft_state storage web",
     "process raft_losses replication security store",
-    "client discovery raft",
+    "activity client discovery raft",
     "aio replica",
     "cluster tracing",
     "engine registry",

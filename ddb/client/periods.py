@@ -12,58 +12,29 @@ Invariants, while the period stays the same and the leader's clock does not jump
 
 A *forced* run is outside these rules, and does not move the anchor.
 
-All moments are seconds since 1970 by the leader's clock. The record is plain JSON (docs/recipe-details.md).
+All moments are seconds since 1970 by the leader's clock. state/job_records.py defines the record.
 """
 
 from __future__ import annotations
 
-from typing import Any, Final, Literal, TypedDict, cast
+from typing import Final
 
 from ddb.errors import BadRequest
+from ddb.state.job_records import Record as Record
+from ddb.state.job_records import Result as Result
+from ddb.state.job_records import Run as Run
+from ddb.state.job_records import is_running as is_running
+from ddb.state.job_records import overdue_at as overdue_at
+from ddb.state.job_records import record_of as record_of
 
 EARLY: Final = 0.25  # a run may start this share of a period before it is due
-OVERDUE: Final = 1.5  # by default, a job is overdue after this many periods without a success
 EVERY_S_MIN: Final = 0.001  # the leader's clock counts milliseconds
 EVERY_S_MAX: Final = 1e9
 RUNS_MAX: Final = 20
 TOGETHER_S: Final = 30.0  # calls this close to each other come from the same minute of a crontab
 
-Result = Literal["running", "ok", "failed", "interrupted", "lost", "died"]
 FINISHED: Final = ("ok", "failed")
 """The results of a job that has come to its own end. Such a run gets no other attempt."""
-
-
-class _OptionalInRun(TypedDict, total=False):
-    forced: bool
-
-
-class _OptionalInRecord(TypedDict, total=False):
-    """A client of 5.2.0 does not know these fields, but keeps them."""
-
-    overdue_s: float | None
-    turned_away_at: float
-
-
-class Run(_OptionalInRun):
-    """One attempt at a job. `token` is the fencing token of the lock under which it ran."""
-
-    host: str
-    token: int
-    started_at: float
-    duration_s: float | None
-    result: Result
-    error: str | None
-
-
-class Record(_OptionalInRecord):
-    """The record of a job in the cluster. `runs` has the last runs, oldest first, and is never empty."""
-
-    every_s: float
-    anchor_at: float
-    anchor_is_provisional: bool
-    created_at: float
-    succeeded_at: float | None
-    runs: list[Run]
 
 
 def period(every_s: float, name: str = "every_s") -> float:
@@ -71,18 +42,6 @@ def period(every_s: float, name: str = "every_s") -> float:
     if not isinstance(every_s, int | float) or isinstance(every_s, bool) or not EVERY_S_MIN <= every_s <= EVERY_S_MAX:
         raise BadRequest(f"`{name}` must be a number of seconds from {EVERY_S_MIN} to {EVERY_S_MAX:.0f}.")
     return every_s
-
-
-def record_of(key: str, value: Any) -> Record:
-    """Return the `value` of `key` as a record. Raises BadRequest if some other program has written it."""
-    runs = value.get("runs") if _has_fields(value, Record.__required_keys__) else None
-    if not (isinstance(runs, list) and runs and all(_has_fields(run, Run.__required_keys__) for run in runs)):
-        raise BadRequest(f"The key {key!r} does not hold the record of a job. Delete it to start over.")
-    return cast(Record, value)
-
-
-def _has_fields(value: Any, names: frozenset[str]) -> bool:
-    return isinstance(value, dict) and value.keys() >= names
 
 
 # ------------------------------------------------------------------ questions
@@ -120,17 +79,6 @@ def is_unfinished(record: Record | None, every_s: float, asked_at: float) -> boo
     results = [run["result"] for run in record["runs"] if run["result"] == "ok" or not run.get("forced")]
     # A caller of an earlier period leaves this run to the callers of its own. So waiters do not pile up.
     return asked_at >= record["anchor_at"] - EARLY * every_s and bool(results) and results[-1] not in FINISHED
-
-
-def is_running(record: Record | None, token: int | None) -> bool:
-    """Whether the last run is still under way, if the job's lock is now held with `token`."""
-    return record is not None and record["runs"][-1]["result"] == "running" and record["runs"][-1]["token"] == token
-
-
-def overdue_at(record: Record) -> float:
-    """The moment from which the job is overdue, unless a run succeeds."""
-    since_at = record["created_at"] if record["succeeded_at"] is None else record["succeeded_at"]
-    return since_at + (record.get("overdue_s") or OVERDUE * record["every_s"])
 
 
 def place_of(record: Record | None, run: Run) -> int | None:

@@ -22,13 +22,14 @@ from ddb.client.results import Item
 from ddb.errors import BadRequest, TooLarge
 from ddb.state.commands import PREFIX_BYTES_MAX
 from ddb.state.queue_keys import escaped
+from ddb.state.recipe_lines import NUMBERED, given_limit
+from ddb.state.recipe_lines import RECORD as RECORD
+from ddb.state.recipe_lines import ROOT as ROOT
+from ddb.state.recipe_lines import limit_key as limit_key
 from ddb.util.plural import plural
 
-ROOT: Final = "ddb/"
-RECORD: Final = "record"  # after the prefix of a job: the key with its last runs
 ASKED: Final = "asked"  # after the prefix of a job: the key that each caller writes to learn the leader's time
-_NUMBERED: Final = re.compile("([rw]|[0-9]+-)?[0-9a-f]{16}")
-_HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/|limit/)?{_NUMBERED.pattern}")
+_HELD: Final = re.compile(f"{ROOT}[a-z]+/[^/]+/(claim/|limit/)?{NUMBERED.pattern}")
 _HELD_BY_CONSUL: Final = re.compile("consul/(alive/[0-9a-f-]{36}|delay/[0-9a-f]{64})")  # see tools/consul/layout.py
 _CALL: Final = re.compile(f"{ROOT}object/[^/]+/log/[0-9a-f]+/[0-9a-f]+")
 _HEAD: Final = re.compile(f"({ROOT}object/[^/]+/)info/head")
@@ -63,7 +64,7 @@ def prefix_of(kind: str, name: str) -> str:
 def is_numbered(key: str, prefix: str) -> bool:
     """Whether the part of `key` after `prefix` has the form that recipes use, 16 hex digits, perhaps after "r", "w" or
     a limit such as "2-". Any other key is not counted as a holder, a waiter or an item."""
-    return _NUMBERED.fullmatch(key, len(prefix)) is not None
+    return NUMBERED.fullmatch(key, len(prefix)) is not None
 
 
 def line_of(items: Iterable[Item], prefix: str) -> list[Item]:
@@ -71,20 +72,10 @@ def line_of(items: Iterable[Item], prefix: str) -> list[Item]:
     return sorted((item for item in items if is_numbered(item.key, prefix)), key=lambda item: item.created)
 
 
-def limit_key(key: str) -> str:
-    """Return the key in which the contender with `key` stores the limit that it gave its semaphore."""
-    prefix, _, name = key.rpartition("/")
-    return f"{prefix}/limit/{name}"
-
-
 def limit_of(key: str, items: Iterable[Item]) -> Any:
     """Return the limit that the contender with `key` gave its semaphore, or None if it has stored none. `items` are all
     keys of the semaphore."""
-    limit, has_limit, _ = key.rpartition("/")[2].partition("-")
-    if has_limit:
-        return int(limit)
-    wanted = limit_key(key)
-    return next((item.value for item in items if item.key == wanted), None)
+    return given_limit(key, lambda wanted: next((item.value for item in items if item.key == wanted), None))
 
 
 def is_held(key: str) -> bool:

@@ -69,7 +69,7 @@ class Checkpoints:
     """Writes the checkpoints of one member, and coordinates all other background work on its snapshot file.
 
     There are three worker threads: `background` for work that a client or a member waits for, `verification` for work
-    that may take minutes, and `maintenance` for the rest.
+    that may take minutes, and `maintenance` for the rest. `load_machine` builds the state machine for a new snapshot.
     """
 
     def __init__(
@@ -80,6 +80,7 @@ class Checkpoints:
         background: Background,
         maintenance: Background,
         drop_log_below: Callable[[int], object],
+        load_machine: Callable[[], StateMachine],
         policy: CheckpointPolicy | None = None,
         verification: Background | None = None,
     ) -> None:
@@ -92,6 +93,7 @@ class Checkpoints:
         self._maintenance = maintenance
         self._verification = verification or maintenance
         self._drop_log_below = drop_log_below
+        self._load_machine = load_machine
         self._policy = policy or CheckpointPolicy()
         self._schedule = CheckpointSchedule(store, self._policy, replica.raft)
         self.retention = LogRetention(replica.raft)
@@ -386,9 +388,7 @@ class Checkpoints:
         else:
             raft.reapply(meta.applied)
         self._history.reset(self._replica.machine.applied, meta.applied, self._store)
-        machine = StateMachine(self._store, meta.applied)
-        machine.on_changes = self._history.take
-        self._replica.restored(machine)
+        self._replica.restored(self._load_machine())
         return True
 
     def count(self, start: str, end: str | None, done: Done) -> None:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from pathlib import Path
 
+from ddb.activity.activity import Activity
 from ddb.config import NodeSettings
 from ddb.election import STRATEGIES, Election
 from ddb.engine.backup_copy import BackupCopy
@@ -23,7 +24,7 @@ from ddb.engine.missing_files import WIPED, MissingFiles
 from ddb.engine.snapshot_transfer import SnapshotTransfer
 from ddb.errors import CorruptStore, Fatal
 from ddb.process.operating_system import OperatingSystem
-from ddb.protocol.messages import Configuration, Message
+from ddb.protocol.messages import Batch, Configuration, Message
 from ddb.protocol.waiter import Continuation
 from ddb.raft import UNSAVED_BATCHES_MAX, Raft
 from ddb.raft_losses import LOST
@@ -33,7 +34,7 @@ from ddb.replica.replica import Callbacks, Replica
 from ddb.replica.replica_state import ReplicaState
 from ddb.state.commands import prepare
 from ddb.state.history import History
-from ddb.state.kv import StateMachine
+from ddb.state.kv import Change, StateMachine
 from ddb.storage import log_segment
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.log import Log
@@ -133,10 +134,8 @@ class Engine:
         opened.callback(self.log_writer.close)
         self.log_writer.free_up_space = data.ballast.give
 
-        applied = self.store.meta.applied
-        self.history = History(applied, self._settings.policy, self.store)
-        machine = StateMachine(self.store, applied)
-        machine.on_changes = self.history.take
+        self.history = History(self.store.meta.applied, self._settings.policy, self.store)
+        machine = self._load_machine()
 
         # Other parts need the replica, so they are built after it. The lambdas look them up late,
         # which is safe because the replica calls none of them before its first flush.
@@ -160,6 +159,18 @@ class Engine:
         self.log_writer.on_loop_held_up = self.replica.loop_held_up
         self.log_writer.on_loop_stalled = self.replica.loop_stalled
 
+    def _load_machine(self) -> StateMachine:
+        """Build the state machine for the store's snapshot, at the start or after the leader has sent one."""
+        machine = StateMachine(self.store, self.store.meta.applied)
+        machine.on_changes = self._take_changes
+        self.activity = Activity(machine, self.store, self._system.wall_ms)
+        self.store.times_to_save = self.activity.to_save
+        return machine
+
+    def _take_changes(self, batch: Batch, changes: list[Change]) -> None:
+        self.history.take(batch, changes)
+        self.activity.take(batch, changes)
+
     def _start_upkeep(self, data: DataDirectory, opened: ExitStack) -> None:
         """Start the worker threads, and build the parts for checkpoints, snapshots, backups, expiry and disk space."""
         settings = self._settings
@@ -171,7 +182,15 @@ class Engine:
         verification = self._start_worker(opened)  # for verifying the snapshot and for backups; may take minutes
 
         self.checkpoints = Checkpoints(
-            replica, store, self.history, background, maintenance, self.log.drop_below, settings.policy, verification
+            replica,
+            store,
+            self.history,
+            background,
+            maintenance,
+            self.log.drop_below,
+            self._load_machine,
+            settings.policy,
+            verification,
         )
         opened.callback(self.checkpoints.close)
         chunk_bytes = settings.bounds.snapshot_chunk_bytes

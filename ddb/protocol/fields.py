@@ -48,6 +48,7 @@ _JSON: Final = {
     "keep_ttl": "true: a key that exists keeps its end; `ttl` is for a new one",
     "by": "the integer to add; 1 by default",
     "rev": "read the data as it was at this revision",
+    "brief": "true: tell the key's age, and send only the start of a long value",
     "max_lag": "fail if a stale read may be older than this many seconds",
     "limit": "at most this many; 1,000 by default, up to 10,000",
     "reverse": "true: the last one comes first",

@@ -134,7 +134,7 @@ _KEYS: Final = {
     "put": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
         "Set a key to a value.", "KEY VALUE if? lease? ttl? keep_ttl?", 'city "New York"'
     ),
-    "get": _read(Who.BY_KEYS).described("Read a key.", "KEY rev? read? max_lag?", "city"),
+    "get": _read(Who.BY_KEYS).described("Read a key.", "KEY rev? brief? read? max_lag?", "city"),
     "delete": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(
         "Delete a key. In words, `del` does the same.", "KEY if?", "city"
     ),
@@ -186,6 +186,9 @@ _LEASES: Final = {
     "lease_list": _read(Who.OWNER).described("List all leases, or show one.", "LEASE? key? from? limit?"),
 }
 _QUEUES: Final = {
+    "work_status": _read(Who.BY_KEYS).described(
+        "Count the items of one queue, or those of all queues and the failed jobs.", "QUEUE? read? max_lag?", "mail"
+    ),
     "queue_put": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
         "Add an item to a queue.", "QUEUE VALUE? values? priority? delay?", 'mail "to Ada"'
     ),
@@ -243,7 +246,9 @@ _THIS_NODE: Final = {
     "status": _query(Who.USERS, local=True, takes_user=True, without_leader=True).described(
         "Show the node's role, its log and its warnings."
     ),
-    "metrics": _query(Who.MONITORS, Retry.NEVER, without_leader=True).described("Show the metrics for Prometheus."),
+    "metrics": _query(Who.MONITORS, Retry.NEVER, takes_user=True, without_leader=True).described(
+        "Show the metrics for Prometheus."
+    ),
     "log": _query(Who.ADMINISTRATORS, local=True).described(
         "List entries of the node's replicated log.", "from? limit?", "limit=3"
     ),

@@ -41,6 +41,7 @@ from ddb.service.live_page import LivePage
 from ddb.service.metrics import Metrics
 from ddb.service.reading import Reading
 from ddb.service.status import Status
+from ddb.service.surveys import Surveys
 from ddb.service.watchers import Watchers
 from ddb.service.writing import Writing
 from ddb.tracing.faults import Faults
@@ -107,8 +108,9 @@ class NodeService:
             state, self._calls, new_recorder, self.status.status, check_rights, loop.now, system.wall_ms
         )
         writing = Writing(state.raft, replica.writes, replica.reads, self._forwarding, check_rights, loop)
-        reading = Reading(replica, engine.checkpoints, engine.lease_expiry, self._forwarding, loop.now)
-        metrics = Metrics(identity, engine, self.status, self.watchers, self._answered, server, loop)
+        self._surveys = Surveys(engine, loop)
+        reading = Reading(engine, self._surveys, self._forwarding, loop.now)
+        metrics = Metrics(identity, engine, self.status, self.watchers, self._surveys, self._answered, server, loop)
         page = LivePage(state, self.health, Faults(cluster.peers, loop), self._calls)
         at_leader = self._forwarding.at_leader
         waiting_for_majority = self._administration.waiting_for_majority
@@ -120,6 +122,7 @@ class NodeService:
             "scan": reading.read,
             "count": reading.read,
             "history": reading.read,
+            "work_status": reading.work_status,
             "watch": self._watch,
             "lease_keepalive": reading.keep_alive,
             "lease_list": reading.list_leases,
@@ -130,7 +133,7 @@ class NodeService:
             "ping": self._ping,
             "ready": self._ready,
             "status": _answer(self.status.status_for),
-            "metrics": _answer(lambda request: {"text": metrics.text()}),
+            "metrics": metrics.answer,
             "log": _answer(self.status.log),
             "snapshot": lambda request, responder: engine.checkpoints.checkpoint(responder, loop.now()),
             "backup": engine.backup.answer,
@@ -309,6 +312,7 @@ class NodeService:
             self.watchers.tick(now)
         self._heartbeats.tick(now, self._state.is_leader)
         self._forwarding.tick()
+        self._surveys.tick()
         self._traces.tick(now)
         self._calls.expire(now)
         self._administration.tick(now)

@@ -1,24 +1,34 @@
 """The metrics that `GET /metrics` shows. docs/monitoring.md says what to watch.
 
-The engine counts in plain integers, and everything else is looked up when the metrics are requested. The only labels
-are operations, error codes, the bounds of buckets and ddb's version. So the number of time series does not grow with
-keys or clients.
+The engine counts in plain integers, and everything else is looked up when the metrics are requested. The labels are
+operations, error codes, the bounds of buckets, ddb's version, and a limited number of queues and jobs. So the number of
+time series does not grow with keys or clients.
 """
 
 from __future__ import annotations
 
 import os
 from collections.abc import Iterator, Mapping
+from typing import Any, Final
 
+from ddb import wire
+from ddb.activity.activity import Work
 from ddb.cluster.identity import NodeIdentity
 from ddb.engine.engine import Engine
-from ddb.net.client_connection import Tally
+from ddb.net.client_connection import Responder, Tally
 from ddb.net.loop import Loop
 from ddb.net.server import Server
+from ddb.protocol.waiter import Continuation
 from ddb.service.status import Status
+from ddb.service.surveys import Surveys
 from ddb.service.watchers import Watchers
+from ddb.state.queue_keys import QUEUES
+from ddb.state.recipe_lines import name_in
 from ddb.tracing import prometheus
-from ddb.tracing.prometheus import Metric
+from ddb.tracing.prometheus import Metric, label
+
+NAMES_MAX: Final = 100  # this many queues get series of their own, and as many jobs
+OTHERS: Final = ""  # the name under which all others are summed
 
 
 class Metrics:
@@ -30,6 +40,7 @@ class Metrics:
         engine: Engine,
         status: Status,
         watchers: Watchers,
+        surveys: Surveys,
         answered: Mapping[str, Tally],
         server: Server,
         loop: Loop,
@@ -38,13 +49,34 @@ class Metrics:
         self._engine = engine
         self._status = status
         self._watchers = watchers
+        self._surveys = surveys
         self._answered = answered
         self._server = server
         self._loop = loop
 
-    def text(self) -> str:
-        """All metrics, in the format of Prometheus."""
-        return prometheus.text([*self._of_cluster(), *self._of_requests(), *self._of_data(), *self._of_node()])
+    def answer(self, request: dict[str, Any], responder: Responder, user: int = 0) -> None:
+        """Handle `metrics`. If queues and jobs can't be counted now, they are left out: a 0 would say all is well."""
+
+        def reply(*of_work: Metric) -> None:
+            responder.reply(wire.encode({"ok": True, "text": prometheus.text([*of_node, *of_work])}))
+
+        def survey() -> Iterator[None]:
+            readable = self._surveys.readable(user)
+            queues, jobs = {OTHERS: Work()}, {OTHERS: Work()}
+            for prefix, work in self._surveys.each():
+                group = queues if prefix.startswith(QUEUES) else jobs
+                if len(group) <= NAMES_MAX and prefix.startswith(readable) and (name := name_in(prefix)):
+                    group[name] = work
+                else:
+                    group[OTHERS] = group[OTHERS].plus(work)
+                yield
+            reply(*_of_queues(queues), *_of_jobs(jobs))
+
+        of_node = [*self._of_cluster(), *self._of_requests(), *self._of_data(), *self._of_node()]
+        if self._surveys.is_ready:
+            self._surveys.add(survey(), Continuation(responder.reply_by, give_up=lambda error: reply()))
+        else:
+            reply()
 
     def _of_cluster(self) -> Iterator[Metric]:
         state = self._engine.replica.state
@@ -107,3 +139,22 @@ class Metrics:
         yield "ddb_data_exposed", "Whether other users of the host may look into the data directory.", is_data_exposed
         yield "ddb_has_certificate", "Whether this node has a certificate of its cluster.", has_certificate
         yield "ddb_port_exposed", "Whether everybody on the network may read and change everything.", is_port_exposed
+
+
+def _of_queues(by_name: Mapping[str, Work]) -> Iterator[Metric]:
+    queues = [(label("queue", name), work) for name, work in by_name.items()]
+    states = "waiting", "running", "delayed", "failed"
+    items = {f'{queue},state="{state}"': getattr(work, state) for queue, work in queues for state in states}
+    failing = {queue: work.failing for queue, work in queues}
+    waiting_s = {queue: work.oldest_waiting.seconds or 0 for queue, work in queues}
+    running_s = {queue: work.longest_running.seconds or 0 for queue, work in queues}
+    yield "ddb_queue_items", "Items that are waiting, running, delayed or failed, by queue and state.", items
+    yield "ddb_queue_failing_items", "Items that have needed three or more attempts, and may get more.", failing
+    yield "ddb_queue_oldest_waiting_seconds", "How long the oldest waiting item has been in line, or 0.", waiting_s
+    yield "ddb_queue_longest_running_seconds", "How long the oldest claim on an item has lasted, or 0.", running_s
+
+
+def _of_jobs(by_name: Mapping[str, Work]) -> Iterator[Metric]:
+    jobs = [(label("name", name), work) for name, work in by_name.items()]  # Prometheus sets the label `job` itself
+    yield "ddb_jobs_failed", "Jobs whose last run did not succeed.", {job: work.failed_jobs for job, work in jobs}
+    yield "ddb_jobs_overdue", "Jobs without a success for too long.", {job: work.overdue_jobs for job, work in jobs}

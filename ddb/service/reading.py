@@ -1,4 +1,4 @@
-"""The handlers of reads: of keys, leases and users."""
+"""The handlers of reads: of keys, queues, leases and users."""
 
 from __future__ import annotations
 
@@ -7,24 +7,26 @@ from functools import partial
 from typing import Any, Final
 
 from ddb import wire
-from ddb.engine.checkpoints import Checkpoints
-from ddb.engine.lease_expiry import LeaseExpiry
+from ddb.engine.engine import Engine
 from ddb.engine.overdue_keys import STANDS_FOR
 from ddb.errors import BadRequest, CorruptStore, DdbError, NoLeader, TooLarge
 from ddb.net.client_connection import Responder
 from ddb.protocol.grammar import Command
 from ddb.protocol.waiter import Waiter
-from ddb.replica.reads import Then
-from ddb.replica.replica import Replica
+from ddb.replica.reads import NOTHING, Then
 from ddb.service.leader_requests import Forwarding
-from ddb.state.commands import prepare_read, whole
+from ddb.service.surveys import Surveys
+from ddb.state.commands import is_brief, named_queue, prefix_end, prepare_read, whole
 from ddb.state.history import prepare_history
+from ddb.state.table import VALUE
 
 # If the database has more keys than this, a worker thread counts the keys of a range. Counting this many on the event
 # loop blocks it for about 10 ms.
 COUNTED_AT_ONCE: Final = 200_000
 # The store tracks the total, so this range needs no counting.
 ALL_KEYS: Final[dict[str, Any]] = {"start": "", "end": None}
+PREVIEW_BYTES: Final = 1000
+_VALUE_FIELD: Final = b',"value":'  # no key contains this, because a quote in it is escaped
 
 Request = dict[str, Any]
 
@@ -32,21 +34,16 @@ Request = dict[str, Any]
 class Reading:
     """Handles the reads at one member, from its own state if it can, and otherwise by forwarding them to the leader."""
 
-    def __init__(
-        self,
-        replica: Replica,
-        checkpoints: Checkpoints,
-        lease_expiry: LeaseExpiry,
-        forwarding: Forwarding,
-        now: Callable[[], float],
-    ) -> None:
-        self._replica = replica
+    def __init__(self, engine: Engine, surveys: Surveys, forwarding: Forwarding, now: Callable[[], float]) -> None:
+        self._engine = engine
+        self._surveys = surveys
+        self._replica = replica = engine.replica
         self._state = replica.state
         self._reads = replica.reads
-        self._checkpoints = checkpoints
-        self._lease_expiry = lease_expiry
+        self._checkpoints = engine.checkpoints
+        self._lease_expiry = engine.lease_expiry
         self._forwarding = forwarding
-        self._keep_alive_at_leader = forwarding.at_leader(lease_expiry.answer_keepalive)
+        self._keep_alive_at_leader = forwarding.at_leader(engine.lease_expiry.answer_keepalive)
         self._now = now
 
     @property
@@ -70,8 +67,24 @@ class Reading:
                 raise TooLarge("There are too many keys here to count them as they were; ask without `rev`.")
             command = ["count", {**ALL_KEYS, STANDS_FOR: asked[1]}]
             reader = Then(responder, partial(self._count, asked[1], responder))
-        if user:
-            command = ["as", user, asked, command]
+        elif "brief" in request and is_brief(request):
+            reader = Then(responder, partial(self._brief, request["key"]))
+        self._begin(request, responder, user, ["as", user, asked, command] if user else command, reader)
+
+    def work_status(self, request: Request, responder: Responder, user: int = 0) -> None:
+        """Handle `work_status`. An empty count first checks the rights, and waits until this node is up to date."""
+        prefix = named_queue(request)
+        asked = ["count", {"start": prefix, "end": prefix_end(prefix)}] if prefix else NOTHING
+
+        def survey(body: bytes) -> None:
+            reply = wire.decode_trusted(body)
+            del reply["count"]
+            self._surveys.add(self._surveys.work_status(prefix, user, reply, responder), responder)
+
+        command = ["as", user, asked, NOTHING] if user else NOTHING
+        self._begin(request, responder, user, command, Then(responder, survey))
+
+    def _begin(self, request: Request, responder: Responder, user: int, command: Command, reader: Waiter) -> None:
         mode = request.get("read")
         if mode is None or mode == "linearizable":
             if self._must_ask_leader:
@@ -91,6 +104,18 @@ class Reading:
             if self._reads.lag_s(now) > max_lag_s:
                 raise NoLeader(f"The data here may be older than {max_lag_s} s; ask another node.")
         self._reads.stale(command, reader, now)
+
+    def _brief(self, key: str, body: bytes) -> bytes:
+        """Add the age to `body`, the reply to a get of `key` that was made just now, and cut a long value short."""
+        row = self._replica.machine.table.row(key)
+        if row is None:
+            return body
+        fields = self._engine.activity.age(key, row).fields("age")
+        if len(value := row[VALUE]) > PREVIEW_BYTES:
+            start = body.index(_VALUE_FIELD)
+            body = body[:start] + body[start + len(_VALUE_FIELD) + len(value) :]
+            fields |= {"preview": value[:PREVIEW_BYTES].decode(errors="ignore"), "bytes": len(value)}
+        return wire.splice(body, wire.encode(fields)[1:-1])
 
     def _count(self, range: Request, responder: Responder, body: bytes) -> None:
         """Count the keys of a large range in a worker thread, and reply with the result.

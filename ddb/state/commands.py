@@ -62,7 +62,7 @@ RANGE_SUBJECTS: Final = ("rev", "count")
 _CONDITION_NAMES: Final = (*SUBJECTS, "count", "op", "key", "prefix", "start", "end")
 CONDITION_FIELDS: Final = frozenset(_CONDITION_NAMES)
 NESTED_FIELDS: Final = {
-    op: ("op", *(name for name in OPERATIONS[op].fields if name not in ("if", "rev", "read", "max_lag")))
+    op: ("op", *(name for name in OPERATIONS[op].fields if name not in ("if", "rev", "brief", "read", "max_lag")))
     for op in ("put", "delete", "delete_range", "incr", "get", "scan", "count", "queue_put", "queue_complete")
 }
 """The fields of each operation within a batch or txn. It has no condition of its own, and reads what is there now."""
@@ -108,6 +108,20 @@ def prepare_read(request: dict[str, Any]) -> Command:
     if op == "count":
         return ["count", _range(request)]
     raise BadRequest(f"{_shown(op)} is not a read; the reads are {_listed(sorted(READS))}.")
+
+
+def is_brief(request: dict[str, Any]) -> bool:
+    """Whether a read is a get with `brief`. Raises BadRequest if that field is misused."""
+    if request["op"] != "get" or not _flag(request, "brief"):
+        return False
+    if request.get("rev") is not None:
+        raise BadRequest("`brief` tells of a key as it is now, so it does not go with `rev`.")
+    return True
+
+
+def named_queue(request: dict[str, Any]) -> str | None:
+    """The prefix of the request's optional `queue`. Raises BadRequest or TooLarge."""
+    return None if request.get("queue") is None else queue_prefix(_queue_name(request, "queue"))
 
 
 def well_formed(entry: bytes, command: Any) -> bool:

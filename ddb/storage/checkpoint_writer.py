@@ -17,13 +17,13 @@ from dataclasses import replace
 from functools import partial
 from itertools import islice
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 from ddb.errors import ReadOnly
 from ddb.state.history import Extract
 from ddb.state.system_records import Records
 from ddb.state.table import Rows
-from ddb.storage import sqlite_history, sqlite_snapshot
+from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times
 from ddb.storage.disk import pause, remove_database
 from ddb.storage.header_cache import HeaderCache
 from ddb.storage.snapshot_file import SnapshotFile
@@ -46,8 +46,8 @@ SHRINK_PAGES: Final = 512  # how many pages one call of `shrink` returns to the 
 
 
 class Checkpoint:
-    """A running checkpoint. It writes the changed `rows`, the system `records` and an `extract` of the history to
-    `file`, as the state `meta`. It also updates these rows in the header cache `headers`.
+    """A running checkpoint. It writes the changed `rows`, the system `records`, an `extract` of the history and the
+    `times` to `file`, as the state `meta`. It also updates these rows in the header cache `headers`.
 
     It calls `pause_or_cancel()` every few hundred rows, which may raise to cancel it. On a full disk it calls
     `lend_space(keeps_half)`, which returns whether it has freed some of the ballast (ballast.py).
@@ -61,6 +61,7 @@ class Checkpoint:
         records: Records,
         extract: Extract,
         *,
+        times: dict[str, Any],
         headers: HeaderCache,
         pause_or_cancel: Callable[[], None],
         lend_space: Callable[[bool], bool],
@@ -71,6 +72,7 @@ class Checkpoint:
         self._file = file
         self._rows = rows
         self._extract = extract
+        self._times = times
         self._headers = headers
         self._pause_or_cancel = pause_or_cancel
         self._lend_space = lend_space
@@ -137,6 +139,8 @@ class Checkpoint:
             try:
                 connection.execute("BEGIN IMMEDIATE")
                 sqlite_snapshot.raise_format(connection, file.path, self.meta.format)
+                if self._times and may_grow:  # on a full disk, a later checkpoint makes up for them
+                    sqlite_times.write(connection, self.meta.applied, self._times)
                 self._write_changes(connection, RowWriter(connection, self.meta.format), self._extract)
             finally:  # a commit that ran out of space must not keep the space that it took
                 if connection.in_transaction:

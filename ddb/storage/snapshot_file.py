@@ -20,7 +20,7 @@ from typing import Any, Final
 from ddb.errors import Compacted, StartupError, invariant
 from ddb.state.history import Record
 from ddb.state.table import Row
-from ddb.storage import sqlite_history, sqlite_snapshot
+from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times
 from ddb.storage.disk import Disk, remove_database
 from ddb.storage.expiry_index import End
 from ddb.storage.sqlite_rows import ENDS_FORMAT, ends_column, execute_in
@@ -132,6 +132,16 @@ class SnapshotFile:
     def read_system_records(self) -> dict[str, bytes]:
         """All system records, by name."""
         return dict(sqlite_snapshot.select_records(self._connection, self.path))
+
+    def read_times(self) -> tuple[int, dict[str, Any]]:
+        """See `sqlite_times.read`."""
+        with errors(self.path):
+            return sqlite_times.read(self._connection)
+
+    def times_in_history(self, after: int) -> list[tuple[int, int]]:
+        """See `sqlite_times.in_history`."""
+        with errors(self.path):
+            return sqlite_times.in_history(self._connection, self.meta.kept, after, self.meta.applied)
 
     def row(self, key: str) -> Row | None:
         """The row of `key`, or None."""

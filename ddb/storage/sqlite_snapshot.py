@@ -3,6 +3,7 @@
     kv, parts, data   each key with its row; long values are in `parts`, and `data` shows all (sqlite_rows.py)
     ledger            the records of sessions, leases and users (state/system_records.py)
     history           the latest changes (sqlite_history.py)
+    times             when the revisions were made, roughly (sqlite_times.py)
     meta              the last log entry in the file, the members then, how many keys there are, and sums of checksums
 
 SQLite does not notice bit rot. So each row has a checksum, and `meta` has their sum, which tells whether a row is

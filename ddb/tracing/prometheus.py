@@ -26,6 +26,12 @@ def text(metrics: Iterable[Metric]) -> str:
     return "".join(line + "\n" for metric in known for line in _lines(*metric))
 
 
+def label(name: str, value: str) -> str:
+    """A label whose `value` may be any text."""
+    escaped = value.replace("\\", "\\\\").replace('"', '\\"').replace("\n", "\\n")
+    return f'{name}="{escaped}"'
+
+
 def memory_bytes() -> int | None:
     """The resident memory of this process, or None on a system without /proc."""
     try:

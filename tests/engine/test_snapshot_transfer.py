@@ -30,7 +30,7 @@ from ddb.store import Store
 from ddb.tools.sim.disk import SimDisk
 from tests.support.proving import few
 from tests.support.simulated import CALM, Simulated
-from tests.support.storing_member import HOME, StoringMember, at_once
+from tests.support.storing_member import HOME, StoringMember, at_once, loader
 
 CHUNK_BYTES = 3000
 MEMBERS = (Member("id1", "n1", "10.0.0.1:8050", True), Member("id2", "n2", "10.0.0.2:8050", True))
@@ -72,7 +72,9 @@ class Receiver:
         log.last_index = 0
         self.replica.raft.durable = 1000
         self.history = History(0, None, self.store)
-        self.checkpoints = Checkpoints(self.replica, self.store, self.history, at_once, at_once, mock.Mock())
+        self.checkpoints = Checkpoints(
+            self.replica, self.store, self.history, at_once, at_once, mock.Mock(), loader(self.store, self.history)
+        )
         self.snapshots = SnapshotTransfer(self.replica, self.store, self.checkpoints, HOME, at_once)
 
     def offer(self, copied: Copy, content: bytes, offset: int) -> list[tuple[int, bool]]:
@@ -236,7 +238,9 @@ class Pair:
         raft.progress = {"id2": mock.Mock(snapshot=True, match=0)}
         policy = CheckpointPolicy(entries=100, retain_entries=0)
         history = History(50, policy, self.store)
-        self.checkpoints = Checkpoints(self.replica, self.store, history, at_once, at_once, mock.Mock(), policy)
+        self.checkpoints = Checkpoints(
+            self.replica, self.store, history, at_once, at_once, mock.Mock(), loader(self.store, history), policy
+        )
         self.snapshots = SnapshotTransfer(self.replica, self.store, self.checkpoints, HOME, at_once, CHUNK_BYTES)
 
     def said(self, replica: mock.MagicMock) -> list[Chunk]:

@@ -57,7 +57,14 @@ class StoringMember:
         self.history = History(self.machine.applied, policy, self.store)
         self.machine.on_changes = self.history.take
         self.checkpoints = Checkpoints(
-            self.replica, self.store, self.history, at_once, maintenance, drop_log_below, policy
+            self.replica,
+            self.store,
+            self.history,
+            at_once,
+            maintenance,
+            drop_log_below,
+            loader(self.store, self.history),
+            policy,
         )
 
     def put(self, count: int, key: str = "k") -> None:
@@ -69,3 +76,14 @@ class StoringMember:
     def close(self) -> None:
         self.checkpoints.close()
         self.store.close()
+
+
+def loader(store, history):
+    """The function with which `Checkpoints` gets a state machine after it has installed a snapshot."""
+
+    def load():
+        machine = StateMachine(store, store.meta.applied)
+        machine.on_changes = history.take
+        return machine
+
+    return load

@@ -11,8 +11,8 @@ from ddb.client import periods
 from ddb.client.generated.client import Client
 from ddb.client.generated.once import Once, read_state, read_time
 from ddb.client.recipe_keys import RECORD
-from ddb.errors import BadRequest, DdbError
-from ddb.tools.admin.recipes import prefixes
+from ddb.errors import BadRequest
+from ddb.tools.admin.recipes import ask, prefixes
 
 _UNITS_S: Final = {"d": 86400, "h": 3600, "m": 60}
 
@@ -49,11 +49,10 @@ def summaries(client: Client, on_damaged: Callable[[str], object]) -> list[Job]:
     if not found:
         return []
     now_at = read_time(client)
-    replies = client._call_many([{"op": "get", "key": prefix + RECORD} for prefix in found.values()], None)
+    replies = ask(client, {name: {"op": "get", "key": prefix + RECORD} for name, prefix in found.items()})
     jobs = []
-    for (name, prefix), reply in zip(found.items(), replies, strict=True):
-        if isinstance(reply, DdbError):
-            raise reply
+    for name, prefix in found.items():
+        reply = replies[name]
         try:
             record = periods.record_of(prefix + RECORD, reply["value"]) if reply["found"] else None
             token = None

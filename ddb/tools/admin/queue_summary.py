@@ -1,26 +1,26 @@
-"""Reads the state of queues from their keys (state/queue_keys.py), for `ddb queue` and `ddb doctor`.
+"""Reads the state of queues and of their items (state/queue_keys.py), for `ddb queue` and `ddb doctor`.
 
-The nodes count the items, and the requests for all queues go in pipelines, so a list fetches no item's value. The reads
-are not one snapshot: an item that changes its state meanwhile may be missed, or counted twice.
+The nodes keep the counts (activity/census.py). The reads of items are not one snapshot: an item that changes its state
+meanwhile may be missed, or listed twice.
 """
 
 from __future__ import annotations
 
+import math
 import shlex
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
-from ddb.errors import DdbError
+from ddb.errors import BadRequest
 from ddb.state.queue_keys import (
     CLAIM,
     DEAD,
     INFO,
     ITEM,
     LATER,
-    QUEUES,
     TICKETS,
     WITH_VALUE,
     ItemKey,
@@ -28,73 +28,92 @@ from ddb.state.queue_keys import (
     parse,
     place_of,
 )
-from ddb.tools.admin.recipes import Age, ages, prefixes, readable
+from ddb.tools.admin.recipes import Json, ask, briefly, prefixes
+from ddb.util.age import ABSENT, Age
 from ddb.util.plural import plural
-
-K = TypeVar("K")
-Json = dict[str, Any]
 
 STATES: Final = {"waiting": ITEM, "running": CLAIM, "delayed": LATER, "failed": DEAD}  # with the folder that tells
 UNSERVED_S: Final = 60.0  # nobody serves a queue if its items have waited this long, and no consumer was seen
-PIPELINE_REQUESTS: Final = 500  # each pipeline has the client's whole timeout
-PAGE_CHANGES: Final = 1000
-FAILING_ATTEMPTS: Final = 3
+LONG_CLAIM_S: Final = 900.0
 EDGE_KEYS: Final = 16
 
 
 class Summary(NamedTuple):
-    """A queue's number of items in each state. `oldest` is the longest time that a waiting or running item at the front
-    of a priority has been in line. That time begins anew after a delay or a retry."""
+    """A queue's number of items in each state, and the other fields of `work_status` (docs/protocol.md)."""
 
     name: str
     counts: dict[str, int]
-    oldest: Age | None
+    oldest: Age
+    oldest_waiting: Age
+    longest_running: Age
+    failing: int | None
+    idle_s: float | None
 
     def as_json(self) -> Json:
         """The fields that `--json` prints."""
-        oldest_s, is_exact = self.oldest or (None, True)
-        return {"name": self.name, **self.counts, "oldest_s": oldest_s, "oldest_is_exact": is_exact}
+        return {
+            "name": self.name,
+            **self.counts,
+            **self.oldest.fields("oldest", "_s"),
+            **self.longest_running.fields("longest_running", "_s"),
+        }
 
 
 def summaries(client: Client, queues: Mapping[str, str]) -> list[Summary]:
     """Summarise the `queues`, which are given as names with their prefixes."""
+    try:
+        replies = ask(client, {name: {"op": "work_status", "queue": name} for name in queues})
+    except BadRequest:
+        replies = _counted(client, queues)
+    return [
+        Summary(
+            name,
+            {state: reply[state] for state in STATES},
+            Age.from_reply(reply, "oldest") if reply["waiting"] or reply["running"] else ABSENT,
+            Age.from_reply(reply, "oldest_waiting"),
+            Age.from_reply(reply, "longest_running") if reply["running"] else ABSENT,
+            reply.get("failing"),
+            reply.get("idle"),
+        )
+        for name, reply in replies.items()
+    ]
+
+
+def _counted(client: Client, queues: Mapping[str, str]) -> dict[str, Json]:
+    """The counts of `work_status` from a node up to 5.3.0, which lacks that operation."""
     folders = [prefix + folder for prefix in queues.values() for folder in STATES.values()]
-    counted = _ask(client, {folder: {"op": "count", "prefix": folder} for folder in folders})
-    fronts = _edges(client, [prefix + ITEM for prefix in queues.values() if counted[prefix + ITEM]["count"]])
-    oldest = {key.prefix: key for key in sorted(fronts, key=fronts.__getitem__, reverse=True)}
-    aged = ages(client, {key.key: fronts[key] for key in oldest.values()})
-    found = []
+    counted = ask(client, {folder: {"op": "count", "prefix": folder} for folder in folders})
+    found = {}
     for name, prefix in queues.items():
         counts = {state: counted[prefix + folder]["count"] for state, folder in STATES.items()}
-        counts["waiting"] = max(counts["waiting"] - counts["running"], 0)
-        found.append(Summary(name, counts, aged[oldest[prefix].key] if prefix in oldest else None))
+        found[name] = {**counts, "waiting": max(counts["waiting"] - counts["running"], 0)}
     return found
 
 
 def last_number(client: Client, prefix: str) -> int:
     """A number that no present item exceeds, and that all later items do. The counter may have been deleted."""
     counter = client.get(prefix + TICKETS, 0)
-    backs = _edges(client, [prefix + folder for folder in WITH_VALUE], reverse=True)
+    backs = _backs(client, prefix)
     return max([counter if type(counter) is int else 0, *(key.number for key in backs)])
 
 
 # -------------------------------------------------------------------- items
 
 
-def first_items(client: Client, prefix: str, limit: int) -> list[Json]:
+def first_items(client: Client, prefix: str, limit: int, whole: bool = True) -> list[Json]:
     """Describe the first `limit` items of each state."""
     running = [key._replace(folder=ITEM) for key in _keys(client, prefix + CLAIM)]
     claimed = set(running)
     waiting = (key for key in _keys(client, prefix + ITEM) if key not in claimed)
     groups = (_keys(client, prefix + DEAD), running, _keys(client, prefix + LATER), waiting)
-    return _described(client, [key for group in groups for key in islice(group, limit)])
+    return _described(client, [key for group in groups for key in islice(group, limit)], whole)
 
 
-def numbered_items(client: Client, prefix: str, numbers: Sequence[int]) -> list[Json]:
+def numbered_items(client: Client, prefix: str, numbers: Sequence[int], whole: bool = True) -> list[Json]:
     """Describe those items with these `numbers` that exist."""
-    priorities = {key.priority for key in _edges(client, [prefix + folder for folder in WITH_VALUE])}
+    priorities = {key.priority for key in _backs(client, prefix)}
     places = [place_of(priority, number) for number in numbers for priority in priorities]
-    return _described(client, [ItemKey(prefix, folder, place) for place in places for folder in WITH_VALUE])
+    return _described(client, [ItemKey(prefix, folder, place) for place in places for folder in WITH_VALUE], whole)
 
 
 def failed_numbers(client: Client, prefix: str) -> list[int]:
@@ -102,12 +121,15 @@ def failed_numbers(client: Client, prefix: str) -> list[int]:
     return [key.number for key in _keys(client, prefix + DEAD)]
 
 
-def _described(client: Client, keys: Sequence[ItemKey]) -> list[Json]:
-    """The fields that `--json` prints for each of the `keys` that exists. The age is that of the item's state."""
-    wanted = [key.within(folder) for key in keys for folder in (key.folder, CLAIM, INFO)]
-    rows = _ask(client, {key: {"op": "get", "key": key} for key in wanted})
+def _described(client: Client, keys: Sequence[ItemKey], whole: bool) -> list[Json]:
+    """The fields that `--json` prints for each of the `keys` that exists. The age is that of the item's state. Unless
+    it must be `whole`, a long value is only the start of its JSON text."""
+    rows = briefly(client, [key.within(folder) for key in keys for folder in (key.folder, CLAIM)])
+    wanted = [key.within(INFO) for key in keys] + [key for key, row in rows.items() if whole and "preview" in row]
+    for name, row in ask(client, {key: {"op": "get", "key": key} for key in wanted}).items():
+        rows[name] = rows.get(name, {}) | row
     states = {folder: state for state, folder in STATES.items()}
-    items = {}
+    items = []
     for key in keys:
         row, claim = rows[key.key], rows[key.within(CLAIM)]
         if not row["found"]:
@@ -115,83 +137,64 @@ def _described(client: Client, keys: Sequence[ItemKey]) -> list[Json]:
         info = info_from(rows[key.within(INFO)].get("value"))
         folder = CLAIM if key.folder == ITEM and claim["found"] else key.folder
         is_anonymous = folder == CLAIM and claim["rev"] != info.token  # an older client leaves no name
-        items[key.within(folder)] = {
+        item = {
             "number": key.number,
             "state": states[folder],
             "priority": key.priority,
-            "value": row["value"],
+            "value": row["value"] if "value" in row else row["preview"].removeprefix('"'),
             "attempts": info.attempts,
             "worker": None if is_anonymous else info.worker or None,
             "error": info.error or None,
             "due_s": row.get("ttl") if folder == LATER else None,
         }
-    aged = ages(client, {key: rows[key]["created"] for key in items})
-    return [{**item, "age_s": aged[key].seconds, "age_is_exact": aged[key].is_exact} for key, item in items.items()]
+        items.append(item | Age.from_reply(rows[key.within(folder)]).fields("age", "_s"))
+    return items
 
 
 # ----------------------------------------------------------------- findings
 
 
 def findings(client: Client) -> list[tuple[str, str]]:
-    """The check and the message for each queue that has failed items, or that nobody serves."""
+    """The check and the message for each queue that has failed items or a long claim, or that nobody serves."""
     queues = prefixes(client, Queue.kind)
     listed = summaries(client, queues)
-    stalled = {
-        queues[name]
-        for name, counts, oldest in listed
-        if oldest and not counts["running"] and (oldest.seconds is None or oldest.seconds >= UNSERVED_S)
-    }
-    unserved = stalled.difference(_lately_served(client, stalled))
-    failing = _failing(client, [queues[one.name] for one in listed if sum(one.counts.values()) > one.counts["failed"]])
-    found = []
-    for name, counts, oldest in listed:
-        quoted = shlex.quote(name)
-        last, before_command = (f"-- {quoted}",) * 2 if name.startswith("-") else (quoted, f"{quoted} --")
-        if counts["failed"]:
-            advice = f"See why with `ddb queue show {last}`, and then run `ddb queue retry --all {last}`."
-            found.append(
-                ("failed_items", f"The queue {name!r} has {plural(counts['failed'], 'failed item')}. {advice}")
-            )
-        elif queues[name] in failing:
-            advice = f"See why with `ddb queue show {last}`."
-            found.append(("failed_items", f"An item of the queue {name!r} keeps failing. {advice}"))
-        if queues[name] in unserved:
-            state = f"It has {plural(counts['waiting'], 'waiting item')} (oldest: {oldest})."
-            advice = f"Start its worker, or run `ddb queue work {before_command} COMMAND`."
-            found.append(("unserved_queue", f"Nobody serves the queue {name!r}. {state} {advice}"))
+    found = [finding for queue in listed for finding in _troubles(client, queues[queue.name], queue)]
+    if any(queue.failing is None for queue in listed):
+        found.append(("work", "The ages and attempts of items were not checked, because a node is older than 5.4.0."))
     return found
 
 
-def _failing(client: Client, queues: Iterable[str]) -> set[str]:
-    """The prefixes among `queues` in which one of the first items has had FAILING_ATTEMPTS. Without `attempts_max`,
-    such an item is never set aside."""
-    pages = _ask(client, {prefix: {"op": "scan", "prefix": prefix + INFO, "limit": EDGE_KEYS} for prefix in queues})
-    return {
-        prefix
-        for prefix, page in pages.items()
-        if any(info_from(item["value"]).attempts >= FAILING_ATTEMPTS for item in page["items"])
-    }
+def _troubles(client: Client, prefix: str, queue: Summary) -> Iterator[tuple[str, str]]:
+    name, counts = queue.name, queue.counts
+    quoted = shlex.quote(name)
+    last, before_command = (f"-- {quoted}",) * 2 if name.startswith("-") else (quoted, f"{quoted} --")
+    if counts["failed"]:
+        advice = f"See why with `ddb queue show {last}`, and then run `ddb queue retry --all {last}`."
+        yield "failed_items", f"The queue {name!r} has {plural(counts['failed'], 'failed item')}. {advice}"
+    elif queue.failing:
+        items, verb = ("An item", "keeps") if queue.failing == 1 else (plural(queue.failing, "item"), "keep")
+        yield "failed_items", f"{items} of the queue {name!r} {verb} failing. See why with `ddb queue show {last}`."
+
+    running_s = queue.longest_running.seconds or 0
+    idle_s = (running_s or math.inf) if queue.idle_s is None else queue.idle_s
+    stands_still = min(queue.oldest_waiting.seconds or 0, idle_s) >= UNSERVED_S
+    backlog = f"It has {plural(counts['waiting'], 'waiting item')} (oldest: {queue.oldest_waiting})."
+    if running_s >= LONG_CLAIM_S or (counts["running"] and stands_still):
+        for item in _longest_running(client, prefix):
+            worker = f" on {item['worker']!r}" if item["worker"] else ""
+            state = f"Item {item['number']} of the queue {name!r} has run for {queue.longest_running}{worker}."
+            behind = f" The queue stands still. {backlog}" if stands_still else ""
+            yield "long_claim", f"{state}{behind} If the worker hangs, restart it, and give it a time limit."
+    if stands_still and (not counts["running"] or idle_s >= LONG_CLAIM_S):
+        advice = f"Start its worker, or run `ddb queue work {before_command} COMMAND`."
+        yield "unserved_queue", f"Nobody serves the queue {name!r}. {backlog} {advice}"
 
 
-def _lately_served(client: Client, queues: set[str]) -> Iterator[str]:
-    """The prefixes among `queues` in which a claim has ended, or an item has left, within UNSERVED_S. No claim shows a
-    worker that is between two items, or a consumer that uses `get`."""
-    since_ms = (client.call({"op": "ping"})["time"] - UNSERVED_S) * 1000
-    for allowed in readable(client):
-        left = {prefix for prefix in queues if prefix.startswith(allowed)}
-        request: Json = {"op": "history", "reverse": True, "limit": PAGE_CHANGES}
-        while left:  # in one pass, because the node would search its whole history for each single queue
-            page = client.call({**request, "prefix": min(left) if len(left) == 1 else max(allowed, QUEUES, key=len)})
-            for change in page["changes"]:
-                if change["at"] <= since_ms:
-                    left.clear()
-                key = parse(change["key"]) if change["event"] == "delete" else None
-                if key and key.folder in (CLAIM, ITEM) and key.prefix in left:
-                    left.remove(key.prefix)
-                    yield key.prefix
-            if not page["more"]:
-                break
-            request["to"] = page["changes"][-1]["rev"] - 1
+def _longest_running(client: Client, prefix: str) -> list[Json]:
+    """Describe the item with the oldest claim, if there still is one."""
+    claims = sorted(client.scan_all(prefix + CLAIM, keys_only=True), key=lambda claim: claim.created)
+    items = (key._replace(folder=ITEM) for claim in claims if (key := parse(claim.key)))
+    return next(filter(None, (_described(client, [item], whole=False) for item in items)), [])
 
 
 # ------------------------------------------------------------------ reading
@@ -201,30 +204,14 @@ def _keys(client: Client, folder: str) -> Iterator[ItemKey]:
     return (key for item in client.scan_all(folder, keys_only=True) if (key := parse(item.key)))
 
 
-def _edges(client: Client, folders: Iterable[str], reverse: bool = False) -> dict[ItemKey, int]:
-    """The first or last few keys of each priority in `folders`, with the revisions that created them."""
-    scan = {"op": "scan", "keys_only": True, "limit": EDGE_KEYS, "reverse": reverse}
-    asked = {folder: {**scan, "prefix": folder} for folder in folders}
-    found: dict[ItemKey, int] = {}
+def _backs(client: Client, prefix: str) -> Iterator[ItemKey]:
+    """The last few keys of each priority, in each folder with items."""
+    scan = {"op": "scan", "keys_only": True, "limit": EDGE_KEYS, "reverse": True}
+    asked = {prefix + folder: {**scan, "prefix": prefix + folder} for folder in WITH_VALUE}
     while asked:
-        for folder, page in _ask(client, asked).items():
-            found.update((key, item["created"]) for item in page["items"] if (key := parse(item["key"])))
+        for folder, page in ask(client, asked).items():
+            yield from (key for item in page["items"] if (key := parse(item["key"])))
             if page["more"]:
-                last = page["items"][-1]["key"]
-                priority = last[: len(folder) + 2]
-                asked[folder] |= {"end": priority} if reverse else {"start": max(priority + "~", last + "\0")}
+                asked[folder]["end"] = page["items"][-1]["key"][: len(folder) + 2]
             else:
                 del asked[folder]
-    return found
-
-
-def _ask(client: Client, requests: Mapping[K, Json]) -> dict[K, Json]:
-    """Send `requests` in pipelines, and return each one's reply. Raises the first error."""
-    replies = []
-    left = iter(requests.values())
-    while batch := list(islice(left, PIPELINE_REQUESTS)):
-        for outcome in client._call_many(batch, None):
-            if isinstance(outcome, DdbError):
-                raise outcome
-            replies.append(outcome)
-    return dict(zip(requests, replies, strict=True))

@@ -19,8 +19,8 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
     """Check the cluster for problems and suggest fixes.
 
     The checks cover the majority, data, versions, clocks, disks, the last backup, access control, and the connections
-    between all members. The doctor also names failed items, queues that nobody serves, and overdue jobs. Those don't
-    change the exit code.
+    between all members. The doctor also names failed items, claims that last long, queues that nobody serves, and
+    overdue jobs. Those don't change the exit code.
     """
     from ddb.tools.admin.doctor import examine  # imported here because only this command needs it
 

@@ -8,16 +8,16 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import itertools
 from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 
 from ddb.client.generated.client import Client
-from ddb.client.recipe_keys import is_numbered, limit_of, line_of
+from ddb.client.recipe_keys import limit_of, line_of
 from ddb.client.results import Item
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, Forbidden
-from ddb.tools.admin.recipes import Age, ages, prefixes
+from ddb.state.recipe_lines import holders_among
+from ddb.tools.admin.recipes import briefly, hidden, prefixes
 from ddb.tools.cli.arguments import Argument, command, positive, utf8
 from ddb.tools.cli.confirmation import YES, confirm
 from ddb.tools.cli.console import (
@@ -34,19 +34,19 @@ from ddb.tools.cli.console import (
     show,
     show_table,
 )
+from ddb.util.age import Age
 
 KINDS: Final = {"lock": "lock", "rwlock": "rwlock", "election": "election", "semaphore": "semaphore", "once": "job"}
 """The recipes that can be held, each with the word that the list shows."""
 
 
 class Hold(NamedTuple):
-    """One holder's `item`. It has held since the change `began`: a key and a revision."""
+    """One holder's `item`, and those who wait for it."""
 
     kind: str
     name: str
     item: Item
     waiters: list[Item]
-    began: tuple[str, int]
 
     def as_json(self, age: Age) -> dict[str, Any]:
         """The hold as `--json` prints it."""
@@ -55,8 +55,7 @@ class Hold(NamedTuple):
             "name": self.name,
             "holder": to_wire(self.item.value),
             "token": self.item.created,
-            "held_s": age.seconds,
-            "held_is_exact": age.is_exact,
+            **age.fields("held", "_s"),
             "waiters": [to_wire(waiter.value) for waiter in self.waiters],
         }
 
@@ -73,7 +72,7 @@ class Hold(NamedTuple):
 def locks(client: Client, args: argparse.Namespace) -> int:
     """List who holds each lock, or free one whose holder hangs.
 
-    The list also has elections, semaphores and running jobs. A time like >2h is older than the cluster's history.
+    The list also has elections, semaphores and running jobs.
 
     `free` shows the hold, asks, and ends that hold and its lease. The next waiter gets the lock at once. The old holder
     learns of it with its next renewal, and may work on until then.
@@ -81,15 +80,20 @@ def locks(client: Client, args: argparse.Namespace) -> int:
     if args.choice == "free" and args.lock is None:
         raise UsageError("Say which lock to free: `ddb locks free NAME`. `ddb locks` lists them.")
     holds = [hold for hold in _holds(client, args.lock) if args.token in (None, hold.item.created)]
-    by_key = ages(client, dict(hold.began for hold in holds))
-    shown = [hold.as_json(by_key[hold.began[0]]) for hold in holds]
+    rows = briefly(client, [hold.item.key for hold in holds])
+    by_key = {key: Age.from_reply(row) for key, row in rows.items()}
+    shown = [hold.as_json(by_key[hold.item.key]) for hold in holds]
     if holds and not args.json:
         _show_table(holds, by_key)
     if args.choice != "free":
+        warning = "" if args.lock and holds else hidden(client, "locks", *KINDS)
         if args.json:
-            say_json({"ok": True, "locks": shown})
-        elif not holds:
+            say_json({"ok": True, "locks": shown, **({"partial": True} if warning else {})})
+            return OK
+        if not holds:
             say("No lock is held." if args.lock is args.token is None else "There is no such hold. Try `ddb locks`.")
+        if warning:
+            complain(warning)
         return OK
     if not holds:
         token = "" if args.token is None else f" with the token {args.token}"
@@ -112,10 +116,10 @@ def _fail(args: argparse.Namespace, code: int, message: str) -> int:
 
 def _show_table(holds: list[Hold], by_key: dict[str, Age]) -> None:
     rows = []
-    for kind, name, item, waiters, (key, _) in holds:
+    for kind, name, item, waiters in holds:
         who = ", ".join(one_line(to_wire(waiter.value)) for waiter in waiters)
         waiting = f"{len(waiters)}: {who}" if waiters else 0
-        rows.append([kind, one_key(name), one_line(to_wire(item.value)), item.created, by_key[key], waiting])
+        rows.append([kind, one_key(name), one_line(to_wire(item.value)), item.created, by_key[item.key], waiting])
     show_table(["KIND", "NAME", "HOLDER", "TOKEN", "HELD FOR", "WAITERS"], rows)
 
 
@@ -124,38 +128,11 @@ def _holds(client: Client, only: str | None) -> Iterator[Hold]:
         for name, prefix in prefixes(client, kind).items():
             if only not in (None, name):
                 continue
-            items, rev = client._read(prefix, None)
+            items, _ = client._read(prefix, None)
             if not (line := line_of(items, prefix)):
                 continue
-            limit = limit_of(line[0].key, items)
-            limit = limit if type(limit) is int and limit > 0 else 1
-            holders = list(itertools.takewhile(lambda item: _is_reader(item.key), line)) or line[:limit]
-            for ahead, item in enumerate(holders):
-                # Its turn came when only `limit - 1` were left ahead of it. Some of those may have gone since.
-                gone_since = max(limit - 1 - ahead, 0)
-                turn = next(itertools.islice(_departures(client, prefix, item, rev), gone_since, None), None)
-                yield Hold(word, name, item, line[len(holders) :], turn or (item.key, item.created))
-
-
-def _departures(client: Client, prefix: str, item: Item, rev: int) -> Iterator[tuple[str, int]]:
-    """The key and the revision of each deletion of a contender for which `item` may have waited, the latest first."""
-    request = {"op": "history", "prefix": prefix, "reverse": True, "previous": True}
-    while True:
-        page = client.call({**request, "to": rev})
-        for change in page["changes"]:
-            key, rev = change["key"], change["rev"] - 1
-            if change["rev"] <= item.created:
-                return
-            was_ahead = (change.get("previous") or {}).get("created", item.created) < item.created
-            is_rival = is_numbered(key, prefix) and not (_is_reader(key) and _is_reader(item.key))
-            if change["event"] == "delete" and was_ahead and is_rival:
-                yield key, change["rev"]
-        if not (page["more"] and page["changes"]):
-            return
-
-
-def _is_reader(key: str) -> bool:
-    return key.rpartition("/")[2].startswith("r")
+            count = len(holders_among([item.key for item in line], limit_of(line[0].key, items)))
+            yield from (Hold(word, name, item, line[count:]) for item in line[:count])
 
 
 def _end(client: Client, key: str) -> bool:

@@ -24,6 +24,7 @@ from ddb.tools.cli.arguments import Argument, command, positive, utf8
 from ddb.tools.cli.confirmation import YES, confirm
 from ddb.tools.cli.console import CELL_MAX, ERROR, OK, NotFound, UsageError, complain, one_line, say_json
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet, show_row
+from ddb.util.age import ABSENT, Age
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds, whole
 from ddb.util.system import IS_UNIX, NEEDS_UNIX
@@ -148,7 +149,8 @@ def _summary(client: Client, queue: Queue) -> Summary:
 
 def _show_summaries(summaries: Sequence[Summary], form: str | None) -> None:
     rows = [
-        {"queue": one.name, **one.counts, **({"oldest": str(one.oldest)} if one.oldest else {})} for one in summaries
+        {"queue": one.name, **one.counts, **({"oldest": str(one.oldest)} if one.oldest != ABSENT else {})}
+        for one in summaries
     ]
     Sheet(form or "table", ("queue", *STATES, "oldest"), "queue").show(rows)
 
@@ -157,9 +159,9 @@ def _show_items(items: Sequence[dict[str, Any]], form: str | None) -> None:
     rows = []
     for item in items:
         row = {name: cell for name, cell in item.items() if cell is not None or name == "value"}
-        row["age"] = str(recipes.Age(item["age_s"], item["age_is_exact"]))
+        row["age"] = str(Age(item["age_s"], item["age_is_exact"]))
         if "due_s" in row:
-            row["due"] = f"in {recipes.Age(item['due_s'], True)}"
+            row["due"] = f"in {Age(item['due_s'], True)}"
         if form is None:
             text = one_line(item["value"])
             row["value"] = text if len(text) <= CELL_MAX else f"{text[: CELL_MAX - 1]}…"

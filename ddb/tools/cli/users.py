@@ -30,7 +30,7 @@ def _right(text: str) -> tuple[str, str]:
     Argument("[NAME]", "the user's name", utf8),
     Argument("--allow PREFIX:RIGHT …", 'grant r, rw or none on a prefix; ":r" covers all keys (repeatable)', _right),
     Argument("--admin", "make the user an administrator, with full access"),
-    Argument("--metrics", "allow only reading the metrics, for monitoring systems"),
+    Argument("--metrics", "allow reading the metrics, for monitoring systems"),
     Argument("--file FILE", "with add: where to write the credentials (default: NAME.ddb)", Path),
     examples=(
         "ddb user add app --allow jobs/:rw --allow config/:r",
@@ -52,11 +52,13 @@ def user(client: Client, args: argparse.Namespace) -> int:
     node's data directory.
     """
     action = args.choice
-    allow = {"": "admin"} if args.admin else {"": "metrics"} if args.metrics else dict(args.allow)
+    allow = {"": "admin"} if args.admin else dict(args.allow) | ({"": "metrics"} if args.metrics else {})
     if (args.name is None) != (action == "list"):
         raise UsageError(f"`ddb user {action}` takes {'no' if action == 'list' else 'a'} user name.")
-    if args.admin + args.metrics + bool(args.allow) > 1:
-        raise UsageError("Give only one of --admin, --metrics and --allow.")
+    if args.admin and (args.metrics or args.allow):
+        raise UsageError("Give only one of --admin, --metrics and --allow: an administrator has all rights.")
+    if args.metrics and "" in dict(args.allow):
+        raise UsageError("With --metrics, --allow needs a prefix, such as ddb/queue/:r.")
     if bool(allow) != (action in ("add", "allow")):
         raise UsageError(f"`ddb user {action}` takes {'no rights' if allow else '--allow, --admin or --metrics'}.")
     if args.file is not None and action != "add":

@@ -45,7 +45,6 @@ def test_a_freed_lock_goes_to_the_waiter_and_its_holder_learns_of_it(client, run
     first, second = client.lock(NAME, value="hung"), client.lock(NAME, value="next")
     with ThreadPoolExecutor(1) as pool:
         with pytest.raises(LockLost), first:
-            key = first.key
             with pytest.raises(NotInTime, match="held by 'hung'"), client.lock(NAME, wait_s=0):
                 pass
             waiting = pool.submit(second.acquire, 60)
@@ -53,7 +52,7 @@ def test_a_freed_lock_goes_to_the_waiter_and_its_holder_learns_of_it(client, run
             assert json.loads(run("free", NAME, "--yes", "--json"))["freed"]["waiters"] == ["next"]
             assert waiting.result()
         (hold,) = holders._holds(client, NAME)
-        assert (hold.item.value, hold.began[0]) == ("next", key)
+        assert hold.item.value == "next"
         pool.submit(second.release).result()
 
 

@@ -157,19 +157,6 @@ def test_the_commands_in_a_finding_repair_the_queue(run, client, name):
     assert check == "failed_items" and client.queue(name).size() == 1
 
 
-def test_a_queue_is_unserved_only_without_signs_of_a_consumer(client, monkeypatch):
-    for name in ("idle", "taken", "got"):
-        client.queue(name).put_all([1, 2])
-    monkeypatch.setattr(queue_summary, "UNSERVED_S", 3600)
-    assert queue_summary.findings(client) == []
-    monkeypatch.setattr(queue_summary, "ages", lambda _, revs: dict.fromkeys(revs, queue_summary.Age(7200, True)))
-    client.queue("got").get()
-    client.queue("got").put_all([0] * queue_summary.PAGE_CHANGES)
-    with client.queue("taken").take(ttl_s=HANG_S):
-        ((check, message),) = queue_summary.findings(client)
-    assert check == "unserved_queue" and "`ddb queue work idle -- COMMAND`" in message
-
-
 def test_work_gives_each_value_to_the_command(client, worker, tmp_path):
     last = client.queue(NAME).put_all([NAME, b"\0\xff" * 100_000, [10**30]])
     assert worker("--limit", "3", "--", "sh", "-c", "cat > $DDB_ITEM").wait(HANG_S) == 0

@@ -1,0 +1,44 @@
+"""The table `times`: one row of JSON from which a node tells ages (activity/activity.py).
+
+Older versions ignore the table, and leave it as it is. So the row names the revision up to which it goes. It is no part
+of the replicated state, and a row whose checksum is wrong counts as missing.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from typing import Any, Final
+from zlib import crc32
+
+from ddb.storage.sqlite_history import CHANGE_BITS, Kept
+from ddb.wire import decode_trusted, encode
+
+TIMES: Final = "CREATE TABLE IF NOT EXISTS times (value TEXT, crc INT)"
+IN_HISTORY: Final = (
+    f"SELECT id >> {CHANGE_BITS}, at FROM history "
+    f"WHERE id >= ? AND id < ? AND id % {1 << CHANGE_BITS} = 0 AND typeof(at) = 'integer'"
+)
+
+
+def write(connection: sqlite3.Connection, rev: int, times: dict[str, Any]) -> None:
+    """Replace the row, inside the open transaction."""
+    value = encode([rev, times])
+    connection.execute(TIMES)
+    connection.execute("DELETE FROM times")
+    connection.execute("INSERT INTO times VALUES (CAST(? AS TEXT), ?)", (value, crc32(value)))
+
+
+def read(connection: sqlite3.Connection) -> tuple[int, dict[str, Any]]:
+    """The revision and the times that were written last, or 0 and nothing."""
+    if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'times'").fetchone():
+        for value, crc in connection.execute("SELECT CAST(value AS BLOB), crc FROM times").fetchall():
+            if value and crc32(value) == crc:
+                rev, times = decode_trusted(value)
+                return rev, times
+    return 0, {}
+
+
+def in_history(connection: sqlite3.Connection, kept: Kept, after: int, upto: int) -> list[tuple[int, int]]:
+    """The revisions in the stored history with `after < revision <= upto`, each with its time."""
+    ids = kept.first_id(max(after, kept.floor) + 1), kept.first_id(upto + 1)
+    return sorted((kept.origin + rev, at_ms) for rev, at_ms in connection.execute(IN_HISTORY, ids))
