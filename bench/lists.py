@@ -1,4 +1,4 @@
-"""Measures the lists of queues: how long the commands take, and what the page's tab Work costs the cluster.
+"""Measures the lists of queues: how long commands and scrapes take, and what the page's tab Work costs the cluster.
 
 One cluster gets many queues of one item, and another gets one queue of many items.
 """
@@ -10,6 +10,7 @@ import sys
 import time
 from collections import defaultdict
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -31,6 +32,7 @@ FIRST = NAME.format(0)
 BATCH_ITEMS = 1000
 CLIENTS = 16
 QUEUES = 1000
+SCRAPES = 10  # in each round
 
 
 def fill(cluster: Cluster, queues: int, items: int) -> None:
@@ -47,6 +49,23 @@ def command_ms(programs: Programs, cluster: Cluster, rounds: int, *words: str) -
     command = [sys.executable, "-S", "-m", "ddb", *words, "--server", cluster.await_leader().address]
     programs.run(command, CHECKOUT)
     return f"{1000 * median(programs.time_s(command, CHECKOUT) for _ in range(rounds)):,.0f}"
+
+
+def scrape_ms(cluster: Cluster, rounds: int) -> tuple[str, str]:
+    """The median time of a scrape at the leader, and the longest time that another client's get has taken meanwhile."""
+    address = cluster.await_leader().address
+
+    def time_ms(db: ddb.Client, **request: str) -> float:
+        began_at = time.perf_counter()
+        db.call(request)
+        return 1000 * (time.perf_counter() - began_at)
+
+    with ddb.connect(address) as scraper, ddb.connect(address) as reader, ThreadPoolExecutor(1) as thread:
+        gets = [time_ms(reader, op="get", key=FIRST)]
+        scrapes = thread.submit(lambda: [time_ms(scraper, op="metrics") for _ in range(SCRAPES * rounds)])
+        while not scrapes.done():
+            gets.append(time_ms(reader, op="get", key=FIRST))
+    return f"{median(scrapes.result()):.1f}", f"{max(gets):.1f}"
 
 
 def page_rows(clusters: dict[str, Cluster], workload: load.Workload, rounds: int) -> list[list[str]]:
@@ -86,8 +105,11 @@ def tables(
             load.fill(replace(workload, servers=(cluster.await_leader().address,)))
             await_quiet([cluster])
             commands = (("queue",), ("queue", "show", FIRST))
-            times.append([title, *(command_ms(programs, cluster, rounds, *one) for one in commands)])
-        yield table(("data", "`ddb queue`, ms", "`ddb queue show`, ms"), times)
+            scrapes = scrape_ms(cluster, rounds)
+            times.append([title, *(command_ms(programs, cluster, rounds, *one) for one in commands), *scrapes])
+        yield table(
+            ("data", "`ddb queue`, ms", "`ddb queue show`, ms", "scrape, ms", "slowest get meanwhile, ms"), times
+        )
         if browser.CHROMIUM:
             columns = ("data", "tab Work", f"puts/s, {CLIENTS} clients", "range", "p99 ms", "errors")
             yield table(columns, page_rows(clusters, workload, rounds))

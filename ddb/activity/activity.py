@@ -27,7 +27,7 @@ RECORD_BYTES_MAX: Final = 1 << 20  # a longer value is no job's record
 
 
 class Work(NamedTuple):
-    """The state of a queue or a job, or of several together. docs/protocol.md explains the fields."""
+    """The state of a queue or a job, or of several together. docs/protocol-queues.md explains the fields."""
 
     waiting: int = 0
     running: int = 0
@@ -101,7 +101,7 @@ class Activity:
             running=len(claimed),
             delayed=tally.folders[LATER],
             failed=tally.folders[DEAD],
-            failing=tally.failing,
+            failing=min(tally.failing, tally.folders[ITEM] + tally.folders[LATER]),  # an info may outlast its item
             oldest=self._age(tally.arrivals.oldest()),
             oldest_waiting=self._age(tally.arrivals.oldest(without=claimed.values())),
             longest_running=self._age(min((tally.claims[place] for place in claimed), default=None)),

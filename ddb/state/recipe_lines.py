@@ -26,7 +26,7 @@ def name_in(prefix: str) -> str | None:
 
 
 def holders_among(line: Collection[str], limit: Any) -> list[str]:
-    """Return the keys at the front of `line` that hold their recipe. `limit` is what `given_limit` gives for the first."""
+    """Return the keys at the front of `line` that hold their recipe. `limit` is the `given_limit` of the first."""
     readers = list(takewhile(lambda key: key.rpartition("/")[2].startswith("r"), line))
     return readers or list(islice(line, min(limit, len(line)) if type(limit) is int and limit > 0 else 1))
 

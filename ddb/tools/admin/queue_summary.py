@@ -39,7 +39,7 @@ EDGE_KEYS: Final = 16
 
 
 class Summary(NamedTuple):
-    """A queue's number of items in each state, and the other fields of `work_status` (docs/protocol.md)."""
+    """A queue's number of items in each state, and the other fields of `work_status` (docs/protocol-queues.md)."""
 
     name: str
     counts: dict[str, int]

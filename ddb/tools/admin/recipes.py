@@ -23,15 +23,6 @@ def readable(client: Client) -> tuple[str, ...]:
     return Rights(client.status().get("allow", {"": "r"})).readable
 
 
-def hidden(client: Client, what: str, *kinds: str) -> str:
-    """A warning if the user's rights may hide recipes of these `kinds` from a list, or else an empty string."""
-    allowed = readable(client)
-    roots = [root for kind in kinds if not (root := f"{ROOT}{kind}/").startswith(allowed)]
-    if not roots:
-        return ""
-    return f"Your rights may hide some {what}. To see all, you need the right to read {', '.join(roots)}."
-
-
 def prefixes(client: Client, kind: str) -> dict[str, str]:
     """The prefix of each recipe of this `kind` that has keys, and that the user may read whole. Sorted by name."""
     root = f"{ROOT}{kind}/"

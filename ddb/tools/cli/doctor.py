@@ -11,6 +11,7 @@ from ddb.tools.admin import cluster_status
 from ddb.tools.cli.arguments import UNREACHABLE_S, command
 from ddb.tools.cli.cluster import ask_members
 from ddb.tools.cli.console import ERROR, OK, say, say_json
+from ddb.tools.cli.hidden_names import hidden, partial, warn
 from ddb.util.terminal import safe_command
 
 
@@ -30,11 +31,12 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
     client.call({"op": "members", "forward": False}, timeout_s=timeout_s)
     found = examine(views)
     survives = cluster_status.survives(cluster_status.leader_of(views))
-    stuck = _stuck_work(client) if cluster_status.leader_of(views) else []
+    stuck, warning = _stuck_work(client) if cluster_status.leader_of(views) else ([], "")
     if args.json:
         findings = [{"check": check, "message": message} for check, message in found]
         work = [{"check": check, "message": message} for check, message in stuck]
-        say_json({"ok": not found, "members": len(views), "survives": survives, "findings": findings, "work": work})
+        report = {"ok": not found, "members": len(views), "survives": survives, "findings": findings, "work": work}
+        say_json(report | partial(warning))
     else:
         for check, message in [*found, *stuck]:
             say(f"{check}: {safe_command(sys.stdout, message)}")
@@ -45,14 +47,17 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
         elif not found:
             verdict = "The nodes are well" if stuck else "Nothing is wrong"
             say(f"{verdict}. All {len(views)} members answer, and the cluster survives the loss of {survives}.")
+    warn(args, warning)
     return ERROR if found else OK
 
 
-def _stuck_work(client: Client) -> list[tuple[str, str]]:
-    """The findings about queues and jobs. A cluster that can't serve these reads still gets its own report."""
+def _stuck_work(client: Client) -> tuple[list[tuple[str, str]], str]:
+    """The findings about queues and jobs, and a warning if rights may hide some. A cluster that can't serve these reads
+    still gets its own report."""
     from ddb.tools.admin import job_summary, queue_summary
 
     try:
-        return [*queue_summary.findings(client), *job_summary.findings(client)]
+        found = [*queue_summary.findings(client), *job_summary.findings(client)]
+        return found, hidden(client, "queues and jobs", "queue", "once")
     except DdbError as error:
-        return [("work", f"Queues and jobs were not checked. {error.message}")]
+        return [("work", f"Queues and jobs were not checked. {error.message}")], ""

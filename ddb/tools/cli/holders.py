@@ -17,7 +17,7 @@ from ddb.client.results import Item
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, Forbidden
 from ddb.state.recipe_lines import holders_among
-from ddb.tools.admin.recipes import briefly, hidden, prefixes
+from ddb.tools.admin.recipes import briefly, prefixes
 from ddb.tools.cli.arguments import Argument, command, positive, utf8
 from ddb.tools.cli.confirmation import YES, confirm
 from ddb.tools.cli.console import (
@@ -34,6 +34,7 @@ from ddb.tools.cli.console import (
     show,
     show_table,
 )
+from ddb.tools.cli.hidden_names import hidden, partial, warn
 from ddb.util.age import Age
 
 KINDS: Final = {"lock": "lock", "rwlock": "rwlock", "election": "election", "semaphore": "semaphore", "once": "job"}
@@ -88,12 +89,10 @@ def locks(client: Client, args: argparse.Namespace) -> int:
     if args.choice != "free":
         warning = "" if args.lock and holds else hidden(client, "locks", *KINDS)
         if args.json:
-            say_json({"ok": True, "locks": shown, **({"partial": True} if warning else {})})
-            return OK
-        if not holds:
+            say_json({"ok": True, "locks": shown, **partial(warning)})
+        elif not holds:
             say("No lock is held." if args.lock is args.token is None else "There is no such hold. Try `ddb locks`.")
-        if warning:
-            complain(warning)
+        warn(args, warning)
         return OK
     if not holds:
         token = "" if args.token is None else f" with the token {args.token}"

@@ -22,10 +22,10 @@ from ddb.client.job_endings import ENDING
 from ddb.client.recipe_keys import prefix_of
 from ddb.errors import LockLost
 from ddb.tools.admin.job_summary import moment, period_text, summaries, summary
-from ddb.tools.admin.recipes import hidden
 from ddb.tools.cli.arguments import Argument, command, duration, utf8
 from ddb.tools.cli.console import CONDITION_NOT_MET, OK, NotFound, UsageError, complain, one_line, say_json
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet
+from ddb.tools.cli.hidden_names import hidden, partial, warn
 from ddb.tools.local.interrupts import Interrupts
 from ddb.util.ranges import seconds
 
@@ -180,7 +180,7 @@ def _list(client: Client, args: argparse.Namespace) -> int:
     jobs = summaries(client, complain)
     warning = hidden(client, "jobs", "once")
     if args.json:
-        say_json({"ok": True, "jobs": [job._asdict() for job in jobs], **({"partial": True} if warning else {})})
+        say_json({"ok": True, "jobs": [job._asdict() for job in jobs], **partial(warning)})
     else:
         rows = [
             {
@@ -192,8 +192,7 @@ def _list(client: Client, args: argparse.Namespace) -> int:
             for job in jobs
         ]
         Sheet(args.output or "table", LIST_COLUMNS, "name").show(rows)
-        if warning and args.output in (None, "table"):
-            complain(warning)
+    warn(args, warning)
     return CONDITION_NOT_MET if any(job.overdue for job in jobs) else OK
 
 

@@ -24,6 +24,7 @@ from ddb.tools.cli.arguments import Argument, command, positive, utf8
 from ddb.tools.cli.confirmation import YES, confirm
 from ddb.tools.cli.console import CELL_MAX, ERROR, OK, NotFound, UsageError, complain, one_line, say_json
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet, show_row
+from ddb.tools.cli.hidden_names import hidden, partial, warn
 from ddb.util.age import ABSENT, Age
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds, whole
@@ -121,10 +122,12 @@ def _check(args: argparse.Namespace) -> None:
 
 def _list(client: Client, args: argparse.Namespace) -> int:
     summaries = queue_summary.summaries(client, recipes.prefixes(client, Queue.kind))
+    warning = hidden(client, "queues", Queue.kind)
     if args.json:
-        say_json({"ok": True, "queues": [one.as_json() for one in summaries]})
+        say_json({"ok": True, "queues": [one.as_json() for one in summaries], **partial(warning)})
     else:
         _show_summaries(summaries, args.output)
+    warn(args, warning)
     return OK
 
 

@@ -9,8 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from ddb.activity.activity import Work
+from ddb.service import metrics
 from ddb.tools.admin import doctor
 from ddb.tracing import prometheus
+from ddb.util.age import Age
 from ddb.util.histogram import Histogram
 from tests.support.manual import blocks
 from tests.support.processes import REPOSITORY
@@ -34,11 +37,23 @@ def test_a_disk_is_slow_above_a_tenth_of_a_second(took_s: float, is_slow: bool) 
     assert any(doctor.CHECKS["fsync"]([doctor.Member("n1", {}, shown, 0.0)])) is is_slow
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="there is no promtool here")
-def test_a_healthy_cluster_hides_no_other_one(tmp_path: Path) -> None:
+def expect(tmp_path, series, firing, *summaries):
+    """Have promtool check that just the alerts `firing` do so, after the `series`."""
+    if shutil.which("promtool") is None:
+        pytest.skip("there is no promtool here")
     config, rules = (block for _, block in blocks(GUIDE, "yaml"))
     for name, content in (("prometheus.yml", config), ("ddb-rules.yml", rules), ("ddb-token", "")):
         (tmp_path / name).write_text(content)
+    expected = [{"labels": f'ALERTS{{alertstate="firing",{labels}}}', "value": 1} for labels in firing]
+    case = {"expr": "ALERTS", "eval_time": f"{MINUTES}m", "exp_samples": expected}
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": [case], "alert_rule_test": summaries}
+    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["ddb-rules.yml"], "tests": [test]}))
+    for command in (["check", "config", "prometheus.yml"], ["test", "rules", "test.yml"]):
+        done = subprocess.run(["promtool", *command], cwd=tmp_path, capture_output=True, text=True, check=False)
+        assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_a_healthy_cluster_hides_no_other_one(tmp_path: Path) -> None:
     series = []
 
     def add(name: str, labels: str, first: float, step: float = 0) -> None:
@@ -69,10 +84,33 @@ def test_a_healthy_cluster_hides_no_other_one(tmp_path: Path) -> None:
             for labels in ('job="ddb-old"', 'job="ddb",cluster="never"')
         ),
     ]
-    expected = [{"labels": f'ALERTS{{alertstate="firing",{labels}}}', "value": 1} for labels in firing]
-    case = {"expr": "ALERTS", "eval_time": f"{MINUTES}m", "exp_samples": expected}
-    test = {"interval": "1m", "input_series": series, "promql_expr_test": [case]}
-    (tmp_path / "test.yml").write_text(json.dumps({"rule_files": ["ddb-rules.yml"], "tests": [test]}))
-    for command in (["check", "config", "prometheus.yml"], ["test", "rules", "test.yml"]):
-        done = subprocess.run(["promtool", *command], cwd=tmp_path, capture_output=True, text=True, check=False)
-        assert done.returncode == 0, done.stdout + done.stderr
+    expect(tmp_path, series, firing)
+
+
+def test_stuck_work_fires_once_for_a_cluster_and_not_for_a_node_that_is_cut_off(tmp_path):
+    stuck = Work(1, 1, 1, 5050, 1, 1, 1, *[Age(901, True)] * 3)
+    busy = Work(10**6, 50, 10**6, 0, 0, 0, 0, *[Age(899, True)] * 3)
+    series = []
+    for node, staleness_s, photos in (("n1", 0, busy), ("n2", 1, busy), ("n3", 600, stuck)):
+        works = {"": stuck, "mail": stuck, "photos": photos}
+        text = prometheus.text([*metrics._of_queues(works), *metrics._of_jobs(works)])
+        for name, value in [*doctor.samples(text).items(), ("ddb_staleness_seconds{}", staleness_s)]:
+            if "{" in name:
+                name = name.replace("{", f'{{job="ddb",instance="{node}",')
+                series.append({"series": name, "values": f"{value:.0f}+0x{MINUTES}"})
+    alerts = {"queue": "ItemsFailed ItemsKeepFailing ItemsWait ItemRunsLong", "name": "JobFailed JobOverdue"}
+    firing = [
+        f'alertname="Ddb{alert}",job="ddb"{named}'
+        for label, names in alerts.items()
+        for alert in names.split()
+        for named in ("", f',{label}="mail"')
+    ]
+    firing.append('alertname="DdbLags",job="ddb",instance="n3"')
+    told = [
+        {
+            "exp_labels": {"job": "ddb", **named},
+            "exp_annotations": {"summary": f"{who} has 5050 failed items. Run `ddb doctor`."},
+        }
+        for who, named in (("A queue", {}), ("mail", {"queue": "mail"}))
+    ]
+    expect(tmp_path, series, firing, {"alertname": "DdbItemsFailed", "eval_time": "1m", "exp_alerts": told})
