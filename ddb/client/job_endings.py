@@ -29,7 +29,9 @@ ENDING: Final = {one for one in signal.Signals if one.name in ("SIGTERM", "SIGHU
 
 
 class Failure(Exception):
-    """Work has failed, and the message alone says why."""
+    """Work has failed, and the message alone says why. A queue keeps `traceback` in the place of Python's."""
+
+    traceback = ""
 
 
 class OutOfTime(LockLost, Failure, TimeoutError):
@@ -96,6 +98,11 @@ def ending_worker(error: BaseException | None, earlier: BaseException | None) ->
         return error
     is_for_program = not isinstance(error, CutShort) and any(map(_is_stop, _chain(error, earlier)))
     return error if is_for_program else None
+
+
+def package_of(frame: FrameType) -> str:
+    """The top-level package or module whose code runs in `frame`."""
+    return str(frame.f_globals.get("__name__")).partition(".")[0]
 
 
 def is_of_stopped_process(error: BaseException | None) -> bool:

@@ -33,12 +33,14 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class FailedItem:
-    """An item that a queue has set aside after this many `attempts`. `error` says why the last one failed."""
+    """An item that a queue has set aside after this many `attempts`. `error` says why the last one failed.
+    `traceback` has the end of its traceback or of a command's standard error, or is empty."""
 
     number: int
     value: Any
     attempts: int
     error: str
+    traceback: str = field(default="", compare=False, repr=False, kw_only=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,14 +141,14 @@ class Change(Event):
 
 
 def _unpickle(self: Any, values: list[Any]) -> None:
-    """Set the fields from a pickle. One that 5.1.0 or an earlier release has written lacks the keyword-only fields."""
+    """Set the fields from a pickle. One that an earlier release has written may lack the keyword-only fields."""
     is_old = len(values) < len(fields(self))
     rest = iter(values)
     for one in fields(self):
-        object.__setattr__(self, one.name, None if is_old and one.kw_only else next(rest))
+        object.__setattr__(self, one.name, one.default if is_old and one.kw_only else next(rest))
 
 
-for _class in (Item, Event, Change):
+for _class in (Item, Event, Change, FailedItem):
     _class.__setstate__ = _unpickle  # type: ignore[union-attr]  # before Python 3.11.4, `dataclass` replaces a method
 
 

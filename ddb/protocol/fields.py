@@ -26,6 +26,7 @@ _TEXT: Final = {
     "queue": "the queue's name",
     "worker": "who you are, for operators: HOST:PID by convention",
     "error": "what went wrong; 1,000 characters of it are kept",
+    "traceback": "where it went wrong; the last 4,000 bytes are kept",
     "queue_clear.start": "the `next` of the previous reply",
     "watch.queue": "send no changes, but `free` when you should take an item",
     "watch.key": "only this key, in the place of a prefix",

@@ -41,7 +41,7 @@ ORDER_LEVEL: Final = 3  # a write in a session can name the write that must be a
 EXPIRY_LEVEL: Final = 3  # a key can have a `ttl`
 KEEP_TTL_LEVEL: Final = 4  # a put can have `keep_ttl`
 QUEUE_LEVEL: Final = 4  # the cluster numbers and hands out the items of queues
-QUEUE_REPAIR_LEVEL: Final = 5  # a queue keeps its rules even if other commands change its keys
+QUEUE_REPAIR_LEVEL: Final = 5  # a queue repairs plain writes, keeps tracebacks, and can promote or retry all items
 
 
 class Form(NamedTuple):
@@ -73,7 +73,7 @@ COMMANDS: Final = {
     "queue_take": Form("QUEUE LEASE WORKER ATTEMPTS_MAX BACKOFF_S", QUEUE_LEVEL),
     "queue_get": Form("QUEUE", QUEUE_LEVEL),
     "queue_complete": Form("QUEUE NUMBER LEASE", QUEUE_LEVEL),
-    "queue_give_back": Form("QUEUE NUMBER LEASE ERROR", QUEUE_LEVEL),
+    "queue_give_back": Form("QUEUE NUMBER LEASE ERROR TRACEBACK?", QUEUE_LEVEL),
     "queue_release": Form("QUEUE LEASE", QUEUE_LEVEL),
     "queue_retry": Form("QUEUE NUMBER", QUEUE_LEVEL),
     "queue_drop": Form("QUEUE NUMBER", QUEUE_LEVEL),
@@ -119,6 +119,7 @@ TXN_ELSE: Final = 3
 QUEUE_VALUES: Final = 2  # in a queue_put
 QUEUE_DELAY: Final = -1
 TAKE_LEASE: Final = 2
+TRACEBACK: Final = 5  # in a queue_give_back that has one
 PLAIN_PUT_LENGTH: Final = 3
 
 RANGE_COST: Final = 4096  # `cost` counts a command on a range of keys as this many puts
@@ -223,7 +224,14 @@ def _parts_of(compound: Command) -> Sequence[Command]:
 
 def level_of(command: Command) -> int:
     """The lowest feature level that has `command` and all commands in it."""
+    if has_traceback(unwrapped(command)):
+        return QUEUE_REPAIR_LEVEL
     return max(KEEP_TTL_LEVEL if _keeps_ttl(part) else COMMANDS[part[OP]].level for part in with_parts([command]))
+
+
+def has_traceback(write: Command) -> bool:
+    """Whether `write`, which is none of the WRAPPERS, gives an item back with a traceback."""
+    return write[OP] == "queue_give_back" and len(write) > TRACEBACK
 
 
 def _keeps_ttl(command: Command) -> bool:

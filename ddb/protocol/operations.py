@@ -202,7 +202,7 @@ _QUEUES: Final = {
     ),
     "queue_give_back": _write(Who.BY_KEYS, Retry.IDEMPOTENT, on_full_disk=True, urgent=True).described(
         "End your claim on an item, because the attempt has failed.",
-        "QUEUE NUMBER LEASE ERROR?",
+        "QUEUE NUMBER LEASE ERROR? traceback?",
         'mail 1 15 "no paper"',
     ),
     "queue_release": _write(Who.BY_KEYS, Retry.IDEMPOTENT, on_full_disk=True, urgent=True).described(

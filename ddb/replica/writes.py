@@ -41,6 +41,7 @@ from ddb.protocol.grammar import (
     Command,
     at_level,
     cost,
+    has_traceback,
     has_ttl,
     is_sure_put,
     level_of,
@@ -522,6 +523,9 @@ class Writes:
         fit soon waits, and so do those behind it. The others fail, or they would wait until their deadlines."""
         held: list[Write] = []
         for write in self._take_all():
+            if has_traceback(inner := unwrapped(write.command)):  # it would use up the space that workers need
+                inner.pop()
+                write.entry = wire.encode(write.command)
             needed = space_needed(write.command)
             if not held and needed <= space and self._is_in_budget(write, space, now):
                 self._queue.append(write)

@@ -11,7 +11,7 @@ from ddb.errors import BY_CODE, BadRequest, DdbError, Forbidden, Internal
 from ddb.net.client_connection import Responder, attempt
 from ddb.net.http_api import ANY_REV
 from ddb.net.loop import Loop
-from ddb.protocol.grammar import LEVELS, Command, level_of, unwrapped
+from ddb.protocol.grammar import LEVELS, QUEUE_REPAIR_LEVEL, Command, level_of, unwrapped
 from ddb.protocol.waiter import Waiter
 from ddb.raft import Raft
 from ddb.replica.reads import Reads, Then
@@ -44,6 +44,8 @@ class Writing:
     def write(self, request: Request, responder: Responder, user: int = 0) -> None:
         """Handle a write that becomes one log entry, which is every write except `delete_range`."""
         level = self._raft.config.level
+        if level < QUEUE_REPAIR_LEVEL:
+            request.pop("traceback", None)  # a give-back works without it
         entry, command = prepare(request, user, level)
         if "forward" in request:
             self._forwarding.check(request)

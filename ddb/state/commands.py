@@ -27,6 +27,7 @@ from ddb.protocol.grammar import (
     READS,
     Command,
     Prepared,
+    has_traceback,
     is_plain_put,
     user_of,
 )
@@ -55,6 +56,7 @@ PREFIXES_MAX: Final = 100  # the most prefixes in one `allow` object
 RIGHTS: Final = ("r", "rw", "")
 PREFIX_BYTES_MAX: Final = KEY_BYTES_MAX - len(CLAIM) - PLACE_LENGTH  # so that a recipe's longest key still fits
 NOTE_LENGTH_MAX: Final = 1000  # a queue keeps this many characters of an error, or of a worker's name
+TRACEBACK_BYTES_MAX: Final = 4000  # as JSON, so that an item's `Info` has room for it beside two notes full of escapes
 
 COMPARISONS: Final = frozenset({"=", "!=", "<", ">"})
 SUBJECTS: Final = ("rev", "version", "value", "exists")
@@ -266,6 +268,22 @@ def _with_listed_fields(request: dict[str, Any]) -> Prepared:
     return encode(command), command
 
 
+def _give_back(request: dict[str, Any]) -> Prepared:
+    """Without a traceback, the command keeps the form that older members know."""
+    _, command = _with_listed_fields(request)
+    if traceback := traceback_end(_text(request, "traceback", None)):
+        command.append(traceback)
+    return encode(command), command
+
+
+def traceback_end(text: str) -> str:
+    """As much of the end of `text` as a queue keeps."""
+    text = text[-TRACEBACK_BYTES_MAX:].encode(errors="backslashreplace").decode()
+    while (excess := len(encode_string(text)) - len('""') - TRACEBACK_BYTES_MAX) > 0:
+        text = text[math.ceil(excess / len(r"\u0000")) :]  # no character takes more bytes than such an escape
+    return text
+
+
 def _ttl_ms(request: dict[str, Any], field: str) -> int:
     ttl_s: Any = request.get(field)
     if ttl_s.__class__ not in (int, float) or not 0.001 <= ttl_s <= TTL_MS_MAX / 1000:
@@ -397,7 +415,7 @@ def _wait_s(request: dict[str, Any], field: str) -> Any:
     return wait_s
 
 
-def _text(request: dict[str, Any], field: str, length_max: int = NOTE_LENGTH_MAX) -> str:
+def _text(request: dict[str, Any], field: str, length_max: int | None = NOTE_LENGTH_MAX) -> str:
     text = optional(request, field, "")
     if type(text) is not str:
         raise BadRequest(f"`{field}` must be a string, not {_shown(text)}.")
@@ -518,6 +536,8 @@ def _request_for(command: Any) -> dict[str, Any]:
             return {**_request_for(inner), "client": client, "seq": seq}
         case ["once", client, seq, after, inner]:
             return {**_request_for(inner), "client": client, "seq": seq, "after": after}
+        case ["queue_give_back", *_, traceback] if has_traceback(command):
+            return {**_request_for(command[:-1]), "traceback": traceback}
         case [op, *values]:
             return {"op": op, **dict(zip(_FIELDS[op], values, strict=True))}
     raise TypeError
@@ -640,6 +660,7 @@ _PREPARE: Final[dict[str, Callable[[dict[str, Any]], Prepared]]] = {
     "batch": _batch,
     "txn": _txn,
     **dict.fromkeys(_FIELDS, _with_listed_fields),
+    "queue_give_back": _give_back,
 }
 WRITES: Final = frozenset(_PREPARE)
 _IN_TXN: Final[dict[str, Callable[[dict[str, Any]], Prepared]]] = {

@@ -71,7 +71,7 @@ class Write(NamedTuple):
 
 
 class Info(NamedTuple):
-    """The record of an item's attempts. The fields from `token` on describe the latest one."""
+    """The record of an item's attempts. The fields from `token` to `backoff_ms` describe the latest one."""
 
     attempts: int = 0
     error: str = ""  # why the last failed attempt failed
@@ -80,6 +80,11 @@ class Info(NamedTuple):
     since_ms: int = 0  # the leader's time of day at the claim
     attempts_max: int = 0
     backoff_ms: int = 0
+    traceback: str = ""  # of the same failure as `error`
+
+    def with_error(self, error: str, traceback: str = "") -> Info:
+        """This record after another failure."""
+        return self._replace(error=error, traceback=traceback)
 
     @property
     def is_used_up(self) -> bool:

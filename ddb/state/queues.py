@@ -102,9 +102,9 @@ class Queues:
             return [], NOT_FOUND
         old = self._info(item)
         if old.is_used_up and self.level >= QUEUE_REPAIR_LEVEL:
-            return self._move(item, DEAD, old._replace(error=CLAIM_LOST)), NOT_FOUND
-        since_ms = self._clock.batch_at_ms
-        info = Info(old.attempts + 1, old.error, rev, worker, since_ms, attempts_max or 0, milliseconds(backoff_s))
+            return self._move(item, DEAD, old.with_error(CLAIM_LOST)), NOT_FOUND
+        since_ms, backoff_ms = self._clock.batch_at_ms, milliseconds(backoff_s)
+        info = Info(old.attempts + 1, old.error, rev, worker, since_ms, attempts_max or 0, backoff_ms, old.traceback)
         claim = Write(item.within(CLAIM), b"%d" % lease, lease=lease)
         return [claim, _info_write(item, info)], b'%b,"attempt":%d' % (self._found(item), info.attempts)
 
@@ -120,10 +120,12 @@ class Queues:
         item, _ = self._claimed(prefix, number, lease)
         return [*completing(item.key, item.within(CLAIM)), Write(item.within(INFO))], b'"state":"completed"'
 
-    def queue_give_back(self, rev: int, prefix: str, number: int, lease: int, error: str) -> Decision:
+    def queue_give_back(
+        self, rev: int, prefix: str, number: int, lease: int, error: str, traceback: str = ""
+    ) -> Decision:
         """End a claim whose attempt has failed."""
         item, claim = self._claimed(prefix, number, lease)
-        writes, state = self._after_failure(item, claim, error)
+        writes, state = self._after_failure(item, claim, error, traceback)
         return [*writes, Write(item.within(CLAIM))], b'"state":"%b"' % state
 
     def queue_release(self, rev: int, prefix: str, lease: int) -> Decision:
@@ -133,12 +135,14 @@ class Queues:
         for claim in claims:
             info = self._info(claim)
             if info.token == self._row(claim)[REV]:
-                writes.append(_info_write(claim, Info(max(info.attempts - 1, 0), info.error)))
+                writes.append(
+                    _info_write(claim, Info(max(info.attempts - 1, 0)).with_error(info.error, info.traceback))
+                )
         return writes, b'"released":%d' % len(claims)
 
-    def _after_failure(self, item: ItemKey, claim: Row, error: str) -> tuple[list[Write], bytes]:
+    def _after_failure(self, item: ItemKey, claim: Row, error: str, traceback: str = "") -> tuple[list[Write], bytes]:
         """Decide what becomes of `item` after a failed attempt. Returns the writes, and the name of its new state."""
-        info = self._info(item)._replace(error=error)
+        info = self._info(item).with_error(error, traceback)
         self._note_failure(item, info)
         if info.token != claim[REV]:
             return [], b"waiting"  # an older client has claimed it, which has no options
@@ -310,7 +314,7 @@ class Queues:
             info = self._info(claim)
             self._note_failure(claim, info)
             if info.is_used_up:
-                writes += self._move(claim._replace(folder=ITEM), DEAD, info._replace(error=CLAIM_LOST))
+                writes += self._move(claim._replace(folder=ITEM), DEAD, info.with_error(CLAIM_LOST))
         return writes
 
     def _keep_delay(self, item: ItemKey, old: Row | None) -> list[Write]:
@@ -378,7 +382,10 @@ class Queues:
         return row
 
     def _info(self, item: ItemKey) -> Info:
-        return _info_in(self._table.row(item.within(INFO)))
+        info = _info_in(self._table.row(item.within(INFO)))
+        if info.traceback and self.level < QUEUE_REPAIR_LEVEL:  # older members would not write this field back
+            return info.with_error(info.error)
+        return info
 
     def _found(self, item: ItemKey) -> bytes:
         value, _, created, *_ = self._row(item)

@@ -236,6 +236,7 @@ async def test_a_queue_can_be_emptied_on_a_full_disk(sim):
                     await queue.put(VALUE)
                 raise ArithmeticError
     assert await queue.failed() == [aio.FailedItem(2, 2, 1, "ArithmeticError")]
+    assert (await queue.failed())[0].traceback == ""
     assert [await queue.get(0), await queue.drop(4), await queue.clear()] == [3, True, 3]
 
 

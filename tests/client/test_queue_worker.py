@@ -342,3 +342,46 @@ def test_bad_arguments_are_refused_before_an_item_is_taken(client):
             client.queue(NAME).work(bad)
     with pytest.raises(errors.BadRequest, match="stop"):
         client.queue(NAME).work(print, stop=True)
+
+
+class Unprintable(Exception):
+    def __str__(self):
+        raise ValueError
+
+
+@pytest.mark.parametrize("error", [OSError("\ud800\0😀"), OSError("long" * 10_000), Unprintable()], ids=type)
+@pytest.mark.parametrize("in_block", [False, True])
+@simulated(3)
+async def test_a_failed_item_has_the_frames_of_the_program_and_the_cause(sim, error, in_block):
+    queue = sim.connect(sim.followers[0]).queue(NAME, attempts_max=1)
+    await queue.put("secret")
+
+    async def send(task):
+        local = task.value
+        try:
+            return {}["welcom"], local
+        except KeyError as cause:
+            raise error.with_traceback(None) from cause
+
+    if in_block:
+        with pytest.raises(type(error)):
+            async with queue.take() as task:
+                await send(task)
+    else:
+        await work_off(queue, send)
+    (item,) = await queue.failed()
+    assert "KeyError: 'welcom'" in item.traceback and "secret" not in item.traceback
+    assert item.traceback.count('File "') == item.traceback.count(__file__) == 2 + in_block
+
+
+@simulated()
+async def test_the_traceback_after_a_time_limit_shows_where_the_function_was(sim):
+    queue = sim.connect().queue(NAME, attempts_max=1, time_limit_s=1)
+    await queue.put(VALUE)
+
+    async def hang(task):
+        await asyncio.sleep(1000)
+
+    await work_off(queue, hang)
+    (item,) = await queue.failed()
+    assert item.traceback.splitlines()[2] == "    await asyncio.sleep(1000)" and item.traceback.endswith(item.error)

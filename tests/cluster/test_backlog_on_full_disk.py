@@ -202,3 +202,16 @@ async def test_looking_for_free_space_does_not_end_a_node_whose_directory_is_bei
         await asyncio.sleep(0.5)
         assert await db.queue(NAME).put(VALUE) == 2
     assert looked.call_count > 1
+
+
+@pytest.mark.slow
+@simulated(**PLAN)
+async def test_tracebacks_from_before_the_disk_was_full_do_not_stop_the_workers(sim):
+    db = sim.connect()
+    lease = (await db.call({"op": "lease_grant", "ttl": 600}))["lease"]
+    await db.queue(NAME).put_all(range(ITEMS))
+    for _ in range(ITEMS):
+        await db.call({"op": "queue_take", "queue": NAME, "lease": lease})
+    for number in range(1, ITEMS + 1):
+        await db.call({"op": "queue_give_back", "queue": NAME, "lease": lease, "number": number, "traceback": VALUE[3]})
+    await work_off(sim, await fill(sim))

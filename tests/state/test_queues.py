@@ -419,3 +419,45 @@ def test_no_plain_write_strands_an_item_or_gives_it_an_extra_attempt(seed):
         take()
         die()
     assert db.numbers("dead") == [1, 2, 3, 4, 5, 6]
+
+
+# Tracebacks
+
+
+def info_of(db, number=1):
+    return decode(db.table.row(key("info", number))[VALUE])
+
+
+@pytest.mark.parametrize(("text", "kept"), [("x", 3997), ("\0", 666), ("🦉", 999), ('"', 1998)], ids=ascii)
+def test_tracebacks_never_pile_up_nor_cost_an_item_its_record(text, kept):
+    db = Db()
+    db("put", value=1)
+    for attempt in (1, 2, 3):
+        assert db("take", worker="\0" * 2000, attempts_max=2**53 - 1, backoff=10**7)["attempt"] == attempt
+        db("give_back", number=1, error="\0" * 2000, traceback=f"{text * 100_000}at{attempt}")
+        db.restore()
+        db.wait(10**11)
+        assert info_of(db)["traceback"] == f"{text * kept}at{attempt}"
+        assert len(db.table.row(key("info", 1))[VALUE]) + 3 * len(str(2**53)) < queues.INFO_BYTES_MAX
+
+
+@pytest.mark.parametrize("ending", ["queue_give_back", "lease_revoke", "delete"])
+def test_a_traceback_stays_just_as_long_as_its_error(ending):
+    db = Db()
+    db("put", value=1)
+    db("take")
+    db("give_back", number=1, error="first", traceback=NAME)
+    for op in ("take", "release", "take"):
+        db(op, lease=db.lease, attempts_max=2)
+        assert (info_of(db)["error"], info_of(db)["traceback"]) == ("first", NAME)
+    claim = {"key": key("claim", 1)} if ending == "delete" else {"queue": NAME, "number": 1, "lease": db.lease}
+    db.send(op=ending, error="second", **claim)
+    assert info_of(db)["error"] != "first" and "traceback" not in info_of(db)
+
+
+def test_at_level_4_a_take_drops_a_traceback_as_older_members_do():
+    db = Db(level=4)
+    db("put", value=1)
+    db.send(op="put", key=key("info", 1), value={"error": "old", "traceback": "imported"})
+    db("take")
+    assert list(info_of(db)) == ["attempts", "error", "token", "since_ms"]

@@ -138,7 +138,7 @@ def table(g: Given) -> list[Row]:
         Row("queue_put", {"queue": r, "values": [10**30, a, None, 4]}, {"number": 4}),
         Row("queue_get", {"queue": r}, {"found": True, "number": 1, "value": 10**30}),
         Row("queue_take", {"queue": r, "lease": g.lease, "attempts_max": 1}, {"value": a, "attempt": 1}),
-        Row("queue_give_back", {"queue": r, "number": 2, "lease": g.lease, "error": a}, {"state": "failed"}),
+        Row("queue_give_back", {"queue": r, "number": 2, "lease": g.lease, "error": a, "traceback": a}, {"state": "failed"}),
         Row("queue_retry", {"queue": r, "number": 2}, {"found": True}),
         Row("queue_take", {"queue": r, "lease": g.lease}, {"number": 2}),
         Row("queue_complete", {"queue": r, "number": 2, "lease": g.lease}, {"state": "completed"}),

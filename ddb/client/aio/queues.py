@@ -187,7 +187,9 @@ class Queue(QueueLine):
             if key := parse(item.key):
                 info = info_from(infos.get(key.within(INFO)))
                 if info.error or await self._db.get(item.key):  # otherwise it has left between the two reads
-                    failed.append(FailedItem(key.number, item.value, info.attempts, info.error))
+                    failed.append(
+                        FailedItem(key.number, item.value, info.attempts, info.error, traceback=info.traceback)
+                    )
         return sorted(failed, key=lambda item: item.number)
 
     async def retry(self, number: int) -> bool:

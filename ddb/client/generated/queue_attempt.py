@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import logging
 import sys
+import traceback
 from typing import Any, Final, NamedTuple
 
 from ddb.client import deferred, requests, results
@@ -28,7 +29,7 @@ from ddb.client.generated.leases import KEEPALIVES_PER_TTL, TRIES_PER_TTL, Lease
 from ddb.client.generated.queue_line import QueueLine
 from ddb.client.generated.recipe import putting
 from ddb.client.generated.time_limit import TimeLimit
-from ddb.client.job_endings import Failure, OutOfTime, was_told_to_stop
+from ddb.client.job_endings import Failure, OutOfTime, package_of, was_told_to_stop
 from ddb.client.recipe_keys import whoami
 from ddb.client.results import Item
 from ddb.client.runtime.threads import sleep
@@ -36,7 +37,7 @@ from ddb.client.runtime.runner import Runner
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest, DdbError, LockLost, SessionExpired
-from ddb.state.commands import NOTE_LENGTH_MAX
+from ddb.state.commands import NOTE_LENGTH_MAX, traceback_end
 from ddb.state.queue_keys import number_of
 
 _log = logging.getLogger("ddb.client")
@@ -270,6 +271,7 @@ class Attempt:
     def _fail(self, claim: Claim, error: BaseException) -> None:
         if claim.attempt:
             fields = {"number": claim.number, "lease": claim.lease.id, "error": described(error)}
+            fields["traceback"] = traceback_end(_traceback_of(error))
             claim.lease._last_requests.insert(0, self._queue._request("queue_give_back", **fields))
 
     def _release(self, claim: Claim) -> None:
@@ -293,3 +295,18 @@ def described(error: BaseException) -> str:
     if not isinstance(error, Failure):
         text = f"{type(error).__name__}: {text}".removesuffix(": ")
     return text.encode(errors="backslashreplace").decode()
+
+
+def _traceback_of(error: BaseException) -> str:
+    """The traceback of `error` and its causes, from the program's first frame on."""
+    if isinstance(error, Failure):
+        return error.traceback
+    first = error.__traceback__
+    while first is not None and package_of(first.tb_frame) == "ddb":
+        first = first.tb_next
+    try:
+        parts = traceback.format_exception(type(error), error, first)
+    except Exception:  # an attribute of the exception has raised
+        return ""
+    half = NOTE_LENGTH_MAX // 2  # a long message loses its middle, or it would push all frames out
+    return "".join(part if len(part) <= NOTE_LENGTH_MAX else f"{part[:half]}…{part[-half:]}" for part in parts).rstrip()

@@ -14,7 +14,7 @@ import traceback
 from collections.abc import Callable, Iterable
 from types import FrameType
 
-from ddb.client.job_endings import OutOfTime
+from ddb.client.job_endings import OutOfTime, package_of
 from ddb.client.runtime.threads import Background, Starter
 from ddb.client.runtime.runner import Runner
 from ddb.client.runtime.runner import CLEANUP_S, CutShort
@@ -53,16 +53,20 @@ class TimeLimit:
             background.sleep(CLEANUP_S)
 
     def _error_at(self, lines: Iterable[tuple[FrameType, int]]) -> OutOfTime:
-        return OutOfTime(f"The time limit of {self._limit_s:g} s ran out{_place(lines)}.")
-
-
-def _place(lines: Iterable[tuple[FrameType, int]]) -> str:
-    """Name the first of `lines` that is the program's own, or else the first in an installed package."""
-    places: list[str] = []
-    for frame, line in lines:
-        package = str(frame.f_globals.get("__name__")).partition(".")[0]
-        if package == "ddb" and places:  # the worker, which has called the function
-            break
-        if package != "ddb" and package not in sys.stdlib_module_names:
-            places.append(f" at {frame.f_code.co_filename}, line {line}, in {frame.f_code.co_name}")
-    return min(places, key=lambda place: "-packages" in place, default="")
+        """The error for work that is at `lines`, the innermost first."""
+        places: list[str] = []
+        stack = traceback.StackSummary()
+        for frame, line in lines:
+            package, code = package_of(frame), frame.f_code
+            if package == "ddb" and places:  # the worker, which has called the function
+                break
+            if package != "ddb":
+                stack.insert(0, traceback.FrameSummary(code.co_filename, line, code.co_name, lookup_line=False))
+                if package not in sys.stdlib_module_names:
+                    places.append(f" at {code.co_filename}, line {line}, in {code.co_name}")
+        # Name the first place that is the program's own, or else the first in an installed package.
+        place = min(places, key=lambda place: "-packages" in place, default="")
+        error = OutOfTime(f"The time limit of {self._limit_s:g} s ran out{place}.")
+        if stack:
+            error.traceback = "".join(["Traceback (most recent call last):\n", *stack.format(), str(error)])
+        return error

@@ -26,13 +26,14 @@ from typing import Final
 from ddb.client.generated.queues import Task
 from ddb.client.job_endings import ENDING
 from ddb.client.values import to_wire
+from ddb.state.commands import TRACEBACK_BYTES_MAX
 from ddb.tools.cli.console import OK, complain
 from ddb.tools.cli.formats import as_variables, raw_bytes
 from ddb.tools.cli.job import KILLED, OF_SIGNAL, Job
 from ddb.tools.local.interrupts import Interrupts
 from ddb.util.clock import now
 
-TAIL_BYTES: Final = 900  # with the exit code, this fits into the error that the cluster keeps
+LAST_LINE_BYTES: Final = 900  # with the exit code, this fits into the error that the cluster keeps
 TAIL_WAIT_S: Final = 1.0  # a process that COMMAND has left behind may keep its standard error open
 WITNESS_S: Final = 0.1  # the time for the witness to die of a signal
 
@@ -58,7 +59,12 @@ class ItemJob(Job):
     @property
     def last_line(self) -> str:
         """The last line of COMMAND's standard error."""
-        return "".join(self._tail.decode(errors="replace").strip().splitlines()[-1:])
+        return "".join(self._tail[-LAST_LINE_BYTES:].decode(errors="replace").strip().splitlines()[-1:])
+
+    @property
+    def last_lines(self) -> str:
+        """The end of COMMAND's standard error."""
+        return self._tail.decode(errors="replace").rstrip()
 
     def execute(self) -> int:
         """Run COMMAND, and return its exit code. Raises NoGuard or NotStarted."""
@@ -153,7 +159,7 @@ def _copied_stderr(tail: bytearray) -> Iterator[int]:
 
     def copy() -> None:
         while data := os.read(reading, 1 << 16):
-            tail[:] = (tail + data)[-TAIL_BYTES:]
+            tail[:] = (tail + data)[-TRACEBACK_BYTES_MAX:]
             with contextlib.suppress(OSError):
                 while data:
                     data = data[os.write(2, data) :]

@@ -92,7 +92,9 @@ class _CommandWorker(Worker[Task]):
             reason = f"exit code {self._code}"
         self._check_runnable(task.number, run.last_line)
         if self._code != OK or run.is_out_of_time:
-            raise Failure(f"{reason}: {run.last_line}".removesuffix(": "))
+            failure = Failure(f"{reason}: {run.last_line}".removesuffix(": "))
+            failure.traceback = run.last_lines
+            raise failure
 
     def _check_runnable(self, number: int, complaint: str) -> None:
         """A shell or `env` exits with 126 or 127 if it can't run a program. That may be COMMAND's own, or one that only

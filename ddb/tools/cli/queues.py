@@ -91,7 +91,7 @@ def queue(client: Client, args: argparse.Namespace) -> int:
     has the exact value, too. No newline follows it there, so `while read` would miss it: use "$DDB_VALUE" in scripts.
     That variable is unset if the value has over 100,000 bytes, or a NUL character.
 
-    Exit code 0 completes the item. Any other fails the attempt, and the last line of standard error is kept. COMMAND is
+    Exit code 0 completes the item. Any other fails the attempt, and the end of standard error is kept. COMMAND is
     killed if ddb is, or if its claim on the item may be lost. The worker waits through outages of the cluster, but
     stops if COMMAND can't be run at all.
 

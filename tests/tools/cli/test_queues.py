@@ -201,3 +201,12 @@ def test_a_worker_outlasts_an_outage(cluster, worker, tmp_path):
         wait(lambda: (tmp_path / "log").read_text().count("The worker goes on") >= 2)
         node.start()
         wait(lambda: db.queue(NAME).size() == 0)
+
+
+def test_a_failed_item_has_the_end_of_standard_error(client, worker):
+    client.queue(NAME).put(1)
+    script = r"seq 5000 >&2; printf 'at \377\000\nNode.js\n' >&2; exit 1"
+    assert worker("--attempts-max=1", "--limit=1", f"--ttl={HANG_S}", "--", "sh", "-c", script).wait(HANG_S) == 0
+    (item,) = client.queue(NAME).failed()
+    assert item.error == "exit code 1: Node.js" and 3000 < len(item.traceback) < 4000
+    assert item.traceback.endswith("5000\nat \ufffd\0\nNode.js")

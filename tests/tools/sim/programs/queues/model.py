@@ -114,7 +114,7 @@ class Model:
             case ["queue_complete", queue, number, lease]:
                 for item in self._claimed(queue, number, lease):
                     item.state = "completed"
-            case ["queue_give_back", queue, number, lease, error]:
+            case ["queue_give_back", queue, number, lease, error, *_]:
                 for item in self._claimed(queue, number, lease):
                     self._fail(item, error)
             case ["queue_release", queue, lease]:
