@@ -41,6 +41,7 @@ LIMITS: dict[str, list[float]] = {
     "Doubling of a backoff": [queues.BACKOFF_MS_MAX / 1000],
     "Error of an attempt": [commands.NOTE_LENGTH_MAX],
     "Traceback of an attempt": [commands.TRACEBACK_BYTES_MAX],
+    "One step of clearing, retrying or promoting all items": [queues.CLEARED_ROWS_MAX, queues.CLEARED_BYTES_MAX],
     "Priority of an item": [0, queue_keys.PRIORITY_MAX],
     "Writes of a task, such as `task.put`": [commands.OPERATIONS_MAX - FINISH_WRITES, commands.ENTRY_BYTES_MAX],
     "A queue's prefix, `ddb/queue/NAME/`": [commands.PREFIX_BYTES_MAX],

@@ -78,6 +78,8 @@ COMMANDS: Final = {
     "queue_retry": Form("QUEUE NUMBER", QUEUE_LEVEL),
     "queue_drop": Form("QUEUE NUMBER", QUEUE_LEVEL),
     "queue_clear": Form("QUEUE START UPTO", QUEUE_LEVEL),
+    "queue_retry_all": Form("QUEUE START UPTO", QUEUE_REPAIR_LEVEL),
+    "queue_promote": Form("QUEUE NUMBER START UPTO", QUEUE_REPAIR_LEVEL),
     # The wrappers.
     "timed": Form("CLOCK COMMAND", EXPIRY_LEVEL),  # at this reading of the expiry clock (state/expiry.py)
     "level": Form("LEVEL COMMAND", LIMITS_LEVEL),  # under the rules of this feature level
@@ -259,7 +261,7 @@ def cost(command: Command) -> int:
             return len(parts) + of_queues + RANGE_COST * has_range
         case ["queue_put", _, values, *_]:
             return ITEM_COST + len(values)
-        case ["queue_release" | "queue_retry" | "queue_drop" | "queue_clear", *_]:
+        case ["queue_release" | "queue_retry" | "queue_drop" | "queue_clear" | "queue_retry_all" | "queue_promote", *_]:
             return RANGE_COST
         case [op, *_] if op in ON_QUEUES:
             return ITEM_COST

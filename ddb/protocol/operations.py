@@ -214,6 +214,12 @@ _QUEUES: Final = {
     "queue_retry": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
         "Let a failed item wait again.", "QUEUE NUMBER", "mail 1"
     ),
+    "queue_retry_all": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
+        "Let all failed items wait again. Repeat it until `next` is null.", "QUEUE start? upto?", "mail"
+    ),
+    "queue_promote": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
+        "Make delayed items due now. Repeat it until `next` is null.", "QUEUE NUMBER? start? upto?", "mail 1"
+    ),
     "queue_drop": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(
         "Remove an item, whatever its state.", "QUEUE NUMBER", "mail 1"
     ),

@@ -604,7 +604,9 @@ def _prepared_read(request: dict[str, Any]) -> Prepared:
     return encode(command), command
 
 
-_FIELDS: Final[dict[str, dict[str, Callable[[dict[str, Any], str], Any]]]] = {
+_Checks = dict[str, Callable[[dict[str, Any], str], Any]]
+_PAGING: Final[_Checks] = {"start": partial(_text, length_max=KEY_BYTES_MAX), "upto": partial(_whole_or_none, least=0)}
+_FIELDS: Final[dict[str, _Checks]] = {
     "session_open": {},
     "session_close": {"client": whole},
     "lease_grant": {"ttl": _ttl_ms},
@@ -631,11 +633,9 @@ _FIELDS: Final[dict[str, dict[str, Callable[[dict[str, Any], str], Any]]]] = {
     "queue_release": {"queue": _queue_name, "lease": whole},
     "queue_retry": {"queue": _queue_name, "number": whole},
     "queue_drop": {"queue": _queue_name, "number": whole},
-    "queue_clear": {
-        "queue": _queue_name,
-        "start": partial(_text, length_max=KEY_BYTES_MAX),
-        "upto": partial(_whole_or_none, least=0),
-    },
+    "queue_clear": {"queue": _queue_name, **_PAGING},
+    "queue_retry_all": {"queue": _queue_name, **_PAGING},
+    "queue_promote": {"queue": _queue_name, "number": _whole_or_none, **_PAGING},
 }
 """The fields of each write that `_with_listed_fields` prepares, in the order in which the command has them."""
 _REPEATABLE: Final = ("delete_range", "user_add", "user_allow", "user_remove")

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from heapq import merge
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ddb.errors import BadRequest
 from ddb.protocol.grammar import QUEUE_LEVEL, QUEUE_REPAIR_LEVEL, Command
@@ -48,8 +48,8 @@ from ddb.state.table import ENDS, REV, VALUE, Row, Table
 from ddb.wire import decode_trusted, encode
 
 BACKOFF_MS_MAX: Final = 3600 * 1000  # a backoff doubles up to this
-CLEARED_ROWS_MAX: Final = 1000  # one `queue_clear` looks at this many keys, or at values of CLEARED_BYTES_MAX
-CLEARED_BYTES_MAX: Final = 4 << 20
+CLEARED_ROWS_MAX: Final = 1000  # one step of a clear, retry or promote looks at this many keys
+CLEARED_BYTES_MAX: Final = 4 << 20  # or at values of this size
 INFO_BYTES_MAX: Final = 16 << 10  # the cluster writes no longer `Info`, and reads none
 WORKER_LOST: Final = "The worker's lease ended before the item was done."
 CLAIM_LOST: Final = "The worker's claim was deleted or replaced before the item was done."
@@ -61,6 +61,18 @@ _FAILING: Final = "failing/"
 
 Decision = tuple[list[Write], bytes]
 """A command's writes, and the fields of its reply."""
+
+
+class _Page(NamedTuple):
+    """The `keys` for one step of a command on many items. The next step starts at the place `following`."""
+
+    keys: list[ItemKey]
+    following: str | None
+    upto: int
+
+    def fields(self, verb: bytes, count: int) -> bytes:
+        """The fields of the step's reply."""
+        return b'"%b":%d,"next":%b,"upto":%d' % (verb, count, encode(self.following), self.upto)
 
 
 class Queues:
@@ -173,17 +185,47 @@ class Queues:
         return dropping(keys, self._counter(prefix)), b'"found":true'
 
     def queue_clear(self, rev: int, prefix: str, start: str, upto: int | None) -> Decision:
-        """Remove some of the items that don't run, from the place `start` on, and up to the number `upto`.
+        """Remove a page of the items that don't run."""
+        page = self._page(prefix, WITH_VALUE, start, upto)
+        found = [item for item in page.keys if self._table.row(item.within(CLAIM)) is None]
+        writes = dropping(found, self._counter(prefix)) if found else []
+        return writes, page.fields(b"dropped", sum(item.folder != INFO for item in found))
 
-        The client repeats this from the reply's `next`. It goes through all folders together, so that no item escapes
-        by moving to another folder between two steps.
+    def queue_retry_all(self, rev: int, prefix: str, start: str, upto: int | None) -> Decision:
+        """Let a page of the failed items start anew in their old places."""
+        return self._put_in_line(self._page(prefix, (DEAD,), start, upto), b"retried", lambda item: Info())
+
+    def queue_promote(self, rev: int, prefix: str, number: int | None, start: str, upto: int | None) -> Decision:
+        """End the delay of the item `number`, or else of a page of items. They keep their attempts."""
+        if number is None:
+            page = self._page(prefix, (LATER,), start, upto)
+        else:
+            item = self._find(prefix, (LATER,), number)
+            page = _Page([item] if item else [], None, number)
+        return self._put_in_line(page, b"promoted", self._info)
+
+    def _put_in_line(self, page: _Page, verb: bytes, info_for: Callable[[ItemKey], Info]) -> Decision:
+        items = [item for item in page.keys if item.folder != INFO]
+        writes: list[Write] = []
+        for count, item in enumerate(items, 1):
+            writes += self._move(item, ITEM, info_for(item))
+            # An item whose key is taken gets the next number. A second one in this step would get the same.
+            if count < len(items) and self._table.row(item.within(ITEM)):
+                return writes, page._replace(following=items[count].place).fields(verb, count)
+        return writes, page.fields(verb, len(items))
+
+    def _page(self, prefix: str, folders: tuple[str, ...], start: str, upto: int | None) -> _Page:
+        """Some keys of `folders` and of INFO, from the place `start` on, and up to the number `upto`.
+
+        The client repeats its command from the reply's `next`, so it passes each place once. A page goes through all
+        folders together, so that no item escapes by moving to another folder between two steps.
         """
         upto = self.numbers.last(prefix) if upto is None else upto
         found: list[ItemKey] = []
         following = previous = None
         size = 0
-        folders = [self._places(prefix + folder, start) for folder in (*WITH_VALUE, INFO)]
-        for seen, (place, key, row) in enumerate(merge(*folders)):
+        places = [self._places(prefix + folder, start) for folder in (*folders, INFO)]
+        for seen, (place, key, row) in enumerate(merge(*places)):
             if place != previous and (seen >= CLEARED_ROWS_MAX or size > CLEARED_BYTES_MAX):
                 following = place
                 break
@@ -193,11 +235,9 @@ class Queues:
                 break
             previous = place
             size += len(row[VALUE])
-            if item and self._table.row(item.within(CLAIM)) is None:
+            if item:
                 found.append(item)
-        dropped = sum(item.folder != INFO for item in found)
-        writes = dropping(found, self._counter(prefix)) if found else []
-        return writes, b'"dropped":%d,"next":%b,"upto":%d' % (dropped, encode(following), upto)
+        return _Page(found, following, upto)
 
     # --- what other commands do to a queue ----------------------------------------------------------------------
 

@@ -298,3 +298,14 @@ async def test_a_take_that_is_cancelled_before_its_block_uses_no_attempt(sim):
     await asyncio.wait([taking])
     async with queue.take(wait_s=20) as task:
         assert task.attempt == 1
+
+
+@simulated(3)
+async def test_an_idle_worker_gets_a_promoted_item_at_once(sim):
+    queue = sim.connect().queue(NAME)
+    number = await queue.put_all(["stays", VALUE], delay_s=3600)
+    worker = asyncio.create_task(take_one(sim.connect(sim.followers[0]).queue(NAME)))
+    await asyncio.sleep(1)
+    with sim.takes(0, 0.2):
+        assert (await queue.promote(number), await worker) == (1, VALUE)
+    assert [await queue.promote(number), await queue.promote()] == [0, 1]

@@ -78,12 +78,14 @@ def _queue_requests(lease: int) -> list[Request]:
         {"op": "queue_complete", "number": 1, "lease": lease},
         {"op": "queue_complete", "number": 1, "lease": lease},  # its error has `number`
         {"op": "queue_take", "lease": lease, "attempts_max": 1},
-        {"op": "queue_give_back", "number": 2, "lease": lease, "error": "no paper", "traceback": "line 1"},
+        {"op": "queue_give_back", "number": 2, "lease": lease, "error": "no paper"},
         {"op": "queue_retry", "number": 2},
         {"op": "queue_release", "lease": lease},
         {"op": "queue_get"},
         {"op": "queue_drop", "number": 3},
         {"op": "queue_clear"},
+        {"op": "queue_retry_all"},
+        {"op": "queue_promote"},
     ]
 
 

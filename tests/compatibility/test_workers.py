@@ -43,3 +43,33 @@ def test_workers_of_both_releases_share_a_queue_in_a_mixed_cluster(tmp_path):
         runs = [int(line) for name in ("old", "new") for line in (tmp_path / name).read_text().split()]
         assert sorted(runs) == sorted(good + 2 * bad) and [item.number for item in queue.failed()] == bad
         upgrading.agreed(cluster)
+
+
+@pytest.mark.slow
+def test_failures_and_repairs_work_at_each_stage_of_an_upgrade(tmp_path, caplog):
+    cluster = Cluster(tmp_path, 3)
+    releases.install("5.3.0", *cluster.nodes)
+    with cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        queue = db.queue(NAME, attempts_max=1)
+        queue.put_all(range(60))
+
+        def fail_and_repair(is_upgraded):
+            db.put(f"{queue.prefix}info/64{1:014x}", {"traceback": "imported"})
+            for _ in range(60):
+                with contextlib.suppress(OSError), queue.take(0, 600):
+                    raise OSError
+            assert {(item.error, bool(item.traceback)) for item in queue.failed()} == {("OSError", is_upgraded)}
+            upgrading.agreed(cluster)
+            assert ddb(cluster.addresses, "queue", "retry", NAME, "--all").stdout == "60 items retried\n"
+            assert ("`ddb upgrade`" in ddb(cluster.addresses, "queue", "promote", NAME).stderr) is not is_upgraded
+
+        fail_and_repair(False)
+        assert not [record for record in caplog.records if "traceback" in record.getMessage()]
+        for node in cluster.nodes:
+            upgrading.replace(None, node)
+            upgrading.agreed(cluster)
+            fail_and_repair(False)
+        assert ddb(cluster.addresses, "upgrade").returncode == 0
+        wait(lambda: all(db.call({"op": "status"}, at=node.address)["level"] >= 5 for node in cluster.nodes))
+        fail_and_repair(True)

@@ -461,3 +461,78 @@ def test_at_level_4_a_take_drops_a_traceback_as_older_members_do():
     db.send(op="put", key=key("info", 1), value={"error": "old", "traceback": "imported"})
     db("take")
     assert list(info_of(db)) == ["attempts", "error", "token", "since_ms"]
+
+
+# Retrying and promoting all items
+
+SWEEPS = [("retry_all", "retried", {"attempts_max": 1}), ("promote", "promoted", {"backoff": 60})]
+
+
+def fail_all(db, **options):
+    taken = []
+    while (reply := db("take", **options))["found"]:
+        taken.append((reply["priority"], reply["number"], reply["attempt"]))
+        db("give_back", number=reply["number"], error="down", traceback=NAME)
+    return taken
+
+
+def steps(db, op):
+    reply = {"next": "", "upto": None}
+    while reply["next"] is not None:
+        yield (reply := db(op, start=reply["next"], upto=reply["upto"]))
+
+
+@pytest.mark.parametrize("limit", ["CLEARED_ROWS_MAX", "CLEARED_BYTES_MAX"])
+@pytest.mark.parametrize(("op", "verb", "options"), SWEEPS)
+def test_each_item_returns_once_to_its_place_although_all_fail_again_at_once(monkeypatch, limit, op, verb, options):
+    monkeypatch.setattr(queues, limit, 3)
+    db = Db()
+    for priority in (255, 0, 100) * 3:
+        db("put", value=NAME, priority=priority)
+    first, again = fail_all(db, **options), []
+    for _, reply in zip(range(20), steps(db, op), strict=False):
+        db.restore()
+        taken = fail_all(db, **options)
+        assert len(taken) == reply[verb] <= 2
+        again += taken
+        db("put", value="newer")
+        fail_all(db, **options)
+    assert reply["next"] is None
+    assert again == [(priority, number, 2 if op == "promote" else 1) for priority, number, _ in first]
+
+
+@pytest.mark.parametrize(("op", "verb", "options"), SWEEPS)
+def test_a_step_needs_the_right_to_write_and_is_not_repeated_in_a_session(op, verb, options):
+    db = Db()
+    db("put", value=1)
+    fail_all(db, **options)
+    user = db.send(op="user_add", name="reader", hash="0" * 64, allow={PREFIX: "r"})["rev"]
+    assert db(op, user=user)["error"] == "forbidden"
+    client = db.open()
+    reply = db(op, client=client, seq=1)
+    assert reply[verb] == len(fail_all(db, **options)) == 1
+    assert db(op, client=client, seq=1) == reply and db.numbers("item") == []
+
+
+@pytest.mark.parametrize(("op", "verb", "options"), SWEEPS)
+def test_no_item_is_lost_if_others_were_copied_to_their_places(op, verb, options):
+    db = Db()
+    db("put", values=[1, 2, 3])
+    fail_all(db, **options)
+    for number in (1, 2, 3):
+        db.send(op="put", key=key("item", number), value=-number)
+    assert sum(reply[verb] for reply in steps(db, op)) == 3
+    assert [db("get")["value"] for _ in range(6)] == [-1, -2, -3, 1, 2, 3]
+
+
+@pytest.mark.parametrize("number", [1, None])
+def test_a_promoted_item_neither_runs_twice_nor_gains_an_attempt(number):
+    db = Db()
+    db("put", value=1, priority=7, delay=60)
+    for attempt in (1, 2):
+        assert [db("retry_all")["retried"], db("promote", number=number)["promoted"]] == [0, 1]
+        assert db("take", attempts_max=2, backoff=60)["attempt"] == attempt
+        db.wait(10**6)
+        assert not db("promote", number=number)["promoted"] and not db("take")["found"]
+        db("give_back", number=1)
+    assert not db("promote", number=number)["promoted"] and db.numbers("dead") == [1]

@@ -200,6 +200,17 @@ class Queue(QueueLine):
         backoff. Returns False if there is no such item."""
         return self._once(self._request("queue_retry", number=number), lambda reply: bool(reply["found"]))
 
+    def promote(self, number: int | None = None) -> int:
+        """End the delay or the backoff of the item `number`, or of all delayed items. Returns their count. They
+        keep their attempts, priorities and places.
+
+        >>> queue = db.queue("reminders")
+        >>> _ = queue.put("call Ada", delay_s=3600)
+        >>> queue.promote(), queue.get()
+        (1, 'call Ada')
+        """
+        return self._in_steps("queue_promote", "promoted", number=number)
+
     def drop(self, number: int) -> bool:
         """Remove the item `number`, whatever its state. If a worker has it, that worker gets LockLost. Returns False if
         there is no such item."""
@@ -208,16 +219,19 @@ class Queue(QueueLine):
     def clear(self) -> int:
         """Remove the items that wait, are delayed or have failed, and return how many. Workers keep the items that they
         have. A long queue takes several steps, and items that are put meanwhile stay."""
-        return self._clear(None)
+        return self._in_steps("queue_clear", "dropped")
 
-    def _clear(self, upto: int | None) -> int:
-        dropped = 0
-        start: str | None = ""
-        while start is not None:
-            reply = self._once(self._request("queue_clear", start=start, upto=upto), dict)
-            dropped += reply["dropped"]
-            start, upto = reply["next"], reply["upto"]
-        return dropped
+    def _in_steps(self, op: str, verb: str, show: Callable[[int], None] | None = None, **fields: Any) -> int:
+        """Repeat `op` until it has passed all items. Returns the sum of `verb`, and `show`s it as it grows."""
+        count = 0
+        fields["start"] = ""
+        while fields["start"] is not None:
+            reply = self._once(self._request(op, **fields), dict)
+            count += reply[verb]
+            fields.update(start=reply["next"], upto=reply["upto"])
+            if show is not None:
+                show(count)
+        return count
 
 
 def _check_function(function: Callable[..., object]) -> None:

@@ -20,7 +20,7 @@ from ddb.client.transport.call_state import ANSWER_S, CallState
 from ddb.client.transport.steps import (
     Exchange,
 )
-from ddb.protocol.grammar import EXPIRY_LEVEL, KEEP_TTL_LEVEL, ON_QUEUES, QUEUE_LEVEL
+from ddb.protocol.grammar import COMMANDS, EXPIRY_LEVEL, KEEP_TTL_LEVEL, ON_QUEUES
 
 # The timeout of a pipeline's attempt grows by this much for each request after the first.
 PER_EXTRA_CALL_S: Final = 0.002
@@ -84,7 +84,7 @@ def _level_for(request: Any) -> int:
     if request.get("keep_ttl"):
         return KEEP_TTL_LEVEL
     if str(request.get("op")) in ON_QUEUES:
-        return QUEUE_LEVEL
+        return COMMANDS[request["op"]].level
     if request.get("op") in ("put", "incr"):
         return 1 if request.get("ttl") is None else EXPIRY_LEVEL
     parts = (request.get("ops"), request.get("then"), request.get("else"))

@@ -22,7 +22,7 @@ from ddb.client.transport.deadlines import Expiry
 from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import Answer, Failed, decoded, error_of, unconnected
 from ddb.errors import BadRequest, Overloaded, Unauthorized
-from ddb.protocol.grammar import EXPIRY_LEVEL, KEEP_TTL_LEVEL
+from ddb.protocol.grammar import EXPIRY_LEVEL, KEEP_TTL_LEVEL, QUEUE_REPAIR_LEVEL
 
 PING: Final = wire.encode({"op": "ping", "heartbeats": True})
 WHICH_CLUSTER: Final = wire.encode({"op": "status"})  # nodes of every version answer this, to every user
@@ -32,6 +32,7 @@ SLOWEST_MS_PER_S: Final = 999  # the client assumes that a node's clock runs at 
 FEATURES: Final = {
     EXPIRY_LEVEL: ("keys with a `ttl`", "5.2.0"),
     KEEP_TTL_LEVEL: ("`keep_ttl` and the newer features of queues", "5.3.0"),
+    QUEUE_REPAIR_LEVEL: ("`promote` and `queue_retry_all`", "5.4.0"),
 }
 """For each feature level that a write may need: what an older node lacks, and the release that has it."""
 

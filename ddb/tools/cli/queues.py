@@ -8,15 +8,19 @@ Invariants:
 from __future__ import annotations
 
 import argparse
-from collections.abc import Sequence
+import contextlib
+import shlex
+import sys
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final
 
 from ddb.client.generated.client import Client
+from ddb.client.generated.queue_line import UPGRADE
 from ddb.client.generated.queues import Queue
 from ddb.client.values import from_wire
-from ddb.errors import DdbError
+from ddb.errors import BadRequest, DdbError
 from ddb.state.commands import WHOLE_MAX
-from ddb.state.queue_keys import PRIORITY, PRIORITY_MAX
+from ddb.state.queue_keys import INFO, LATER, PLACE_LENGTH, PRIORITY, PRIORITY_MAX
 from ddb.tools.admin import queue_summary, recipes
 from ddb.tools.admin.queue_summary import STATES, Summary
 from ddb.tools.cli import console
@@ -26,11 +30,13 @@ from ddb.tools.cli.console import CELL_MAX, ERROR, OK, NotFound, UsageError, com
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet, show_row
 from ddb.tools.cli.hidden_names import hidden, partial, warn
 from ddb.util.age import ABSENT, Age
+from ddb.tools.cli.progress import Progress
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds, whole
 from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
 SHOWN_ITEMS: Final = 20
+PIPELINED_RETRIES: Final = 50  # before `ddb upgrade`; each is a commit, and together they have one timeout
 _COLUMNS: Final = ("number", "state", "priority", "attempts", "age", "due", "worker", "value", "error")
 _NUMBER: Final = Argument("NUMBER", "an item's number", whole(1, WHOLE_MAX))
 _ACTIONS: Final = {  # the words that follow each action, and its options
@@ -38,6 +44,7 @@ _ACTIONS: Final = {  # the words that follow each action, and its options
     "show": ("QUEUE", ("limit",)),
     "put": ("QUEUE VALUE", ("type", "priority", "delay")),
     "retry": ("QUEUE [NUMBER …]", ("all",)),
+    "promote": ("QUEUE [NUMBER …]", ("all",)),
     "drop": ("QUEUE NUMBER …", ("yes",)),
     "clear": ("QUEUE", ("yes",)),
     "work": ("QUEUE -- COMMAND …", ("limit", "attempts_max", "backoff", "ttl", "time_limit", "grace")),
@@ -49,7 +56,7 @@ _OPTIONS: Final = (
     Argument("-t, --type text|json|bytes|base64", "put: the type of the value (default: text)"),
     Argument("--priority N", f"put: 0 goes first, {PRIORITY_MAX} last (default: {PRIORITY})", whole(0, PRIORITY_MAX)),
     Argument("--delay TIME", "put: hold the item back for this time: seconds, or 5m, 2h, 7d", seconds(0, 1e9)),
-    Argument("--all", "retry: all failed items"),
+    Argument("--all", "retry: all failed items; promote: all delayed items (the default)"),
     YES,
     Argument("--attempts-max N", "work: an item has failed after N attempts (default: no limit)", whole(1, WHOLE_MAX)),
     Argument("--backoff TIME", "work: an item's pause after a failure, which doubles (default: 1s)", seconds(0, 1e9)),
@@ -83,6 +90,7 @@ def queue(client: Client, args: argparse.Namespace) -> int:
       ddb queue show QUEUE             show the items, with their workers and errors
       ddb queue put QUEUE VALUE        add an item; - reads it from standard input, @FILE from a file
       ddb queue retry QUEUE NUMBER …   let failed items wait again
+      ddb queue promote QUEUE          end all delays and backoffs now, or with NUMBERs only theirs
       ddb queue drop QUEUE NUMBER …    remove items, even running ones; shows them, and asks
       ddb queue clear QUEUE            remove all items that don't run; counts them, and asks
       ddb queue work QUEUE -- COMMAND  run COMMAND for one item after another, until Ctrl-C
@@ -101,7 +109,8 @@ def queue(client: Client, args: argparse.Namespace) -> int:
     _check(args)
     if args.choice == "list":
         return _list(client, args)
-    run = {"show": _show, "put": _put, "retry": _retry, "drop": _drop, "clear": _clear, "work": _work}[args.choice]
+    repairs = {"retry": _retry, "promote": _promote, "drop": _drop, "clear": _clear}
+    run = {"show": _show, "put": _put, "work": _work, **repairs}[args.choice]
     return run(client, client.queue(args.queue), args)
 
 
@@ -185,14 +194,75 @@ def _retry(client: Client, queue: Queue, args: argparse.Namespace) -> int:
     if args.all == bool(args.argument):
         raise UsageError("Give either the numbers of failed items, or --all.")
     if args.all:
-        _summary(client, queue)
-        return _done(args, "retried", sum(map(queue.retry, queue_summary.failed_numbers(client, queue.prefix))))
+        return _retry_all(client, queue, args)
+    return _each_number(args, queue.retry, "failed", "retried")
+
+
+def _retry_all(client: Client, queue: Queue, args: argparse.Namespace) -> int:
+    counts = _summary(client, queue).counts
+    # Count them first, because the retried items may soon back off, too.
+    backing_off = _count_backing_off(client, queue) if counts["delayed"] else 0
+    with _progress("retried", counts["failed"]) as show:
+        try:
+            retried = queue._in_steps("queue_retry_all", "retried", show)
+        except BadRequest as error:
+            if UPGRADE not in error.message:
+                raise
+            retried = _retry_each(client, queue, show)
+    if backing_off:
+        name = ("-- " if queue.name.startswith("-") else "") + shlex.quote(queue.name)
+        state = (
+            "1 item is backing off, and was" if backing_off == 1 else f"{backing_off:,} items are backing off, and were"
+        )
+        others = counts["delayed"] - backing_off
+        warning = f" Without NUMBERs, that also ends the delay of {plural(others, 'other item')}." if others > 0 else ""
+        complain(f"{state} not retried. To end the wait, run `ddb queue promote {name}`.{warning}")
+    return _done(args, "retried", retried)
+
+
+def _count_backing_off(client: Client, queue: Queue) -> int:
+    def places(folder: str) -> Iterator[str]:
+        return (item.key[-PLACE_LENGTH:] for item in client.scan_all(queue.prefix + folder, keys_only=True))
+
+    attempted = set(places(INFO))
+    return len(attempted.intersection(places(LATER))) if attempted else 0
+
+
+def _retry_each(client: Client, queue: Queue, show: Callable[[int], None]) -> int:
+    """Retry all failed items in a cluster that has no `queue_retry_all`."""
+    wanted = [queue._request("queue_retry", number=n) for n in queue_summary.failed_numbers(client, queue.prefix)]
+    retried = 0
+    for first in range(0, len(wanted), PIPELINED_RETRIES):
+        with client.session(), client.pipeline() as pipe:
+            calls = [pipe._add(request, dict) for request in wanted[first : first + PIPELINED_RETRIES]]
+        retried += sum(call.result["found"] for call in calls)
+        show(retried)
+    return retried
+
+
+def _promote(client: Client, queue: Queue, args: argparse.Namespace) -> int:
+    if args.all and args.argument:
+        raise UsageError("Give either the numbers of delayed items, or --all.")
+    if args.argument:
+        return _each_number(args, queue.promote, "delayed", "promoted")
+    with _progress("promoted", _summary(client, queue).counts["delayed"]) as show:
+        promoted = queue._in_steps("queue_promote", "promoted", show)
+    return _done(args, "promoted", promoted)
+
+
+def _each_number(args: argparse.Namespace, change: Callable[[int], int], state: str, verb: str) -> int:
     numbers = _numbers(args)
-    missing = [str(number) for number in numbers if not queue.retry(number)]
+    missing = [str(number) for number in numbers if not change(number)]
     if missing:
         others = " The others wait again." if len(missing) < len(numbers) else ""
-        raise NotFound(f"The queue {queue.name!r} has no failed item {', '.join(missing)}.{others}")
-    return _done(args, "retried", len(numbers))
+        raise NotFound(f"The queue {args.queue!r} has no {state} item {', '.join(missing)}.{others}")
+    return _done(args, verb, len(numbers))
+
+
+@contextlib.contextmanager
+def _progress(verb: str, total: int) -> Iterator[Callable[[int], None]]:
+    with Progress(sys.stderr) as progress:
+        yield lambda count: progress.show(f"{count:,} of {plural(max(count, total), 'item')} {verb}")
 
 
 def _drop(client: Client, queue: Queue, args: argparse.Namespace) -> int:
@@ -215,7 +285,7 @@ def _clear(client: Client, queue: Queue, args: argparse.Namespace) -> int:
         _show_summaries([summary], None)
     if count and not confirm(args, f"Drop {plural(count, 'item')}? Running ones stay."):
         return _declined()
-    return _done(args, "dropped", queue._clear(upto) if count else 0)
+    return _done(args, "dropped", queue._in_steps("queue_clear", "dropped", upto=upto) if count else 0)
 
 
 def _work(client: Client, queue: Queue, args: argparse.Namespace) -> int:

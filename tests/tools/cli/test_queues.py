@@ -210,3 +210,22 @@ def test_a_failed_item_has_the_end_of_standard_error(client, worker):
     (item,) = client.queue(NAME).failed()
     assert item.error == "exit code 1: Node.js" and 3000 < len(item.traceback) < 4000
     assert item.traceback.endswith("5000\nat \ufffd\0\nNode.js")
+
+
+def test_retry_all_names_the_command_for_items_that_back_off(run, client, monkeypatch):
+    put_failed(client)
+    queue = client.queue(NAME, backoff_s=3600)
+    queue.put("backs off")
+    with contextlib.suppress(OSError), queue.take(ttl_s=HANG_S):
+        raise OSError
+    later = queue.put("tomorrow", delay_s=86400)
+    with monkeypatch.context() as patch:
+        patch.setattr("ddb.tools.cli.progress.LINES_S", 0)
+        code, out, err = run("retry", NAME, "--all", "--json")
+    assert (code, json.loads(out)) == (0, {"ok": True, "retried": 1})
+    assert "1 of 1 item retried" in err and "1 item is backing off" in err and "1 other item" in err
+    assert run("promote", NAME, later, "--all")[0] == 2
+    assert run("promote", NAME, later) == (0, "1 item promoted\n", "")
+    assert run("promote", NAME, later)[0] == run("promote", "typo", "--all")[0] == 3
+    assert run(*shlex.split(err.split("`")[1])[2:])[:2] == (0, "1 item promoted\n")
+    assert shown(run, "state", "attempts") == [("waiting", 0), ("waiting", 1), ("waiting", 0)]

@@ -37,7 +37,7 @@ PLANTED = [
     ), model.NEVER_EARLY, 0),
     (mutant(
         "clear-takes-running", "`clear` also removes the items that workers have",
-        QUEUES + "queue_clear", " and self._table.row(item.within(CLAIM)) is None", "",
+        QUEUES + "queue_clear", " if self._table.row(item.within(CLAIM)) is None", "",
     ), model.KEPT, 14),
     (mutant(
         "retry-keeps-attempts", "`retry` does not give an item its attempts back",
