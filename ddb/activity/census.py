@@ -17,7 +17,7 @@ from typing import Final
 from ddb.activity.revision_times import RevisionTimes
 from ddb.state.kv import Change
 from ddb.state.queue_keys import CLAIM, DEAD, INFO, ITEM, LATER, PLACE_LENGTH, QUEUES, counted_by, folder_end, parse
-from ddb.state.queues import _info_in
+from ddb.state.queues import info_in
 from ddb.state.recipe_lines import RECORD, ROOT
 from ddb.state.table import CREATED, VALUE, ReadableTable, Row
 
@@ -137,7 +137,7 @@ class Census:
                 tally.claims.pop(key[-PLACE_LENGTH:], None)
         elif folder == INFO:
             if not row[VALUE].startswith(b'{"attempts":1,'):  # the usual case needs no decoding
-                info = _info_in(row)
+                info = info_in(row)
                 tally.failing += sign * (info.attempts >= FAILING_ATTEMPTS and not info.is_used_up)
         elif folder:
             tally.folders[folder] += sign

@@ -335,7 +335,7 @@ class Queues:
             key = info.within(folder)
             return before.get(key, self._table.row(key)) is not None
 
-        old, new = _info_in(before[info.key]), self._info(info)
+        old, new = info_in(before[info.key]), self._info(info)
         if not old.attempts or (new.attempts >= old.attempts and new.attempts_max == old.attempts_max):
             return []
         # A queue without workers may be a mirror, which must follow its source when that takes an attempt back.
@@ -422,7 +422,7 @@ class Queues:
         return row
 
     def _info(self, item: ItemKey) -> Info:
-        info = _info_in(self._table.row(item.within(INFO)))
+        info = info_in(self._table.row(item.within(INFO)))
         if info.traceback and self.level < QUEUE_REPAIR_LEVEL:  # older members would not write this field back
             return info.with_error(info.error)
         return info
@@ -433,7 +433,8 @@ class Queues:
         return b'"found":true,"number":%d,"value":%b,"priority":%d,"created":%d' % fields
 
 
-def _info_in(row: Row | None) -> Info:
+def info_in(row: Row | None) -> Info:
+    """The `Info` in the `row` of a key below `info/`."""
     return info_from(decode_trusted(row[VALUE])) if row and len(row[VALUE]) <= INFO_BYTES_MAX else Info()
 
 

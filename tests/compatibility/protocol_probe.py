@@ -83,6 +83,7 @@ def _queue_requests(lease: int) -> list[Request]:
         {"op": "queue_release", "lease": lease},
         {"op": "queue_get"},
         {"op": "queue_drop", "number": 3},
+        {"op": "work_status"},
         {"op": "queue_clear"},
         {"op": "queue_retry_all"},
         {"op": "queue_promote"},

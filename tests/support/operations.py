@@ -152,6 +152,7 @@ def table(g: Given) -> list[Row]:
         Row("queue_promote", {"queue": r, "number": 5}, {"promoted": 1, "next": None}),
         Row("queue_promote", {"queue": r}, {"promoted": 1, "next": None, "upto": 6}),
         Row("queue_drop", {"queue": r, "number": 3}, {"found": True}),
+        Row("work_status", {"queue": r}, {"waiting": 3, "failed": 0, "longest_running": None}),
         Row("queue_clear", {"queue": r}, {"dropped": 3, "next": None}),
         Row("lease_revoke", {"lease": g.ending_lease}, {"deleted": 0}, 200, None, ["lease", "revoke", str(g.ending_lease)],
             lambda c: c.lease_revoke(g.ending_lease)),

@@ -100,7 +100,7 @@ def last_number(client: Client, prefix: str) -> int:
 # -------------------------------------------------------------------- items
 
 
-def first_items(client: Client, prefix: str, limit: int, whole: bool = True) -> list[Json]:
+def first_items(client: Client, prefix: str, limit: int, whole: bool) -> list[Json]:
     """Describe the first `limit` items of each state."""
     running = [key._replace(folder=ITEM) for key in _keys(client, prefix + CLAIM)]
     claimed = set(running)
@@ -109,7 +109,7 @@ def first_items(client: Client, prefix: str, limit: int, whole: bool = True) -> 
     return _described(client, [key for group in groups for key in islice(group, limit)], whole)
 
 
-def numbered_items(client: Client, prefix: str, numbers: Sequence[int], whole: bool = True) -> list[Json]:
+def numbered_items(client: Client, prefix: str, numbers: Sequence[int], whole: bool) -> list[Json]:
     """Describe those items with these `numbers` that exist."""
     priorities = {key.priority for key in _backs(client, prefix)}
     places = [place_of(priority, number) for number in numbers for priority in priorities]
@@ -145,6 +145,7 @@ def _described(client: Client, keys: Sequence[ItemKey], whole: bool) -> list[Jso
             "attempts": info.attempts,
             "worker": None if is_anonymous else info.worker or None,
             "error": info.error or None,
+            "traceback": info.traceback or None,
             "due_s": row.get("ttl") if folder == LATER else None,
         }
         items.append(item | Age.from_reply(rows[key.within(folder)]).fields("age", "_s"))

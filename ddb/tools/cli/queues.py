@@ -11,8 +11,8 @@ import argparse
 import contextlib
 import shlex
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, Final
+from collections.abc import Callable, Iterator
+from typing import Final
 
 from ddb.client.generated.client import Client
 from ddb.client.generated.queue_line import UPGRADE
@@ -22,26 +22,25 @@ from ddb.errors import BadRequest, DdbError
 from ddb.state.commands import WHOLE_MAX
 from ddb.state.queue_keys import INFO, LATER, PLACE_LENGTH, PRIORITY, PRIORITY_MAX
 from ddb.tools.admin import queue_summary, recipes
-from ddb.tools.admin.queue_summary import STATES, Summary
+from ddb.tools.admin.queue_summary import Summary
 from ddb.tools.cli import console
 from ddb.tools.cli.arguments import Argument, command, positive, utf8
 from ddb.tools.cli.confirmation import YES, confirm
-from ddb.tools.cli.console import CELL_MAX, ERROR, OK, NotFound, UsageError, complain, one_line, say_json
-from ddb.tools.cli.formats import ALL_FORMATS, Sheet, show_row
+from ddb.tools.cli.console import ERROR, OK, NotFound, UsageError, complain, say_json
+from ddb.tools.cli.formats import ALL_FORMATS, show_row
 from ddb.tools.cli.hidden_names import hidden, partial, warn
-from ddb.util.age import ABSENT, Age
 from ddb.tools.cli.progress import Progress
+from ddb.tools.cli.queue_tables import show_items, show_summaries, show_whole
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds, whole
 from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
 SHOWN_ITEMS: Final = 20
 PIPELINED_RETRIES: Final = 50  # before `ddb upgrade`; each is a commit, and together they have one timeout
-_COLUMNS: Final = ("number", "state", "priority", "attempts", "age", "due", "worker", "value", "error")
 _NUMBER: Final = Argument("NUMBER", "an item's number", whole(1, WHOLE_MAX))
 _ACTIONS: Final = {  # the words that follow each action, and its options
     "list": ("", ()),
-    "show": ("QUEUE", ("limit",)),
+    "show": ("QUEUE [NUMBER]", ("limit",)),
     "put": ("QUEUE VALUE", ("type", "priority", "delay")),
     "retry": ("QUEUE [NUMBER …]", ("all",)),
     "promote": ("QUEUE [NUMBER …]", ("all",)),
@@ -88,6 +87,7 @@ def queue(client: Client, args: argparse.Namespace) -> int:
 
       ddb queue                        count each queue's items, and tell how long the oldest has been in line
       ddb queue show QUEUE             show the items, with their workers and errors
+      ddb queue show QUEUE NUMBER      show one whole item, with the traceback of its last failure
       ddb queue put QUEUE VALUE        add an item; - reads it from standard input, @FILE from a file
       ddb queue retry QUEUE NUMBER …   let failed items wait again
       ddb queue promote QUEUE          end all delays and backoffs now, or with NUMBERs only theirs
@@ -119,7 +119,7 @@ def _check(args: argparse.Namespace) -> None:
     usage, options = _ACTIONS[args.choice]
     required = sum(word.isalpha() for word in usage.split())
     given = (args.queue is not None) + len(args.argument)
-    if given < required or (given > required and "…" not in usage):
+    if given < required or (given > len(usage.split()) and "…" not in usage):
         raise UsageError(f"Write it like this: ddb queue {args.choice} {usage}".rstrip())
     for option in _OPTIONS:
         if option.name not in options and getattr(args, option.name) is not option.default:
@@ -135,21 +135,40 @@ def _list(client: Client, args: argparse.Namespace) -> int:
     if args.json:
         say_json({"ok": True, "queues": [one.as_json() for one in summaries], **partial(warning)})
     else:
-        _show_summaries(summaries, args.output)
+        show_summaries(summaries, args.output)
     warn(args, warning)
     return OK
 
 
 def _show(client: Client, queue: Queue, args: argparse.Namespace) -> int:
     summary = _summary(client, queue)
-    items = queue_summary.first_items(client, queue.prefix, args.limit or SHOWN_ITEMS)
+    if args.argument:
+        return _show_one(client, queue, args)
+    items = queue_summary.first_items(client, queue.prefix, args.limit or SHOWN_ITEMS, bool(args.json or args.output))
     more = max(summary.counts.values()) > (args.limit or SHOWN_ITEMS)
     if args.json:
         say_json({"ok": True, **summary.as_json(), "items": items, "more": more})
         return OK
-    _show_items(items, args.output)
+    show_items(items, args.output)
     if more:
         complain(f"These are {len(items):,} of {sum(summary.counts.values()):,} items. To see more, raise --limit.")
+    traced = next((item["number"] for item in items if item["traceback"]), None)
+    if traced and args.output is None and sys.stdout.isatty():
+        complain(f"To see a traceback, add the item's number, such as {traced}.")
+    return OK
+
+
+def _show_one(client: Client, queue: Queue, args: argparse.Namespace) -> int:
+    (number,) = _numbers(args)
+    items = queue_summary.numbered_items(client, queue.prefix, [number], whole=True)
+    if not items:
+        raise NotFound(f"The queue {queue.name!r} has no item {number}.")
+    if args.json:
+        say_json({"ok": True, **items[0]})
+    elif args.output:
+        show_items(items, args.output)
+    else:
+        show_whole(items[0])
     return OK
 
 
@@ -157,28 +176,6 @@ def _summary(client: Client, queue: Queue) -> Summary:
     if not client.scan(queue.prefix, limit=1, keys_only=True).items:
         raise NotFound(f"There is no queue {queue.name!r}. `ddb queue` lists the queues.")
     return queue_summary.summaries(client, {queue.name: queue.prefix})[0]
-
-
-def _show_summaries(summaries: Sequence[Summary], form: str | None) -> None:
-    rows = [
-        {"queue": one.name, **one.counts, **({"oldest": str(one.oldest)} if one.oldest != ABSENT else {})}
-        for one in summaries
-    ]
-    Sheet(form or "table", ("queue", *STATES, "oldest"), "queue").show(rows)
-
-
-def _show_items(items: Sequence[dict[str, Any]], form: str | None) -> None:
-    rows = []
-    for item in items:
-        row = {name: cell for name, cell in item.items() if cell is not None or name == "value"}
-        row["age"] = str(Age(item["age_s"], item["age_is_exact"]))
-        if "due_s" in row:
-            row["due"] = f"in {Age(item['due_s'], True)}"
-        if form is None:
-            text = one_line(item["value"])
-            row["value"] = text if len(text) <= CELL_MAX else f"{text[: CELL_MAX - 1]}…"
-        rows.append(row)
-    Sheet(form or "table", _COLUMNS, "value").show(rows)
 
 
 # ----------------------------------------------------------------- changing
@@ -267,11 +264,11 @@ def _progress(verb: str, total: int) -> Iterator[Callable[[int], None]]:
 
 def _drop(client: Client, queue: Queue, args: argparse.Namespace) -> int:
     numbers = _numbers(args)
-    items = queue_summary.numbered_items(client, queue.prefix, numbers)
+    items = queue_summary.numbered_items(client, queue.prefix, numbers, whole=False)
     if missing := set(numbers) - {item["number"] for item in items}:
         raise NotFound(f"The queue {queue.name!r} has no item {min(missing)}, so nothing was dropped.")
     if not (args.json or (args.yes and args.output)):
-        _show_items(items, None)
+        show_items(items, None)
     if not confirm(args, f"Drop {plural(len(numbers), 'item')}?"):
         return _declined()
     return _done(args, "dropped", sum(map(queue.drop, numbers)))
@@ -282,7 +279,7 @@ def _clear(client: Client, queue: Queue, args: argparse.Namespace) -> int:
     summary = _summary(client, queue)
     count = sum(summary.counts.values()) - summary.counts["running"]
     if not (args.json or (args.yes and args.output)):
-        _show_summaries([summary], None)
+        show_summaries([summary], None)
     if count and not confirm(args, f"Drop {plural(count, 'item')}? Running ones stay."):
         return _declined()
     return _done(args, "dropped", queue._in_steps("queue_clear", "dropped", upto=upto) if count else 0)

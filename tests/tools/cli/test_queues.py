@@ -92,6 +92,24 @@ def test_the_oldest_item_is_found_behind_more_urgent_ones(run, client):
     assert "2 of 51 items" in run("show", NAME, "--limit", 2)[2]
 
 
+def test_one_item_is_shown_with_its_traceback(run, client):
+    number = put_failed(client)
+    code, out, _ = run("show", NAME, number)
+    assert code == 0 and "\nvalue     bad\n" in out and "in put_failed\n    raise OSError" in out
+    assert "in put_failed" in json.loads(run("show", NAME, number, "--json")[1])["traceback"]
+    assert [run("show", NAME, *words)[0] for words in ([number + 1], ["x"], [1, 2])] == [3, 2, 2]
+
+
+def test_a_table_fetches_only_the_start_of_a_value_and_all_other_forms_the_whole(run, client, monkeypatch):
+    value = "🌊" * 100_000
+    number = client.queue(NAME).put(value)
+    for words in ([number], [number, "-o", "raw"], ["--json"], ["-o", "csv"]):
+        assert value in run("show", NAME, *words)[1]
+    replies, call_many = [], ddb.Client._call_many
+    monkeypatch.setattr(ddb.Client, "_call_many", lambda *given: replies.append(call_many(*given)) or replies[-1])
+    assert f"  {'🌊' * 59}…" in run("show", NAME)[1] and 0 < str(replies).count("🌊") < 1000
+
+
 def test_retry_takes_only_failed_items(run, client):
     number = put_failed(client)
     assert run("retry", NAME, number) == (0, "1 item retried\n", "")
