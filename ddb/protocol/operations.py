@@ -148,7 +148,7 @@ _KEYS: Final = {
         "Count the keys in a range.", "PREFIX? start? end? rev? read? max_lag?", "user/"
     ),
     "watch": _query(Who.BY_KEYS, Retry.NEVER, takes_user=True).described(
-        "Send each change from now on, until you hang up.", "PREFIX? key? from? queue?", "user/"
+        "Send each change from now on, until you hang up.", "PREFIX? key? from? queue? keys_only?", "user/"
     ),
     "history": _read(Who.BY_KEYS).described(
         "List past changes.", "KEY? prefix? from? to? limit? reverse? previous? read? max_lag?", "city"

@@ -57,12 +57,14 @@ QUICK_PER_S: Final = 5000
 class WatchRequest:
     """The keys to watch: the key `name`, or with `is_prefix` all keys that begin with `name`. `first` is the first
     revision to send, or None to send only future changes. With `queue`, the watcher is a worker that waits for the
-    queue of that name (idle_workers.py), and `name` is the queue's prefix."""
+    queue of that name (idle_workers.py), and `name` is the queue's prefix. With `keys_only`, events have no values.
+    """
 
     name: str
     is_prefix: bool
     first: int | None
     queue: str | None = None
+    keys_only: bool = False
 
     @property
     def command(self) -> Command:
@@ -89,7 +91,10 @@ def prepare_watch(request: dict[str, Any]) -> WatchRequest:
     if (key is None) is (prefix is None):
         raise BadRequest('Say what to watch: either a `key`, or a `prefix` ("" for all keys).')
     name: str = key_range(request)["start"]
-    return WatchRequest(name, key is None, first)
+    keys_only = wire.optional(request, "keys_only", False)
+    if type(keys_only) is not bool:
+        raise BadRequest("`keys_only` must be true or false.")
+    return WatchRequest(name, key is None, first, keys_only=keys_only)
 
 
 class WatchIndex:
@@ -167,8 +172,8 @@ class Watchers:
         self._usual: deque[Watcher] = deque()
         self._quick: deque[Watcher] = deque()  # likewise, for connections with heartbeats
         self._pages: list[Page] = []  # the changes of batches that were applied but not yet sent to watchers
-        # Recent results of `_read_history`, by (name, is_prefix, revision seen, revision applied).
-        self._cached_reads: dict[tuple[str, bool, int, int], tuple[list[Event], int]] = {}
+        # Recent results of `_read_history`, by (name, is_prefix, keys_only, revision seen, revision applied).
+        self._cached_reads: dict[tuple[str, bool, bool, int, int], tuple[list[Event], int]] = {}
         self._history_index = HistoryIndex(history, CHANGES_A_TURN)
         self._leaving = False
 
@@ -295,12 +300,13 @@ class Watchers:
             rev, key, *_ = record
             if self._now() > ends_at:
                 return False
-            watchers = find(key)
-            if watchers:
-                one = self._event(record)
-                for watcher in watchers:
-                    if watcher.seen < rev:
-                        found.setdefault(watcher, []).append(one)
+            forms: dict[bool, Event] = {}  # each form of the event is encoded once, and only if a watcher wants it
+            for watcher in find(key):
+                if watcher.seen < rev:
+                    keys_only = watcher.wanted.keys_only
+                    if keys_only not in forms:
+                        forms[keys_only] = self._event(record, keys_only)
+                    found.setdefault(watcher, []).append(forms[keys_only])
         for watcher, events in found.items():
             if watcher.live and watcher.stream.is_writable and self._now() <= ends_at:
                 watcher.stream.send(events)
@@ -308,9 +314,9 @@ class Watchers:
                 self._fall_behind(watcher, page.first - 1)
         return True
 
-    def _event(self, record: Record) -> Event:
+    def _event(self, record: Record, keys_only: bool) -> Event:
         rev, _, row, *_ = record
-        return Event(b"delete" if row is None else b"put", event(record, self._history.clock_ms), rev)
+        return Event(b"delete" if row is None else b"put", event(record, self._history.clock_ms, keys_only), rev)
 
     def _fall_behind(self, watcher: Watcher, sent_rev: int) -> None:
         """Stop sending new changes directly to `watcher`, and make it catch up from the history. It has been sent
@@ -333,7 +339,7 @@ class Watchers:
         wanted = watcher.wanted
         applied = self._applied
         history = self._history
-        cache_key = (wanted.name, wanted.is_prefix, watcher.seen, applied)
+        cache_key = (wanted.name, wanted.is_prefix, wanted.keys_only, watcher.seen, applied)
         try:
             if self._replica.state.corrupt:
                 raise ShuttingDown("This node's data is being replaced; go on watching at another.")
@@ -366,7 +372,7 @@ class Watchers:
                 if rev != seen and size >= STREAM_BYTES_MAX:
                     return events, seen
                 seen = rev
-                events.append(self._event(record))
+                events.append(self._event(record, wanted.keys_only))
                 size += len(events[-1].body)
             seen = stretch.upto
         return events, seen

@@ -439,7 +439,7 @@ class PastRows:
         return self._table.count(start, end) + more
 
 
-def event(record: Record, clock_ms: ReadClock) -> bytes:
+def event(record: Record, clock_ms: ReadClock, keys_only: bool = False) -> bytes:
     """A change, encoded for watchers."""
     rev, key, row, client, _, _, user, _, _ = record
     name = encode_string(key)
@@ -449,6 +449,8 @@ def event(record: Record, clock_ms: ReadClock) -> bytes:
         return b'{"event":"delete","key":%b,"rev":%d%b%b}' % (name, rev, reason, writer)
     value, _, _, version, _, ends_ms = row
     ttl = ttl_field(ends_ms, clock_ms) if ends_ms else b""
+    if keys_only:
+        return b'{"event":"put","key":%b,"rev":%d,"version":%d%b%b}' % (name, rev, version, ttl, writer)
     return b'{"event":"put","key":%b,"value":%b,"rev":%d,"version":%d%b%b}' % (name, value, rev, version, ttl, writer)
 
 

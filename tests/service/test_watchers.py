@@ -192,6 +192,20 @@ def test_a_watch_from_a_revision_begins_at_once_and_includes_it() -> None:
     assert [event["rev"] for event in changes(responder)] == [3, 4, 5]
 
 
+def test_keys_only_leaves_out_past_and_new_values_for_that_watcher_alone() -> None:
+    node = Node()
+    node.apply(both(put('a"', "old"), put("b", None)))
+    bare, whole = (node.watch(prefix="", keys_only=flag, **{"from": 1}) for flag in (True, False))
+    bare.connection.drain()
+    whole.connection.drain()
+    node.apply(put("a", "new"), delete("b"))
+    node.watching.turn()
+    assert changes(whole) == node.all
+    assert changes(bare) == [{name: one[name] for name in one if name != "value"} for one in node.all]
+    with pytest.raises(BadRequest, match="keys_only"):
+        watchers.prepare_watch({"key": "a", "keys_only": []})
+
+
 def test_a_watch_from_a_future_revision_gets_nothing_before_it() -> None:
     node = Node()
     responder = node.watch(prefix="", **{"from": 4})
