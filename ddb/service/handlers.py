@@ -45,7 +45,7 @@ from ddb.service.surveys import Surveys
 from ddb.service.watchers import Watchers
 from ddb.service.writing import Writing
 from ddb.tracing.faults import Faults
-from ddb.tracing.health import Health
+from ddb.tracing.health import PAGE_ID, Health
 from ddb.tracing.recorder import Recorder
 from ddb.tracing.traces import Traces
 
@@ -174,6 +174,8 @@ class NodeService:
             raise BadRequest(f"`timeout` is a number of seconds above 0 and up to {TIMEOUT_MAX_S:g}.")
         if operation.action is _QUERY:
             responder.reply_by = self._now() + timeout_s
+            if request.get("id") == PAGE_ID:
+                self.health.leave_out(op)
         else:
             self._limit_time(operation.action, request, responder, timeout_s)
         ordering = operation.ordering

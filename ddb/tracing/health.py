@@ -8,7 +8,7 @@ from typing import Any, Final
 
 from ddb.net.calls import Calls
 from ddb.net.loop import Loop
-from ddb.protocol.operations import TOPICS
+from ddb.protocol.operations import OPERATIONS, Who
 from ddb.protocol.waiter import Continuation
 from ddb.replica.replica import Replica
 from ddb.storage.group_commit import LogWriter
@@ -18,8 +18,9 @@ from ddb.util.histogram import Histogram
 
 EVERY_S: Final = 10.0
 KEPT: Final = 360
-# Only these operations count as requests. Pages, monitors and members send the others even to an idle cluster.
-_COUNTED: Final = [op for topic in ("Keys", "Many keys", "Sessions", "Leases") for op in TOPICS[topic]]
+# Only the operations on users' data count as requests. Monitors and members send the others even to an idle cluster.
+_COUNTED: Final = [op for op, one in OPERATIONS.items() if one.who in (Who.BY_KEYS, Who.WRITERS, Who.OWNER)]
+PAGE_ID: Final = "live page"  # the `id` of the page's own reads (connection.js)
 
 
 class Health:
@@ -45,6 +46,7 @@ class Health:
         self._store = store
         self._calls = calls
         self._answered = answered
+        self._page_reads = 0
         self._requests_before: tuple[int, float] | None = None  # the count and the time at the previous sample
         self._loop = loop
         self._wall_ms = wall_ms
@@ -54,6 +56,10 @@ class Health:
         """Take a sample now, and then one every EVERY_S."""
         self._sample()
         self._loop.every(EVERY_S, self._sample)
+
+    def leave_out(self, op: str) -> None:
+        """Don't count this request, which the live page has sent to keep itself up to date."""
+        self._page_reads += op in _COUNTED
 
     def _sample(self) -> None:
         sample = {
@@ -70,9 +76,10 @@ class Health:
 
     def _requests_per_s(self) -> float | None:
         """The mean rate of clients' requests since the previous sample, or None for the first sample."""
-        count = sum(sum(self._answered[op].values()) for op in _COUNTED)
+        count = sum(sum(self._answered[op].values()) for op in _COUNTED) - self._page_reads
         now = self._loop.now()
         old_count, old_at = self._requests_before or (count, now)
+        count = max(count, old_count)  # a read of the page is left out before it is answered
         self._requests_before = count, now
         return round((count - old_count) / (now - old_at), 3) if now > old_at else None
 

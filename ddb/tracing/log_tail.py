@@ -6,21 +6,28 @@ import re
 from typing import Any, Final
 
 from ddb.protocol.messages import Batch
+from ddb.protocol.operations import OPERATIONS, Action
 from ddb.replica.replica import Replica
 
 ENTRIES: Final = 8
 # The end of a batch whose only entry is an `expire` without keys. The decoded commands are gone once they are applied.
 _ONLY_CLOCK: Final = re.compile(rb'\[\["expire",\d+,\[\]\]\]\}$')
+_WRITES: Final = "|".join(op for op, operation in OPERATIONS.items() if operation.action is Action.WRITE)
+_A_WRITE: Final = re.compile(rb'\["(?:%b)"' % _WRITES.encode())  # the start of a command that a client has asked for
 
 
 def kind_of(batch: Batch) -> str:
-    """Whether `batch` holds clients' writes, a configuration, only the expiry clock, or a new leader's empty entry."""
+    """Whether `batch` holds a configuration, only the expiry clock, a new leader's empty entry, clients' writes, or
+    else the leader's own commands, by which keys, leases and sessions expire."""
     if batch.config is not None:
         return "config"
     if _ONLY_CLOCK.search(batch.data[-64:]):
         return "clock"
     # Raft appends the no-op itself and has no wall clock, so only that entry lacks a timestamp.
-    return "write" if batch.at_ms else "noop"
+    if not batch.at_ms:
+        return "noop"
+    # The bytes of an old batch may be only on disk. A label is no reason to read them.
+    return "write" if not batch.data or _A_WRITE.search(batch.data) else "expiry"
 
 
 class LogTail:

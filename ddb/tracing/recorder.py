@@ -60,7 +60,9 @@ RARE: Final[Mapping[type[Any], tuple[str, tuple[str, ...]]]] = {
 }
 """The types of messages that are always reported, each with its name in the trace and the fields to show."""
 
-_REVISION = re.compile(rb'"rev":(\d+)')
+# A write's own revision comes after any value or list of results in its reply, which may have a `rev` too.
+_REVISION = re.compile(rb'"rev":(\d+)[^{}]*}$')
+_NOT_APPLIED: Final = b'{"ok":true,"applied":false'  # the `rev` of such a reply is that of an earlier write
 
 
 class Step(NamedTuple):
@@ -301,7 +303,8 @@ class Recorder(Observer):
         if isinstance(m, Forward):
             self._step(event, 0, 0, "forward", peer, request_id=m.ticket)
             return
-        found = [_REVISION.search(reply, 0, 200) for reply in (m.replies[0], m.replies[-1])] if m.replies else []
+        ends = m.replies[:1] + m.replies[-1:]
+        found = [_REVISION.search(reply[-200:]) for reply in ends if not reply.startswith(_NOT_APPLIED)]
         revs = [int(one[1]) for one in found if one is not None]
         if revs:
             self._step(event, revs[0], revs[-1], "forward_reply", peer, request_id=m.ticket)
@@ -362,6 +365,6 @@ class Recorder(Observer):
 
 
 def _kind(batches: Sequence[Batch]) -> str:
-    """The kind that all `batches` share ("write", "config", "clock" or "noop"), or "" if they differ."""
+    """The kind that all `batches` share, or "" if they differ."""
     kinds = set(map(kind_of, batches))
     return kinds.pop() if len(kinds) == 1 else ""

@@ -40,6 +40,7 @@ export const format = (value, space) => JSON.stringify(value, null, space).repla
  * false. If the connection fails, only a read is retried, because a write may already have been applied.
  */
 export async function ask(request, isRead = false, decode = parse, host = "") {
+  if (isRead) request = { ...request, id: "live page" }; // the plot of requests leaves these out (tracing/health.py)
   for (let attempt = 0; ; attempt++) {
     let [response, reply] = [];
     const signal = AbortSignal.timeout(TIMEOUT_MS);

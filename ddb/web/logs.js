@@ -9,6 +9,7 @@ const KINDS = {
   noop: "a new leader's no-op",
   config: "a change of the members",
   clock: "the clock by which keys expire",
+  expiry: "the expiry of keys, leases or sessions",
 };
 
 let shown = "";

@@ -26,8 +26,11 @@ def test_a_request_counts_once_at_the_node_that_was_asked_and_polling_does_not_c
     for name, health in zip(names, healths, strict=True):
         sim.cluster.hosts[name].happens(health.begin, ())
     sim.wait(lambda: all(health.samples for health in healths))
-    for _ in range(5):
+    for _ in range(4):
         sim.put(names[1])
+    sim.cluster.ask({"op": "queue_put", "queue": "q", "value": 1}, at=names[1], done=lambda reply: None)
+    for op in ("scan", "ping"):
+        sim.cluster.ask({"op": op, "id": "live page"}, at=names[1], done=lambda reply: None)
     for op in ("health", "members", "status", "ping", "ready"):
         sim.cluster.ask({"op": op}, at=names[2], done=lambda reply: None)
     sim.wait(lambda: all(len(health.samples) == 3 for health in healths))

@@ -228,3 +228,31 @@ def test_rare_writes_are_all_traced_and_frequent_ones_are_sampled() -> None:
         write(sim, sim.leader)
     sim.run(3.0)
     assert len(reader.told(event="appended")) < 30
+
+
+def test_each_kind_of_write_is_traced_with_its_own_revision_and_an_expiry_is_no_write() -> None:
+    sim = Simulated(3)
+    sim.settle()
+    here = sim.followers[0]
+    reader = Reader()
+    sim.cluster.hosts[here].happens(sim.node(here).service._traces.trace, ({}, reader))
+    put = {"op": "put", "key": "k", "value": {"rev": 1}}
+    replies = list[Any]()
+    for request in (
+        {"op": "batch", "ops": [put]},
+        {"op": "txn", "then": [{"op": "get", "key": "k"}, put]},
+        {"op": "queue_put", "queue": "q", "values": [{"rev": 1}, "x" * 500]},
+        {"op": "queue_get", "queue": "q"},
+        {"op": "queue_get", "queue": "q"},
+        {"op": "session_open"},
+        {"op": "lease_grant", "ttl": 2},
+        {**put, "ttl": 3},
+        {**put, "if": {"exists": False}},
+    ):
+        sim.run(1.5)
+        sim.cluster.ask(request, at=here, done=replies.append)
+    sim.run(10.0)
+    revs = [reply["rev"] for reply in replies[:-1]]
+    assert [event["last"] for event in reader.told(event="sent", message="forward_reply")] == revs
+    assert [event["last"] for event in reader.told(event="appended", kind="write")][:-1] == revs
+    assert len(reader.told(event="appended", kind="expiry")) >= 2
