@@ -42,14 +42,15 @@ function stack(labels, width) {
  * column, or false if it has none.
  */
 function layOut(recording, number, x, column, width) {
-  const { arrows = [], marks = [], quiet } = recording.rows[number] ?? {};
+  const { arrows = [], marks = [], quiet, skipped } = recording.rows[number] ?? {};
   const mine = (event) => (recording.owns(event) ? "mine" : "");
   const notes = marks.filter((mark) => x(mark.node) && label(mark)).map((mark) => {
     const kind = mark.event === "role" || mark.why ? "vote" : mark.event;
     return { words: label(mark), x: x(mark.node), kind: `${kind} ${mine(mark)}` };
   });
   if (quiet) {
-    notes.push({ words: pause((quiet / 1000).toFixed(1), recording.membersAt(number)), x: width / 2, kind: "quiet" });
+    const words = pause((quiet / 1000).toFixed(1), recording.membersAt(number), skipped);
+    notes.push({ words, x: width / 2, kind: "quiet" });
   }
   const messages = new Map(); // arrows with the same sender, direction and text share one label
   for (const arrow of arrows.filter(({ from, to }) => x(from) && x(to))) {

@@ -28,14 +28,17 @@ const plots = [
 
 /** Fetch all members' samples and draw the plots. Repeats for as long as the view is visible. */
 export async function showHealth() {
+  if (document.hidden || $("#health").hidden) return;
   const read = async (name) => ({ name, ...(await ask({ op: "health", name, timeout: 2 }, true, JSON.parse)) });
   const members = (await Promise.all([...names].sort().map(read))).map((reply) => ({ samples: [], ...reply }));
   const isKnown = members.some(({ samples }) => samples.length);
   const shown = isKnown ? plots.map((one) => draw(members, ...one)) : [members[0]?.message ?? "…"];
   $("#health").replaceChildren(...shown);
   clearTimeout(timer);
-  timer = setTimeout(() => $("#health").hidden || showHealth(), names.length ? SAMPLE_MS : 500);
+  timer = setTimeout(showHealth, names.length ? SAMPLE_MS : 500);
 }
+
+document.addEventListener("visibilitychange", showHealth);
 
 /** The time range of all plots: that of the samples, but at least a minute and at most an hour. */
 function period(members) {

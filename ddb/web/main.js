@@ -17,6 +17,8 @@ import { hint, valueIn } from "./values.js";
 import { pause } from "./words.js";
 import { showWork } from "./work.js";
 
+const CHECK_MS = 500; // events get their rows at least this often, also while the trace is silent
+
 const old = saved(); // the saved recording, if this page was opened from a downloaded file
 const loaded = old ? null : parts();
 const recording = old ?? new Recording();
@@ -24,6 +26,7 @@ const player = new Player(recording, !!old);
 const tour = new Tour(recording, player, write);
 let state = null; // the newest `state` event, unless the trace is lost
 let drawn = "";
+let isAnimating = false;
 
 // --- the moment that is shown
 
@@ -36,7 +39,7 @@ function show() {
   if (state) showHeadline(members, isLive || !isSeen ? state : null, at);
   if (!isSeen) return;
   const quiet = isLive ? (Date.now() - Math.max(at, recording.since)) / 1000 : 0;
-  const idle = quiet >= 2 ? pause(Math.floor(quiet), members) : "";
+  const idle = quiet >= 2 ? pause(Math.floor(quiet), members, recording.skipped()) : "";
   const size = [$("#diagram").clientWidth, $("#diagram").clientHeight];
   const key = JSON.stringify([player.isPlaying, head, scene, recording.changes, members, idle, size]);
   if (key === drawn) return;
@@ -103,14 +106,23 @@ turnTo();
 
 // --- the animation loop and the trace
 
-function frame(before) {
-  requestAnimationFrame((now) => {
-    frame(now);
-    recording.settle(now);
-    tour.update(state);
-    player.advance(Math.min(0.2, Math.max(0, now - before) / 1000));
+/** Bring the page up to date. It asks for an animation frame only while the visitor can see the head move. */
+function update(now = performance.now()) {
+  if (document.hidden) return;
+  recording.settle(performance.now());
+  tour.update(state);
+  if ($("#live").hidden || !player.isMoving) {
+    player.advance(Infinity);
     show();
-  });
+  } else if (!isAnimating) {
+    isAnimating = true;
+    requestAnimationFrame((next) => {
+      isAnimating = false;
+      player.advance(Math.min(0.2, Math.max(0, next - now) / 1000));
+      show();
+      update(next);
+    });
+  }
 }
 
 function take(event) {
@@ -119,6 +131,7 @@ function take(event) {
   state = event;
   showWarnings(event);
   tellMember(event);
+  update();
 }
 
 function lose(refusal) {
@@ -128,7 +141,10 @@ function lose(refusal) {
   if (members.length) recording.take({ event: "state", at: Date.now(), members });
 }
 
-frame(performance.now());
+// These events reach the window after the controls have handled them.
+for (const type of ["click", "input", "resize", "hashchange"]) addEventListener(type, () => update());
+setInterval(update, CHECK_MS);
+update();
 if (old) {
   document.body.classList.add("old");
   $("#members").inert = true;

@@ -33,6 +33,11 @@ export class Player {
     return this.#isRunning && this.head >= this.#recording.end;
   }
 
+  /** Whether the head has rows to go through. */
+  get isMoving() {
+    return this.#isRunning && !this.isLive;
+  }
+
   /** The head goes no further than this row. */
   get #stop() {
     return this.scene?.last ?? (this.#isFile ? this.#recording.end : Infinity);

@@ -4,7 +4,7 @@
 // message is received in a later row than it was sent, a member follows a leader in a later row than that leader won,
 // and the events of one member keep their order.
 
-import { isThere, stateOf, States } from "./states.js";
+import { isThere, leaderOf, stateOf, States } from "./states.js";
 
 // Each event waits this long for its row. The members are polled four times a second, so an effect may arrive before
 // its cause.
@@ -22,7 +22,7 @@ const ENDED = { role: "follower", leader: null, isolated: false }; // the state 
 const GONE = { marks: [], arrows: [] };
 
 export class Recording {
-  rows = []; // { at, base, quiet?, marks: [], arrows: [] }
+  rows = []; // { at, base, quiet?, skipped?, marks: [], arrows: [] }
   first = 0; // the first row that is still kept
   changes = 0; // grows whenever the rows may look different
   began = Infinity; // when all members had started to record; earlier events may be missing
@@ -36,6 +36,9 @@ export class Recording {
   #sent = new Map(); // the arrows of messages that were sent but not yet received, by `keyOf`
   #orphans = new Map(); // `received` events whose `sent` event is missing, by `keyOf`
   #won = new Map(); // by leader and term: the row in which that leader won the election
+  #drawn = Infinity; // the rows account for the log up to this index; a busy cluster traces only some of its writes
+  #clocks = new Set(); // the indexes after `#drawn` whose entries only log the clock
+  #gap = null; // the `row` of the latest gap, and the `last` index that it counts as skipped
   #at = 0;
   #floor = 0;
   #base = 0; // the time of the first event after the last gap; story.js shows times relative to it
@@ -62,7 +65,7 @@ export class Recording {
     if (event.trace) this.since = event.at;
     if (typeof event.n !== "number") return;
     // While any key has a `ttl`, the leader logs its clock every second. Like a heartbeat, that gets no row.
-    if (event.kind === "clock") return;
+    if (event.kind === "clock") return this.#noteClock(event.last);
     const seen = this.#seen.get(event.node) ?? this.#seen.set(event.node, new Set()).get(event.node);
     if (seen.has(event.n)) return;
     seen.add(event.n);
@@ -81,11 +84,21 @@ export class Recording {
   #takeState({ at, members }) {
     const gone = this.present.filter(({ name }) => !members.some((member) => member.name === name));
     this.present = members.map((member) => stateOf(member, at));
+    this.#drawn = Math.min(this.#drawn, leaderOf(this.present)?.log.last ?? Infinity);
+    for (const [index, , kind] of this.present.flatMap(({ log }) => log?.entries ?? [])) {
+      if (kind === "clock") this.#noteClock(index);
+    }
     if (at < this.began) this.present.forEach((state) => this.states.change(state.name, -1, state));
     this.began = Math.min(this.began, at);
     for (const state of [...this.present, ...gone.map(({ name }) => ({ name, isGone: true }))]) {
       this.note({ event: "status", node: state.name, at, state });
     }
+  }
+
+  #noteClock(index) {
+    if (index > this.#drawn) this.#clocks.add(index);
+    trim(this.#clocks);
+    while (this.#clocks.delete(this.#drawn + 1)) this.#drawn += 1;
   }
 
   /** Highlight the write with the revision `rev` as the visitor's own. It was sent when `row` was the newest row. */
@@ -156,10 +169,14 @@ export class Recording {
     this.#floor = row + 1;
   }
 
-  #passTime(at) {
+  /** Move on to an event at the time `at`, before which the log has reached the index `last`. */
+  #passTime(at, last = this.#logged) {
     if (at > this.#at + PAUSE_MS) {
-      const quiet = at - Math.max(this.#at, this.since);
-      if (this.#at && quiet > QUIET_MS) this.#row(this.rows.length, at).quiet = quiet;
+      const quiet = Math.max(PAUSE_MS, at - Math.max(this.#at, this.since));
+      const skipped = this.skipped(last);
+      const hasRow = this.#at && (quiet > QUIET_MS || skipped);
+      this.#gap = hasRow ? { row: Object.assign(this.#row(this.rows.length, at), { quiet, skipped }), last } : null;
+      if (skipped) this.#drawn = last;
       [this.#floor, this.#base] = [this.rows.length, at];
     }
     this.changes += 1;
@@ -171,7 +188,13 @@ export class Recording {
     this.#noteAnswers(node, true, at);
     if (event.event === "connected") this.#noteAnswers(peer, true, at);
     if (event.event === "disconnected") this.#noteAnswers(peer, false, at, ENDED);
-    this.#passTime(at);
+    this.#passTime(at, event.first ? event.first - 1 : undefined);
+    if (event.first) this.#drawn = Math.max(this.#drawn, event.last);
+    if (event.event === "appended" && event.first <= this.#gap?.last) {
+      // A forwarded write has ended the gap, but other writes were appended before it.
+      this.#gap.row.skipped = Math.max(0, this.#gap.row.skipped - (this.#gap.last - event.first + 1));
+      this.#gap.last = event.first - 1;
+    }
     const key = keyOf(event);
     const latest = this.#latest.get(node);
     const isBroadcast = event.event === "sent" && latest?.event === "sent" && latest.message === event.message;
@@ -237,6 +260,17 @@ export class Recording {
   }
 
   // --- queries
+
+  /** The highest index that any member has committed by the newest row. */
+  get #logged() {
+    return Math.max(0, ...this.membersAt(this.end).map(({ log }) => log?.commit ?? 0));
+  }
+
+  /** How many entries up to the index `last` have no row. Those that only log the clock don't count. */
+  skipped(last = this.#logged) {
+    const clocks = [...this.#clocks].filter((index) => this.#drawn < index && index <= last);
+    return Math.max(0, last - this.#drawn - clocks.length);
+  }
 
   /** The events of this row. */
   eventsAt(row) {

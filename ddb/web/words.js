@@ -3,11 +3,16 @@
 const range = (e) => (e.first === e.last ? `${e.last}` : `${e.first}–${e.last}`);
 const revisions = (e) => `${e.first < e.last ? "revisions" : "revision"} ${range(e)}`;
 
-// The singular and plural for each `kind` of log entry. An event has no `kind` if its entries are of mixed kinds, or if
-// it comes from version 5.0.0.
-const kinds = { write: ["write", "writes"], noop: ["no-op", "no-ops"], config: ["config", "configs"] };
+// The singular, the plural and a remark for each `kind` of log entry. An event has no `kind` if its entries are of
+// mixed kinds, or if it comes from version 5.0.0.
+const kinds = {
+  write: ["write", "writes"],
+  noop: ["no-op", "no-ops", " (a new leader's no-op)"],
+  config: ["config", "configs", " (a change of the members)"],
+  expiry: ["expiry", "expiries", " (the expiry of keys, leases or sessions)"],
+};
 const entries = (e) => `${(kinds[e.kind] ?? ["entry", "entries"])[Number(e.first < e.last)]} ${range(e)}`;
-const content = (e) => ({ noop: " (a new leader's no-op)", config: " (a change of the members)" })[e.kind] ?? "";
+const content = (e) => kinds[e.kind]?.[2] ?? "";
 
 const answers = {
   leader: ["no, we have a leader", (to) => `tells ${to} that the leader is alive`],
@@ -94,9 +99,11 @@ const shapes = { leader: "◆", follower: "●", candidate: "▲", learner: "○
 /** A role as a shape and a word. */
 export const shown = (role) => `${shapes[role] ?? "?"} ${role}`;
 
-/** The label for a period without events, such as "3 s of heartbeats" or "3 s without a leader". */
-export const pause = (seconds, members) =>
-  `${seconds} s ${members.some((one) => one.answers && one.leader) ? "of heartbeats" : "without a leader"}`;
+/** The label for a period without events, in which the log has grown by `skipped` entries. */
+export function pause(seconds, members, skipped) {
+  if (skipped) return `${count(skipped, "revision")} not drawn`;
+  return `${seconds} s ${members.some((one) => one.answers && one.leader) ? "of heartbeats" : "without a leader"}`;
+}
 export const clock = (at) => new Date(at).toTimeString().slice(0, 8);
 export const number = new Intl.NumberFormat("en").format;
 export const count = (n, one) => `${number(n)} ${one}${n === 1 ? "" : "s"}`;

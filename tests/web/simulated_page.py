@@ -25,11 +25,16 @@ export let serving = "";
 window.asked = [];
 export const ask = (request, isRead, decode, host) => new Promise((answer) => asked.push({ request, host, answer }));
 export function follow(take) {
-  performance.now = () => -1e6; // every event came long ago, so none has to wait for its row
-  window.feed = (events) => events.forEach((event) => {
-    if (event.event === "state") [serving, Date.now] = [event.node, () => event.at];
-    take(event);
-  });
+  const { now } = performance;
+  window.feed = (events) => {
+    performance.now = () => -1e6; // every event came long ago, so none has to wait for its row
+    for (const event of events) {
+      if (event.event === "state") [serving, Date.now] = [event.node, () => event.at];
+      take(event);
+    }
+    performance.now = now;
+    dispatchEvent(new Event("resize")); // the page would get to these events only with its next timer
+  };
 }
 """
 

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+import re
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -107,3 +110,47 @@ def test_the_keyboard_sets_the_speed_of_a_replay(recorded: SimulatedPage) -> Non
     page.run("document.querySelector('#speed').focus()")
     page.press("4")
     assert page.run(second) == 12
+
+
+@pytest.mark.slow
+def test_writes_that_are_not_drawn_are_counted_and_not_called_heartbeats(browser: Browser, tmp_path: Path) -> None:
+    with simulated_page(browser, tmp_path, 1, prefers_reduced_motion="reduce") as simulated:
+        page, sim = simulated.page, simulated.sim
+        page.resize(1200, 8000)
+        page.run("document.querySelector('#diagram').style.height = '7000px'")
+        revs = set()
+        for _ in range(200):
+            revs.add(sim.put(sim.leader)["rev"])
+            sim.run(0.01)
+        simulated.run(6.0)
+        texts = page.run("[...document.querySelectorAll('#diagram text')].map((one) => one.textContent)")
+        drawn = [at for at, text in enumerate(texts) if text.startswith("appends write")]
+        skipped = re.findall(r"(\d+) revisions? not drawn", json.dumps(texts))
+        assert skipped and sum(map(int, skipped)) + len(drawn) == len(revs)
+        assert "heartbeats" not in str(texts[drawn[0] : drawn[-1]])
+
+
+@pytest.mark.slow
+def test_frames_are_requested_only_while_the_visitor_sees_something_move(browser: Browser, tmp_path: Path) -> None:
+    with simulated_page(browser, tmp_path, 1) as simulated:
+        page, sim = simulated.page, simulated.sim
+        page.run("""const request = requestAnimationFrame;
+            requestAnimationFrame = (draw) => (drawn += new Error().stack.includes("main.js"), request(draw));
+            window.drawn = 0""")
+
+        def frames_for(writes: int) -> int:
+            page.wait_drawn()
+            page.run("drawn = 0")
+            for _ in range(writes):
+                sim.put(sim.leader)
+            simulated.run(3.0)
+            return int(page.run("drawn"))
+
+        page.click("#now")
+        assert frames_for(0) == 0
+        assert frames_for(1) > 0
+        page.run("Object.defineProperty(document, 'hidden', {value: true, configurable: true}), 0")
+        assert frames_for(1) == 0
+        page.run("delete document.hidden, location.hash = 'health'")
+        page.wait("live.hidden")
+        assert frames_for(1) == 0
