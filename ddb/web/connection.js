@@ -57,29 +57,6 @@ export async function ask(request, isRead = false, decode = parse, host = "") {
   }
 }
 
-/**
- * Send a read, and return the text of the reply, or null if it fails. This hangs up once it has `characters` of a long
- * reply, so that the rest is not transferred.
- */
-export async function peek(request, characters) {
-  const signal = AbortSignal.timeout(TIMEOUT_MS);
-  const options = { method: "POST", headers: headers(), body: format(request), signal };
-  try {
-    const response = await send(url(detour || server, "/rpc"), options);
-    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
-    let text = "";
-    while (text.length < characters) {
-      const { value, done } = await reader.read();
-      if (done) return JSON.parse(text).ok ? text : null;
-      text += value;
-    }
-    await reader.cancel();
-    return text; // an error is never this long
-  } catch {
-    return null;
-  }
-}
-
 /** Get a token from the visitor. */
 async function signIn() {
   // Never send a token unencrypted: reload the page over HTTPS. The promise never resolves.

@@ -8,7 +8,7 @@ import { deletedButton, noteDeleted, offerDeleted } from "./deleted.js";
 import { choose, create, forget, refresh } from "./editor.js";
 import { Listing } from "./listing.js";
 import { $, element, say } from "./page.js";
-import { dropPreview, forgetPreviews, notePreview, showPreview } from "./previews.js";
+import { dropPreview, forgetPreviews, showPreview } from "./previews.js";
 import { keyIn, keyText } from "./values.js";
 import { count, number } from "./words.js";
 
@@ -43,16 +43,11 @@ export function find() {
 function list(prefix) {
   const hadFocus = document.activeElement.closest("#list, #breadcrumb");
   listing?.close();
-  listing = new Listing(prefix, show, note, isSeen);
+  listing = new Listing(prefix, show, noteDeleted, isSeen);
   offerDeleted(prefix, keyButton);
   showBreadcrumb();
   show();
   if (hadFocus) $("#list").focus({ preventScroll: true }); // the link that had the focus was just removed
-}
-
-function note(event, isInFolder) {
-  if (!isInFolder) notePreview(event);
-  noteDeleted(event);
 }
 
 function showBreadcrumb() {

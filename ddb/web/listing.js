@@ -18,8 +18,6 @@ const ROWS_MAX = 5000; // keys that others add can grow the list up to this many
 const UPDATE_MS = 250; // the list is updated at most this often, however many changes there are
 const RETRY_MS = 2000;
 
-const decode = (json) => ({ ...JSON.parse(json), json });
-
 /** Compare by code points, as the database does. JavaScript's `<` would put emoji before U+E000 to U+FFFF. */
 function isBefore(a, b) {
   let at = 0;
@@ -44,8 +42,8 @@ export class Listing {
   #isClosed = false;
 
   /**
-   * `show` is called after each update. `note(event, isInFolder)` gets each change from the watch at once, with the
-   * event's text in `json`. The watch pauses while `isSeen()` is false.
+   * `show` is called after each update. `note(event)` gets each change from the watch at once, without its value.
+   * The watch pauses while `isSeen()` is false.
    */
   constructor(prefix, show, note, isSeen) {
     Object.assign(this, { prefix, show, note, isSeen });
@@ -151,7 +149,7 @@ export class Listing {
 
   #queue(event) {
     const row = this.#rowOf(event);
-    this.note(event, row.isFolder);
+    this.note(event);
     const endsInDelete = event.event === "delete";
     // Remember an earlier put in this row, which may have been to another key of the same folder.
     const hasPut = !endsInDelete || this.#changes.get(row.name)?.hasPut;
@@ -177,9 +175,9 @@ export class Listing {
       const watching = (this.#watching = new AbortController());
       const host = server;
       const timer = setInterval(() => (this.isSeen() && host === server) || watching.abort(), UPDATE_MS);
-      const path = `/watch?prefix=${encodeURIComponent(this.prefix)}&from=${from}`;
+      const path = `/watch?prefix=${encodeURIComponent(this.prefix)}&from=${from}&keys_only`;
       try {
-        for await (const event of this.isSeen() ? stream(path, decode, watching.signal) : []) {
+        for await (const event of this.isSeen() ? stream(path, JSON.parse, watching.signal) : []) {
           if (event.error === "compacted") return (this.isOutdated = true);
           if (event.rev && !event.more) from = event.rev + 1;
           if (event.key !== undefined) this.#queue(event);

@@ -12,6 +12,7 @@ import { Player } from "./player.js";
 import { Recording } from "./recording.js";
 import { parts, save, saved } from "./save.js";
 import { showStory } from "./story.js";
+import { showStuck } from "./stuck.js";
 import { Tour } from "./tour.js";
 import { hint, valueIn } from "./values.js";
 import { pause } from "./words.js";
@@ -152,4 +153,6 @@ if (old) {
   say($("#facts"), `${new Date(old.rows[old.first]?.at).toLocaleString()}. Step through it with the arrow keys.`);
 } else {
   follow(take, lose);
+  showStuck();
+  document.addEventListener("visibilitychange", () => showStuck());
 }

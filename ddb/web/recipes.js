@@ -2,27 +2,27 @@
 //
 // Each list is a generator of rows in the order of their keys, from the key `start` on. A row has that `key`, and a
 // function `read` for its details, so only the rows that are shown cost more than a scan. Nothing here writes, and
-// requests go one at a time. They are not one snapshot: an item that changes its state meanwhile may be counted twice.
+// requests go one at a time. They are not one snapshot: `read` returns null if its row has gone since the scan.
 
-import { ask, cluster, peek } from "./connection.js";
-import { PEEK_CHARACTERS, previewIn } from "./previews.js";
+import { ask, format, parse } from "./connection.js";
+import { previewIn } from "./values.js";
 
 export const FOLDERS = { waiting: "item/", running: "claim/", delayed: "later/", failed: "dead/" };
-const LOCKS = ["election", "lock", "rwlock", "semaphore"]; // in the order of their keys
+export const LOCKS = ["election", "lock", "rwlock", "semaphore"]; // in the order of their keys
 const CONTENDER = /^([rw]|\d+-)?[0-9a-f]{16}$/;
 const PLACE = /^[0-9a-f]{16}$/;
 const PAGE_KEYS = 100;
 const OVERDUE_PERIODS = 1.5;
-const KNOWN_MAX = 10000;
 
 let readable = []; // the prefixes that the user may read: sorted, and none inside another
 let writable = [];
 let aheadMs = 0; // how far the cluster's clock is ahead of the browser's
-const known = new Map();
 
 export const now = () => Date.now() + aheadMs;
 export const mayWrite = (prefix) => writable.some((one) => prefix.startsWith(one));
 const escaped = (name) => name.replaceAll("%", "%25").replaceAll("/", "%2F");
+/** Whether the user may read every recipe of this `kind` whose name begins with `search`. */
+export const mayReadAll = (kind, search) => readable.some((one) => `ddb/${kind}/${escaped(search)}`.startsWith(one));
 const folderOf = (key) => key.slice(0, key.lastIndexOf("/") + 1);
 const lastPart = (key) => key.slice(key.lastIndexOf("/") + 1);
 const isReader = ({ key }) => lastPart(key).startsWith("r");
@@ -30,12 +30,13 @@ const utf8 = (text) => String.fromCharCode(...new TextEncoder().encode(text));
 const byBytes = (a, b) => (utf8(a) > utf8(b)) - (utf8(a) < utf8(b));
 
 /** Send a read. Throws the reply if it fails. */
-async function call(request) {
-  const reply = await ask(request, true, JSON.parse);
+async function call(request, decode = JSON.parse) {
+  const reply = await ask(request, true, decode);
   if (!reply.ok) throw reply;
   return reply;
 }
 const get = (key) => call({ op: "get", key });
+const getExactly = (key, brief = true) => call({ op: "get", key, brief }, parse);
 const scan = (prefix, start) => call({ op: "scan", prefix, start, keys_only: true, limit: PAGE_KEYS });
 
 /** Read the user's rights and the cluster's clock, which all lists need. */
@@ -76,40 +77,10 @@ async function* recipes(kind, search, start) {
   }
 }
 
-// --- facts about one revision of a key, which never change
-
-async function remembered(fact, { key, rev }, read) {
-  const id = `${cluster} ${fact} ${rev} ${key}`;
-  if (known.size > KNOWN_MAX) known.clear();
-  if (!known.has(id)) known.set(id, await read());
-  return known.get(id);
-}
-
-/** The beginning of the value of a scanned `item`. */
-function previewOf(item) {
-  return remembered("value", item, async () => {
-    const json = await peek({ op: "get", key: item.key }, PEEK_CHARACTERS);
-    if (json === null) throw new Error("Can't read a value.");
-    return previewIn(json);
-  });
-}
-
-/** When `key` was created: { at, isExact }. If the history has lost that, `at` is its oldest time, or Infinity. */
-function createdAt({ key, created }) {
-  return remembered("created", { key, rev: created }, async () => {
-    const exact = await firstTime({ key, from: created, to: created });
-    if (exact < Infinity) return { at: exact, isExact: true };
-    return { at: await firstTime({ prefix: readable.find((one) => key.startsWith(one)) }), isExact: false };
-  });
-}
-
-async function firstTime(range) {
-  try {
-    return (await call({ op: "history", ...range, limit: 1 })).changes[0]?.at ?? Infinity;
-  } catch (failure) {
-    if (failure.error === "compacted") return Infinity;
-    throw failure;
-  }
+/** The age in this `field` of a reply. Its `seconds` are null if the node does not know them. */
+function ageIn(reply, field) {
+  const seconds = JSON.parse(format(reply[field] ?? null)); // `parse` turns a number such as 2.0 into a string
+  return { seconds, isExact: reply[`${field}_is_exact`] };
 }
 
 // --- locks
@@ -127,19 +98,11 @@ async function limitOf({ key }) {
   return Number.isInteger(limit) && limit > 0 ? limit : 1;
 }
 
-/** When the turn of `holder` came: when the last rival ahead of it left, not counting `goneSince` later ones. */
-async function heldSince(holder, goneSince) {
-  const request = { op: "history", prefix: folderOf(holder.key), reverse: true, previous: true };
-  for (let to; ; ) {
-    const { changes, more } = await call({ ...request, to });
-    for (const change of changes) {
-      const isRival = CONTENDER.test(change.key.slice(request.prefix.length)) && ![change, holder].every(isReader);
-      const wasAhead = change.rev > holder.created && change.previous?.created < holder.created;
-      if (change.event === "delete" && isRival && wasAhead && goneSince-- <= 0) return { at: change.at, isExact: true };
-    }
-    to = changes.at(-1)?.rev - 1;
-    if (!(more && to > holder.created)) return createdAt(holder);
-  }
+async function readHold(recipe, item, waiters) {
+  const next = waiters.length && previewIn(await getExactly(waiters[0].key));
+  const reply = await getExactly(item.key);
+  if (!reply.found || reply.created !== item.created) return null;
+  return { ...recipe, item: reply, holder: previewIn(reply), age: ageIn(reply, "age"), waiters: waiters.length, next };
 }
 
 /** Yield a row for each holder of a lock, an election or a semaphore. */
@@ -151,14 +114,7 @@ export async function* holds(search, start) {
       const writer = line.findIndex((item) => !isReader(item));
       const holders = writer < 0 ? [...line] : line.slice(0, writer || limit);
       for (const item of holders.sort((a, b) => byBytes(a.key, b.key))) {
-        const read = async () => ({
-          ...recipe,
-          item,
-          holder: await previewOf(item),
-          since: await remembered("held", item, () => heldSince(item, limit - 1 - line.indexOf(item))),
-          waiters: line.length - holders.length,
-          next: line[holders.length] && (await previewOf(line[holders.length])),
-        });
+        const read = () => readHold(recipe, item, line.slice(holders.length));
         if (byBytes(item.key, start) >= 0) yield { key: item.key, read };
       }
     }
@@ -173,21 +129,10 @@ export async function* queues(search, start) {
 }
 
 async function readQueue(queue) {
-  const { items, more } = await scan(queue.prefix); // for a short queue, this one request tells everything
-  const within = (prefix) => items.filter(({ key }) => key.startsWith(prefix));
-  const counts = {};
-  for (const [state, folder] of Object.entries(FOLDERS)) {
-    const prefix = queue.prefix + folder;
-    counts[state] = more ? (await call({ op: "count", prefix })).count : within(prefix).length;
-  }
-  counts.waiting = Math.max(0, counts.waiting - counts.running);
-  const line = queue.prefix + FOLDERS.waiting;
-  const nextPriority = (key) => (PLACE.test(key.slice(line.length)) ? `${key.slice(0, line.length + 2)}~` : `${key}\0`);
-  let oldest;
-  for await (const item of more ? keys(line, "", nextPriority) : within(line)) {
-    if (!oldest || item.created < oldest.created) oldest = item;
-  }
-  return { ...queue, counts, oldest: oldest && (await createdAt(oldest)) };
+  const counts = await ask({ op: "work_status", queue: queue.name }, true, JSON.parse);
+  // A node that has just started has no counts yet, and one of 5.3.0 never has any. Both can still list the items.
+  if (!counts.ok && !["overloaded", "bad_request"].includes(counts.error)) throw counts;
+  return { ...queue, counts, oldest: ageIn(counts, "oldest"), longest: ageIn(counts, "longest_running") };
 }
 
 /** Yield a row for each item of `queue` that is in this `state`. */
@@ -197,25 +142,47 @@ export async function* items(queue, state, start) {
   if (state === "waiting") for await (const { key } of keys(queue.prefix + FOLDERS.running)) claimed.add(lastPart(key));
   for await (const item of keys(folder, start)) {
     const place = item.key.slice(folder.length);
-    if (PLACE.test(place) && !claimed.has(place)) yield { key: item.key, read: () => readItem(queue, state, item) };
+    if (!PLACE.test(place) || claimed.has(place)) continue;
+    yield { key: item.key, read: () => readItem({ queue, state, place }) };
   }
 }
 
-async function readItem(queue, state, item) {
-  const place = lastPart(item.key);
-  const info = (await get(`${queue.prefix}info/${place}`)).value ?? {};
+/** Read the item at `place`, with only the start of its value. Returns null unless it is in this `state`. */
+async function readItem({ queue, state, place }) {
+  const keyIn = (folder) => queue.prefix + folder + place;
   const isRunning = state === "running";
+  const keys = {
+    claim: keyIn(FOLDERS.running),
+    value: keyIn(isRunning ? FOLDERS.waiting : FOLDERS[state]),
+    info: keyIn("info/"),
+  };
+  const info = (await get(keys.info)).value ?? {};
+  const stored = await getExactly(keys.value);
+  const claim = isRunning || state === "waiting" ? await getExactly(keys.claim) : { found: false };
+  if (!stored.found || claim.found !== isRunning) return null;
   return {
     queue,
     state,
+    place,
+    keys,
+    stored,
+    // These conditions hold for as long as the item stays in this state.
+    unchanged: [{ key: keys.value, rev: stored.rev }, { key: keys.claim, rev: isRunning ? claim.rev : 0 }],
     number: parseInt(place.slice(2), 16),
-    value: await previewOf(isRunning ? { ...item, key: queue.prefix + FOLDERS.waiting + place } : item),
-    since: await createdAt(item),
-    dueS: item.ttl,
+    age: ageIn(isRunning ? claim : stored, "age"),
+    dueS: ageIn(stored, "ttl").seconds,
     attempts: info.attempts ?? 0,
-    worker: isRunning && info.token !== item.rev ? "" : info.worker, // an older client leaves no name
+    worker: isRunning && info.token !== claim.rev ? "" : info.worker, // an older client leaves no name
     error: info.error,
+    traceback: info.traceback,
   };
+}
+
+/** Read a listed item again, with its whole value. Returns null if it has left its state. */
+export async function readWholeItem(listed) {
+  const item = await readItem(listed);
+  const stored = item && (await getExactly(item.keys.value, false));
+  return stored?.found ? { ...item, stored } : null;
 }
 
 // --- jobs

@@ -27,9 +27,10 @@ export function shortened(text, most) {
   return characters.slice(0, most).join("") + (characters.length > most ? "…" : "");
 }
 
-/** The beginning of a value as one line. `json` is the value as compact JSON, whose end may be missing. */
-export function preview(json) {
-  const start = shortened(json, PREVIEW_CHARACTERS);
+/** The beginning of the value in the reply to a brief `get`, as one line. */
+export function previewIn({ found, value, preview }) {
+  if (!found) return "";
+  const start = shortened(preview === undefined ? format(value) : `${preview}…`, PREVIEW_CHARACTERS);
   const bytes = start.match(/^\{"\$b64":"((?:[A-Za-z\d+/]{4})*)(?:([A-Za-z\d+/]{2}[A-Za-z\d+/=]=)?"\}$|.{0,5}…$)/);
   if (bytes) return `b"${bytesText(atob(bytes[1] + (bytes[2] ?? "")))}${start.endsWith("…") ? "…" : '"'}`;
   const text = start.replace(INVISIBLE, (one) => `\\u${hex(one, 4)}`);

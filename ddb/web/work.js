@@ -5,9 +5,12 @@
 
 import { ask } from "./connection.js";
 import { $, element, say } from "./page.js";
-import { FOLDERS, holds, items, jobs, mayWrite, now, prepare, queues } from "./recipes.js";
-import { keyIn, keyText, shortened } from "./values.js";
-import { clock, number } from "./words.js";
+import {
+  FOLDERS, holds, items, jobs, LOCKS, mayReadAll, mayWrite, now, prepare, queues, readWholeItem,
+} from "./recipes.js";
+import { showStuck } from "./stuck.js";
+import { keyIn, keyText, previewIn, shortened, valueText } from "./values.js";
+import { clock, count, number } from "./words.js";
 
 const ROWS_MAX = 20;
 const REST_FACTOR = 20;
@@ -19,13 +22,15 @@ const UNITS_S = Object.entries({ d: 86400, h: 3600, min: 60 });
 let opened = null; // the `queue` and the `state` whose items are shown
 let dueAt = 0;
 let isReading = false;
+let isRetrying = false; // "Retry all" is under way
 let view = 0; // increases when the visitor does something that outdates a read that is under way
 
 const isSeen = () => !document.hidden && !$("#work").hidden;
 const search = () => keyIn($("#work-find").value).replace(/\p{Cs}/gu, "\ufffd");
 const text = (value) => shortened(typeof value === "string" ? value : JSON.stringify(value), TEXT_CHARACTERS);
 const ago = (atS) => (Number.isFinite(atS) ? `${duration(now() / 1000 - atS)} ago` : "never");
-const age = ({ at, isExact }) => (at < Infinity ? `${isExact ? "" : "over "}${duration((now() - at) / 1000)}` : "?");
+const age = ({ seconds, isExact }) => (seconds === null ? "?" : `${isExact ? "" : "over "}${duration(seconds)}`);
+const stateText = (item) => (item.dueS ? `due in ${duration(item.dueS)}` : `${item.state} for ${age(item.age)}`);
 const bad = (words) => element("b", { class: "bad" }, words);
 const button = (label, click) => element("button", { value: label.toLowerCase(), click }, label);
 
@@ -39,14 +44,17 @@ function period(seconds) {
   return `${seconds / unitS} ${unit}`;
 }
 
-/** One page of the rows that `list(start)` yields. `columns` has, for each heading, a function of a row's details. */
+/**
+ * One page of the rows that `list(start)` yields, which come from recipes of these `kinds`. `columns` has, for each
+ * heading, a function of a row's details.
+ */
 class Table {
   #starts = []; // the first key of each page after the first, up to the one that is shown
   #next;
   #lines = new Map();
 
-  constructor(section, list, columns) {
-    Object.assign(this, { list, columns: Object.entries(columns), body: element("tbody") });
+  constructor(section, kinds, list, columns) {
+    Object.assign(this, { kinds, list, columns: Object.entries(columns), body: element("tbody") });
     this.back = button("Previous", () => this.#turn(this.#starts.slice(0, -1)));
     this.on = button("Next", () => this.#next && this.#turn([...this.#starts, this.#next]));
     this.note = element("p");
@@ -78,8 +86,13 @@ class Table {
     }
     if (!isWanted()) return;
     this.#next = next;
-    const page = next || this.#starts.length ? `Page ${this.#starts.length + 1}` : "";
-    this.#show(rows, page || (rows.size ? "" : "None."));
+    const found = new Map([...rows].filter(([, details]) => details));
+    const notes = [
+      next || this.#starts.length ? `Page ${this.#starts.length + 1}.` : !rows.size && "None.",
+      found.size < rows.size && `${number(rows.size - found.size)} left this list while it was read.`,
+      !this.kinds.every((kind) => mayReadAll(kind, search())) && "Your rights may hide some.",
+    ];
+    this.#show(found, notes.filter(Boolean).join(" "));
   }
 
   /** A cell that stays the same is left alone, so it keeps the focus and a selection. */
@@ -104,34 +117,37 @@ class Table {
   }
 }
 
-const itemTable = new Table($("#items"), (start) => (opened ? items(opened.queue, opened.state, start) : []), {
+const openedItems = (start) => (opened ? items(opened.queue, opened.state, start) : []);
+const itemTable = new Table($("#items"), [], openedItems, {
   Item: (item) => String(item.number),
-  Value: (item) => item.value,
-  State: ({ state, since, dueS }) => (dueS ? `due in ${duration(dueS)}` : `${state} for ${age(since)}`),
+  Value: (item) => previewIn(item.stored),
+  State: stateText,
   Attempts: (item) => text(item.attempts),
   Worker: (item) => text(item.worker ?? ""),
   Error: (item) => text(item.error ?? ""),
   "": ({ queue, state, attempts }) => {
     const hasFailed = state === "failed" || (state === "delayed" && attempts > 0);
-    return mayWrite(queue.prefix) && [hasFailed && action("Retry", retry), action("Drop", drop)];
+    const repairs = mayWrite(queue.prefix) ? [hasFailed && action("Retry", retry), action("Drop", drop)] : [];
+    return [action("Show", showItem), ...repairs];
   },
 });
 const lists = [
-  new Table($("#locks"), (start) => holds(search(), start), {
+  new Table($("#locks"), LOCKS, (start) => holds(search(), start), {
     Name: (hold) => keyText(hold.name),
     Kind: (hold) => hold.kind,
     Holder: (hold) => hold.holder,
     Token: (hold) => String(hold.item.created),
-    "Held for": (hold) => age(hold.since),
+    "Held for": (hold) => age(hold.age),
     Waiters: ({ waiters, next }) => (waiters ? `${number(waiters)} (next: ${next})` : "0"),
     "": (hold) => mayWrite(hold.prefix) && action("Free", free),
   }),
-  new Table($("#queues"), (start) => queues(search(), start), {
-    Name: (queue) => keyText(queue.name),
+  new Table($("#queues"), ["queue"], (start) => queues(search(), start), {
+    Name: ({ name, counts }) => [keyText(name), counts.failing && bad(` (${number(counts.failing)} failing)`)],
     ...Object.fromEntries(Object.keys(FOLDERS).map(countColumn)),
-    Oldest: ({ oldest }) => oldest && age(oldest),
+    Oldest: ({ counts, oldest }) => (!counts.ok || counts.waiting || counts.running) && age(oldest),
+    "Longest running": ({ counts, longest }) => (!counts.ok || counts.running) && age(longest),
   }),
-  new Table($("#jobs"), (start) => jobs(search(), start), {
+  new Table($("#jobs"), ["once"], (start) => jobs(search(), start), {
     Name: (job) => keyText(job.name),
     Every: ({ record }) => record && period(record.every_s),
     "Last run": ({ run }) => run && `${ago(run.started_at)} on ${text(run.host ?? "?")}`,
@@ -145,6 +161,7 @@ const lists = [
 function countColumn(state) {
   const content = (queue) => {
     const attributes = { value: state, title: `Show the ${state} items`, click: () => open(queue, state) };
+    if (!queue.counts.ok) return element("button", attributes, "?");
     return queue.counts[state] ? element("button", attributes, number(queue.counts[state])) : "0";
   };
   return [state[0].toUpperCase() + state.slice(1), content];
@@ -166,7 +183,7 @@ export function showWork() {
 async function refresh() {
   const mine = view;
   let startedAt = performance.now();
-  if (isReading || !isSeen() || startedAt < dueAt) return;
+  if (isReading || isRetrying || !isSeen() || startedAt < dueAt) return;
   const isWanted = () => view === mine && isSeen();
   isReading = true;
   try {
@@ -191,18 +208,43 @@ function open(queue, state) {
   itemTable.reset();
   say($("#items h2"), `The ${state} items of ${keyText(queue.name)}`);
   $("#items").hidden = false;
+  $("#retry-all").hidden = state !== "failed" || !mayWrite(queue.prefix);
   $("#items h2").focus();
   showWork();
 }
 
 /** A button that calls `act` with the details that its line shows, and reports the sentence that `act` returns. */
 function action(label, act) {
-  return button(label, async ({ target, detail: clicks }) => {
+  return button(label, ({ target, detail: clicks }) => {
     if (clicks > 1) return; // by the second click, another line may have moved under the pointer
     const line = target.closest("tr");
-    say($("#work-told"), await act(line.details, line).catch((failure) => failure.message));
-    showWork();
+    report(act(line.details, line));
   });
+}
+
+async function report(outcome) {
+  say($("#work-told"), await outcome.catch((failure) => failure.message));
+  showWork();
+  showStuck(true);
+}
+
+async function showItem(listed) {
+  const item = await readWholeItem(listed);
+  if (!item) return `Item ${listed.number} is no longer ${listed.state}.`;
+  const facts = {
+    State: stateText(item),
+    Attempts: text(item.attempts),
+    Worker: item.worker,
+    Error: item.error,
+    Traceback: item.traceback,
+    Value: valueText(item.stored.value) || '""',
+  };
+  const whole = (fact) => element("dd", {}, element("pre", {}, typeof fact === "string" ? fact : valueText(fact)));
+  const parts = Object.entries(facts).flatMap(([name, fact]) => (fact ? [element("dt", {}, name), whole(fact)] : []));
+  say($("#item h2"), `Item ${item.number} of ${keyText(item.queue.name)}`);
+  $("#item dl").replaceChildren(...parts);
+  $("#item").showModal();
+  return "";
 }
 
 async function write(request) {
@@ -231,11 +273,32 @@ async function retry({ queue, number }) {
   return `Item ${number} ${found ? "waits again" : "is no longer among the failed ones"}.`;
 }
 
-async function drop({ queue, number }, line) {
-  const consequence = "The item is removed, even if a worker has it.";
+async function retryAll({ name }) {
+  let [retried, start, upto] = [0];
+  const progress = () => `Retried ${count(retried, "item")} of ${keyText(name)}`;
+  isRetrying = $("#retry-all").disabled = true;
+  view += 1;
+  itemTable.reset(); // the items in it are the first to go
+  try {
+    do {
+      say($("#work-told"), `${progress()} so far …`);
+      const reply = await ask({ op: "queue_retry_all", queue: name, start, upto });
+      if (!reply.ok) return retried ? `${progress()}, and then stopped. ${reply.message}` : reply.message;
+      [retried, start, upto] = [retried + reply.retried, reply.next, reply.upto];
+    } while (start !== null);
+    return `${progress()}.`;
+  } finally {
+    isRetrying = $("#retry-all").disabled = false;
+  }
+}
+
+async function drop({ queue, number, state, keys, unchanged }, line) {
+  const consequence = `The item is removed if it is still ${state}.`;
   await confirmed("Drop", `this item of ${keyText(queue.name)}`, consequence, line);
-  const { found } = await write({ op: "queue_drop", queue: queue.name, number });
-  return `Item ${number} ${found ? "was dropped" : "was gone already"}.`;
+  // `queue_drop` takes no condition. The claim goes first, or `ddb undo` would see a completion (queue_orders.py).
+  const then = [keys.claim, keys.value, keys.info].map((key) => ({ op: "delete", key }));
+  const { succeeded } = await write({ op: "txn", if: unchanged, then });
+  return `Item ${number} ${succeeded ? "was dropped" : "has changed or gone meanwhile, so nothing was dropped"}.`;
 }
 
 async function free({ name, item: { key, rev } }, line) {
@@ -253,6 +316,7 @@ async function free({ name, item: { key, rev } }, line) {
   return `${freed} Its lease could not be revoked, so a holder with ddb 5.2.0 or older does not learn of this.`;
 }
 
+$("#retry-all").addEventListener("click", ({ detail: clicks }) => clicks > 1 || report(retryAll(opened.queue)));
 $("#work-refresh").addEventListener("click", showWork);
 $("#work-find").addEventListener("input", () => {
   lists.forEach((table) => table.reset());

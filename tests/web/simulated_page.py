@@ -23,7 +23,10 @@ CONNECTION = """
 export * from "./network.js";
 export let serving = "";
 window.asked = [];
-export const ask = (request, isRead, decode, host) => new Promise((answer) => asked.push({ request, host, answer }));
+export async function ask(request, isRead, decode, host) {
+  if (request.op === "work_status") return { ok: true }; // a real timer sends it, which must not disturb the simulation
+  return new Promise((answer) => asked.push({ request, host, answer }));
+}
 export function follow(take) {
   const { now } = performance;
   window.feed = (events) => {

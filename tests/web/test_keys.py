@@ -25,7 +25,7 @@ ODD = [
     "\U0010ffff/\U0010ffff", "\U0010ffff/\U0010ffff/", "k" * 4095 + "/",
 ]  # fmt: skip
 
-# Counts the keys that the page scans, and records the keys that it gets and the bytes that it takes of their values. A
+# Counts the keys that the page scans, and records the keys that it gets and the bytes of its gets and watches. A
 # test can delay the replies to scans, or make reads fail.
 NETWORK = """
 const load = fetch;
@@ -36,8 +36,8 @@ window.fetch = async (address, options) => {
   if (op && net.fails) return Response.json({ ok: false, error: "no_leader", message: "No leader." });
   const response = await load(address, options);
   if (op === "put") net.put = options.body;
-  if (op === "get") {
-    net.got.push(key);
+  if (op === "get") net.got.push(key);
+  if (op === "get" || address.includes("/watch")) {
     const transform = (piece, out) => ((net.bytes += piece.length), out.enqueue(piece));
     return new Response(response.body.pipeThrough(new TransformStream({ transform })), response);
   }
@@ -411,7 +411,7 @@ def test_the_list_shows_the_beginning_of_each_value_and_follows_changes(db: Clie
     for key, (value, _) in zip(keys, reversed(PREVIEWS), strict=True):
         write(db, key, value)
     previews(page, [text for _, text in reversed(PREVIEWS)])
-    assert sorted(page.run("net.got")) == keys
+    assert sorted(page.run("net.got")) == sorted(keys * 2)
     assert not page.run("!!document.querySelector('#list b')")
 
 
@@ -428,7 +428,19 @@ def test_the_list_reads_only_the_start_of_the_values_in_view_and_only_once(db: C
     page.wait("list.querySelector('tbody').lastChild.cells[1].textContent === '1'")
     got = page.run("net.got")
     assert len(got) == len(set(got)) < 100 and "big/inside" not in got
-    assert page.run("net.bytes") < 6_000_000
+    assert page.run("net.bytes") < 20_000
+
+
+@pytest.mark.slow
+def test_writes_bring_no_values_and_a_busy_key_is_read_once_a_second(db: Client, page: Page) -> None:
+    began_ms = page.run("performance.now()")
+    for n in range(100):
+        db.put("busy", f"{n}" + "x" * 50_000)
+        db.put("folder/unseen", "x" * 50_000)
+    previews(page, ["99" + "x" * 117 + "…", ""])
+    got, now_ms = page.run("[net.got, performance.now()]")
+    assert set(got) == {"busy"} and len(got) <= 1 + (now_ms - began_ms) / 1000
+    assert page.run("net.bytes") < 50_000
 
 
 @pytest.mark.slow

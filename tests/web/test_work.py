@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import time
 from hashlib import sha256
 
 import pytest
 
 from ddb.client.recipe_keys import prefix_of
+from ddb.state.queue_orders import intent_of
 from tests.support.browser import needs_chromium
 from tests.support.harness import Cluster, wait
 
@@ -17,9 +19,13 @@ HOSTILE = '<img src=x onerror=alert(1)>"\\%2F/🦉'
 RECORDING = """
 const load = fetch;
 if (top === window) window.sent = [];
-window.fetch = (address, options) => {
-  if (options?.body) top.sent.push({ ...JSON.parse(options.body), at: top.performance.now() });
-  return load(address, options);
+window.fetch = async (address, options) => {
+  const request = JSON.parse(options?.body ?? "{}");
+  const isHeader = request.op === "work_status" && !request.queue;
+  if (isHeader) top.polls = (top.polls ?? 0) + 1;
+  else if (request.op) top.sent.push(request);
+  const reply = await top.intercept?.(request);
+  return reply ? Response.json(reply) : load(address, request.op ? { ...options, body: JSON.stringify(request) } : options);
 };
 """
 
@@ -68,6 +74,31 @@ def take(db, queue, error=None):
     number = db.call({"op": "queue_take", "worker": "<b>w", "attempts_max": 1, **request})["number"]
     if error:
         db.call({"op": "queue_give_back", "number": number, "error": error, **request})
+
+
+def fail(db, queue, values):
+    """Put items that have failed, and return their numbers."""
+    db.queue(queue).put_all(values)
+    request = {"queue": queue, "lease": grant(db)}
+    taken = db._call_many([{"op": "queue_take", "attempts_max": 1, "worker": "<b>w", **request} for _ in values], None)
+    db._call_many(
+        [{"op": "queue_give_back", "number": one["number"], "error": HOSTILE, **request} for one in taken], None
+    )
+    return [one["number"] for one in taken]
+
+
+def open_items(page, state, values):
+    page.click("#work-refresh")
+    page.wait(f"!!document.querySelector('#queues [value={state}]')")
+    page.click(f"#queues [value={state}]")
+    shows(page, "items", "Value", values)
+
+
+def hold(page, condition):
+    """Hold the first request that meets the JavaScript `condition` back, until the page runs `release()`."""
+    page.run(
+        f"window.intercept = (request) => !window.release && {condition} && new Promise((go) => (release = go)), 0"
+    )
 
 
 def test_free_asks_and_the_holder_learns_of_it(db, page):
@@ -126,6 +157,7 @@ def test_failed_items_are_retried_and_dropped(db, page):
         shows(page, "items", "Value", values)
     shows(page, "items", "Error", [HOSTILE, "full"])
     shows(page, "items", "Worker", ["<b>w"] * 2)
+    assert "rights" not in page.text("#work")
     page.resize(360, 640)
     assert page.run("document.documentElement.scrollWidth") <= 360
     page.click("[value=retry]")
@@ -161,7 +193,7 @@ def test_long_lists_come_in_pages_and_cost_few_reads(db, page):
     page.run("sent.length = 0, location.hash = 'work'")
     page.wait_text("#queues", "20,001")
     sent = page.run("sent")
-    assert len(sent) < 100 and {one["op"] for one in sent} <= {"status", "ping", "scan", "count", "history"}
+    assert len(sent) < 50 and {one["op"] for one in sent} <= {"status", "ping", "scan", "work_status"}
     page.click("#queues [value=next]")
     shows(page, "queues", "Name", names[20:40])
     page.click("#queues [value=previous]")
@@ -195,7 +227,8 @@ def test_users_see_what_they_may_read_and_repair_what_they_may_write(tmp_path, b
         db = cluster.client()
         for name in ("a", "ab", "secret"):
             contend(db, "lock", name, "host")
-        allow = {"ddb/lock/a": "r", "ddb/lock/ab/": "rw", "ddb/lock/secret/0": "r"}
+            fail(db, name, [1])
+        allow = {"ddb/queue/a/": "r", "ddb/lock/a": "r", "ddb/lock/ab/": "rw", "ddb/lock/secret/0": "r"}
         db.call({"op": "user_add", "name": "app", "hash": sha256(token.encode()).hexdigest(), "allow": allow})
         page = browser.open(f"https://{cluster.nodes[0].address}/#work")
         page.wait("document.querySelector('#sign-in').open")
@@ -206,6 +239,10 @@ def test_users_see_what_they_may_read_and_repair_what_they_may_write(tmp_path, b
         page.click("#destroy .main")
         page.wait_text("#work-told", "Freed ab. Its lease could not be revoked")
         shows(page, "locks", "Name", ["a"])
+        page.wait_text("#stuck", "1 failed item among those that you may read.")
+        page.wait_text("#jobs", "None. Your rights may hide some.")
+        open_items(page, "failed", ["1"])
+        assert "Retry" not in page.text("#items") and "rights" in page.text("#locks")
         page.close()
 
 
@@ -223,3 +260,116 @@ def test_keys_use_the_width_and_a_phone_has_a_steady_header_and_pause_in_sight(p
       return document.querySelector('nav').offsetTop;
     })""")
     assert short == long
+
+
+@pytest.mark.slow
+def test_an_item_that_leaves_its_state_after_the_scan_is_not_shown(db, page):
+    first, _ = fail(db, "q", ["leaves", "stays"])
+    shows(page, "queues", "Failed", ["2"])
+    page.run("performance.now = () => 0")  # the lists no longer refresh by themselves
+    hold(page, "request.op === 'get'")
+    page.click("#queues [value=failed]")
+    page.wait("!!window.release")
+    db.call({"op": "queue_retry", "queue": "q", "number": first})
+    page.run("release()")
+    assert page.wait_text("#items", "1 left this list").count("Drop") == 1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", ["failed", "waiting", "running"])
+def test_drop_spares_an_item_that_has_left_the_state_that_was_shown(db, page, state):
+    [number] = fail(db, "q", ["precious"])
+    lease = grant(db)
+    leave = {
+        "failed": {"op": "queue_retry", "queue": "q", "number": number},
+        "waiting": {"op": "queue_take", "queue": "q", "lease": lease},
+        "running": {"op": "queue_release", "queue": "q", "lease": lease},
+    }
+    for earlier in list(leave)[: list(leave).index(state)]:
+        db.call(leave[earlier])
+    open_items(page, state, ["precious"])
+    page.click("[value=drop]")
+    db.call(leave[state])
+    page.click("#destroy .main")
+    page.wait_text("#work-told", "nothing was dropped")
+
+    open_items(page, "running" if state == "waiting" else "waiting", ["precious"])
+    before = db.call({"op": "count"})["rev"]
+    page.click("[value=drop]")
+    page.click("#destroy .main")
+    page.wait_text("#work-told", f"Item {number} was dropped")
+    assert [item.key for item in db.scan_all("ddb/queue/q/")] == ["ddb/queue/q/tickets"]
+    changes = db.call({"op": "history", "prefix": "ddb/queue/", "from": before + 1})["changes"]
+    assert intent_of(changes) is None  # so `ddb undo` brings it back
+
+
+@pytest.mark.slow
+def test_a_list_has_the_start_of_an_item_and_show_has_all_of_it(db, page):
+    fail(db, "q", [["x" * 5000, 10**30, 1.0]])
+    [info] = db.scan_all("ddb/queue/q/info/")
+    traceback = f"Traceback:\n  line 1\n{HOSTILE}"
+    db.put(info.key, {**info.value, "traceback": traceback})
+    open_items(page, "failed", ['["' + "x" * 118 + "…"])
+    assert all(one["brief"] for one in page.run("sent") if "/dead/" in one.get("key", ""))
+    page.click("[value=show]")
+    page.wait_text("#item", "Traceback")
+    state, *rest = page.run("[...document.querySelectorAll('#item dd')].map((one) => one.innerText)")
+    assert re.fullmatch(r"failed for \d+ s", state)
+    assert rest == ["1", "<b>w", HOSTILE, traceback, f'[\n  "{"x" * 5000}",\n  {10**30},\n  1.0\n]']
+
+
+@pytest.mark.slow
+def test_ages_are_those_of_the_node_and_an_older_node_leaves_question_marks(db, page):
+    contend(db, "lock", "a", "holder")
+    db.queue("q").put("runs")
+    take(db, "q")
+    page.click("#work-refresh")
+    for label in ("Held for", "Oldest", "Longest running"):
+        page.wait(f"""/^\\d+ s$/.test(document.querySelector('[data-label="{label}"]')?.textContent)""")
+    page.run("""window.intercept = (request) => {
+      delete request.brief;
+      return request.op === "work_status" && { ok: false, error: "bad_request" };
+    }, 0""")
+    shows(page, "locks", "Held for", ["?"])
+    shows(page, "queues", "Running", ["?"])
+    open_items(page, "running", ["runs"])
+    shows(page, "items", "State", ["running for ?"])
+
+
+@pytest.mark.slow
+def test_the_header_tells_of_stuck_work_on_any_tab_and_keeps_no_old_claim(db, page):
+    colour = "(one => (one.dataset.mood = 'good', getComputedStyle(one).borderColor))(document.querySelector('#top'))"
+    changed = "document.dispatchEvent(new Event('visibilitychange'))"
+    page.run("location.hash = 'health'")
+    page.wait("stuck.hidden")
+    green = page.run(colour)
+    fail(db, "q", [1, 2])
+    with pytest.raises(ZeroDivisionError):
+        db.once("job", lambda: 1 / 0, every_s=0.01)
+    page.wait_text("#top", "2 failed items, 1 failed job, 1 overdue job. See Work")
+    assert page.run(colour) != green
+    polls = page.run("Object.defineProperty(document, 'hidden', {value: true, configurable: true}), polls")
+    assert page.run(f"{changed}, polls") == polls
+    page.run("window.intercept = ({ op }) => op === 'work_status' && { ok: false, error: 'overloaded' }, 0")
+    page.run(f"delete document.hidden, {changed}")
+    assert "failed items" not in page.wait_text("#top", "Can't tell")
+
+
+@pytest.mark.slow
+def test_retry_all_shows_its_progress_or_why_it_was_refused(db, page):
+    for _ in range(3):
+        fail(db, "q", [1] * 1000)
+    open_items(page, "failed", ["1"] * 20)
+    page.run("window.intercept = ({ op }) => op === 'queue_retry_all' && { ok: false, message: 'Upgrade first.' }, 0")
+    page.click("#retry-all")
+    page.wait_text("#work-told", "Upgrade first.")
+    page.wait_text("#top", "3,000 failed items")
+    hold(page, "request.upto")
+    page.click("#retry-all")
+    page.wait("!!window.release")
+    assert re.match(r"Retried [1-9][\d,]* items of q so far", page.text("#work-told"))
+    assert "Drop" not in page.text("#items")
+    page.run("release()")
+    page.wait_text("#work-told", "Retried 3,000 items of q.")
+    shows(page, "queues", "Waiting", ["3,000"])
+    page.wait("stuck.hidden")
