@@ -30,7 +30,7 @@ FOR_ALL = {"auth", "help", "ready", "peer"}
 FOR_USERS = {
     "authority", "ping", "status", "members", "session_close", "lease_keepalive", "lease_list", "lease_revoke",
 }  # fmt: skip
-FOR_READERS = {"get", "scan", "count", "history", "watch"}
+FOR_READERS = {"get", "scan", "count", "history", "watch", "work_status"}
 FOR_WRITERS = {"session_open", "lease_grant", "put", "delete", "delete_range", "incr", "batch", "txn", *ON_QUEUES}
 RIGHTS = {
     "nobody": FOR_ALL,

@@ -19,7 +19,7 @@ from tests.support.proving import few, size
 from tests.support.secured import Reply, Talk, add_user
 from tests.support.simulated import Simulated
 
-RIGHTS = {"mine/": "rw", 'read"/': "r"}
+RIGHTS = {"mine/": "rw", 'read"/': "r", "ddb/queue/mine/": "rw"}
 OPEN = ["mine/a", "mine/b", "mine/" + hostile_values.KEYS[0], 'read"/a', 'read"/b']
 SECRET = ["", "mine", "mine0", 'read"', "secret/a", "secret/b", "zz", *hostile_values.KEYS[:2]]
 STEPS = 150
@@ -62,6 +62,8 @@ def _drawn(rng: random.Random, last: int, own: list[int], name: str, value: Any)
         return [_drawn(rng, last, own, name, inner) for inner in value]
     if name in ("key", "start", "end"):
         return rng.choice(OPEN if rng.random() < 0.7 else SECRET)
+    if name == "queue":
+        return rng.choice(["mine", "mine", "secret", None])
     if name == "prefix":
         return rng.choice([*RIGHTS, *RIGHTS, "mine/a", "mine", "secret/", ""])
     if name in ("lease", "client", "rev", "from", "to"):
@@ -75,6 +77,7 @@ def of_others(rng: random.Random, last: int) -> Reply:
     return rng.choice([
         {"op": "put", "key": key, "value": rng.choice(hostile_values.STRINGS), "lease": lease},
         {"op": "incr", "key": key},
+        {"op": "queue_put", "queue": "secret", "value": 1},
         {"op": "delete", "key": key},
         {"op": "lease_grant", "ttl": 3600},
         {"op": "session_open"},

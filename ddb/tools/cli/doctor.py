@@ -11,7 +11,7 @@ from ddb.tools.admin import cluster_status
 from ddb.tools.cli.arguments import UNREACHABLE_S, command
 from ddb.tools.cli.cluster import ask_members
 from ddb.tools.cli.console import ERROR, OK, say, say_json
-from ddb.tools.cli.hidden_names import hidden, partial, warn
+from ddb.tools.cli.hidden_names import hidden, partial
 from ddb.util.terminal import safe_command
 
 
@@ -47,7 +47,8 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
         elif not found:
             verdict = "The nodes are well" if stuck else "Nothing is wrong"
             say(f"{verdict}. All {len(views)} members answer, and the cluster survives the loss of {survives}.")
-    warn(args, warning)
+        if warning:
+            say(warning)
     return ERROR if found else OK
 
 
