@@ -1,7 +1,7 @@
 """Follows the changes of a state machine, and answers questions about ages, queues and jobs.
 
-The times are saved with each checkpoint (storage/sqlite_times.py), and the log has those that came later. So they
-survive a restart, and travel with snapshots and backups. The counts are taken anew after each start (census.py).
+The times and the counts are saved with each checkpoint (storage/sqlite_times.py), and the log has what came later. So
+they survive a restart, and travel with snapshots and backups.
 """
 
 from __future__ import annotations
@@ -65,6 +65,8 @@ class Activity:
                 self._times.note(rev, at_ms)
         self._turns = Turns(machine.table, machine.leases.of, saved.get("turns", {}))
         self.census = Census(machine.table, self._times, saved.get("served", {}))
+        if saved_rev == machine.applied and saved.get("census"):
+            self.census.load(saved["census"])
 
     def take(self, batch: Batch, changes: list[Change]) -> None:
         """Follow the `changes` that applying `batch` has made."""
@@ -75,8 +77,13 @@ class Activity:
                 self._turns.take(of_others, batch.at_ms)
 
     def to_save(self) -> dict[str, Any]:
-        """A copy of the times, for a checkpoint."""
-        return {"spans": [*self._times.spans], "turns": {**self._turns.began_ms}, "served": {**self.census.served_ms}}
+        """A copy of the times and the counts, for a checkpoint."""
+        return {
+            "spans": [*self._times.spans],
+            "turns": {**self._turns.began_ms},
+            "served": {**self.census.served_ms},
+            "census": self.census.to_save(),
+        }
 
     def age(self, key: str, row: Row) -> Age:
         """How long `key` has existed, or has held its lock."""

@@ -1,6 +1,7 @@
 """A running count of the items of each queue, and the list of jobs, so that no request has to read a million keys.
 
-After a start, `read_more` goes through the keys once, a few at a time, while writes go on.
+A checkpoint saves the count. If a snapshot has none, `read_more` goes through the keys once, a few at a time, while
+writes go on.
 
 Invariant: the count has exactly the keys before `_unread`. A change to a later key is left to `read_more`.
 """
@@ -12,7 +13,7 @@ from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterable
 from functools import lru_cache
-from typing import Final
+from typing import Any, Final
 
 from ddb.activity.revision_times import RevisionTimes
 from ddb.state.kv import Change
@@ -24,6 +25,7 @@ from ddb.state.table import CREATED, VALUE, ReadableTable, Row
 FAILING_ATTEMPTS: Final = 3  # an item is *failing* from this attempt on, unless the attempt is its last
 READ_ROWS: Final = 250  # one step reads this many keys, or fewer if their values exceed READ_BYTES
 READ_BYTES: Final = 1 << 20
+SAVED_MAX: Final = 5000  # copying more queues and jobs for a checkpoint would hold requests up
 
 JOBS: Final = f"{ROOT}once/"
 _RECORD: Final = re.compile(f"({JOBS}[^/]+/){RECORD}")
@@ -34,33 +36,33 @@ class Arrivals:
     """How many items of a queue have each age. The first in line need not be the oldest, because an item returns to its
     old place after a delay or a retry."""
 
-    __slots__ = ("_counts", "_starts", "_times")
+    __slots__ = ("_times", "counts", "starts")
 
     def __init__(self, times: RevisionTimes) -> None:
         self._times = times
-        self._starts: list[int] = []  # the first revision of each group; no group is empty
-        self._counts: list[int] = []
+        self.starts: list[int] = []  # the first revision of each group; no group is empty
+        self.counts: list[int] = []
 
     def add(self, rev: int, count: int) -> None:
         """Count items that were created at `rev`. A negative `count` removes them."""
-        group = bisect_right(self._starts, rev) - 1
-        if group >= 0 and (count < 0 or self._starts[group] >= self._times.span_start(rev)):
-            self._counts[group] += count
-            if not self._counts[group]:
-                del self._starts[group], self._counts[group]
+        group = bisect_right(self.starts, rev) - 1
+        if group >= 0 and (count < 0 or self.starts[group] >= self._times.span_start(rev)):
+            self.counts[group] += count
+            if not self.counts[group]:
+                del self.starts[group], self.counts[group]
             return
-        self._starts.insert(group + 1, self._times.span_start(rev))
-        self._counts.insert(group + 1, count)
-        if len(self._starts) > 2 * len(self._times.spans):  # merge the groups whose spans have merged
-            groups = zip(self._starts, self._counts, strict=True)
-            self._starts, self._counts = [], []
+        self.starts.insert(group + 1, self._times.span_start(rev))
+        self.counts.insert(group + 1, count)
+        if len(self.starts) > 2 * len(self._times.spans):  # merge the groups whose spans have merged
+            groups = zip(self.starts, self.counts, strict=True)
+            self.starts, self.counts = [], []
             for start, size in groups:
                 self.add(start, size)
 
     def oldest(self, without: Iterable[int] = ()) -> int | None:
         """A revision as old as the oldest item, if one item is left out for each revision in `without`."""
-        left_out = Counter(bisect_right(self._starts, rev) - 1 for rev in without) if without else {}
-        return next((rev for n, rev in enumerate(self._starts) if self._counts[n] > left_out.get(n, 0)), None)
+        left_out = Counter(bisect_right(self.starts, rev) - 1 for rev in without) if without else {}
+        return next((rev for n, rev in enumerate(self.starts) if self.counts[n] > left_out.get(n, 0)), None)
 
 
 class Tally:
@@ -75,6 +77,15 @@ class Tally:
         self.failing = 0
         self.claims: dict[str, int] = {}
         self.arrivals = Arrivals(times)
+
+    def to_save(self) -> list[Any]:
+        """A copy of the fields, for `load`."""
+        groups = [*self.arrivals.starts], [*self.arrivals.counts]
+        return [self.keys, {**self.folders}, self.failing, {**self.claims}, *groups]
+
+    def load(self, saved: list[Any]) -> None:
+        """Take the `saved` fields."""
+        self.keys, self.folders, self.failing, self.claims, self.arrivals.starts, self.arrivals.counts = saved
 
 
 class Census:
@@ -93,6 +104,20 @@ class Census:
     def is_complete(self) -> bool:
         """Whether all keys are counted."""
         return self._unread == _END
+
+    def to_save(self) -> dict[str, Any] | None:
+        """A copy of the count, for `load`. None if it is incomplete or too large."""
+        if not self.is_complete or len(self.queues) + len(self.jobs) > SAVED_MAX:
+            return None
+        return {"jobs": sorted(self.jobs), "queues": {prefix: one.to_save() for prefix, one in self.queues.items()}}
+
+    def load(self, saved: dict[str, Any]) -> None:
+        """Take the count that was saved with the table's present state."""
+        self.jobs = set(saved["jobs"])
+        for prefix, fields in saved["queues"].items():
+            self.queues[prefix] = Tally(self._times)
+            self.queues[prefix].load(fields)
+        self._unread = _END
 
     def read_more(self) -> None:
         """Count the next few keys. Raises CorruptStore."""

@@ -1,7 +1,7 @@
 """Surveys: going through all queues and jobs, for `work_status` and the metrics, without holding other requests up.
 
 Surveys run one after another, for SLICE_S in each iteration of the event loop. So each queue's figures are from one
-moment, but two queues may be from different ones. The census after a start (activity/census.py) comes first.
+moment, but two queues may be from different ones. An incomplete census (activity/census.py) comes first.
 """
 
 from __future__ import annotations

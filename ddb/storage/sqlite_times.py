@@ -1,4 +1,4 @@
-"""The table `times`: one row of JSON from which a node tells ages (activity/activity.py).
+"""The table `times`: one row of JSON from which a node tells ages and counts queues (activity/activity.py).
 
 Older versions ignore the table, and leave it as it is. So the row names the revision up to which it goes. It is no part
 of the replicated state, and a row whose checksum is wrong counts as missing.

@@ -8,7 +8,7 @@ from ddb.activity import census
 from ddb.activity.revision_times import RevisionTimes
 from ddb.state.queue_keys import CLAIM, INFO, ITEM, info_from, parse
 from ddb.state.table import CREATED, VALUE
-from ddb.wire import decode_value
+from ddb.wire import decode_value, encode
 from tests.state.test_queues import NAME, PREFIX, Db, key
 
 
@@ -54,7 +54,11 @@ def test_the_count_is_that_of_the_keys(seed, monkeypatch):
     while not counted.is_complete:
         counted.read_more()
         act(db, rng)
-    for _ in range(150):
+    for step in range(150):
+        if step == 75:
+            saved, counted = encode(counted.to_save()), census.Census(db.table, times, {})
+            counted.load(decode_value(saved))
+            assert counted.is_complete
         act(db, rng)
 
         def rows(folder):

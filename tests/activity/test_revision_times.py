@@ -53,7 +53,7 @@ def test_a_backlog_of_days_needs_few_groups_and_knows_its_oldest_item():
     for rev in revs:
         times.note(rev, START_MS + 100_000 * rev)
         arrivals.add(rev, 1)
-    assert len(arrivals._starts) < 600
+    assert len(arrivals.starts) < 600
     random.Random(1).shuffle(revs)
     while revs:
         assert times.span_start(arrivals.oldest()) == times.span_start(min(revs))

@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from ddb.client.generated.client import Client
 from ddb.client.generated.queues import Queue
-from ddb.errors import BadRequest
+from ddb.errors import BadRequest, Overloaded
 from ddb.state.queue_keys import (
     CLAIM,
     DEAD,
@@ -63,7 +63,7 @@ def summaries(client: Client, queues: Mapping[str, str]) -> list[Summary]:
     """Summarise the `queues`, which are given as names with their prefixes."""
     try:
         replies = ask(client, {name: {"op": "work_status", "queue": name} for name in queues})
-    except BadRequest:
+    except (BadRequest, Overloaded):
         replies = _counted(client, queues)
     return [
         Summary(
@@ -80,7 +80,7 @@ def summaries(client: Client, queues: Mapping[str, str]) -> list[Summary]:
 
 
 def _counted(client: Client, queues: Mapping[str, str]) -> dict[str, Json]:
-    """The counts of `work_status` from a node up to 5.3.0, which lacks that operation."""
+    """The counts of `work_status` from a node up to 5.3.0, or from one that is still taking its census."""
     folders = [prefix + folder for prefix in queues.values() for folder in STATES.values()]
     counted = ask(client, {folder: {"op": "count", "prefix": folder} for folder in folders})
     found = {}
@@ -161,7 +161,7 @@ def findings(client: Client) -> list[tuple[str, str]]:
     listed = summaries(client, queues)
     found = [finding for queue in listed for finding in _troubles(client, queues[queue.name], queue)]
     if any(queue.failing is None for queue in listed):
-        found.append(("work", "The ages and attempts of items were not checked, because a node is older than 5.4.0."))
+        found.append(("work", "Ages and attempts were not checked: a node is older than 5.4.0, or still counts items."))
     return found
 
 
