@@ -1,7 +1,8 @@
-"""What the doctor concludes from the ages of a queue. tests/activity/ tests the ages themselves."""
+"""The doctor's conclusions from the ages of a queue. tests/activity/ tests the ages themselves."""
 
 import pytest
 
+from ddb.errors import Overloaded
 from ddb.tools.admin import queue_summary
 from ddb.util.age import Age
 from tests.support.timeouts import HANG_S
@@ -38,3 +39,17 @@ def test_a_hung_worker_does_not_serve_its_queue(client, monkeypatch, waiting_s, 
         "unserved_queue": "`ddb queue work mail -- COMMAND`",
     }
     assert [*found] == checks and all(says[check] in message for check, message in found.items())
+
+
+def test_a_node_that_is_still_counting_gives_counts_without_ages(client, monkeypatch):
+    def ask(client, requests, real=queue_summary.ask):
+        if any(request["op"] == "work_status" for request in requests.values()):
+            raise Overloaded("This node is still counting.")
+        return real(client, requests)
+
+    monkeypatch.setattr(queue_summary, "ask", ask)
+    queue = client.queue("mail")
+    queue.put_all([1, 2])
+    (summary,) = queue_summary.summaries(client, {"mail": queue.prefix})
+    assert (summary.counts["waiting"], str(summary.oldest)) == (2, "?")
+    assert [check for check, _ in queue_summary.findings(client)] == ["work"]
