@@ -53,12 +53,13 @@ export async function ask(request, isRead = false, decode = parse, host = "") {
       if (isRead && attempt < servers.length) continue;
       return { ok: false, message: "Lost the connection. A write may or may not have been applied; check the key." };
     }
-    if (response.status !== 401 || !(await signIn())) return reply;
+    if (response.status !== 401 || !(await signIn(options.headers))) return reply;
   }
 }
 
-/** Get a token from the visitor. */
-async function signIn() {
+/** Get a token from the visitor, because a request with the headers `refused` got 401. */
+async function signIn(refused) {
+  if (refused.Authorization !== headers().Authorization) return token; // the visitor has signed in meanwhile
   // Never send a token unencrypted: reload the page over HTTPS. The promise never resolves.
   if (location.protocol === "http:") await new Promise(() => (location.protocol = "https:"));
   const dialog = $("#sign-in");
@@ -145,8 +146,9 @@ export async function follow(take, lost) {
  * `EventSource` can't send a token.
  */
 export async function* stream(path, decode, signal, host = server) {
-  const response = await send(url(host, path), { headers: headers(), signal });
-  if (response.status === 401) throw { asked: await signIn() };
+  const options = { headers: headers(), signal };
+  const response = await send(url(host, path), options);
+  if (response.status === 401) throw { asked: await signIn(options.headers) };
   if (response.status === 403) throw { refusal: (await response.json()).message };
   if (response.status === 410) yield decode(await response.text());
   if (!response.ok) return;

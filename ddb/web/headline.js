@@ -31,9 +31,9 @@ function judge(members, state) {
     return { mood: "warn", headline: `${cutOff.name} leads, but is cut off.`, facts: "It can't commit anything." };
   }
   if (!leader) return { mood: "warn", headline: "No leader.", facts: "The members are electing one." };
-  const applied = (member) => (member.answers && member.log ? member.log.applied : Infinity);
-  const last = members.reduce((a, b) => (applied(b) < applied(a) ? b : a));
-  const lag = leader.log?.applied - applied(last);
+  const lagOf = ({ answers, log, lag }) => (answers && log ? (lag ?? leader.log?.applied - log.applied) : 0);
+  const last = members.reduce((a, b) => (lagOf(b) > lagOf(a) ? b : a));
+  const lag = lagOf(last);
   const absent = [about(silent, "does not answer", "do not answer"), about(isolated, "is cut off", "are cut off")];
   const health = absent.some(Boolean) ? absent : ["all members answer", lag > 0 ? "" : "none is behind"];
   const behind = lag > 0 && `${last.name} has not applied ${count(lag, "revision")} yet`;

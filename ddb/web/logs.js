@@ -49,7 +49,7 @@ export function showLogs(members) {
   $("#logs thead tr").replaceChildren(element("th", { scope: "col" }, "index"), ...heads);
   const rows = members.map((member) => {
     const { name, log } = member;
-    const behind = log?.last < first && element("td", { colspan: COLUMNS }, `ends at ${log.last}`);
+    const behind = log?.last < first && element("td", { colspan: COLUMNS }, `last seen at ${log.last}`);
     const cells = behind ? [behind] : indexes.map((index) => cell(log, index));
     const sign = isThere(member) ? [] : [seen({}, " ✕"), spoken(member.answers ? ", cut off" : ", as last seen")];
     return element("tr", {}, element("th", { scope: "row" }, name, ...sign), ...cells);

@@ -15,6 +15,8 @@ const FLIGHT_MS = 500; // a message that has not arrived after this long was pro
 // Events count as part of the visitor's write for this long. Later ones with its revision come from a member that
 // catches up.
 const WRITE_MS = 2000;
+const BUSY_POLLS = 6; // the cluster is busy if it has applied over BUSY_REVISIONS during this many `state` events
+const BUSY_REVISIONS = 3;
 const ROWS_MAX = 40000;
 const KEPT_MAX = 5000; // the size limit of the maps and sets that match events to each other
 const QUESTIONS = { append_reply: "append", election_reply: "election_request", vote_reply: "vote_request" };
@@ -39,6 +41,7 @@ export class Recording {
   #drawn = Infinity; // the rows account for the log up to this index; a busy cluster traces only some of its writes
   #clocks = new Set(); // the indexes after `#drawn` whose entries only log the clock
   #gap = null; // the `row` of the latest gap, and the `last` index that it counts as skipped
+  #applied = []; // how far the leader had applied in the latest `state` events, the newest first
   #at = 0;
   #floor = 0;
   #base = 0; // the time of the first event after the last gap; story.js shows times relative to it
@@ -84,6 +87,7 @@ export class Recording {
   #takeState({ at, members }) {
     const gone = this.present.filter(({ name }) => !members.some((member) => member.name === name));
     this.present = members.map((member) => stateOf(member, at));
+    this.#measureLags();
     this.#drawn = Math.min(this.#drawn, leaderOf(this.present)?.log.last ?? Infinity);
     for (const [index, , kind] of this.present.flatMap(({ log }) => log?.entries ?? [])) {
       if (kind === "clock") this.#noteClock(index);
@@ -93,6 +97,16 @@ export class Recording {
     for (const state of [...this.present, ...gone.map(({ name }) => ({ name, isGone: true }))]) {
       this.note({ event: "status", node: state.name, at, state });
     }
+  }
+
+  /**
+   * The members report their logs at different moments, so in a busy cluster their difference is no lag. There, a
+   * member's `lag` counts only what the leader had applied two polls earlier.
+   */
+  #measureLags() {
+    this.#applied = [leaderOf(this.present)?.log.applied, ...this.#applied].slice(0, BUSY_POLLS);
+    const isBusy = this.#applied[0] - this.#applied.at(-1) > BUSY_REVISIONS;
+    for (const one of this.present) one.lag = isBusy ? Math.max(0, this.#applied[2] - one.log?.applied || 0) : null;
   }
 
   #noteClock(index) {
@@ -144,13 +158,13 @@ export class Recording {
    * Apply a member's status, which gets no row of its own. It fills in changes that no event has reported, such as
    * writes that were not traced.
    */
-  #placeStatus({ node, at, state: { answers, voter, isGone, ...rest } }) {
+  #placeStatus({ node, at, state: { answers, voter, isGone, lag, ...rest } }) {
     this.#noteAnswers(node, answers, at);
     // A silent member's status dates from before it fell silent.
     const isStale = this.states.latest(node)?.answers === false;
     // If events of this member are still queued, the status could show their effects before they appear.
     const isEarly = this.#queues.get(node).some(({ event }) => event !== "status");
-    if (!this.states.change(node, this.end, { voter, isGone, ...(isStale || isEarly ? {} : rest) })) return;
+    if (!this.states.change(node, this.end, { voter, isGone, lag, ...(isStale || isEarly ? {} : rest) })) return;
     this.changes += 1;
     this.#latest.set(node, { row: this.end });
   }

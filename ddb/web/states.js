@@ -1,7 +1,8 @@
 // The state of each member in each row of a recording. The headline, the columns and the logs all read it here, so
 // they describe the same moment as the diagram.
 //
-// A state is { name, voter, answers, isolated, role, term, leader, since, log }. `since` is when its leader changed.
+// A state is { name, voter, answers, isolated, role, term, leader, since, log, lag }. `since` is when its leader
+// changed. Only the members of a busy cluster have a `lag` (recording.js).
 
 const VERSIONS_MAX = 40000; // of one member
 

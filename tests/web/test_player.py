@@ -154,3 +154,22 @@ def test_frames_are_requested_only_while_the_visitor_sees_something_move(browser
         page.run("delete document.hidden, location.hash = 'health'")
         page.wait("live.hidden")
         assert frames_for(1) == 0
+
+
+@pytest.mark.slow
+def test_a_busy_cluster_shows_only_a_lag_that_is_real(browser: Browser, tmp_path: Path) -> None:
+    with simulated_page(browser, tmp_path, 1, prefers_reduced_motion="reduce") as simulated:
+        page, sim = simulated.page, simulated.sim
+
+        def facts_under_load() -> str:
+            for n in range(30):
+                sim.clock.after(
+                    n / 100, None, lambda: sim.cluster.ask({"op": "put", "key": "k", "value": 1}, sim.leader)
+                )
+            simulated.run(0.3)
+            return page.text("#facts")
+
+        assert all("none is behind" in facts for facts in [facts_under_load() for _ in range(10)][2:])
+        slow = sim.followers[0]
+        sim.node(slow).engine.replica._apply = lambda batch, now: None
+        assert f"{slow} has not applied" in [facts_under_load() for _ in range(5)][-1]
