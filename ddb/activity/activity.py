@@ -23,6 +23,7 @@ from ddb.store import Store
 from ddb.util.age import ABSENT, Age
 from ddb.wire import decode_trusted
 
+STALLED_S: Final = 60.0  # a queue is *stalled* if an item has waited this long, and none has begun or ended meanwhile
 RECORD_BYTES_MAX: Final = 1 << 20  # a longer value is no job's record
 
 
@@ -34,6 +35,7 @@ class Work(NamedTuple):
     delayed: int = 0
     failed: int = 0
     failing: int = 0
+    stalled: int = 0
     failed_jobs: int = 0
     overdue_jobs: int = 0
     oldest: Age = ABSENT
@@ -103,6 +105,9 @@ class Activity:
         if tally is None:
             return Work()
         claimed = {place: row[CREATED] for place in tally.claims if (row := self._table.header(prefix + ITEM + place))}
+        waiting = self._age(tally.arrivals.oldest(without=claimed.values()))
+        running = self._age(min((tally.claims[place] for place in claimed), default=None))
+        signs_s = (waiting.seconds or 0, running.seconds, self.idle_s(prefix))
         return Work(
             waiting=tally.folders[ITEM] - len(claimed),
             running=len(claimed),
@@ -110,8 +115,9 @@ class Activity:
             failed=tally.folders[DEAD],
             failing=min(tally.failing, tally.folders[ITEM] + tally.folders[LATER]),  # an info may outlast its item
             oldest=self._age(tally.arrivals.oldest()),
-            oldest_waiting=self._age(tally.arrivals.oldest(without=claimed.values())),
-            longest_running=self._age(min((tally.claims[place] for place in claimed), default=None)),
+            oldest_waiting=waiting,
+            longest_running=running,
+            stalled=int(all(ago_s is None or ago_s >= STALLED_S for ago_s in signs_s)),
         )
 
     def _job(self, prefix: str) -> Work:

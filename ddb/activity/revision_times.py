@@ -1,7 +1,7 @@
 """A table from revisions to times, which stays small because it gets coarser with age.
 
 Each row of the database names the revision that created it, so this table gives the age of every key. A *span* is a run
-of revisions with the earliest and the latest of their times. Ten years of writes need fewer than 1,000 spans.
+of revisions with the earliest and the latest of their times. Ten years of writes need fewer than 1,500 spans.
 
 Invariants:
 - An age counts from the end of its span, so it is never too high.
@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 from ddb.util.age import Age
 
 WIDTH_MS: Final = 250  # a span may be this wide, or WIDTH_SHARE of its age
-WIDTH_SHARE: Final = 0.04
+WIDTH_SHARE: Final = 0.025
 PROMISED_MS: Final = 1000  # an age counts as exact within this, or within PROMISED_SHARE
 PROMISED_SHARE: Final = 0.05
 THINNED_EVERY: Final = 64

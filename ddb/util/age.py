@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from itertools import pairwise
 from typing import Any, Final, NamedTuple
 
-_UNITS_S: Final = {"d": 86400, "h": 3600, "m": 60}
+_UNITS_S: Final = {"d": 86400, "h": 3600, "m": 60, "s": 1}
+_ONE_UNIT_FROM: Final = 50  # "50m" is right within 2 %, but "2m" may be a third too low
 
 
 class Age(NamedTuple):
@@ -31,10 +33,12 @@ class Age(NamedTuple):
     def __str__(self) -> str:
         if self.seconds is None:
             return "?"
-        unit, unit_s = next(
-            ((unit, unit_s) for unit, unit_s in _UNITS_S.items() if self.seconds >= 2 * unit_s), ("s", 1)
-        )
-        return f"{'' if self.is_exact else '>'}{int(self.seconds // unit_s)}{unit}"
+        bound, whole_s = "" if self.is_exact else ">", round(self.seconds)
+        for (unit, unit_s), (small, small_s) in pairwise(_UNITS_S.items()):
+            count, rest = whole_s // unit_s, whole_s % unit_s // small_s
+            if count >= 2:
+                return f"{bound}{count}{unit}" + (f"{rest}{small}" if rest and count < _ONE_UNIT_FROM else "")
+        return f"{bound}{whole_s}s"
 
 
 ABSENT: Final = Age(None, True)

@@ -1,4 +1,4 @@
-// The header's line about work that has failed or is overdue. Every user gets it, on every tab.
+// The header's line about work that has failed, stalls or is overdue. Every user gets it, on every tab.
 
 import { ask } from "./connection.js";
 import { $, say } from "./page.js";
@@ -9,6 +9,7 @@ const LAG_S_MAX = 10; // a node that is cut off must not go on reporting what it
 const TROUBLES = {
   failed: "failed item",
   failing: "failing item",
+  stalled: "stalled queue",
   failed_jobs: "failed job",
   overdue_jobs: "overdue job",
 };

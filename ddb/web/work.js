@@ -17,6 +17,7 @@ const REST_FACTOR = 20;
 const REST_MS_MIN = 1000;
 const CHECK_MS = 250;
 const TEXT_CHARACTERS = 1000;
+const ONE_UNIT_FROM = 50;
 const UNITS_S = Object.entries({ d: 86400, h: 3600, min: 60 });
 
 let opened = null; // the `queue` and the `state` whose items are shown
@@ -34,9 +35,14 @@ const stateText = (item) => (item.dueS ? `due in ${duration(item.dueS)}` : `${it
 const bad = (words) => element("b", { class: "bad" }, words);
 const button = (label, click) => element("button", { value: label.toLowerCase(), click }, label);
 
+/** Like `Age` in util/age.py, this adds a second unit where one would be too coarse. */
 function duration(seconds) {
-  const [unit, unitS] = UNITS_S.find(([, unitS]) => seconds >= 2 * unitS) ?? ["s", 1];
-  return `${Math.floor(Math.max(0, seconds) / unitS)} ${unit}`;
+  const [units, wholeS] = [[...UNITS_S, ["s", 1]], Math.round(Math.max(0, seconds))];
+  const first = UNITS_S.findIndex(([, unitS]) => wholeS >= 2 * unitS);
+  if (first < 0) return `${wholeS} s`;
+  const [[unit, unitS], [small, smallS]] = units.slice(first);
+  const [amount, rest] = [Math.floor(wholeS / unitS), Math.floor((wholeS % unitS) / smallS)];
+  return `${amount} ${unit}${rest && amount < ONE_UNIT_FROM ? ` ${rest} ${small}` : ""}`;
 }
 
 function period(seconds) {
@@ -142,7 +148,11 @@ const lists = [
     "": (hold) => mayWrite(hold.prefix) && action("Free", free),
   }),
   new Table($("#queues"), ["queue"], (start) => queues(search(), start), {
-    Name: ({ name, counts }) => [keyText(name), counts.failing && bad(` (${number(counts.failing)} failing)`)],
+    Name: ({ name, counts }) => [
+      keyText(name),
+      counts.failing && bad(` (${number(counts.failing)} failing)`),
+      counts.stalled && bad(" (stalled)"),
+    ],
     ...Object.fromEntries(Object.keys(FOLDERS).map(countColumn)),
     Oldest: ({ counts, oldest }) => (!counts.ok || counts.waiting || counts.running) && age(oldest),
     "Longest running": ({ counts, longest }) => (!counts.ok || counts.running) && age(longest),

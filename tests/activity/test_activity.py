@@ -66,6 +66,25 @@ async def test_the_oldest_item_may_stand_behind_newer_ones(sim, checkpoint):
         assert (await db.call({"op": "work_status", "queue": NAME}))["idle"] == about(0)
 
 
+@simulated(**FORGETFUL)
+async def test_a_queue_is_stalled_after_a_minute_without_a_sign_of_a_consumer(sim):
+    async def stalled():
+        return [name for name in names if (await db.call({"op": "work_status", "queue": name}))["stalled"]]
+
+    names = ("idle", "hung", "got", "taken", "delayed")
+    async with sim.connect(timeout_s=60) as db:
+        for name in names:
+            await db.queue(name).put_all([1, 2], delay_s=3600 * (name == "delayed"))
+        async with db.queue("hung").take():
+            await busy(db, 55)
+            assert await stalled() == []
+            await db.queue("got").get()
+            async with db.queue("taken").take():
+                await busy(db, 10)
+                await restart(sim, db, checkpoint=True)
+                assert await stalled() == ["idle", "hung"]
+
+
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "readers"])
 @simulated(**FORGETFUL)
 async def test_a_hold_counts_from_its_turn_and_not_from_its_wait(sim, kind):

@@ -6,6 +6,7 @@ import pytest
 
 from ddb.activity.census import Arrivals
 from ddb.activity.revision_times import UNKNOWN, RevisionTimes
+from ddb.util.ranges import seconds
 
 START_MS = 1_800_000_000_000
 YEAR_MS = 365 * 86_400_000
@@ -25,7 +26,8 @@ def test_each_age_is_right_over_ten_years(seed, pace):
         earlier = rng.randint(1, rev)
         age, right_s = times.age(earlier, now_ms), (now_ms - moments[earlier - 1]) / 1000
         assert age.is_exact and 0 <= right_s - age.seconds <= max(1, 0.05 * right_s)
-        assert len(times.spans) < 1000
+        assert seconds(0, 1e9)(str(age)) == pytest.approx(right_s, abs=1, rel=0.05)
+        assert len(times.spans) < 1500
 
 
 def test_a_clock_that_is_set_back_gives_no_negative_age_and_spoils_no_later_one():
@@ -34,7 +36,7 @@ def test_a_clock_that_is_set_back_gives_no_negative_age_and_spoils_no_later_one(
     for rev in range(2, 5000):
         times.note(rev, START_MS + 1000 * rev)
     assert times.age(1, START_MS + 5_000_000).seconds == 0 and times.age(4990, START_MS + 5_000_000) == (10, True)
-    assert len(times.spans) < 300
+    assert len(times.spans) < 500
 
 
 def test_an_unknown_time_gives_a_lower_bound():
@@ -53,7 +55,7 @@ def test_a_backlog_of_days_needs_few_groups_and_knows_its_oldest_item():
     for rev in revs:
         times.note(rev, START_MS + 100_000 * rev)
         arrivals.add(rev, 1)
-    assert len(arrivals.starts) < 600
+    assert len(arrivals.starts) < 900
     random.Random(1).shuffle(revs)
     while revs:
         assert times.span_start(arrivals.oldest()) == times.span_start(min(revs))

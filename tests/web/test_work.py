@@ -353,6 +353,10 @@ def test_the_header_tells_of_stuck_work_on_any_tab_and_keeps_no_old_claim(db, pa
     page.run("window.intercept = ({ op }) => op === 'work_status' && { ok: false, error: 'overloaded' }, 0")
     page.run(f"delete document.hidden, {changed}")
     assert "failed items" not in page.wait_text("#top", "Can't tell")
+    stalled = "{ ok: true, waiting: 3, failing: 3, stalled: 1, oldest: 172, oldest_is_exact: true }"
+    page.run(f"window.intercept = ({{ op }}) => op === 'work_status' && {stalled}, location.hash = 'work', {changed}")
+    page.wait_text("#top", "3 failing items, 1 stalled queue.")
+    assert "2 min 52 s" in page.wait_text("#queues", "q (3 failing) (stalled)")
 
 
 @pytest.mark.slow

@@ -32,7 +32,7 @@ SLOWEST_MS_PER_S: Final = 999  # the client assumes that a node's clock runs at 
 FEATURES: Final = {
     EXPIRY_LEVEL: ("keys with a `ttl`", "5.2.0"),
     KEEP_TTL_LEVEL: ("`keep_ttl` and the newer features of queues", "5.3.0"),
-    QUEUE_REPAIR_LEVEL: ("`promote` and `queue_retry_all`", "5.4.0"),
+    QUEUE_REPAIR_LEVEL: ("`promote` and the other repairs of a whole queue", "5.4.0"),
 }
 """For each feature level that a write may need: what an older node lacks, and the release that has it."""
 

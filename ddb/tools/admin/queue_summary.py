@@ -6,7 +6,6 @@ meanwhile may be missed, or listed twice.
 
 from __future__ import annotations
 
-import math
 import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import islice
@@ -33,7 +32,6 @@ from ddb.util.age import ABSENT, Age
 from ddb.util.plural import plural
 
 STATES: Final = {"waiting": ITEM, "running": CLAIM, "delayed": LATER, "failed": DEAD}  # with the folder that tells
-UNSERVED_S: Final = 60.0  # nobody serves a queue if its items have waited this long, and no consumer was seen
 LONG_CLAIM_S: Final = 900.0
 EDGE_KEYS: Final = 16
 
@@ -48,6 +46,7 @@ class Summary(NamedTuple):
     longest_running: Age
     failing: int | None
     idle_s: float | None
+    is_stalled: bool
 
     def as_json(self) -> Json:
         """The fields that `--json` prints."""
@@ -74,6 +73,7 @@ def summaries(client: Client, queues: Mapping[str, str]) -> list[Summary]:
             Age.from_reply(reply, "longest_running") if reply["running"] else ABSENT,
             reply.get("failing"),
             reply.get("idle"),
+            bool(reply.get("stalled")),
         )
         for name, reply in replies.items()
     ]
@@ -174,20 +174,22 @@ def _troubles(client: Client, prefix: str, queue: Summary) -> Iterator[tuple[str
         yield "failed_items", f"The queue {name!r} has {plural(counts['failed'], 'failed item')}. {advice}"
     elif queue.failing:
         items, verb = ("An item", "keeps") if queue.failing == 1 else (plural(queue.failing, "item"), "keep")
-        yield "failed_items", f"{items} of the queue {name!r} {verb} failing. See why with `ddb queue show {last}`."
+        advice = f"See why with `ddb queue show {last}`."
+        if counts["delayed"]:
+            advice += f" After the repair, `ddb queue promote {last}` ends all its backoffs and delays."
+        yield "failed_items", f"{items} of the queue {name!r} {verb} failing. {advice}"
 
     running_s = queue.longest_running.seconds or 0
-    idle_s = (running_s or math.inf) if queue.idle_s is None else queue.idle_s
-    stands_still = min(queue.oldest_waiting.seconds or 0, idle_s) >= UNSERVED_S
     backlog = f"It has {plural(counts['waiting'], 'waiting item')} (oldest: {queue.oldest_waiting})."
-    if running_s >= LONG_CLAIM_S or (counts["running"] and stands_still):
+    if running_s >= LONG_CLAIM_S or (counts["running"] and queue.is_stalled):
         for item in _longest_running(client, prefix):
             worker = f" on {item['worker']!r}" if item["worker"] else ""
             state = f"Item {item['number']} of the queue {name!r} has run for {queue.longest_running}{worker}."
-            behind = f" The queue stands still. {backlog}" if stands_still else ""
+            behind = f" The queue stands still. {backlog}" if queue.is_stalled else ""
             yield "long_claim", f"{state}{behind} If the worker hangs, restart it, and give it a time limit."
-    if stands_still and (not counts["running"] or idle_s >= LONG_CLAIM_S):
-        advice = f"Start its worker, or run `ddb queue work {before_command} COMMAND`."
+    if queue.is_stalled and (not counts["running"] or (queue.idle_s or running_s) >= LONG_CLAIM_S):
+        start = "Restart" if counts["running"] else "Start"
+        advice = f"{start} its worker, or run `ddb queue work {before_command} COMMAND`."
         yield "unserved_queue", f"Nobody serves the queue {name!r}. {backlog} {advice}"
 
 

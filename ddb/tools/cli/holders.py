@@ -91,7 +91,8 @@ def locks(client: Client, args: argparse.Namespace) -> int:
         if args.json:
             say_json({"ok": True, "locks": shown, **partial(warning)})
         elif not holds:
-            say("No lock is held." if args.lock is args.token is None else "There is no such hold. Try `ddb locks`.")
+            none = "No lock that you may read is held." if warning else "No lock is held."
+            say(none if args.lock is args.token is None else "There is no such hold. Try `ddb locks`.")
         warn(args, warning)
         return OK
     if not holds:

@@ -40,7 +40,11 @@ def show_whole(item: dict[str, Any]) -> None:
     for name in filter(cells.__contains__, _COLUMNS):
         say(f"{name:<10}{one_line(cells[name])}")
     if item["traceback"]:
-        for line in ["", *re.sub(_COLOUR, "", item["traceback"]).expandtabs().splitlines()]:
+        for line in [
+            "",
+            "The last failed attempt ended like this:",
+            *re.sub(_COLOUR, "", item["traceback"]).expandtabs().splitlines(),
+        ]:
             say(line)
 
 

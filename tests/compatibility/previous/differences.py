@@ -8,6 +8,12 @@ import pytest
 
 # A name without brackets stands for all cases of its test.
 EXPECTED = {
+    "tests/tools/cli/test_queues.py::test_a_queue_is_unserved_only_without_signs_of_a_consumer": (
+        "It replaces the private search of the history for ages, which the nodes now tell."
+    ),
+    "tests/tools/cli/test_holders.py::test_a_freed_lock_goes_to_the_waiter_and_its_holder_learns_of_it": (
+        "Its last check reads a private result of that search."
+    ),
     "tests/client/test_queues.py::test_a_large_item_is_got_though_somebody_claims_it_first_or_no_answer_comes[upgraded]": (
         "It makes up a claim without a lease. That would strand the item, so the cluster deletes it."
     ),

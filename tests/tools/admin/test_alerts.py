@@ -88,8 +88,8 @@ def test_a_healthy_cluster_hides_no_other_one(tmp_path: Path) -> None:
 
 
 def test_stuck_work_fires_once_for_a_cluster_and_not_for_a_node_that_is_cut_off(tmp_path):
-    stuck = Work(1, 1, 1, 5050, 1, 1, 1, *[Age(901, True)] * 3)
-    busy = Work(10**6, 50, 10**6, 0, 0, 0, 0, *[Age(899, True)] * 3)
+    stuck = Work(1, 1, 1, 5050, 1, 1, 1, 1, *[Age(901, True)] * 3)
+    busy = Work(10**6, 50, 10**6, 0, 0, 0, 0, 0, *[Age(899, True)] * 3)
     series = []
     for node, staleness_s, photos in (("n1", 0, busy), ("n2", 1, busy), ("n3", 600, stuck)):
         works = {"": stuck, "mail": stuck, "photos": photos}
@@ -111,6 +111,6 @@ def test_stuck_work_fires_once_for_a_cluster_and_not_for_a_node_that_is_cut_off(
             "exp_labels": {"job": "ddb", **named},
             "exp_annotations": {"summary": f"{who} has 5050 failed items. Run `ddb doctor`."},
         }
-        for who, named in (("A queue", {}), ("mail", {"queue": "mail"}))
+        for who, named in (("The cluster", {}), ("mail", {"queue": "mail"}))
     ]
     expect(tmp_path, series, firing, {"alertname": "DdbItemsFailed", "eval_time": "1m", "exp_alerts": told})

@@ -9,29 +9,24 @@ from tests.support.timeouts import HANG_S
 
 
 @pytest.mark.parametrize(
-    ("waiting_s", "running_s", "idle_s", "checks"),
+    ("is_stalled", "running_s", "idle_s", "checks"),
     [
-        (59, None, None, []),
-        (60, None, None, ["unserved_queue"]),
-        (7200, None, 5, []),
-        (7200, None, 60, ["unserved_queue"]),
-        (7200, 5, None, []),
-        (7200, 120, 1, []),
-        (None, 899, 899, []),
-        (7200, 120, 120, ["long_claim"]),
-        (1, 900, 1, ["long_claim"]),
-        (7200, 900, 900, ["long_claim", "unserved_queue"]),
+        (False, None, None, []),
+        (True, None, None, ["unserved_queue"]),
+        (False, 899, 899, []),
+        (True, 120, 120, ["long_claim"]),
+        (False, 900, 1, ["long_claim"]),
+        (True, 900, 120, ["long_claim"]),
+        (True, 900, 900, ["long_claim", "unserved_queue"]),
     ],
 )
-def test_a_hung_worker_does_not_serve_its_queue(client, monkeypatch, waiting_s, running_s, idle_s, checks):
+def test_a_hung_worker_does_not_serve_its_queue(client, monkeypatch, is_stalled, running_s, idle_s, checks):
     queue = client.queue("mail")
     first = queue.put_all([1, 2]) - 1
     with queue.take(ttl_s=HANG_S):
         (summary,) = queue_summary.summaries(client, {"mail": queue.prefix})
         summary.counts["running"] = int(running_s is not None)
-        aged = summary._replace(
-            oldest_waiting=Age(waiting_s, True), longest_running=Age(running_s, True), idle_s=idle_s
-        )
+        aged = summary._replace(is_stalled=is_stalled, longest_running=Age(running_s, True), idle_s=idle_s)
         monkeypatch.setattr(queue_summary, "summaries", lambda *_: [aged])
         found = dict(queue_summary.findings(client))
     says = {

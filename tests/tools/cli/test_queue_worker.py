@@ -55,7 +55,7 @@ def work(script, *options):
 
 
 def items(client):
-    found = queue_summary.first_items(client, client.queue(NAME).prefix, 99)
+    found = queue_summary.first_items(client, client.queue(NAME).prefix, 99, whole=True)
     return [(item["state"], item["attempts"], item["error"]) for item in found]
 
 
