@@ -352,7 +352,8 @@ class Unprintable(Exception):
 @pytest.mark.parametrize("error", [OSError("\ud800\0😀"), OSError("long" * 10_000), Unprintable()], ids=type)
 @pytest.mark.parametrize("in_block", [False, True])
 @simulated(3)
-async def test_a_failed_item_has_the_frames_of_the_program_and_the_cause(sim, error, in_block):
+async def test_a_failed_item_has_the_frames_of_the_program_and_the_cause(sim, error, in_block, caplog):
+    caplog.set_level("CRITICAL", "ddb.client")  # pytest-xdist can't report a log that holds a lone surrogate
     queue = sim.connect(sim.followers[0]).queue(NAME, attempts_max=1)
     await queue.put("secret")
 

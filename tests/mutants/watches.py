@@ -22,8 +22,8 @@ WATCHES: list[Mutant] = [
         "no watches after a snapshot",
         "after a snapshot was installed, changes no longer reach the history",
         "ddb.engine.checkpoints:Checkpoints.install",
-        "machine.on_changes = self._history.take",
-        "pass",
+        "self._replica.restored(self._load_machine())",
+        "machine = self._load_machine(); machine.on_changes = None; self._replica.restored(machine)",
     ),
     mutant(
         "watchers stay live while a snapshot is installed",
