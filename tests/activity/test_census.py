@@ -9,7 +9,7 @@ from ddb.activity.revision_times import RevisionTimes
 from ddb.state.queue_keys import CLAIM, INFO, ITEM, info_from, parse
 from ddb.state.table import CREATED, VALUE
 from ddb.wire import decode_value, encode
-from tests.state.test_queues import NAME, PREFIX, Db, key
+from tests.support.queue_machine import NAME, PREFIX, Db, key
 
 
 def act(db, rng):
