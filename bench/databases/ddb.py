@@ -154,7 +154,7 @@ class SecuredCluster(Cluster):
         path = str(self.directory / registry.name / SOCKET)
         with ddb.connect([path], credentials="", timeout_s=READY_TIMEOUT_S) as client:
             deadline = time.monotonic() + READY_TIMEOUT_S
-            while not Path(path).exists():
+            while not _is_listening(path):
                 registry.check()
                 if time.monotonic() > deadline:
                     raise RuntimeError(f"the registry has made no socket at {path}; is that path too long?")
@@ -181,3 +181,9 @@ class OtherCheckout(Cluster):
     def __init__(self, count: int, parent: Path | None, checkout: Path) -> None:
         self.checkout = checkout.resolve()
         super().__init__(count, parent)
+
+
+def _is_listening(path: str) -> bool:
+    """Whether a Unix socket takes connections. Its file exists a moment before it does."""
+    with socket.socket(socket.AF_UNIX) as probe:
+        return Path(path).exists() and probe.connect_ex(path) == 0
