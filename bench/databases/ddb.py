@@ -21,6 +21,7 @@ from bench import interpreter, servers
 from bench.servers import READY_TIMEOUT_S, REPOSITORY, Server, free_ports
 from ddb import wire
 from ddb.net.server import SOCKET
+from ddb.net.unix_socket import short_name
 from ddb.security.credentials import ADMIN, Credentials, hash_token, new_token
 from ddb.tools.admin import cluster_status
 
@@ -185,5 +186,7 @@ class OtherCheckout(Cluster):
 
 def _is_listening(path: str) -> bool:
     """Whether a Unix socket takes connections. Its file exists a moment before it does."""
-    with socket.socket(socket.AF_UNIX) as probe:
-        return Path(path).exists() and probe.connect_ex(path) == 0
+    if not Path(path).exists():
+        return False
+    with socket.socket(socket.AF_UNIX) as probe, short_name(path) as name:
+        return probe.connect_ex(name) == 0
