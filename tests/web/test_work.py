@@ -56,7 +56,11 @@ def page(browser, cluster, db):
 def shows(page, section, label, texts):
     page.click("#work-refresh")
     cells = f"""[...document.querySelectorAll('#{section} [data-label="{label}"]')].map((one) => one.textContent)"""
-    wait(lambda: page.run(cells) == texts, what=f"{label}: {texts}")
+    try:
+        wait(lambda: page.run(cells) == texts, what=f"{label}: {texts}")
+    except AssertionError as error:
+        error.add_note(f"The page shows: {page.text('#work')}\nIts last requests: {page.run('top.sent?.slice(-9)')}")
+        raise
 
 
 def grant(db):
