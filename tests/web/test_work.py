@@ -39,7 +39,8 @@ def cluster(tmp_path_factory):
 @pytest.fixture
 def db(cluster):
     db = cluster.client()
-    db.call({"op": "delete_range", "prefix": "ddb/"})
+    while db.call({"op": "delete_range", "prefix": "ddb/"})["more"]:
+        pass
     return db
 
 
