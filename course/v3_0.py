@@ -148,7 +148,8 @@ class Node:
                 self.changed.wait_for(lambda: self.has_news_for(other), HEARTBEAT_S)
                 if self.leader != self.name:
                     continue
-                start = self.match[other]
+                match = self.match  # each election that this node wins makes a new one
+                start = match[other]
                 request = {
                     "op": "append",
                     "leader": self.name,
@@ -161,6 +162,8 @@ class Node:
                 time.sleep(HEARTBEAT_S)
                 continue
             with self.lock:
+                if self.leader != self.name or self.match is not match:
+                    continue  # another node has led meanwhile, and may have replaced the log
                 self.match[other] = reply["length"]
                 self.commit()
 

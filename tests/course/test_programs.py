@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from course import bug, check
+from course import bug, check, v3_0
 from course.checker import cluster
 from course.checker.cluster import Cluster, get
 from course.checker.runner import Runner, needs
@@ -74,6 +74,27 @@ def test_a_version_is_short_and_needs_nothing_but_python(version: str) -> None:
     text = program(version).read_text(encoding="utf-8")
     assert len(text.splitlines()) <= 1.15 * LINES[version]
     assert set(re.findall(r"^(?:import|from) (\w+)", text, re.MULTILINE)) <= sys.stdlib_module_names
+
+
+@pytest.mark.parametrize("leads_again", [False, True])
+def test_version_3_0_ignores_a_reply_from_before_it_lost_the_lead(leads_again: bool) -> None:
+    node = v3_0.Node("n2", "", "")
+    node.hold_election()
+    node.log, node.match["n1"] = [cluster.incr("visits")], 1
+
+    def answer_late(name, request):
+        del node.ask
+        node.append({"leader": "n3", "start": 0, "entries": [], "committed": 0})
+        if leads_again:
+            node.hold_election()
+            node.log.append(cluster.incr("unsent"))
+        node.has_news_for = sys.exit  # ends the loop at its next round
+        return {"ok": True, "length": 1}
+
+    node.ask = answer_late
+    with pytest.raises(SystemExit):
+        node.replicate("n3")
+    assert (node.committed, node.data) == (0, {})
 
 
 # --- the exercises --------------------------------------------------------------------------------------------------
