@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sqlite3
 import subprocess
 from contextlib import closing
@@ -192,6 +193,9 @@ def test_a_wiped_registry_sets_the_key_of_its_authority_aside(tmp_path: Path) ->
         registry = cluster.registry
         assert registry
         key = (registry.directory / "authority.pem").read_bytes()
+        # A registry without members saves nothing, and the node leads a moment before it registers as one.
+        wait(lambda: json.loads((registry.directory / "registry.json").read_bytes())["seen"])
+        assert registry.ask(op="ping")["ok"]  # so that registration has ended
         happen(registry, "rm -r ../registry")
         wait(lambda: "one level up" in registry.log)
         assert [path.read_bytes() for path in registry.directory.glob("set-aside-*/*")] == [key]
