@@ -1,0 +1,132 @@
+"""TCP in memory: ports, and connections with two ends.
+
+Invariants:
+- The bytes of a connection arrive in their order, however long each part is under way.
+- When an end closes or its process dies, the other end reads the end of the stream. Its second write after that fails.
+"""
+
+import itertools
+from collections.abc import Callable
+from functools import partial
+
+from course.simulation.scheduler import Owner, Task, scheduler
+
+LATENCY_S = 0.0005
+FIRST_DESCRIPTOR = 100_000  # above those of real files
+FIRST_FREE_PORT = 40_000
+
+
+class End:
+    """One end of a connection, or a port that listens."""
+
+    def __init__(self, owner: Owner) -> None:
+        self.owner = owner
+        self.descriptor = next(network.descriptors)
+        self.port = 0
+        self.peer: End | None = None
+        self.inbox = bytearray()
+        self.backlog: list[End] = []  # the connections that wait for `accept`
+        self.is_at_end = False  # no more bytes will come
+        self.is_broken = False  # no more bytes can go
+        self.is_closed = False
+        self.waiters: list[Task] = []
+        self.on_arrival: Callable[[], object] | None = None  # for an end at which no task waits
+        self.send: Callable[[bytes], object] = self.transmit  # the driver may put itself in between
+        self.latency_s = LATENCY_S
+        self._last_due_at = 0.0
+        network.ends[self.descriptor] = self
+
+    def is_readable(self) -> bool:
+        """Whether `recv` or `accept` would return at once."""
+        return bool(self.inbox or self.backlog or self.is_at_end)
+
+    def transmit(self, data: bytes, delay_s: float = 0.0, then: Callable[[], object] | None = None) -> None:
+        """Put bytes on their way. No bytes end the stream. `then` is called if they arrive at an open end."""
+        self._last_due_at = max(self._last_due_at, scheduler.now + self.latency_s + delay_s)
+        scheduler.call_at(self._last_due_at, partial(self._deliver, data, then))
+
+    def _deliver(self, data: bytes, then: Callable[[], object] | None) -> None:
+        peer = self.peer
+        if peer is None or peer.is_closed or peer.is_at_end:
+            self.is_broken = True
+            return
+        peer.inbox += data
+        peer.is_at_end = not data
+        if then is not None:
+            then()
+        peer.notify()
+
+    def notify(self) -> None:
+        """Tell those who wait that something has arrived."""
+        scheduler.wake(self.waiters)
+        if self.on_arrival is not None:
+            self.on_arrival()
+
+    def close(self) -> None:
+        """Hang up, or stop listening."""
+        if self.is_closed:
+            return
+        self.is_closed = True
+        del network.ends[self.descriptor]
+        if network.listeners.get(self.port) is self:
+            del network.listeners[self.port]
+        if self.peer is not None and not self.peer.is_closed:
+            self.send(b"")
+        for end in self.backlog:
+            end.close()
+
+
+class Network:
+    """All open ends."""
+
+    def __init__(self) -> None:
+        self.ends: dict[int, End] = {}  # by descriptor
+        self.listeners: dict[int, End] = {}  # by port
+        self.descriptors = itertools.count(FIRST_DESCRIPTOR)
+        self.free_ports = itertools.count(FIRST_FREE_PORT)
+        self.on_connect: Callable[[End, End], object] = lambda caller, callee: None
+
+    def connect(self, caller: End, port: int) -> bool:
+        """Connect an end to a port. Return whether anybody listens there."""
+        listener = self.listeners.get(port)
+        if listener is None:
+            return False
+        callee = End(listener.owner)
+        caller.peer, callee.peer, callee.port = callee, caller, port
+        self.on_connect(caller, callee)
+        scheduler.call_at(scheduler.now + LATENCY_S, partial(self._offer, listener, callee))
+        return True
+
+    def _offer(self, listener: End, callee: End) -> None:
+        if listener.is_closed:
+            callee.close()
+        else:
+            listener.backlog.append(callee)
+            listener.notify()
+
+    def serve(self, answer: Callable[[bytes], bytes]) -> int:
+        """Answer each line that arrives at a free port, and return the port. This needs no task, so it is cheap."""
+        listener = End(scheduler.driver)
+
+        def talk(end: End) -> None:
+            *lines, end.inbox = end.inbox.split(b"\n")
+            for line in lines:
+                end.send(answer(bytes(line)))
+            if end.is_at_end:
+                end.close()
+
+        def accept() -> None:
+            end = listener.backlog.pop()
+            end.on_arrival = partial(talk, end)
+
+        listener.on_arrival, listener.port = accept, next(self.free_ports)
+        self.listeners[listener.port] = listener
+        return listener.port
+
+    def close_all_of(self, owner: Owner) -> None:
+        """A process has died."""
+        for end in [end for end in self.ends.values() if end.owner is owner]:
+            end.close()
+
+
+network = Network()

@@ -1,0 +1,78 @@
+"""Files stay real. But a killed process must lose them: its locks are released, and its buffers are never written."""
+
+import builtins
+import io
+import os
+import sys
+import weakref
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+from course.simulation import unsimulated
+from course.simulation.scheduler import Owner, scheduler
+
+_descriptors: dict[int, tuple[Owner, int]] = {}  # who has opened each one last, and the inode of that file
+_handles: weakref.WeakKeyDictionary[Any, Owner] = weakref.WeakKeyDictionary()  # SQLite's connections and cursors
+
+
+def close_all_of(owner: Owner) -> None:
+    """A process has died."""
+    with open(os.devnull, "wb") as nothing:
+        for descriptor, (opener, inode) in _descriptors.items():
+            with suppress(OSError):  # it is closed already
+                if opener is owner and os.fstat(descriptor).st_ino == inode:
+                    os.dup2(nothing.fileno(), descriptor)  # the number stays taken, because an object may still use it
+    for handle, opener in reversed(list(_handles.items())):  # an open cursor would keep its database locked
+        if opener is owner:
+            with suppress(sys.modules["sqlite3"].ProgrammingError):  # it is closed already
+                handle.close()
+
+
+def _noting(real_open: Callable[..., Any]) -> Callable[..., Any]:
+    def open_file(*arguments: Any, **keywords: Any) -> Any:
+        file = real_open(*arguments, **keywords)
+        descriptor = file if isinstance(file, int) else file.fileno()
+        _descriptors[descriptor] = scheduler.current.owner, os.fstat(descriptor).st_ino
+        return file
+
+    return staticmethod(open_file)
+
+
+def _watch_sqlite(sqlite3: Any) -> None:
+    real_connect = sqlite3.connect
+
+    class Connection(sqlite3.Connection):  # type: ignore[misc]
+        """Any thread may kill a process, and close this. So the test for the same thread is done here."""
+
+        task: object = None
+
+        def cursor(self, *arguments: Any) -> Any:
+            if self.task not in (None, scheduler.current):
+                raise sqlite3.ProgrammingError(
+                    "SQLite objects created in a thread can only be used in that same thread"
+                )
+            cursor = super().cursor(*arguments)
+            _handles[cursor] = scheduler.current.owner
+            return cursor
+
+        def execute(self, *arguments: Any) -> Any:
+            return self.cursor().execute(*arguments)
+
+    def connect(*arguments: Any, check_same_thread: bool = True, **keywords: Any) -> Any:
+        if "factory" in keywords:
+            unsimulated.give_up("sqlite3.connect with a factory")
+        connection = real_connect(*arguments, check_same_thread=False, factory=Connection, **keywords)
+        connection.task = scheduler.current if check_same_thread else None
+        _handles[connection] = scheduler.current.owner
+        return connection
+
+    sqlite3.connect = connect
+
+
+def install() -> None:
+    """Note who opens each file. Call this after the imports."""
+    vars(builtins)["open"] = vars(io)["open"] = _noting(open)
+    vars(os)["open"] = _noting(os.open)
+    if "sqlite3" in sys.modules:
+        _watch_sqlite(sys.modules["sqlite3"])

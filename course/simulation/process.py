@@ -1,0 +1,218 @@
+"""A simulated process: one running copy of the program.
+
+All copies live in one Python. But each has its own global variables, arguments, output, working directory and imported
+files. `enter` puts these in place whenever the baton passes from one process to another.
+"""
+
+import builtins
+import importlib.machinery
+import io
+import itertools
+import os
+import signal
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Iterator, Sequence
+from functools import cache
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import Any, ClassVar
+
+from course.simulation import files, unsimulated
+from course.simulation.connections import network
+from course.simulation.program import program
+from course.simulation.scheduler import Owner, Task, scheduler
+
+OWN_VARIABLES = ((sys, "argv"), (sys, "stdout"), (sys, "stderr"), (threading, "excepthook"), (builtins, "print"))
+OWN_LIBRARY = "logging"  # it keeps its settings in global variables, so each process imports it anew
+PYTHONS_LIBRARY = str(Path(os.__file__).parent)
+
+_real_chdir, _real_print = os.chdir, print
+
+
+class Process(Owner):
+    """Runs the program with `arguments`. It has the methods of `subprocess.Popen` that a check needs."""
+
+    _entered: ClassVar["Process | None"] = None
+    _pids = itertools.count(1001)
+
+    def __init__(
+        self,
+        name: str,
+        arguments: Sequence[str],
+        directory: Path,
+        write: Callable[[bytes], object],
+        excepthook: Callable[["threading.ExceptHookArgs"], object],
+        seed: object,
+    ) -> None:
+        super().__init__(name, seed)
+        self.pid = next(self._pids)
+        self.directory = str(directory)
+        self.modules = {"__main__": ModuleType("__main__")}
+        self.on_exit: Callable[[], object] = bool  # if it ends by itself
+        self.imports = 0  # that are under way. Python holds a real lock meanwhile, so no thread should be paused
+        streams = [io.TextIOWrapper(_Pipe(write), "utf-8", "backslashreplace", write_through=True) for _ in range(2)]
+        self._variables = self._first_variables = [[program.path, *arguments], *streams, excepthook, _real_print]
+        scheduler.spawn(self, self._main)
+
+    def _main(self) -> None:
+        code, main = 0, self.modules["__main__"]
+        main.__file__ = program.path
+        try:
+            exec(program.code_of(program.path), vars(main))
+        except SystemExit as ending:
+            if not isinstance(ending.code, int | None):
+                print(ending.code, file=sys.stderr)
+            code = ending.code if isinstance(ending.code, int) else int(ending.code is not None)
+        except BaseException:
+            traceback.print_exc()
+            code = 1
+        while others := [task.thread for task in self.tasks[1:] if not task.thread.daemon]:
+            others[0].join()
+        self.kill(code)
+
+    def enter(self) -> None:
+        """Put its own things in the place of those of the process that has run last."""
+        last, Process._entered = Process._entered, self
+        if last is self:
+            return
+        if last is not None:
+            last._variables = [getattr(module, name) for module, name in OWN_VARIABLES]
+            for name in list(last.modules):
+                if sys.modules.pop(name, None) is None:  # its import has failed
+                    del last.modules[name]
+        for (module, name), value in zip(OWN_VARIABLES, self._variables, strict=True):
+            setattr(module, name, value)
+        sys.modules.update(self.modules)
+        if last is None or last.directory != self.directory:
+            _real_chdir(self.directory)
+
+    def poll(self) -> int | None:
+        """Its exit code, or None while it runs."""
+        return self.returncode
+
+    wait = poll
+
+    def kill(self, code: int = -signal.SIGKILL) -> None:
+        """End it at once."""
+        if self.returncode is None:
+            self.returncode = code
+            network.close_all_of(self)
+            files.close_all_of(self)
+        if scheduler.current.owner is self:
+            self.on_exit()
+            scheduler.pass_baton()  # for good
+
+    def send_signal(self, number: int) -> None:
+        """Freeze it with SIGSTOP, or wake it with SIGCONT."""
+        parked = self.parked or []
+        self.parked = parked if number == signal.SIGSTOP else None
+        if self.parked is None:
+            scheduler.wake(parked)
+
+    def stuck_threads(self) -> list[str]:
+        """A sentence for each thread that is in a busy loop, waits for a lock, or keeps others waiting for one."""
+        holders = [task.wanted_lock.holder for task in self.tasks if task.wanted_lock and task.wanted_lock.locked()]
+        tasks = [*holders, *self.tasks]  # the cause comes before its victims
+        return list(dict.fromkeys(sentence for task in tasks for sentence in _why_stuck(task, task in holders)))
+
+
+def _why_stuck(task: Task, keeps_others: bool) -> Iterator[str]:
+    if task.is_done:
+        yield "A thread has ended without releasing the lock."
+        return
+    thread, calls = "A thread holds a lock, and" if keeps_others else "A thread", program.calls(task.frame())
+    if task.wanted_lock in task.locks:
+        yield f"A thread waits for a lock that it holds itself: {calls}."
+    elif task.wanted_lock:
+        yield f"{thread} waits for {'another one' if keeps_others else 'a lock'}: {calls}."
+    elif task.busy_loop is not None:
+        yield f"{thread} goes round a loop without ever waiting: {calls}."
+    elif keeps_others:
+        yield f"{thread} waits for something else: {calls}."
+
+
+class _Pipe(io.RawIOBase):
+    name = "<stdout>"
+
+    def __init__(self, write: Callable[[bytes], object]) -> None:
+        self._write = write
+
+    def writable(self) -> bool:
+        return True
+
+    def write(self, data: Any) -> int:
+        self._write(bytes(data))
+        return len(data)
+
+    def fileno(self) -> int:
+        return 1
+
+
+def current() -> Process:
+    """The process that runs."""
+    owner = scheduler.current.owner
+    assert isinstance(owner, Process)
+    return owner
+
+
+# --- imports --------------------------------------------------------------------------------------------------------
+
+
+class _Importer:
+    """Gives each process its own copy of the program's other files."""
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> Any:
+        if not isinstance(scheduler.current.owner, Process):
+            return None
+        package = name.partition(".")[0]
+        if package in unsimulated.MODULES:
+            unsimulated.give_up(f"the module {package}")
+        spec = importlib.machinery.PathFinder.find_spec(name, path)
+        if spec is None:
+            return None
+        file = spec.origin or ""  # a package may have none
+        if "-packages" in file:
+            unsimulated.give_up(f"the installed module {package}")
+        is_pythons = file.startswith(PYTHONS_LIBRARY) or (file and not file.endswith(".py"))
+        if package == OWN_LIBRARY or not is_pythons:
+            spec.loader = self  # type: ignore[assignment]
+        return spec
+
+    def create_module(self, spec: object) -> None:
+        return None
+
+    def exec_module(self, module: Any) -> None:
+        process, name, file = current(), module.__name__, module.__spec__.origin
+        process.modules[name] = module
+        process.imports += 1
+        try:
+            if file:
+                is_library = name.partition(".")[0] == OWN_LIBRARY
+                exec(_library_code(name, file) if is_library else program.code_of(file), vars(module))
+        finally:
+            process.imports -= 1
+
+
+@cache
+def _library_code(name: str, file: str) -> CodeType:
+    code = importlib.machinery.SourceFileLoader(name, file).get_code(name)
+    assert code is not None
+    return code
+
+
+def _chdir(path: Any) -> None:
+    _real_chdir(path)
+    current().directory = os.getcwd()
+
+
+def install() -> None:
+    """Let the functions about "this process" mean the simulated one. No signal ever reaches it."""
+    vars(os).update(_exit=lambda code: current().kill(code), abort=lambda: current().kill(-signal.SIGABRT))
+    vars(os).update(getpid=lambda: getattr(scheduler.current.owner, "pid", 1), chdir=_chdir)
+    vars(signal).update(signal=lambda *_: signal.SIG_DFL, siginterrupt=lambda *_: None, set_wakeup_fd=lambda *_: -1)
+    for name in [name for name in sys.modules if name.partition(".")[0] in (OWN_LIBRARY, *unsimulated.MODULES)]:
+        del sys.modules[name]
+    sys.path.insert(0, str(Path(program.path).parent))
+    sys.meta_path.insert(sys.meta_path.index(importlib.machinery.PathFinder), _Importer())

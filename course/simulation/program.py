@@ -1,0 +1,194 @@
+"""The program's files, compiled with a hook before each statement.
+
+A real thread can lose the processor anywhere, and not only where it waits. So the simulation needs a say between any
+two statements. The files stay as they are, and only their syntax trees get calls:
+
+    def count(self):                 def count(self):
+        while self.is_on:                __statement__(0); __loop__(0)
+            self.n = self.n + 1          while self.is_on:
+                                             __round__(0)
+                                             __statement__(1)
+                                             self.n = self.n + 1
+
+The number is a place in `Program.statements`. Unlike `sys.settrace`, this sees the same steps on every Python.
+"""
+
+import ast
+import builtins
+import sys
+import traceback
+import warnings
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from types import CodeType, FrameType
+
+CHANGING_METHODS = {"add", "append", "clear", "discard", "extend", "insert", "pop", "popleft", "remove", "update"}
+CHANGING_METHODS |= {"setdefault", "write", "flush", "truncate", "seek", "execute", "sendall"}
+CALLS_SHOWN = 3
+
+
+@dataclass(frozen=True, eq=False)
+class Statement:
+    """A statement, or the head of an `if`, a loop or a `with`."""
+
+    place: str  # such as "line 212", or "line 7 of log.py" outside the main file
+    line: int
+    function: str
+    text: str
+    uses: frozenset[str]  # the names of attributes and global variables
+    changes: frozenset[str]  # those of them that it seems to change
+    may_lock: bool
+
+
+class Program:
+    """The main file, and the files beside it that it imports."""
+
+    def __init__(self) -> None:
+        self.path = ""
+        self.statements: list[Statement] = []
+        self.state: set[str] = set()  # the names that change after `__init__`
+        self.libraries: set[str] = set()  # the modules of Python that it imports
+        self.strings: set[str] = set()
+        self.codes: dict[str, CodeType] = {}  # by file
+
+    def load(self, path: str) -> None:
+        """Compile the program, once for all runs."""
+        self.path = path
+        self.before_each_statement(bool)  # which does nothing, and quickly
+        with suppress(SyntaxError, ValueError, OSError):  # each process will meet it again, and report it
+            self.code_of(path)
+
+    def before_each_statement(self, hook: Callable[[int], object]) -> None:
+        """Let `hook` get the number of each statement of a function, in the thread that is about to run it."""
+        vars(builtins)["__statement__"] = hook
+
+    def code_of(self, path: str) -> CodeType:
+        """A file of the program, with its hooks."""
+        if path not in self.codes:
+            with warnings.catch_warnings(action="ignore"):
+                source = Path(path).read_bytes()
+                tree = ast.parse(source, path)
+                nodes = list(ast.walk(tree))
+                _Hooks(self, path, source, tree).add_below(tree, "")
+                self.codes[path] = compile(ast.fix_missing_locations(tree), path, "exec")
+            self.strings |= {node.value for node in nodes if isinstance(node, ast.Constant) and type(node.value) is str}
+            for node in nodes:
+                if isinstance(node, ast.Import | ast.ImportFrom):
+                    self._follow(node, Path(path))
+        return self.codes[path]
+
+    def _follow(self, node: ast.Import | ast.ImportFrom, importer: Path) -> None:
+        names, directory = [alias.name for alias in node.names], Path(self.path).parent
+        if isinstance(node, ast.ImportFrom):
+            names = [node.module or "", *(f"{node.module or ''}.{name}" for name in names)]
+            directory = importer.parent if node.level else directory
+        for name in names:
+            if name.partition(".")[0] in sys.stdlib_module_names:
+                self.libraries.add(name)
+            base = directory.joinpath(*name.split("."))
+            for file in (f"{base}.py", f"{base}/__init__.py"):
+                with suppress(SyntaxError, ValueError, OSError):
+                    self.code_of(file)
+
+    def place(self, path: str, line: int) -> str:
+        """A line in words."""
+        return f"line {line}" if path == self.path else f"line {line} of {Path(path).name}"
+
+    def calls(self, innermost: FrameType) -> str:
+        """The innermost calls of a thread that are in the program, in words."""
+        calls = [
+            f"{self.place(frame.f_code.co_filename, line)} in {frame.f_code.co_name}"
+            for frame, line in traceback.walk_stack(innermost)
+            if is_of_program(frame) and not frame.f_code.co_name.endswith("comp>")  # only 3.11 calls comprehensions
+        ]
+        return ", called from ".join(calls[:CALLS_SHOWN])
+
+
+class _Hooks:
+    """Adds the hooks to the tree of one file."""
+
+    def __init__(self, program: Program, path: str, source: bytes, tree: ast.Module) -> None:
+        self._program = program
+        self._path = path
+        self._lines = source.splitlines()
+        assigned = [node for part in tree.body for node in _head_of(part) if isinstance(node, ast.Name)]
+        self._globals = {node.id for node in assigned if isinstance(node.ctx, ast.Store)}
+        for node in ast.walk(tree):
+            if isinstance(node, ast.Global | ast.Nonlocal):
+                self._globals.update(node.names)
+
+    def add_below(self, node: ast.AST, function: str) -> None:
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            function = node.name
+        for field, children in ast.iter_fields(node):
+            if field in ("body", "orelse", "finalbody"):
+                children[:] = [part for child in children for part in self._with_hooks(child, function)]
+            elif field in ("handlers", "cases"):
+                for child in children:
+                    self.add_below(child, function)
+
+    def _with_hooks(self, node: ast.stmt, function: str) -> Iterator[ast.stmt]:
+        number = self._register(node, function)
+        self.add_below(node, function)
+
+        def call(hook: str) -> ast.stmt:
+            return ast.copy_location(ast.Expr(ast.Call(ast.Name(hook, ast.Load()), [ast.Constant(number)], [])), node)
+
+        is_docstring = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+        if function and not is_docstring:
+            yield call("__statement__")
+        if isinstance(node, ast.While | ast.For):
+            yield call("__loop__")
+            node.body.insert(0, call("__round__"))
+        yield node
+
+    def _register(self, node: ast.stmt, function: str) -> int:
+        uses, changes = set(), set()
+        for part in _head_of(node):
+            uses.add(self._name_of(part))
+            if isinstance(getattr(part, "ctx", None), ast.Store | ast.Del):
+                changes.add(self._name_of(part))
+            elif isinstance(part, ast.Attribute) and part.attr in CHANGING_METHODS:
+                changes.add(self._name_of(part.value))
+        statement = Statement(
+            place=self._program.place(self._path, node.lineno),
+            line=node.lineno,
+            function=function,
+            text=self._lines[node.lineno - 1].decode(errors="replace").partition("  #")[0].strip(),
+            uses=frozenset(uses - {""}),
+            changes=frozenset(changes - {""}),
+            may_lock="acquire" in uses or _is_plain_with(node),
+        )
+        if function not in ("", "__init__"):
+            self._program.state |= statement.changes
+        self._program.statements.append(statement)
+        return len(self._program.statements) - 1
+
+    def _name_of(self, node: ast.AST) -> str:
+        if isinstance(node, ast.Subscript):
+            return self._name_of(node.value)
+        if isinstance(node, ast.Attribute):
+            return node.attr
+        return node.id if isinstance(node, ast.Name) and node.id in self._globals else ""
+
+
+def _head_of(node: ast.AST) -> Iterator[ast.AST]:
+    """The parts of a statement, without the statements inside it."""
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, ast.stmt):
+            yield child
+            yield from _head_of(child)
+
+
+def _is_plain_with(node: ast.stmt) -> bool:
+    return isinstance(node, ast.With) and not any(item.optional_vars for item in node.items)
+
+
+program = Program()
+
+
+def is_of_program(frame: FrameType) -> bool:
+    """Whether a call is one of the program's own code, and not of Python's library."""
+    return frame.f_code.co_filename in program.codes

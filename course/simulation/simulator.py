@@ -1,0 +1,55 @@
+"""The way into the simulation, from a Python whose own threads, clocks and sockets stay real."""
+
+import os
+import pickle
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import TypeVar
+
+from course.simulation.worker import Died
+
+ROOT = Path(__file__).resolve().parents[2]
+START = "from course.simulation.worker import main; main()"
+
+Result = TypeVar("Result")
+
+
+class Simulator:
+    """A worker for one program, which imports `modules` for its jobs. It ends with this process, even at `kill -9`."""
+
+    def __init__(self, program: str, modules: Sequence[str] = (), environment: Mapping[str, str] = os.environ) -> None:
+        self._worker = subprocess.Popen(
+            [sys.executable, "-P", "-c", START, str(Path(program).resolve()), *modules],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env={**environment, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": "0"},
+            process_group=0,  # Ctrl-C would keep it from removing its files
+        )
+        assert self._worker.stdin and self._worker.stdout
+        self._jobs, self._outcomes = self._worker.stdin, self._worker.stdout
+
+    def run(self, work: Callable[[Path], Result], seed: int = 0) -> Result:
+        """Call `work` with an empty directory, as the first task of a new run. It and its result travel as pickles.
+
+        Raises Unsimulated, Standstill or Died.
+        """
+        try:
+            pickle.dump((seed, work), self._jobs)
+            self._jobs.flush()
+            outcome: tuple[Result, Exception | None] = pickle.load(self._outcomes)
+        except (OSError, EOFError, ValueError, pickle.UnpicklingError):
+            raise Died("The simulation was stopped.") from None
+        result, error = outcome
+        if error is not None:
+            raise error
+        return result
+
+    def close(self) -> None:
+        """End the worker and its run. Another thread may do this."""
+        with suppress(OSError):
+            self._jobs.close()
+        self._outcomes.close()
+        self._worker.wait()

@@ -1,0 +1,175 @@
+"""Locks and threads that wait on virtual time.
+
+Python builds `Condition`, `Event`, `Semaphore`, `Timer`, `Queue`, futures and pools on these two, so they need no
+replacement. Some of them also exist in C, where they would wait with the baton in their hand. `install` picks the forms
+that are written in Python.
+"""
+
+import _threading_local
+import itertools
+import sys
+import threading
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from course.simulation.scheduler import Task, scheduler
+
+
+class Signal:
+    """A lock that belongs to nobody. A thread in `Condition.wait` sleeps on one, until `notify` releases it."""
+
+    def __init__(self) -> None:
+        self._is_held = False
+        self._waiters: list[Task] = []
+
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+        """Take it, and return whether that has worked."""
+        if self._is_held and blocking:
+            scheduler.wait(lambda: not self._is_held, None if timeout < 0 else timeout, self._waiters)
+        if self._is_held:
+            return False
+        self._is_held = True
+        return True
+
+    def release(self) -> None:
+        """Give it up."""
+        if not self._is_held:
+            raise RuntimeError("release unlocked lock")
+        self._is_held = False
+        if self._waiters:
+            scheduler.wake(self._waiters)
+
+    def locked(self) -> bool:
+        """Whether it is taken."""
+        return self._is_held
+
+    _at_fork_reinit = __init__
+
+
+class Lock(Signal):
+    """`threading.Lock`. It notes who holds it and who wants it, so that a deadlock can be told."""
+
+    holder: Task
+
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+        """Take it, and return whether that has worked."""
+        task = scheduler.current
+        task.wanted_lock = self
+        has_it = Signal.acquire(self, blocking, timeout)
+        task.wanted_lock = None
+        if has_it:
+            self.holder = task
+            task.locks.append(self)
+        return has_it
+
+    def release(self, *_: object) -> None:
+        """Give it up."""
+        Signal.release(self)
+        self.holder.locks.remove(self)
+
+    __enter__, __exit__ = acquire, release
+
+
+def _reentrant_lock() -> Any:
+    lock = vars(threading)["_PyRLock"]()
+    lock._block = Lock()
+    return lock
+
+
+class Thread:
+    """`threading.Thread`. Programs inherit from it, so its own attributes have private names."""
+
+    __numbers = itertools.count(1)
+
+    def __init__(
+        self,
+        group: None = None,
+        target: Callable[..., object] | None = None,
+        name: str | None = None,
+        args: Iterable[object] = (),
+        kwargs: Mapping[str, object] | None = None,
+        *,
+        daemon: bool | None = None,
+        context: Any = None,
+    ) -> None:
+        self.__number = next(self.__numbers)
+        self.__task: Task | None = None
+        self.__context = context
+        self._target, self._args, self._kwargs = target, args, kwargs or {}
+        self.name = name or f"Thread-{self.__number}"
+        self.daemon: bool = current_thread().daemon if daemon is None else daemon
+        self.ident: int | None = None
+        self.native_id: int | None = None
+
+    def __hash__(self) -> int:
+        return self.__number  # its address in memory would give a set of threads another order in each run
+
+    def start(self) -> None:
+        """Let `run` begin as a task."""
+        if self.__task is not None:
+            raise RuntimeError("threads can only be started once")
+        self._attach_to_task(scheduler.spawn(scheduler.current.owner, self.__live))
+
+    def _attach_to_task(self, task: Task) -> None:
+        self.__task, task.thread = task, self
+        self.ident = self.native_id = task.carrier.ident
+
+    def __live(self) -> None:
+        try:
+            self.run() if self.__context is None else self.__context.run(self.run)
+        except BaseException as error:
+            if scheduler.current.owner is scheduler.driver:
+                raise
+            threading.excepthook(threading.ExceptHookArgs((type(error), error, error.__traceback__, self)))
+        self._target, self._args, self._kwargs = None, (), {}
+
+    def run(self) -> None:
+        """The work of the thread."""
+        if self._target is not None:
+            self._target(*self._args, **self._kwargs)
+
+    def join(self, timeout: float | None = None) -> None:
+        """Wait for its end."""
+        task = self.__task
+        if task is None:
+            raise RuntimeError("cannot join thread before it is started")
+        if task is scheduler.current:
+            raise RuntimeError("cannot join current thread")
+        scheduler.wait(lambda: task.is_done, timeout, task.joiners)
+
+    def is_alive(self) -> bool:
+        """Whether it has begun, and not ended."""
+        return self.__task is not None and not self.__task.is_done
+
+
+def current_thread() -> Thread:
+    """The thread that runs."""
+    return _thread_of(scheduler.current)
+
+
+def _thread_of(task: Task) -> Thread:
+    if task.thread is None:
+        Thread(name="MainThread", daemon=False)._attach_to_task(task)
+    thread: Thread = task.thread
+    return thread
+
+
+def install() -> None:
+    """Put these parts in the place of Python's."""
+    for old_name in ("getName", "setName", "isDaemon", "setDaemon"):
+        setattr(Thread, old_name, getattr(threading.Thread, old_name, None))
+    threading.Timer.__bases__ = (Thread,)
+    vars(threading).update(
+        Lock=Lock,
+        RLock=_reentrant_lock,
+        _allocate_lock=Signal,
+        Thread=Thread,
+        current_thread=current_thread,
+        main_thread=lambda: _thread_of(scheduler.current.owner.tasks[0]),
+        enumerate=lambda: list(map(_thread_of, scheduler.current.owner.tasks)),
+        active_count=lambda: len(scheduler.current.owner.tasks),
+        local=_threading_local.local,  # the one in C would hand a task's values to the next task of its carrier
+    )
+    vars(_threading_local).update(current_thread=current_thread, RLock=_reentrant_lock)
+    vars(sys)["modules"]["_queue"] = None
+    sys.modules.pop("queue", None)
