@@ -9,8 +9,11 @@ python3 -m course.check ddb ddb.node             ddb itself keeps the promises t
 --only NAME    run one scenario. A failure tells its name
 --html FILE    draw the story that fails, or else the last one, as a page for your browser
 --json         run all scenarios, also after a failure, and print the result of each as JSON
+--seed N       try the random schedule with this seed alone. A failure tells its seed
+--seeds COUNT  try so many random schedules of each kind instead of 50, from seed 1 on, or from --seed
 
-The program runs as real processes. docs/course/checker.md says what is done to them.
+The exit code is 0 if all holds, 1 if a rule is broken, 2 if the command is wrong, and 3 if the check could not judge.
+The program runs on virtual time. docs/course/checker.md says what is done to it.
 """
 
 import argparse
@@ -20,7 +23,7 @@ import shlex
 import signal
 import sys
 import tempfile
-from collections.abc import Generator
+from collections.abc import Generator, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -28,22 +31,30 @@ from typing import NoReturn
 
 from course.checker import diagram
 from course.checker.cluster import Cluster
-from course.checker.processes import DDB
-from course.checker.runner import Failure, Record, Runner, Scenario, needs, rule_of, scenarios_in
+from course.checker.machine import DDB
+from course.checker.runner import Runner
+from course.checker.scenario import Failure, Record, Scenario, needs, rule_of, scenarios_in
 from course.rules import (
     appending,
     committing,
     extensions,
     majorities,
     partitions,
+    probes,
     promises,
     reading,
     saving,
+    schedules,
     sessions,
     voting,
 )
+from course.schedules.search import SEEDS, is_random
 
 FILES_NEEDED = 1024  # open at once, with the sockets; macOS allows 256 unless a program asks for more
+UNSIMULATED = (
+    "The program uses {}, which the check does not simulate.\n"
+    "That is no mistake. It runs as real processes now, without the random schedules, which find races.\n"
+)
 
 Groups = dict[str, list[Scenario]]  # by their heading
 
@@ -69,13 +80,21 @@ RULES = {
 }
 """By version: the rules for what its nodes say to each other."""
 
+SCHEDULES: Groups = {
+    "3.1": [schedules.survives_random_schedules],
+    "3.2": [schedules.survives_random_schedules, schedules.survives_random_crashes],
+    "3.3": [schedules.survives_random_schedules, schedules.survives_random_crashes],
+    "ddb": [schedules.survives_random_schedules, schedules.survives_random_crashes],
+}
+"""By version: its random schedules. They come last, because a staged scenario tells a clearer story."""
+
 EXTENSIONS: Groups = {
     "1.0": [extensions.deletes],
     "2.0": [extensions.knows_the_members],
     "2.1": [extensions.transfers],
     "2.2": [extensions.does_batches],
     "3.0": [extensions.compares_and_sets],
-    "3.1": scenarios_in(reading),
+    "3.1": [*scenarios_in(reading), schedules.reads_under_random_schedules],
     "3.2": [extensions.notices_damage],
     "3.3": [extensions.closes_sessions],
 }
@@ -89,9 +108,9 @@ def promises_of(version: str) -> list[Scenario]:
 STAGES: Groups = {
     "voting": scenarios_in(voting),
     "appending": scenarios_in(appending),
-    "committing": scenarios_in(committing) + scenarios_in(partitions),
-    "saving": scenarios_in(saving) + promises_of("3.2"),
-    "reading": scenarios_in(reading),
+    "committing": [*scenarios_in(committing), *scenarios_in(partitions), schedules.survives_random_schedules],
+    "saving": [*scenarios_in(saving), *promises_of("3.2"), schedules.survives_random_crashes],
+    "reading": [*scenarios_in(reading), schedules.reads_under_random_schedules],
 }
 
 
@@ -100,7 +119,7 @@ def groups_of(version: str, extension: bool = False) -> Groups:
     groups = {
         module.__name__.rpartition(".")[2].capitalize(): scenarios_in(module) for module in RULES.get(version, ())
     }
-    groups["Promises to clients"] = promises_of(version)
+    groups["Promises to clients"] = promises_of(version) + SCHEDULES.get(version, [])
     if extension and version in EXTENSIONS:
         groups["The extension"] = EXTENSIONS[version]
     return groups
@@ -108,13 +127,7 @@ def groups_of(version: str, extension: bool = False) -> Groups:
 
 def speaks_raft(program: str) -> bool:
     """Whether the nodes of a program have terms. Then they don't know the messages of version 3.0."""
-    statuses = []
-
-    def ask(cluster: Cluster) -> None:
-        statuses.append(cluster.call("n1", {"op": "status"}) or {})
-
-    Runner(program, "3.0").run(ask)  # if the program fails, the check itself will tell how
-    return any("term" in status for status in statuses)
+    return Runner(program, "3.0").run(probes.has_terms) is None  # if the program fails, the check will tell how
 
 
 def stages_up_to(last: str) -> Groups:
@@ -131,34 +144,38 @@ class Result:
     scenario: Scenario
     failure: Failure | None
     record: Record
+    unsimulated: str | None = None  # the reason why it has run as real processes
 
 
-def run(program: str, version: str, groups: Groups) -> Generator[Result, None, None]:
+def run(program: str, version: str, groups: Groups, seeds: Sequence[int] = SEEDS) -> Generator[Result, None, None]:
     """The results in the order of `groups`. Closing the generator ends the scenarios that still run."""
-    runner = Runner(program, version)
+    runner = Runner(program, version, seeds)
     headings = {scenario: heading for heading, group in groups.items() for scenario in group}
     with closing(runner.run_all(list(headings))) as outcomes:
         for scenario, failure in outcomes:
-            yield Result(headings[scenario], scenario, failure, runner.records[scenario])
+            yield Result(headings[scenario], scenario, failure, runner.records[scenario], runner.unsimulated)
 
 
-def check(program: str, version: str, groups: Groups) -> Result:
+def check(program: str, version: str, groups: Groups, seeds: Sequence[int] = SEEDS) -> Result:
     """Print each rule that `program` keeps, up to the first that it breaks. Return the last result."""
-    heading = None
-    with closing(run(program, version, groups)) as results:
+    heading = unsimulated = None
+    with closing(run(program, version, groups, seeds)) as results:
         for result in results:
+            if result.unsimulated != unsimulated:
+                unsimulated = result.unsimulated
+                print(UNSIMULATED.format(unsimulated))
             if len(groups) > 1 and result.heading != heading:
                 print(heading := result.heading)
             if result.failure is not None:
                 print(f"\n{result.failure}", flush=True)
                 break
-            print(f"  {rule_of(result.scenario)}", flush=True)
+            print(f"  {'Skipped: ' if result.record.is_skipped else ''}{rule_of(result.scenario)}", flush=True)
     return result
 
 
-def check_all(program: str, version: str, groups: Groups) -> Result:
+def check_all(program: str, version: str, groups: Groups, seeds: Sequence[int] = SEEDS) -> Result:
     """Print the results of all scenarios as JSON. Return the first failure, or else the last result."""
-    results = list(run(program, version, groups))
+    results = list(run(program, version, groups, seeds))
     failed = [result for result in results if result.failure]
     scenarios = [
         {
@@ -169,12 +186,15 @@ def check_all(program: str, version: str, groups: Groups) -> Result:
             "wrong": (result.failure and result.failure.wrong) or None,
             "crash": result.failure and result.failure.crash and result.failure.crash.traceback,
             "story": [step.text for step in result.failure.steps] if result.failure else [],
+            "seed": result.failure and result.failure.seed,
+            "judged": result.failure.is_judged if result.failure else not result.record.is_skipped,
         }
         for result in results
     ]
     report = {"program": program, "passed": len(results) - len(failed), "total": len(results), "scenarios": scenarios}
-    print(json.dumps(report, indent=1))
-    return failed[0] if failed else results[-1]
+    print(json.dumps(report | {"unsimulated": results[-1].unsimulated}, indent=1))
+    refused = [result for result in failed if result.failure and result.failure.is_judged]
+    return [*refused, *failed, results[-1]][0]
 
 
 def keep_output(program: str, result: Result) -> Path:
@@ -192,6 +212,12 @@ def keep_output(program: str, result: Result) -> Path:
 def advise(options: argparse.Namespace, program: str, result: Result) -> None:
     """Say how the check has ended, and what the student can do next."""
     failure = result.failure
+    if failure and not failure.is_judged:
+        return
+    if result.unsimulated:
+        print(f"\nThe program has run as real processes, because it uses {result.unsimulated}.")
+    if result.record.is_skipped and options.only:
+        return
     print("\nAll of this holds." if failure is None else "")
     if failure or options.only:
         print(f"The output of each process is in {keep_output(program, result)}/")
@@ -202,10 +228,13 @@ def advise(options: argparse.Namespace, program: str, result: Result) -> None:
     if not options.html:
         command = ["python3", "-m", "course.check", options.version, options.program]
         print(f"Run this scenario alone, and draw it: {shlex.join(command)}", end=" ")
-        print(f"--only {result.scenario.__name__} --html story.html")
+        seed = "" if failure.seed is None else f" --seed {failure.seed}"
+        print(f"--only {result.scenario.__name__}{seed} --html story.html")
     stage = result.heading.rpartition(": ")[2]
     if failure.crash:
         print(f"First fix the crash of {failure.crash.place}.")
+    elif failure.seed is not None:
+        print("The mistake may be in the code of any stage. docs/course/checker.md tells how to read such a story.")
     elif options.version == "raft":
         passed = ", ".join(list(STAGES)[: list(STAGES).index(stage)]) or "no stage"
         print("" if options.only else f"Passed so far: {passed}. ", end="")
@@ -232,7 +261,11 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--only")
     parser.add_argument("--html", type=Path)
     parser.add_argument("--json", action="store_true")
+    parser.add_argument("--seed", type=int)
+    parser.add_argument("--seeds", type=int)
     options = parser.parse_intermixed_args(arguments)
+    if (options.seed or 0) < 0 or (options.seeds is not None and options.seeds < 1):
+        raise Misuse("--seed needs a number from 0 on, and --seeds a number from 1 on.")
     if options.more not in (None, *(STAGES if options.version == "raft" else ["extension"])):
         raise Misuse(__doc__)
     if options.program != DDB and not Path(options.program).is_file():
@@ -262,17 +295,28 @@ def choose(options: argparse.Namespace, program: str) -> Groups:
     return named[options.only]
 
 
+def seeds_of(options: argparse.Namespace, groups: Groups) -> range:
+    """The seeds that the command line asks for. Raises Misuse."""
+    if options.seed is None and options.seeds is None:
+        return SEEDS
+    if not any(is_random(scenario) for group in groups.values() for scenario in group):
+        raise Misuse("This check has no random schedules, so it takes no seeds. They begin with the stage committing.")
+    first = SEEDS[0] if options.seed is None else options.seed
+    return range(first, first + (options.seeds or 1))
+
+
 def main(arguments: list[str]) -> int:
     """Check what the command line names. Returns the exit code."""
     try:
         options = parse(arguments)
         program = DDB if options.program == DDB else str(Path(options.program).resolve())
         groups = choose(options, program)
+        seeds = seeds_of(options, groups)
     except Misuse as misuse:
         print(misuse)
         return 2
     version = "3.2" if options.version == "raft" else options.version
-    result = (check_all if options.json else check)(program, version, groups)
+    result = (check_all if options.json else check)(program, version, groups, seeds)
     if options.html:
         try:
             page = diagram.page(result.scenario, result.record, result.failure)
@@ -282,7 +326,9 @@ def main(arguments: list[str]) -> int:
             return 2
     if not options.json:
         advise(options, program, result)
-    return 0 if result.failure is None else 1
+    if result.failure is None:
+        return 0
+    return 1 if result.failure.is_judged else 3
 
 
 if __name__ == "__main__":

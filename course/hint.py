@@ -110,7 +110,7 @@ HINTS = {
         if this node died now, who could still win an election, and what does that node's log hold at this place?
         """,
         """
-        The leader knows three lengths: that of its log, and the two in `self.match`. Sort them, and the middle one is
+        The leader knows a length for each node: its own, and those in `self.match`. Sort them, and the middle one is
         on a majority. Then look at the term of the entry at which this length ends.
 
         A follower knows less. A message proves only that the logs are equal up to the last entry of that message.
@@ -138,7 +138,7 @@ HINTS = {
                          wake the threads
         append           if the logs match: take the smaller of the leader's committed and start + number of entries
                          if that is more than your committed: take it, and apply
-        commit           length = the middle of the three lengths
+        commit           length = the middle of the lengths of all nodes
                          if it is more than committed, and the term before it is yours: take it, and apply
         replicate        commit, after match has been set
         lead             store a noop of your term, after next has been set; wake the threads

@@ -22,7 +22,7 @@ from contextlib import suppress
 if sys.platform != "win32":  # Windows lacks it; see the end of this file
     import fcntl
 
-NAMES = ("n1", "n2", "n3")  # of the nodes
+NAMES = ("n1", "n2", "n3", "n4", "n5")[: int(os.environ.get("COURSE_NODES", 3))]  # of the nodes; usually three
 FIRST_PORT = int(os.environ.get("FIRST_PORT", 8049))  # of the registry; the nodes have the next ones
 CALL_TIMEOUT_S = 0.5
 WRITE_TIMEOUT_S = 2.0
@@ -52,7 +52,7 @@ class Node:
         self.addresses = {}  # of the registered nodes, by name
         self.leader = None  # its name
         self.heard_at = time.monotonic()  # when the leader was last heard
-        self.patience_s = ELECTION_TIMEOUT_S * (2 - NAMES.index(name) / 2)  # n3 loses patience first, and n1 last
+        self.patience_s = ELECTION_TIMEOUT_S * (2 - NAMES.index(name) / len(self.others))  # n1 waits longest
         self.lock = threading.Lock()  # a thread that uses what follows must hold it
         self.changed = threading.Condition(self.lock)  # wakes the threads that wait for a change of it
         self.term = 0  # grows with each election, and has one leader at most

@@ -1,11 +1,11 @@
 """A whole cluster of the program, seen as its clients see it."""
 
-import sys
 from collections.abc import Callable, Collection
 from pathlib import Path
 
+from course.checker.machine import DDB
 from course.checker.network import Network, Relay
-from course.checker.processes import DDB, LAUNCH, NAMES, Processes
+from course.checker.processes import NAMES, Processes
 from course.checker.story import Interrupted, Message, Wrong, show
 
 SETTLE_S = 3.0  # a wrong value may become right for so long, because a follower is a moment behind
@@ -46,18 +46,16 @@ class Cluster(Processes):
         super().__init__(program, directory, version)
         self.names = ("n1",) if version == "1.0" and program != DDB else ("registry", *NAMES)
 
-    def command(self, name: str) -> list[str]:
-        """The command that starts one process. Version 1.0 and ddb itself take other arguments."""
-        if self.program != DDB and self.version == "1.0":
-            return [sys.executable, str(LAUNCH), self.program, self.addresses[name]]
+    def arguments(self, name: str) -> list[str]:
+        """The arguments of one process. Version 1.0 and ddb itself take other ones."""
         if self.program != DDB:
-            return super().command(name)
+            return [self.addresses[name]] if self.version == "1.0" else super().arguments(name)
         module = "ddb.registry" if name == "registry" else "ddb.node"
-        command = [sys.executable, "-m", module, "--port", self.addresses[name].split(":")[1], "--data-dir", name]
+        arguments = [module, "--port", self.addresses[name].split(":")[1], "--data-dir", name]
         if name != "registry":
-            command += ["--name", name, "--ballast", "1", "--expect", str(len(NAMES))]
-            command += ["--registry", self.registry_of(name)]
-        return command
+            arguments += ["--name", name, "--ballast", "1", "--expect", str(len(NAMES))]
+            arguments += ["--registry", self.registry_of(name)]
+        return arguments
 
     def ask(self, name: str, request: Message) -> Message | None:
         """The reply to a client's request. None if there is none."""

@@ -7,10 +7,10 @@ from pathlib import Path
 
 from course.checker.logs import Log
 from course.checker.processes import NAMES
-from course.checker.runner import Failure, Record, Scenario, rule_of
+from course.checker.scenario import Failure, Record, Scenario, rule_of
 from course.checker.story import CLIENT, Exchange, Message, Step, show, show_log
 
-LANES = {CLIENT: 8, "n1": 36, "n2": 64, "n3": 92}  # from the left, in per cent of the column
+LANES_FROM, LANES_TO = 8, 92  # from the left, in per cent of the column
 STEPS_MAX = 60  # a longer story loses its middle
 RUN_MAX = 5  # a longer run of equal terms is drawn as one box
 LABEL_MAX = 60  # characters
@@ -29,15 +29,17 @@ def page(scenario: Scenario, record: Record, failure: Failure | None) -> str:
     terms = sorted({term for step in steps for log in step.logs.values() for term in log.entries if term is not None})
     colours = {term: number % COLOURS for number, term in enumerate(terms)}
     marked = _last_effect(steps) if failure else None
+    names = [CLIENT, *sorted({*NAMES, *record.output} - {"registry"})]
+    lanes = {name: LANES_FROM + place * (LANES_TO - LANES_FROM) // (len(names) - 1) for place, name in enumerate(names)}
     rows = []
     for number, step in enumerate(steps, 1):
         if len(steps) <= STEPS_MAX or not 10 < number <= len(steps) - STEPS_MAX + 10:
-            rows.append(_row(number, step, colours, is_marked=number == marked))
+            rows.append(_row(number, step, lanes, colours, is_marked=number == marked))
         elif number == 11:
             rows.append(f'<tr><td colspan="4">{len(steps) - STEPS_MAX} steps are left out.</td></tr>')
-    rows.append(_row(None, Step("The logs at the end.", None, record.logs), colours, is_marked=False))
+    rows.append(_row(None, Step("The logs at the end.", None, record.logs), lanes, colours, is_marked=False))
     verdict = failure.verdict() if failure else {"This rule holds:": rule_of(scenario)}
-    lanes = "".join(f'<span style="left:{left}%">{name}</span>' for name, left in LANES.items())
+    heads = "".join(f'<span style="left:{left}%">{name}</span>' for name, left in lanes.items())
     return f"""<!doctype html>
 <html lang="en">
 <meta charset="utf-8">
@@ -47,7 +49,7 @@ def page(scenario: Scenario, record: Record, failure: Failure | None) -> str:
 <h1>{escape(rule_of(scenario))}</h1>
 <p>{LEGEND}</p>
 <table>
-<thead><tr><th></th><th class="names">{lanes}</th><th>logs after the step</th><th>story</th></tr></thead>
+<thead><tr><th></th><th class="names">{heads}</th><th>logs after the step</th><th>story</th></tr></thead>
 <tbody>{"".join(rows)}</tbody>
 </table>
 <section class="{"failed" if failure else "passed"}">
@@ -63,10 +65,10 @@ def _last_effect(steps: list[Step]) -> int:
     return max(numbers, default=0)
 
 
-def _row(number: int | None, step: Step, colours: dict[int, int], is_marked: bool) -> str:
-    lines = "".join(f'<i style="left:{left}%"></i>' for left in LANES.values())
-    arrows = "".join(_arrows(step.exchange)) if step.exchange else ""
-    logs = "".join(_log(name, step.logs[name], colours) for name in NAMES if name in step.logs)
+def _row(number: int | None, step: Step, lanes: dict[str, int], colours: dict[int, int], is_marked: bool) -> str:
+    lines = "".join(f'<i style="left:{left}%"></i>' for left in lanes.values())
+    arrows = "".join(_arrows(step.exchange, lanes)) if step.exchange else ""
+    logs = "".join(_log(name, step.logs[name], colours) for name in lanes if name in step.logs)
     mark = "<strong>Here the check finds the mistake.</strong>" if is_marked else ""
     return (
         f'<tr class="{"marked" if is_marked else ""}"><td>{number or ""}</td><td class="lanes">{lines}{arrows}</td>'
@@ -74,10 +76,10 @@ def _row(number: int | None, step: Step, colours: dict[int, int], is_marked: boo
     )
 
 
-def _arrows(exchange: Exchange) -> Iterator[str]:
-    if exchange.receiver not in LANES:  # the registry
+def _arrows(exchange: Exchange, lanes: dict[str, int]) -> Iterator[str]:
+    if exchange.receiver not in lanes:  # the registry
         return
-    sender, receiver = LANES[exchange.sender], LANES[exchange.receiver]
+    sender, receiver = lanes[exchange.sender], lanes[exchange.receiver]
     if exchange.request is not None:
         yield _arrow(sender, receiver, _request_label(exchange.request), "request", "lost" if exchange.is_lost else "")
     if exchange.reply is not None:

@@ -2,8 +2,8 @@
 
 `kill -9` does not show whether a program calls fsync, because the operating system keeps what it was given. So the
 check watches each fsync, and copies into a directory of its own what a real disk would now be sure to have: the content
-of a file, or the names in a directory. A copy is named after the inode. A power cut puts these copies in the place of
-the files.
+of a file, or the names in a directory. A copy is named after the inode. A hard link beside it keeps a new file from
+getting the same inode. A power cut puts these copies in the place of the files.
 
 Directories themselves always survive. So do SQLite's files, because Python does not see how SQLite syncs them.
 """
@@ -14,6 +14,8 @@ import json
 import os
 import threading
 from collections.abc import Callable
+from contextlib import suppress
+from io import FileIO
 from pathlib import Path
 from typing import Any, Literal
 
@@ -38,21 +40,37 @@ class Disk:
         """The place for the safe content of a file, or the safe names of a directory."""
         return self.synced / str(path.stat().st_ino)
 
-    def sync(self, path: Path) -> None:
+    def sync(self, inode: int) -> None:
         """Take the present state of a file or directory as safe."""
-        copy, draft = self.copy_of(path), self.synced / "draft"
-        if path.is_dir():
+        copy, draft = f"{self.synced}/{inode}", f"{self.synced}/draft"
+        path = f"{copy}.link" if os.path.exists(f"{copy}.link") else self._find(inode)
+        if path is None or _inode(copy) == inode:  # it is not on this disk, or was opened with O_SYNC
+            return
+        if os.path.isdir(path):
             with os.scandir(path) as entries:
-                draft.write_text(json.dumps({entry.name: entry.inode() for entry in entries if entry.is_file()}))
+                names = {entry.name: self._link(entry.path, entry.inode()) for entry in entries if entry.is_file()}
+            content = json.dumps(names).encode()
         else:
-            draft.write_bytes(path.read_bytes())
-        if not (copy.exists() and copy.samefile(path)):  # else it was opened with O_SYNC
-            draft.replace(copy)
+            self._link(path, inode)
+            with FileIO(path) as file:
+                content = file.readall()
+        with FileIO(draft, "w") as file:
+            file.write(content)
+        os.replace(draft, copy)
+
+    def _find(self, inode: int) -> str | None:
+        paths = (f"{directory}/{name}" for directory, _, names in os.walk(self.directory) for name in (".", *names))
+        return next((path for path in paths if _inode(path) == inode), None)
+
+    def _link(self, path: str, inode: int) -> int:
+        with suppress(FileExistsError, FileNotFoundError):
+            os.link(path, f"{self.synced}/{inode}.link")
+        return inode
 
     def sync_all(self) -> None:
         """Take everything as safe."""
         for path in (self.directory, *self.directory.rglob("*")):
-            self.sync(path)
+            self.sync(path.stat().st_ino)
 
     # --- faults --------------------------------------------------------------------------------------------------
 
@@ -62,12 +80,12 @@ class Disk:
 
     def is_planned(self, fault: Fault) -> bool:
         """Whether no fsync has met this fault yet."""
-        return (self.synced / fault).exists()
+        return os.access(f"{self.synced}/{fault}", os.F_OK)
 
     def withdraw(self, fault: Fault) -> bool:
         """Spare the next fsync this fault. Return whether it was planned."""
-        was_planned = self.is_planned(fault)
-        (self.synced / fault).unlink(missing_ok=True)
+        if was_planned := self.is_planned(fault):
+            (self.synced / fault).unlink(missing_ok=True)
         return was_planned
 
     def lose_power(self, tear: Callable[[bytes], bytes] = lambda unsynced: b"") -> list[str]:
@@ -105,42 +123,58 @@ class Disk:
         return safe
 
 
-def watch_syncs(disk: Disk) -> None:
-    """In the program's process: let `disk` see each way in which Python can sync a file."""
-    lock = threading.Lock()
-    failed: set[int] = set()  # inodes; Linux throws their data away, and lets the next fsync succeed
+class Syncs:
+    """The calls of fsync of one process. Each of them first calls `before`, which may take a while."""
+
+    def __init__(self, disk: Disk, before: Callable[[], object] = lambda: None) -> None:
+        self.disk = disk
+        self._before = before
+        self._lock = threading.Lock()
+        self._failed: set[int] = set()  # inodes; Linux throws their data away, and lets the next fsync succeed
+
+    def fsync(self, inode: int) -> None:
+        """Make a file safe, unless a fault is planned."""
+        self._before()
+        with self._lock:
+            if self.disk.withdraw("hangs"):
+                threading.Event().wait()
+            if self.disk.withdraw("fails"):
+                self._failed.add(inode)
+                raise OSError(errno.EIO, os.strerror(errno.EIO))
+            if inode not in self._failed:
+                self.disk.sync(inode)
+
+
+def watch_syncs(syncs_of_caller: Callable[[], Syncs | None]) -> None:
+    """Replace each way in which Python can sync a file. For a process that faces no power cut, they do nothing."""
     real_open, real_fcntl = os.open, fcntl.fcntl
 
     def fsync(file: Any) -> None:
-        inode = os.fstat(file if isinstance(file, int) else file.fileno()).st_ino
-        with lock:
-            if disk.withdraw("hangs"):
-                threading.Event().wait()
-            if disk.withdraw("fails"):
-                failed.add(inode)
-                raise OSError(errno.EIO, os.strerror(errno.EIO))
-            for path in (disk.directory, *disk.directory.rglob("*")):
-                if inode not in failed and _inode(path) == inode:
-                    disk.sync(path)
+        if syncs := syncs_of_caller():
+            syncs.fsync(os.fstat(file if isinstance(file, int) else file.fileno()).st_ino)
+
+    def sync() -> None:
+        if syncs := syncs_of_caller():
+            syncs.disk.sync_all()
 
     def open_file(path: Any, flags: int, *arguments: Any, **keywords: Any) -> int:
         descriptor = real_open(path, flags, *arguments, **keywords)
-        if flags & (os.O_SYNC | os.O_DSYNC):  # every write is safe at once, so the file is its own copy
-            copy = disk.copy_of(Path(os.fsdecode(path)))
+        if flags & (os.O_SYNC | os.O_DSYNC) and (syncs := syncs_of_caller()):
+            copy = syncs.disk.copy_of(Path(os.fsdecode(path)))
             copy.unlink(missing_ok=True)
-            os.link(path, copy)
+            os.link(path, copy)  # every write is safe at once, so the file is its own copy
         return descriptor
 
     def control(file: Any, command: int, *arguments: Any) -> Any:
         is_sync = command == getattr(fcntl, "F_FULLFSYNC", None)
         return fsync(file) if is_sync else real_fcntl(file, command, *arguments)
 
-    vars(os).update(fsync=fsync, fdatasync=fsync, sync=disk.sync_all, open=open_file)
+    vars(os).update(fsync=fsync, fdatasync=fsync, sync=sync, open=open_file)
     vars(fcntl).update(fcntl=control)
 
 
-def _inode(path: Path) -> int | None:
+def _inode(path: str) -> int | None:
     try:
-        return path.stat().st_ino
+        return os.stat(path).st_ino
     except FileNotFoundError:  # another thread has renamed it
         return None

@@ -12,7 +12,7 @@ from math import inf
 from course.checker.story import Wrong
 
 
-@dataclass
+@dataclass(eq=False)
 class Operation:
     """A request of a client. Times are seconds since the first one began."""
 
@@ -26,13 +26,22 @@ class Operation:
         return f"`{self.op}` at {self.node}, from {self.began_s:.3f} s to {self.ended_s:.3f} s, returned {self.value}"
 
 
+class NotLinearizable(Wrong):
+    """No order explains these operations."""
+
+    def __init__(self, reason: str, *operations: Operation) -> None:
+        super().__init__("\n".join([f"{reason}:", *map(str, operations)]))
+        self.reason = reason
+        self.operations = operations
+
+
 def judge(history: Sequence[Operation], stale_reads: bool) -> None:
     """Raise Wrong unless the history is linearizable. With `stale_reads`, a read may also return an earlier value."""
     answered = [(operation, operation.value) for operation in history if operation.value is not None]
     writes: dict[int, Operation] = {}
     for operation, value in answered:
         if operation.op == "incr" and writes.setdefault(value, operation) is not operation:
-            raise Wrong(f"Two writes have got the same number, so one is lost:\n{writes[value]}\n{operation}")
+            raise NotLinearizable("Two writes have got the same number, so one is lost", writes[value], operation)
     unanswered = [operation for operation in history if operation.op == "incr" and operation.value is None]
     for later, value in answered:
         is_write = later.op == "incr"
@@ -40,9 +49,11 @@ def judge(history: Sequence[Operation], stale_reads: bool) -> None:
             if earlier.ended_s >= later.began_s or earlier_value + is_write <= value:
                 continue
             if is_write:
-                raise Wrong(f"A write has not counted on from a value that a client had seen:\n{earlier}\n{later}")
+                raise NotLinearizable("A write has not counted on from a value that a client had seen", earlier, later)
             if not stale_reads:
-                raise Wrong(f"A read is stale. It has missed a value that a client had seen:\n{earlier}\n{later}")
+                raise NotLinearizable("A read is stale. It has missed a value that a client had seen", earlier, later)
         unexplained = value - sum(number in writes for number in range(1, min(value, len(history)) + 1))
         if value < is_write or unexplained > sum(write.began_s <= later.ended_s for write in unanswered):
-            raise Wrong(f"The writes so far can't explain this value. One was done twice, or though refused:\n{later}")
+            raise NotLinearizable(
+                "The writes so far can't explain this value. One was done twice, or though refused", later
+            )

@@ -49,13 +49,19 @@ class Logs:
         """One node has sent another a request. `reply` is None if it has not arrived."""
         with self._lock, suppress(KeyError, TypeError, ValueError):
             self._change(sender, term=int(request["term"]))
-            if reply is not None:
-                self._change(receiver, term=int(reply["term"]))
             if request["op"] == "append":
                 self._change(sender, entries=_merged(self._of(sender).entries, request))
                 self._change(sender, committed=int(request["committed"]))
-                if reply is not None and reply["matches"]:
-                    self._change(receiver, entries=_merged(self._of(receiver).entries, request))
+        self.saw_reply(receiver, request, reply)
+
+    def saw_reply(self, receiver: str, request: dict[str, Any], reply: dict[str, Any] | None) -> None:
+        """The same for the receiver alone."""
+        if reply is None:
+            return
+        with self._lock, suppress(KeyError, TypeError, ValueError):
+            self._change(receiver, term=int(reply["term"]))
+            if request["op"] == "append" and reply["matches"]:
+                self._change(receiver, entries=_merged(self._of(receiver).entries, request))
 
     def _of(self, name: str) -> Log:
         return self._logs.get(name, Log())

@@ -23,7 +23,6 @@ from course.checker.story import Message
 LOSS_S = 0.05  # the sender of a lost message is left waiting for so long, so that it does not spin
 HOLD_S_MAX = 0.7  # longer than a node of the course waits for a reply
 TRICKLE_S = 0.05
-LATE_S_MAX = 0.35  # a node of the course gives up on a silent connection soon after this
 
 
 @dataclass
@@ -37,7 +36,6 @@ class Held:
     request: Message
     reply: Message | None
     released: threading.Event
-    was_silent: bool = False  # the machine was too busy for the spaces, so the node may have given up
 
 
 Answer = Callable[[Message], Message | Held | None]  # None: the request or its reply is lost
@@ -102,10 +100,8 @@ def _talk(connection: socket.socket, answer: Answer) -> None:
 def _trickle(connection: socket.socket, held: Held) -> Message | None:
     """Keep the sender waiting until the reply is released."""
     while not held.released.is_set():
-        began = time.monotonic()
         connection.sendall(b" ")
         held.released.wait(TRICKLE_S)
-        held.was_silent |= time.monotonic() - began > LATE_S_MAX
     return held.reply
 
 

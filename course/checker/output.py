@@ -12,7 +12,9 @@ STEP = "[check] "  # begins each line that the check adds
 LAST_LINES = 10
 
 _TRACEBACK = re.compile(r"Traceback \(most recent call last\):\n(?:[ \t].*\n)+\w.*\n")
-_FRAME_OF_THE_LAUNCH = re.compile(r'  File ".*(?:launch\.py|runpy>|runpy\.py|threading\.py)", .*\n(?:    .*\n)*')
+_FRAME_OF_THE_LAUNCH = re.compile(
+    r'  File ".*(?:launch\.py|runpy>|runpy\.py|threading\.py|/ast\.py|course/simulation/\w+\.py)", .*\n(?:    .*\n)*'
+)
 _HANG_UP = re.compile(r"^(?:BrokenPipe|Connection\w+)Error", re.MULTILINE)  # a server may print these, and go on
 
 
@@ -22,6 +24,10 @@ class Crash:
 
     place: str  # such as "n3, in line 212 of mine.py, in give_vote"
     traceback: str
+
+    def is_timeout(self) -> bool:
+        """Whether a slow machine may have caused it."""
+        return self.traceback.splitlines()[-1].startswith("TimeoutError")
 
 
 class Output:

@@ -149,7 +149,6 @@ class Peers(Processes):
             yield
             if peer.held is not None:
                 self.story.tell(f"Now the reply of {name} arrives.", Exchange(self.node, name, None, peer.held.reply))
-                self.was_slow |= peer.held.was_silent
         finally:
             peer.released.set()
 
@@ -157,7 +156,8 @@ class Peers(Processes):
         """Wait for the message that `holding` means, at one of these peers. Return it."""
 
         def held() -> Held | None:
-            return next(filter(None, [self.peers[name].held for name in names]), None)
+            with self._lock:  # so that the message is in `sent_to_it`, too
+                return next(filter(None, [self.peers[name].held for name in names]), None)
 
         return self.wait(held, f"{self.node} should send {' or '.join(names)} a message now, but does not.").request
 
@@ -273,7 +273,6 @@ class Peers(Processes):
         request = put(KEY, "Oslo")
         self.story.tell(f'A client tells {self.node} to write "Oslo".', Exchange(CLIENT, self.node, request))
         reply = self.reply_to(self.begin(request))
-        self.was_slow = not self.forwarded  # the node may not know its leader's address yet
         if len(self.forwarded) > 1:
             raise Wrong(f"{self.node} has forwarded the write {len(self.forwarded)} times.")
         if reply.get("ok") or (self.forwarded and reply.get("error") in NOTHING_DONE):

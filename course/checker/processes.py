@@ -1,32 +1,28 @@
 """The processes of the program that is checked: started, asked, frozen and killed."""
 
 import json
-import os
-import random
-import re
 import signal
 import socket
-import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable
+from functools import cached_property
 from pathlib import Path
 from typing import Self, TypeVar
 
+from course.checker.disk import Disk
+from course.checker.machine import DDB, Machine, Process, RealMachine
 from course.checker.output import Crash, Output
 from course.checker.story import Message, Story, Wrong
 
 NAMES = ("n1", "n2", "n3")
-DDB = "ddb.node"  # in the place of a program's file: ddb itself
-LAUNCH = Path(__file__).resolve().with_name("launch.py")
 START_S = 20.0
 DDB_START_S = 90.0  # it has much more code to load, which shows on a busy machine
 STUCK_S = 5.0  # a node that takes longer for `status` is stuck
 TRACEBACK_S = 3.0  # a thread that crashes closes its connection first, and prints its traceback a moment later
 REPLY_S = 10.0
 POLL_S = 0.03
-PORTS = range(30_100, 32_700)  # below those that the system gives to outgoing connections
+POLL_S_MAX = 0.2  # a long wait looks less and less often
 
 Found = TypeVar("Found")
 
@@ -35,23 +31,26 @@ class Processes:
     """Processes of one program, in a directory of their own. A `with` block starts `names`, and ends all."""
 
     names: tuple[str, ...]
+    disk: Disk | None = None
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
         self.program = program
         self.directory = directory / "work"
         self.directory.mkdir()
         self.version = version
-        self.environment = {**os.environ, "PYTHONPATH": str(LAUNCH.parents[2])}  # where ddb and the course are
         self.output = Output(directory, program)
         self.story = Story(self.output.add_step)
         self.addresses: dict[str, str] = {}
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, Process] = {}
         self.frozen: set[str] = set()
-        self.was_slow = False  # if so, the scenario may have missed a mistake, and is worth another attempt
         self._has_missed_a_reply = False
-        self._reservations: list[socket.socket] = []
         self._starting = threading.Lock()
         self._is_cancelled = False
+
+    @cached_property
+    def machine(self) -> Machine:
+        """The real one, unless another one is set before the start."""
+        return RealMachine(self.program, self.output)
 
     def __enter__(self) -> Self:
         try:
@@ -66,8 +65,7 @@ class Processes:
     def __exit__(self, *_: object) -> None:
         self.cancel()
         self.output.close()
-        for reservation in self._reservations:
-            reservation.close()
+        self.machine.close()
 
     def cancel(self) -> None:
         """End all processes for good. Another thread may do this: the scenario then fails at its next step."""
@@ -77,32 +75,17 @@ class Processes:
 
     # --- starting and ending -------------------------------------------------------------------------------------
 
-    def command(self, name: str) -> list[str]:
-        """The command that starts one process."""
-        return [sys.executable, str(LAUNCH), self.program, name, self.addresses[name], self.registry_of(name)]
+    def arguments(self, name: str) -> list[str]:
+        """The arguments of one process."""
+        return [name, self.addresses[name], self.registry_of(name)]
 
     def registry_of(self, name: str) -> str:
         """The address at which a node finds the registry."""
         return self.addresses["registry"]
 
     def move(self, name: str) -> None:
-        """Give a process a free address for its next start.
-
-        The UDP port with the same number stays taken until the end. So no other check chooses this address, even
-        while the process is dead.
-        """
-        while True:
-            address = ("127.0.0.1", random.choice(PORTS))
-            reservation = socket.socket(type=socket.SOCK_DGRAM)
-            try:
-                reservation.bind(address)
-                socket.create_server(address).close()
-            except OSError:
-                reservation.close()
-                continue
-            self._reservations.append(reservation)
-            self.addresses[name] = f"{address[0]}:{address[1]}"
-            return
+        """Give a process a free address for its next start."""
+        self.addresses[name] = self.machine.free_address()
 
     def start(self, *names: str) -> None:
         """Start processes, and wait until they answer."""
@@ -110,14 +93,8 @@ class Processes:
         for name in names:
             with self._starting:
                 self._raise_if_cancelled()
-                self.processes[name] = subprocess.Popen(
-                    self.command(name),
-                    cwd=self.directory,
-                    env=self.environment,
-                    stdin=subprocess.DEVNULL,
-                    stdout=self.output.file_of(name),
-                    stderr=self.output.file_of(name),
-                )
+                self.output.file_of(name)  # from now on, it gets the steps
+                self.processes[name] = self.machine.start(name, self.arguments(name), self.directory, self.disk)
             if name == "registry":  # the nodes need it
                 self._wait_for_answer(name)
         for name in names:
@@ -130,7 +107,8 @@ class Processes:
             return call(self.addresses[name], {"op": "hello"}) is not None
 
         if not self.poll(answers, START_S if self.program != DDB else DDB_START_S):
-            raise Wrong(f"{name} does not answer at {self.addresses[name]}.")
+            threads = self.machine.stuck_threads(name) if self.program != DDB else []
+            raise Wrong("\n".join([f"{name} does not answer at {self.addresses[name]}.", *threads]))
 
     def is_running(self, name: str) -> bool:
         """Whether a process has not ended."""
@@ -176,25 +154,14 @@ class Processes:
 
     def stuck_node(self) -> str:
         """A sentence about a node that runs but no longer answers, and the places of its threads. Empty if none."""
-        for name, process in self.processes.items():
+        for name in self.processes:
             began = time.monotonic()
             if name in self.frozen or self.call(name, {"op": "status"}, STUCK_S) is not None:
                 continue
             if time.monotonic() - began < STUCK_S:
                 continue  # it has ended, or hung up
-            size = len(self.output.printed_by(name))
-            process.send_signal(signal.SIGUSR1)  # see launch.py
-            time.sleep(10 * POLL_S)
-            threads = self.output.printed_by(name)[size:].split("\n\n")
-            places = {self._place(thread) for thread in threads} - {""}
-            sentence = f"{name} no longer answers. A thread may keep the lock, or wait for the lock that it has itself."
-            return "\n".join([sentence, "Its threads are here:", *sorted(places)])
+            return "\n".join([f"{name} no longer answers.", *self.machine.stuck_threads(name)])
         return ""
-
-    def _place(self, stack: str) -> str:
-        """The innermost calls of a thread that are in the program."""
-        file = re.escape(Path(self.program).name.encode("ascii", "backslashreplace").decode())
-        return ", called from ".join(re.findall(rf'{file}", (line \d+ in \S+)', stack)[:3])
 
     # --- asking and waiting --------------------------------------------------------------------------------------
 
@@ -209,12 +176,13 @@ class Processes:
 
     def poll(self, find: Callable[[], Found | None], limit_s: float) -> Found | None:
         """Call `find` until it returns something true. None if it has not after `limit_s`."""
-        deadline = time.monotonic() + limit_s
+        began_at = time.monotonic()
         while not (found := find()):
             self._raise_if_cancelled()
-            if time.monotonic() >= deadline:
+            waited_s = time.monotonic() - began_at
+            if waited_s >= limit_s:
                 return None
-            time.sleep(POLL_S)
+            time.sleep(min(max(POLL_S, waited_s / 20), POLL_S_MAX))
         return found
 
     def _raise_if_cancelled(self) -> None:

@@ -11,9 +11,8 @@ from functools import partial
 from pathlib import Path
 from typing import ClassVar
 
-from course.checker import disk
 from course.checker.cluster import put
-from course.checker.network import LATE_S_MAX
+from course.checker.disk import Disk
 from course.checker.peers import KEY, WAIT_S, Filter, Peer, Peers, nothing
 from course.checker.story import Interrupted, Message, Wrong, show_log
 
@@ -21,7 +20,7 @@ PRELOADED_AT_ONCE = 100  # entries
 IGNORING_S_MAX = 4.0  # longer than an election timeout
 TIMEOUT_S_MIN = 0.3  # the shortest election timeout that docs/course/messages.md allows
 TRIAL_S_MIN = 1.5  # longer than the election timeout of the course's n3
-REPEAT_S = 0.05  # between two messages that try the node's timer
+REPEAT_S = 0.08  # between two messages that try the node's timer
 
 Terms = Sequence[int]
 
@@ -59,6 +58,27 @@ def continues(log: Sequence[Message], request: Message) -> bool:
     """Whether a log has the entry that comes before those of an `append`."""
     start = request["start"]
     return bool(start == 0 or (0 < start <= len(log) and log[start - 1]["term"] == request["term_before"]))
+
+
+def request_in_words(receiver: str, request: Message) -> str:
+    """A `vote` or an `append`, as a story tells it."""
+    term = request["term"]
+    if is_vote(request):
+        log = f"ends with entry {request['length']} of term {request['last_term']}" if request["length"] else "is empty"
+        return f"{request['candidate']} campaigns in term {term}, and asks {receiver} for its vote. Its log {log}."
+    news = f"the entries {show_log(terms_of(request['entries']))}" if request["entries"] else "a heartbeat"
+    before = f" after entry {request['start']} of term {request['term_before']}" if request["start"] else ""
+    committed = f", with {request['committed']} committed" if request["committed"] else ""
+    return f"{request['leader']}, as leader of term {term}, sends {receiver} {news}{before}{committed}."
+
+
+def reply_in_words(receiver: str, request: Message, reply: Message) -> str:
+    """The same for its reply."""
+    if not reply["ok"]:
+        return f"{receiver} answers with an error."
+    answers = ("votes for it", "refuses") if is_vote(request) else ("accepts", "refuses")
+    other_term = f", and names term {reply['term']}" if reply["term"] != request["term"] else ""
+    return f"{receiver} {answers[not reply.get('granted', reply.get('matches'))]}{other_term}."
 
 
 class RaftPeers(Peers):
@@ -105,28 +125,12 @@ class RaftPeers(Peers):
 
     def describe(self, receiver: str, request: Message, reply: Message | None) -> str | None:
         """A message between nodes and its reply in words. None if it is not worth telling."""
-        term = request["term"]
         if reply is None and receiver != self.node and not request.get("entries"):  # a lost vote or heartbeat
             return None
-        if is_vote(request):
-            log = (
-                f"ends with entry {request['length']} of term {request['last_term']}"
-                if request["length"]
-                else "is empty"
-            )
-            words = f"{request['candidate']} campaigns in term {term}, and asks {receiver} for its vote. Its log {log}."
-        else:
-            news = f"the entries {show_log(terms_of(request['entries']))}" if request["entries"] else "a heartbeat"
-            before = f" after entry {request['start']} of term {request['term_before']}" if request["start"] else ""
-            committed = f", with {request['committed']} committed" if request["committed"] else ""
-            words = f"{request['leader']}, as leader of term {term}, sends {receiver} {news}{before}{committed}."
+        words = request_in_words(receiver, request)
         if reply is None:
             return f"{words}\n{'No proper reply comes.' if receiver == self.node else 'The message is lost.'}"
-        if not reply["ok"]:
-            return f"{words}\n{receiver} answers with an error."
-        answers = ("votes for it", "refuses") if is_vote(request) else ("accepts", "refuses")
-        other_term = f", and names term {reply['term']}" if reply["term"] != term else ""
-        return f"{words}\n{receiver} {answers[not reply.get('granted', reply.get('matches'))]}{other_term}."
+        return f"{words}\n{reply_in_words(receiver, request, reply)}"
 
     # --- the node as voter and follower --------------------------------------------------------------------------
 
@@ -271,24 +275,21 @@ class RaftPeers(Peers):
     def _campaigns_despite(self, send: Callable[[], object], limit_s: float) -> bool:
         """Call `send` again and again, for at most `limit_s`. Return whether the node has campaigned meanwhile."""
         term = self.term
-        sent_at = time.monotonic()
+        deadline = time.monotonic() + limit_s
 
         def campaigns() -> bool:
-            nonlocal sent_at
             with suppress(Interrupted):
                 send()
-            self.was_slow |= time.monotonic() - sent_at > 2 * LATE_S_MAX
-            sent_at = time.monotonic()
-            time.sleep(REPEAT_S)
-            return max(self.candidacies(), default=0) > term
+            return bool(self.poll(lambda: max(self.candidacies(), default=0) > term, REPEAT_S))
 
-        campaigns()
+        has_campaigned = campaigns()
         self.tell("This goes on, about ten times a second.")
         with self.story.skipping():
-            has_campaigned = self.poll(campaigns, limit_s)
+            while not has_campaigned and time.monotonic() < deadline:
+                has_campaigned = campaigns()
         if has_campaigned:
             self.candidacy(0)
-        return bool(has_campaigned)
+        return has_campaigned
 
 
 class RaftPeersAndDisk(RaftPeers):
@@ -296,8 +297,7 @@ class RaftPeersAndDisk(RaftPeers):
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
         super().__init__(program, directory, version)
-        self.disk = disk.Disk(self.directory, directory / "synced")
-        self.environment["COURSE_SYNCED"] = str(self.disk.synced)
+        self.disk: Disk = Disk(self.directory, directory / "synced")
 
     def restart(self) -> None:
         """Kill the node, and start it again. Its files stay as they are."""

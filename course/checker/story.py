@@ -21,7 +21,7 @@ class Wrong(Exception):
 
 
 class Interrupted(Wrong):
-    """A timer of the program came between two steps, as happens on a busy machine. So the scenario proves nothing.
+    """A timer of the program came between two steps. So the scenario proves nothing.
 
     The scenario begins again. Only a program that interrupts every attempt is wrong.
     """

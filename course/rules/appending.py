@@ -353,14 +353,9 @@ def does_not_flood(peers: RaftPeers) -> None:
 
     def expect_pauses(reason: str) -> None:
         sent, began = peers["n1"].sent_to_it, time.monotonic()
-        count, round_trips = len(sent) + 8, 0
-        while time.monotonic() < began + 1.0:
-            if len(sent) - count > MESSAGES_PER_S_MAX * (time.monotonic() - began):
-                raise Wrong(f"n3 sends n1 more than {MESSAGES_PER_S_MAX} messages a second, though {reason}.")
-            peers.status()
-            round_trips += 1
-            time.sleep(0.002)
-        peers.was_slow |= round_trips < 3 * MESSAGES_PER_S_MAX  # the machine may have been too busy for a flood
+        count = len(sent) + 8
+        if peers.poll(lambda: len(sent) - count > MESSAGES_PER_S_MAX * (time.monotonic() - began), 1.0):
+            raise Wrong(f"n3 sends n1 more than {MESSAGES_PER_S_MAX} messages a second, though {reason}.")
 
     peers.vote("n1", 10)
     peers.elect(everything)

@@ -180,8 +180,7 @@ def ignores_late_votes(peers: RaftPeers) -> None:
     peers.vote("n1", 10)
     with peers.holding("n1", everything):
         peers.hear(_is_after_term_10, "n1")
-        peers.wait_until_held("n1")
-        term = max(peers.candidacies()) + 1
+        term = max([peers.wait_until_held("n1")["term"], *peers.candidacies()]) + 1
         peers.vote("n2", term)
     _expect_defeat(peers, term, f"the vote of n1 was for term {term - 1}")
 
@@ -218,7 +217,7 @@ def _expect_defeat(peers: RaftPeers, term: int, reason: str) -> None:
         return [led for led in peers.terms_led() if led >= term]
 
     peers.wait(
-        lambda: terms_led() or max(peers.candidacies()) > term,
+        lambda: terms_led() or max(peers.candidacies(), default=0) > term,
         f"The election of term {term} has no winner, but n3 does not campaign again.",
     )
     if terms_led():

@@ -12,6 +12,9 @@ from functools import partial
 from course.simulation.scheduler import Owner, Task, scheduler
 
 LATENCY_S = 0.0005
+FLOOD_COUNT = 30  # so many equal requests in a row, each within FLOOD_GAP_S of the last one, are a flood
+FLOOD_GAP_S = 0.005
+FLOOD_DELAY_S = 0.05
 FIRST_DESCRIPTOR = 100_000  # above those of real files
 FIRST_FREE_PORT = 40_000
 
@@ -42,6 +45,8 @@ class End:
 
     def transmit(self, data: bytes, delay_s: float = 0.0, then: Callable[[], object] | None = None) -> None:
         """Put bytes on their way. No bytes end the stream. `then` is called if they arrive at an open end."""
+        if data and self.peer and self.peer.port in network.listeners and self.owner is not scheduler.driver:
+            delay_s += network.congestion_s(self.owner, self.peer.port, data)
         self._last_due_at = max(self._last_due_at, scheduler.now + self.latency_s + delay_s)
         scheduler.call_at(self._last_due_at, partial(self._deliver, data, then))
 
@@ -58,7 +63,7 @@ class End:
 
     def notify(self) -> None:
         """Tell those who wait that something has arrived."""
-        scheduler.wake(self.waiters)
+        scheduler.wake(self.waiters + self.owner.busy_tasks)
         if self.on_arrival is not None:
             self.on_arrival()
 
@@ -85,6 +90,15 @@ class Network:
         self.descriptors = itertools.count(FIRST_DESCRIPTOR)
         self.free_ports = itertools.count(FIRST_FREE_PORT)
         self.on_connect: Callable[[End, End], object] = lambda caller, callee: None
+        self._last_sent: dict[tuple[Owner, int], tuple[bytes, int, float]] = {}
+
+    def congestion_s(self, sender: Owner, port: int, data: bytes) -> float:
+        """A flood of equal requests is slowed down. Each virtual second of it would cost a real one."""
+        last, count, last_at = self._last_sent.get((sender, port), (b"", 0, 0.0))
+        count = count + 1 if data == last and scheduler.now < last_at + FLOOD_GAP_S else 1
+        delay_s = FLOOD_DELAY_S if count > FLOOD_COUNT else 0.0
+        self._last_sent[sender, port] = data, count, scheduler.now + delay_s
+        return delay_s
 
     def connect(self, caller: End, port: int) -> bool:
         """Connect an end to a port. Return whether anybody listens there."""

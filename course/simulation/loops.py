@@ -16,7 +16,7 @@ from course.simulation.scheduler import scheduler
 ROUNDS_IN_PLACE = 3000  # more than a log of the check has entries
 ROUNDS_MAX = 100_000
 ROUNDS_IF_KNOWN = 10  # for a loop that has been busy before
-ROUND_S = 0.005
+ROUND_S = 0.025  # or until something arrives for the process
 
 _known: set[int] = set()
 _variables: dict[int, list[object]] = {}  # by loop: what they were one round before ROUNDS_IN_PLACE
@@ -33,7 +33,10 @@ def _begin_round(loop: int) -> None:
         return
     if loop in _known:
         task.busy_loop = loop
-        scheduler.pause(ROUND_S)
+        waiters = [] if task.locks else task.owner.busy_tasks
+        waiters.append(task)
+        scheduler.pass_baton(scheduler.now + ROUND_S)
+        waiters.remove(task)
     elif rounds == ROUNDS_IN_PLACE - 1:
         _variables[loop] = _progress_in(sys._getframe(1))
     elif rounds == ROUNDS_MAX or (rounds == ROUNDS_IN_PLACE and _variables[loop] == _progress_in(sys._getframe(1))):

@@ -26,6 +26,7 @@ from course.simulation.scheduler import Owner, Task, scheduler
 
 OWN_VARIABLES = ((sys, "argv"), (sys, "stdout"), (sys, "stderr"), (threading, "excepthook"), (builtins, "print"))
 OWN_LIBRARY = "logging"  # it keeps its settings in global variables, so each process imports it anew
+CORES = 4  # the size of a pool of threads depends on this
 PYTHONS_LIBRARY = str(Path(os.__file__).parent)
 
 _real_chdir, _real_print = os.chdir, print
@@ -211,6 +212,7 @@ def install() -> None:
     """Let the functions about "this process" mean the simulated one. No signal ever reaches it."""
     vars(os).update(_exit=lambda code: current().kill(code), abort=lambda: current().kill(-signal.SIGABRT))
     vars(os).update(getpid=lambda: getattr(scheduler.current.owner, "pid", 1), chdir=_chdir)
+    vars(os).update(cpu_count=lambda: CORES, process_cpu_count=lambda: CORES)
     vars(signal).update(signal=lambda *_: signal.SIG_DFL, siginterrupt=lambda *_: None, set_wakeup_fd=lambda *_: -1)
     for name in [name for name in sys.modules if name.partition(".")[0] in (OWN_LIBRARY, *unsimulated.MODULES)]:
         del sys.modules[name]

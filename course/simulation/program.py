@@ -101,7 +101,7 @@ class Program:
         calls = [
             f"{self.place(frame.f_code.co_filename, line)} in {frame.f_code.co_name}"
             for frame, line in traceback.walk_stack(innermost)
-            if is_of_program(frame) and not frame.f_code.co_name.endswith("comp>")  # only 3.11 calls comprehensions
+            if is_of_program(frame) and not frame.f_code.co_name.endswith(("comp>", "lambda>", "expr>"))
         ]
         return ", called from ".join(calls[:CALLS_SHOWN])
 
@@ -130,14 +130,17 @@ class _Hooks:
                     self.add_below(child, function)
 
     def _with_hooks(self, node: ast.stmt, function: str) -> Iterator[ast.stmt]:
+        match node:
+            case ast.Expr(ast.Constant() | ast.Call(ast.Name("print"), keywords=[] | [ast.keyword("flush")])):
+                yield node  # a docstring must stay first, and a new `print` should not change the run
+                return
         number = self._register(node, function)
         self.add_below(node, function)
 
         def call(hook: str) -> ast.stmt:
             return ast.copy_location(ast.Expr(ast.Call(ast.Name(hook, ast.Load()), [ast.Constant(number)], [])), node)
 
-        is_docstring = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
-        if function and not is_docstring:
+        if function:
             yield call("__statement__")
         if isinstance(node, ast.While | ast.For):
             yield call("__loop__")

@@ -38,6 +38,7 @@ class Owner:
         self.random = random.Random(str(seed))
         self.ahead_s = 0.0  # of its clock
         self.tasks: list[Task] = []
+        self.busy_tasks: list[Task] = []  # see loops.py; all that arrives for the process wakes them
         self.returncode: int | None = None
         self.parked: list[Task] | None = None  # while it is frozen: the tasks that would have run
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from course.checker.runner import Scenario
+from course.checker.scenario import Scenario
 from course.rules import appending, committing, majorities, partitions, reading, saving, sessions, voting
 from tests.course.programs import VARIANTS, changed, program
 

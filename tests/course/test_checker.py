@@ -20,7 +20,7 @@ from hypothesis import strategies as st
 from course import check
 from course.checker import disk
 from course.checker.history import Operation, judge
-from course.checker.processes import LAUNCH
+from course.checker.machine import LAUNCH
 from course.checker.runner import Runner
 from course.checker.story import Wrong, show_log
 from course.rules import appending, voting

@@ -14,7 +14,8 @@ import pytest
 from course import bug, check, v3_0
 from course.checker import cluster
 from course.checker.cluster import Cluster, get
-from course.checker.runner import Runner, needs
+from course.checker.runner import Runner
+from course.checker.scenario import needs
 from course.rules import appending, promises, saving, sessions
 from tests.course.programs import changed, program
 from tests.course.solutions import SOLUTIONS
@@ -101,9 +102,7 @@ def test_version_3_0_ignores_a_reply_from_before_it_lost_the_lead(leads_again: b
 
 
 @pytest.mark.parametrize("versions", groups(BUGS, "1.0", "3.1"))
-def test_the_check_finds_each_bug(tmp_path: Path, versions: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cluster, "ELECTION_S", 8.0)  # one of the bugs is that nobody is ever elected
-
+def test_the_check_finds_each_bug(tmp_path: Path, versions: list[str]) -> None:
     def try_out(version: str) -> None:
         scenario, symptom = BUGS[version]
         assert any(scenario in group for group in check.groups_of(version).values())

@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 
 from course import check
-from course.checker.runner import Runner, rule_of
+from course.checker.runner import Runner
+from course.checker.scenario import rule_of
 from course.rules import appending, committing, majorities, promises, reading, saving, sessions, voting
+from course.schedules.search import is_random
 from tests.course.mutants import MUTANTS, Mutant
 from tests.support.parallel import groups, in_parallel
 from tests.support.processes import REPOSITORY, ps
@@ -35,14 +37,14 @@ SAMPLED = (
 @pytest.mark.parametrize(
     "mutants", [group for part in THIRDS for group in groups(part, *(one for one in part if one.refused_by in SAMPLED))]
 )
-def test_each_mutant_is_refused_every_time(tmp_path: Path, mutants: list[Mutant]) -> None:
+def test_each_mutant_is_refused(tmp_path: Path, mutants: list[Mutant]) -> None:
     def refuse(mutant: Mutant) -> None:
         failure = Runner(mutant.write(tmp_path), mutant.version).run(mutant.refused_by)
         assert failure is not None
         assert not re.search("SyntaxError|IndentationError|NameError", str(failure)), str(failure)
         assert str(failure).split()[-3:] == rule_of(mutant.refused_by).split()[-3:]
 
-    in_parallel(refuse, mutants * size(1, 10), at_once=10)
+    in_parallel(refuse, mutants, at_once=2)
 
 
 def test_the_check_of_each_version_has_the_scenarios_that_refuse_its_mutants(tmp_path: Path) -> None:
@@ -55,6 +57,7 @@ def test_the_check_of_each_version_has_the_scenarios_that_refuse_its_mutants(tmp
 def test_each_rule_names_its_section_and_has_a_mutant() -> None:
     groups = [*check.groups_of("3.0").values(), *check.groups_of("3.3").values(), check.STAGES["reading"]]
     rules = {scenario for group in groups for scenario in group if scenario.__module__ != promises.__name__}
+    rules -= set(filter(is_random, rules))  # test_schedules.py has theirs
     assert rules == {mutant.refused_by for mutant in MUTANTS}
     assert [rule for rule in map(rule_of, rules) if "§" not in rule or "\n" in rule] == []
 

@@ -1,0 +1,50 @@
+"""One attempt at a staged scenario, on either machine."""
+
+from contextlib import ExitStack
+from pathlib import Path
+
+from course.checker.machine import DDB
+from course.checker.processes import Processes
+from course.checker.scenario import Failure, Outcome, Record, Scenario, needs
+from course.checker.story import Interrupted, Wrong
+from course.checker.virtual_machine import VirtualMachine
+from course.simulation.program import program
+
+
+def attempt(scenario: Scenario, processes: Processes) -> Outcome:
+    """Start the processes, play the scenario, and end them."""
+    with ExitStack() as stack:
+        wrong, has_started = None, False
+        try:
+            stack.enter_context(processes)
+            has_started = True
+            scenario(processes)
+        except Wrong as error:
+            wrong = error
+        steps = list(processes.story.steps)
+        failure = _examine(Failure(scenario, steps, str(wrong or "")), processes)
+        record = Record(steps, processes.story.logs.now(), processes.output.texts())
+    is_interrupted = isinstance(wrong, Interrupted) and not (failure and (failure.crash or failure.is_stuck))
+    return Outcome(failure, record, is_interrupted, has_started)
+
+
+def attempt_in_simulation(scenario: Scenario, version: str, directory: Path) -> Outcome:
+    """The same, as a job for a `Simulator`."""
+    processes: Processes = needs(scenario)(program.path, directory, version)
+    processes.machine = VirtualMachine(lambda name, data: processes.output.file_of(name).write(data))
+    return attempt(scenario, processes)
+
+
+def _examine(failure: Failure, processes: Processes) -> Failure | None:
+    """Look for a crash or a deadlock, because these can make any scenario fail. None if nothing has gone wrong."""
+    if not failure.wrong:
+        failure.crash = processes.output.crash(of_a_thread=True)
+        return failure if failure.crash else None
+    if processes.program != DDB:
+        failure.crash = processes.crash()
+        failure.last_words = processes.last_words()
+        if stuck := processes.stuck_node():
+            failure.wrong, failure.is_stuck = stuck, True
+        elif isinstance(processes.machine, VirtualMachine):
+            failure.suspects = processes.machine.suspects()
+    return failure

@@ -1,0 +1,107 @@
+"""Scenarios, and their outcomes. A scenario is a function in course/rules, and its docstring is its rule."""
+
+import inspect
+import textwrap
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from types import ModuleType
+from typing import Any, get_type_hints
+
+from course.checker.logs import Log
+from course.checker.output import Crash
+from course.checker.story import Step
+
+STEPS_SHOWN = 18
+WIDTH = 116
+
+Scenario = Callable[[Any], None]
+
+
+def scenarios_in(module: ModuleType) -> list[Scenario]:
+    """The public functions of a file in course/rules, in their order."""
+    functions = [value for name, value in vars(module).items() if inspect.isfunction(value) and name[0] != "_"]
+    return [function for function in functions if function.__module__ == module.__name__]
+
+
+def needs(scenario: Scenario) -> Any:
+    """The class of a scenario's argument, which says what it runs on."""
+    return next(iter(get_type_hints(scenario).values()))
+
+
+def rule_of(scenario: Scenario) -> str:
+    """The first paragraph of a scenario's docstring."""
+    return (inspect.getdoc(scenario) or "").partition("\n\n")[0]
+
+
+@dataclass
+class Record:
+    """The last attempt at a scenario, however it has ended."""
+
+    steps: list[Step] = field(default_factory=list)
+    logs: dict[str, Log] = field(default_factory=dict)  # at the end
+    output: dict[str, str] = field(default_factory=dict)  # by process
+    is_skipped: bool = False
+
+
+@dataclass
+class Failure:
+    """A scenario that has ended badly."""
+
+    scenario: Scenario
+    steps: list[Step]
+    wrong: str
+    crash: Crash | None = None
+    last_words: str = ""  # of a process that has ended
+    is_stuck: bool = False
+    suspects: list[str] = field(default_factory=list)  # sentences about threads that may have caused it
+    seed: int | None = None  # of a random schedule
+    rule: str = ""  # that a random schedule has found broken, in the form of a scenario's docstring
+    is_judged: bool = True  # if not, `wrong` says why, and the program may be correct
+
+    def has_ended(self) -> bool:
+        """Whether the program has crashed, or has given up with a message."""
+        return bool(self.crash or self.last_words)
+
+    def verdict(self) -> dict[str, str]:
+        """All that follows the story, by its titles."""
+        if not self.is_judged:
+            return {"The check could not judge this rule:": rule_of(self.scenario), "The reason:": self.wrong}
+        crash = self.crash
+        rule, _, harm = (self.rule or inspect.getdoc(self.scenario) or "").partition("\n\n")
+        is_other_fault = bool(crash) or self.is_stuck  # the scenario has only come across it
+        parts = {
+            "The program has crashed:": f"{crash.place}\n\n{crash.traceback}" if crash else "",
+            "The program says:": "" if crash else self.last_words,
+            "Then this went wrong:" if crash else "This went wrong:": _wrap(self.wrong, "", ""),
+            "This may be the cause:": _wrap("\n".join(self.suspects), "", ""),
+            "Why it matters:": "" if is_other_fault else _wrap(harm, "", ""),
+            f"The rule that was {'being checked' if is_other_fault else 'broken'}:": rule,
+        }
+        return {title: text for title, text in parts.items() if text.strip()}
+
+    def __str__(self) -> str:
+        steps = [step.text for step in self.steps]
+        if len(steps) > STEPS_SHOWN and self.seed is None:  # a shrunk story has no step to spare
+            steps = [*steps[:4], "…", *steps[5 - STEPS_SHOWN :]]
+        parts = {"This happened:": "\n".join(_wrap(step, "- ", "  ") for step in steps), **self.verdict()}
+        return "\n\n".join(f"{title}\n\n{textwrap.indent(text, '  ')}" for title, text in parts.items() if text)
+
+
+@dataclass
+class Outcome:
+    """The end of an attempt at a scenario."""
+
+    failure: Failure | None
+    record: Record = field(default_factory=Record)
+    is_interrupted: bool = False  # see `Interrupted`
+    has_started: bool = True  # all processes have answered before the first step
+
+    @classmethod
+    def unjudged(cls, scenario: Scenario, reason: str) -> "Outcome":
+        """The check can't say whether the program keeps the rule."""
+        return cls(Failure(scenario, [], reason, is_judged=False))
+
+
+def _wrap(text: str, first: str, further: str) -> str:
+    lines = [part for line in text.splitlines() for part in textwrap.wrap(line, WIDTH, break_long_words=False)]
+    return first + f"\n{further}".join(lines)

@@ -1,0 +1,76 @@
+"""Scenarios in the simulation, where the same program and seed always have the same outcome."""
+
+import threading
+from collections.abc import Sequence
+from functools import partial
+
+from course.checker.attempt import attempt_in_simulation
+from course.checker.machine import environment
+from course.checker.real_time import RealTime
+from course.checker.scenario import Failure, Outcome, Scenario
+from course.rules.probes import starts
+from course.schedules.search import is_random, search
+from course.simulation.simulator import Simulator
+from course.simulation.unsimulated import Unsimulated
+from course.simulation.worker import Died, Standstill
+
+ATTEMPTS = 4  # with different seeds, because a random timer of the program may run out between two steps
+
+
+class VirtualTime:
+    """Runs scenarios. Several threads may use it, and each gets a simulator."""
+
+    def __init__(self, program: str, version: str, seeds: Sequence[int]) -> None:
+        self._program = program
+        self._version = version
+        self._seeds = seeds
+        self._simulators: dict[int, Simulator] = {}  # by thread
+        self._lock = threading.Lock()
+        self._is_closed = False
+        self._real_time = RealTime(program, version)
+        self._starts_for_real: bool | None = None
+
+    def run(self, scenario: Scenario) -> Outcome:
+        """Raises Unsimulated."""
+        try:
+            outcome = self._run(scenario, self._simulator())
+        except Standstill as standstill:
+            return Outcome(Failure(scenario, [], str(standstill), is_stuck=True))
+        except Died as death:
+            return Outcome.unjudged(scenario, str(death))
+        if outcome.failure and not outcome.has_started and outcome.failure.has_ended() and self._does_start_for_real():
+            crash = outcome.failure.crash
+            raise Unsimulated("something at its start" + (f" ({crash.place})" if crash else ""))
+        return outcome
+
+    def _run(self, scenario: Scenario, simulator: Simulator) -> Outcome:
+        if is_random(scenario):
+            return search(simulator, scenario, self._version, self._seeds)
+        for seed in range(ATTEMPTS):
+            outcome = simulator.run(partial(attempt_in_simulation, scenario, self._version), seed)
+            if not outcome.is_interrupted:
+                break
+        return outcome
+
+    def _simulator(self) -> Simulator:
+        with self._lock:
+            if self._is_closed:
+                raise Died("The check has ended.")
+            if threading.get_ident() not in self._simulators:
+                self._simulators[threading.get_ident()] = Simulator(self._program, ["course.check"], environment())
+            return self._simulators[threading.get_ident()]
+
+    def _does_start_for_real(self) -> bool:
+        """If it does, the simulation lacks something that it has not noticed."""
+        if self._starts_for_real is None:
+            failure = self._real_time.run(starts).failure
+            self._starts_for_real = failure is None or not failure.is_judged
+        return self._starts_for_real
+
+    def close(self) -> None:
+        """End the scenarios that still run."""
+        self._real_time.close()
+        with self._lock:
+            self._is_closed = True
+            for simulator in self._simulators.values():
+                simulator.close()

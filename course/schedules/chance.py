@@ -1,0 +1,202 @@
+"""The choice of actions, by a seed.
+
+Blind chance would rarely find a race: one thread must pause at one line, and just then something else must happen. So
+this chance leans in three ways:
+
+- Each seed has its own mix of faults, and leaves some kinds out (swarm testing, Groce and others 2012).
+- Threads pause most often in a gap: they have just used the state, are without the lock now, and are about to use the
+  state again. A line that runs once in an election gets as many pauses as one that runs at every heartbeat.
+- While a thread is paused or a message is late, more happens to its node: an election, a write or a power cut.
+"""
+
+import random
+from collections import Counter
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from course.schedules.actions import Ask, Cut, Mishap, Pause, Repeat, Restart, Route, TimeOut
+from course.schedules.cluster import SimulatedCluster
+from course.schedules.pauses import IN_FSYNC
+from course.schedules.traps import Offer
+from course.simulation.program import Statement, program
+from course.simulation.scheduler import Owner, Task, scheduler
+
+STEP_S = 0.008  # long enough for an election and its first entry
+AT_ONCE_S = 0.0004  # shorter than the way of a message
+ACTIONS_MAX = 200  # moves cause messages, and messages cause moves
+SHARE_MAX = 0.5  # of the threads that come to one line, at most so many pause there
+
+FILE_METHODS = frozenset(["write", "truncate", "replace", "rename", "fsync"])
+VOTES_OF_FIVE_SHARE = 0.25  # that are lost or late
+WATCHED_SHARE = 0.4  # of the statements that don't use the state
+ANYWHERE_SHARE = 0.0005  # of the threads at a statement without a weight
+
+# The weights of a statement as a place for a pause:
+IN_A_GAP = 6.0
+AT_AN_EDGE = 1.0
+
+
+class Chance:
+    """Plans random actions for a cluster, from now until `ends_at`. `ops` are those that its clients choose from."""
+
+    def __init__(self, cluster: SimulatedCluster, seed: str, ends_at: float, ops: Sequence[Any], crashes: bool) -> None:
+        self._cluster = cluster
+        self._random = random.Random(seed)
+        self._began_at, self._ends_at = scheduler.now, ends_at
+        self._ops = ops
+        self._crashes = crashes
+        choice = self._random.choice
+        self._moves = {
+            self._elect: 2,
+            self._elect_again: 1,
+            self._repeat: choice((0, 2)),
+            self._elect_two: choice((1, 3)),
+            self._ask: choice((2, 6)),
+            self._strand: choice((0, 1, 3)),
+            self._cut: choice((0, 0, 1)),
+            self._restart: choice((1, 3)) if crashes else 0,
+        }
+        self._moves_per_s = choice((5, 15))
+        self._pauses_per_s = choice((0, 20, 20, 40, 40, 40, 80, 80))
+        self._mishap_share = choice((0, 0.02, 0.06)) if self._pauses_per_s else 0.2
+        self._visits: Counter[tuple[Statement, float]] = Counter()
+        self._weights = 0.0  # of all that have been visited
+        self._lock_uses: Counter[object] = Counter()
+        self._main_locks: dict[Owner, object] = {}
+        self._used_state_at: dict[Task, float] = {}
+        self._with_state = {IN_FSYNC, *(one for one in program.statements if one.uses & program.state)}
+        for statement in (IN_FSYNC, *program.statements) if self._pauses_per_s else ():
+            if statement in self._with_state or statement.may_lock or self._random.random() < WATCHED_SHARE:
+                cluster.pauses.watched.add(statement.place)
+        cluster.pauses.choose, cluster.messages.choose = self._choose_pause, self._choose_mishap
+        self._elect(scheduler.now + self._random.uniform(0, STEP_S), choice(cluster.names))
+        scheduler.call_at(scheduler.now + STEP_S, self._go_on)
+
+    def _go_on(self) -> None:
+        if scheduler.now < self._ends_at:
+            self._move(scheduler.now, self._random.choice(self._cluster.names))
+            scheduler.call_at(scheduler.now + self._random.expovariate(self._moves_per_s), self._go_on)
+
+    def _move(self, at: float, node: str) -> None:
+        if len(self._cluster.trace.actions) > ACTIONS_MAX:
+            return
+        [move] = self._random.choices(list(self._moves), list(self._moves.values()))
+        move(self._just_after(at), node)
+
+    def _provoke(self, node: str) -> float:
+        """Plan a few moves around a node. Return how long they take."""
+        count = self._random.choice((0, 1, 1, 2, 3))
+        for step in range(count):
+            self._move(scheduler.now + step * STEP_S, node)
+        return count * STEP_S + self._random.uniform(0.001, self._random.choice((STEP_S, STEP_S, 0.12)))
+
+    def _just_after(self, at: float) -> float:
+        """No two actions get the same time, so their order does not depend on when they were planned."""
+        return at + self._random.uniform(0, AT_ONCE_S)
+
+    # --- moves: each plans actions that may trouble a node -------------------------------------------------------
+
+    def _elect(self, at: float, node: str) -> None:
+        self._cluster.plan(TimeOut(at, self._random.choice(self._others(self._cluster.leader() or ""))))
+
+    def _elect_two(self, at: float, node: str) -> None:
+        for name in self._random.sample(self._others(self._cluster.leader() or node), 2):
+            self._cluster.plan(TimeOut(self._just_after(at), name))
+
+    def _elect_again(self, at: float, node: str) -> None:
+        """The node campaigns. If it leads, it first loses the lead."""
+        if node == self._cluster.leader():
+            self._elect(at, node)
+            at += STEP_S / 2
+        self._cluster.plan(TimeOut(at, node))
+
+    def _repeat(self, at: float, node: str) -> None:
+        self._cluster.plan(Repeat(at, node, self._random.choice((0, 0, 1, 1, 2, 4))))
+
+    def _ask(self, at: float, node: str) -> None:
+        name = self._random.choice((node, self._cluster.leader() or node))
+        for _ in range(self._random.randint(1, 3)):
+            self._cluster.plan(Ask(self._just_after(at), name, self._random.choice(self._ops)))
+
+    def _strand(self, at: float, node: str) -> None:
+        """The leader takes writes in a minority, while the others elect a new one. So the logs diverge."""
+        leader = self._cluster.leader() or node
+        others = self._random.sample(self._others(leader), len(self._cluster.names) // 2 + 1)
+        minority = tuple(name for name in self._cluster.names if name not in others)
+        self._cluster.plan(Cut(at, minority, tuple(sorted(others)), self._random.choice((STEP_S / 2, STEP_S / 2, 0.1))))
+        self._ask(at, leader)
+        self._cluster.plan(TimeOut(self._just_after(at + STEP_S / 2), others[0]))
+
+    def _cut(self, at: float, node: str) -> None:
+        others = self._random.sample(self._others(node), self._random.randint(1, len(self._cluster.names) - 1))
+        self._cluster.plan(Cut(at, (node,), tuple(sorted(others)), self._random.uniform(0.01, 0.3)))
+
+    def _restart(self, at: float, node: str) -> None:
+        choice = self._random.choice
+        down_s, is_power_cut = choice((0.001, 0.001, 0.05)), choice((True, False))
+        self._cluster.plan(Restart(at, node, down_s, is_power_cut, choice((0.0, self._random.random()))))
+
+    def _others(self, node: str) -> list[str]:
+        return [name for name in self._cluster.names if name != node]
+
+    # --- occasions -----------------------------------------------------------------------------------------------
+
+    def _choose_mishap(self, route: Route) -> Offer | None:
+        is_miscountable = route.op == "vote" and len(self._cluster.names) > 3  # among three, any one vote is enough
+        share = VOTES_OF_FIVE_SHARE if is_miscountable else self._mishap_share
+        return partial(self._plan_mishap, route) if self._random.random() < share else None
+
+    def _plan_mishap(self, route: Route, at: float) -> None:
+        draw = self._random.random()
+        if draw < 0.4:
+            self._cluster.plan(Mishap(at, route, "lost"))
+        elif draw < 0.6 and route.is_reply:  # it arrives during the next election of its receiver, or just after
+            self._elect_again(self._just_after(scheduler.now), route.receiver)
+            self._cluster.plan(Mishap(at, route, "late", self._random.uniform(AT_ONCE_S, STEP_S)))
+        else:
+            is_provoking = draw > 0.8 or route.op != "vote"  # or each election would cause more than one other
+            delay_s = self._provoke(route.receiver) if is_provoking else self._random.uniform(0, 2 * STEP_S)
+            self._cluster.plan(Mishap(at, route, "late", delay_s))
+
+    def _choose_pause(self, statement: Statement) -> Offer | None:
+        share = ANYWHERE_SHARE
+        if weight := self._weight_of(statement, scheduler.current):
+            visits = self._visits[statement, weight] = self._visits[statement, weight] + 1
+            if visits == 1:
+                self._weights += weight
+            visits_per_s = visits / (scheduler.now - self._began_at + STEP_S)
+            share = min(SHARE_MAX, self._pauses_per_s * weight / self._weights / visits_per_s)
+        return partial(self._plan_pause, statement) if self._random.random() < share else None
+
+    def _plan_pause(self, statement: Statement, at: float) -> None:
+        node = scheduler.current.owner.name
+        duration_s = self._provoke(node)
+        self._cluster.plan(Pause(at, node, statement.place, duration_s))
+        last = self._cluster.trace.events[-1]
+        if last.call and last.kind == "arrived" and last.at == scheduler.now and self._random.random() < 0.5:
+            twin_at = self._just_after(scheduler.now)  # a second thread takes the same way through the program
+            if "term" in last.call.request:
+                self._repeat(twin_at, node)
+            else:
+                self._cluster.plan(Ask(twin_at, node, self._random.choice(self._ops)))
+        touches_file = statement.uses & FILE_METHODS
+        if self._crashes and self._random.random() < (0.6 if touches_file else 0.1):  # only a restart reads the file
+            self._restart(scheduler.now + duration_s + self._random.uniform(-0.001, 0.0015), node)
+
+    def _weight_of(self, statement: Statement, task: Task) -> float:
+        """A program may have several locks. The one under which it uses its state most often counts as the lock."""
+        uses_state, has_used_it = statement in self._with_state, self._used_state_at.get(task) == scheduler.now
+        main_lock = self._main_locks.get(task.owner)
+        if uses_state:
+            self._used_state_at[task] = scheduler.now
+            for lock in task.locks:
+                self._lock_uses[lock] += 1
+                if lock is not main_lock and self._lock_uses[lock] > self._lock_uses[main_lock]:
+                    main_lock = self._main_locks[task.owner] = lock
+        if main_lock in task.locks or len(task.owner.tasks) == 1:
+            is_edge = statement.may_lock or not statement.uses.isdisjoint(FILE_METHODS)
+            return AT_AN_EDGE if is_edge and self._cluster.is_listening(task.owner.name) else 0.0
+        if uses_state or statement.may_lock:
+            return IN_A_GAP if has_used_it or task.locks else AT_AN_EDGE
+        return AT_AN_EDGE if has_used_it else 0.0

@@ -1,0 +1,147 @@
+"""Three or five simulated nodes, to which actions are done. The cluster chooses none itself."""
+
+import json
+import os
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from course.checker.disk import Disk
+from course.checker.launch import THREAD_HAS_CRASHED
+from course.checker.machine import NODE_COUNT
+from course.checker.raft_peers import append
+from course.checker.story import CLIENT, Message
+from course.checker.virtual_machine import VirtualMachine
+from course.schedules.actions import Action, Ask, Cut, Mishap, Pause, Repeat, Restart, TimeOut
+from course.schedules.clients import Clients
+from course.schedules.invariants import Invariants
+from course.schedules.messages import Messages
+from course.schedules.pauses import Pauses
+from course.schedules.trace import Call, Event, Trace
+from course.simulation import clocks
+from course.simulation.connections import network
+from course.simulation.scheduler import scheduler
+from course.simulation.sockets import HOST
+
+FIRST_PORT = 8050
+JUMP_S = 4.0  # longer than any election timeout
+PROBE_AFTER_S = 0.0002
+RECENT_S = 0.15  # an older reply has left before the pause
+
+
+class SimulatedCluster:
+    """The nodes, their network and clients, and the judges. Each node has a directory of its own."""
+
+    def __init__(self, size: int, directory: Path, has_disks: bool) -> None:
+        os.environ[NODE_COUNT] = str(size)
+        self.names = tuple(f"n{number + 1}" for number in range(size))
+        self.trace = Trace()
+        self.pauses = Pauses(self.trace, self._probe_soon)
+        self.invariants = Invariants(self.names, self.trace, self.pauses.was_undisturbed)
+        self._ports = {name: FIRST_PORT + number for number, name in enumerate(self.names)}
+        self.messages = Messages(self._ports, self.trace, self.invariants.observe)
+        self.clients = Clients(self.names, self.messages, self.invariants.entries, self.trace)
+        self.machine = VirtualMachine(self._take_output)
+        self.machine.before_fsync = self.pauses.before_fsync
+        self._directory = directory
+        self._disks = {name: Disk(directory / name, directory / f"{name}.synced") for name in self.names if has_disks}
+        nodes = [{"name": name, "address": f"{HOST}:{port}"} for name, port in self._ports.items()]
+        listing = json.dumps({"ok": True, "nodes": nodes}).encode() + b"\n"
+        self._registry = f"{HOST}:{network.serve(lambda request: listing)}"
+        self.trace.tell("", f"{listed(self.names)} start.")
+        for name in self.names:
+            (directory / name).mkdir()
+            self._start(name)
+
+    def is_listening(self, name: str) -> bool:
+        """Whether a node has started."""
+        return self._ports[name] in network.listeners
+
+    def leader(self) -> str | None:
+        """The node that has led last."""
+        leaders = self.invariants.leaders
+        return leaders[max(leaders)].sender if leaders else None
+
+    def plan(self, action: Action) -> None:
+        """Let an action happen at its time, or at its first occasion after that."""
+        if isinstance(action, Pause):
+            self.pauses.add(action)
+        elif isinstance(action, Mishap):
+            self.messages.mishaps.add(action.route, action)
+        else:
+            scheduler.call_at(max(action.at, scheduler.now), partial(self._do, action))
+
+    def _do(self, action: TimeOut | Ask | Repeat | Cut | Restart) -> None:
+        if not isinstance(action, Cut) and not self.is_listening(action.node):
+            return
+        self.trace.actions.append(action)
+        match action:
+            case TimeOut(node=name):
+                self.trace.tell(name, f"The clock of {name} jumps ahead, so its timers run out.")
+                clocks.jump(self.machine.processes[name], JUMP_S)
+            case Ask():
+                self.clients.ask(action)
+            case Repeat():
+                self.messages.repeat(action.node, action.back)
+            case Cut():
+                heals_at = scheduler.now + action.duration_s
+                sides = f"{listed(action.side)} off from {listed(action.other_side)}"
+                self.trace.tell("", f"A partition cuts {sides}, until {heals_at:.3f} s.")
+                self.messages.cuts.append(action)
+                scheduler.call_at(heals_at, partial(self.messages.cuts.remove, action))
+            case Restart():
+                self._restart(action)
+
+    # --- processes -----------------------------------------------------------------------------------------------
+
+    def _start(self, name: str) -> None:
+        arguments = [name, f"{HOST}:{self._ports[name]}", self._registry]
+        process = self.machine.start(name, arguments, self._directory / name, self._disks.get(name))
+        process.on_exit = partial(self.trace.fail, "", name, f"{name} has ended.")
+        self._probe_soon(name)
+
+    def _restart(self, restart: Restart) -> None:
+        name, starts_at = restart.node, scheduler.now + restart.duration_s
+        self.machine.processes[name].kill()
+        self.pauses.forget(name)
+        self.invariants.restarted(name)
+        cause, losses = f"{name} is killed.", []
+        if restart.is_power_cut:
+            cause = f"The power of {name} fails."
+            losses = self._disks[name].lose_power(lambda added: added[: int(len(added) * restart.surviving_share)])
+        self.trace.tell(name, "\n".join([f"{cause} It starts again at {starts_at:.3f} s.", *losses]))
+        scheduler.call_at(starts_at, partial(self._start, name))
+
+    def _take_output(self, name: str, data: bytes) -> None:
+        text = data.decode(errors="replace")
+        self.trace.add(Event(scheduler.now, "output", name, text=text))
+        if text.startswith(THREAD_HAS_CRASHED):
+            self.trace.fail("", name, "")
+
+    # --- probes --------------------------------------------------------------------------------------------------
+
+    def _probe_soon(self, name: str) -> None:
+        scheduler.call_at(scheduler.now + PROBE_AFTER_S, partial(self._probe, name))
+
+    def _probe(self, name: str) -> None:
+        """After a pause or a restart, ask what the node still knows. None of this changes a correct node's state."""
+
+        def ask(sender: str, request: Message) -> None:
+            self.messages.call(Call(sender, name, request, scheduler.now, origin="check"))
+
+        def is_recent(call: Call) -> bool:
+            is_current = node.term is not None and node.term.number == call.request["term"]
+            return is_current and call.receiver == name and call.replied_at > scheduler.now - RECENT_S
+
+        node = self.invariants.nodes[name]
+        ask(CLIENT, {"op": "status"})
+        if node.votes and is_recent(vote := node.votes[max(node.votes)]):
+            rival = next(other for other in self.names if other not in (name, vote.sender))
+            ask(rival, {**vote.request, "candidate": rival, "last_term": vote.request["term"], "length": 1000})
+        if (log := node.log) and is_recent(log.call):
+            ask(log.call.sender, append(log.call.sender, log.term, [log.last_term] * log.length, start=log.length))
+
+
+def listed(names: Sequence[str]) -> str:
+    """Such as "n1, n2 and n3"."""
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else names[0]

@@ -1,0 +1,101 @@
+"""The entries that leaders have sent, and the invariants about them.
+
+Its number and its term identify an entry, and each entry has one before it (§5.3). So all entries of a run form a tree,
+and each log is a path from its root. The committed entries must be one path that only grows (§5.4.3).
+"""
+
+import json
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from course.checker.story import Message
+from course.schedules import guarantees
+from course.schedules.trace import Call, Trace
+
+Position = tuple[int, int]  # the number of an entry, from 1 on, and its term
+
+
+class Entry(NamedTuple):
+    """An entry, and the first message that had it."""
+
+    term_before: int
+    command: object
+    call: Call
+    text: str  # all of it, as JSON
+
+
+def last_of(append: Message) -> Position:
+    """The last entry that an `append` speaks of."""
+    entries = append["entries"]
+    return append["start"] + len(entries), entries[-1]["term"] if entries else append["term_before"]
+
+
+class Entries:
+    """The tree, and the parts of it that may be committed, and that leaders have called committed."""
+
+    def __init__(self, trace: Trace) -> None:
+        self.committable: dict[Position, Entry] = {}
+        self.committable_length = 0
+        self.committed: dict[Position, Entry] = {}
+        self._tree: dict[Position, Entry] = {}
+        self._logs: dict[tuple[int, int], tuple[int, Call]] = {}  # by a leader's term and a number: the entry's term
+        self._commits: dict[int, tuple[int, Call]] = {}  # by number: the term of the committed entry, and who said so
+        self._fail = trace.fail
+
+    def allow_commit(self, number: int, term: int) -> None:
+        """Enough followers have confirmed this entry."""
+        self.committable.update(list(self._path((number, term), self.committable)))
+        self.committable_length = max(self.committable_length, number)
+
+    def _path(self, position: Position, known: dict[Position, Entry]) -> Iterator[tuple[Position, Entry]]:
+        """An entry and those before it, back to the first that is `known`."""
+        while position not in known and (entry := self._tree.get(position)):
+            yield position, entry
+            position = position[0] - 1, entry.term_before
+
+    def note_sent(self, call: Call) -> None:
+        """Judge an `append`, which shows a part of its leader's log."""
+        request = call.request
+        number, term = request["start"], request["term_before"]
+        self._note_in_log(number, term, call)
+        for entry in request["entries"]:
+            self._note_entry(number + 1, term, entry, call)
+            number, term = number + 1, entry["term"]
+            self._note_in_log(number, term, call)
+        for (number, term), known in list(self._path(last_of(request), self.committed)):
+            if number <= request["committed"]:
+                self._note_commit(number, term, known, call)
+
+    def _note_entry(self, number: int, term_before: int, entry: Message, call: Call) -> None:
+        term, command = entry["term"], entry.get("command")
+        if isinstance(command, dict):  # a program may add fields of its own, and remove them again
+            command = command.get("op"), command.get("key"), command.get("value")
+        first = self._tree.get((number, term))
+        if first is None:
+            self._tree[number, term] = Entry(term_before, command, call, json.dumps(entry))
+        elif (first.term_before, first.command) != (term_before, command):
+            difference = "has two different commands" if first.command != command else "follows two different entries"
+            wrong = f"Entry {number} of term {term} {difference}."
+            self._fail(guarantees.LOGS_MATCH, call.sender, wrong, first.call, call)
+        if term < term_before:
+            wrong = f"In the log of {call.sender}, entry {number} of term {term} follows one of term {term_before}."
+            self._fail(guarantees.LOGS_MATCH, call.sender, wrong, call)
+
+    def _note_in_log(self, number: int, term: int, call: Call) -> None:
+        leader, leaders_term = call.sender, call.request["term"]
+        first_term, first = self._logs.setdefault((leaders_term, number), (term, call))
+        if number > 0 and first_term != term:
+            wrong = f"Entry {number} of {leader} has changed from term {first_term} to {term}, while it leads."
+            self._fail(guarantees.LOGS_MATCH, leader, wrong, first, call)
+        committed_term, commit = self._commits.get(number, (term, call))
+        if committed_term != term and (leaders_term >= commit.request["term"] or number <= call.request["committed"]):
+            wrong = f"Entry {number} of term {committed_term} is committed, but {leader} has one of term {term} there."
+            self._fail(guarantees.COMMITTED_STAYS, leader, wrong, commit, call)
+
+    def _note_commit(self, number: int, term: int, entry: Entry, call: Call) -> None:
+        self._note_in_log(number, term, call)
+        if (number, term) not in self.committable:
+            wrong = f"{call.sender} calls entry {number} of term {term} committed, but too few nodes have confirmed it."
+            self._fail(guarantees.COMMITS, call.sender, wrong, entry.call, call)
+        self.committed[number, term] = entry
+        self._commits[number] = term, call

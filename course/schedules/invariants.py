@@ -1,0 +1,243 @@
+"""Raft's invariants, judged from outside: by the messages of the nodes, and by their `status`.
+
+A lost write needs several accidents in a row, but it begins with one broken promise, such as a second vote. So each
+message is held against what its node has said before. That finds a mistake long before a client could.
+
+No correct program may fail here. So the judge allows for these:
+- A thread may be paused after it has built a message. A reply is only held against what its node had said before the
+  request arrived, and a request may be old.
+- A node may forget at a restart what nobody counts on: a term in which it has only refused or campaigned, and entries
+  that it has sent as the leader while its own disk was still writing them (§10.2.1 of Ongaro's thesis).
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from course.checker.raft_peers import RaftPeers, is_vote
+from course.checker.story import Message, missing_field
+from course.schedules import guarantees
+from course.schedules.entries import Entries, last_of
+from course.schedules.trace import Call, Event, Trace
+
+
+class Said(NamedTuple):
+    """A number, and the call in which a node has named it."""
+
+    number: int
+    call: Call
+
+
+class Confirmed(NamedTuple):
+    """A node has the first `length` entries of the leader of `term`."""
+
+    term: int
+    length: int
+    last_term: int
+    call: Call
+
+
+@dataclass
+class Node:
+    """All that a node has said."""
+
+    term: Said | None = None  # the highest
+    promised_term: Said | None = None  # the highest that it must still know after a restart
+    log: Confirmed | None = None  # the latest and longest
+    logs: dict[int, Confirmed] = field(default_factory=dict)  # the longest, by term
+    votes: dict[int, Call] = field(default_factory=dict)  # by term; the sender of the call has got the vote
+    offered: dict[int, int] = field(default_factory=dict)  # by term: the end of the longest `append` that has arrived
+
+
+def is_well_formed(call: Call) -> bool:
+    """Whether a call is a `vote` or an `append`, with all fields in its request and in a reply that is `ok`."""
+    request, reply = call.request, call.reply
+    if request.get("op") not in ("vote", "append") or missing_field(request, RaftPeers.requests[request["op"]]):
+        return False
+    if reply is not None and (
+        "ok" not in reply or (reply["ok"] and missing_field(reply, RaftPeers.replies[request["op"]]))
+    ):
+        return False
+    return is_vote(request) or all(type(one) is dict and type(one.get("term")) is int for one in request["entries"])
+
+
+class Invariants:
+    """The judge. `was_undisturbed(node, since_at)` says whether no thread was paused in the middle of a change."""
+
+    def __init__(self, names: Sequence[str], trace: Trace, was_undisturbed: Callable[[str, float], bool]) -> None:
+        self.nodes = {name: Node() for name in names}
+        self.leaders: dict[int, Call] = {}  # by term: the first `append`
+        self.entries = Entries(trace)
+        self._majority = len(names) // 2 + 1
+        self._fail = trace.fail
+        self._was_undisturbed = was_undisturbed
+        self._at_arrival: dict[Call, Node] = {}
+
+    def observe(self, event: Event) -> None:
+        """Judge a step of a call."""
+        call = event.call
+        if (
+            call is None
+            or event.kind == "returned"
+            or (op := call.request.get("op")) not in ("vote", "append", "status")
+        ):
+            return
+        if op != "status" and not is_well_formed(call):
+            self._fail(guarantees.WELL_FORMED, event.node, "A field is missing, or of the wrong type.", call)
+        elif event.kind == "sent" and op != "status" and call.origin == "sender":
+            self._sent(call)
+        elif event.kind == "arrived":
+            self._arrived(call)
+        elif event.kind == "replied" and call.reply and call.reply.get("ok") and call in self._at_arrival:
+            (self._status if op == "status" else self._replied)(call, call.reply, self._at_arrival.pop(call))
+
+    def restarted(self, name: str) -> None:
+        """A node has lost its memory."""
+        node = self.nodes[name]
+        node.term = node.promised_term
+        led = [term for term, call in self.leaders.items() if call.sender == name]
+        node.votes = {term: call for term, call in node.votes.items() if call.sender != name or term in led}
+
+    # --- the steps of a call -------------------------------------------------------------------------------------
+
+    def _sent(self, call: Call) -> None:
+        name, request = call.sender, call.request
+        term, committed = request["term"], request.get("committed", 0)
+        self._note_term(name, term, call, is_promise=not is_vote(request))
+        if is_vote(request):
+            self._note_vote(name, term, call)
+            return
+        self._expect_elected(name, term, call)
+        self._note_vote(name, term, call)
+        self.leaders.setdefault(term, call)
+        for its_term in {entry["term"] for entry in request["entries"]} - {term}:
+            if its_term > term or not any(self._is_elected(one, its_term) for one in self.nodes):
+                wrong = f"{name} sends an entry of term {its_term}, which no leader up to its own term has written."
+                self._fail(guarantees.ELECTED, name, wrong, call)
+        self._expect_committable(name, committed, call)
+        self.entries.note_sent(call)
+        followers = [log for log in self._confirmations(term) if log.length >= committed]
+        if (committed, term) in self.entries.committable and len(followers) < self._majority:  # it has counted itself
+            self._note_log(name, Confirmed(term, committed, term, call))
+
+    def _arrived(self, call: Call) -> None:
+        node, request = self.nodes[call.receiver], call.request
+        self._at_arrival[call] = Node(term=node.term, log=node.log)
+        if request["op"] == "append":
+            node.offered[request["term"]] = max(node.offered.get(request["term"], 0), last_of(request)[0])
+
+    def _replied(self, call: Call, reply: Message, before: Node) -> None:
+        name, request, term = call.receiver, call.request, call.request["term"]
+        agrees = reply["granted" if is_vote(request) else "matches"]
+        self._expect_term(name, term if agrees else reply["term"], call, before)
+        self._note_term(name, term if agrees else reply["term"], call, is_promise=agrees)
+        if agrees and is_vote(request):
+            self._note_vote(name, term, call)
+            self._expect_up_to_date(name)
+        elif agrees:
+            self._note_log(name, Confirmed(term, *last_of(request), call))
+            self._count(term)
+        elif not is_vote(request):
+            log = self._still_binding(name, before.log)
+            if log and log.term == term == reply["term"] and 0 <= request["start"] <= log.length:
+                wrong = f"{name} has confirmed entry {request['start']} to this leader, and now says that it lacks it."
+                self._fail(guarantees.KEEPS_ENTRIES, name, wrong, log.call, call)
+
+    def _status(self, call: Call, reply: Message, before: Node) -> None:
+        name, node = call.receiver, self.nodes[call.receiver]
+        status = reply | reply["log"] if isinstance(reply.get("log"), dict) else reply
+        if missing_field(status, RaftPeers.replies["status"]) or not self._was_undisturbed(name, call.sent_at):
+            return  # `status` need not take the lock
+        term, length, committed = status["term"], status["last"], status["commit"]
+        self._expect_term(name, term, call, before)
+        self._note_term(name, term, call, is_promise=False)
+        if status["role"] == "leader":
+            self._expect_elected(name, term, call)
+        self._expect_committable(name, committed, call)
+        if log := self._still_binding(name, before.log):
+            if length < log.length:
+                wrong = f"{name} has vouched for entry {log.length}, but its log has length {length} now."
+                self._fail(guarantees.KEEPS_ENTRIES, name, wrong, log.call, call)
+            if log.term == log.last_term == term and length > node.offered.get(term, length):
+                wrong = f"The log of {name} has length {length}, but its leader has sent only {node.offered[term]}."
+                self._fail(guarantees.KEEPS_ENTRIES, name, wrong, log.call, call)
+
+    # --- terms and votes -----------------------------------------------------------------------------------------
+
+    def _note_term(self, name: str, term: int, call: Call, is_promise: bool) -> None:
+        node = self.nodes[name]
+        if node.term is None or term > node.term.number:
+            node.term = Said(term, call)
+        if is_promise and (node.promised_term is None or term > node.promised_term.number):
+            node.promised_term = Said(term, call)
+
+    def _expect_term(self, name: str, term: int, call: Call, before: Node) -> None:
+        if before.term and term < before.term.number:
+            wrong = f"{name} has been in term {before.term.number}, and now acts in term {term}."
+            self._fail(guarantees.TERM_GROWS, name, wrong, before.term.call, call)
+
+    def _note_vote(self, name: str, term: int, call: Call) -> None:
+        first = self.nodes[name].votes.setdefault(term, call)
+        if first.sender != call.sender:
+            one, other = ("itself" if vote.sender == name else vote.sender for vote in (first, call))
+            wrong = f"{name} has voted for {one} and for {other} in term {term}."
+            self._fail(guarantees.ONE_VOTE, name, wrong, first, call)
+
+    def votes_for(self, name: str, term: int) -> list[Call]:
+        """The calls in which other nodes have voted for a candidate."""
+        votes = [node.votes.get(term) for voter, node in self.nodes.items() if voter != name]
+        return [vote for vote in votes if vote and vote.sender == name]
+
+    def _is_elected(self, name: str, term: int) -> bool:
+        return 1 + len(self.votes_for(name, term)) >= self._majority
+
+    def _expect_elected(self, name: str, term: int, call: Call) -> None:
+        if not self._is_elected(name, term):
+            votes, own = self.votes_for(name, term), self.nodes[name].votes.get(term)
+            voters = f"only {votes[0].receiver}" if votes else "no other node"
+            wrong = f"{name} acts as the leader of term {term}, in which {voters} has voted for it."
+            self._fail(guarantees.ELECTED, name, wrong, *(votes or filter(None, [own])), call)
+
+    def _expect_up_to_date(self, name: str) -> None:
+        """A vote comes after all that the node has confirmed in earlier terms, whichever reply has left first."""
+        node = self.nodes[name]
+        for term, vote in list(node.votes.items())[-2:]:
+            log = node.logs.get(max((one for one in (*node.offered, *node.logs) if one <= term), default=term))
+            if vote.sender == name or log is None or log.term == term:
+                continue
+            if (vote.request["last_term"], vote.request["length"]) < (log.last_term, log.length):
+                wrong = (
+                    f"{name} has vouched for entry {log.length} in term {log.term}. "
+                    f"But in term {term} it has voted for {vote.sender}, whose log is less up to date."
+                )
+                self._fail(guarantees.UP_TO_DATE, name, wrong, log.call, vote)
+
+    # --- logs ----------------------------------------------------------------------------------------------------
+
+    def _note_log(self, name: str, log: Confirmed) -> None:
+        node = self.nodes[name]
+        if log.term not in node.logs or log.length > node.logs[log.term].length:
+            node.logs[log.term] = log
+            node.log = node.logs[max(node.logs)]
+            self._expect_up_to_date(name)
+
+    def _still_binding(self, name: str, log: Confirmed | None) -> Confirmed | None:
+        """The same, unless a later leader may have replaced these entries."""
+        return log if log and max(self.nodes[name].offered, default=0) <= log.term else None
+
+    def _confirmations(self, term: int) -> list[Confirmed]:
+        """Those of the followers in a term, the longest first."""
+        logs = [log for name, node in self.nodes.items() if (log := node.logs.get(term)) and log.call.sender != name]
+        return sorted(logs, key=lambda log: -log.length)
+
+    def _count(self, term: int) -> None:
+        """Find what the leader may commit: an entry of its term that a majority has, or one that all nodes have."""
+        for count, log in enumerate(self._confirmations(term), 2):
+            if count == len(self.nodes) or (count == self._majority and log.last_term == term):
+                self.entries.allow_commit(log.length, log.last_term)
+
+    def _expect_committable(self, name: str, committed: int, call: Call) -> None:
+        if committed > (length := self.entries.committable_length):
+            term = call.request.get("term") or (call.reply or {})["term"]
+            wrong = f"{name} calls entry {committed} committed. The followers' replies allow that only up to {length}."
+            self._fail(guarantees.COMMITS, name, wrong, *(log.call for log in self._confirmations(term)[:2]), call)

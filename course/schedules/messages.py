@@ -1,0 +1,134 @@
+"""The messages of a run. Each line that a node sends passes through here, and may be lost, late or repeated.
+
+TCP loses nothing in the middle of a connection. So a lost message breaks its connection, as in the staged scenarios.
+"""
+
+import json
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from course.checker.network import LOSS_S
+from course.checker.story import Message
+from course.schedules.actions import Cut, Mishap, Route
+from course.schedules.trace import Call, Event, Kind, Trace
+from course.schedules.traps import Offer, Traps
+from course.simulation.connections import End, network
+from course.simulation.scheduler import scheduler
+
+
+class Messages:
+    """Watches all connections to the nodes, and hands each step of a call to `observe`."""
+
+    def __init__(self, ports: Mapping[str, int], trace: Trace, observe: Callable[[Event], object]) -> None:
+        self.mishaps: Traps[Mishap] = Traps()
+        self.cuts: list[Cut] = []
+        self.choose: Callable[[Route], Offer | None] | None = None  # sees each message, and may add a mishap
+        self._ports = ports
+        self._trace = trace
+        self._observe = observe
+        network.on_connect = self._watch
+
+    def call(self, call: Call, then: Callable[[Call], object] = bool) -> None:
+        """Send a request of the check. No mishap befalls it. `then` is called at the reply, or if none can come."""
+        end = End(scheduler.driver)
+
+        def finish() -> None:
+            if end.peer is None or end.is_at_end or b"\n" in end.inbox:
+                end.close()
+                then(call)
+
+        def take_reply(line: bytes) -> None:
+            call.reply, call.replied_at = _parsed(line), scheduler.now
+            self._note("replied", call.receiver, call)
+            callee.transmit(line)
+
+        call.sent_at = scheduler.now
+        network.connect(end, self._ports[call.receiver])
+        if end.peer is None:
+            call.fate = "lost"
+            return finish()
+        callee, end.on_arrival = end.peer, finish
+        callee.send = _Lines(callee, take_reply)
+        self._note("sent", call.sender, call)
+        arrive = partial(self._note, "arrived", call.receiver, call)
+        return end.transmit(json.dumps(call.request).encode() + b"\n", then=arrive)
+
+    def repeat(self, node: str, back: int) -> None:
+        """Deliver a copy of a request of Raft. Its reply goes nowhere. A forwarded write would be done twice."""
+        calls = [event.call for event in self._trace.events if event.kind == "arrived" and event.node == node]
+        rafts = [
+            call for call in calls if call and call.origin == "sender" and call.request.get("op") in ("vote", "append")
+        ]
+        if recent := rafts[-1 - back :]:
+            self.call(Call(recent[0].sender, node, recent[0].request, scheduler.now, origin="network"))
+
+    def _watch(self, caller: End, callee: End) -> None:
+        sender, receiver = caller.owner.name, callee.owner.name
+        if not (sender and receiver) or callee.port != self._ports[receiver]:
+            return
+        unanswered: deque[Call] = deque()
+
+        def take_request(line: bytes) -> None:
+            call = Call(sender, receiver, _parsed(line), scheduler.now)
+            unanswered.append(call)
+            self._note("sent", sender, call)
+            call.fate = self._carry(line, call, caller, callee, is_reply=False)
+
+        def take_reply(line: bytes) -> None:
+            call = unanswered.popleft() if unanswered else Call(sender, receiver, {}, scheduler.now)
+            call.reply, call.replied_at = _parsed(line), scheduler.now
+            self._note("replied", receiver, call)
+            call.reply_fate = self._carry(line, call, callee, caller, is_reply=True)
+
+        caller.send, callee.send = _Lines(caller, take_request), _Lines(callee, take_reply)
+
+    def _carry(self, line: bytes, call: Call, start: End, goal: End, is_reply: bool) -> str:
+        """Send a message on its way, and return its fate."""
+        sender, receiver = start.owner.name, goal.owner.name
+        fate, delay_s = "", 0.0
+        route = Route(sender, receiver, str(call.request.get("op")), is_reply, call.request.get("entries") == [])
+        if any({sender, receiver} & {*cut.side} and {sender, receiver} & {*cut.other_side} for cut in self.cuts):
+            fate = "cut"
+        elif mishap := self.mishaps.spring(route, self.choose(route) if self.choose else None):
+            self._trace.actions.append(mishap)
+            fate, delay_s = mishap.fate, mishap.duration_s
+        if fate in ("lost", "cut"):
+            start.transmit(b"", LOSS_S)
+            goal.transmit(b"", LOSS_S)
+        else:
+            start.transmit(line, delay_s, partial(self._note, "returned" if is_reply else "arrived", receiver, call))
+        return fate
+
+    def _note(self, kind: Kind, node: str, call: Call) -> None:
+        event = Event(scheduler.now, kind, node, call)
+        self._trace.add(event)
+        try:
+            self._observe(event)
+        except Exception as error:  # this may be a thread of the program, which must not be blamed for it
+            scheduler.abort(error)
+
+
+class _Lines:
+    """Stands in for `End.send`, and hands each whole line to `take`."""
+
+    def __init__(self, end: End, take: Callable[[bytes], object]) -> None:
+        self._end = end
+        self._take = take
+        self._rest = b""
+
+    def __call__(self, data: bytes) -> None:
+        *lines, self._rest = (self._rest + (data or b"\n")).split(b"\n")
+        for line in lines:
+            if line:
+                self._take(line + b"\n")
+        if not data:
+            self._end.transmit(b"")
+
+
+def _parsed(line: bytes) -> Message:
+    try:
+        message = json.loads(line.decode())
+    except ValueError:
+        return {}
+    return message if isinstance(message, dict) else {}

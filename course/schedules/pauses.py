@@ -1,0 +1,125 @@
+"""Pauses of threads. A race needs one thread to stop between two statements, while another one changes the state."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from course.schedules.actions import FSYNC, Pause
+from course.schedules.trace import Trace
+from course.schedules.traps import Offer, Traps
+from course.simulation.process import Process
+from course.simulation.program import Statement, program
+from course.simulation.scheduler import Task, scheduler
+
+CHANGES_SHOWN = 3
+TEXT_MAX = 70  # characters of a statement
+IN_FSYNC = Statement(FSYNC, 0, "", "", frozenset([FSYNC]), frozenset(), may_lock=False)
+
+
+@dataclass(eq=False)
+class _Paused:
+    task: Task
+    statement: Statement
+    functions: set[str]  # that the thread is in
+    meanwhile: dict[Statement, bool] = field(default_factory=dict)  # changes by other threads, and if they had a lock
+
+
+class Pauses:
+    """Sees each statement before it runs. `on_end` gets the name of a node whose thread has missed a change."""
+
+    def __init__(self, trace: Trace, on_end: Callable[[str], object]) -> None:
+        self.watched: set[str] = set()  # the places at which a thread may pause
+        self.choose: Callable[[Statement], Offer | None] | None = None  # sees each thread there, and may add a pause
+        self._traps: Traps[Pause] = Traps()
+        self._trace = trace
+        self._on_end = on_end
+        self._paused: list[_Paused] = []
+        self._ended_at: dict[str, float] = {}
+        program.before_each_statement(self._before_statement)
+
+    def add(self, pause: Pause) -> None:
+        """Let a pause wait for its thread."""
+        self.watched.add(pause.place)
+        self._traps.add((pause.node, pause.place), pause)
+
+    def before_fsync(self) -> None:
+        """A slow disk is a pause, too."""
+        if FSYNC in self.watched:
+            self._arrive_at(IN_FSYNC)
+
+    def was_undisturbed(self, node: str, since_at: float) -> bool:
+        """Whether no thread of a node has been paused since then."""
+        return self._ended_at.get(node, 0.0) < since_at and all(one.task.owner.name != node for one in self._paused)
+
+    def forget(self, node: str) -> None:
+        """A node has died."""
+        self._paused = [paused for paused in self._paused if paused.task.owner.name != node]
+
+    def unfinished(self, node: str) -> list[str]:
+        """A text about each thread of a node that is still paused, and has missed something."""
+        return [
+            f"A thread of {node} is still {_where(paused.statement)}.{changes}"
+            for paused in self._paused
+            if paused.task.owner.name == node and (changes := _changes_during(paused))
+        ]
+
+    def _before_statement(self, number: int) -> None:
+        statement = program.statements[number]
+        if statement.place in self.watched:
+            self._arrive_at(statement)
+        if self._paused and statement.changes:
+            for paused in self._paused:
+                if paused.task.owner is scheduler.current.owner:
+                    paused.meanwhile[statement] = bool(scheduler.current.locks)
+
+    def _arrive_at(self, statement: Statement) -> None:
+        process = scheduler.current.owner
+        pause = self._traps.spring((process.name, statement.place), self.choose(statement) if self.choose else None)
+        if pause and isinstance(process, Process) and not process.imports:
+            self._pause(scheduler.current, statement, pause)
+
+    def _pause(self, task: Task, statement: Statement, pause: Pause) -> None:
+        calls, lock = program.calls(task.frame()), "with a lock" if task.locks else "without a lock"
+        if statement is IN_FSYNC:
+            text = f"The disk of {pause.node} is slow. A thread waits for fsync, {lock}{calls and ': '}{calls}."
+        else:
+            text = f"A thread of {pause.node} pauses {lock}, before {calls}:\n  {_shortened(statement.text)}"
+        self._trace.actions.append(pause)
+        self._trace.tell(pause.node, text)
+        paused = _Paused(task, statement, {call.split()[-1] for call in calls.split(",") if call})
+        self._paused.append(paused)
+        scheduler.pause(pause.duration_s)
+        self._paused.remove(paused)
+        self._ended_at[pause.node] = scheduler.now
+        text = f"The thread of {pause.node} that was {_where(statement)} goes on."
+        self._trace.tell(pause.node, text + _changes_during(paused) + _queue_behind(task))
+        if paused.meanwhile or task.locks:
+            self._on_end(pause.node)
+
+
+def _queue_behind(task: Task) -> str:
+    """The threads that wait for the lock of a paused one are paused, too."""
+    calls = [program.calls(other.frame()) for other in task.owner.tasks if other.wanted_lock in task.locks]
+    places = dict.fromkeys(call.partition(",")[0] for call in calls if call)
+    return f"\nOther threads have been waiting for its lock: {', '.join(places)}." if places else ""
+
+
+def _where(statement: Statement) -> str:
+    return "in fsync" if statement is IN_FSYNC else f"paused before {statement.place}"
+
+
+def _changes_during(paused: _Paused) -> str:
+    """The statements that have changed what the paused thread works with, the nearest to it first."""
+    if not paused.meanwhile:
+        return ""
+    here = paused.statement
+    neighbours = [statement for statement in program.statements if statement.function in paused.functions]
+    neighbours.sort(key=lambda statement: (statement.function != here.function, abs(statement.line - here.line)))
+    nearest = dict.fromkeys(change for one in neighbours for change in paused.meanwhile if change.changes & one.uses)
+    shown = [change for change in paused.meanwhile if change in list(nearest)[:CHANGES_SHOWN]]
+    locks = {change: "" if paused.meanwhile[change] else ", without a lock" for change in shown}
+    lines = [f"\n  {change.place} in {change.function}{locks[change]}: {_shortened(change.text)}" for change in shown]
+    return "".join([" Meanwhile, other threads have run", *lines]) if lines else ""
+
+
+def _shortened(text: str) -> str:
+    return text if len(text) <= TEXT_MAX else f"{text[:TEXT_MAX]}…"

@@ -1,0 +1,173 @@
+"""One run: the nodes start, faults strike for a while, and then the cluster must recover."""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from math import inf
+from pathlib import Path
+
+from course.checker.clients import COUNTER
+from course.checker.cluster import get, incr
+from course.checker.machine import NODE_COUNT
+from course.checker.peers import KEY
+from course.checker.processes import START_S, STUCK_S
+from course.checker.scenario import Outcome, Scenario
+from course.checker.story import Message
+from course.schedules import guarantees
+from course.schedules.actions import Action, TimeOut
+from course.schedules.chance import Chance
+from course.schedules.cluster import SimulatedCluster
+from course.schedules.telling import tell
+from course.schedules.trace import Call
+from course.simulation.connections import LATENCY_S
+from course.simulation.program import program
+from course.simulation.scheduler import scheduler
+
+FAULTS_S = {3: 1.0, 5: 0.5}  # by the number of nodes. Clocks jump, so a second is time for a dozen elections
+RECOVERY_S = 30.0
+RETRY_S = 0.1
+STARTING_S = 0.01  # between two looks whether the nodes listen
+START_COST, IDLE_COST_PER_S = 100, 50  # as much as so many events
+FIVE_EVERY = 4  # seeds
+
+
+@dataclass(frozen=True)
+class Job:
+    """A job for a `Simulator`. Without `actions`, the seed chooses them."""
+
+    scenario: Scenario
+    version: str
+    seed: int
+    actions: Sequence[Action] | None = None
+    ends_at: float = inf  # a replay need not go on long after the time of the failure
+    recovery_s: float = RECOVERY_S
+    wants_story: bool = False
+
+    def __call__(self, directory: Path) -> "Report":
+        run = Run(self, directory)
+        self.scenario(run)
+        trace = run.cluster.trace
+        outcome = (
+            tell(run.cluster, self.scenario, self.seed, directory) if self.wants_story or trace.violation else None
+        )
+        broken = trace.violation.guarantee if trace.violation else None
+        actions = sorted(trace.actions, key=lambda action: action.at)
+        elections = [
+            TimeOut(call.sent_at - 2 * LATENCY_S, call.sender) for call in run.cluster.invariants.leaders.values()
+        ]
+        cost = START_COST + len(trace.events) + int(scheduler.now * IDLE_COST_PER_S)
+        return Report(broken, actions, elections, scheduler.now, cost, outcome)
+
+
+@dataclass
+class Report:
+    """The end of a run."""
+
+    broken: str | None  # the guarantee, which is empty after a crash or a deadlock. None if all was well
+    actions: list[Action]  # those that have taken effect
+    elections: list[TimeOut]  # for each leader: the action that would elect it at the same time in a new cluster
+    ended_at: float
+    cost: int  # in events. A budget in seconds would make the story depend on the machine
+    outcome: Outcome | None
+
+
+class _Over(Exception):
+    """The run has failed, or has lasted as long as it should."""
+
+
+class Run:
+    """The argument of a scenario in rules/schedules.py."""
+
+    cluster: SimulatedCluster
+
+    def __init__(self, job: Job, directory: Path) -> None:
+        self._job = job
+        self._directory = directory
+
+    def play(self, crashes: bool = False, stale_reads: bool = True) -> None:
+        """Run the cluster. Its trace has the violation afterwards, if there was one."""
+        has_five = NODE_COUNT in program.strings and self._job.seed % FIVE_EVERY == 0
+        self.cluster = SimulatedCluster(5 if has_five else 3, self._directory, has_disks=crashes)
+        self.cluster.clients.stale_reads = stale_reads
+        try:
+            self._start()
+            self._strike(crashes, stale_reads)
+            self.cluster.clients.judge_history()
+            self._recover()
+        except _Over:
+            pass
+        self.cluster.clients.judge_history()
+
+    def _wait(self, limit_s: float, is_done: Callable[[], object] = bool) -> None:
+        trace, left_s = self.cluster.trace, self._job.ends_at - scheduler.now
+        scheduler.wait(lambda: trace.violation or is_done(), min(limit_s, left_s), trace.waiters)
+        if trace.violation or scheduler.now >= self._job.ends_at:
+            raise _Over
+
+    def _start(self) -> None:
+        for name in self.cluster.names:
+            while not self.cluster.is_listening(name):
+                if scheduler.now > START_S:
+                    self._fail_as_stuck(name, f"{name} does not listen at its address.")
+                self._wait(STARTING_S)
+
+    def _strike(self, crashes: bool, stale_reads: bool) -> None:
+        job, cluster = self._job, self.cluster
+        faults_s = FAULTS_S[len(cluster.names)]
+        if job.actions is None:
+            ops = ["incr", "incr", "put", *["get"] * (1 if stale_reads else 4), *["session"] * (job.version >= "3.3")]
+            Chance(cluster, f"{job.scenario.__name__} {job.seed}", scheduler.now + faults_s, ops, crashes)
+        for action in job.actions or ():
+            cluster.plan(action)
+        self._wait(faults_s)
+        cluster.pauses.choose = cluster.messages.choose = None
+        cluster.pauses.watched.clear()
+
+    def _recover(self) -> None:
+        names, deadline = self.cluster.names, scheduler.now + self._job.recovery_s
+        for name in names:
+            if self.cluster.machine.processes[name].stuck_threads():
+                self._call(name, {"op": "status"})
+        for name in names:
+            while not ((write := self._call(name, incr(COUNTER))).reply or {}).get("ok"):
+                self._retry(deadline, f"{name} still takes no write.", write)
+        for key in (COUNTER, KEY):
+            while True:
+                first, *others = (self._call(name, get(key)) for name in names)
+                other = next((call for call in others if not _have_one_value(first, call)), None)
+                if other is None:
+                    break
+                self._retry(deadline, f"{first.receiver} and {other.receiver} still don't agree.", first, other)
+
+    def _retry(self, deadline: float, wrong: str, *calls: Call) -> None:
+        if scheduler.now > deadline:
+            for name in self.cluster.names:
+                self._call(name, {"op": "status"})
+            wrong = f"Nothing has disturbed the cluster for {RECOVERY_S:.0f} seconds, but {wrong}"
+            self.cluster.trace.fail(guarantees.PROGRESS, calls[-1].receiver, wrong, *calls)
+        self._wait(max(RETRY_S, scheduler.now / 20))
+
+    def _call(self, name: str, request: Message) -> Call:
+        """Send a request and wait for its end. A node that answers neither that nor `status` is stuck."""
+        ended: list[Call] = []
+
+        def wake(call: Call) -> None:
+            ended.append(call)
+            scheduler.wake(self.cluster.trace.waiters)
+
+        call = self.cluster.clients.send(name, request, wake, origin="check")
+        self._wait(STUCK_S, lambda: ended)
+        if not ended and request["op"] == "status":
+            self._fail_as_stuck(name, f"{name} no longer answers.")
+        elif not ended:
+            self._call(name, {"op": "status"})
+        return call
+
+    def _fail_as_stuck(self, name: str, sentence: str) -> None:
+        wrong = "\n".join([sentence, *self.cluster.machine.stuck_threads(name)])
+        self.cluster.trace.fail("", name, wrong, is_stuck=True)
+        raise _Over
+
+
+def _have_one_value(read: Call, other_read: Call) -> bool:
+    one, other = read.reply or {}, other_read.reply or {}
+    return bool(one.get("ok") and other.get("ok") and one.get("value") == other.get("value"))

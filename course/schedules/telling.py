@@ -1,0 +1,153 @@
+"""The story of a run. Of its hundreds of messages, it has those that lead to the violation.
+
+It always has the faults, the requests of clients, and the messages that contradict each other. As far as there is room,
+it adds the elections, and the last messages of the node that went wrong.
+"""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+from course.checker.output import Output
+from course.checker.raft_peers import is_vote, reply_in_words, request_in_words
+from course.checker.scenario import Failure, Outcome, Record, Scenario
+from course.checker.story import CLIENT, Exchange, Story, show
+from course.schedules import guarantees
+from course.schedules.cluster import SimulatedCluster, listed
+from course.schedules.invariants import is_well_formed
+from course.schedules.trace import Call, Event, Violation
+from course.simulation.program import program
+
+STEPS_WANTED = 25
+CONTEXT_CALLS = 5
+PROMPT_S = 0.001  # a reply that leaves so soon is told in one step with its request
+
+
+def tell(cluster: SimulatedCluster, scenario: Scenario, seed: int, directory: Path) -> Outcome:
+    """The outcome of a run that has ended."""
+    output = Output(directory, program.path)
+    story, violation = Story(output.add_step), cluster.trace.violation
+    steps = _choose_steps(cluster)
+    for name in cluster.names:
+        output.file_of(name)
+    for event in cluster.trace.events:
+        call = event.call
+        if event.kind == "output":
+            output.file_of(event.node).write(event.text.encode())
+        elif call and event.kind == "replied" and call.request.get("op") == "status":
+            story.logs.saw_status(call.receiver, call.reply or {})
+        elif call and event.kind == "replied":
+            story.logs.saw_reply(call.receiver, call.request, call.reply)
+        elif call and event.kind == "sent" and call.origin == "sender":
+            story.logs.saw(call.sender, call.receiver, call.request, None)
+        for text, exchange in steps.get(event, ()):
+            story.tell(f"{event.at:.3f} s: {text}", exchange)
+    failure = None
+    if violation:
+        failure = Failure(scenario, story.steps, _verdict(violation), is_stuck=violation.is_stuck, seed=seed)
+        failure.rule = violation.guarantee
+        failure.suspects = cluster.pauses.unfinished(violation.node)
+        if violation.guarantee in ("", guarantees.PROGRESS):  # otherwise a printed traceback is beside the point
+            failure.crash = output.crash(of_a_thread=True) or output.crash()
+            failure.suspects += cluster.machine.suspects() if violation.guarantee else []
+        if not violation.guarantee and not violation.is_stuck:
+            failure.last_words = output.last_lines_of(violation.node)
+    return Outcome(failure, Record(story.steps, story.logs.now(), output.texts()))
+
+
+def _verdict(violation: Violation) -> str:
+    lines = [violation.wrong]
+    for call in sorted(dict.fromkeys(violation.calls), key=lambda call: call.sent_at):
+        lines.append(f"{call.sent_at:.3f} s, {call.sender} to {call.receiver}: {show(call.request)}")
+        if call.reply is not None:
+            lines.append(f"{call.replied_at:.3f} s, its reply: {show(call.reply)}")
+    return "\n".join(lines)
+
+
+def _choose_steps(cluster: SimulatedCluster) -> dict[Event, list[tuple[str, Exchange | None]]]:
+    violation = cluster.trace.violation
+    steps: dict[Event, list[tuple[str, Exchange | None]]] = {}
+    calls: dict[Call, list[Event]] = {}
+    for event in cluster.trace.events:
+        if event.call:
+            calls.setdefault(event.call, []).append(event)
+        elif event.kind == "fault":
+            steps[event] = [(event.text, None)]
+
+    def room() -> int:
+        return STEPS_WANTED - sum(map(len, steps.values()))
+
+    def add(call: Call, is_needed: bool, is_whole: bool = True) -> None:
+        new = [(event, step) for event in calls.get(call, ()) for step in _steps_of(event, call)][
+            : 4 if is_whole else 1
+        ]
+        new = [(event, step) for event, step in new if step not in steps.get(event, ())]
+        if is_needed or len(new) <= room():
+            for event, step in new:
+                steps.setdefault(event, []).append(step)
+
+    for call in calls:
+        if call.origin == "network" or {call.fate, call.reply_fate} & {"lost", "late"}:
+            add(call, is_needed=True)
+        elif call.sender == CLIENT and call.origin == "sender":
+            add(call, is_needed=True, is_whole=False)
+    for call in violation.calls if violation else ():
+        add(call, is_needed=True)
+    for term, call in reversed(cluster.invariants.leaders.items()):
+        voters = [vote.receiver for vote in cluster.invariants.votes_for(call.sender, term)]
+        if voters and call in calls and (room() > 0 or not violation):
+            text = f"{call.sender} leads term {term}. It gets the vote of {listed(voters)}."
+            steps.setdefault(calls[call][0], []).insert(0, (text, None))
+    if violation:
+        near = [call for call in calls if _may_have_changed(violation.node, call, calls[call])]
+        for call in sorted(near, key=lambda call: -calls[call][-1].at)[:CONTEXT_CALLS]:
+            add(call, is_needed=False)
+    return steps
+
+
+def _may_have_changed(node: str, call: Call, events: list[Event]) -> bool:
+    """Whether a node has got the request or the reply of a call that is more than a plain heartbeat."""
+    if call.origin == "check" or not is_well_formed(call):
+        return False
+    is_plain = call.request.get("entries") == [] and _is_prompt(call) and (call.reply or {}).get("matches")
+    return not is_plain and any(event.node == node and event.kind in ("arrived", "returned") for event in events)
+
+
+def _is_prompt(call: Call) -> bool:
+    return call.reply is not None and call.replied_at - call.sent_at < PROMPT_S
+
+
+def _steps_of(event: Event, call: Call) -> Iterator[tuple[str, Exchange | None]]:
+    sender, receiver, reply = call.sender, call.receiver, call.reply
+    is_raft = is_well_formed(call)
+    drawn = call.request if is_raft or sender == CLIENT else {"op": call.request.get("op")}
+    request = (
+        f"the `{call.request.get('op')}` that {'a client' if sender == CLIENT else sender} sent at {call.sent_at:.3f} s"
+    )
+    if event.kind == "sent" and not _is_prompt(call):
+        is_lost = call.fate in ("lost", "cut")
+        yield _request_in_words(call) + _fate("message", call.fate), Exchange(sender, receiver, drawn, is_lost=is_lost)
+    elif event.kind == "arrived" and call.fate == "late" and not 0 <= call.replied_at - event.at < PROMPT_S:
+        yield f"{receiver} gets {request}.", None
+    elif event.kind == "replied" and reply is not None:
+        start = _request_in_words(call) if _is_prompt(call) else f"{receiver} answers {request}."
+        words = reply_in_words(receiver, call.request, reply) if is_raft else show(reply)
+        exchange = Exchange(sender, receiver, drawn if _is_prompt(call) else None, reply, is_held=bool(call.reply_fate))
+        yield f"{start}\n{words}{_fate('reply', call.reply_fate)}", exchange
+    elif event.kind == "returned" and call.reply_fate == "late":
+        yield f"The reply of {receiver} to {request} arrives.", Exchange(sender, receiver, None, reply)
+
+
+def _request_in_words(call: Call) -> str:
+    if call.sender == CLIENT:
+        return f"A client asks {call.receiver}: {show(call.request)}"
+    if not is_well_formed(call):
+        return f"{call.sender} sends {call.receiver} {show(call.request)}."
+    if call.origin == "check":
+        question = "for its vote, with a long log" if is_vote(call.request) else f"whether it has entry {call.request['start']}"
+        return f"The check acts as {call.sender} in term {call.request['term']}, and asks {call.receiver} {question}."
+    words = request_in_words(call.receiver, call.request)
+    return f"The network repeats an old message: {words}" if call.origin == "network" else words
+
+
+def _fate(thing: str, fate: str) -> str:
+    return fate and f" The {thing} is {'held back in the network' if fate == 'late' else 'lost'}."
