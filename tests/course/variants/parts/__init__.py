@@ -1,0 +1,1 @@
+"""The modules that the programs beside this package share."""
