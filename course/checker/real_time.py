@@ -29,7 +29,7 @@ class Pace:
     def __init__(self) -> None:
         self._late_s = 0.0
         self._is_over = threading.Event()
-        self._thread = threading.Thread(target=self._sample, daemon=True)
+        self._thread = threading.Thread(target=self._sample, args=(time.monotonic(),), daemon=True)
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -39,11 +39,12 @@ class Pace:
         self._is_over.set()
         self._thread.join()
 
-    def _sample(self) -> None:
-        while not self._is_over.is_set():
-            due_at = time.monotonic() + SAMPLE_S
-            self._is_over.wait(SAMPLE_S)
-            self._late_s = max(self._late_s, time.monotonic() - due_at)
+    def _sample(self, last_at: float) -> None:
+        is_over = False
+        while not is_over:
+            is_over = self._is_over.wait(SAMPLE_S)
+            now = time.monotonic()
+            self._late_s, last_at = max(self._late_s, now - last_at - SAMPLE_S), now
 
     def has_kept_up(self) -> bool:
         """Whether each timer was on time, and there is processor time to be had."""

@@ -143,7 +143,11 @@ def _request_in_words(call: Call) -> str:
     if not is_well_formed(call):
         return f"{call.sender} sends {call.receiver} {show(call.request)}."
     if call.origin == "check":
-        question = "for its vote, with a long log" if is_vote(call.request) else f"whether it has entry {call.request['start']}"
+        question = (
+            "for its vote, with a long log"
+            if is_vote(call.request)
+            else f"whether it has entry {call.request['start']}"
+        )
         return f"The check acts as {call.sender} in term {call.request['term']}, and asks {call.receiver} {question}."
     words = request_in_words(call.receiver, call.request)
     return f"The network repeats an old message: {words}" if call.origin == "network" else words

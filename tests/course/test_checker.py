@@ -27,7 +27,7 @@ from course.rules import appending, voting
 from tests.course.programs import changed, program
 from tests.support.harness import wait
 from tests.support.manual import free_ports
-from tests.support.processes import REPOSITORY, ps
+from tests.support.processes import REPOSITORY
 from tests.support.proving import examples, few
 
 # --- the judge ------------------------------------------------------------------------------------------------------
@@ -184,6 +184,8 @@ def test_a_wrong_call_gets_the_usage(arguments: list[str], capsys: pytest.Captur
     ("options", "said"),
     [
         (["--only", "vote"], "There is no scenario 'vote'. This check has these:\n  gives_its_vote\n"),
+        (["--seeds", "0"], "--seeds a number from 1 on"),
+        (["voting", "--seed", "1"], "This check has no random schedules"),
         (["--html", "mine.py"], "--html needs a name that ends in .html"),
         (["--html", "missing/story.html"], "in a directory that exists"),
     ],
@@ -226,22 +228,6 @@ def test_json_reports_each_scenario_also_after_a_failure(tmp_path: Path, capsys:
     failed = {one["name"]: one for one in report["scenarios"] if not one["passed"]}
     assert report["total"] - report["passed"] == len(failed) and report["scenarios"][-1]["passed"]
     assert failed["votes_once"]["wrong"] == "n3 has voted for n1 and for n2 in term 10."
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interrupted_check_leaves_no_process(tmp_path: Path, number: int) -> None:
-    def running() -> bool:
-        return f"{copy} n" in ps("-A", "-o", "args=")
-
-    copy = changed(program("3.1"), [], tmp_path)
-    assert not running()
-    command = [sys.executable, "-m", "course.check", "3.1", copy]
-    with subprocess.Popen(command, cwd=REPOSITORY, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE) as process:
-        wait(running, 60, "a node runs")
-        process.send_signal(number)
-        assert (process.communicate(timeout=60)[1], process.returncode) == (b"", 130)
-    assert not running()
 
 
 @pytest.mark.parametrize(

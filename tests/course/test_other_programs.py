@@ -8,7 +8,9 @@ import pytest
 
 from course import check
 from tests.course.programs import VARIANTS, changed, program
-from tests.support.proving import times
+from tests.support.proving import size
+
+SEEDS = range(1, size(4, 100) + 1)
 
 OTHER_CHOICES = [
     ("ENTRIES_MAX = 1000", "ENTRIES_MAX = 1"),
@@ -22,15 +24,15 @@ OTHER_CHOICES = [
 
 @pytest.mark.proof
 @pytest.mark.slow
-@pytest.mark.parametrize("_", times(5))
-def test_raft_with_other_choices_passes(tmp_path: Path, _: int) -> None:
-    assert check.check(changed(program("3.1"), OTHER_CHOICES, tmp_path), "3.1", check.groups_of("3.1")).failure is None
+def test_raft_with_other_choices_passes(tmp_path: Path) -> None:
+    copy = changed(program("3.1"), OTHER_CHOICES, tmp_path)
+    assert check.check(copy, "3.1", check.groups_of("3.1"), SEEDS).failure is None
 
 
 @pytest.mark.proof
 @pytest.mark.slow
-@pytest.mark.parametrize("_", times(5))
 @pytest.mark.parametrize("file", sorted(VARIANTS.glob("[a-z]*.py")), ids=lambda file: file.stem)
-def test_raft_that_is_written_differently_passes(file: Path, _: int) -> None:
+def test_raft_that_is_written_differently_passes(file: Path) -> None:
     everything = check.groups_of("3.3") | {"Reading": check.STAGES["reading"]}
-    assert check.check(str(file), "3.3", everything).failure is None
+    result = check.check(str(file), "3.3", everything, SEEDS)
+    assert (result.failure, result.unsimulated) == (None, None)

@@ -1,0 +1,37 @@
+"""Mistakes in version 3.2 that need a certain order of threads, a crash at a certain moment, or five nodes.
+
+Each is a list of changes: a piece of the program, and what takes its place.
+"""
+
+LOCK = "        with self.lock:\n"
+ENTER = '            self.enter_term(request["term"])\n'
+GIVE_VOTE, APPEND = f"{LOCK}{ENTER}            may_vote", f"{LOCK}{ENTER}            start"
+SECOND_LOCK = ("        self.data = {}\n", "        self.data, self.second = {}, threading.Lock()\n")
+
+
+def gap_before(line):
+    """The lock is released before this line, and taken again."""
+    indent = line[: len(line) - len(line.lstrip()) - 4]
+    return line, f"{indent}with self.lock:\n{line}"
+
+
+# fmt: off
+RACES = {
+    "give_vote has no lock": [(GIVE_VOTE, GIVE_VOTE.replace("with self.lock", "if True"))],
+    "give_vote has another lock": [SECOND_LOCK, (GIVE_VOTE, GIVE_VOTE.replace("self.lock", "self.second"))],
+    "a gap before the vote is noted": [gap_before("            if granted:\n")],
+    "a gap before a candidate's own vote": [gap_before("            self.vote_for(self.name)\n")],
+    "a gap before entries are stored": [gap_before("            for index, entry in enumerate(entries, start):\n")],
+    "a gap before a write is stored": [gap_before('            entry = {"term": self.term, "command": request}\n')],
+    "a gap before a request is built": [gap_before("                start = self.next[other]\n")],
+    "the term is compared before the lock": [(APPEND, f'        is_old = request["term"] < self.term\n{APPEND}'), ('if request["term"] < self.term:', "if is_old:")],
+    "a request shares the log": [("self.log[start : start + ENTRIES_MAX]", "self.log[start:] if start else self.log")],
+    "two locks in both orders": [SECOND_LOCK, (GIVE_VOTE, GIVE_VOTE.replace(LOCK, "        with self.second:\n          with self.lock:\n")), (APPEND, APPEND.replace(LOCK, f"{LOCK}          with self.second:\n"))],
+    "two votes of five win": [("len(self.votes) > len(NAMES) // 2", "len(self.votes) >= 2")],
+    "two logs of five commit": [("])[len(NAMES) // 2]", "])[-2]")],
+}
+
+RACES_WITH_CRASHES = {
+    "a write is saved without the lock": [("            self.store(len(self.log), [entry])\n            index = len(self.log)\n", f'            self.log.append(entry)\n            index = len(self.log)\n        self.save({{"start": index - 1, "entries": [entry]}})\n{LOCK}')],
+}
+# fmt: on

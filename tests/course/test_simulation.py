@@ -1,0 +1,200 @@
+"""Small programs in the simulation: they act as they do in a real Python, and the same in every run."""
+
+import subprocess
+import sys
+from contextlib import closing
+from functools import partial
+from textwrap import dedent
+
+import pytest
+
+from course.simulation.simulator import Simulator
+from course.simulation.unsimulated import Unsimulated
+from course.simulation.worker import Standstill
+from tests.course.jobs import run_script
+from tests.support.proving import few
+
+IMPORTS = "import os, queue, random, select, socket, sys, threading, time"
+
+
+@pytest.fixture
+def simulate(tmp_path):
+    def run(code, script="start a, sleep 60", seed=0):
+        (tmp_path / "mine.py").write_text(f"{IMPORTS}\n{dedent(code).strip()}\n", encoding="utf-8")
+        with closing(Simulator(str(tmp_path / "mine.py"), ["tests.course.jobs"])) as simulator:
+            return simulator.run(partial(run_script, script), seed)
+
+    return run
+
+
+AS_IN_PYTHON = {
+    "a closed peer": """
+        server = socket.create_server(("127.0.0.1", 0))
+        address = server.getsockname()
+        client = socket.create_connection(address)
+        server.accept()[0].sendall('"🚢"'.encode())  # nothing refers to it any more, so it closes
+        print(client.recv(1, socket.MSG_PEEK), client.makefile(encoding="utf-8").read(), client.recv(1))
+        try:
+            while True:
+                client.sendall(b"x"); time.sleep(0.01)
+        except ConnectionError:
+            print("broken")
+    """,
+    "half a close, and timeouts": """
+        one, other = socket.socketpair()
+        for timeout in (0, 0.01):
+            one.settimeout(timeout)
+            try: one.recv(1)
+            except OSError as error: print(type(error))
+        one.shutdown(socket.SHUT_WR); other.sendall(b"late")
+        print(other.recv(9), select.select([one], [], [])[0] == [one], one.recv(9))
+    """,
+    "a thread's own values": """
+        import contextvars
+        local, variable = threading.local(), contextvars.ContextVar("v", default=0)
+        def work():
+            print(getattr(local, "x", 0), variable.get(), threading.current_thread().name)
+            local.x = 1; variable.set(1)
+        for name in "ab":
+            thread = threading.Thread(target=work, name=name); thread.start(); thread.join()
+    """,
+    "a main thread that ends first": """
+        items, lock = queue.SimpleQueue(), threading.RLock()
+        threading.Thread(target=lambda: print(items.get())).start()
+        with lock, lock: threading.Timer(0.05, items.put, [10**30]).start()
+    """,
+    "a busy loop": """
+        done = threading.Event(); threading.Timer(0.05, done.set).start()
+        while not done.is_set(): now = time.monotonic()
+        print("done")
+    """,
+    "asyncio": """
+        import asyncio
+        async def echo(reader, writer):
+            writer.write(await asyncio.to_thread(bytes.upper, await reader.readline())); writer.close()
+        async def main():
+            server = await asyncio.start_server(echo, "127.0.0.1", 0)
+            reader, writer = await asyncio.open_connection(*server.sockets[0].getsockname())
+            writer.write(b"a\\n"); print(await reader.read())
+        asyncio.run(main())
+    """,
+    "all kinds of statement": """
+        class Box:
+            def open(self, x):
+                "A docstring."
+                global seen
+                match x:
+                    case [seen]: pass
+                try: raise ExceptionGroup("", [KeyError()])
+                except* KeyError: yield seen
+                for _ in (): pass
+                else: yield self.open.__doc__
+        print(*Box().open([1]))
+    """,
+}
+
+
+@pytest.mark.parametrize("name", few(AS_IN_PYTHON, 3))
+def test_a_program_prints_the_same_as_in_a_real_python(simulate, tmp_path, name):
+    printed = simulate(AS_IN_PYTHON[name])
+    assert printed == subprocess.check_output([sys.executable, "mine.py"], cwd=tmp_path, text=True, timeout=60) != ""
+
+
+def test_all_clocks_are_virtual_and_a_long_computation_takes_no_time(simulate):
+    code = """
+        from datetime import UTC, datetime
+        clocks = time.time, time.monotonic, time.perf_counter, lambda: time.time_ns() / 1e9
+        before = [clock() for clock in clocks]
+        time.sleep(86400)
+        for _ in range(5):
+            n = 0
+            while n < 50_000: n += 1
+        print({round(clock() - then) for clock, then in zip(clocks, before)}, datetime.now(UTC).date(), time.gmtime()[:3])
+        print(time.time() < time.time())
+    """
+    assert simulate(code, "start a, sleep 90000") == "{86400} 2026-01-02 (2026, 1, 2)\nTrue\n"
+
+
+def test_a_jump_of_the_clock_ends_the_timers_of_that_process_alone(simulate):
+    code = "threading.Event().wait(100); print(sys.argv[1])"
+    assert simulate(code, "start a, start b, sleep 1, jump a 50, jump b 100, sleep 1") == "b\n"
+
+
+def test_all_chance_follows_from_the_seed(simulate):
+    code = """
+        import secrets, uuid
+        from concurrent.futures import ThreadPoolExecutor, wait
+        print(random.random(), random.Random().random(), os.urandom(8).hex(), uuid.uuid4(), secrets.token_hex())
+        pool = ThreadPoolExecutor()
+        print(set("abcdefgh"), [one.result() for one in wait([pool.submit(int, n) for n in range(20)]).done])
+    """
+    first, again, other = (simulate(code, seed=seed) for seed in (1, 1, 2))
+    assert first == again and "Traceback" not in first
+    assert not set(first.split()[:5]) & set(other.split()[:5])
+
+
+def test_each_process_has_its_own_modules_and_logging(simulate, tmp_path):
+    (tmp_path / "shelf.py").write_bytes(b"\xef\xbb\xbfnames = []\r\n")
+    code = """
+        import logging, shelf
+        logging.basicConfig(format=sys.argv[1] + " %(message)s")
+        shelf.names.append(sys.argv[1])
+        time.sleep(1)
+        from shelf import names
+        logging.warning("%s %s", names, sys.argv[1])
+    """
+    assert simulate(code, "start a, sleep 0.1, start b, sleep 2") == "a ['a'] a\nb ['b'] b\n"
+
+
+def test_a_killed_process_loses_its_buffers_locks_and_port_and_cleans_nothing_up(simulate):
+    code = """
+        import fcntl, sqlite3
+        server, db = socket.create_server(("127.0.0.1", 8050)), sqlite3.connect("db", timeout=0)
+        db.execute("CREATE TABLE IF NOT EXISTS t (x)"); db.execute("INSERT INTO t VALUES (1), (2)")
+        with open("log", "a+") as file:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            print(os.path.getsize("log"), db.execute("SELECT count(*) FROM t").fetchone())
+            file.write("buffered")
+            for row in db.execute("SELECT x FROM t"):
+                try: time.sleep(3)
+                finally: print("cleaned up")
+    """
+    assert simulate(code, "start a, sleep 1, kill a, sleep 9, start a, sleep 1") == "0 (2,)\n" * 2
+
+
+def test_a_deadlock_and_an_endless_loop_are_named_with_their_lines(simulate):
+    code = """
+        def take(first, second):
+            with first:
+                time.sleep(1)
+                with second: pass
+        locks, n = (threading.Lock(), threading.RLock()), 0
+        for order in (locks, locks[::-1]): threading.Thread(target=take, args=order).start()
+        while True: n += 1
+    """
+    assert simulate(code).splitlines() == [
+        "a: A thread holds a lock, and waits for another one: line 5 in take.",
+        "a: A thread goes round a loop without ever waiting: line 8 in <module>.",
+    ]
+
+
+@pytest.mark.slow
+def test_an_endless_computation_without_a_loop_is_named(simulate):
+    with pytest.raises(Standstill, match="computes without ever waiting: line 2 in <module>"):
+        simulate("any(x for x in iter(int, 1))")
+
+
+@pytest.mark.parametrize(
+    ("code", "thing"),
+    few([
+        ("import subprocess; subprocess.run(['true'])", "subprocess.Popen"),
+        ("socket.socket(type=socket.SOCK_DGRAM)", "a socket other than"),
+        ("socket.socket().dup()", "socket.dup"),
+        ("import multiprocessing", "the module multiprocessing"),
+        ("import pytest", "the installed module pytest"),
+        ("os.mkfifo('pipe'); open('pipe')", "a call that waits in real time"),
+    ]),
+)  # fmt: skip
+def test_an_unsimulated_thing_is_named_even_if_the_program_catches_everything(simulate, code, thing):
+    with pytest.raises(Unsimulated, match=rf"^{thing}.*\(line 2 in <module>\)"):
+        simulate(f"try: {code}\nexcept BaseException: pass")
