@@ -20,11 +20,12 @@ from pathlib import Path
 
 from bench.cluster import table
 from bench.servers import run_command
-from course import skeleton
 
 ROOT = Path(__file__).resolve().parents[1]
+PROGRAM = ROOT / "course" / "v3_2.py"
 COLUMNS = ("check", "passed", "seconds", "processor seconds", "ratio")
 BREAKS = {
+    "a node that stays in term 0": ("if term > self.term:", "if False:"),
     "a deadlock": ("self.term = term\n", "self.lock.acquire()\n"),
     "an endless loop": ("self.replies.append(self.apply(", "(self.apply("),
     "a leader that never commits": ("self.committed = length", "pass"),
@@ -50,14 +51,13 @@ def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m bench.course", description=(__doc__ or "").split("\n")[0])
     parser.add_argument("--beside", type=Path, help="another checkout, whose check comes first")
     options = parser.parse_args()
-    results = {"the other checkout": measure(options.beside, skeleton.PROGRAM)} if options.beside else {}
-    results["version 3.2"] = measure(ROOT, skeleton.PROGRAM)
-    results["its scenarios, and one seed"] = measure(ROOT, skeleton.PROGRAM, "--seeds", "1")
-    correct = skeleton.PROGRAM.read_text(encoding="utf-8")
-    texts = {"the empty skeleton": skeleton.skeleton()} | {name: correct.replace(*one) for name, one in BREAKS.items()}
+    results = {"the other checkout": measure(options.beside, PROGRAM)} if options.beside else {}
+    results["version 3.2"] = measure(ROOT, PROGRAM)
+    results["its scenarios, and one seed"] = measure(ROOT, PROGRAM, "--seeds", "1")
+    correct = PROGRAM.read_text(encoding="utf-8")
     with tempfile.TemporaryDirectory() as directory:
-        for name, text in texts.items():
-            Path(directory, "mine.py").write_text(text, encoding="utf-8")
+        for name, change in BREAKS.items():
+            Path(directory, "mine.py").write_text(correct.replace(*change), encoding="utf-8")
             results[name] = measure(ROOT, Path(directory, "mine.py"))
     first_s = next(iter(results.values()))[2]
     rows = [

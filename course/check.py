@@ -300,7 +300,8 @@ def seeds_of(options: argparse.Namespace, groups: Groups) -> range:
     if options.seed is None and options.seeds is None:
         return SEEDS
     if not any(is_random(scenario) for group in groups.values() for scenario in group):
-        raise Misuse("This check has no random schedules, so it takes no seeds. They begin with the stage committing.")
+        reason = f"{options.only} is a staged scenario" if options.only else "They begin with the stage committing"
+        raise Misuse(f"This check has no random schedules, so it takes no seeds. {reason}.")
     first = SEEDS[0] if options.seed is None else options.seed
     return range(first, first + (options.seeds or 1))
 

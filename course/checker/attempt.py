@@ -46,5 +46,5 @@ def _examine(failure: Failure, processes: Processes) -> Failure | None:
         if stuck := processes.stuck_node():
             failure.wrong, failure.is_stuck = stuck, True
         elif isinstance(processes.machine, VirtualMachine):
-            failure.suspects = processes.machine.suspects()
+            failure.suspects = processes.machine.suspects() + processes.machine.stray_files(processes.directory)
     return failure

@@ -68,7 +68,7 @@ class Failure:
             return {"The check could not judge this rule:": rule_of(self.scenario), "The reason:": self.wrong}
         crash = self.crash
         rule, _, harm = (self.rule or inspect.getdoc(self.scenario) or "").partition("\n\n")
-        is_other_fault = bool(crash) or self.is_stuck  # the scenario has only come across it
+        is_other_fault = crash or self.is_stuck or (self.suspects and not self.rule)  # it has only come across that
         parts = {
             "The program has crashed:": f"{crash.place}\n\n{crash.traceback}" if crash else "",
             "The program says:": "" if crash else self.last_words,

@@ -59,10 +59,10 @@ class Story:
         self._is_skipping = False
         self._lock = threading.Lock()
 
-    def tell(self, step: str, exchange: Exchange | None = None) -> None:
+    def tell(self, step: str, exchange: Exchange | None = None, may_repeat: bool = False) -> None:
         """Add a step that the scenario takes."""
         with self._lock:
-            if not self._is_skipping and (not self.steps or self.steps[-1].text != step):
+            if not self._is_skipping and (may_repeat or not self.steps or self.steps[-1].text != step):
                 self.steps.append(Step(step, exchange, self.logs.now()))
                 self._on_step(step)
 

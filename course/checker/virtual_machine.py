@@ -1,5 +1,6 @@
 """The check's `Machine` inside the simulation."""
 
+import os
 import random
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -7,6 +8,7 @@ from pathlib import Path
 
 from course.checker.disk import Disk, Syncs, watch_syncs
 from course.checker.launch import crash_report
+from course.simulation import files
 from course.simulation.connections import network
 from course.simulation.process import Process
 from course.simulation.program import program
@@ -48,6 +50,15 @@ class VirtualMachine:
         """The threads of all processes that are in a deadlock or a busy loop, even if their process still answers."""
         running = [process for process in self.processes.values() if process.poll() is None]
         return [f"{process.name}: {sentence}" for process in running for sentence in process.stuck_threads()]
+
+    def stray_files(self, directory: Path) -> list[str]:
+        """A sentence if the program writes outside this directory. That does no harm if it is only for debugging."""
+        paths = [path for path in files.written if not Path(path).is_relative_to(directory.resolve())]
+        return [
+            f"The program writes {path}, which all scenarios share. Keep a node's data below its working directory."
+            for path in paths
+            if path != os.devnull
+        ][:1]
 
     def close(self) -> None:
         """The end of the run ends all."""

@@ -7,12 +7,12 @@ from functools import partial
 from course.checker.attempt import attempt_in_simulation
 from course.checker.machine import environment
 from course.checker.real_time import RealTime
-from course.checker.scenario import Failure, Outcome, Scenario
+from course.checker.scenario import Outcome, Scenario
 from course.rules.probes import starts
 from course.schedules.search import is_random, search
 from course.simulation.simulator import Simulator
 from course.simulation.unsimulated import Unsimulated
-from course.simulation.worker import Died, Standstill
+from course.simulation.worker import Died
 
 ATTEMPTS = 4  # with different seeds, because a random timer of the program may run out between two steps
 
@@ -34,8 +34,6 @@ class VirtualTime:
         """Raises Unsimulated."""
         try:
             outcome = self._run(scenario, self._simulator())
-        except Standstill as standstill:
-            return Outcome(Failure(scenario, [], str(standstill), is_stuck=True))
         except Died as death:
             return Outcome.unjudged(scenario, str(death))
         if outcome.failure and not outcome.has_started and outcome.failure.has_ended() and self._does_start_for_real():

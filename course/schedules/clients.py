@@ -77,7 +77,12 @@ class Clients:
             return
         value = reply.get("value") if reply.get("found", True) else 0
         if type(value) is not int:
-            self._fail(guarantees.LINEARIZABLE, node, "The reply has no count. Is it that of another entry?", call)
+            self._fail(
+                guarantees.LINEARIZABLE,
+                node,
+                "The reply has no number as its `value`. Is it that of another entry?",
+                call,
+            )
         elif value > (count := self._committable(COUNTER)):
             wrong = (
                 f"{node} says that the count is {value}, but the committed entries allow at most {count}. "

@@ -10,7 +10,7 @@ It would follow a leader that has been replaced, or vote a second time in an old
 
 ONE_VOTE = """A node votes for one candidate in a term (§5.2).
 
-Otherwise two candidates can both have a majority. Both lead, and their entries can't be told apart."""
+If a node votes twice, two candidates can both have a majority. Then both lead in one term."""
 
 ELECTED = """Only a node that a majority has elected for a term acts as the leader of that term (§5.2).
 
@@ -30,7 +30,7 @@ The confirmed entries may be committed. The new leader lacks them, and would ove
 
 COMMITS = """An entry is committed only when a majority has confirmed it, or a later one, in that entry's term (§5.4.2).
 
-Until then, a node that lacks the entry can win an election, and overwrite it."""
+A node that lacks the entry can still win an election, and overwrite it."""
 
 COMMITTED_STAYS = """A committed entry stays committed, and every later leader has it (§5.4.3).
 

@@ -107,6 +107,9 @@ class Invariants:
         if is_vote(request):
             self._note_vote(name, term, call)
             return
+        if request["start"] < 0:
+            wrong = f"`start` is negative, so {name} has gone back too far. Has it heeded an old refusal?"
+            self._fail(guarantees.WELL_FORMED, name, wrong, call)
         self._expect_elected(name, term, call)
         self._note_vote(name, term, call)
         self.leaders.setdefault(term, call)

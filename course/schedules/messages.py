@@ -4,6 +4,7 @@ TCP loses nothing in the middle of a connection. So a lost message breaks its co
 """
 
 import json
+import sys
 from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
@@ -14,6 +15,7 @@ from course.schedules.actions import Cut, Mishap, Route
 from course.schedules.trace import Call, Event, Kind, Trace
 from course.schedules.traps import Offer, Traps
 from course.simulation.connections import End, network
+from course.simulation.program import program
 from course.simulation.scheduler import scheduler
 
 
@@ -71,6 +73,7 @@ class Messages:
 
         def take_request(line: bytes) -> None:
             call = Call(sender, receiver, _parsed(line), scheduler.now)
+            call.place = program.calls(sys._getframe()).rpartition("from ")[2]  # the inner calls only pass it on
             unanswered.append(call)
             self._note("sent", sender, call)
             call.fate = self._carry(line, call, caller, callee, is_reply=False)

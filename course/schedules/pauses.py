@@ -10,7 +10,8 @@ from course.simulation.process import Process
 from course.simulation.program import Statement, program
 from course.simulation.scheduler import Task, scheduler
 
-CHANGES_SHOWN = 3
+CHANGES_SHOWN = 4
+CALLS_WITH_A_LOCK = 4  # the thread may be deep below the method that has taken it
 TEXT_MAX = 70  # characters of a statement
 IN_FSYNC = Statement(FSYNC, 0, "", "", frozenset([FSYNC]), frozenset(), may_lock=False)
 
@@ -78,7 +79,8 @@ class Pauses:
             self._pause(scheduler.current, statement, pause)
 
     def _pause(self, task: Task, statement: Statement, pause: Pause) -> None:
-        calls, lock = program.calls(task.frame()), "with a lock" if task.locks else "without a lock"
+        calls = program.calls(task.frame(), CALLS_WITH_A_LOCK) if task.locks else program.calls(task.frame())
+        lock = "with a lock" if task.locks else "without a lock"
         if statement is IN_FSYNC:
             text = f"The disk of {pause.node} is slow. A thread waits for fsync, {lock}{calls and ': '}{calls}."
         else:
@@ -114,8 +116,13 @@ def _changes_during(paused: _Paused) -> str:
     here = paused.statement
     neighbours = [statement for statement in program.statements if statement.function in paused.functions]
     neighbours.sort(key=lambda statement: (statement.function != here.function, abs(statement.line - here.line)))
-    nearest = dict.fromkeys(change for one in neighbours for change in paused.meanwhile if change.changes & one.uses)
-    shown = [change for change in paused.meanwhile if change in list(nearest)[:CHANGES_SHOWN]]
+    nearest: dict[frozenset[str], Statement] = {}  # one for each thing that has changed
+    for neighbour in neighbours:
+        uses = neighbour.uses.union(*(program.uses_of.get(name, ()) for name in neighbour.uses))  # it may call these
+        for change in paused.meanwhile:
+            if change.changes & uses:
+                nearest.setdefault(change.changes, change)
+    shown = [change for change in paused.meanwhile if change in list(nearest.values())[:CHANGES_SHOWN]]
     locks = {change: "" if paused.meanwhile[change] else ", without a lock" for change in shown}
     lines = [f"\n  {change.place} in {change.function}{locks[change]}: {_shortened(change.text)}" for change in shown]
     return "".join([" Meanwhile, other threads have run", *lines]) if lines else ""

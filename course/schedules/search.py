@@ -2,11 +2,11 @@
 
 from collections.abc import Sequence
 
-from course.checker.scenario import Failure, Outcome, Scenario, needs
+from course.checker.scenario import Outcome, Scenario, needs
 from course.schedules.run import Job, Report, Run
 from course.schedules.shrinking import shrink
 from course.simulation.simulator import Simulator
-from course.simulation.worker import Standstill
+from course.simulation.worker import Died
 
 SEEDS = range(1, 51)
 FEW_ACTIONS = 15
@@ -34,7 +34,7 @@ def search(simulator: Simulator, scenario: Scenario, version: str, seeds: Sequen
         if failed:
             job = min(failed, key=lambda job: failed[job].cost)
             report = shrink(simulator, job, failed[job])
-    except Standstill as standstill:
-        return Outcome(Failure(scenario, [], str(standstill), is_stuck=True, seed=job.seed))
+    except Died as death:
+        return Outcome.unjudged(scenario, f"{death}\nThe seed was {job.seed}.")
     assert report.outcome is not None
     return report.outcome

@@ -40,7 +40,7 @@ def tell(cluster: SimulatedCluster, scenario: Scenario, seed: int, directory: Pa
         elif call and event.kind == "sent" and call.origin == "sender":
             story.logs.saw(call.sender, call.receiver, call.request, None)
         for text, exchange in steps.get(event, ()):
-            story.tell(f"{event.at:.3f} s: {text}", exchange)
+            story.tell(f"{event.at:.3f} s: {text}", exchange, may_repeat=True)
     failure = None
     if violation:
         failure = Failure(scenario, story.steps, _verdict(violation), is_stuck=violation.is_stuck, seed=seed)
@@ -57,7 +57,8 @@ def tell(cluster: SimulatedCluster, scenario: Scenario, seed: int, directory: Pa
 def _verdict(violation: Violation) -> str:
     lines = [violation.wrong]
     for call in sorted(dict.fromkeys(violation.calls), key=lambda call: call.sent_at):
-        lines.append(f"{call.sent_at:.3f} s, {call.sender} to {call.receiver}: {show(call.request)}")
+        place = call.place and f", from {call.place}"
+        lines.append(f"{call.sent_at:.3f} s, {call.sender} to {call.receiver}{place}: {show(call.request)}")
         if call.reply is not None:
             lines.append(f"{call.replied_at:.3f} s, its reply: {show(call.reply)}")
     return "\n".join(lines)
@@ -93,14 +94,20 @@ def _choose_steps(cluster: SimulatedCluster) -> dict[Event, list[tuple[str, Exch
     for call in violation.calls if violation else ():
         add(call, is_needed=True)
     for term, call in reversed(cluster.invariants.leaders.items()):
-        voters = [vote.receiver for vote in cluster.invariants.votes_for(call.sender, term)]
+        votes = cluster.invariants.votes_for(call.sender, term)
+        voters = [vote.receiver for vote in votes if vote.replied_at < call.sent_at]
         if voters and call in calls and (room() > 0 or not violation):
-            text = f"{call.sender} leads term {term}. It gets the vote of {listed(voters)}."
+            text = f"{call.sender} leads term {term}, elected by {listed(voters)}."
             steps.setdefault(calls[call][0], []).insert(0, (text, None))
     if violation:
         near = [call for call in calls if _may_have_changed(violation.node, call, calls[call])]
         for call in sorted(near, key=lambda call: -calls[call][-1].at)[:CONTEXT_CALLS]:
             add(call, is_needed=False)
+        told = [exchange.request for some in steps.values() for _, exchange in some if exchange]
+        for term, vote in cluster.invariants.nodes[violation.node].votes.items():
+            is_own = vote.sender == violation.node and is_vote(vote.request)
+            if is_own and vote in calls and vote.request not in told and room() > 0:
+                steps.setdefault(calls[vote][0], []).append((f"{vote.sender} campaigns in term {term}.", None))
     return steps
 
 

@@ -21,6 +21,7 @@ class Call:
     request: Message
     sent_at: float
     origin: Origin = "sender"
+    place: str = ""  # the line of the program that has sent it
     reply: Message | None = None
     replied_at: float = 0.0
     fate: str = ""  # of the request: "lost", "late", or "cut" by a partition

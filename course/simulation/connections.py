@@ -12,9 +12,8 @@ from functools import partial
 from course.simulation.scheduler import Owner, Task, scheduler
 
 LATENCY_S = 0.0005
-FLOOD_COUNT = 30  # so many equal requests in a row, each within FLOOD_GAP_S of the last one, are a flood
-FLOOD_GAP_S = 0.005
-FLOOD_DELAY_S = 0.05
+FLOOD_GAP_S = 0.005  # equal requests that follow each other so quickly are a flood
+FLOOD_DELAYS_S = {0: 0.0, 20: 0.015, 120: 0.05}  # from so many on. At first it stays quick enough to be noticed
 FIRST_DESCRIPTOR = 100_000  # above those of real files
 FIRST_FREE_PORT = 40_000
 
@@ -96,7 +95,7 @@ class Network:
         """A flood of equal requests is slowed down. Each virtual second of it would cost a real one."""
         last, count, last_at = self._last_sent.get((sender, port), (b"", 0, 0.0))
         count = count + 1 if data == last and scheduler.now < last_at + FLOOD_GAP_S else 1
-        delay_s = FLOOD_DELAY_S if count > FLOOD_COUNT else 0.0
+        delay_s = max(delay_s for start, delay_s in FLOOD_DELAYS_S.items() if count >= start)
         self._last_sent[sender, port] = data, count, scheduler.now + delay_s
         return delay_s
 

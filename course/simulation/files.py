@@ -1,6 +1,7 @@
 """Files stay real. But a killed process must lose them: its locks are released, and its buffers are never written."""
 
 import builtins
+import fcntl
 import io
 import os
 import sys
@@ -12,6 +13,9 @@ from typing import Any
 from course.simulation import unsimulated
 from course.simulation.scheduler import Owner, scheduler
 
+written: dict[str, None] = {}  # the paths that the program has opened for writing
+
+_real_flock = fcntl.flock
 _descriptors: dict[int, tuple[Owner, int]] = {}  # who has opened each one last, and the inode of that file
 _handles: weakref.WeakKeyDictionary[Any, Owner] = weakref.WeakKeyDictionary()  # SQLite's connections and cursors
 
@@ -29,14 +33,26 @@ def close_all_of(owner: Owner) -> None:
                 handle.close()
 
 
+def _note(file: Any) -> None:
+    descriptor = file if isinstance(file, int) else file.fileno()
+    _descriptors[descriptor] = scheduler.current.owner, os.fstat(descriptor).st_ino
+
+
 def _noting(real_open: Callable[..., Any]) -> Callable[..., Any]:
     def open_file(*arguments: Any, **keywords: Any) -> Any:
         file = real_open(*arguments, **keywords)
-        descriptor = file if isinstance(file, int) else file.fileno()
-        _descriptors[descriptor] = scheduler.current.owner, os.fstat(descriptor).st_ino
+        _note(file)
+        name = getattr(file, "name", None)
+        if isinstance(name, str) and file.writable() and scheduler.current.owner is not scheduler.driver:
+            written[os.path.abspath(name)] = None
         return file
 
     return staticmethod(open_file)
+
+
+def _flock(file: Any, operation: int) -> None:
+    _note(file)  # in whichever way it was opened
+    _real_flock(file, operation)
 
 
 def _watch_sqlite(sqlite3: Any) -> None:
@@ -74,5 +90,6 @@ def install() -> None:
     """Note who opens each file. Call this after the imports."""
     vars(builtins)["open"] = vars(io)["open"] = _noting(open)
     vars(os)["open"] = _noting(os.open)
+    vars(fcntl)["flock"] = _flock
     if "sqlite3" in sys.modules:
         _watch_sqlite(sys.modules["sqlite3"])

@@ -49,6 +49,7 @@ class Program:
         self.path = ""
         self.statements: list[Statement] = []
         self.state: set[str] = set()  # the names that change after `__init__`
+        self.uses_of: dict[str, set[str]] = {}  # by function
         self.libraries: set[str] = set()  # the modules of Python that it imports
         self.strings: set[str] = set()
         self.codes: dict[str, CodeType] = {}  # by file
@@ -96,14 +97,14 @@ class Program:
         """A line in words."""
         return f"line {line}" if path == self.path else f"line {line} of {Path(path).name}"
 
-    def calls(self, innermost: FrameType) -> str:
+    def calls(self, innermost: FrameType, count: int = CALLS_SHOWN) -> str:
         """The innermost calls of a thread that are in the program, in words."""
         calls = [
             f"{self.place(frame.f_code.co_filename, line)} in {frame.f_code.co_name}"
             for frame, line in traceback.walk_stack(innermost)
             if is_of_program(frame) and not frame.f_code.co_name.endswith(("comp>", "lambda>", "expr>"))
         ]
-        return ", called from ".join(calls[:CALLS_SHOWN])
+        return ", called from ".join(calls[:count])
 
 
 class _Hooks:
@@ -166,6 +167,7 @@ class _Hooks:
         )
         if function not in ("", "__init__"):
             self._program.state |= statement.changes
+        self._program.uses_of.setdefault(function, set()).update(statement.uses)
         self._program.statements.append(statement)
         return len(self._program.statements) - 1
 

@@ -4,6 +4,8 @@ The order of a set is chance, too. For strings, simulator.py fixes it with PYTHO
 ordered by their address in memory, so the sets of futures that Python makes get an order here.
 """
 
+import importlib
+import itertools
 import os
 import random
 import sys
@@ -12,7 +14,7 @@ from typing import Any
 
 from course.simulation.scheduler import scheduler
 
-MODULES_WITH_SETS = ("asyncio.tasks", "asyncio.taskgroups", "concurrent.futures._base")
+MODULES_WITH_SETS = ("asyncio.tasks", "asyncio.taskgroups")
 
 
 class OrderedSet(MutableSet[Any]):
@@ -52,9 +54,12 @@ class OrderedSet(MutableSet[Any]):
 
 
 def order_sets() -> None:
-    """Let `wait` and `as_completed` use ordered sets. Call this after the imports."""
+    """Give asyncio ordered sets, and number the futures of threads. Call this after the imports."""
     for name in sys.modules.keys() & MODULES_WITH_SETS:
         vars(sys.modules[name])["set"] = OrderedSet
+    numbers = itertools.count()
+    future = importlib.import_module("concurrent.futures").Future
+    future.__hash__ = lambda self: self.__dict__.setdefault("_number", next(numbers))
 
 
 def _of_the_caller(method: str) -> Callable[..., Any]:

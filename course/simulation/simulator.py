@@ -34,7 +34,7 @@ class Simulator:
     def run(self, work: Callable[[Path], Result], seed: int = 0) -> Result:
         """Call `work` with an empty directory, as the first task of a new run. It and its result travel as pickles.
 
-        Raises Unsimulated, Standstill or Died.
+        Raises Unsimulated or Died.
         """
         try:
             pickle.dump((seed, work), self._jobs)

@@ -8,6 +8,7 @@ import importlib
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from course.simulation.connections import FIRST_DESCRIPTOR
 from course.simulation.program import program
 from course.simulation.scheduler import scheduler
 
@@ -19,6 +20,12 @@ FUNCTIONS = {
     "select": "epoll kqueue",
     "signal": "alarm setitimer pause sigwait raise_signal pthread_kill",
     "subprocess": "Popen",
+}
+NOT_FOR_SOCKETS = {  # these take a descriptor, and the operating system does not know those of simulated sockets
+    "builtins": "open",
+    "fcntl": "fcntl ioctl",
+    "io": "open",
+    "os": "read readv write writev sendfile dup close set_blocking set_inheritable",
 }
 
 
@@ -41,11 +48,24 @@ def _guarded(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
     return call
 
 
+def _guarded_from_sockets(name: str, function: Callable[..., Any]) -> Callable[..., Any]:
+    def call(*arguments: Any, **keywords: Any) -> Any:
+        file: Any = arguments[0] if arguments else None
+        descriptor = file.fileno() if hasattr(file, "recv") else file
+        if isinstance(descriptor, int) and descriptor >= FIRST_DESCRIPTOR:
+            give_up(f"{name} on a socket")
+        return function(*arguments, **keywords)
+
+    return staticmethod(call)
+
+
 def install() -> None:
-    """Let each of FUNCTIONS end the run if the program calls it."""
-    for module_name, names in FUNCTIONS.items():
-        module = importlib.import_module(module_name)
-        for name in vars(module).keys() & names.split():
-            function = getattr(module, name)
-            holder, attribute = (function, "__init__") if name == "Popen" else (module, name)  # it must stay a class
-            setattr(holder, attribute, _guarded(f"{module_name}.{name}", getattr(holder, attribute)))
+    """Let each of these functions end the run if the program calls it."""
+    for table, guarded in ((FUNCTIONS, _guarded), (NOT_FOR_SOCKETS, _guarded_from_sockets)):
+        for module_name, names in table.items():
+            module = importlib.import_module(module_name)
+            for name in vars(module).keys() & names.split():
+                holder, attribute = (
+                    (module.Popen, "__init__") if name == "Popen" else (module, name)
+                )  # it stays a class
+                setattr(holder, attribute, guarded(f"{module_name}.{name}", getattr(holder, attribute)))

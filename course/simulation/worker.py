@@ -3,39 +3,39 @@
 It replaces parts of Python's library, and compiles the program. Then it forks for each job. So each run begins in the
 same state, and nothing needs cleaning up: the threads of a run end with its process.
 
-The first thread of that process stays outside the simulation, as a watchdog on real time. It ends the run when virtual
-time stands still, or when the one who asked for the run has gone.
+The first thread of that process stays outside the simulation, as a watchdog on real time. It ends a run that stands
+still. The worker ends a run when the one who asked for it has gone.
 """
 
+import faulthandler
 import gc
 import importlib
 import os
 import pickle
-import resource
+import re
 import shutil
+import signal
 import sys
 import tempfile
 import time
 import traceback
 from contextlib import suppress
+from io import FileIO
 from os import _exit as real_exit
 from pathlib import Path
 from select import select as real_select
+from signal import setitimer as real_setitimer
 from typing import Any, BinaryIO, NoReturn
 
 from course.simulation import clocks, files, loops, process, randomness, sockets, threads, unsimulated
-from course.simulation.program import program
+from course.simulation.program import CALLS_SHOWN, program
 from course.simulation.scheduler import scheduler
 
 MEMORY = "/dev/shm"  # files are quickest here, on Linux
 LOOK_S = 0.1  # between two looks of the watchdog
 BLOCKED_LOOKS = 20  # fewer than the 5 seconds after which SQLite gives up on a lock
-STANDSTILL_S = 3.0  # of processor time
-RUN_S_MAX = 120  # of processor time; for a loop in C, which lets no watchdog run
-
-
-class Standstill(Exception):
-    """The program computes and computes, and virtual time does not pass."""
+STANDSTILL_S = 3.0  # of processor time, in which neither the clock nor a loop of the program moves on
+INSTANT_S_MAX = 20.0  # of processor time, in which only loops do
 
 
 class Died(Exception):
@@ -78,39 +78,53 @@ def _prepare(path: str, modules: list[str]) -> None:
 def _fork(job: Any, directory: Path, jobs: BinaryIO) -> bytes:
     """The outcome of a job, as a pickle of its result and its exception."""
     directory.mkdir()
+    stack = directory.with_name("stack")
     reader, writer = os.pipe()
     if (pid := os.fork()) == 0:
         try:
-            _run(job, directory, os.fdopen(writer, "wb"), jobs)
+            # The signal prints where the thread is, and kills. That works even if a call of C lets nobody else run.
+            faulthandler.register(signal.SIGPROF, stack.open("wb"), all_threads=False, chain=True)
+            _run(job, directory, os.fdopen(writer, "wb"))
         finally:
             real_exit(1)
     os.close(writer)
     with os.fdopen(reader, "rb") as pipe:
+        if jobs in real_select([pipe, jobs], [], [])[0]:  # no job comes during a run, so the input has ended
+            os.kill(pid, signal.SIGKILL)
         outcome = pipe.read()
     code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
     shutil.rmtree(directory)
-    return outcome if code == 0 else pickle.dumps((None, Died(f"The simulation has ended with the code {code}.")))
+    return outcome if code == 0 else pickle.dumps((None, Died(_cause_of_death(code, stack))))
 
 
-def _run(job: Any, directory: Path, pipe: BinaryIO, jobs: BinaryIO) -> None:
+def _cause_of_death(code: int, stack: Path) -> str:
+    if code != -signal.SIGPROF:
+        return f"The simulation has ended with the code {code}."
+    paths = {path.encode("ascii", "backslashreplace").decode(): path for path in program.codes}
+    frames = re.findall(r'File "(.*)", line (\d+) in (\S+)', stack.read_text("ascii"))
+    calls = [f"{program.place(paths[file], line)} in {function}" for file, line, function in frames if file in paths]
+    place = ", called from ".join(calls[:CALLS_SHOWN]) or "in Python's library"
+    return f"A thread has computed for seconds without waiting: {place}.\nThis code is endless, or very slow."
+
+
+def _run(job: Any, directory: Path, pipe: BinaryIO) -> None:
     def finish(result: object, error: BaseException | None = None) -> NoReturn:
         pipe.write(pickle.dumps((result, error)))
         pipe.flush()
         real_exit(0)
 
     def abort(error: BaseException) -> NoReturn:
-        is_expected = isinstance(error, unsimulated.Unsimulated | Standstill)
+        is_expected = isinstance(error, unsimulated.Unsimulated)
         finish(None, error if is_expected else Died("".join(traceback.format_exception(error))))
 
     seed, work = job
     scheduler.driver.random.seed(seed)
     scheduler.abort = abort
     os.dup2(1, 2)
-    with suppress(ValueError):  # a lower limit is set
-        resource.setrlimit(resource.RLIMIT_CPU, (RUN_S_MAX, RUN_S_MAX))
+    real_setitimer(signal.ITIMER_PROF, STANDSTILL_S)
     _stay_on_this_core()
     scheduler.begin(lambda: finish(work(directory)))
-    _watch(jobs)
+    _watch()
 
 
 def _stay_on_this_core() -> None:
@@ -121,24 +135,29 @@ def _stay_on_this_core() -> None:
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
 
 
-def _watch(jobs: BinaryIO) -> None:
-    """Return when the input ends. Both limits are independent of the load: a busy machine only makes them later."""
+def _watch() -> NoReturn:
+    """Put off the deadly signal while the run moves on. Give up if a task waits for something real."""
+    rounds: dict[int, int] = {}
     now, moved_s, used_s, idle_looks = scheduler.now, 0.0, 0.0, 0
-    while not real_select([jobs], [], [], LOOK_S)[0]:
+    while True:
+        real_select([], [], [], LOOK_S)
+        before, now = now, scheduler.now
+        rounds_before, rounds = rounds, scheduler.current.rounds.copy()
         used_before_s, used_s = used_s, time.process_time() - time.thread_time()
-        is_idle = scheduler.now == now and used_s - used_before_s < LOOK_S / 100 and not _wants_the_processor()
+        if now != before:
+            moved_s = used_s
+        if now != before or (rounds != rounds_before and used_s - moved_s < INSTANT_S_MAX):
+            real_setitimer(signal.ITIMER_PROF, STANDSTILL_S)
+        is_idle = now == before and used_s - used_before_s < LOOK_S / 100 and not _wants_the_processor()
         idle_looks = idle_looks + 1 if is_idle else 0
-        if scheduler.now != now:
-            now, moved_s = scheduler.now, used_s
-        task = scheduler.current
         if idle_looks >= BLOCKED_LOOKS:
             unsimulated.give_up("a call that waits in real time")
-        if used_s - moved_s > STANDSTILL_S and task.owner is not scheduler.driver:
-            calls = program.calls(task.frame()) or "in Python's library"
-            scheduler.abort(Standstill(f"A thread of {task.owner.name} computes without ever waiting: {calls}."))
 
 
 def _wants_the_processor() -> bool:
     """Whether Linux says that a thread besides the watchdog is ready to run, or waits for the disk."""
-    states = [path.read_bytes().rpartition(b")")[2].split()[0] for path in Path("/proc/self/task").glob("*/stat")]
+    states = []
+    for thread in Path("/proc/self/task").glob("*/stat"):
+        with FileIO(thread) as file:  # `open` belongs to the simulation
+            states.append(file.readall().rpartition(b")")[2].split()[0])
     return len(states) - states.count(b"S") > 1

@@ -27,6 +27,7 @@ RACES = {
     "the term is compared before the lock": [(APPEND, f'        is_old = request["term"] < self.term\n{APPEND}'), ('if request["term"] < self.term:', "if is_old:")],
     "a request shares the log": [("self.log[start : start + ENTRIES_MAX]", "self.log[start:] if start else self.log")],
     "two locks in both orders": [SECOND_LOCK, (GIVE_VOTE, GIVE_VOTE.replace(LOCK, "        with self.second:\n          with self.lock:\n")), (APPEND, APPEND.replace(LOCK, f"{LOCK}          with self.second:\n"))],
+    "an old reply is compared by its own term": [('if self.term > request["term"]:', 'if self.term > reply["term"] or self.leader != self.name:')],
     "two votes of five win": [("len(self.votes) > len(NAMES) // 2", "len(self.votes) >= 2")],
     "two logs of five commit": [("])[len(NAMES) // 2]", "])[-2]")],
 }

@@ -164,6 +164,12 @@ def test_a_typo_is_named_with_its_line_and_blames_no_rule(
     assert "KeyError: 'trem'" in said and "The rule that was being checked:" in said and "Why it matters" not in said
 
 
+def test_data_beside_the_program_is_named_as_the_cause(tmp_path: Path) -> None:
+    copy = changed(program("3.2"), [('DIRECTORY = "course-data"', "DIRECTORY = os.path.dirname(__file__)")], tmp_path)
+    first, second = (Runner(copy, "3.2").run(voting.gives_its_vote) for _ in range(2))
+    assert first is None and "n3.log, which all scenarios share" in second.suspects[0]
+
+
 def test_a_log_is_shown_by_its_terms() -> None:
     assert [show_log(terms) for terms in ([], [10, 10, 20], [10] * 1200 + [12])] == ["[]", "[10 10 20]", "[1200×10 12]"]
 

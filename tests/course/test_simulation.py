@@ -10,7 +10,7 @@ import pytest
 
 from course.simulation.simulator import Simulator
 from course.simulation.unsimulated import Unsimulated
-from course.simulation.worker import Standstill
+from course.simulation.worker import Died
 from tests.course.jobs import run_script
 from tests.support.proving import few
 
@@ -133,6 +133,19 @@ def test_all_chance_follows_from_the_seed(simulate):
     assert not set(first.split()[:5]) & set(other.split()[:5])
 
 
+def test_asyncio_begins_and_returns_tasks_in_their_order(simulate):
+    code = """
+        import asyncio
+        async def main():
+            print([await one for one in asyncio.as_completed([asyncio.sleep(0, n) for n in range(30)])])
+            done, pending = await asyncio.wait([asyncio.create_task(asyncio.sleep(0, n)) for n in range(30)])
+            done.update(pending)
+            print([task.result() for task in done])
+        asyncio.run(main())
+    """
+    assert simulate(code) == f"{list(range(30))}\n" * 2
+
+
 def test_each_process_has_its_own_modules_and_logging(simulate, tmp_path):
     (tmp_path / "shelf.py").write_bytes(b"\xef\xbb\xbfnames = []\r\n")
     code = """
@@ -179,9 +192,20 @@ def test_a_deadlock_and_an_endless_loop_are_named_with_their_lines(simulate):
 
 
 @pytest.mark.slow
-def test_an_endless_computation_without_a_loop_is_named(simulate):
-    with pytest.raises(Standstill, match="computes without ever waiting: line 2 in <module>"):
-        simulate("any(x for x in iter(int, 1))")
+@pytest.mark.parametrize("code", ["any(x for x in iter(int, 1))", "sum(iter(int, 1))"])
+def test_an_endless_computation_without_a_loop_is_named(simulate, code):
+    with pytest.raises(Died, match=r"without waiting: .*line 2 in <module>"):
+        simulate(code)
+
+
+@pytest.mark.slow
+def test_a_slow_loop_that_ends_is_left_alone(simulate):
+    assert simulate("while time.process_time() < 4: sum(range(10**7))\nprint('done')") == "done\n"
+
+
+def test_a_kill_releases_the_lock_on_a_file_however_that_was_opened(simulate):
+    code = "import fcntl, io; f = io.FileIO('log', 'a'); fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB); print(1); time.sleep(9)"
+    assert simulate(code, "start a, sleep 1, kill a, start a, sleep 1") == "1\n1\n"
 
 
 @pytest.mark.parametrize(
@@ -190,6 +214,8 @@ def test_an_endless_computation_without_a_loop_is_named(simulate):
         ("import subprocess; subprocess.run(['true'])", "subprocess.Popen"),
         ("socket.socket(type=socket.SOCK_DGRAM)", "a socket other than"),
         ("socket.socket().dup()", "socket.dup"),
+        ("open(socket.socket().fileno())", "builtins.open on a socket"),
+        ("os.write(socket.socket().fileno(), b'x')", "os.write on a socket"),
         ("import multiprocessing", "the module multiprocessing"),
         ("import pytest", "the installed module pytest"),
         ("os.mkfifo('pipe'); open('pipe')", "a call that waits in real time"),
