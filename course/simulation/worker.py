@@ -32,6 +32,7 @@ from course.simulation.program import CALLS_SHOWN, program
 from course.simulation.scheduler import scheduler
 
 MEMORY = "/dev/shm"  # files are quickest here, on Linux
+MEMORY_BYTES_MIN = 2**29  # a container has little room there, which a talkative program would fill
 LOOK_S = 0.1  # between two looks of the watchdog
 BLOCKED_LOOKS = 20  # fewer than the 5 seconds after which SQLite gives up on a lock
 STANDSTILL_S = 3.0  # of processor time, in which neither the clock nor a loop of the program moves on
@@ -47,7 +48,8 @@ def main() -> None:
     jobs, outcomes = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb", buffering=0)
     for descriptor in (0, 1):
         os.dup2(os.open(os.devnull, os.O_RDWR), descriptor)
-    root = Path(tempfile.mkdtemp(prefix="course-", dir=MEMORY if os.access(MEMORY, os.W_OK) else None))
+    has_memory = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free >= MEMORY_BYTES_MIN
+    root = Path(tempfile.mkdtemp(prefix="course-", dir=MEMORY if has_memory else None))
     try:
         _prepare(sys.argv[1], sys.argv[2:])
         with suppress(EOFError, BrokenPipeError):
