@@ -13,12 +13,13 @@ from typing import Any, Self
 
 from course.simulation import unsimulated
 from course.simulation.connections import FIRST_DESCRIPTOR, LATENCY_S, End, network
-from course.simulation.scheduler import scheduler
+from course.simulation.scheduler import Owner, scheduler
 
 HOST = "127.0.0.1"  # every name means this one
 PEEK, DONT_WAIT, WAIT_FOR_ALL = int(socket.MSG_PEEK), int(socket.MSG_DONTWAIT), int(socket.MSG_WAITALL)
 
 _RealSocket = socket.socket
+_default_timeouts: dict[Owner, float | None] = {}
 
 
 def _error(number: int) -> OSError:
@@ -37,7 +38,7 @@ class Socket:
         if family not in (-1, socket.AF_INET) or type not in (-1, socket.SOCK_STREAM) or fileno is not None:
             unsimulated.give_up("a socket other than a new one for TCP over IPv4")
         self.end = end or End(scheduler.current.owner)
-        self.timeout = socket.getdefaulttimeout()
+        self.timeout = _getdefaulttimeout()
         self._error = 0  # of a `connect` that did not wait
         self._io_refs = 0  # `makefile` counts its files here, which keep the connection open
         self._closed = False
@@ -200,6 +201,14 @@ def _port_in(address: tuple[str, int]) -> int:
     return address[1]
 
 
+def _setdefaulttimeout(timeout: float | None) -> None:
+    _default_timeouts[scheduler.current.owner] = timeout
+
+
+def _getdefaulttimeout() -> float | None:
+    return _default_timeouts.get(scheduler.current.owner)
+
+
 def _socketpair(*_: object) -> tuple[Socket, Socket]:
     one, other = Socket(), Socket()
     one.end.peer, other.end.peer = other.end, one.end
@@ -267,6 +276,7 @@ def install() -> None:
     """Put these parts in the place of Python's."""
     vars(socket).update(socket=Socket, socketpair=_socketpair, getaddrinfo=_getaddrinfo)
     vars(socket).update(gethostbyname=lambda name: HOST, getfqdn=lambda name="": "localhost")
+    vars(socket).update(setdefaulttimeout=_setdefaulttimeout, getdefaulttimeout=_getdefaulttimeout)
     vars(select).update(poll=Poll, select=_select)
     selector = type("Selector", (selectors.PollSelector,), {"_selector_cls": Poll})
     for name in ("DefaultSelector", "SelectSelector", "PollSelector", "EpollSelector", "KqueueSelector"):

@@ -159,6 +159,11 @@ def test_each_process_has_its_own_modules_and_logging(simulate, tmp_path):
     assert simulate(code, "start a, sleep 0.1, start b, sleep 2") == "a ['a'] a\nb ['b'] b\n"
 
 
+def test_each_process_has_its_own_default_timeout(simulate):
+    code = "first = socket.socket(); socket.setdefaulttimeout(0.5); print(first.timeout, socket.socket().timeout)"
+    assert simulate(code, "start a, start b, sleep 1") == "None 0.5\n" * 2
+
+
 def test_a_killed_process_loses_its_buffers_locks_and_port_and_cleans_nothing_up(simulate):
     code = """
         import fcntl, sqlite3
