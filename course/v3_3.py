@@ -50,11 +50,11 @@ class Node:
             "append": {"term": int, "leader": str, "start": int, "term_before": int, "entries": list, "committed": int},
         }
         self.addresses = {}  # of the registered nodes, by name
-        self.leader = None  # its name
-        self.heard_at = time.monotonic()  # when the leader was last heard
         self.patience_s = ELECTION_TIMEOUT_S * (2 - NAMES.index(name) / len(self.others))  # n1 waits longest
         self.lock = threading.Lock()  # a thread that uses what follows must hold it
         self.changed = threading.Condition(self.lock)  # wakes the threads that wait for a change of it
+        self.leader = None  # its name
+        self.heard_at = time.monotonic()  # when the leader was last heard
         self.term = 0  # grows with each election, and has one leader at most
         self.vote = None  # for whom this node voted in this term
         self.votes = set()  # who voted for this node
@@ -109,7 +109,8 @@ class Node:
         client, seq = request.get("client"), request.get("seq")
         if "client" in request and not (type(client) is int and type(seq) is int and seq > 0):
             return failure("bad_request", "`client` must be what session_open returned, and `seq` a number from 1 on.")
-        leader = self.leader
+        with self.lock:
+            leader = self.leader
         if leader is None:
             return failure("no_leader", "No leader is known here now, so nothing was done; try again in a moment.")
         if leader == self.name or request.get("forward") is False:
@@ -127,7 +128,7 @@ class Node:
             index = len(self.log)
             self.changed.notify_all()
             applied = self.changed.wait_for(lambda: len(self.replies) >= index, WRITE_TIMEOUT_S)
-            if applied and self.log[index - 1] is entry:
+            if applied and self.term_before(index) == entry["term"]:  # or another leader has replaced the entry
                 return self.replies[index - 1]
             return failure("timeout", "No majority has answered in time; the write may still be done.")
 
@@ -313,9 +314,11 @@ class Node:
         """Hold an election when the leader has been silent for too long."""
         while True:
             time.sleep(HEARTBEAT_S)
-            if self.leader == self.name:
-                self.heard_at = time.monotonic()  # so a leader that steps down gives its successor time
-            elif time.monotonic() - self.heard_at > self.patience_s:
+            with self.lock:
+                if self.leader == self.name:
+                    self.heard_at = time.monotonic()  # so a leader that steps down gives its successor time
+                is_silent = time.monotonic() - self.heard_at > self.patience_s
+            if is_silent:
                 self.hold_election()
 
     def hold_election(self):

@@ -297,7 +297,10 @@ def acknowledges_only_its_own_entry(peers: RaftPeers) -> None:
     request = append("n2", term, log, start=len(shared), committed=len(log))
     peers.send({**request, "entries": [{"term": term, "command": incr("visits")}] * 3})
     if peers.reply_to(reply).get("ok"):
-        raise Wrong("n3 has acknowledged the write, whose entry n2 has replaced.")
+        raise Wrong(
+            f"n3 has acknowledged the write, whose entry n2 has replaced. Its entry had term {term - 10}, and the one "
+            f"in that place has term {term}. Compare the terms, because the commands may be equal."
+        )
 
 
 def gives_each_client_its_reply(peers: RaftPeers) -> None:

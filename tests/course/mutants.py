@@ -169,6 +169,7 @@ add(RAFT, "a former leader goes on sending", appending.steps_down_for_a_follower
 # --- committing -----------------------------------------------------------------------------------------------------
 
 FOLLOWER_COMMITS = 'max(self.committed, min(request["committed"], start + len(entries)))'
+OWN_ENTRY = 'self.term_before(index) == entry["term"]'
 GIVES_UP = 'return failure("timeout", "No majority'
 CONFIRMED = 'self.next[other] = self.match[other] = start + len(request["entries"])'
 
@@ -196,7 +197,7 @@ add(RAFT, "a short message takes a commit back", committing.never_takes_a_commit
 add(RAFT, "a follower applies nothing", committing.applies_only_what_is_committed, f"self.apply_committed()\n            {MATCHES}", MATCHES)
 add(RAFT, "a leader never counts", committing.commits_with_a_majority, "    self.commit()", "    pass")
 add("3.2", "the noop gets no reply", committing.commits_with_a_majority, f"{APPLY}\n", 'commands = [entry["command"] for entry in self.log[: self.committed] if entry["command"]["op"] != "noop"]\n        while len(self.replies) < len(commands):\n', 'self.log[len(self.replies)]["command"]', "commands[len(self.replies)]")
-add(RAFT, "an equal command is acknowledged", committing.acknowledges_only_its_own_entry, "self.log[index - 1] is entry", 'self.log[index - 1]["command"] == request')
+add(RAFT, "an equal command is acknowledged", committing.acknowledges_only_its_own_entry, OWN_ENTRY, 'self.log[index - 1]["command"] == request')
 add(RAFT, "a client gets the last reply", committing.gives_each_client_its_reply, "self.replies[index - 1]", "self.replies[-1]")
 add(RAFT, "a client waits for ever", committing.gives_up_waiting, ">= index, WRITE_TIMEOUT_S)", ">= index)")
 add(RAFT, "a late write is called undone", committing.gives_up_waiting, GIVES_UP, GIVES_UP.replace("timeout", "not_leader"))
@@ -204,8 +205,8 @@ add(RAFT, "a late write is removed", committing.gives_up_waiting, GIVES_UP, f"de
 add(RAFT, "a leader keeps old counts", committing.forgets_what_it_knew_as_leader, "self.match = dict.fromkeys(self.others, 0)", "self.match = self.match or dict.fromkeys(self.others, 0)")
 add("3.1", "no empty entry", committing.commits_what_it_inherits, 'self.log.append({"term": self.term, "command": {"op": "noop"}})', "pass")
 add(DISK, "no empty entry", committing.commits_what_it_inherits, 'self.store(len(self.log), [{"term": self.term, "command": {"op": "noop"}}])', "pass")
-add(RAFT, "another entry is acknowledged", committing.acknowledges_only_its_own_entry, " and self.log[index - 1] is entry", "")
-add(RAFT, "a former leader says that nothing was done", committing.refuses_only_what_is_not_done, "if applied and self.log", 'if self.leader != self.name:\n                return failure("not_leader", "")\n            if applied and self.log')
+add(RAFT, "another entry is acknowledged", committing.acknowledges_only_its_own_entry, f" and {OWN_ENTRY}", "")
+add(RAFT, "a former leader says that nothing was done", committing.refuses_only_what_is_not_done, "if applied and", 'if self.leader != self.name:\n                return failure("not_leader", "")\n            if applied and')
 
 # --- partitions -----------------------------------------------------------------------------------------------------
 
