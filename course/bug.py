@@ -30,6 +30,7 @@ BUGS = {
         'self.match[other] = reply["length"]',
         'self.match[other] = max(self.match[other], reply["length"])',
     ),
+    # Not in the handout:
     "3.1": (
         '(request["last_term"], request["length"]) >= own_log',
         '(request["length"], request["last_term"]) >= own_log[::-1]',
@@ -42,6 +43,15 @@ BUGS = {
         "self.sessions[client] = (seq, last_reply)",
         'if last_reply["ok"]:\n                self.sessions[client] = (seq, last_reply)',
     ),
+    "3.4": (
+        'dict(snapshot["data"])  # a copy, or later writes would change the snapshot',
+        'snapshot["data"]',
+    ),
+    "3.5": (
+        "sorted(lengths)[-self.majority()]",
+        "sorted(lengths)[len(lengths) // 2]",
+    ),
+    # End.
 }
 """By version: what stands there, and what stands in its place in the copy."""
 
@@ -49,7 +59,7 @@ BUGS = {
 def main(arguments: list[str]) -> int:
     """Write the copy that the command line asks for. Returns the exit code."""
     if len(arguments) != 2 or arguments[0] not in BUGS:
-        print(__doc__)
+        print(f"{__doc__}\nThe versions are {', '.join(BUGS)}.")
         return 2
     version, copy = arguments[0], Path(arguments[1])
     if copy.exists():

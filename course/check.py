@@ -3,8 +3,9 @@
 python3 -m course.check 2.2 mine.py              what version 2.2 promises, and those before it
 python3 -m course.check 2.2 mine.py extension    the same, and the extension that its chapter asks for
 python3 -m course.check raft mine.py             the stages of a skeleton: voting, appending, committing, saving
-python3 -m course.check raft mine.py STAGE       the stages up to this one; `reading` is a fifth
-python3 -m course.check ddb ddb.node             ddb itself keeps the promises to clients, and one more
+python3 -m course.check raft mine.py STAGE       the stages up to this one. `reading` is an optional fifth, and
+                                                 `sessions`, `snapshots` and `members` follow
+python3 -m course.check ddb ddb.node             ddb itself keeps the promises to clients
 
 --only NAME    run one scenario. A failure tells its name
 --html FILE    draw the story that fails, or else the last one, as a page for your browser
@@ -39,6 +40,7 @@ from course.rules import (
     committing,
     extensions,
     majorities,
+    members,
     partitions,
     probes,
     promises,
@@ -46,6 +48,7 @@ from course.rules import (
     saving,
     schedules,
     sessions,
+    snapshots,
     voting,
 )
 from course.schedules.search import SEEDS, is_random
@@ -67,7 +70,9 @@ PROMISES: Groups = {
     "3.1": [promises.keeps_what_a_successor_wrote],
     "3.2": [promises.keeps_data],
     "3.3": [promises.writes_once],
-    "ddb": [promises.takes_snapshots],
+    "3.4": [promises.takes_snapshots],
+    "3.5": [],  # ddb names its members in another form, so the promises of this version are among its rules
+    "ddb": [],
 }
 """By version: its promises to clients. All later versions keep them."""
 
@@ -76,7 +81,9 @@ RULES = {
     "3.1": [voting, appending, committing, partitions],
     "3.2": [voting, appending, committing, partitions, saving],
     "3.3": [voting, appending, committing, partitions, saving, sessions],
-    "ddb": [voting, appending, committing, partitions, saving, sessions],
+    "3.4": [voting, appending, committing, partitions, saving, sessions, snapshots],
+    "3.5": [voting, appending, committing, partitions, saving, sessions, snapshots, members],
+    "ddb": [voting, appending, committing, partitions, saving, sessions],  # with snapshots of any design
 }
 """By version: the rules for what its nodes say to each other."""
 
@@ -84,6 +91,12 @@ SCHEDULES: Groups = {
     "3.1": [schedules.survives_random_schedules],
     "3.2": [schedules.survives_random_schedules, schedules.survives_random_crashes],
     "3.3": [schedules.survives_random_schedules, schedules.survives_random_crashes],
+    "3.4": [schedules.survives_random_schedules, schedules.survives_random_snapshots],
+    "3.5": [
+        schedules.survives_random_schedules,
+        schedules.survives_random_snapshots,
+        schedules.survives_random_changes,
+    ],
     "ddb": [schedules.survives_random_schedules, schedules.survives_random_crashes],
 }
 """By version: its random schedules. They come last, because a staged scenario tells a clearer story."""
@@ -97,6 +110,8 @@ EXTENSIONS: Groups = {
     "3.1": [*scenarios_in(reading), schedules.reads_under_random_schedules],
     "3.2": [extensions.notices_damage],
     "3.3": [extensions.closes_sessions],
+    "3.4": [extensions.takes_snapshots_by_size],
+    "3.5": [extensions.shrinks_to_one_member],
 }
 
 
@@ -111,6 +126,9 @@ STAGES: Groups = {
     "committing": [*scenarios_in(committing), *scenarios_in(partitions), schedules.survives_random_schedules],
     "saving": [*scenarios_in(saving), *promises_of("3.2"), schedules.survives_random_crashes],
     "reading": [*scenarios_in(reading), schedules.reads_under_random_schedules],
+    "sessions": [*scenarios_in(sessions), *PROMISES["3.3"], schedules.writes_once_under_random_schedules],
+    "snapshots": [*scenarios_in(snapshots), *PROMISES["3.4"], schedules.survives_random_snapshots],
+    "members": [*scenarios_in(members), schedules.survives_random_changes],
 }
 
 
@@ -130,10 +148,14 @@ def speaks_raft(program: str) -> bool:
     return Runner(program, "3.0").run(probes.has_terms) is None  # if the program fails, the check will tell how
 
 
+def stages_before(stage: str) -> list[str]:
+    """The stages that one builds on. None builds on `reading`."""
+    return [earlier for earlier in list(STAGES)[: list(STAGES).index(stage)] if earlier != "reading"]
+
+
 def stages_up_to(last: str) -> Groups:
     """All that a skeleton is held to."""
-    stages = list(STAGES)[: list(STAGES).index(last) + 1]
-    return {f"Stage {number}: {stage}": STAGES[stage] for number, stage in enumerate(stages, 1)}
+    return {f"Stage {list(STAGES).index(stage) + 1}: {stage}": STAGES[stage] for stage in (*stages_before(last), last)}
 
 
 @dataclass
@@ -236,7 +258,7 @@ def advise(options: argparse.Namespace, program: str, result: Result) -> None:
     elif failure.seed is not None:
         print("The mistake may be in the code of any stage. docs/course/checker.md tells how to read such a story.")
     elif options.version == "raft":
-        passed = ", ".join(list(STAGES)[: list(STAGES).index(stage)]) or "no stage"
+        passed = ", ".join(stages_before(stage)) or "no stage"
         print("" if options.only else f"Passed so far: {passed}. ", end="")
         print(f"For a hint: python3 -m course.hint {stage}")
 
@@ -277,8 +299,10 @@ def parse(arguments: list[str]) -> argparse.Namespace:
 
 def choose(options: argparse.Namespace, program: str) -> Groups:
     """The scenarios that the command line asks for. Raises Misuse."""
-    if options.version == "raft":
-        groups = stages_up_to("reading" if options.only else options.more or "saving")
+    if options.version == "raft" and options.only:
+        groups = stages_up_to("reading") | stages_up_to("members")
+    elif options.version == "raft":
+        groups = stages_up_to(options.more or "saving")
     else:
         groups = groups_of(options.version, extension=bool(options.more or options.only))
     if options.version == "3.0" and program != DDB and speaks_raft(program):

@@ -3,9 +3,12 @@
 python3 -m course.network run course/v3_1.py    in the first terminal, instead of `python3 course/v3_1.py`
 python3 -m course.network cut n3                cut n3 off from the other nodes
 python3 -m course.network cut n2 n3             cut only the link between these two
-python3 -m course.network heal                  restore all links
+python3 -m course.network cut n1,n2             cut this group off from the other nodes
+python3 -m course.network drop install          drop each message between nodes that has this `op`
+python3 -m course.network heal                  let all messages through again
 
-You still reach every node with `nc`. docs/course/partitions.md has experiments.
+You still reach every node with `nc`. docs/course/partitions.md has experiments. If you start n4 or n5 yourself, give it
+the network's address in the place of the registry's.
 """
 
 import os
@@ -17,25 +20,34 @@ from functools import partial
 from pathlib import Path
 
 from course.checker.network import Network, Relay
-from course.checker.processes import NAMES, call
+from course.checker.processes import NAMES, NEW_NAMES, call
 from course.checker.story import Message
 
 FIRST_PORT = int(os.environ.get("FIRST_PORT", 8049))  # the network takes the place of the registry
+ALL_NAMES = (*NAMES, *NEW_NAMES)
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
-def obey(relay: Relay, request: Message) -> Message:
-    """Cut or heal links, and say which ones are cut now."""
+def obey(relay: Relay, network: Network, request: Message) -> Message:
+    """Cut or heal links, and say which ones are cut now. A node that was started by hand registers here."""
+    nodes = network.registered
     match request:
-        case {"op": "cut", "names": [name]} if name in NAMES:
-            relay.isolate(name)
-        case {"op": "cut", "names": [one, other]} if one in NAMES and other in NAMES and one != other:
+        case {"op": "register", "name": name, "address": str(address)} if name in ALL_NAMES:
+            network.register(name, address)
+            return network.list_nodes(name, request)
+        case {"op": "cut", "names": [str(group)]} if set(group.split(",")) <= set(nodes):
+            relay.isolate(group.split(","))
+        case {"op": "cut", "names": [one, other]} if one in nodes and other in nodes and one != other:
             relay.cut(one, other)
+        case {"op": "drop", "kind": str(op)}:
+            relay.dropped_ops = sorted({*relay.dropped_ops, op})
         case {"op": "heal"}:
             relay.heal()
         case _:
-            return {"ok": False, "error": "bad_request", "message": f"Name one node or two of {', '.join(NAMES)}."}
-    return {"ok": True, "cuts": sorted(sorted(link) for link in relay.cuts)}
+            message = f"Name one node or two of {', '.join(nodes)}."
+            return {"ok": False, "error": "bad_request", "message": message, "nodes": []}
+    cuts = sorted(sorted(link) for link in relay.cuts if link <= set(nodes))
+    return {"ok": True, "cuts": cuts, "dropped": relay.dropped_ops}
 
 
 def run(program: str) -> None:
@@ -48,10 +60,11 @@ def run(program: str) -> None:
     relay = Relay(addresses)
     # A signal wakes `input` only if the main thread gets it. So the network's threads begin with the signals blocked.
     signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-    network = Network(addresses, relay.deliver)
+    network = Network(addresses, relay.deliver, ALL_NAMES)
+    network.registered = list(NAMES)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
     try:
-        address = network.listen(partial(obey, relay), FIRST_PORT)
+        address = network.listen(partial(obey, relay, network), FIRST_PORT)
     except OSError:
         sys.exit(f"Can't listen at 127.0.0.1:{FIRST_PORT}. Stop `ddb up` or the last program with Ctrl-C.")
     print("Enter starts killed processes again, and Ctrl-C stops all. In another terminal, try:\n")
@@ -78,7 +91,10 @@ def tell_the_network(request: Message) -> None:
     reply = call(f"127.0.0.1:{FIRST_PORT}", request) or {}
     if "cuts" in reply:
         links = [" and ".join(link) for link in reply["cuts"]]
-        print(f"The links are cut between {', and between '.join(links)}." if links else "No link is cut.")
+        cuts = f"The links are cut between {', and between '.join(links)}." if links else "No link is cut."
+        print(cuts, *(f"Each `{op}` is dropped." for op in reply["dropped"]))
+    elif "nodes" in reply:
+        sys.exit(reply["message"])
     else:
         sys.exit("No network runs. Start your program with it: python3 -m course.network run course/v3_1.py")
 
@@ -87,10 +103,16 @@ if __name__ == "__main__":
     match sys.argv[1:]:
         case ["run", program]:
             run(program)
-        case ["cut", *names] if len(set(names) & set(NAMES)) == len(names) in (1, 2):
+        case ["cut", group] if set(group.split(",")) <= set(ALL_NAMES):
+            tell_the_network({"op": "cut", "names": [group]})
+        case ["cut", *names] if len(set(names) & set(ALL_NAMES)) == len(names) == 2:
             tell_the_network({"op": "cut", "names": names})
         case ["cut", *_]:
-            sys.exit(f"Name one node, or two different ones. The nodes are {', '.join(NAMES)}.")
+            sys.exit(
+                f"Name one node, or two different ones. The nodes are {', '.join(NAMES)}. n4 and n5 may join them."
+            )
+        case ["drop", op]:
+            tell_the_network({"op": "drop", "kind": op})
         case ["heal"]:
             tell_the_network({"op": "heal"})
         case _:

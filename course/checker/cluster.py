@@ -6,6 +6,7 @@ from pathlib import Path
 from course.checker.machine import DDB
 from course.checker.network import Network, Relay
 from course.checker.processes import NAMES, Processes
+from course.checker.raft_messages import members_in
 from course.checker.story import Interrupted, Message, Wrong, show
 
 SETTLE_S = 3.0  # a wrong value may become right for so long, because a follower is a moment behind
@@ -124,6 +125,21 @@ class Cluster(Processes):
         return leader, [name for name in running if name != leader]
 
 
+class GrowingCluster(Cluster):
+    """The same, and more nodes can join."""
+
+    def add(self, *names: str) -> None:
+        """Start new nodes, which are told only the address of the registry."""
+        for name in names:
+            self.move(name)
+        self.start(*names)
+
+    def expect_members(self, name: str, members: list[str], settle_s: float = ELECTION_S) -> None:
+        """Ask a node for its `status`, until that names these members."""
+        expected = f'"members":{show(members)}'
+        self.expect_that(name, {"op": "status"}, lambda reply: members_in(reply) == members, expected, settle_s)
+
+
 class NetworkedCluster(Cluster):
     """Three nodes whose messages pass through the check's network."""
 
@@ -149,7 +165,7 @@ class NetworkedCluster(Cluster):
     def isolate(self, name: str) -> None:
         """Cut a node off from the other nodes. Clients still reach it."""
         self.story.tell(f"A partition cuts {name} off from the other nodes.")
-        self.relay.isolate(name)
+        self.relay.isolate([name])
 
     def heal(self) -> None:
         """Let all messages through again."""

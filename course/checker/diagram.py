@@ -7,6 +7,7 @@ from pathlib import Path
 
 from course.checker.logs import Log
 from course.checker.processes import NAMES
+from course.checker.raft_messages import is_install
 from course.checker.scenario import Failure, Record, Scenario, rule_of
 from course.checker.story import CLIENT, Exchange, Message, Step, show, show_log
 
@@ -29,7 +30,8 @@ def page(scenario: Scenario, record: Record, failure: Failure | None) -> str:
     terms = sorted({term for step in steps for log in step.logs.values() for term in log.entries if term is not None})
     colours = {term: number % COLOURS for number, term in enumerate(terms)}
     marked = _last_effect(steps) if failure else None
-    names = [CLIENT, *sorted({*NAMES, *record.output} - {"registry"})]
+    talkers = {name for step in steps if step.exchange for name in (step.exchange.sender, step.exchange.receiver)}
+    names = [CLIENT, *sorted({*NAMES, *record.output, *talkers} - {CLIENT, "registry"})]
     lanes = {name: LANES_FROM + place * (LANES_TO - LANES_FROM) // (len(names) - 1) for place, name in enumerate(names)}
     rows = []
     for number, step in enumerate(steps, 1):
@@ -98,12 +100,14 @@ def _arrow(start: int, end: int, label: str, kind: str, fate: str) -> str:
 def _request_label(request: Message) -> str:
     if request.get("op") == "vote":
         return f"vote? term {request.get('term')}"
+    if is_install(request):
+        return f"snapshot up to {request['snapshot']['base']}, term {request['term']}"
     if request.get("op") == "append" and "term" in request:
         terms = [entry["term"] for entry in request["entries"]]
         return (
             f"{f'append {show_log(terms)}' if terms else 'heartbeat'} after {request['start']}, term {request['term']}"
         )
-    words = [str(request.get("op")), *(show(request[field]) for field in ("key", "value") if field in request)]
+    words = [str(request.get("op")), *(show(request[field]) for field in ("key", "value", "name") if field in request)]
     return _shortened(" ".join(words))
 
 

@@ -36,6 +36,19 @@ class Disk:
         """All files of the program."""
         return sorted(path for path in self.directory.rglob("*") if path.is_file())
 
+    def _contents(self) -> tuple[dict[Path, bytes], tuple[str, ...]]:
+        """The files that are not SQLite's, and the paths with which SQLite's begin."""
+        contents = {}
+        for path in self.files():
+            with suppress(FileNotFoundError):  # the program has just renamed it
+                contents[path] = path.read_bytes()
+        databases = tuple(str(path) for path, content in contents.items() if content.startswith(SQLITE))
+        return {path: content for path, content in contents.items() if not str(path).startswith(databases)}, databases
+
+    def size(self) -> int:
+        """The bytes in all files, but SQLite's, which gives space back when it likes."""
+        return sum(map(len, self._contents()[0].values()))
+
     def copy_of(self, path: Path) -> Path:
         """The place for the safe content of a file, or the safe names of a directory."""
         return self.synced / str(path.stat().st_ino)
@@ -74,9 +87,17 @@ class Disk:
 
     # --- faults --------------------------------------------------------------------------------------------------
 
-    def plan(self, fault: Fault) -> None:
-        """The next fsync never returns, or fails."""
-        (self.synced / fault).touch()
+    def plan(self, fault: Fault, spared: int = 0) -> None:
+        """An fsync never returns, or fails: the next one, or the one after so many `spared` ones."""
+        (self.synced / fault).write_bytes(bytes(spared))
+
+    def strikes(self, fault: Fault) -> bool:
+        """An fsync begins. Return whether it meets this fault."""
+        with suppress(FileNotFoundError):  # the check has just withdrawn it
+            if self.is_planned(fault) and (spared := (self.synced / fault).stat().st_size):
+                os.truncate(self.synced / fault, spared - 1)
+                return False
+        return self.withdraw(fault)
 
     def is_planned(self, fault: Fault) -> bool:
         """Whether no fsync has met this fault yet."""
@@ -88,11 +109,18 @@ class Disk:
             (self.synced / fault).unlink(missing_ok=True)
         return was_planned
 
+    def sync_names(self) -> None:
+        """Take each renaming and each shortening of a file as safe, but no new byte. A disk may work in that order."""
+        for directory in (self.directory, *self.directory.rglob("*/")):
+            self.sync(directory.stat().st_ino)
+        for path, content in self._contents()[0].items():
+            copy = self.copy_of(path)
+            if copy.exists() and len(content) < len(safe := copy.read_bytes()):
+                copy.write_bytes(content if safe.startswith(content) else b"")
+
     def lose_power(self, tear: Callable[[bytes], bytes] = lambda unsynced: b"") -> list[str]:
         """Leave only what was synced, and what `tear` leaves of later additions. Return a sentence for each loss."""
-        before = {path: path.read_bytes() for path in self.files()}
-        databases = tuple(str(path) for path, content in before.items() if content.startswith(SQLITE))
-        before = {path: content for path, content in before.items() if not str(path).startswith(databases)}
+        before, databases = self._contents()
         after = self._safe_files()
         losses = []
         for path, content in before.items():
@@ -136,9 +164,9 @@ class Syncs:
         """Make a file safe, unless a fault is planned."""
         self._before()
         with self._lock:
-            if self.disk.withdraw("hangs"):
+            if self.disk.strikes("hangs"):
                 threading.Event().wait()
-            if self.disk.withdraw("fails"):
+            if self.disk.strikes("fails"):
                 self._failed.add(inode)
                 raise OSError(errno.EIO, os.strerror(errno.EIO))
             if inode not in self._failed:

@@ -6,6 +6,8 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
+from course.checker.raft_messages import as_append
+
 LENGTH_MAX = 100_000  # no scenario has a longer log, so a message that claims one is nonsense
 
 Terms = tuple[int | None, ...]  # of the entries of a log; None for an entry whose term no message has shown
@@ -47,6 +49,7 @@ class Logs:
 
     def saw(self, sender: str, receiver: str, request: dict[str, Any], reply: dict[str, Any] | None) -> None:
         """One node has sent another a request. `reply` is None if it has not arrived."""
+        request = as_append(request)
         with self._lock, suppress(KeyError, TypeError, ValueError):
             self._change(sender, term=int(request["term"]))
             if request["op"] == "append":
@@ -58,6 +61,7 @@ class Logs:
         """The same for the receiver alone."""
         if reply is None:
             return
+        request = as_append(request)
         with self._lock, suppress(KeyError, TypeError, ValueError):
             self._change(receiver, term=int(reply["term"]))
             if request["op"] == "append" and reply["matches"]:
@@ -79,6 +83,8 @@ def _padded(entries: Terms, length: int) -> Terms:
 def _merged(entries: Terms, append: dict[str, Any]) -> Terms:
     """A log that has the entries of `append`. An entry that conflicts with them goes, with all that follow it."""
     merged = list(_padded(entries, append["start"]))
+    if "snapshot" in append and append["start"] and merged[append["start"] - 1] != append["term_before"]:
+        merged = [*[None] * (append["start"] - 1), int(append["term_before"])]
     for index, entry in enumerate(append["entries"], append["start"]):
         if index < len(merged) and merged[index] in (None, entry["term"]):
             merged[index] = int(entry["term"])

@@ -11,13 +11,13 @@ import selectors
 import socket
 import threading
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from itertools import permutations
+from itertools import permutations, product
 
-from course.checker.processes import NAMES, call
+from course.checker.processes import NAMES, NEW_NAMES, call
 from course.checker.story import Message
 
 LOSS_S = 0.05  # the sender of a lost message is left waiting for so long, so that it does not spin
@@ -45,12 +45,13 @@ Deliver = Callable[[str, str, Message], Message | Held | None]
 class Network:
     """Hands each message between two nodes to `deliver(sender, receiver, request)`, which returns the reply."""
 
-    def __init__(self, addresses: Mapping[str, str], deliver: Deliver) -> None:
+    def __init__(self, addresses: dict[str, str], deliver: Deliver, names: Sequence[str] = NAMES) -> None:
+        self.registered = list(names)  # the nodes that the registry lists
         self._addresses = addresses
         self._selector = selectors.DefaultSelector()
         self._is_closed = False
-        self._links = {link: self.listen(partial(deliver, *link)) for link in permutations(NAMES, 2)}
-        self.registries = {name: self.listen(partial(self._list_nodes, name)) for name in NAMES}
+        self._links = {link: self.listen(partial(deliver, *link)) for link in permutations(names, 2)}
+        self.registries = {name: self.listen(partial(self.list_nodes, name)) for name in names}
         self._thread = threading.Thread(target=self._accept, daemon=True)
         self._thread.start()
 
@@ -69,8 +70,15 @@ class Network:
             key.data[0].close()
         self._selector.close()
 
-    def _list_nodes(self, asker: str, _request: Message) -> Message:
-        addresses = {name: self._links.get((asker, name)) or self._addresses[name] for name in NAMES}
+    def register(self, name: str, address: str) -> None:
+        """From now on, the registry lists this node, which must be one of the network's `names`."""
+        self._addresses[name] = address
+        if name not in self.registered:
+            self.registered.append(name)
+
+    def list_nodes(self, asker: str, _request: Message) -> Message:
+        """The reply of the registry to a node."""
+        addresses = {name: self._links.get((asker, name)) or self._addresses[name] for name in self.registered}
         return {"ok": True, "nodes": [{"name": name, "address": address} for name, address in addresses.items()]}
 
     def _accept(self) -> None:
@@ -110,6 +118,7 @@ class Relay:
 
     def __init__(self, addresses: Mapping[str, str]) -> None:
         self.cuts: set[frozenset[str]] = set()
+        self.dropped_ops: list[str] = []
         self.unreliability = 0.0  # this share of all requests and replies is dropped, and as many are held back
         self._addresses = addresses
 
@@ -117,18 +126,21 @@ class Relay:
         """Cut the link between two nodes, in both directions."""
         self.cuts.add(frozenset((one, other)))
 
-    def isolate(self, name: str) -> None:
-        """Cut all links of a node."""
-        for other in set(NAMES) - {name}:
+    def isolate(self, group: Collection[str]) -> None:
+        """Cut all links between these nodes and the others, also those that join later."""
+        for name, other in product(group, {*NAMES, *NEW_NAMES} - {*group}):
             self.cut(name, other)
 
     def heal(self) -> None:
         """Let all messages through again."""
         self.cuts = set()
+        self.dropped_ops = []
         self.unreliability = 0.0
 
     def deliver(self, sender: str, receiver: str, request: Message) -> Message | None:
         """Carry a request there, and its reply back. Each of them may get lost."""
+        if request.get("op") in self.dropped_ops:
+            return None
         reply = call(self._addresses[receiver], request) if self._carries(sender, receiver) else None
         return reply if self._carries(receiver, sender) else None
 

@@ -1,4 +1,4 @@
-"""One real node, whose two peers the check plays.
+"""One real node, whose peers the check plays.
 
 A scenario sends the node what a peer would send, and decides what becomes of each message from the node: it is
 answered, lost, or its reply is held back. So the rare cases happen on purpose, and not by luck.
@@ -15,13 +15,14 @@ from typing import ClassVar
 from course.checker.cluster import NOTHING_DONE, get, incr, leader_in, put
 from course.checker.network import Held, Network
 from course.checker.processes import NAMES, Found, Processes
-from course.checker.story import CLIENT, Exchange, Interrupted, Message, Wrong, missing_field, show
+from course.checker.raft_messages import Fields, as_append, missing_field
+from course.checker.story import CLIENT, Exchange, Interrupted, Message, Wrong, show
 
 WAIT_S = 10.0  # for the next move of the node, which may be an election on a slow machine
 ENDING_S = 3.0  # a process may have closed its connections, and not have ended yet
 KEY = "city"  # all writes of these scenarios go to it
 
-Filter = Callable[[Message], bool]
+Filter = Callable[[Message], bool]  # it sees an `install` as an `append` that has a `snapshot`
 
 
 def everything(_request: Message) -> bool:
@@ -65,14 +66,15 @@ class Peers(Processes):
     """The peers of the real node, which is called `node`. A subclass knows the messages of its versions."""
 
     node: ClassVar[str]
-    requests: ClassVar[dict[str, dict[str, type]]]  # by `op`: the fields of a message between nodes
-    replies: ClassVar[dict[str, dict[str, type]]]
+    registered: ClassVar[tuple[str, ...]] = NAMES  # the node and its peers
+    requests: ClassVar[dict[str, Fields]]  # by `op`: the fields of a message between nodes
+    replies: ClassVar[dict[str, Fields]]
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
         super().__init__(program, directory, version)
         self.names = (self.node,)
-        self.peers = {name: Peer(name) for name in NAMES if name != self.node}
-        self.network = Network(self.addresses, self._deliver)
+        self.peers = {name: Peer(name) for name in self.registered if name != self.node}
+        self.network = Network(self.addresses, self._deliver, self.registered)
         self.forwarded: list[Message] = []  # the requests of clients that the node has passed on
         self.last_exchange = ""  # the last message to the node and its reply, as JSON
         self._lock = threading.Lock()  # the peers answer one message at a time
@@ -95,6 +97,10 @@ class Peers(Processes):
 
     # --- messages from the node ----------------------------------------------------------------------------------
 
+    def knows(self, request: Message) -> bool:
+        """Whether the played peers answer this kind of request."""
+        return request.get("op") in list(self.requests)
+
     def answer(self, peer: Peer, request: Message) -> Message:
         """The reply of a played peer that follows the rules."""
         raise NotImplementedError
@@ -105,7 +111,7 @@ class Peers(Processes):
 
     def _deliver(self, _sender: str, receiver: str, request: Message) -> Message | Held | None:
         peer = self.peers[receiver]
-        if request.get("op") not in list(self.requests):
+        if not self.knows(request):
             step = f"{self.node} sends {receiver} {show(request)}.\nThe reply is lost."
             self.story.note(step, Exchange(self.node, receiver, request))
             self.forwarded.append(request)
@@ -117,8 +123,8 @@ class Peers(Processes):
             return None
         with self._lock:
             try:
-                is_heard = peer.held is None and peer.hears(request)
-                is_held = is_heard and peer.holds(request)
+                is_heard = peer.held is None and peer.hears(as_append(request))
+                is_held = is_heard and peer.holds(as_append(request))
                 reply = self.answer(peer, request) if is_heard else None
                 words = self.describe(receiver, request, reply)
             except (KeyError, TypeError, IndexError):
@@ -128,14 +134,14 @@ class Peers(Processes):
             exchange = Exchange(self.node, receiver, request, reply, is_lost=not is_heard, is_held=is_held)
             if is_held:
                 self.story.tell(f"{words}\nBut this reply is held back in the network.", exchange)
-                peer.held = Held(request, reply, peer.released)
+                peer.held = Held(as_append(request), reply, peer.released)
             elif words and peer.hears is not nothing:
                 self.story.note(words, exchange)
-            peer.sent_to_it.append(request)
+            peer.sent_to_it.append(as_append(request))
             return peer.held if is_held else reply
 
     def hear(self, hears: Filter, *names: str) -> None:
-        """From now on, these peers get the messages that the filter lets through. Without names: both."""
+        """From now on, these peers get the messages that the filter lets through. Without names: all."""
         with self._lock:
             for name in names or self.peers:
                 self.peers[name].hears = hears

@@ -16,6 +16,7 @@ from course.checker.output import Crash, Output
 from course.checker.story import Message, Story, Wrong
 
 NAMES = ("n1", "n2", "n3")
+NEW_NAMES = ("n4", "n5")  # of the nodes that join
 START_S = 20.0
 DDB_START_S = 90.0  # it has much more code to load, which shows on a busy machine
 STUCK_S = 5.0  # a node that takes longer for `status` is stuck

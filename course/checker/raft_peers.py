@@ -9,12 +9,12 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import ClassVar
 
 from course.checker.cluster import put
 from course.checker.disk import Disk
 from course.checker.peers import KEY, WAIT_S, Filter, Peer, Peers, nothing
-from course.checker.story import Interrupted, Message, Wrong, show_log
+from course.checker.raft_messages import REPLIES, REQUESTS, as_append, configured_by, is_install, is_raft
+from course.checker.story import Interrupted, Message, Wrong, listed, show_log
 
 PRELOADED_AT_ONCE = 100  # entries
 IGNORING_S_MAX = 4.0  # longer than an election timeout
@@ -28,11 +28,6 @@ Terms = Sequence[int]
 def value_of(number: int, term: int) -> str:
     """The value that a played leader writes with its entry `number`. The first one has number 1."""
     return f"entry {number} of term {term}"
-
-
-def entries(terms: Terms) -> list[Message]:
-    """The log of a played peer."""
-    return [{"term": term, "command": put(KEY, value_of(number, term))} for number, term in enumerate(terms, 1)]
 
 
 def terms_of(log: Sequence[Message]) -> list[int]:
@@ -61,15 +56,24 @@ def continues(log: Sequence[Message], request: Message) -> bool:
 
 
 def request_in_words(receiver: str, request: Message) -> str:
-    """A `vote` or an `append`, as a story tells it."""
+    """A request of Raft, as a story tells it."""
     term = request["term"]
     if is_vote(request):
         log = f"ends with entry {request['length']} of term {request['last_term']}" if request["length"] else "is empty"
         return f"{request['candidate']} campaigns in term {term}, and asks {receiver} for its vote. Its log {log}."
+    sends = f"{request['leader']}, as leader of term {term}, sends {receiver}"
+    if is_install(request):
+        snapshot = request["snapshot"]
+        return f"{sends} its snapshot, which ends with entry {snapshot['base']} of term {snapshot['base_term']}."
     news = f"the entries {show_log(terms_of(request['entries']))}" if request["entries"] else "a heartbeat"
     before = f" after entry {request['start']} of term {request['term_before']}" if request["start"] else ""
     committed = f", with {request['committed']} committed" if request["committed"] else ""
-    return f"{request['leader']}, as leader of term {term}, sends {receiver} {news}{before}{committed}."
+    changes = [
+        f"\nEntry {number} names the members {listed(members)}."
+        for number, entry in enumerate(request["entries"], request["start"] + 1)
+        if (members := configured_by(entry))
+    ]
+    return "".join([f"{sends} {news}{before}{committed}.", *changes])
 
 
 def reply_in_words(receiver: str, request: Message, reply: Message) -> str:
@@ -85,15 +89,8 @@ class RaftPeers(Peers):
     """n1 and n2 are played. n3 is real, because it is the first to campaign."""
 
     node = "n3"
-    requests: ClassVar = {
-        "vote": {"term": int, "candidate": str, "last_term": int, "length": int},
-        "append": {"term": int, "leader": str, "start": int, "term_before": int, "entries": list, "committed": int},
-    }
-    replies: ClassVar = {
-        "vote": {"term": int, "granted": bool},
-        "append": {"term": int, "matches": bool, "length": int},
-        "status": {"role": str, "term": int, "last": int, "commit": int},
-    }
+    requests = REQUESTS
+    replies = REPLIES
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
         super().__init__(program, directory, version)
@@ -102,10 +99,22 @@ class RaftPeers(Peers):
         self.grants = True  # whether they vote for the node
         self.gives_errors = False  # whether they answer each message with an error
 
+    def command_of(self, number: int, term: int) -> Message:
+        """The command in an entry of a played leader."""
+        return put(KEY, value_of(number, term))
+
+    def entries(self, log: Terms) -> list[Message]:
+        """The log of a played peer."""
+        return [{"term": term, "command": self.command_of(number, term)} for number, term in enumerate(log, 1)]
+
     def give_log(self, name: str, log: Terms) -> None:
         """From now on, a played peer has this log."""
-        self[name].log = entries(log)
+        self[name].log = self.entries(log)
         self.story.logs.set(name, log)
+
+    def knows(self, request: Message) -> bool:
+        """Whether the played peers answer this kind of request."""
+        return is_raft(request)
 
     def answer(self, peer: Peer, request: Message) -> Message:
         """The reply of a played peer that follows the rules."""
@@ -116,6 +125,10 @@ class RaftPeers(Peers):
         reply = {"ok": True, "term": max(request["term"], self.peers_term)}
         if is_vote(request):
             return {**reply, "granted": is_current and self.grants}
+        if is_install(request):
+            if is_current and not continues(peer.log, as_append(request)):
+                peer.log = self._entries_of_snapshot(as_append(request))
+            return {**reply, "matches": is_current}
         reply |= {"matches": is_current and continues(peer.log, request), "length": len(peer.log)}
         if reply["matches"]:
             for index, entry in enumerate(request["entries"], request["start"]):
@@ -123,10 +136,15 @@ class RaftPeers(Peers):
                     peer.log[index:] = [entry]
         return reply
 
+    def _entries_of_snapshot(self, request: Message) -> list[Message]:
+        """A played peer keeps a log in the place of a snapshot. Another peer has it, if that has helped to commit."""
+        logs = [peer.log for peer in self.peers.values() if continues(peer.log, request)]
+        return logs[0][: request["start"]] if logs else self.entries([request["term_before"]] * request["start"])
+
     def describe(self, receiver: str, request: Message, reply: Message | None) -> str | None:
         """A message between nodes and its reply in words. None if it is not worth telling."""
-        if reply is None and receiver != self.node and not request.get("entries"):  # a lost vote or heartbeat
-            return None
+        if reply is None and receiver != self.node and not request.get("entries") and not is_install(request):
+            return None  # a lost vote or heartbeat
         words = request_in_words(receiver, request)
         if reply is None:
             return f"{words}\n{'No proper reply comes.' if receiver == self.node else 'The message is lost.'}"
@@ -169,12 +187,19 @@ class RaftPeers(Peers):
             raise Wrong(f"{self.node} has heard of term {term}, and should have entered it.")
         return reply
 
+    def append_request(
+        self, leader: str, term: int, log: Terms, start: int = 0, end: int | None = None, committed: int = 0
+    ) -> Message:
+        """The message in which a played leader sends `log[start:end]` of its log."""
+        request = heartbeat(leader, term, start, log[start - 1] if start else 0)
+        return {**request, "entries": self.entries(log)[start:end], "committed": committed}
+
     def append(
         self, leader: str, term: int, log: Terms, start: int = 0, end: int | None = None, committed: int = 0
     ) -> Message:
         """A played leader sends `log[start:end]` of its log."""
         self.story.logs.set(leader, log)
-        return self.send(append(leader, term, log, start, end, committed))
+        return self.send(self.append_request(leader, term, log, start, end, committed))
 
     def replicate(self, leader: str, term: int, log: Terms, start: int = 0, committed: int = 0) -> None:
         """The same as `append`, but the node must accept."""
@@ -305,10 +330,14 @@ class RaftPeersAndDisk(RaftPeers):
         self.disk.withdraw("hangs")
         self.start(self.node)
 
-    def cut_power(self, tear: Callable[[bytes], bytes] = lambda unsynced: b"") -> None:
-        """The same, but its files lose what was not synced."""
+    def cut_power(self, tear: Callable[[bytes], bytes] = lambda unsynced: b"", keeps_names: bool = False) -> None:
+        """The same, but its files lose what was not synced. For `keeps_names`, see `Disk.sync_names`."""
         self.end(self.node)
-        self.tell("\n".join([f"The power of {self.node} fails.", *self.disk.lose_power(tear)]))
+        sentences = [f"The power of {self.node} fails."]
+        if keeps_names:
+            self.disk.sync_names()
+            sentences.append("The disk has already done each renaming and emptying of a file, as it may at any time.")
+        self.tell("\n".join([*sentences, *self.disk.lose_power(tear)]))
         self.start(self.node)
 
 
@@ -317,14 +346,14 @@ def vote(candidate: str, term: int, log: Terms = ()) -> Message:
     return {"op": "vote", "term": term, "candidate": candidate, "last_term": log[-1] if log else 0, "length": len(log)}
 
 
-def append(leader: str, term: int, log: Terms, start: int = 0, end: int | None = None, committed: int = 0) -> Message:
-    """The message in which a leader sends `log[start:end]` of its log."""
+def heartbeat(leader: str, term: int, start: int, term_before: int) -> Message:
+    """The `append` that only asks whether a node has an entry."""
     return {
         "op": "append",
         "term": term,
         "leader": leader,
         "start": start,
-        "term_before": log[start - 1] if start else 0,
-        "entries": entries(log)[start:end],
-        "committed": committed,
+        "term_before": term_before,
+        "entries": [],
+        "committed": 0,
     }

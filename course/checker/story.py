@@ -6,11 +6,9 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import groupby
-from typing import Any
 
 from course.checker.logs import Log, Logs
-
-Message = dict[str, Any]
+from course.checker.raft_messages import Message as Message
 
 CLIENT = "client"  # in the place of a node's name
 SHOWN_MAX = 300  # characters of one message
@@ -101,6 +99,6 @@ def show_log(terms: Sequence[int]) -> str:
     )
 
 
-def missing_field(message: Message, fields: dict[str, type]) -> str | None:
-    """The name of the first of `fields` that `message` lacks, or has with another type."""
-    return next((name for name, kind in fields.items() if not isinstance(message.get(name), kind)), None)
+def listed(names: Sequence[str]) -> str:
+    """Such as "n1, n2 and n3"."""
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else names[0]

@@ -4,7 +4,7 @@ import time
 
 from course.checker.cluster import NOTHING_DONE, put
 from course.checker.peers import KEY, carries, everything
-from course.checker.raft_peers import RaftPeers, append, entries, is_append, terms_of, value_of, vote
+from course.checker.raft_peers import RaftPeers, is_append, terms_of, value_of, vote
 from course.checker.story import Interrupted, Wrong, show, show_log
 
 MESSAGES_PER_S_MAX = 40  # to a follower, while the leader has nothing new for it
@@ -97,8 +97,8 @@ def replaces_what_conflicts(peers: RaftPeers) -> None:
     peers.replicate("n1", 30, [10, 10])
     peers.expect_log("n1", 30, [10, 10], "Entry 2 conflicts, though the leader's is of the earlier term.")
     peers.tell("Say that n2 leads again. A client has sent it the same command that n3 has in entry 2.")
-    same = {**entries([10, 10])[1], "term": 40}
-    peers.send({**append("n2", 40, [10, 40], start=1), "entries": [same]})
+    same = {**peers.entries([10, 10])[1], "term": 40}
+    peers.send({**peers.append_request("n2", 40, [10, 40], start=1), "entries": [same]})
     peers.expect_log("n2", 40, [10, 40], "Entry 2 conflicts by its term, though its command is the same.")
 
 

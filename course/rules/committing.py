@@ -6,9 +6,7 @@ from course.checker.cluster import NOTHING_DONE, get, incr
 from course.checker.peers import KEY, all_but, carries, everything, nothing
 from course.checker.raft_peers import (
     RaftPeers,
-    append,
     continues,
-    entries,
     is_append,
     is_vote,
     terms_of,
@@ -207,7 +205,7 @@ def _figure_8(peers: RaftPeers, log: list[int]) -> int:
 
     def has_only_old_entries(request: Message) -> bool:
         if len(follower.sent_to_it) > STEPS_BACK_MAX and not follower.log:
-            follower.log = entries(log[: request["start"]])
+            follower.log = peers.entries(log[: request["start"]])
         return not continues(follower.log, request) or set(terms_of(request["entries"])) <= {10}
 
     peers.preload(log)
@@ -294,7 +292,7 @@ def acknowledges_only_its_own_entry(peers: RaftPeers) -> None:
     shared = terms_of(peers["n2"].log)
     log = [*shared, term, term, term]
     peers.give_log("n2", log)
-    request = append("n2", term, log, start=len(shared), committed=len(log))
+    request = peers.append_request("n2", term, log, start=len(shared), committed=len(log))
     peers.send({**request, "entries": [{"term": term, "command": incr("visits")}] * 3})
     if peers.reply_to(reply).get("ok"):
         raise Wrong(

@@ -3,7 +3,10 @@
 from contextlib import suppress
 
 from course.checker.cluster import ELECTION_S, Cluster, get, incr, put
+from course.checker.member_peers import MemberPeers, add, remove
+from course.checker.peers import KEY, everything, nothing
 from course.checker.processes import NAMES
+from course.checker.snapshot_peers import SnapshotPeers
 from course.checker.story import Wrong, show
 
 
@@ -83,3 +86,34 @@ def closes_sessions(cluster: Cluster) -> None:
     cluster.expect(others[0], {"op": "session_close", "client": client}, {"ok": True, "closed": 1}, settle_s=0)
     cluster.expect(others[1], {"op": "session_close", "client": client}, {"ok": True, "closed": 0})
     cluster.expect(leader, incr("guests", client=client, seq=2), {"ok": False, "error": "session_expired"})
+
+
+def takes_snapshots_by_size(peers: SnapshotPeers) -> None:
+    """A node takes a snapshot when its file has grown to a few times the size of the last one, not at each write."""
+    peers.vote("n1", 10)
+    peers.elect(everything)
+    bases = set()
+    peers.tell("A client writes a value of 20,000 letters under one key, 60 times.")
+    for count in range(1, 61):
+        with peers.story.skipping():
+            peers.do(put(KEY, "x" * 20_000))
+        bases.add(peers.base())
+        if (size := peers.disk.size()) > 300_000:
+            raise Wrong(f"After {count} of these writes, the files of n3 have {size} bytes.")
+    if len(bases) > 40:
+        raise Wrong(f"n3 has taken {len(bases)} snapshots for 60 writes.")
+
+
+def shrinks_to_one_member(peers: MemberPeers) -> None:
+    """A single member commits alone, elects itself after a restart, and can add a second one."""
+    peers.begin_with("n1 n3")
+    peers.lead_with("n1")
+    peers.tell("n1 dies.")
+    peers.hear(nothing)
+    peers.change(remove("n1"), "n3")
+    if not peers.reply_to(peers.begin_write("Oslo")).get("ok"):
+        raise Wrong("n3 is the only member, and should commit alone.")
+    peers.restart()
+    peers.wait(lambda: peers.read().get("value") == "Oslo", "n3 should elect itself, and commit its log.")
+    peers.hear(everything, "n4")
+    peers.change(add("n4"), "n3 n4")

@@ -9,7 +9,7 @@ from course.checker.clients import history_under_crashes
 from course.checker.cluster import NetworkedCluster, put
 from course.checker.history import judge
 from course.checker.peers import KEY, everything, nothing
-from course.checker.raft_peers import RaftPeersAndDisk, append, value_of, vote
+from course.checker.raft_peers import RaftPeersAndDisk, value_of, vote
 from course.checker.story import Interrupted, Message, Wrong
 
 EARLY_REPLY_S = 1.0  # so long the check waits for a reply that should not come
@@ -116,7 +116,7 @@ def waits_for_the_disk(peers: RaftPeersAndDisk) -> None:
     The power can fail in between. Then the others count on something that the node has forgotten.
     """
     peers.replicate("n1", 10, [10])
-    reply = _offer_while_the_disk_hangs(peers, append("n1", 10, [10, 10], start=1), peers.cut_power)
+    reply = _offer_while_the_disk_hangs(peers, peers.append_request("n1", 10, [10, 10], start=1), peers.cut_power)
     if reply.get("matches"):
         peers.expect_log("n1", 10, [10, 10], "It had confirmed these entries.")
     reply = _offer_while_the_disk_hangs(peers, vote("n1", 20, [10, 10]), peers.cut_power)
@@ -151,7 +151,9 @@ def cuts_off_a_torn_record(peers: RaftPeersAndDisk) -> None:
     ]
     for term, tear in zip((20, 30, 40), tears, strict=True):
         peers.replicate("n1", term, log, start=len(log))
-        _offer_while_the_disk_hangs(peers, append("n1", term, [*log, term], len(log)), partial(peers.cut_power, tear))
+        _offer_while_the_disk_hangs(
+            peers, peers.append_request("n1", term, [*log, term], len(log)), partial(peers.cut_power, tear)
+        )
         log += [term, term]
         peers.replicate("n1", term, log, start=len(log) - 2)
         peers.restart()
@@ -187,7 +189,7 @@ def syncs_what_it_finds(peers: RaftPeersAndDisk) -> None:
     A killed process can leave entries that only the operating system has. The node reads and confirms them.
     """
     peers.replicate("n1", 10, [10])
-    _offer_while_the_disk_hangs(peers, append("n1", 10, [10, 10], start=1), peers.restart)
+    _offer_while_the_disk_hangs(peers, peers.append_request("n1", 10, [10, 10], start=1), peers.restart)
     peers.replicate("n1", 10, [10, 10], start=1)
     peers.cut_power()
     peers.expect_log("n1", 10, [10, 10], "It had confirmed these entries.")
@@ -201,7 +203,7 @@ def confirms_nothing_after_a_failed_fsync(peers: RaftPeersAndDisk) -> None:
     peers.replicate("n1", 10, [10])
     peers.tell("The next fsync of n3 fails.")
     peers.disk.plan("fails")
-    replies = [peers.offer(append("n1", 10, [10, 10], start=1)) or {} for _ in range(2)]
+    replies = [peers.offer(peers.append_request("n1", 10, [10, 10], start=1)) or {} for _ in range(2)]
     peers.cut_power()
     if any(reply.get("matches") for reply in replies):
         peers.expect_log("n1", 10, [10, 10], "It had confirmed these entries.")

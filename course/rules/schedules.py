@@ -16,3 +16,18 @@ def survives_random_crashes(run: Run) -> None:
 def reads_under_random_schedules(run: Run) -> None:
     """Reads are linearizable in random schedules, too (§8)."""
     run.play(stale_reads=False)
+
+
+def writes_once_under_random_schedules(run: Run) -> None:
+    """A write of a session is done once in random schedules, in which clients send it to two nodes (§8)."""
+    run.play(crashes=True, more_ops=["session"] * 3)
+
+
+def survives_random_snapshots(run: Run) -> None:
+    """Raft's guarantees hold in random schedules in which nodes take snapshots, and send them (§7)."""
+    run.play(crashes=True, more_ops=["session", "snapshot", "snapshot"])
+
+
+def survives_random_changes(run: Run) -> None:
+    """Raft's guarantees hold in random schedules in which members are added and removed (§6)."""
+    run.play(crashes=True, more_ops=["session", "snapshot"], changes=True)

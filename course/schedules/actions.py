@@ -20,12 +20,13 @@ class Ask:
 
     at: float
     node: str
-    op: Literal["incr", "put", "get", "session"]
+    op: Literal["incr", "put", "get", "session", "snapshot", "member_add", "member_remove"]
+    member: str = ""
 
 
 @dataclass(frozen=True)
 class Repeat:
-    """A node gets a `vote` or an `append` once more: the last one that it has got, or one that is `back` before it."""
+    """A node gets a request of Raft once more: the last one that it has got, or one that is `back` before it."""
 
     at: float
     node: str

@@ -15,6 +15,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from course.checker.processes import NAMES
 from course.schedules.actions import Ask, Cut, Mishap, Pause, Repeat, Restart, Route, TimeOut
 from course.schedules.cluster import SimulatedCluster
 from course.schedules.pauses import IN_FSYNC
@@ -56,7 +57,11 @@ class Chance:
             self._strand: choice((0, 1, 3)),
             self._cut: choice((0, 0, 1)),
             self._restart: choice((1, 3)) if crashes else 0,
+            self._leave_behind: choice((1, 3)) if "snapshot" in ops else 0,
+            self._change: choice((3, 8)) if cluster.has_changes else 0,
         }
+        staying = self._random.sample(NAMES, 2) if cluster.has_changes else ()  # a lone member sends no messages
+        self._changeable = [name for name in cluster.names if name not in staying]
         self._moves_per_s = choice((5, 15))
         self._pauses_per_s = choice((0, 20, 20, 40, 40, 40, 80, 80))
         self._mishap_share = choice((0, 0.02, 0.06)) if self._pauses_per_s else 0.2
@@ -127,6 +132,28 @@ class Chance:
         self._cluster.plan(Cut(at, minority, tuple(sorted(others)), self._random.choice((STEP_S / 2, STEP_S / 2, 0.1))))
         self._ask(at, leader)
         self._cluster.plan(TimeOut(self._just_after(at + STEP_S / 2), others[0]))
+
+    def _leave_behind(self, at: float, node: str) -> None:
+        """A follower misses writes, of which the others then take snapshots."""
+        leader = self._cluster.leader() or node
+        absent = self._random.choice(self._others(leader))
+        self._cluster.plan(Cut(at, (absent,), tuple(self._others(absent)), STEP_S))
+        self._ask(at, leader)
+        for name in self._others(absent):
+            self._cluster.plan(Ask(self._just_after(at + STEP_S / 2), name, "snapshot"))
+
+    def _change(self, at: float, node: str) -> None:
+        """One or two changes of the members, often at a leader that is stranded, or has only just been elected."""
+        leader, members = self._cluster.leader() or node, self._cluster.invariants.configurations.committed()
+        draw = self._random.random()
+        if draw < 0.25:
+            self._strand(at, node)
+        elif draw < 0.5 and node != leader:
+            self._cluster.plan(TimeOut(at, node))
+            leader, at = node, at + 2 * AT_ONCE_S
+        for name in self._random.sample(self._changeable, self._random.choice((1, 1, 2))):
+            ask = Ask(self._just_after(at), leader, "member_remove" if name in members else "member_add", name)
+            self._cluster.plan(ask)
 
     def _cut(self, at: float, node: str) -> None:
         others = self._random.sample(self._others(node), self._random.randint(1, len(self._cluster.names) - 1))

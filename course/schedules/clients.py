@@ -34,6 +34,10 @@ class Clients:
         """Carry out an action."""
         if ask.op == "session":
             self._messages.call(Call(CLIENT, ask.node, {"op": "session_open"}, scheduler.now), self._send_twice)
+        elif ask.op == "snapshot":
+            self.send(ask.node, {"op": ask.op})
+        elif ask.member:
+            self.send(ask.node, {"op": ask.op, "name": ask.member})
         elif ask.op == "put":
             self.send(ask.node, put(KEY, f"town {next(self._numbers):03}"))
         else:

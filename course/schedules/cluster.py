@@ -2,15 +2,15 @@
 
 import json
 import os
-from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
 
 from course.checker.disk import Disk
 from course.checker.launch import THREAD_HAS_CRASHED
 from course.checker.machine import NODE_COUNT
-from course.checker.raft_peers import append
-from course.checker.story import CLIENT, Message
+from course.checker.processes import NAMES
+from course.checker.raft_peers import heartbeat
+from course.checker.story import CLIENT, Message, listed
 from course.checker.virtual_machine import VirtualMachine
 from course.schedules.actions import Action, Ask, Cut, Mishap, Pause, Repeat, Restart, TimeOut
 from course.schedules.clients import Clients
@@ -32,12 +32,14 @@ RECENT_S = 0.15  # an older reply has left before the pause
 class SimulatedCluster:
     """The nodes, their network and clients, and the judges. Each node has a directory of its own."""
 
-    def __init__(self, size: int, directory: Path, has_disks: bool) -> None:
-        os.environ[NODE_COUNT] = str(size)
+    def __init__(self, size: int, directory: Path, has_disks: bool, has_changes: bool = False) -> None:
+        self.has_changes = has_changes  # then only three nodes are members at first, and the others join
         self.names = tuple(f"n{number + 1}" for number in range(size))
+        members = NAMES if has_changes else self.names
+        os.environ[NODE_COUNT] = str(len(members))
         self.trace = Trace()
         self.pauses = Pauses(self.trace, self._probe_soon)
-        self.invariants = Invariants(self.names, self.trace, self.pauses.was_undisturbed)
+        self.invariants = Invariants(self.names, members, self.trace, self.pauses.was_undisturbed)
         self._ports = {name: FIRST_PORT + number for number, name in enumerate(self.names)}
         self.messages = Messages(self._ports, self.trace, self.invariants.observe)
         self.clients = Clients(self.names, self.messages, self.invariants.entries, self.trace)
@@ -48,7 +50,7 @@ class SimulatedCluster:
         nodes = [{"name": name, "address": f"{HOST}:{port}"} for name, port in self._ports.items()]
         listing = json.dumps({"ok": True, "nodes": nodes}).encode() + b"\n"
         self._registry = f"{HOST}:{network.serve(lambda request: listing)}"
-        self.trace.tell("", f"{listed(self.names)} start.")
+        self.trace.tell("", f"{listed(self.names)} start." + f" Only {listed(members)} are members." * has_changes)
         for name in self.names:
             (directory / name).mkdir()
             self._start(name)
@@ -139,9 +141,4 @@ class SimulatedCluster:
             rival = next(other for other in self.names if other not in (name, vote.sender))
             ask(rival, {**vote.request, "candidate": rival, "last_term": vote.request["term"], "length": 1000})
         if (log := node.log) and is_recent(log.call):
-            ask(log.call.sender, append(log.call.sender, log.term, [log.last_term] * log.length, start=log.length))
-
-
-def listed(names: Sequence[str]) -> str:
-    """Such as "n1, n2 and n3"."""
-    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else names[0]
+            ask(log.call.sender, heartbeat(log.call.sender, log.term, log.length, log.last_term))

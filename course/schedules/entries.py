@@ -8,7 +8,9 @@ import json
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from course.checker.story import Message
+from course.checker.clients import COUNTER
+from course.checker.raft_messages import as_append
+from course.checker.story import Message, show
 from course.schedules import guarantees
 from course.schedules.trace import Call, Trace
 
@@ -47,6 +49,11 @@ class Entries:
         self.committable.update(list(self._path((number, term), self.committable)))
         self.committable_length = max(self.committable_length, number)
 
+    def before(self, position: Position) -> Position | None:
+        """The entry before this one. None if no message has had this one."""
+        entry = self._tree.get(position)
+        return entry and (position[0] - 1, entry.term_before)
+
     def _path(self, position: Position, known: dict[Position, Entry]) -> Iterator[tuple[Position, Entry]]:
         """An entry and those before it, back to the first that is `known`."""
         while position not in known and (entry := self._tree.get(position)):
@@ -54,8 +61,8 @@ class Entries:
             position = position[0] - 1, entry.term_before
 
     def note_sent(self, call: Call) -> None:
-        """Judge an `append`, which shows a part of its leader's log."""
-        request = call.request
+        """Judge an `append` or an `install`, which shows a part of its leader's log."""
+        request = as_append(call.request)
         number, term = request["start"], request["term_before"]
         self._note_in_log(number, term, call)
         for entry in request["entries"]:
@@ -65,6 +72,19 @@ class Entries:
         for (number, term), known in list(self._path(last_of(request), self.committed)):
             if number <= request["committed"]:
                 self._note_commit(number, term, known, call)
+        if call.request["op"] == "install":
+            self._expect_state(request["snapshot"], call)
+
+    def _expect_state(self, snapshot: Message, call: Call) -> None:
+        """The count in a snapshot follows from its entries. The clients of a run write only once in each session."""
+        path = self._path((snapshot["base"], snapshot["base_term"]), {})
+        commands = [json.loads(entry.text).get("command") for _, entry in path]
+        if len(commands) == snapshot["base"] and all(isinstance(command, dict) for command in commands):
+            clients = [command.get("client") for command in commands if command.get("op") == "incr"]
+            count = clients.count(None) + len(set(clients) - {None})
+            if (found := snapshot["data"].get(COUNTER, 0)) != count:
+                wrong = f'After entry {snapshot["base"]}, "{COUNTER}" is {count}. But this snapshot has {show(found)}.'
+                self._fail(guarantees.SNAPSHOT_FITS, call.sender, wrong, call)
 
     def _note_entry(self, number: int, term_before: int, entry: Message, call: Call) -> None:
         term, command = entry["term"], entry.get("command")
@@ -88,7 +108,9 @@ class Entries:
             wrong = f"Entry {number} of {leader} has changed from term {first_term} to {term}, while it leads."
             self._fail(guarantees.LOGS_MATCH, leader, wrong, first, call)
         committed_term, commit = self._commits.get(number, (term, call))
-        if committed_term != term and (leaders_term >= commit.request["term"] or number <= call.request["committed"]):
+        if committed_term == term:
+            return
+        if leaders_term >= commit.request["term"] or number <= as_append(call.request)["committed"]:
             wrong = f"Entry {number} of term {committed_term} is committed, but {leader} has one of term {term} there."
             self._fail(guarantees.COMMITTED_STAYS, leader, wrong, commit, call)
 

@@ -1,6 +1,6 @@
 """All that a random schedule asks for. Each text has a rule, and then the harm of breaking it."""
 
-WELL_FORMED = """Each `vote` and `append`, and each reply to one, has the fields of docs/course/messages.md.
+WELL_FORMED = """Each request between nodes, and each reply to one, has the fields of docs/course/messages.md.
 
 The other node can't use it."""
 
@@ -36,6 +36,18 @@ COMMITTED_STAYS = """A committed entry stays committed, and every later leader h
 
 Nodes have applied it, and a client may have been told that it is done."""
 
+SNAPSHOT_FITS = """A snapshot has the result of exactly the entries that it stands for (§7).
+
+A follower that takes it has other data than the rest of the cluster from then on."""
+
+MEMBERS_FROM_LOG = """The members of a log or a snapshot are those that its last `configure` names (§6).
+
+The node would count a majority that is none."""
+
+ONE_CHANGE = """A leader changes one member at a time, after it has committed its `noop` and the last change (§6).
+
+Two lists of members could have majorities without a common node. Each could elect a leader, and commit."""
+
 LINEARIZABLE = """Each write happens once, at one moment between its request and its reply, or never if refused (§8).
 
 Clients act on the answers that they get."""
@@ -44,6 +56,6 @@ FRESH_READS = """A read sees each write that was acknowledged before the read be
 
 A client would miss its own write."""
 
-PROGRESS = """When the faults are over, every node takes writes again, and all have the same data (§5.6).
+PROGRESS = """When the faults are over, every member takes writes again, and all have the same data (§5.6).
 
 A fault that has passed must not stop the cluster for good."""

@@ -14,9 +14,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from course.checker.raft_peers import RaftPeers, is_vote
-from course.checker.story import Message, missing_field
+from course.checker.raft_messages import REPLIES, REQUESTS, as_append, is_raft, missing_field
+from course.checker.raft_peers import is_vote
+from course.checker.story import Message, listed
 from course.schedules import guarantees
+from course.schedules.configurations import Configurations, Members, is_majority
 from course.schedules.entries import Entries, last_of
 from course.schedules.trace import Call, Event, Trace
 
@@ -50,25 +52,27 @@ class Node:
 
 
 def is_well_formed(call: Call) -> bool:
-    """Whether a call is a `vote` or an `append`, with all fields in its request and in a reply that is `ok`."""
+    """Whether a call is one of Raft, with all fields in its request and in a reply that is `ok`."""
     request, reply = call.request, call.reply
-    if request.get("op") not in ("vote", "append") or missing_field(request, RaftPeers.requests[request["op"]]):
+    if not is_raft(request) or missing_field(request, REQUESTS[request["op"]]):
         return False
-    if reply is not None and (
-        "ok" not in reply or (reply["ok"] and missing_field(reply, RaftPeers.replies[request["op"]]))
-    ):
+    if reply is not None and ("ok" not in reply or (reply["ok"] and missing_field(reply, REPLIES[request["op"]]))):
         return False
-    return is_vote(request) or all(type(one) is dict and type(one.get("term")) is int for one in request["entries"])
+    entries = request["entries"] if request["op"] == "append" else ()
+    return all(type(one) is dict and type(one.get("term")) is int for one in entries)
 
 
 class Invariants:
     """The judge. `was_undisturbed(node, since_at)` says whether no thread was paused in the middle of a change."""
 
-    def __init__(self, names: Sequence[str], trace: Trace, was_undisturbed: Callable[[str, float], bool]) -> None:
+    def __init__(
+        self, names: Sequence[str], members: Sequence[str], trace: Trace, was_undisturbed: Callable[[str, float], bool]
+    ) -> None:
         self.nodes = {name: Node() for name in names}
         self.leaders: dict[int, Call] = {}  # by term: the first `append`
         self.entries = Entries(trace)
-        self._majority = len(names) // 2 + 1
+        self.configurations = Configurations(members, names != members, self.entries, trace)
+        self._candidacies: dict[tuple[str, int], Message] = {}  # by candidate and term: its request
         self._fail = trace.fail
         self._was_undisturbed = was_undisturbed
         self._at_arrival: dict[Call, Node] = {}
@@ -76,11 +80,14 @@ class Invariants:
     def observe(self, event: Event) -> None:
         """Judge a step of a call."""
         call = event.call
-        if (
-            call is None
-            or event.kind == "returned"
-            or (op := call.request.get("op")) not in ("vote", "append", "status")
-        ):
+        if call is None or event.kind == "returned":
+            return
+        op = call.request.get("op")
+        if op in ("member_add", "member_remove") and event.kind == "arrived" and self.configurations.may_change:
+            self.configurations.requests.append(call)
+            for term in [term for term, first in self.leaders.items() if first.sender == call.receiver][-1:]:
+                self._count(call.receiver, term)
+        if op != "status" and not is_raft(call.request):
             return
         if op != "status" and not is_well_formed(call):
             self._fail(guarantees.WELL_FORMED, event.node, "A field is missing, or of the wrong type.", call)
@@ -101,10 +108,11 @@ class Invariants:
     # --- the steps of a call -------------------------------------------------------------------------------------
 
     def _sent(self, call: Call) -> None:
-        name, request = call.sender, call.request
+        name, request = call.sender, as_append(call.request)
         term, committed = request["term"], request.get("committed", 0)
         self._note_term(name, term, call, is_promise=not is_vote(request))
         if is_vote(request):
+            self._candidacies[name, term] = request
             self._note_vote(name, term, call)
             return
         if request["start"] < 0:
@@ -112,25 +120,30 @@ class Invariants:
             self._fail(guarantees.WELL_FORMED, name, wrong, call)
         self._expect_elected(name, term, call)
         self._note_vote(name, term, call)
-        self.leaders.setdefault(term, call)
+        if (first := self.leaders.setdefault(term, call)).sender != name:
+            self._fail(guarantees.ELECTED, name, f"{first.sender} and {name} both lead term {term}.", first, call)
         for its_term in {entry["term"] for entry in request["entries"]} - {term}:
             if its_term > term or not any(self._is_elected(one, its_term) for one in self.nodes):
                 wrong = f"{name} sends an entry of term {its_term}, which no leader up to its own term has written."
                 self._fail(guarantees.ELECTED, name, wrong, call)
         self._expect_committable(name, committed, call)
         self.entries.note_sent(call)
-        followers = [log for log in self._confirmations(term) if log.length >= committed]
-        if (committed, term) in self.entries.committable and len(followers) < self._majority:  # it has counted itself
-            self._note_log(name, Confirmed(term, committed, term, call))
+        self.configurations.note_sent(call, request)
+        if self.configurations.may_change:
+            self._count(name, term)
+        followers = self._followers_with(committed, term)
+        lists = self.configurations.for_commit(name, term, (committed, term))
+        if (committed, term) in self.entries.committable and not any(is_majority(followers, one) for one in lists):
+            self._note_log(name, Confirmed(term, committed, term, call))  # it has counted itself
 
     def _arrived(self, call: Call) -> None:
-        node, request = self.nodes[call.receiver], call.request
+        node, request = self.nodes[call.receiver], as_append(call.request)
         self._at_arrival[call] = Node(term=node.term, log=node.log)
         if request["op"] == "append":
             node.offered[request["term"]] = max(node.offered.get(request["term"], 0), last_of(request)[0])
 
     def _replied(self, call: Call, reply: Message, before: Node) -> None:
-        name, request, term = call.receiver, call.request, call.request["term"]
+        name, request, term = call.receiver, as_append(call.request), call.request["term"]
         agrees = reply["granted" if is_vote(request) else "matches"]
         self._expect_term(name, term if agrees else reply["term"], call, before)
         self._note_term(name, term if agrees else reply["term"], call, is_promise=agrees)
@@ -139,7 +152,7 @@ class Invariants:
             self._expect_up_to_date(name)
         elif agrees:
             self._note_log(name, Confirmed(term, *last_of(request), call))
-            self._count(term)
+            self._count(call.sender, term)
         elif not is_vote(request):
             log = self._still_binding(name, before.log)
             if log and log.term == term == reply["term"] and 0 <= request["start"] <= log.length:
@@ -149,7 +162,7 @@ class Invariants:
     def _status(self, call: Call, reply: Message, before: Node) -> None:
         name, node = call.receiver, self.nodes[call.receiver]
         status = reply | reply["log"] if isinstance(reply.get("log"), dict) else reply
-        if missing_field(status, RaftPeers.replies["status"]) or not self._was_undisturbed(name, call.sent_at):
+        if missing_field(status, REPLIES["status"]) or not self._was_undisturbed(name, call.sent_at):
             return  # `status` need not take the lock
         term, length, committed = status["term"], status["last"], status["commit"]
         self._expect_term(name, term, call, before)
@@ -161,6 +174,8 @@ class Invariants:
             if length < log.length:
                 wrong = f"{name} has vouched for entry {log.length}, but its log has length {length} now."
                 self._fail(guarantees.KEEPS_ENTRIES, name, wrong, log.call, call)
+            if length == log.length and log.term == term and status["role"] != "leader":
+                self.configurations.expect(status, (length, log.last_term), name, log.call, call)
             if log.term == log.last_term == term and length > node.offered.get(term, length):
                 wrong = f"The log of {name} has length {length}, but its leader has sent only {node.offered[term]}."
                 self._fail(guarantees.KEEPS_ENTRIES, name, wrong, log.call, call)
@@ -191,14 +206,22 @@ class Invariants:
         votes = [node.votes.get(term) for voter, node in self.nodes.items() if voter != name]
         return [vote for vote in votes if vote and vote.sender == name]
 
+    def _electors(self, name: str, term: int) -> Members | None:
+        """The members of a candidate. None if its log ends with entries that it has never sent."""
+        request = self._candidacies.get((name, term))
+        return self.configurations.at((request["length"], request["last_term"]) if request else (0, 0))
+
     def _is_elected(self, name: str, term: int) -> bool:
-        return 1 + len(self.votes_for(name, term)) >= self._majority
+        voters, members = [vote.receiver for vote in self.votes_for(name, term)], self._electors(name, term)
+        return is_majority([name, *voters], members) if members else bool(voters)
 
     def _expect_elected(self, name: str, term: int, call: Call) -> None:
         if not self._is_elected(name, term):
             votes, own = self.votes_for(name, term), self.nodes[name].votes.get(term)
-            voters = f"only {votes[0].receiver}" if votes else "no other node"
-            wrong = f"{name} acts as the leader of term {term}, in which {voters} has voted for it."
+            voters = f"only {listed([vote.receiver for vote in votes])}" if votes else "no other node"
+            wrong = f"{name} acts as the leader of term {term}, in which {voters} voted for it."
+            if self.configurations.may_change and (members := self._electors(name, term)):
+                wrong += f" Its log named the members {listed(sorted(members))}."
             self._fail(guarantees.ELECTED, name, wrong, *(votes or filter(None, [own])), call)
 
     def _expect_up_to_date(self, name: str) -> None:
@@ -233,11 +256,18 @@ class Invariants:
         logs = [log for name, node in self.nodes.items() if (log := node.logs.get(term)) and log.call.sender != name]
         return sorted(logs, key=lambda log: -log.length)
 
-    def _count(self, term: int) -> None:
-        """Find what the leader may commit: an entry of its term that a majority has, or one that all nodes have."""
-        for count, log in enumerate(self._confirmations(term), 2):
-            if count == len(self.nodes) or (count == self._majority and log.last_term == term):
-                self.entries.allow_commit(log.length, log.last_term)
+    def _followers_with(self, length: int, term: int) -> list[str]:
+        return [log.call.receiver for log in self._confirmations(term) if log.length >= length]
+
+    def _count(self, leader: str, term: int) -> None:
+        """Find what the leader may commit: an entry of its term that a majority has, or one that all members have."""
+        for log in self._confirmations(term):
+            if (log.length, log.last_term) in self.entries.committable:
+                break
+            owners = {leader, *self._followers_with(log.length, term)}
+            for members in self.configurations.for_commit(leader, term, (log.length, log.last_term)):
+                if members <= owners or (log.last_term == term and is_majority(owners, members)):
+                    self.entries.allow_commit(log.length, log.last_term)
 
     def _expect_committable(self, name: str, committed: int, call: Call) -> None:
         if committed > (length := self.entries.committable_length):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from course.checker.network import LOSS_S
+from course.checker.raft_messages import is_raft
 from course.checker.story import Message
 from course.schedules.actions import Cut, Mishap, Route
 from course.schedules.trace import Call, Event, Kind, Trace
@@ -59,9 +60,7 @@ class Messages:
     def repeat(self, node: str, back: int) -> None:
         """Deliver a copy of a request of Raft. Its reply goes nowhere. A forwarded write would be done twice."""
         calls = [event.call for event in self._trace.events if event.kind == "arrived" and event.node == node]
-        rafts = [
-            call for call in calls if call and call.origin == "sender" and call.request.get("op") in ("vote", "append")
-        ]
+        rafts = [call for call in calls if call and call.origin == "sender" and is_raft(call.request)]
         if recent := rafts[-1 - back :]:
             self.call(Call(recent[0].sender, node, recent[0].request, scheduler.now, origin="network"))
 

@@ -23,6 +23,7 @@ from course.simulation.program import program
 from course.simulation.scheduler import scheduler
 
 FAULTS_S = {3: 1.0, 5: 0.5}  # by the number of nodes. Clocks jump, so a second is time for a dozen elections
+FAULTS_WITH_CHANGES_S = 0.8
 RECOVERY_S = 30.0
 RETRY_S = 0.1
 STARTING_S = 0.01  # between two looks whether the nodes listen
@@ -83,14 +84,17 @@ class Run:
         self._job = job
         self._directory = directory
 
-    def play(self, crashes: bool = False, stale_reads: bool = True) -> None:
+    def play(
+        self, crashes: bool = False, stale_reads: bool = True, more_ops: Sequence[str] = (), changes: bool = False
+    ) -> None:
         """Run the cluster. Its trace has the violation afterwards, if there was one."""
-        has_five = NODE_COUNT in program.strings and self._job.seed % FIVE_EVERY == 0
-        self.cluster = SimulatedCluster(5 if has_five else 3, self._directory, has_disks=crashes)
+        has_five = changes or (NODE_COUNT in program.strings and self._job.seed % FIVE_EVERY == 0)
+        self.cluster = SimulatedCluster(5 if has_five else 3, self._directory, has_disks=crashes, has_changes=changes)
         self.cluster.clients.stale_reads = stale_reads
+        more_ops = more_ops or ["session"] * (self._job.version >= "3.3")
         try:
             self._start()
-            self._strike(crashes, stale_reads)
+            self._strike(crashes, ["incr", "incr", "put", *["get"] * (1 if stale_reads else 4), *more_ops])
             self.cluster.clients.judge_history()
             self._recover()
         except _Over:
@@ -110,11 +114,10 @@ class Run:
                     self._fail_as_stuck(name, f"{name} does not listen at its address.")
                 self._wait(STARTING_S)
 
-    def _strike(self, crashes: bool, stale_reads: bool) -> None:
+    def _strike(self, crashes: bool, ops: Sequence[str]) -> None:
         job, cluster = self._job, self.cluster
-        faults_s = FAULTS_S[len(cluster.names)]
+        faults_s = FAULTS_WITH_CHANGES_S if cluster.has_changes else FAULTS_S[len(cluster.names)]
         if job.actions is None:
-            ops = ["incr", "incr", "put", *["get"] * (1 if stale_reads else 4), *["session"] * (job.version >= "3.3")]
             Chance(cluster, f"{job.scenario.__name__} {job.seed}", scheduler.now + faults_s, ops, crashes)
         for action in job.actions or ():
             cluster.plan(action)
@@ -124,15 +127,16 @@ class Run:
 
     def _recover(self) -> None:
         names, deadline = self.cluster.names, scheduler.now + self._job.recovery_s
+        members = self.cluster.invariants.configurations.committed  # a late change may still take effect
         for name in names:
             if self.cluster.machine.processes[name].stuck_threads():
                 self._call(name, {"op": "status"})
         for name in names:
-            while not ((write := self._call(name, incr(COUNTER))).reply or {}).get("ok"):
+            while name in members() and not ((write := self._call(name, incr(COUNTER))).reply or {}).get("ok"):
                 self._retry(deadline, f"{name} still takes no write.", write)
         for key in (COUNTER, KEY):
             while True:
-                first, *others = (self._call(name, get(key)) for name in names)
+                first, *others = (self._call(name, get(key)) for name in names if name in members())
                 other = next((call for call in others if not _have_one_value(first, call)), None)
                 if other is None:
                     break

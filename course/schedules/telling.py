@@ -10,9 +10,9 @@ from pathlib import Path
 from course.checker.output import Output
 from course.checker.raft_peers import is_vote, reply_in_words, request_in_words
 from course.checker.scenario import Failure, Outcome, Record, Scenario
-from course.checker.story import CLIENT, Exchange, Story, show
+from course.checker.story import CLIENT, Exchange, Story, listed, show
 from course.schedules import guarantees
-from course.schedules.cluster import SimulatedCluster, listed
+from course.schedules.cluster import SimulatedCluster
 from course.schedules.invariants import is_well_formed
 from course.schedules.trace import Call, Event, Violation
 from course.simulation.program import program

@@ -1,0 +1,143 @@
+"""Played peers that join and leave, as in version 3.5. Five nodes are registered, and three are members at first."""
+
+from collections.abc import Sequence
+from concurrent.futures import Future
+from pathlib import Path
+
+from course.checker.peers import Filter, everything, nothing
+from course.checker.processes import NAMES, NEW_NAMES
+from course.checker.raft_messages import configured_by, members_in
+from course.checker.raft_peers import is_vote
+from course.checker.snapshot_peers import SnapshotPeers
+from course.checker.story import CLIENT, Exchange, Interrupted, Message, Wrong, listed, show
+
+TIMEOUT_S_MAX = 3.5  # longer than each election timeout that docs/course/messages.md allows
+
+
+def add(name: str) -> Message:
+    """The request that adds a member."""
+    return {"op": "member_add", "name": name}
+
+
+def remove(name: str) -> Message:
+    """The request that removes a member."""
+    return {"op": "member_remove", "name": name}
+
+
+def no_change(request: Message) -> bool:
+    """A filter for a peer that never gets a `configure`."""
+    return not any(map(configured_by, request.get("entries", ())))
+
+
+class MemberPeers(SnapshotPeers):
+    """n3 is real, and the other four are played. Scenarios write members as one string, such as "n1 n3 n4"."""
+
+    registered = (*NAMES, *NEW_NAMES)
+
+    def __init__(self, program: str, directory: Path, version: str) -> None:
+        super().__init__(program, directory, version)
+        self._configurations: dict[tuple[int, int], Message] = {}
+
+    def command_of(self, number: int, term: int) -> Message:
+        """The command in an entry of a played leader."""
+        return self._configurations.get((number, term)) or super().command_of(number, term)
+
+    def configure(self, number: int, term: int, members: str) -> None:
+        """In the logs of the played peers, this entry is a `configure`."""
+        self._configurations[number, term] = {"op": "configure", "members": members.split()}
+
+    def begin_with(self, *changes: str, is_committed: bool = True) -> list[int]:
+        """n1 leads term 10, and changes the members step by step. Return the log, which all five nodes have then."""
+        log = [10] * (1 + len(changes))
+        for number, members in enumerate(changes, 2):
+            self.configure(number, 10, members)
+        for name in self.peers:
+            self.give_log(name, log)
+        self.replicate("n1", 10, log, committed=len(log) if is_committed else len(log) - 1)
+        return log
+
+    def members(self) -> list[str]:
+        """The members in the node's `status`."""
+        members = members_in(self.status())
+        if members is None:
+            raise Wrong(f"The `status` of {self.node} should have a list of names in `members`.")
+        return members
+
+    def expect_members(self, members: str, reason: str) -> None:
+        """The node must name these members."""
+        if (named := self.members()) != members.split():
+            raise Wrong(f"{self.node} names the members {show(named)}, and not {show(members.split())}. {reason}")
+
+    def elect_by(self, voters: str, hears: Filter = everything) -> None:
+        """These peers vote for the node. After that, they get what the filter lets through. The others are silent."""
+        term = self.term
+        self.hear(nothing)
+        self.hear(lambda request: request["term"] > term if is_vote(request) else hears(request), *voters.split())
+        self.wait_until_elected(listed(voters.split()))
+
+    def lead_with(self, voters: str) -> None:
+        """The same, and wait until the node has committed its `noop`."""
+        length = self.status()["last"]
+        self.elect_by(voters)
+        self.wait_in_term(
+            lambda: self.status()["commit"] > length,
+            f"{self.node} does not commit its `noop`, though a majority of the members takes all that it sends.",
+        )
+
+    def expect_defeat(self, voters: Sequence[str], reason: str) -> None:
+        """Only these peers vote for the node, if it asks them. It must campaign twice, and not lead."""
+        term = self.term
+        self.hear(is_vote, *voters)
+        self.candidacy(term + 1)
+        self.wait(lambda: self.terms_led() or max(self.candidacies()) > self.term, "It does not campaign again.")
+        if self.terms_led():
+            raise Wrong(f"{self.node} leads, though {reason}.")
+
+    def expect_no_candidacy(self, reason: str) -> None:
+        """The node hears nothing, and must stay in its term."""
+        if self.poll(lambda: self.status()["term"] > self.term, TIMEOUT_S_MAX):
+            raise Wrong(f"{self.node} begins a new term, though {reason}.")
+
+    def begin_change(self, request: Message) -> Future[Message]:
+        """Send a client's request, and don't wait for the reply."""
+        self.story.tell(f"A client asks {self.node}: {show(request)}", Exchange(CLIENT, self.node, request))
+        return self.begin(request)
+
+    def begin_stored_change(self, request: Message) -> Future[Message]:
+        """The same, but the node must put the change into its log. While it is `busy`, the client asks again."""
+        length, reply = self.status()["last"], self.begin_change(request)
+
+        def is_stored() -> bool:
+            nonlocal reply
+            has_replied = reply.done()
+            if self.status()["last"] > length:
+                return True
+            if has_replied:
+                if self.reply_to(reply).get("error") != "busy":
+                    raise Interrupted(f"{self.node} leads, and should have put this change into its log.")
+                reply = self.begin(request)
+            return False
+
+        self.wait(is_stored, f"{self.node} does not put this change into its log.")
+        return reply
+
+    def change(self, request: Message, members: str) -> None:
+        """The same, and the node must commit the change, and reply with these members."""
+        reply = self.reply_to(self.begin_stored_change(request))
+        if not reply.get("ok") or members_in(reply) != members.split():
+            raise Wrong(f'The reply should be {{"ok":true,"members":{show(members.split())}}}.')
+
+    def expect_busy(self, request: Message, reason: str) -> None:
+        """The node must refuse a change for now."""
+        length = self.status()["last"]
+        reply = self.reply_to(self.begin_change(request))
+        if self.status()["last"] > length:
+            raise Wrong(f"{self.node} has put this change into its log, though {reason}.")
+        if reply.get("error") not in ("busy", "not_leader"):
+            raise Wrong(f"{self.node} should answer with the error `busy`, because {reason}.")
+
+
+class PeersOfNewNode(MemberPeers):
+    """The same, but n4 is the real one."""
+
+    node = "n4"

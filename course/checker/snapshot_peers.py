@@ -1,0 +1,88 @@
+"""Played peers that have snapshots, as versions 3.4 and later do.
+
+Each of their entries adds 1 to a counter. So the count shows an entry that was skipped, or applied twice.
+"""
+
+from collections.abc import Sequence
+
+from course.checker.clients import COUNTER
+from course.checker.cluster import incr
+from course.checker.peers import everything, nothing
+from course.checker.processes import NAMES
+from course.checker.raft_messages import configured_by
+from course.checker.raft_peers import RaftPeersAndDisk, Terms
+from course.checker.story import Message, Wrong, show
+
+APPLY_S = 0.25  # a node may apply entries a moment after its reply
+
+
+class SnapshotPeers(RaftPeersAndDisk):
+    """n1 and n2 are played, and n3 is real."""
+
+    def knows(self, request: Message) -> bool:
+        """Here, an `install` of another form is a mistake."""
+        return request.get("op") in list(self.requests)
+
+    def command_of(self, number: int, term: int) -> Message:
+        """The command in an entry of a played leader."""
+        return incr(COUNTER)
+
+    def base(self) -> int:
+        """The number of entries that the node's snapshot stands for."""
+        status = self.status()
+        if type(status.get("base")) is not int:
+            raise Wrong(f"The `log` in the `status` of {self.node} has no proper `base`: {show(status['log'])}")
+        return int(status["base"])
+
+    def take_snapshot(self) -> None:
+        """A client asks the node for a snapshot, which must stand for all that is committed."""
+        request, committed = {"op": "snapshot"}, int(self.status()["commit"])
+
+        def is_taken() -> bool:
+            reply = self.call(self.node, request) or {}
+            self.story.tell_of_client(self.node, request, reply)
+            if not reply.get("ok"):
+                raise Wrong(f"{self.node} should take a snapshot, and reply with `ok`.")
+            return self.base() >= committed
+
+        if not self.poll(is_taken, APPLY_S):
+            raise Wrong(f"{self.node} has {committed} committed entries, but its `status` has the base {self.base()}.")
+
+    def install_request(self, leader: str, term: int, log: Terms, sessions: Sequence[object] = ()) -> Message:
+        """The message in which a played leader sends its snapshot of this log."""
+        entries = self.entries(log)
+        snapshot = {
+            "base": len(log),
+            "base_term": log[-1],
+            "data": {COUNTER: sum(entry["command"] == incr(COUNTER) for entry in entries)},
+            "sessions": list(sessions),
+            "members": [list(NAMES), *filter(None, map(configured_by, entries))][-1],
+        }
+        self.story.logs.set(leader, log)
+        return {"op": "install", "term": term, "leader": leader, "snapshot": snapshot}
+
+    def install(self, leader: str, term: int, log: Terms, sessions: Sequence[object] = ()) -> None:
+        """Send that message. The node must accept."""
+        if not self.send(self.install_request(leader, term, log, sessions))["matches"]:
+            raise Wrong(f"{self.node} should have accepted that. Otherwise its leader sends the snapshot for ever.")
+
+    def wait_for_snapshot(self, name: str) -> Message:
+        """From now on, a peer hears all. Return the next snapshot that the node sends it."""
+        sent, count = self[name].sent_to_it, len(self[name].sent_to_it)
+
+        def snapshots() -> list[Message]:
+            return [request["snapshot"] for request in sent[count:] if "snapshot" in request]
+
+        self.hear(everything, name)
+        self.wait_in_term(snapshots, f"{name} lacks entries that {self.node} has dropped, but gets no `install`.")
+        return snapshots()[0]
+
+    def expect_data(self, log: Terms) -> None:
+        """The node's data must be that of this log. Only a leader has to tell, so it is elected first."""
+        self.give_log("n1", log)
+        self.elect(everything)
+        if self.do(incr(COUNTER)).get("value") != len(log) + 1:
+            raise Wrong(
+                f'Each of the first {len(log)} entries adds 1 to "{COUNTER}", so this should be {len(log) + 1}.'
+            )
+        self.hear(nothing)

@@ -1,0 +1,93 @@
+"""The members with which a node may count, as far as the messages show them, and the invariants about their changes.
+
+A leader counts with a new list as soon as it has stored it, which is before any message shows it. So a change that a
+leader has been asked for, and has not answered, is taken as possible. In a run without changes, there is one list.
+"""
+
+from collections.abc import Collection, Sequence
+
+from course.checker.raft_messages import configured_by, members_in
+from course.checker.story import Message, show
+from course.schedules import guarantees
+from course.schedules.entries import Entries, Position
+from course.schedules.trace import Call, Trace
+
+Members = frozenset[str]
+
+
+def is_majority(names: Collection[str], members: Members) -> bool:
+    """Whether more than half of the members are among these names."""
+    return 2 * len(members.intersection(names)) > len(members)
+
+
+class Configurations:
+    """The members at each entry of the tree. `first` are those of an empty log."""
+
+    def __init__(self, first: Sequence[str], may_change: bool, entries: Entries, trace: Trace) -> None:
+        self.may_change = may_change
+        self.requests: list[Call] = []  # for changes, once they have arrived
+        self._first = frozenset(first)
+        self._entries = entries
+        self._fail = trace.fail
+        self._changes: dict[Position, Members] = {}
+
+    def at(self, position: Position) -> Members | None:
+        """The members of the log that ends here. None if no message has shown that log."""
+        last = self._last_change(position) if self.may_change else (0, 0)
+        return last and self._changes.get(last, self._first)
+
+    def committed(self) -> Members:
+        """The members at the last entry that a leader has called committed."""
+        return self.at(max(self._entries.committed, default=(0, 0))) or self._first
+
+    def _last_change(self, position: Position) -> Position | None:
+        while position[0] > 0 and position not in self._changes:
+            if (before := self._entries.before(position)) is None:
+                return None
+            position = before
+        return position
+
+    def for_commit(self, leader: str, term: int, position: Position) -> list[Members]:
+        """The lists with which a leader may commit an entry: its own, and each later one."""
+        later = [one for one in self._changes if one[1] == term and one > position]
+        lists = [members for one in (position, *sorted(later)) if (members := self.at(one))]
+        for latest in lists[-1:]:
+            for call in self.requests:
+                if call.receiver == leader and (call.reply is None or call.reply.get("error") == "timeout"):
+                    name = {str(call.request.get("name"))}
+                    lists.append(latest | name if call.request["op"] == "member_add" else latest - name)
+        return lists
+
+    def note_sent(self, call: Call, append: Message) -> None:
+        """Judge the members in a leader's message. Its entries are in the tree already."""
+        for number, entry in enumerate(append["entries"] if self.may_change else (), append["start"] + 1):
+            if (members := configured_by(entry)) and (number, entry["term"]) not in self._changes:
+                self._note_change((number, entry["term"]), frozenset(members), call)
+        if "snapshot" in append:
+            self.expect(append["snapshot"], (append["start"], append["term_before"]), call.sender, call)
+
+    def expect(self, message: Message, position: Position, node: str, *calls: Call) -> None:
+        """A status or a snapshot must name the members of the log that ends here."""
+        if self.may_change and (members := self.at(position)) and members_in(message) != sorted(members):
+            wrong = (
+                f"After entry {position[0]} of term {position[1]}, the members are {show(sorted(members))}. "
+                f"But {node} names {show(message.get('members'))}."
+            )
+            self._fail(guarantees.MEMBERS_FROM_LOG, node, wrong, *calls)
+
+    def _note_change(self, position: Position, members: Members, call: Call) -> None:
+        last, old = self._last_change(position), self.at(position)
+        self._changes[position] = members
+        if last is None or old is None or old == members:
+            return
+        committable = self._entries.committable
+        if len(old ^ members) > 1:
+            reason = "in one step"
+        elif last in self._changes and last not in committable:
+            reason = f"before the change in entry {last[0]} is committed"
+        elif not any(term == position[1] for _, term in committable):
+            reason = "before any entry of its term is committed"
+        else:
+            return
+        wrong = f"Entry {position[0]} changes the members from {show(sorted(old))} to {show(sorted(members))} {reason}."
+        self._fail(guarantees.ONE_CHANGE, call.sender, wrong, call)
