@@ -1,9 +1,9 @@
-"""Get a hint for a stage of docs/course/write.md: voting, appending, committing, saving or reading.
+"""Get a hint for a stage: voting, appending, committing, saving, reading, sessions, snapshots or members.
 
     python3 -m course.hint voting      the first hint, which is only a nudge
     python3 -m course.hint voting 2    the next one
 
-Each hint tells more than the one before. The last one shows a solution.
+Each hint tells more than the one before. The last one shows a solution, except in a handout.
 """
 
 import ast
@@ -11,6 +11,8 @@ import sys
 import textwrap
 
 from course.skeleton import PROGRAM, STAGES, methods
+
+HAS_SOLUTIONS = PROGRAM.exists()  # a handout has none
 
 # Don't read on: here are all hints at once.
 HINTS = {
@@ -144,7 +146,7 @@ HINTS = {
         lead             store a noop of your term, after next has been set; wake the threads
         lead_write       remember the entry, and the length of the log with it
                          wait until there are so many replies, at most WRITE_TIMEOUT_S
-                         if there are, and the log still has your entry at that place: return its reply
+                         if there are, and the entry at that place has the term of yours: return its reply
                          if not: the error is `timeout`
         """,
     ],
@@ -199,6 +201,7 @@ HINTS = {
         with the lock and `read` takes it, so `apply` can't call `read`. And `apply` takes each command that it does not
         know for an `incr`.
         """,
+        # Not in the handout:
         """
         Remove the two lines for `get` from `answer`, so that the request goes to `write`. Remove `read`, too. In
         `apply`, add this after the line that sets `key`:
@@ -206,22 +209,148 @@ HINTS = {
             if command["op"] == "get":
                 return {"ok": True, "found": key in self.data, "key": key, "value": self.data.get(key)}
         """,
+        # End.
+    ],
+    "sessions": [
+        """
+        Let the reply to a write get lost, and its leader die. The client sends the write to the next leader. How can
+        that node know that the write is done, and what its reply was?
+        """,
+        """
+        All nodes must decide alike whether an entry is a repetition. So the decision may depend only on the entries
+        before it, and never on a clock, on chance, or on which node leads. Make it where entries are applied.
+        """,
+        """
+        These mistakes are common:
+
+        - `self.fields` lacks `session_open`, or `apply` gets it and looks for a key.
+        - Only `lead_write` looks for a repetition. Two requests may be in the log before the first is applied.
+        - The session counts its writes, and does not keep the client's `seq`. A client may skip numbers.
+        - An error is not remembered. The same write then fails the first time, and is done the second time.
+        - An old `seq` gets the reply of the last write, which belongs to another request.
+        - `write` lets a `client` without a `seq` into the log.
+        """,
+        """
+        write            if there is a client: fail unless client and seq are whole numbers, and seq is positive
+        apply_once       session_open: the client is the number of this entry; remember (0, no reply) for it
+                         no client: apply
+                         an unknown client, or a seq below its last one: fail with `session_expired`
+                         a seq above its last one: apply, and remember (seq, reply)
+                         return the remembered reply
+        apply_committed  call `apply_once`
+        """,
+    ],
+    "snapshots": [
+        """
+        Search your program for `self.log` and `self.replies`. At each place, ask: does this number count from the
+        first entry ever, or from the start of the list? And what if the entry is in the snapshot?
+        """,
+        """
+        Entry n is `self.log[n - self.base - 1]`. Put `assert index >= self.base` into `term_before`, and before each
+        slice of the log. Then a wrong number is a crash with a line, and no longer a wrong entry.
+
+        Work out all that you need from the old log first: the term at the new base, and the entries behind it. Only
+        then change `self.base`.
+        """,
+        """
+        These mistakes are common:
+
+        - A `len(self.log)` is left, often in `give_vote`, `has_news_for` or the reply of `append`.
+        - The snapshot has the node's present term as `base_term`, or the length of the log as `base`.
+        - `self.data` and the snapshot share one dictionary, or the leader sends its present data with an old base.
+        - `append` refuses a message that begins before the base, or compares its entries with the wrong ones.
+        - A waiting client looks for its entry in the log, after a snapshot has taken it.
+        - `install` always drops the log, or always keeps its end, or takes a snapshot that is older than its data.
+        - The new file lacks the vote, or the entries behind the snapshot.
+        - `rewrite_file` renames before the fsync, does not sync the directory, or goes on writing to the old file.
+        - After an `install`, `match` becomes the length of the leader's log.
+        """,
+        """
+        has              yes up to the base; no beyond the length; otherwise compare the term before that length
+        apply_committed  while applied < committed: apply the next entry, and count it
+                           if (its number, its term) is in the replies: put the reply there
+                         if applied - base is at least 1000: take a snapshot; wake the threads
+        propose          store; put `timeout` under (number, term); wake; wait until that number is applied; pop it
+        restore          copy data and sessions; base = committed = applied = its base; keep it, and the entries
+        take_snapshot    build it at applied; restore it with the entries from applied on; rewrite the file
+        rewrite_file     open a new file; save snapshot, vote and entries; rename; sync the directory
+        replicate        if next < base: send `install`, and its end is the base; else as before
+                         if it matches: next = match = the end of what was sent
+        install          with the lock: enter the term, and refuse a lower one; note the leader; restart the timer
+                         if its base > committed:
+                           keep the entries from its base on if you have (base, base_term), or else none
+                           restore, and rewrite the file
+        """,
+    ],
+    "members": [
+        """
+        Search your program for `NAMES` and `self.others`. At each place, ask: what if there are four members? What if
+        this node is not one of them? And what if the list has changed while this thread was waiting?
+        """,
+        """
+        Never edit `self.members`. Compute it from the log and the snapshot whenever one of them changes. Then a
+        replaced entry, a restart and a leader's snapshot all need no rule of their own.
+
+        Keep three lists apart. The registry says who runs. `self.next` says to whom the leader sends. Only
+        `self.members` says who counts.
+        """,
+        """
+        These mistakes are common:
+
+        - The members change when the entry is applied, or don't change back when it is replaced.
+        - A snapshot has `self.members`, and not the members at its base.
+        - `commit` takes the upper middle of four lengths, or counts all of `self.match`, or always counts the leader.
+        - A candidate counts its own vote, though it is no member.
+        - `change_members` looks at the members before `catch_up` has waited, or does not wait for the `noop`.
+        - `change_members` changes the list of an earlier entry in place.
+        - A leader steps down as soon as it has stored its removal, or never.
+        - `give_vote` refuses every candidate that it does not know. A new member can then never be elected.
+        - `replicate` or `has_news_for` looks up a name that is not in `self.next`.
+        """,
+        """
+        members_at      from entry `length` back to the base: the first `configure` gives its members and its number
+                        if there is none: the snapshot's members or NAMES, and 0
+        is_outside      you are no member, and members_index <= committed
+        commit          one length for each member: your own, or its match
+                        sort them, longest first, and take the one at len // 2; commit it as before
+                        if you are outside now: know no leader
+        hold_election   with the lock: return if you are outside; draw a new patience; note the other members
+        ask_for_vote    count only the votes of members
+        give_vote       enter the term only if the candidate is a member, or its log is up to date
+        catch_up        give the name a next and a match; wait until its match has reached your present length
+        lead_write      member_add at a leader: `busy` unless it catches up
+                        refuse unless you lead; then change the members, or propose the write
+        change_members  `busy` if members_index > committed, or the term before committed is not yours
+                        build the new list; `bad_request` if it is shorter than 2; propose the `configure`
+        join            until the file exists: sleep, and ask each node; at an ok, create the file
+        """,
     ],
 }
+
+VERSIONS = {"sessions": ("v3_2.py", "v3_3.py"), "snapshots": ("v3_3.py", "v3_4.py"), "members": ("v3_4.py", "v3_5.py")}
+"""By stage of docs/course/finish.md: the programs before it and after it."""
+
+
+def _code_of(file: str) -> dict[str, str]:
+    program = PROGRAM.with_name(file).read_text(encoding="utf-8")
+    return {name: str(ast.get_source_segment(program, one, padded=True)) for name, one in methods(program).items()}
 
 
 def solution(stage: str) -> str:
     """The methods of a stage, as the real program has them."""
-    program = PROGRAM.read_text(encoding="utf-8")
-    found = methods(program)
-    code = [str(ast.get_source_segment(program, found[name], padded=True)) for name in STAGES[stage]]
+    if stage in VERSIONS:
+        before, after = map(_code_of, VERSIONS[stage])
+        code = [method for name, method in after.items() if method != before.get(name)]
+        return "\n\n".join([f"These are the methods that course/{VERSIONS[stage][1]} adds or changes:", *code])
+    found = _code_of(PROGRAM.name)
+    code = [found[name] for name in STAGES[stage]]
     return "\n\n".join([f"These are the methods of course/{PROGRAM.name}, as they are after all stages:", *code])
 
 
 def hints(stage: str) -> list[str]:
-    """All hints for a stage, from the nudge to the solution."""
+    """All hints for a stage, from the nudge to the solution. No program has the stage `reading`."""
     written = [textwrap.dedent(hint).strip() for hint in HINTS[stage]]
-    return [*written, solution(stage)] if stage in STAGES else written  # the real program lacks the stage `reading`
+    return [*written, solution(stage)] if stage != "reading" and HAS_SOLUTIONS else written
 
 
 def main(arguments: list[str]) -> int:
@@ -237,10 +366,9 @@ def main(arguments: list[str]) -> int:
         return 2
     print(f"Hint {asked} of {len(known)} for {stage}:\n\n{known[asked]}")
     following = int(asked) + 1
-    if following < len(known):
-        print(f"\nThe next hint: python3 -m course.hint {stage} {following}")
-    elif following == len(known):
-        print(f"\nThe last hint shows a solution: python3 -m course.hint {stage} {following}")
+    if following <= len(known):
+        words = "The last hint shows a solution" if following == len(known) and HAS_SOLUTIONS else "The next hint"
+        print(f"\n{words}: python3 -m course.hint {stage} {following}")
     return 0
 
 

@@ -10,6 +10,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 PROGRAM = Path(__file__).with_name("v3_2.py")
+BLANK = Path(__file__).with_name("skeleton.txt")  # a handout has the skeleton itself in the place of the program
 TITLE = '"""ddb with your own Raft. The chapter about it is docs/course/write.md.\n'
 
 STAGES = {
@@ -85,7 +86,7 @@ def main(arguments: list[str]) -> int:
         print(__doc__)
         return 2
     [path] = arguments
-    text = skeleton()
+    text = skeleton() if PROGRAM.exists() else BLANK.read_text(encoding="utf-8")
     try:
         with open(path, "x", encoding="utf-8") as file:
             file.write(text)

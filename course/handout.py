@@ -1,0 +1,91 @@
+"""Write a copy of the course for students, without the solutions of the stages. See docs/course/teaching.md.
+
+python3 -m course.handout DIRECTORY
+"""
+
+import posixpath
+import re
+import sys
+from collections.abc import Collection
+from pathlib import Path
+
+from course import skeleton
+
+ROOT = Path(__file__).resolve().parents[1]
+PARTS = ("LICENSE*", "course/**/*.py", "course/**/*.css", "docs/course/*.md")
+RAFT = r"v3_[1-9]"  # the programs and chapters that have solutions
+LEFT_OUT = re.compile(rf"course/({RAFT}|handout|split)\.py|docs/course/(reading|split|teaching)\.md")
+
+MARKED = re.compile(r"^ *(?:#|<!--) Not in the handout:.*?^ *(?:#|<!--) End\.(?: -->)?\n", re.MULTILINE | re.DOTALL)
+SECTIONS = re.compile(r"^## (?:The difference in the code|In ddb|Exercises)\n.*?(?=^## |\Z)", re.MULTILINE | re.DOTALL)
+LINK = re.compile(r"\[([^\[\]]+)\]\(([^)#:]+)(#[^)]*)?\)")
+
+EXPERIMENTS = {
+    "v3_1.md": "committing",
+    "partitions.md": "committing",
+    "v3_2.md": "saving",
+    "v3_3.md": "sessions",
+    "v3_4.md": "snapshots",
+    "v3_5.md": "members",
+}
+"""By page: the stage after which a student's own program can stand in for the page's."""
+
+NOTE = """Here, the program is your own. Read the page first, and type its commands when `mine.py` has just passed the
+stage `{}`. The wording of your errors may differ. [All steps](../../README.md)"""
+
+README = """# Write your own Raft
+
+You need Python 3.11 or later, and nothing else. Type all commands in this directory.
+
+1. Read [the introduction](docs/course/README.md), and work through the chapters 1.0 to 3.0.
+2. Read [3.1](docs/course/v3_1.md), [Partitions](docs/course/partitions.md) and [3.2](docs/course/v3_2.md).
+3. Make your file with `python3 -m course.skeleton mine.py`, and [write Raft](docs/course/write.md).
+4. Read [3.3](docs/course/v3_3.md), [3.4](docs/course/v3_4.md) and [3.5](docs/course/v3_5.md), and
+   [finish your Raft](docs/course/finish.md).
+
+This copy of ddb's course has no solutions. It lacks the programs and exercises from 3.1 on, the pages that need them,
+and the last hint of each stage. You run the experiments of those chapters with your own program.
+"""
+
+
+def handout() -> dict[str, str]:
+    """The text of each file, by its path."""
+    paths = [path.relative_to(ROOT).as_posix() for part in PARTS for path in sorted(ROOT.glob(part))]
+    paths = [path for path in paths if not LEFT_OUT.fullmatch(path)]
+    files = {path: MARKED.sub("", (ROOT / path).read_text(encoding="utf-8")) for path in paths}
+    files |= {"README.md": README, f"course/{skeleton.BLANK.name}": skeleton.skeleton()}
+    return {path: _page(path, text, files) if path.endswith(".md") else text for path, text in files.items()}
+
+
+def _page(path: str, text: str, paths: Collection[str]) -> str:
+    """A page without the code of the solutions, and without links that lead out of the handout."""
+    directory, name = posixpath.split(path)
+    if name in EXPERIMENTS:
+        text = re.sub(r"^The program: .*", NOTE.format(EXPERIMENTS[name]), text, flags=re.MULTILINE)
+        text = re.sub(rf"course/{RAFT}\.py", "mine.py", SECTIONS.sub("", text)).rstrip() + "\n"
+    return LINK.sub(lambda link: link[0 if posixpath.normpath(f"./{directory}/{link[2]}") in paths else 1], text)
+
+
+def main(arguments: list[str]) -> int:
+    """Write the handout into the directory that the command line names. Returns the exit code."""
+    if len(arguments) != 1 or arguments[0].startswith("-"):
+        print(__doc__)
+        return 2
+    directory, files = Path(arguments[0]), handout()
+    try:
+        directory.mkdir(parents=True)
+        for path, text in files.items():
+            (directory / path).parent.mkdir(parents=True, exist_ok=True)
+            (directory / path).write_text(text, encoding="utf-8")
+    except FileExistsError:
+        print(f"{directory} exists already; give the handout another name.")
+        return 2
+    except OSError as error:
+        print(f"Can't write {error.filename or directory}: {error.strerror}.")
+        return 2
+    print(f"{directory} has the course without its solutions. Students begin at {directory / 'README.md'}.")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
