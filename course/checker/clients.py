@@ -52,7 +52,7 @@ class Clients:
 
     def endure(self) -> None:
         """Let the clients try for a while. Raft must stay safe on such a network, but promises no progress."""
-        self._cluster.poll(lambda: False, FAULT_S)
+        self._cluster.pause(FAULT_S)
         self._tell_progress()
 
     def _tell_progress(self) -> None:

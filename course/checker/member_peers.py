@@ -125,7 +125,8 @@ class MemberPeers(SnapshotPeers):
         """The same, and the node must commit the change, and reply with these members."""
         reply = self.reply_to(self.begin_stored_change(request))
         if not reply.get("ok") or members_in(reply) != members.split():
-            raise Wrong(f'The reply should be {{"ok":true,"members":{show(members.split())}}}.')
+            expected = {"ok": True, "members": members.split()}
+            raise Wrong(f"Most of the new members take the entry. So the reply should be {show(expected)}.")
 
     def expect_busy(self, request: Message, reason: str) -> None:
         """The node must refuse a change for now."""

@@ -186,6 +186,10 @@ class Processes:
             time.sleep(min(max(POLL_S, waited_s / 20), POLL_S_MAX))
         return found
 
+    def pause(self, seconds: float) -> None:
+        """Give the program time for something that it need not, or must not, do."""
+        self.poll(lambda: False, seconds)
+
     def _raise_if_cancelled(self) -> None:
         if self._is_cancelled:
             raise Wrong("The check has ended.")

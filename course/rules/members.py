@@ -113,7 +113,7 @@ def _expect_no_commit_with(peers: MemberPeers, name: str, reason: str) -> None:
     length = peers.status()["last"]
     peers.begin_write("Oslo")
     peers.poll(lambda: peers[name].number_of("Oslo"), 2 * ARRIVAL_S)  # a leader need not send it to a removed node
-    peers.poll(bool, ARRIVAL_S)
+    peers.pause(ARRIVAL_S)
     peers.expect_committed_at_most(length, reason)
 
 
@@ -144,7 +144,7 @@ def removes_a_dead_member(peers: MemberPeers) -> None:
     peers.hear(nothing, "n2")
     peers.change(remove("n4"), THREE)
     for request in (remove("n4"), add("n2"), add("n3")):
-        if members_in(peers.do(request)) != THREE.split():
+        if members_in(peers.reply_to(peers.begin_change(request))) != THREE.split():
             raise Wrong("That is done already. So the reply should be `ok`, and name each of the three members once.")
 
 
@@ -202,7 +202,7 @@ def decides_after_it_has_waited(peers: MemberPeers) -> None:
     peers.begin_with()
     peers.lead_with("n1 n2")
     replies = [peers.begin_change(add("n4"))]
-    peers.poll(bool, ARRIVAL_S)
+    peers.pause(ARRIVAL_S)
     replies.append(peers.begin_change(remove("n2")))
     is_removed = peers.poll(lambda: "n2" not in peers.members(), ARRIVAL_S)
     peers.hear(everything, "n4")
@@ -213,7 +213,7 @@ def decides_after_it_has_waited(peers: MemberPeers) -> None:
     peers.hear(no_change, "n1", "n2", "n4")
     length = peers.status()["last"]
     replies = [peers.begin_change(add("n5")), peers.begin_change(add("n5"))]
-    peers.poll(bool, ARRIVAL_S)
+    peers.pause(ARRIVAL_S)
     peers.hear(everything, "n5")
     for reply in replies:
         peers.reply_to(reply)
@@ -261,7 +261,8 @@ def leads_until_its_removal_is_committed(peers: MemberPeers) -> None:
     length = peers.status()["last"]
     peers.hear(no_change, "n2")
     reply = peers.begin_stored_change(remove("n3"))
-    peers.let_it_react("n1")
+    peers.wait_in_term(lambda: len(peers["n1"].log) > length, "n3 does not send n1 the entry that removes n3.")
+    peers.pause(ARRIVAL_S)
     peers.expect_committed_at_most(length, "only one of the members n1 and n2 has the last one")
     peers.hear(everything, "n2")
     if not peers.reply_to(reply).get("ok"):
@@ -326,7 +327,7 @@ def joins_through_the_registry(cluster: GrowingCluster) -> None:
     cluster.expect(cluster.leader()[0], {"op": "snapshot"}, {"ok": True})
     cluster.kill("n1", "n2", "n3")
     cluster.add("n4", "n5")
-    cluster.poll(bool, TIMEOUT_S_MAX)
+    cluster.pause(TIMEOUT_S_MAX)
     cluster.start("n2", "n3")
     cluster.expect_members("n4", FIVE.split())
     for name in ("n1", "n2"):
@@ -346,11 +347,11 @@ def stays_outside_once_removed(cluster: GrowingCluster) -> None:
     cluster.leader()
     cluster.add("n4")
     cluster.expect_members("n1", FOUR.split())
-    cluster.poll(bool, TIMEOUT_S_MAX)
+    cluster.pause(TIMEOUT_S_MAX)
     cluster.expect("n1", remove("n4"), {"ok": True}, ELECTION_S)
     for restarts in (False, True):
         if restarts:
             cluster.kill("n4")
             cluster.start("n4")
-        cluster.poll(bool, TIMEOUT_S_MAX)
+        cluster.pause(TIMEOUT_S_MAX)
         cluster.expect_members("n1", THREE.split(), settle_s=0)

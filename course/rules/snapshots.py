@@ -96,7 +96,7 @@ def takes_snapshots_by_itself(peers: SnapshotPeers) -> None:
         for _ in range(3):
             start, log = len(log), log + [10] * (SNAPSHOT_EVERY_MAX // 3 + 10)
             peers.replicate("n1", 10, log, start, committed=len(log))
-        peers.poll(bool, APPLY_S)
+        peers.pause(APPLY_S)
         if peers.base() == base:
             raise Wrong(f"n3 has applied {len(log)} entries, and its base is still {base}.")
     peers.expect_data(log)

@@ -6,7 +6,18 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from course.checker.scenario import Scenario
-from course.rules import appending, committing, majorities, partitions, reading, saving, sessions, voting
+from course.rules import (
+    appending,
+    committing,
+    majorities,
+    members,
+    partitions,
+    reading,
+    saving,
+    sessions,
+    snapshots,
+    voting,
+)
 from tests.course.programs import VARIANTS, changed, program
 
 
@@ -267,6 +278,96 @@ add("3.3", "an old write gets the last reply", sessions.refuses_what_it_has_forg
 add("3.3", "an unknown session is made up", sessions.refuses_what_it_has_forgotten, "if client not in self.sessions or", "if self.sessions.setdefault(client, (0, None)) and")
 add("3.3", "any `seq` gets into the log", sessions.keeps_bad_numbers_out_of_the_log, 'if "client" in request and not (', "if False and not (")
 add("3.3", "a client's number does not follow from the log", sessions.takes_sessions_from_the_log, "client = len(self.replies) + 1", "client = time.time_ns()")
+
+# --- snapshots ------------------------------------------------------------------------------------------------------
+
+SNAPSHOTS = "3.4 3.5"
+RENAME = 'os.replace(f"{self.path}.new", self.path)'
+SAVE_SNAPSHOT = 'self.save({"snapshot": self.snapshot})'
+FITS = 'self.has(snapshot["base"], snapshot["base_term"])'
+INSTALLED = "else [])\n                self.rewrite_file()"
+TAKEN = "self.applied))\n        self.rewrite_file()"
+IS_NEWER = 'if snapshot["base"] > self.committed:'
+OWN_REPLY = "return self.replies.pop((index, term))"
+
+add(SNAPSHOTS, "a snapshot drops the whole log", snapshots.drops_only_applied_entries, "self.entries_from(self.applied))", "[])")
+add(SNAPSHOTS, "a snapshot stands for the whole log", snapshots.drops_only_applied_entries, '"base": self.applied', '"base": self.length()')
+add(SNAPSHOTS, "entries are stored without the base", snapshots.follows_behind_its_snapshot, "self.log[start - self.base :] = entries", "self.log[start:] = entries")
+add(SNAPSHOTS, "a reply has the length of the list", snapshots.follows_behind_its_snapshot, '"length": self.length()}', '"length": len(self.log)}')
+add(SNAPSHOTS, "an append before the base is refused", snapshots.accepts_an_append_before_its_base, "return True  # they", "return length == self.base  # they")
+add(SNAPSHOTS, "an append before the base is skipped", snapshots.accepts_an_append_before_its_base, "enumerate(entries, start)", "enumerate(entries if start >= self.base else [], start)")
+add(SNAPSHOTS, "a voter forgets its snapshot", snapshots.counts_its_snapshot_in_elections, "self.length()), self.length())", "self.length()), len(self.log))")
+add(SNAPSHOTS, "a snapshot has the present term", snapshots.counts_its_snapshot_in_elections, "self.term_before(self.applied)", "self.term")
+add(SNAPSHOTS, "a snapshot needs an exact count", snapshots.takes_snapshots_by_itself, ">= SNAPSHOT_EVERY", "== SNAPSHOT_EVERY")
+add(SNAPSHOTS, "a client looks for its entry in the log", snapshots.answers_for_an_entry_that_is_gone, OWN_REPLY, f'{OWN_REPLY} if index >= self.base else failure("timeout", "")')
+add(SNAPSHOTS, "the new file lacks the log", snapshots.starts_from_its_snapshot, '"entries": self.log})', '"entries": []})')
+add(SNAPSHOTS, "entries are loaded without the base", snapshots.starts_from_its_snapshot, 'record["start"] - self.base', 'record["start"]')
+add(SNAPSHOTS, "the renaming is not synced", snapshots.starts_from_its_snapshot, "new name\n            self.sync_directories()", "new name")
+add(SNAPSHOTS, "the new file lacks the vote", snapshots.keeps_its_vote_through_a_snapshot, '"vote": self.vote}', '"vote": None}')
+add(SNAPSHOTS, "a snapshot lacks the sessions", snapshots.keeps_sessions_in_its_snapshot, "in self.sessions.items()]", "in []]")
+add(SNAPSHOTS, "a client's number lacks the base", snapshots.keeps_sessions_in_its_snapshot, "client = self.applied + 1", "client = self.applied - self.base + 1")
+add(SNAPSHOTS, "a snapshot leaves the file alone", snapshots.frees_the_disk, TAKEN, "self.applied))")
+add(SNAPSHOTS, "the new file is renamed first", snapshots.survives_a_crash_at_each_fsync, RENAME, "pass", SAVE_SNAPSHOT, f"{RENAME}\n            {SAVE_SNAPSHOT}")
+add(SNAPSHOTS, "the file is rewritten in place, with one fsync", snapshots.survives_a_crash_at_each_fsync, RENAME, "pass", 'open(f"{self.path}.new", "wb")', 'open(self.path, "wb")',
+    SAVE_SNAPSHOT, 'write = lambda record: self.file.write(json.dumps(record).encode() + b"\\n")\n            write({"snapshot": self.snapshot})', 'self.save({"term": self.term, "vote": self.vote})', 'write({"term": self.term, "vote": self.vote})')
+add(SNAPSHOTS, "a failed snapshot is ignored", snapshots.stops_if_the_snapshot_fails, """stop(f"{self.name} stops: its snapshot can't be written ({error}).")""", "pass")
+add(SNAPSHOTS, "a snapshot commits nothing", snapshots.installs_a_snapshot, "self.base = self.committed = self.applied", "self.base = self.applied")
+add(SNAPSHOTS, "a leader's sessions are not taken", snapshots.installs_a_snapshot, 'snapshot = request["snapshot"]', 'snapshot = {**request["snapshot"], "sessions": []}')
+add(SNAPSHOTS, "a leader's snapshot is not saved", snapshots.saves_a_snapshot_before_it_replies, INSTALLED, "else [])")
+add(SNAPSHOTS, "a snapshot is saved after the reply", snapshots.saves_a_snapshot_before_it_replies, INSTALLED, "else [])\n                threading.Thread(target=self.rewrite_file).start()")
+add(SNAPSHOTS, "an old leader's snapshot is taken", snapshots.refuses_the_snapshot_of_an_old_leader, 'return {"ok": True, "term": self.term, "matches": False}', "pass")
+add(SNAPSHOTS, "a snapshot restarts no timer", snapshots.waits_while_it_gets_snapshots, f"{RESTART}\n            snapshot", "snapshot")
+add(SNAPSHOTS, "a late snapshot is taken", snapshots.ignores_a_late_snapshot, IS_NEWER, IS_NEWER.replace("committed", "base"))
+add(SNAPSHOTS, "no entries fit a snapshot", snapshots.keeps_entries_that_fit_the_snapshot, FITS, "False")
+add(SNAPSHOTS, "all entries fit a snapshot", snapshots.drops_entries_that_conflict_with_the_snapshot, FITS, "True")
+add(SNAPSHOTS, "a long log needs no snapshot", snapshots.drops_entries_that_conflict_with_the_snapshot, IS_NEWER, IS_NEWER.replace("committed", "length()"))
+add(SNAPSHOTS, "a covered write is acknowledged", snapshots.does_not_guess_what_a_snapshot_has, OWN_REPLY, f'{OWN_REPLY} if index > self.base else {{"ok": True}}')
+add(SNAPSHOTS, "no snapshot is sent", snapshots.sends_its_snapshot, "if start < self.base:", "start = max(start, self.base)\n        if False:")
+add(SNAPSHOTS, "the snapshot is sent for ever", snapshots.sends_its_snapshot, "if start < self.base:", "if 0 < start <= self.base:")
+add(SNAPSHOTS, "the snapshot shares the data", snapshots.sends_the_state_at_the_base, 'dict(snapshot["data"])', 'snapshot["data"]')
+add(SNAPSHOTS, "a snapshot confirms the whole log", snapshots.counts_only_the_base, "self.snapshot}, self.base", "self.snapshot}, self.length()")
+add(SNAPSHOTS, "a refused snapshot ends no term", snapshots.steps_down_for_a_refused_snapshot, ' or not reply["ok"]', ' or not reply["ok"] or "snapshot" in request and not reply["matches"]')
+add(SNAPSHOTS, "nobody knows `install`", snapshots.brings_an_absent_node_up_to_date, '"install": {"term"', '"instal": {"term"')
+
+# --- members --------------------------------------------------------------------------------------------------------
+
+FIND = "self.members_at(self.length())"
+STORED = '"entries": entries})\n        self.find_members()'
+LENGTHS = "[self.length() if name == self.name else self.match[name] for name in self.members]"
+HEEDS = 'if is_up_to_date or request["candidate"] in self.members:'
+CATCH_UP = 'if request["op"] == "member_add" and self.leader'
+ONE_AT_A_TIME = "if self.members_index > self.committed:"
+NOOP_FIRST = "if self.term_before(self.committed) != self.term:"
+OUTSIDE = " and self.members_index <= self.committed"
+
+add("3.5", "a change waits for its commit", members.takes_the_members_from_its_log, FIND, "self.members_at(self.committed)", "self.applied += 1", "self.applied += 1\n            self.find_members()")
+add("3.5", "a replaced change stays", members.undoes_a_change_that_is_replaced, STORED, f'{STORED} if "configure" in str(entries) else None')
+add("3.5", "a restart forgets the members", members.remembers_the_members, "self.load()\n        self.find_members()", "self.load()")
+add("3.5", "a snapshot forgets the members", members.remembers_the_members, 'self.snapshot.get("members", list(NAMES))', "list(NAMES)")
+add("3.5", "a snapshot has the latest members", members.keeps_the_members_of_the_base, "self.members_at(self.applied)[0]", "self.members")
+add("3.5", "a leader's snapshot leaves the members", members.takes_the_members_from_a_snapshot, "self.log = entries\n        self.find_members()", "self.log = entries")
+add("3.5", "two votes of four win", members.needs_the_votes_of_most_members, ">= self.majority()", "> len(NAMES) // 2")
+add("3.5", "each registered node has a vote", members.needs_the_votes_of_most_members, "others = self.others()", "others = list(self.addresses)", " & set(self.members)", "")
+add("3.5", "two logs of four commit", members.commits_with_most_members, "[-self.majority()]", "[len(lengths) // 2]")
+add("3.5", "an unknown candidate is ignored", members.heeds_nodes_that_it_does_not_know, HEEDS, HEEDS.replace("is_up_to_date or ", ""))
+add("3.5", "a member is added twice", members.removes_a_dead_member, "sorted(members)", 'sorted(self.members + [request["name"]] if request["name"] in members else members)')
+add("3.5", "the old members commit a change", members.removes_a_dead_member, "[-self.majority()]", "[-(len(self.members_at(self.committed)[0]) // 2 + 1)]")
+add("3.5", "each follower counts", members.does_not_count_a_removed_node, LENGTHS, "[self.length(), *self.match.values()]")
+add("3.5", "a new node counts at once", members.adds_a_node_once_it_has_caught_up, "self.match.get(name, 0) >= length", "self.match.setdefault(name, 0) >= 0")
+add("3.5", "two changes at once", members.changes_one_at_a_time, ONE_AT_A_TIME, "if False:")
+add("3.5", "the last change is looked at before the wait", members.decides_after_it_has_waited, ONE_AT_A_TIME, 'if request["busy"]:', CATCH_UP, f'request["busy"] = self.members_index > self.committed\n            {CATCH_UP}')
+add("3.5", "the members are looked at before the wait", members.decides_after_it_has_waited, "set(self.members) - ", 'set(request["old"]) - ', CATCH_UP, f'request["old"] = self.members\n            {CATCH_UP}')
+add("3.5", "a change before the noop", members.commits_its_noop_before_a_change, NOOP_FIRST, "if False:")
+add("3.5", "any member may go", members.keeps_a_cluster_that_works, "if len(members) < 2:", "if False:", "self.match[name] for", "self.match.get(name, 0) for")
+add("3.5", "a removed leader counts itself", members.leads_until_its_removal_is_committed, LENGTHS, "[self.length(), *(self.match[name] for name in self.others())]")
+add("3.5", "a removed leader leads on", members.leads_until_its_removal_is_committed, "self.leader = None  # its heartbeats", "pass  # its heartbeats")
+add("3.5", "a removed node gives up at once", members.campaigns_until_its_removal_is_committed, OUTSIDE, "")
+add("3.5", "a removed node counts its own vote", members.campaigns_until_its_removal_is_committed, " & set(self.members)", "")
+add("3.5", "a removed candidate ends the term", members.ignores_a_removed_candidate, HEEDS, "if True:")
+add("3.5", "a new node campaigns", members.waits_until_it_is_a_member, "if self.is_outside():\n                return", "if False:\n                return")
+add("3.5", "a new node gives no vote", members.waits_until_it_is_a_member, "granted = may_vote and", "granted = may_vote and self.name in self.members and")
+add("3.5", "a new node takes any reply for a yes", members.joins_through_the_registry, 'if reply and reply["ok"]:', "if reply:")
+add("3.5", "a node joins at each start", members.stays_outside_once_removed, "while not os.path.exists(", 'with suppress(OSError):\n            os.remove(f"{self.path}.joined")\n        while not os.path.exists(')
 
 # --- reading: the extension of 3.1, built in ways that only seem to work --------------------------------------------
 

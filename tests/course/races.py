@@ -1,6 +1,6 @@
-"""Mistakes in version 3.2 that need a certain order of threads, a crash at a certain moment, or five nodes.
+"""Mistakes that need a certain order of threads, a crash at a certain moment, or five nodes.
 
-Each is a list of changes: a piece of the program, and what takes its place.
+Each is a list of changes: a piece of the program, and what takes its place. The program is 3.2, or the one named.
 """
 
 LOCK = "        with self.lock:\n"
@@ -34,5 +34,19 @@ RACES = {
 
 RACES_WITH_CRASHES = {
     "a write is saved without the lock": [("            self.store(len(self.log), [entry])\n            index = len(self.log)\n", f'            self.log.append(entry)\n            index = len(self.log)\n        self.save({{"start": index - 1, "entries": [entry]}})\n{LOCK}')],
+}
+
+RACES_WITH_SNAPSHOTS = {  # in 3.4
+    "a snapshot is taken without the lock": [("with self.lock:\n                self.take_snapshot()", "if True:\n                self.take_snapshot()")],
+    "a gap before a snapshot is restored": [('            if snapshot["base"] > self.committed:', f'            is_newer = snapshot["base"] > self.committed\n{LOCK}            if is_newer:')],
+    "the snapshot shares the data": [('dict(snapshot["data"])', 'snapshot["data"]')],
+}
+
+RACES_WITH_CHANGES = {  # in 3.5
+    "two changes at once": [("if self.members_index > self.committed:", "if False:")],
+    "a change before the noop": [("if self.term_before(self.committed) != self.term:", "if False:")],
+    "two logs of four commit": [("[-self.majority()]", "[len(lengths) // 2]")],
+    "two votes always win": [(">= self.majority()", ">= 2")],
+    "a restart forgets the members": [("self.load()\n        self.find_members()", "self.load()")],
 }
 # fmt: on

@@ -178,4 +178,34 @@ SOLUTIONS: dict[str, list[tuple[str, str]]] = {
 """,
         ),
     ],
+    "3.4": [
+        (
+            "        self.data = {}\n",
+            "        self.data = {}\n        self.snapshot_bytes = 0\n",
+        ),
+        (
+            ">= SNAPSHOT_EVERY:",
+            ">= SNAPSHOT_EVERY or self.file.tell() >= max(100_000, 4 * self.snapshot_bytes):",
+        ),
+        (
+            "            os.replace(",
+            "            self.snapshot_bytes = self.file.tell()\n            os.replace(",
+        ),
+    ],
+    "3.5": [
+        ("if len(members) < 2:", "if not members:"),
+        ("Two members must", "One member must"),
+        (
+            "        self.changed.wait_for(lambda: self.applied",
+            "        self.commit()\n        self.changed.wait_for(lambda: self.applied",
+        ),
+        (
+            "            others = self.others()\n",
+            """            others = self.others()
+            if not others:
+                self.lead()
+                self.commit()
+""",
+        ),
+    ],
 }

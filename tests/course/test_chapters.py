@@ -72,7 +72,7 @@ class FirstTerminal:
         """Wait until all nodes follow the same leader, and return its name and term."""
 
         def agreed() -> tuple[str, int] | None:
-            replies = [self._status(port) for port in self._translation.ports[1:]]
+            replies = [self._status(port) for port in self._translation.ports[1:4]]
             found = {(reply["leader"]["name"], reply.get("term", 1)) for reply in replies if reply["leader"]}
             return found.pop() if len(found) == 1 and all(reply["leader"] for reply in replies) else None
 
@@ -146,6 +146,17 @@ def steps(text: str) -> Iterator[tuple[str, Example]]:
         yield kind, example
 
 
+def start_in_background(shell: Shell, example: Example, translation: Translation, output: Path) -> None:
+    """Start a node in the second terminal, with the clock of the first one. Learn its process id."""
+    output.touch()
+    clock = "PYTHONPATH=.. ALL_LISTEN=."
+    shell.run(f"{clock} {translation.to_run(example.command)}> '{output}' & disown")  # bash would report its end
+    wait(lambda: output.read_text().endswith("\n"), PATIENCE_S, "the node listens")
+    (said, pid), (expected, documented) = output.read_text().split("pid"), example.expected.split("pid")
+    assert translation.to_document(said) == expected
+    translation.pids[documented.strip()] = pid.strip()
+
+
 def run_until_right(shell: Shell, example: Example, translation: Translation) -> None:
     """Run a command until it prints what the chapter says."""
     deadline = time.monotonic() + PATIENCE_S
@@ -168,7 +179,7 @@ def run_chapter(document: Path, parent: Path) -> None:
     directory, env = make_place(parent)
     (directory.parent / "bin" / "nc").write_text(f'#!/bin/sh\nexec python3 -S {REPOSITORY}/course/nc.py "$@"\n')
     (directory / "course").symlink_to(REPOSITORY / "course")
-    translation = Translation(free_ports())
+    translation = Translation(free_ports(nodes=5))
     shell = Shell(directory, {**env, "FIRST_PORT": str(translation.ports[0])})
     (parent / "sitecustomize.py").write_text(STEADY_CLOCK)
     terminal = FirstTerminal(directory, {**env, "PYTHONPATH": str(parent)}, translation)
@@ -179,6 +190,8 @@ def run_chapter(document: Path, parent: Path) -> None:
                 terminal.expect(example.expected, example.line)
             elif example.command.startswith(("python3 course/v", "python3 -m course.network run")):
                 terminal.start(example)
+            elif example.command.endswith(" &"):
+                start_in_background(shell, example, translation, directory / f"line {example.line}.txt")
             else:
                 run_until_right(shell, example, translation)
     finally:
@@ -205,7 +218,7 @@ def test_what_a_chapter_names_is_there(document: Path) -> None:
     text = document.read_text(encoding="utf-8")
     for target in re.findall(r"\]\(([^)#:]+)\)", text):
         assert (document.parent / target).exists(), target
-    program = REPOSITORY / "course" / (f"{document.stem}.py" if document in CHAPTERS else "v3_3.py")
+    program = REPOSITORY / "course" / (f"{document.stem}.py" if document in CHAPTERS else "v3_5.py")
     for name in re.findall(r"^\| `(\w+)`", text, re.MULTILINE):
         assert re.search(rf"\b{name}\b", program.read_text(encoding="utf-8")), f"{program.name} has no {name}"
     named = re.findall(r"((?:`[\w.]+`(?:, | and )?)+) in `(ddb/[\w/]+\.py)`", text)

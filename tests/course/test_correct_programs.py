@@ -10,7 +10,7 @@ from tests.support.proving import few
 
 
 @pytest.mark.proof
-@pytest.mark.parametrize("version", few(["2.1", "1.0", "3.3", "3.2", "3.1", "3.0", "2.2", "2.0"], 2))
+@pytest.mark.parametrize("version", few(["2.1", "1.0", "3.5", "3.4", "3.3", "3.2", "3.1", "3.0", "2.2", "2.0"], 2))
 def test_each_version_passes(version: str) -> None:
     assert check.main([version, str(program(version))]) == 0
 

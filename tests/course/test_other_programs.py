@@ -8,6 +8,7 @@ import pytest
 
 from course import check
 from tests.course.programs import VARIANTS, changed, program
+from tests.course.solutions import SOLUTIONS
 from tests.support.proving import size
 
 SEEDS = range(1, size(4, 100) + 1)
@@ -36,3 +37,17 @@ def test_raft_that_is_written_differently_passes(file: Path) -> None:
     everything = check.groups_of("3.3") | {"Reading": check.STAGES["reading"]}
     result = check.check(str(file), "3.3", everything, SEEDS)
     assert (result.failure, result.unsimulated) == (None, None)
+
+
+LATER_CHOICES = {
+    "small steps": [("SNAPSHOT_EVERY = 1000", "SNAPSHOT_EVERY = 3"), *OTHER_CHOICES[:2]],
+    "extensions": [*SOLUTIONS["3.1"], *SOLUTIONS["3.4"], *SOLUTIONS["3.5"]],
+}
+
+
+@pytest.mark.proof
+@pytest.mark.slow
+@pytest.mark.parametrize("name", LATER_CHOICES)
+def test_snapshots_and_members_with_other_choices_pass_all_stages(tmp_path: Path, name: str) -> None:
+    copy = changed(program("3.5"), LATER_CHOICES[name], tmp_path)
+    assert check.check(copy, "3.2", check.stages_up_to("members"), SEEDS).failure is None

@@ -16,12 +16,13 @@ from course.checker import cluster
 from course.checker.cluster import Cluster, get
 from course.checker.runner import Runner
 from course.checker.scenario import needs
-from course.rules import appending, promises, saving, sessions
+from course.rules import appending, members, promises, saving, sessions, snapshots
 from tests.course.programs import changed, program
 from tests.course.solutions import SOLUTIONS
 from tests.support.parallel import groups, in_parallel
 
 LINES = {"1.0": 80, "2.0": 145, "2.1": 230, "2.2": 270, "3.0": 350, "3.1": 480, "3.2": 550, "3.3": 600}
+LINES |= {"3.4": 600, "3.5": 700}
 
 BREAKS = {
     "2.0": (promises.forgets_dead_nodes, '"name":"n1"', "2.1"),
@@ -30,7 +31,8 @@ BREAKS = {
     "3.0": (promises.keeps_what_a_successor_wrote, '"found":false', "3.1"),
     "3.1": (promises.keeps_data, '"found":false', "3.2"),
     "3.2": (promises.writes_once, '"value":2', "3.3"),
-    "3.3": (promises.takes_snapshots, "`op` must be one of", "ddb"),
+    "3.3": (promises.takes_snapshots, "`op` must be one of", "3.4"),
+    "3.4": (members.joins_through_the_registry, "n4 has ended", "3.5"),
 }
 """By version: the promise that it breaks, what one sees then, and the version that keeps the promise."""
 
@@ -43,6 +45,8 @@ BUGS = {
     "3.1": (appending.votes_only_for_complete_logs, "a candidate with [10 10 10 10 10]"),
     "3.2": (saving.remembers_its_vote, "after a restart"),
     "3.3": (sessions.repeats_the_reply, '"ok":true,"value":2'),
+    "3.4": (snapshots.sends_the_state_at_the_base, '"visits":3'),
+    "3.5": (members.commits_with_most_members, "only two of the four"),
 }
 """By version: the scenario that its copy with a bug fails, and what one sees then."""
 
@@ -65,7 +69,7 @@ def test_each_version_lacks_its_extension_and_breaks_as_told(versions: list[str]
         if version in BREAKS:
             promise, symptom, cure = BREAKS[version]
             assert symptom in str(runner.run(promise).wrong)
-            assert promise in check.PROMISES[cure]  # so the cure is tested, too
+            assert any(promise in group for group in check.groups_of(cure).values())  # so the cure is tested, too
 
     in_parallel(try_out, versions, at_once=6)
 

@@ -12,7 +12,18 @@ import pytest
 from course import check
 from course.checker.runner import Runner
 from course.checker.scenario import rule_of
-from course.rules import appending, committing, majorities, promises, reading, saving, sessions, voting
+from course.rules import (
+    appending,
+    committing,
+    majorities,
+    members,
+    promises,
+    reading,
+    saving,
+    sessions,
+    snapshots,
+    voting,
+)
 from course.schedules.search import is_random
 from tests.course.mutants import MUTANTS, Mutant
 from tests.support.parallel import groups, in_parallel
@@ -29,6 +40,8 @@ SAMPLED = (
     committing.counts_only_its_own_term_in_a_long_log,
     saving.remembers_its_vote,
     sessions.repeats_the_reply,
+    snapshots.survives_a_crash_at_each_fsync,
+    members.commits_its_noop_before_a_change,
     reading.leader_asks_a_majority,
 )
 
@@ -55,7 +68,7 @@ def test_the_check_of_each_version_has_the_scenarios_that_refuse_its_mutants(tmp
 
 
 def test_each_rule_names_its_section_and_has_a_mutant() -> None:
-    groups = [*check.groups_of("3.0").values(), *check.groups_of("3.3").values(), check.STAGES["reading"]]
+    groups = [*check.groups_of("3.0").values(), *check.groups_of("3.5").values(), check.STAGES["reading"]]
     rules = {scenario for group in groups for scenario in group if scenario.__module__ != promises.__name__}
     rules -= set(filter(is_random, rules))  # test_schedules.py has theirs
     assert rules == {mutant.refused_by for mutant in MUTANTS}

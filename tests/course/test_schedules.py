@@ -13,14 +13,20 @@ import pytest
 
 from course import check
 from course.checker.runner import Runner
-from course.rules.schedules import reads_under_random_schedules, survives_random_crashes, survives_random_schedules
+from course.rules.schedules import (
+    reads_under_random_schedules,
+    survives_random_changes,
+    survives_random_crashes,
+    survives_random_schedules,
+    survives_random_snapshots,
+)
 from course.schedules import guarantees
 from course.schedules.actions import Pause, TimeOut
 from course.schedules.run import Job
 from course.schedules.search import SEEDS
 from course.simulation.simulator import Simulator
 from tests.course.programs import VARIANTS, changed, program
-from tests.course.races import RACES, RACES_WITH_CRASHES
+from tests.course.races import RACES, RACES_WITH_CHANGES, RACES_WITH_CRASHES, RACES_WITH_SNAPSHOTS
 from tests.support.processes import REPOSITORY
 from tests.support.proving import few
 
@@ -34,6 +40,16 @@ def test_the_default_seeds_find_each_race_and_tell_it_briefly(tmp_path, name):
     failure = Runner(copy, "3.2").run(survives_random_schedules if name in RACES else survives_random_crashes)
     assert failure.is_judged and not failure.crash and failure.seed in SEEDS
     assert 3 < len(failure.steps) <= 25, str(failure)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", RACES_WITH_SNAPSHOTS | RACES_WITH_CHANGES)
+def test_the_default_seeds_find_mistakes_with_snapshots_and_members(tmp_path, name):
+    has_changes = name in RACES_WITH_CHANGES
+    version, scenario = ("3.5", survives_random_changes) if has_changes else ("3.4", survives_random_snapshots)
+    copy = changed(program(version), (RACES_WITH_SNAPSHOTS | RACES_WITH_CHANGES)[name], tmp_path)
+    failure = Runner(copy, version).run(scenario)
+    assert failure.is_judged and 3 < len(failure.steps) <= 25, str(failure)
 
 
 @pytest.mark.slow

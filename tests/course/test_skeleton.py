@@ -18,6 +18,7 @@ from tests.support.proving import few
 
 PROGRAM = skeleton.PROGRAM.read_text(encoding="utf-8")
 CHAPTER = (REPOSITORY / "docs" / "course" / "write.md").read_text(encoding="utf-8")
+LAST_CHAPTER = (REPOSITORY / "docs" / "course" / "finish.md").read_text(encoding="utf-8")
 
 ADDED_BY = {
     "appending": [
@@ -32,6 +33,10 @@ ADDED_BY = {
     ],
 }
 """By stage: what it adds to the methods of earlier stages, and what stands there until then."""
+
+
+def sections_of(chapter: str) -> dict[str, str]:
+    return dict(re.findall(r"^## Stage \d: (\w+)\n(.*?)(?=^## )", chapter, re.MULTILINE | re.DOTALL))
 
 
 def real_methods(count: int) -> str:
@@ -121,10 +126,39 @@ def test_the_code_of_the_last_hints_passes_though_it_has_parts_of_later_stages(t
     assert check.main(["raft", str(mine), "appending"]) == 0
 
 
+@pytest.mark.parametrize(
+    ("named", "later"), [([], []), (["reading"], ["reading"]), (["members"], ["sessions", "snapshots", "members"])]
+)
+def test_a_later_stage_is_asked_for_only_by_name(named: list[str], later: list[str]) -> None:
+    groups = check.choose(check.parse(["raft", str(skeleton.PROGRAM), *named]), str(skeleton.PROGRAM))
+    assert [heading.split()[-1] for heading in groups] == ["voting", "appending", "committing", "saving", *later]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("stage", hint.VERSIONS)
+def test_a_later_stage_is_the_step_from_one_version_to_the_next(stage: str) -> None:
+    files = [str(skeleton.PROGRAM.with_name(file)) for file in hint.VERSIONS[stage]]
+    before, after = (check.check(file, "3.2", {stage: check.STAGES[stage]}, [1, 2]) for file in files)
+    assert before.scenario is check.STAGES[stage][0] and after.failure is None
+
+
+def test_the_given_methods_use_the_state_only_with_the_lock() -> None:
+    state = set(re.findall(r"self\.(\w+) = ", PROGRAM.partition("must hold it")[2].partition("def start")[0]))
+
+    def unguarded(part: ast.AST) -> set[str]:
+        if isinstance(part, ast.With):
+            return set()
+        return ({getattr(part, "attr", "")} & state).union(*map(unguarded, ast.iter_child_nodes(part)))
+
+    assert {"leader", "heard_at", "term", "log"} < state
+    for name in ("answer", "read", "write", "stay_registered", "ask", "watch_leader"):
+        assert unguarded(methods(PROGRAM)[name]) == set(), name
+
+
 # --- the hints and the chapter --------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("stage", [*STAGES, "reading"])
+@pytest.mark.parametrize("stage", check.STAGES)
 def test_each_hint_leads_to_the_next_and_only_the_last_shows_code(
     stage: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -135,7 +169,11 @@ def test_each_hint_leads_to_the_next_and_only_the_last_shows_code(
         arguments = " ".join(re.findall(r"python3 -m course\.hint (.*)", shown[-1])).split()
     assert len(shown) == len(hint.hints(stage)) >= 4
     assert [" return {" in text or "    def " in text for text in shown] == [False] * (len(shown) - 1) + [True]
-    assert re.findall(r"def (\w+)", shown[-1]) == list(STAGES.get(stage, ()))
+    solved = re.findall(r"def (\w+)", shown[-1])
+    if stage in hint.VERSIONS:
+        assert set(solved) >= set(re.findall(r"\*\*`(\w+)", sections_of(LAST_CHAPTER)[stage])) != set()
+    else:
+        assert solved == list(STAGES.get(stage, ()))
 
 
 @pytest.mark.parametrize("number", ["0", "6", "-1", "two", "²", "", "9" * 5000], ids=lambda number: number[:3])
@@ -153,7 +191,7 @@ def test_a_wrong_call_for_a_hint_gets_the_stages(arguments: list[str], capsys: p
 
 def test_the_hints_the_todos_and_the_chapter_name_only_things_that_exist() -> None:
     prose = re.sub(r"^```.*?^```$", "", CHAPTER, flags=re.MULTILINE | re.DOTALL)
-    texts = [prose, *(text for texts in hint.HINTS.values() for text in texts), str(STAGES)]
+    texts = [prose, *(text for stage in (*STAGES, "reading") for text in hint.HINTS[stage]), str(STAGES)]
     for text in texts:
         for name in re.findall(r"`((?:self\.|os\.)?\w{2,})[`(\[.]", text):
             assert name in ("mine", "TODO", "reading") or re.search(rf"\b{re.escape(name)}\b", PROGRAM), name
@@ -162,7 +200,15 @@ def test_the_hints_the_todos_and_the_chapter_name_only_things_that_exist() -> No
 
 
 def test_the_check_and_the_hints_know_the_same_stages() -> None:
-    assert list(check.STAGES) == list(hint.HINTS) == [*STAGES, "reading"]
+    assert list(check.STAGES) == list(hint.HINTS) == [*STAGES, "reading", *sections_of(LAST_CHAPTER)]
+
+
+@pytest.mark.parametrize("stage", hint.VERSIONS)
+def test_a_later_stage_names_only_things_that_exist(stage: str) -> None:
+    code = "".join(skeleton.PROGRAM.with_name(file).read_text(encoding="utf-8") for file in hint.VERSIONS[stage])
+    for text in (sections_of(LAST_CHAPTER)[stage], *hint.HINTS[stage]):
+        for name in re.findall(r"`((?:self\.|os\.)?\w{2,})[`(\[.]", text):
+            assert re.search(rf"\b{re.escape(name)}\b", code, re.IGNORECASE), name
 
 
 def test_the_last_hint_for_reading_shows_the_solution_of_the_extension() -> None:
@@ -171,7 +217,7 @@ def test_the_last_hint_for_reading_shows_the_solution_of_the_extension() -> None
 
 
 def test_the_chapter_and_the_hints_tell_of_each_method_in_its_stage() -> None:
-    sections = dict(re.findall(r"^## Stage \d: (\w+)\n(.*?)(?=^## )", CHAPTER, re.MULTILINE | re.DOTALL))
+    sections = sections_of(CHAPTER)
     assert list(sections) == list(STAGES)
     for stage, tasks in STAGES.items():
         assert set(re.findall(r"\*\*`(\w+)", sections[stage])) == set(tasks)

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from tests.support.processes import DDB, REPOSITORY, Forked, environment
 
-DOCUMENTED_PORTS = [8049, 8050, 8051, 8052]
+DOCUMENTED_PORTS = [8049, 8050, 8051, 8052, 8053, 8054]
 COMMAND_TIMEOUT_S = 30
 
 NC = """#!{python}
@@ -91,14 +91,14 @@ class Translation:
     pids: dict[str, str] = field(default_factory=dict)
 
     def to_run(self, text: str) -> str:
-        for documented, real in zip(DOCUMENTED_PORTS, self.ports, strict=True):
+        for documented, real in zip(DOCUMENTED_PORTS, self.ports, strict=False):
             text = re.sub(rf"\b{documented}\b", str(real), text)
         for documented_pid, real_pid in self.pids.items():
             text = re.sub(rf"\b{documented_pid}\b", real_pid, text)
         return text
 
     def to_document(self, text: str) -> str:
-        for documented, real in zip(DOCUMENTED_PORTS, self.ports, strict=True):
+        for documented, real in zip(DOCUMENTED_PORTS, self.ports, strict=False):
             text = re.sub(rf"\b{real}\b", str(documented), text)
         return text
 
@@ -196,12 +196,12 @@ class Shell:
         self._process.wait()
 
 
-def free_ports() -> list[int]:
-    """Adjoining free ports, for the registry and three nodes; below those that the system deals out to everybody
+def free_ports(nodes: int = 3) -> list[int]:
+    """Adjoining free ports, for the registry and the nodes; below those that the system deals out to everybody
     else. The UDP port with the first number stays taken, so that no other test chooses the same ones."""
     for _ in range(100):
         start = random.randrange(12_000, 30_000, len(DOCUMENTED_PORTS))
-        ports = list(range(start, start + len(DOCUMENTED_PORTS)))
+        ports = list(range(start, start + 1 + nodes))
         reservation = socket.socket(type=socket.SOCK_DGRAM)
         atexit.register(reservation.close)
         try:
@@ -211,7 +211,7 @@ def free_ports() -> list[int]:
         except OSError:
             continue
         return ports
-    raise AssertionError("no four free ports in a row")
+    raise AssertionError("no free ports in a row")
 
 
 def make_place(parent: Path) -> tuple[Path, dict[str, str]]:

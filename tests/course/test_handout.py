@@ -1,0 +1,72 @@
+"""The handout has no solution, and all that it offers works without this repository."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from course import handout, hint, skeleton
+from tests.course.programs import program
+
+FILES = handout.handout()
+
+
+@pytest.fixture
+def run(tmp_path):
+    directory = tmp_path / "week 2" / "it's 🚢"
+    assert handout.main([str(directory)]) == 0
+    environment = {name: value for name, value in os.environ.items() if name != "PYTHONPATH"}
+
+    def run_in_it(module, *arguments):
+        command = [sys.executable, "-m", f"course.{module}", *map(str, arguments)]
+        ran = subprocess.run(command, cwd=directory, env=environment, capture_output=True, text=True, timeout=200)
+        assert ran.stderr == ""
+        return ran.returncode, ran.stdout
+
+    return run_in_it
+
+
+def test_no_line_of_a_solution_is_in_it():
+    given = skeleton.skeleton() + program("3.0").read_text(encoding="utf-8") + FILES["docs/course/write.md"]
+    lines = {line.partition("  #")[0].strip() for stage in hint.HINTS for line in hint.hints(stage)[-1].splitlines()}
+    secrets = {line for line in lines if len(line) > 36 and line not in given}
+    assert len(secrets) > 100
+    assert [(path, line) for path, text in FILES.items() for line in secrets if line in text] == []
+
+
+def test_its_pages_name_only_files_and_commands_that_it_has():
+    for path, text in FILES.items():
+        assert "Not in the handout" not in text, path
+        if path.endswith(".md"):
+            links = re.findall(r"\]\(([^)#:]+)[)#]", text)
+            named = [os.path.normpath(os.path.join(os.path.dirname(path), link)) for link in links]
+            named += re.findall(r"\bcourse/\w+\.py", text)
+            named += [f"course/{module}.py" for module in re.findall(r"-m course\.(\w+)", text)]
+            assert set(named) <= set(FILES), path
+
+
+def test_the_skeleton_and_the_check_run_in_it(run, tmp_path):
+    mine = tmp_path / "mine.py"
+    assert run("skeleton", mine)[0] == 0 and mine.read_text(encoding="utf-8") == skeleton.skeleton()
+    code, said = run("check", "raft", mine, "--html", tmp_path / "story.html")
+    assert code == 1 and said.endswith("course.hint voting\n") and (tmp_path / "story.html").exists()
+    assert run("check", "raft", program("3.5"), "--only", "survives_random_changes", "--seed", 1)[0] == 0
+    assert [run("bug", version, tmp_path / f"{version}.py")[0] for version in ("3.0", "3.2")] == [0, 2]
+
+
+def test_it_has_each_hint_but_the_last(run):
+    for stage in hint.HINTS:
+        count = len(hint.hints(stage)) - 1
+        assert run("hint", stage, count - 1)[1].endswith(f"The next hint: python3 -m course.hint {stage} {count}\n")
+        assert run("hint", stage, count + 1) == (2, f"The stage {stage} has the hints 1 to {count}.\n")
+
+
+def test_the_command_overwrites_nothing_and_explains_each_failure(tmp_path, capsys):
+    file = tmp_path / "README.md"
+    file.write_text("mine")
+    for arguments, said in [([tmp_path], "exists already"), ([file / "x"], "Not a directory"), ([], "DIRECTORY")]:
+        assert handout.main(list(map(str, arguments))) == 2
+        assert said in capsys.readouterr().out
+    assert list(tmp_path.iterdir()) == [file] and file.read_text() == "mine"
