@@ -14,6 +14,7 @@ from course import skeleton
 ROOT = Path(__file__).resolve().parents[1]
 PARTS = ("LICENSE*", "course/**/*.py", "course/**/*.css", "docs/course/*.md")
 RAFT = r"v3_[1-9]"  # the programs and chapters that have solutions
+PROGRAM = rf"course/{RAFT}\.py"
 LEFT_OUT = re.compile(rf"course/({RAFT}|handout|split)\.py|docs/course/(reading|split|teaching)\.md")
 
 MARKED = re.compile(r"^ *(?:#|<!--) Not in the handout:.*?^ *(?:#|<!--) End\.(?: -->)?\n", re.MULTILINE | re.DOTALL)
@@ -33,7 +34,12 @@ EXPERIMENTS = {
 NOTE = """Here, the program is your own. Read the page first, and type its commands when `mine.py` has just passed the
 stage `{}`. The wording of your errors may differ. [All steps](../../README.md)"""
 
-README = """# Write your own Raft
+LACKS = """This copy of ddb's course has no solutions. It lacks the programs and exercises from 3.1 on, and the last
+hint of each stage. You run the experiments of those chapters with your own program. It also lacks ddb itself, the real
+database whose files and commands the chapters mention. You don't need those.
+"""
+
+README = f"""# Write your own Raft
 
 You need Python 3.11 or later, and nothing else. Type all commands in this directory.
 
@@ -43,9 +49,7 @@ You need Python 3.11 or later, and nothing else. Type all commands in this direc
 4. Read [3.3](docs/course/v3_3.md), [3.4](docs/course/v3_4.md) and [3.5](docs/course/v3_5.md), and
    [finish your Raft](docs/course/finish.md).
 
-This copy of ddb's course has no solutions. It lacks the programs and exercises from 3.1 on, the pages that need them,
-and the last hint of each stage. You run the experiments of those chapters with your own program.
-"""
+{LACKS}"""
 
 
 def handout() -> dict[str, str]:
@@ -53,6 +57,7 @@ def handout() -> dict[str, str]:
     paths = [path.relative_to(ROOT).as_posix() for part in PARTS for path in sorted(ROOT.glob(part))]
     paths = [path for path in paths if not LEFT_OUT.fullmatch(path)]
     files = {path: MARKED.sub("", (ROOT / path).read_text(encoding="utf-8")) for path in paths}
+    files["course/network.py"] = re.sub(PROGRAM, "mine.py", files["course/network.py"])
     files |= {"README.md": README, f"course/{skeleton.BLANK.name}": skeleton.skeleton()}
     return {path: _page(path, text, files) if path.endswith(".md") else text for path, text in files.items()}
 
@@ -62,7 +67,9 @@ def _page(path: str, text: str, paths: Collection[str]) -> str:
     directory, name = posixpath.split(path)
     if name in EXPERIMENTS:
         text = re.sub(r"^The program: .*", NOTE.format(EXPERIMENTS[name]), text, flags=re.MULTILINE)
-        text = re.sub(rf"course/{RAFT}\.py", "mine.py", SECTIONS.sub("", text)).rstrip() + "\n"
+        text = re.sub(PROGRAM, "mine.py", SECTIONS.sub("", text)).rstrip() + "\n"
+    if path == "docs/course/README.md":
+        text = re.sub(r"\| .*\(split\.md\).*\n", "", text).replace("\n\n", f"\n\n{LACKS}\n", 1)
     return LINK.sub(lambda link: link[0 if posixpath.normpath(f"./{directory}/{link[2]}") in paths else 1], text)
 
 

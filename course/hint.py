@@ -315,14 +315,14 @@ HINTS = {
                         sort them, longest first, and take the one at len // 2; commit it as before
                         if you are outside now: know no leader
         hold_election   with the lock: return if you are outside; draw a new patience; note the other members
-        ask_for_vote    count only the votes of members
-        give_vote       enter the term only if the candidate is a member, or its log is up to date
+        ask_for_vote    count only the votes of members; after a reply of a lower term, wait ten seconds longer
+        give_vote       enter the term only if the candidate is a member, is up to date, or no leader is known
         catch_up        give the name a next and a match; wait until its match has reached your present length
         lead_write      member_add at a leader: `busy` unless it catches up
                         refuse unless you lead; then change the members, or propose the write
         change_members  `busy` if members_index > committed, or the term before committed is not yours
                         build the new list; `bad_request` if it is shorter than 2; propose the `configure`
-        join            until the file exists: sleep, and ask each node; at an ok, create the file
+        join            until the file exists: sleep, and ask each node; at an ok, create it, and sync the directory
         """,
     ],
 }

@@ -4,7 +4,7 @@ python3 -m course.network run course/v3_1.py    in the first terminal, instead o
 python3 -m course.network cut n3                cut n3 off from the other nodes
 python3 -m course.network cut n2 n3             cut only the link between these two
 python3 -m course.network cut n1,n2             cut this group off from the other nodes
-python3 -m course.network drop install          drop each message between nodes that has this `op`
+python3 -m course.network drop install          drop each message of one kind: vote, append or install
 python3 -m course.network heal                  let all messages through again
 
 You still reach every node with `nc`. docs/course/partitions.md has experiments. If you start n4 or n5 yourself, give it
@@ -21,6 +21,7 @@ from pathlib import Path
 
 from course.checker.network import Network, Relay
 from course.checker.processes import NAMES, NEW_NAMES, call
+from course.checker.raft_messages import REQUESTS
 from course.checker.story import Message
 
 FIRST_PORT = int(os.environ.get("FIRST_PORT", 8049))  # the network takes the place of the registry
@@ -111,8 +112,10 @@ if __name__ == "__main__":
             sys.exit(
                 f"Name one node, or two different ones. The nodes are {', '.join(NAMES)}. n4 and n5 may join them."
             )
-        case ["drop", op]:
+        case ["drop", op] if op in REQUESTS:
             tell_the_network({"op": "drop", "kind": op})
+        case ["drop", *_]:
+            sys.exit(f"Name one of the messages {', '.join(REQUESTS)}.")
         case ["heal"]:
             tell_the_network({"op": "heal"})
         case _:

@@ -94,7 +94,8 @@ class Node:
         if request["op"] == "append":
             return self.append(request)
         if request["op"] == "install":
-            return self.install(request)
+            fields = {"install": {"base": int, "base_term": int, "data": dict, "sessions": list}}
+            return refuse({**request["snapshot"], "op": "install"}, fields) or self.install(request)
         if request["op"] == "snapshot":
             with self.lock:
                 self.take_snapshot()
@@ -333,8 +334,8 @@ class Node:
 
     def restore(self, snapshot, entries):
         """Go on from a snapshot, with `entries` behind it. This changes only the memory."""
-        self.data = dict(snapshot["data"])  # a copy, or later writes would change the snapshot
         self.sessions = {client: (seq, reply) for client, seq, reply in snapshot["sessions"]}
+        self.data = dict(snapshot["data"])  # a copy, or later writes would change the snapshot
         self.base = self.committed = self.applied = snapshot["base"]
         self.snapshot = snapshot
         self.log = entries

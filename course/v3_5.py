@@ -28,6 +28,7 @@ CALL_TIMEOUT_S = 0.5
 WRITE_TIMEOUT_S = 2.0
 HEARTBEAT_S = 0.1
 ELECTION_TIMEOUT_S = 1.0  # a leader that is silent for so long is replaced
+IGNORED_S = 10.0  # a candidate that a member has ignored waits so much longer
 DIRECTORY = "course-data"  # for the files of all nodes
 ENTRIES_MAX = 1000  # so many are sent at once, so that the answer comes in time
 SNAPSHOT_EVERY = 1000  # applied entries
@@ -92,6 +93,8 @@ class Node:
 
     def answer(self, request):
         """Do what a request asks for, and return the reply."""
+        if request.get("to", self.name) != self.name:  # it has the address of a dead node, and must not count for that
+            return failure("not_leader", f"This is {self.name}, and not {request['to']}, so nothing was done.")
         if request["op"] == "status":
             with self.lock:
                 return self.status()
@@ -100,7 +103,8 @@ class Node:
         if request["op"] == "append":
             return self.append(request)
         if request["op"] == "install":
-            return self.install(request)
+            fields = {"install": {"base": int, "base_term": int, "data": dict, "sessions": list}}
+            return refuse({**request["snapshot"], "op": "install"}, fields) or self.install(request)
         if request["op"] == "snapshot":
             with self.lock:
                 self.take_snapshot()
@@ -142,7 +146,7 @@ class Node:
         """Add a write to the log, and wait until it is committed and applied."""
         with self.lock:
             if request["op"] == "member_add" and self.leader == self.name and not self.catch_up(request["name"]):
-                return failure("busy", f"{request['name']} lacks the log, so nothing was done; start it and try again.")
+                return failure("busy", f"{request['name']} has not caught up, so nothing was done; if it runs, retry.")
             if self.leader != self.name:  # only now, because `catch_up` lets go of the lock
                 return failure("not_leader", "This node does not lead (any more), so nothing was done; try again.")
             if request["op"] in ("member_add", "member_remove"):
@@ -208,7 +212,7 @@ class Node:
     def ask(self, name, request, timeout_s=CALL_TIMEOUT_S):
         """Send a request to another node, and return its reply. None if there is none in time."""
         address = self.addresses.get(name)
-        return call(address, request, timeout_s) if address else None
+        return call(address, {**request, "to": name}, timeout_s) if address else None
 
     def replicate(self, other):
         """While this node leads, send another one what its log lacks. If it lacks nothing, that is a heartbeat.
@@ -355,8 +359,8 @@ class Node:
 
     def restore(self, snapshot, entries):
         """Go on from a snapshot, with `entries` behind it. This changes only the memory."""
-        self.data = dict(snapshot["data"])  # a copy, or later writes would change the snapshot
         self.sessions = {client: (seq, reply) for client, seq, reply in snapshot["sessions"]}
+        self.data = dict(snapshot["data"])  # a copy, or later writes would change the snapshot
         self.base = self.committed = self.applied = snapshot["base"]
         self.snapshot = snapshot
         self.log = entries
@@ -390,6 +394,8 @@ class Node:
 
     def join(self):
         """Ask each node in turn to add this one. A file notes the success, so that a removed node stays outside."""
+        if call(self.registry, {"op": "nodes"}, WRITE_TIMEOUT_S) is None:
+            print(f"{self.name} finds no registry at {self.registry}, and keeps trying.", file=sys.stderr)
         while not os.path.exists(f"{self.path}.joined"):
             time.sleep(HEARTBEAT_S)
             for other in self.addresses:
@@ -405,6 +411,7 @@ class Node:
             return True
         length = self.length()
         self.next.setdefault(name, length)
+        self.match[name] = 0  # it may have died since its last reply
         return self.changed.wait_for(lambda: self.match.get(name, 0) >= length, CALL_TIMEOUT_S)
 
     def change_members(self, request):
@@ -526,10 +533,12 @@ class Node:
     def ask_for_vote(self, other, request):
         """Ask another node for its vote. Lead, if a majority has voted for this node."""
         reply = self.ask(other, request)
-        if reply is None:
+        if reply is None or not reply["ok"]:
             return
         with self.lock:
             self.enter_term(reply["term"])
+            if reply["term"] < request["term"]:  # it seems to be removed. If its term ran away, no leader could add it
+                self.heard_at = time.monotonic() + IGNORED_S
             if reply["granted"] and request["term"] == self.term:
                 self.votes.add(other)
                 if len(self.votes & set(self.members)) >= self.majority() and self.leader is None:
@@ -540,7 +549,8 @@ class Node:
         with self.lock:
             own_log = (self.term_before(self.length()), self.length())
             is_up_to_date = (request["last_term"], request["length"]) >= own_log
-            if is_up_to_date or request["candidate"] in self.members:  # a removed node must not unseat the leader
+            seems_removed = request["candidate"] not in self.members and not is_up_to_date
+            if not seems_removed or self.leader is None:  # a removed node must not unseat the leader
                 self.enter_term(request["term"])
             may_vote = request["term"] == self.term and self.vote in (None, request["candidate"])
             granted = may_vote and is_up_to_date

@@ -124,11 +124,14 @@ def _shortened(text: str) -> str:
 
 
 def _log(name: str, log: Log, colours: dict[int, int]) -> str:
-    boxes = []
-    for (term, is_committed), run in groupby((term, index < log.committed) for index, term in enumerate(log.entries)):
+    boxes = [f"<b>snapshot of {log.base}</b>"] if log.base else []
+    entries = enumerate(log.entries[log.base :], log.base)
+    for (term, is_committed), run in groupby((term, index < log.committed) for index, term in entries):
         count, label = len(list(run)), "?" if term is None else str(term)
         classes = f"{f'colour{colours[term]}' if term in colours else ''} {'committed' if is_committed else ''}"
         labels = [label] * count if count <= RUN_MAX else [f"{count}×{label}"]
         boxes += [f'<b class="{classes}">{text}</b>' for text in labels]
+    if log.members:
+        boxes.append(f"<br><small>its members: {escape(' '.join(log.members))}</small>")
     in_term = "" if log.term is None else f"term {log.term}"
     return f'<div class="log"><span>{name} <small>{in_term}</small></span>{"".join(boxes)}</div>'

@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any
 
-from course.checker.raft_messages import as_append
+from course.checker.raft_messages import as_append, members_in
 
 LENGTH_MAX = 100_000  # no scenario has a longer log, so a message that claims one is nonsense
 
@@ -20,6 +20,8 @@ class Log:
     entries: Terms = ()
     term: int | None = None
     committed: int = 0
+    base: int = 0  # so many entries its snapshot stands for
+    members: Sequence[str] = ()  # in its last `status`
 
 
 class Logs:
@@ -45,7 +47,8 @@ class Logs:
             length = int(status["log"]["last"])
             entries = _padded(self._of(name).entries, length)[:length]
             self._change(name, entries=entries, committed=int(status["log"]["commit"]))
-            self._change(name, term=int(status["term"]))
+            self._change(name, term=int(status["term"]), members=members_in(status) or ())
+            self._change(name, base=int(status["log"]["base"]))
 
     def saw(self, sender: str, receiver: str, request: dict[str, Any], reply: dict[str, Any] | None) -> None:
         """One node has sent another a request. `reply` is None if it has not arrived."""
@@ -55,6 +58,7 @@ class Logs:
             if request["op"] == "append":
                 self._change(sender, entries=_merged(self._of(sender).entries, request))
                 self._change(sender, committed=int(request["committed"]))
+                self._change(sender, base=int(request["snapshot"]["base"]))
         self.saw_reply(receiver, request, reply)
 
     def saw_reply(self, receiver: str, request: dict[str, Any], reply: dict[str, Any] | None) -> None:

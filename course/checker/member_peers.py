@@ -85,10 +85,10 @@ class MemberPeers(SnapshotPeers):
         )
 
     def expect_defeat(self, voters: Sequence[str], reason: str) -> None:
-        """Only these peers vote for the node, if it asks them. It must campaign twice, and not lead."""
-        term = self.term
+        """Only these peers vote for the node, if it asks them. It must not lead, but campaign again."""
+        self.candidacy(self.term + 1)
         self.hear(is_vote, *voters)
-        self.candidacy(term + 1)
+        self.term += 1  # the first one in which its requests are sure to arrive
         self.wait(lambda: self.terms_led() or max(self.candidacies()) > self.term, "It does not campaign again.")
         if self.terms_led():
             raise Wrong(f"{self.node} leads, though {reason}.")
@@ -100,7 +100,8 @@ class MemberPeers(SnapshotPeers):
 
     def begin_change(self, request: Message) -> Future[Message]:
         """Send a client's request, and don't wait for the reply."""
-        self.story.tell(f"A client asks {self.node}: {show(request)}", Exchange(CLIENT, self.node, request))
+        step = f"A client asks {self.node}: {show(request)}"
+        self.story.tell(step, Exchange(CLIENT, self.node, request), may_repeat=True)
         return self.begin(request)
 
     def begin_stored_change(self, request: Message) -> Future[Message]:

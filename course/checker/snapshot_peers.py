@@ -40,6 +40,7 @@ class SnapshotPeers(RaftPeersAndDisk):
 
         def is_taken() -> bool:
             reply = self.call(self.node, request) or {}
+            self.status()  # so that the diagram of this step has the snapshot
             self.story.tell_of_client(self.node, request, reply)
             if not reply.get("ok"):
                 raise Wrong(f"{self.node} should take a snapshot, and reply with `ok`.")

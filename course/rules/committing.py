@@ -111,7 +111,10 @@ def commits_with_a_majority(peers: RaftPeers) -> None:
         if peers.do(incr("visits")).get("value") != count:
             raise Wrong(f"The value should be {count}: each entry is applied once, and its client gets its reply.")
         if (taken_s := time.monotonic() - began) > REPLY_S_MAX:
-            raise Interrupted(f"The reply has taken {taken_s:.1f} seconds. Does anybody wake the thread that waits?")
+            raise Interrupted(
+                f"The reply has taken {taken_s:.1f} seconds. "
+                "Does anybody wake the thread that waits, and does it wait for the right thing?"
+            )
     if peers.do(get(KEY)).get("value") != "Oslo":
         raise Wrong('The value should be "Oslo".')
     if peers.do(incr(KEY)).get("error") != "bad_request":

@@ -8,6 +8,7 @@ from course.checker.raft_peers import continues, vote
 from course.checker.story import Wrong
 
 THREE, FOUR, FIVE = "n1 n2 n3", "n1 n2 n3 n4", "n1 n2 n3 n4 n5"
+RETRY_S = 5  # more than two election timeouts
 ARRIVAL_S = 0.15  # by then, the node has begun a client's request
 
 # --- the members follow from the log --------------------------------------------------------------------------------
@@ -30,7 +31,7 @@ def undoes_a_change_that_is_replaced(peers: MemberPeers) -> None:
 
     The node would count with members that no other node knows.
     """
-    peers.begin_with("n1 n3", is_committed=False)
+    peers.begin_with("n2 n3", is_committed=False)
     peers.replicate("n2", 20, [10, 20], start=1)
     peers.expect_members(THREE, "Entry 2 has been replaced.")
     peers.configure(3, 20, FOUR)
@@ -57,7 +58,7 @@ def remembers_the_members(peers: MemberPeers) -> None:
 
 
 def keeps_the_members_of_the_base(peers: MemberPeers) -> None:
-    """A snapshot has the members that were in force at its base, and not those of a later entry (§7).
+    """A snapshot has the members at its base. A `configure` behind it stays in force, but is no part of it (§7).
 
     The later entry may still be replaced. Then the node must go back to the earlier members.
     """
@@ -73,7 +74,7 @@ def takes_the_members_from_a_snapshot(peers: MemberPeers) -> None:
 
     The node would keep the members of an entry that it no longer has.
     """
-    peers.configure(5, 10, "n1 n3")
+    peers.configure(5, 10, "n2 n3")
     peers.replicate("n1", 10, [10] * 5, committed=1)
     peers.configure(3, 20, FOUR)
     log = [10, 20, 20, 20, 20]
@@ -212,7 +213,7 @@ def decides_after_it_has_waited(peers: MemberPeers) -> None:
         raise Wrong("n3 has removed n2. But with n4, it has made n2 a member again.")
     peers.hear(no_change, "n1", "n2", "n4")
     length = peers.status()["last"]
-    replies = [peers.begin_change(add("n5")), peers.begin_change(add("n5"))]
+    replies = [peers.begin_change(add("n5")) for _ in range(2)]
     peers.pause(ARRIVAL_S)
     peers.hear(everything, "n5")
     for reply in replies:
@@ -275,6 +276,7 @@ def campaigns_until_its_removal_is_committed(peers: MemberPeers) -> None:
     """A node whose removal is not committed still campaigns, but does not count its own vote (diss. §4.2.2).
 
     The others may lack the entry. Then they need this node's vote, and can't get it, because its log is ahead.
+    But with its own vote, it could win without a majority of the members.
     """
     peers.begin_with(FOUR, "n1 n2 n4", is_committed=False)
     peers.tell("n1 dies. Only n3 has got entry 3.")
@@ -297,6 +299,15 @@ def ignores_a_removed_candidate(peers: MemberPeers) -> None:
         peers.term = term
         if role == "follower":
             peers.lead_with("n1")
+
+
+def heeds_any_term_without_a_leader(peers: MemberPeers) -> None:
+    """A node that knows no leader enters the term of each candidate, also of one that is no member (§5.1, §6).
+
+    n1 gives that candidate its vote in each new term. n3 could win, but would always ask in a term that is over.
+    """
+    log = peers.begin_with("n1 n3", is_committed=False)
+    peers.vote("n2", peers.candidacy(11)["term"] + 50, log[:1])
 
 
 # --- new nodes ------------------------------------------------------------------------------------------------------
@@ -355,3 +366,38 @@ def stays_outside_once_removed(cluster: GrowingCluster) -> None:
             cluster.start("n4")
         cluster.pause(TIMEOUT_S_MAX)
         cluster.expect_members("n1", THREE.split(), settle_s=0)
+
+
+def can_be_added_again(cluster: GrowingCluster) -> None:
+    """A node that has missed its removal slows down when it is ignored, so it can be added again (diss. §4.2.3).
+
+    Its high term unseats the leader that adds it. If it is further ahead each time, that happens again and again.
+    """
+    cluster.leader()
+    cluster.kill("n1")
+    cluster.expect("n2", remove("n1"), {"ok": True}, ELECTION_S)
+    cluster.kill("n2", "n3")
+    cluster.start("n1", "n2", "n3")
+    cluster.story.tell(
+        f"n1 takes itself for a member, and campaigns. A client tries to add it every {RETRY_S} seconds."
+    )
+    for _ in range(8):
+        cluster.pause(RETRY_S)
+        if (cluster.ask_patiently("n2", add("n1")) or {}).get("ok"):
+            return
+    raise Wrong("All three nodes run and reach each other, but eight attempts to add n1 have failed.")
+
+
+def does_not_answer_for_another_node(cluster: GrowingCluster) -> None:
+    """A new node at the address of a dead member does not count as that member (§5.3, §6).
+
+    The registry lists both for a while. The leader would count a copy that the member lacks when it returns.
+    """
+    leader, others = cluster.leader()
+    cluster.expect(leader, put(KEY, "Oslo"), {"ok": True})
+    cluster.kill(*others)
+    cluster.story.tell(f"n4 gets the address that {others[0]} had.")
+    cluster.addresses["n4"] = cluster.addresses[others[0]]
+    cluster.start("n4")
+    if (cluster.ask(leader, put(KEY, "Moss")) or {}).get("ok"):
+        raise Wrong(f"{leader} is the only member that runs, but has acknowledged a write.")

@@ -66,6 +66,8 @@ def keeps_clients_apart(peers: RaftPeers) -> None:
     The write of one client would be taken for the repetition of another one's, and never be done.
     """
     clients = [_open_session(peers), _open_session(peers)]
+    if clients[0] == clients[1]:
+        raise Wrong(f"Both sessions have got the number {clients[0]}.")
     for count, client in enumerate(clients, 1):
         _expect(peers, incr("visits", client=client, seq=1), {"value": count})
 

@@ -9,12 +9,13 @@ from course.checker.clients import COUNTER
 from course.checker.cluster import NOTHING_DONE, NetworkedCluster, get, has_fields, incr, put
 from course.checker.disk import Fault
 from course.checker.peers import everything, nothing
+from course.checker.raft_peers import vote
 from course.checker.snapshot_peers import APPLY_S, SnapshotPeers
 from course.checker.story import Message, Wrong, show
 
 SNAPSHOT_EVERY_MAX = 1000  # applied entries; see docs/course/messages.md
 FSYNCS_MAX = 12  # of one snapshot; later ones meet no fault
-CONFIRMED = "It had confirmed these entries."
+CONFIRMED = "That is the log which it has confirmed."
 
 # --- taking a snapshot ----------------------------------------------------------------------------------------------
 
@@ -72,7 +73,7 @@ def accepts_an_append_before_its_base(peers: SnapshotPeers) -> None:
 def counts_its_snapshot_in_elections(peers: SnapshotPeers) -> None:
     """A voter and a candidate count the entries of the snapshot, and know the term of the last one (§5.4.1, §7).
 
-    A node with an empty list would vote for anybody, and the new leader would lack committed writes.
+    With too low figures it votes for anybody, and with too high ones it wins. Then a leader lacks committed writes.
     """
     log = [5, 10, 10]
     peers.replicate("n1", 20, log, committed=3)
@@ -140,14 +141,16 @@ def starts_from_its_snapshot(peers: SnapshotPeers) -> None:
 
 
 def keeps_its_vote_through_a_snapshot(peers: SnapshotPeers) -> None:
-    """The file that replaces the old one has the term and the vote, too (§5.2, §7).
+    """A snapshot leaves the term and the vote as they are, and the new file has them, too (§5.2, §7).
 
-    After a restart, the node would vote again in the same term.
+    The node would vote again in the same term.
     """
     peers.replicate("n1", 10, [10], committed=1)
     peers.vote("n1", 20, [10])
     for make in (peers.take_snapshot, partial(peers.install, "n1", 20, [10, 20])):
         make()
+        if peers.send(vote("n2", 20, [10, 20]))["granted"]:
+            raise Wrong("n3 has voted for n1 and for n2 in term 20. A snapshot must not change its vote.")
         peers.cut_power()
         if peers.vote("n2", 20, [10, 20])["granted"]:
             raise Wrong("n3 has voted for n1 in term 20, and after a restart for n2 in the same term.")
@@ -194,10 +197,12 @@ def frees_the_disk(peers: SnapshotPeers) -> None:
 def survives_a_crash_at_each_fsync(peers: SnapshotPeers) -> None:
     """A crash in the middle of a snapshot leaves the old file or the new one, whole (§5.5, §7).
 
-    Write a new file, sync it, rename it, and sync the directory, in this order. Any other order can lose the whole log.
+    Write a new file, sync it, rename it, and sync the directory. Any other order can lose the whole log. And the new
+    file must begin empty, though an earlier crash may have left a part of one.
     """
     log: list[int] = []
-    for crash in (peers.cut_power, partial(peers.cut_power, keeps_names=True), peers.restart):
+    tear = partial(peers.cut_power, lambda added: added[: len(added) // 2], keeps_names=True)
+    for crash in (peers.cut_power, tear, peers.restart):
         _disturb_each_fsync(peers, log, "hangs", crash)
     peers.expect_data(log)
 
@@ -219,7 +224,7 @@ def _disturb_each_fsync(peers: SnapshotPeers, log: list[int], fault: Fault, then
     """Let the fault meet the first fsync of a snapshot, the second of the next one, and so on. `log` grows."""
     for spared in count():
         term, start = peers.term + 10, len(log)
-        log += [term] * 20
+        log += [term] * 12
         peers.story.steps.clear()  # each round is a story of its own
         peers.vote("n1", term, log[:start])
         peers.replicate("n1", term, log, start, committed=len(log) - 2)
@@ -251,6 +256,7 @@ def installs_a_snapshot(peers: SnapshotPeers) -> None:
     The leader has dropped the entries that the follower lacks, so there is no other way to catch up.
     """
     log = [10, 10, 15, 15, 20]
+    peers.install("n1", 20, log[:2], sessions=[[2, 0, None]])
     peers.install("n1", 20, log[:4], sessions=[[2, 7, {"ok": True, "value": 3}]])
     status = peers.undisturbed(peers.status())
     if (status["term"], status["leader"]) != (20, "n1"):
@@ -260,7 +266,7 @@ def installs_a_snapshot(peers: SnapshotPeers) -> None:
     peers.replicate("n1", 20, log, start=4)
     peers.expect_data(log)
     peers.hear(everything, "n1")
-    peers.tell("The snapshot said that write 7 of client 2 is done, and has got the value 3.")
+    peers.tell("The second snapshot said that write 7 of client 2 is done, and has got the value 3.")
     _expect(peers, incr(COUNTER, client=2, seq=7), {"value": 3})
 
 
@@ -349,6 +355,8 @@ def drops_entries_that_conflict_with_the_snapshot(peers: SnapshotPeers) -> None:
     log = [10, 20, 20]
     peers.replicate("n1", 10, [10] * 5, committed=1)
     peers.install("n2", 20, log)
+    if peers.base() != len(log):
+        raise Wrong(f"n3 had committed only one entry, and should have taken the snapshot. Its base is {peers.base()}.")
     peers.expect_log("n2", 20, log, "Its entry 3 was of term 10, so all later ones must go, too.")
     peers.cut_power()
     peers.expect_log("n2", 20, log, "It had dropped the entries of term 10.")

@@ -11,7 +11,7 @@ from course.checker.machine import NODE_COUNT
 from course.checker.peers import KEY
 from course.checker.processes import START_S, STUCK_S
 from course.checker.scenario import Outcome, Scenario
-from course.checker.story import Message
+from course.checker.story import Message, show
 from course.schedules import guarantees
 from course.schedules.actions import Action, TimeOut
 from course.schedules.chance import Chance
@@ -144,9 +144,9 @@ class Run:
 
     def _retry(self, deadline: float, wrong: str, *calls: Call) -> None:
         if scheduler.now > deadline:
-            for name in self.cluster.names:
-                self._call(name, {"op": "status"})
             wrong = f"Nothing has disturbed the cluster for {RECOVERY_S:.0f} seconds, but {wrong}"
+            for name in self.cluster.names:
+                wrong += f"\nThe `status` of {name}: {show(self._call(name, {'op': 'status'}).reply)}"
             self.cluster.trace.fail(guarantees.PROGRESS, calls[-1].receiver, wrong, *calls)
         self._wait(max(RETRY_S, scheduler.now / 20))
 

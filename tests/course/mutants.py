@@ -310,6 +310,8 @@ add(SNAPSHOTS, "a snapshot leaves the file alone", snapshots.frees_the_disk, TAK
 add(SNAPSHOTS, "the new file is renamed first", snapshots.survives_a_crash_at_each_fsync, RENAME, "pass", SAVE_SNAPSHOT, f"{RENAME}\n            {SAVE_SNAPSHOT}")
 add(SNAPSHOTS, "the file is rewritten in place, with one fsync", snapshots.survives_a_crash_at_each_fsync, RENAME, "pass", 'open(f"{self.path}.new", "wb")', 'open(self.path, "wb")',
     SAVE_SNAPSHOT, 'write = lambda record: self.file.write(json.dumps(record).encode() + b"\\n")\n            write({"snapshot": self.snapshot})', 'self.save({"term": self.term, "vote": self.vote})', 'write({"term": self.term, "vote": self.vote})')
+add(SNAPSHOTS, "a left-over new file is continued", snapshots.survives_a_crash_at_each_fsync, '.new", "wb")', '.new", "ab")')
+add(SNAPSHOTS, "older sessions outlive a snapshot", snapshots.installs_a_snapshot, 'in snapshot["sessions"]}', 'in snapshot["sessions"]} | self.sessions')
 add(SNAPSHOTS, "a failed snapshot is ignored", snapshots.stops_if_the_snapshot_fails, """stop(f"{self.name} stops: its snapshot can't be written ({error}).")""", "pass")
 add(SNAPSHOTS, "a snapshot commits nothing", snapshots.installs_a_snapshot, "self.base = self.committed = self.applied", "self.base = self.applied")
 add(SNAPSHOTS, "a leader's sessions are not taken", snapshots.installs_a_snapshot, 'snapshot = request["snapshot"]', 'snapshot = {**request["snapshot"], "sessions": []}')
@@ -326,7 +328,7 @@ add(SNAPSHOTS, "no snapshot is sent", snapshots.sends_its_snapshot, "if start < 
 add(SNAPSHOTS, "the snapshot is sent for ever", snapshots.sends_its_snapshot, "if start < self.base:", "if 0 < start <= self.base:")
 add(SNAPSHOTS, "the snapshot shares the data", snapshots.sends_the_state_at_the_base, 'dict(snapshot["data"])', 'snapshot["data"]')
 add(SNAPSHOTS, "a snapshot confirms the whole log", snapshots.counts_only_the_base, "self.snapshot}, self.base", "self.snapshot}, self.length()")
-add(SNAPSHOTS, "a refused snapshot ends no term", snapshots.steps_down_for_a_refused_snapshot, ' or not reply["ok"]', ' or not reply["ok"] or "snapshot" in request and not reply["matches"]')
+add(SNAPSHOTS, "a refused snapshot ends no term", snapshots.steps_down_for_a_refused_snapshot, NO_REPLY, NO_REPLY.replace(":", ' or "snapshot" in request and not reply["matches"]:'))
 add(SNAPSHOTS, "nobody knows `install`", snapshots.brings_an_absent_node_up_to_date, '"install": {"term"', '"instal": {"term"')
 
 # --- members --------------------------------------------------------------------------------------------------------
@@ -334,7 +336,7 @@ add(SNAPSHOTS, "nobody knows `install`", snapshots.brings_an_absent_node_up_to_d
 FIND = "self.members_at(self.length())"
 STORED = '"entries": entries})\n        self.find_members()'
 LENGTHS = "[self.length() if name == self.name else self.match[name] for name in self.members]"
-HEEDS = 'if is_up_to_date or request["candidate"] in self.members:'
+HEEDS = "if not seems_removed or self.leader is None:"
 CATCH_UP = 'if request["op"] == "member_add" and self.leader'
 ONE_AT_A_TIME = "if self.members_index > self.committed:"
 NOOP_FIRST = "if self.term_before(self.committed) != self.term:"
@@ -349,11 +351,12 @@ add("3.5", "a leader's snapshot leaves the members", members.takes_the_members_f
 add("3.5", "two votes of four win", members.needs_the_votes_of_most_members, ">= self.majority()", "> len(NAMES) // 2")
 add("3.5", "each registered node has a vote", members.needs_the_votes_of_most_members, "others = self.others()", "others = list(self.addresses)", " & set(self.members)", "")
 add("3.5", "two logs of four commit", members.commits_with_most_members, "[-self.majority()]", "[len(lengths) // 2]")
-add("3.5", "an unknown candidate is ignored", members.heeds_nodes_that_it_does_not_know, HEEDS, HEEDS.replace("is_up_to_date or ", ""))
+add("3.5", "an unknown candidate gets no vote", members.heeds_nodes_that_it_does_not_know, "granted = may_vote and", 'granted = may_vote and request["candidate"] in self.members and')
+add("3.5", "a removed candidate is always ignored", members.heeds_any_term_without_a_leader, HEEDS, "if not seems_removed:")
 add("3.5", "a member is added twice", members.removes_a_dead_member, "sorted(members)", 'sorted(self.members + [request["name"]] if request["name"] in members else members)')
 add("3.5", "the old members commit a change", members.removes_a_dead_member, "[-self.majority()]", "[-(len(self.members_at(self.committed)[0]) // 2 + 1)]")
 add("3.5", "each follower counts", members.does_not_count_a_removed_node, LENGTHS, "[self.length(), *self.match.values()]")
-add("3.5", "a new node counts at once", members.adds_a_node_once_it_has_caught_up, "self.match.get(name, 0) >= length", "self.match.setdefault(name, 0) >= 0")
+add("3.5", "a new node counts at once", members.adds_a_node_once_it_has_caught_up, "self.match.get(name, 0) >= length", "True")
 add("3.5", "two changes at once", members.changes_one_at_a_time, ONE_AT_A_TIME, "if False:")
 add("3.5", "the last change is looked at before the wait", members.decides_after_it_has_waited, ONE_AT_A_TIME, 'if request["busy"]:', CATCH_UP, f'request["busy"] = self.members_index > self.committed\n            {CATCH_UP}')
 add("3.5", "the members are looked at before the wait", members.decides_after_it_has_waited, "set(self.members) - ", 'set(request["old"]) - ', CATCH_UP, f'request["old"] = self.members\n            {CATCH_UP}')
@@ -364,6 +367,8 @@ add("3.5", "a removed leader leads on", members.leads_until_its_removal_is_commi
 add("3.5", "a removed node gives up at once", members.campaigns_until_its_removal_is_committed, OUTSIDE, "")
 add("3.5", "a removed node counts its own vote", members.campaigns_until_its_removal_is_committed, " & set(self.members)", "")
 add("3.5", "a removed candidate ends the term", members.ignores_a_removed_candidate, HEEDS, "if True:")
+add("3.5", "an ignored candidate hurries on", members.can_be_added_again, " + IGNORED_S", "")
+add("3.5", "a request names no receiver", members.does_not_answer_for_another_node, '{**request, "to": name}', "request")
 add("3.5", "a new node campaigns", members.waits_until_it_is_a_member, "if self.is_outside():\n                return", "if False:\n                return")
 add("3.5", "a new node gives no vote", members.waits_until_it_is_a_member, "granted = may_vote and", "granted = may_vote and self.name in self.members and")
 add("3.5", "a new node takes any reply for a yes", members.joins_through_the_registry, 'if reply and reply["ok"]:', "if reply:")

@@ -188,10 +188,10 @@ def run_chapter(document: Path, parent: Path) -> None:
             if kind == "text":
                 terminal.press_enter(example.expected)
                 terminal.expect(example.expected, example.line)
-            elif example.command.startswith(("python3 course/v", "python3 -m course.network run")):
-                terminal.start(example)
             elif example.command.endswith(" &"):
                 start_in_background(shell, example, translation, directory / f"line {example.line}.txt")
+            elif example.command.startswith(("python3 course/v", "python3 -m course.network run")):
+                terminal.start(example)
             else:
                 run_until_right(shell, example, translation)
     finally:

@@ -242,6 +242,7 @@ def test_json_reports_each_scenario_also_after_a_failure(tmp_path: Path, capsys:
         (["cut", "n3"], "No network runs."),
         (["cut", "n1,n6"], "The nodes are n1, n2, n3."),
         (["cut", "n1", "n1"], "two different ones"),
+        (["drop", "instal"], "vote, append, install."),
         (["mend"], "python3 -m course.network heal"),
         (["run", "nothing.py"], "There is no file nothing.py."),
         (["run", "course/v3_1.py"], "Can't listen at"),

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from course import bug, check, v3_0
+from course import bug, check, v3_0, v3_4, v3_5
 from course.checker import cluster
 from course.checker.cluster import Cluster, get
 from course.checker.runner import Runner
@@ -100,6 +100,26 @@ def test_version_3_0_ignores_a_reply_from_before_it_lost_the_lead(leads_again: b
     with pytest.raises(SystemExit):
         node.replicate("n3")
     assert (node.committed, node.data) == (0, {})
+
+
+@pytest.mark.parametrize("snapshot", [{}, {"base": 9, "base_term": 1, "data": {}}])
+@pytest.mark.parametrize("version", [v3_4, v3_5])
+def test_an_incomplete_snapshot_is_refused(version, snapshot) -> None:
+    node = version.Node("n1", "", "")
+    assert node.answer({"op": "install", "term": 1, "leader": "n3", "snapshot": snapshot})["error"] == "bad_request"
+
+
+@pytest.mark.slow
+def test_each_version_opens_the_data_of_the_one_before(tmp_path: Path) -> None:
+    for count, version in enumerate(("3.2", "3.3", "3.4", "3.5"), 1):
+        (tmp_path / version).mkdir()
+        processes = Cluster(str(program(version)), tmp_path / version, version)
+        processes.directory = tmp_path
+        with processes:
+            processes.expect("n1", cluster.put(f"🚢 {count}", version), {"ok": True}, cluster.ELECTION_S)
+            for name in ("n1", "n2", "n3"):
+                processes.expect(name, get("🚢 1"), {"value": "3.2"}, cluster.ELECTION_S)
+                assert processes.ask(name, {"op": "snapshot"})["ok"] == (version >= "3.4")
 
 
 # --- the exercises --------------------------------------------------------------------------------------------------
