@@ -94,7 +94,7 @@ def tell_the_network(request: Message) -> None:
         links = [" and ".join(link) for link in reply["cuts"]]
         cuts = f"The links are cut between {', and between '.join(links)}." if links else "No link is cut."
         print(cuts, *(f"Each `{op}` is dropped." for op in reply["dropped"]))
-    elif "nodes" in reply:
+    elif "nodes" in reply:  # only the network has this field in an error; a plain registry does not
         sys.exit(reply["message"])
     else:
         sys.exit("No network runs. Start your program with it: python3 -m course.network run course/v3_1.py")

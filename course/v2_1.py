@@ -71,7 +71,7 @@ class Node:
             return self.apply(request)
 
     def status(self):
-        """What this node knows of itself and of the leader."""
+        """Tell what this node knows of itself and of the leader."""
         role = "leader" if self.leader == self.name else "follower"
         leader = {"name": self.leader, "address": self.addresses.get(self.leader)} if self.leader else None
         return {"ok": True, "node": self.name, "role": role, "leader": leader}
