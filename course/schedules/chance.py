@@ -1,12 +1,13 @@
 """The choice of actions, by a seed.
 
 Blind chance would rarely find a race: one thread must pause at one line, and just then something else must happen. So
-this chance leans in three ways:
+this chance leans in four ways:
 
 - Each seed has its own mix of faults, and leaves some kinds out (swarm testing, Groce and others 2012).
 - Threads pause most often in a gap: they have just used the state, are without the lock now, and are about to use the
   state again. A line that runs once in an election gets as many pauses as one that runs at every heartbeat.
 - While a thread is paused or a message is late, more happens to its node: an election, a write or a power cut.
+- Half of the runs with snapshots begin without faults, until a follower gets a snapshot from its leader.
 """
 
 import random
@@ -16,6 +17,7 @@ from functools import partial
 from typing import Any
 
 from course.checker.processes import NAMES
+from course.checker.raft_messages import Message, is_install
 from course.schedules.actions import Ask, Cut, Mishap, Pause, Repeat, Restart, Route, TimeOut
 from course.schedules.cluster import SimulatedCluster
 from course.schedules.pauses import IN_FSYNC
@@ -76,7 +78,11 @@ class Chance:
                 cluster.pauses.watched.add(statement.place)
         cluster.pauses.choose, cluster.messages.choose = self._choose_pause, self._choose_mishap
         self._elect(scheduler.now + self._random.uniform(0, STEP_S), choice(cluster.names))
-        scheduler.call_at(scheduler.now + STEP_S, self._go_on)
+        self._calm_until = 0.0
+        if "snapshot" in ops and choice((True, False)):  # an `install` needs many steps, which faults would often upset
+            self._calm_until = scheduler.now + 4 * STEP_S
+            scheduler.call_at(scheduler.now + 2 * STEP_S, lambda: self._leave_behind(scheduler.now, cluster.names[0]))
+        scheduler.call_at(max(scheduler.now + STEP_S, self._calm_until), self._go_on)
 
     def _go_on(self) -> None:
         if scheduler.now < self._ends_at:
@@ -96,6 +102,14 @@ class Chance:
             self._move(scheduler.now + step * STEP_S, node)
         return count * STEP_S + self._random.uniform(0.001, self._random.choice((STEP_S, STEP_S, 0.12)))
 
+    def _overtake(self, node: str) -> float:
+        """The same, for a node that is installing a snapshot: a new leader brings it further, and it takes its own."""
+        now = scheduler.now
+        successor = self._elect_other_than(now, node)
+        self._cluster.plan(Ask(self._just_after(now + STEP_S), successor, "incr"))
+        self._cluster.plan(Ask(self._just_after(now + 2 * STEP_S), node, "snapshot"))
+        return 3 * STEP_S
+
     def _just_after(self, at: float) -> float:
         """No two actions get the same time, so their order does not depend on when they were planned."""
         return at + self._random.uniform(0, AT_ONCE_S)
@@ -104,6 +118,11 @@ class Chance:
 
     def _elect(self, at: float, node: str) -> None:
         self._cluster.plan(TimeOut(at, self._random.choice(self._others(self._cluster.leader() or ""))))
+
+    def _elect_other_than(self, at: float, node: str) -> str:
+        successor = self._random.choice([name for name in self._others(node) if name != self._cluster.leader()])
+        self._cluster.plan(TimeOut(self._just_after(at), successor))
+        return successor
 
     def _elect_two(self, at: float, node: str) -> None:
         for name in self._random.sample(self._others(self._cluster.leader() or node), 2):
@@ -138,9 +157,11 @@ class Chance:
         leader = self._cluster.leader() or node
         absent = self._random.choice(self._others(leader))
         self._cluster.plan(Cut(at, (absent,), tuple(self._others(absent)), STEP_S))
-        self._ask(at, leader)
+        for step in (0, 1):  # the second write tells the followers that the first is committed
+            self._cluster.plan(Ask(self._just_after(at + step * STEP_S / 4), leader, "incr"))
         for name in self._others(absent):
             self._cluster.plan(Ask(self._just_after(at + STEP_S / 2), name, "snapshot"))
+        self._elect_other_than(at + STEP_S, absent)  # a new leader sends its snapshot at once
 
     def _change(self, at: float, node: str) -> None:
         """One or two changes of the members, often at a leader that is stranded, or has only just been elected."""
@@ -170,6 +191,8 @@ class Chance:
     # --- occasions -----------------------------------------------------------------------------------------------
 
     def _choose_mishap(self, route: Route) -> Offer | None:
+        if scheduler.now < self._calm_until:
+            return None
         is_miscountable = route.op == "vote" and len(self._cluster.names) > 3  # among three, any one vote is enough
         share = VOTES_OF_FIVE_SHARE if is_miscountable else self._mishap_share
         return partial(self._plan_mishap, route) if self._random.random() < share else None
@@ -194,16 +217,23 @@ class Chance:
                 self._weights += weight
             visits_per_s = visits / (scheduler.now - self._began_at + STEP_S)
             share = min(SHARE_MAX, self._pauses_per_s * weight / self._weights / visits_per_s)
+        if scheduler.now < self._calm_until:
+            share = SHARE_MAX if weight == IN_A_GAP and is_install(self._request_at_hand()) else 0.0
         return partial(self._plan_pause, statement) if self._random.random() < share else None
+
+    def _request_at_hand(self) -> Message:
+        """The request that has arrived at this moment, and has no reply yet. Empty if there is none."""
+        last = self._cluster.trace.events[-1]
+        return last.call.request if last.call and last.kind == "arrived" and last.at == scheduler.now else {}
 
     def _plan_pause(self, statement: Statement, at: float) -> None:
         node = scheduler.current.owner.name
-        duration_s = self._provoke(node)
+        request = self._request_at_hand()
+        duration_s = self._overtake(node) if is_install(request) else self._provoke(node)
         self._cluster.plan(Pause(at, node, statement.place, duration_s))
-        last = self._cluster.trace.events[-1]
-        if last.call and last.kind == "arrived" and last.at == scheduler.now and self._random.random() < 0.5:
+        if request and self._random.random() < 0.5:
             twin_at = self._just_after(scheduler.now)  # a second thread takes the same way through the program
-            if "term" in last.call.request:
+            if "term" in request:
                 self._repeat(twin_at, node)
             else:
                 self._cluster.plan(Ask(twin_at, node, self._random.choice(self._ops)))
