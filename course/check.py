@@ -8,7 +8,7 @@ python3 -m course.check raft mine.py STAGE       the stages up to this one. `rea
 python3 -m course.check ddb ddb.node             ddb itself keeps the promises to clients
 
 --only NAME    run one scenario. A failure tells its name
---html FILE    draw the story that fails, or else the last one, as a page for your browser
+--html FILE    write a page that steps through the story that fails, or else the last one
 --json         run all scenarios, also after a failure, and print the result of each as JSON
 --seed N       try the random schedule with this seed alone. A failure tells its seed
 --seeds COUNT  try so many random schedules of each kind instead of 50, from seed 1 on, or from --seed
@@ -30,11 +30,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NoReturn
 
-from course.checker import diagram
 from course.checker.cluster import Cluster
 from course.checker.machine import DDB
 from course.checker.runner import Runner
 from course.checker.scenario import Failure, Record, Scenario, needs, rule_of, scenarios_in
+from course.recording.document import document
+from course.recording.stories import record_story
 from course.rules import (
     appending,
     committing,
@@ -247,11 +248,12 @@ def advise(options: argparse.Namespace, program: str, result: Result) -> None:
         print(f"Open the diagram in your browser: {options.html}")
     if failure is None:
         return
+    only = f"--only {result.scenario.__name__}" + ("" if failure.seed is None else f" --seed {failure.seed}")
+    file = shlex.quote(options.program)
     if not options.html:
-        command = ["python3", "-m", "course.check", options.version, options.program]
-        print(f"Run this scenario alone, and draw it: {shlex.join(command)}", end=" ")
-        seed = "" if failure.seed is None else f" --seed {failure.seed}"
-        print(f"--only {result.scenario.__name__}{seed} --html story.html")
+        command = f"python3 -m course.check {options.version} {file} {only} --html story.html"
+        print(f"Run this scenario alone, and draw it: {command}")
+    print(f"Step through it in your browser: python3 -m course.play {file} --check {options.version} {only}")
     stage = result.heading.rpartition(": ")[2]
     if failure.crash:
         print(f"First fix the crash of {failure.crash.place}.")
@@ -319,6 +321,11 @@ def choose(options: argparse.Namespace, program: str) -> Groups:
     return named[options.only]
 
 
+def version_of(options: argparse.Namespace) -> str:
+    """The version that the program claims to be. The skeleton is made from 3.2."""
+    return "3.2" if options.version == "raft" else str(options.version)
+
+
 def seeds_of(options: argparse.Namespace, groups: Groups) -> range:
     """The seeds that the command line asks for. Raises Misuse."""
     if options.seed is None and options.seeds is None:
@@ -340,12 +347,12 @@ def main(arguments: list[str]) -> int:
     except Misuse as misuse:
         print(misuse)
         return 2
-    version = "3.2" if options.version == "raft" else options.version
+    version = version_of(options)
     result = (check_all if options.json else check)(program, version, groups, seeds)
     if options.html:
+        story = record_story(program, version, result.scenario, result.record, result.failure)
         try:
-            page = diagram.page(result.scenario, result.record, result.failure)
-            options.html.write_text(page, encoding="utf-8", errors="backslashreplace")
+            options.html.write_text(document({"run": story}), encoding="utf-8")
         except OSError as error:
             print(f"Can't write {options.html}: {error.strerror}.", file=sys.stderr)
             return 2

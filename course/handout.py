@@ -5,6 +5,7 @@ python3 -m course.handout DIRECTORY
 
 import posixpath
 import re
+import shutil
 import sys
 from collections.abc import Collection
 from pathlib import Path
@@ -12,7 +13,8 @@ from pathlib import Path
 from course import skeleton
 
 ROOT = Path(__file__).resolve().parents[1]
-PARTS = ("LICENSE*", "course/**/*.py", "course/**/*.css", "docs/course/*.md")
+PARTS = ("LICENSE*", "course/**/*.py", "course/recording/page/*", "docs/course/*.md")
+PICTURE = "docs/course/play.png"
 RAFT = r"v3_[1-9]"  # the programs and chapters that have solutions
 PROGRAM = rf"course/{RAFT}\.py"
 LEFT_OUT = re.compile(rf"course/({RAFT}|handout|split)\.py|docs/course/(reading|split|teaching)\.md")
@@ -34,9 +36,9 @@ EXPERIMENTS = {
 NOTE = """Here, the program is your own. Read the page first, and type its commands when `mine.py` has just passed the
 stage `{}`. The wording of your errors may differ. [All steps](../../README.md)"""
 
-LACKS = """This copy of ddb's course has no solutions. It lacks the programs and exercises from 3.1 on, and the last
-hint of each stage. You run the experiments of those chapters with your own program. It also lacks ddb itself, the real
-database whose files and commands the chapters mention. You don't need those.
+LACKS = """This copy of ddb's course has no solutions. It lacks the programs, exercises and puzzles from 3.1 on, and
+the last hint of each stage. You run the experiments of those chapters with your own program. It also lacks ddb itself,
+the real database whose files and commands the chapters mention. You don't need those.
 """
 
 README = f"""# Write your own Raft
@@ -59,7 +61,9 @@ def handout() -> dict[str, str]:
     files = {path: MARKED.sub("", (ROOT / path).read_text(encoding="utf-8")) for path in paths}
     files["course/network.py"] = re.sub(PROGRAM, "mine.py", files["course/network.py"])
     files |= {"README.md": README, f"course/{skeleton.BLANK.name}": skeleton.skeleton()}
-    return {path: _page(path, text, files) if path.endswith(".md") else text for path, text in files.items()}
+    return {
+        path: _page(path, text, [*files, PICTURE]) if path.endswith(".md") else text for path, text in files.items()
+    }
 
 
 def _page(path: str, text: str, paths: Collection[str]) -> str:
@@ -84,6 +88,7 @@ def main(arguments: list[str]) -> int:
         for path, text in files.items():
             (directory / path).parent.mkdir(parents=True, exist_ok=True)
             (directory / path).write_text(text, encoding="utf-8")
+        shutil.copyfile(ROOT / PICTURE, directory / PICTURE)
     except FileExistsError:
         print(f"{directory} exists already; give the handout another name.")
         return 2

@@ -1,5 +1,6 @@
 """One attempt at a staged scenario, on either machine."""
 
+from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -28,10 +29,13 @@ def attempt(scenario: Scenario, processes: Processes) -> Outcome:
     return Outcome(failure, record, is_interrupted, has_started)
 
 
-def attempt_in_simulation(scenario: Scenario, version: str, directory: Path) -> Outcome:
-    """The same, as a job for a `Simulator`."""
+def attempt_in_simulation(
+    scenario: Scenario, version: str, directory: Path, on_start: Callable[[Processes], object] = bool
+) -> Outcome:
+    """The same, as a job for a `Simulator`. `on_start` gets the processes before they start."""
     processes: Processes = needs(scenario)(program.path, directory, version)
     processes.machine = VirtualMachine(lambda name, data: processes.output.file_of(name).write(data))
+    on_start(processes)
     return attempt(scenario, processes)
 
 

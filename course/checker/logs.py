@@ -15,13 +15,15 @@ Terms = tuple[int | None, ...]  # of the entries of a log; None for an entry who
 
 @dataclass(frozen=True)
 class Log:
-    """A node's log, its term, and how many entries it has called committed."""
+    """A node's log, its term, role and vote, and how many entries it has called committed."""
 
     entries: Terms = ()
     term: int | None = None
     committed: int = 0
     base: int = 0  # so many entries its snapshot stands for
     members: Sequence[str] = ()  # in its last `status`
+    role: str | None = None
+    vote: str | None = None  # in its term
 
 
 class Logs:
@@ -44,17 +46,22 @@ class Logs:
     def saw_status(self, name: str, status: dict[str, Any]) -> None:
         """A node has answered `status`."""
         with self._lock, suppress(KeyError, TypeError, ValueError):
+            if "term" in status:
+                self._enter(name, int(status["term"]))
+            if status["role"] != "follower" or self._of(name).role != "candidate":  # a candidate may say either
+                self._change(name, role=str(status["role"]))
             length = int(status["log"]["last"])
             entries = _padded(self._of(name).entries, length)[:length]
             self._change(name, entries=entries, committed=int(status["log"]["commit"]))
-            self._change(name, term=int(status["term"]), members=members_in(status) or ())
+            self._change(name, members=members_in(status) or ())
             self._change(name, base=int(status["log"]["base"]))
 
     def saw(self, sender: str, receiver: str, request: dict[str, Any], reply: dict[str, Any] | None) -> None:
         """One node has sent another a request. `reply` is None if it has not arrived."""
         request = as_append(request)
         with self._lock, suppress(KeyError, TypeError, ValueError):
-            self._change(sender, term=int(request["term"]))
+            self._enter(sender, int(request["term"]))
+            self._change(sender, role="candidate" if request["op"] == "vote" else "leader", vote=sender)
             if request["op"] == "append":
                 self._change(sender, entries=_merged(self._of(sender).entries, request))
                 self._change(sender, committed=int(request["committed"]))
@@ -67,9 +74,15 @@ class Logs:
             return
         request = as_append(request)
         with self._lock, suppress(KeyError, TypeError, ValueError):
-            self._change(receiver, term=int(reply["term"]))
+            self._enter(receiver, int(reply["term"]))
+            if reply.get("granted"):
+                self._change(receiver, vote=str(request["candidate"]))
             if request["op"] == "append" and reply["matches"]:
-                self._change(receiver, entries=_merged(self._of(receiver).entries, request))
+                self._change(receiver, role="follower", entries=_merged(self._of(receiver).entries, request))
+
+    def _enter(self, name: str, term: int) -> None:
+        if term != self._of(name).term:
+            self._change(name, term=term, role="follower", vote=None)
 
     def _of(self, name: str) -> Log:
         return self._logs.get(name, Log())

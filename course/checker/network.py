@@ -47,10 +47,11 @@ class Network:
 
     def __init__(self, addresses: dict[str, str], deliver: Deliver, names: Sequence[str] = NAMES) -> None:
         self.registered = list(names)  # the nodes that the registry lists
+        self.deliver = deliver
         self._addresses = addresses
         self._selector = selectors.DefaultSelector()
         self._is_closed = False
-        self._links = {link: self.listen(partial(deliver, *link)) for link in permutations(names, 2)}
+        self.links = {link: self.listen(partial(self._carry, *link)) for link in permutations(names, 2)}
         self.registries = {name: self.listen(partial(self.list_nodes, name)) for name in names}
         self._thread = threading.Thread(target=self._accept, daemon=True)
         self._thread.start()
@@ -78,8 +79,11 @@ class Network:
 
     def list_nodes(self, asker: str, _request: Message) -> Message:
         """The reply of the registry to a node."""
-        addresses = {name: self._links.get((asker, name)) or self._addresses[name] for name in self.registered}
+        addresses = {name: self.links.get((asker, name)) or self._addresses[name] for name in self.registered}
         return {"ok": True, "nodes": [{"name": name, "address": address} for name, address in addresses.items()]}
+
+    def _carry(self, sender: str, receiver: str, request: Message) -> Message | Held | None:
+        return self.deliver(sender, receiver, request)
 
     def _accept(self) -> None:
         while not self._is_closed:

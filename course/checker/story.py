@@ -27,7 +27,7 @@ class Interrupted(Wrong):
 
 @dataclass(frozen=True)
 class Exchange:
-    """A request and its reply, for the diagram."""
+    """A request and its reply, for the page that draws the story."""
 
     sender: str
     receiver: str

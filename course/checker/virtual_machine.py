@@ -22,7 +22,7 @@ class VirtualMachine:
     def __init__(self, write: Callable[[str, bytes], object]) -> None:
         self.processes: dict[str, Process] = {}
         self.before_fsync: Callable[[], object] = lambda: None
-        self._write = write
+        self.write = write
         self._seed = random.random()
         self._syncs: dict[Owner, Syncs | None] = {}
         watch_syncs(lambda: self._syncs.get(scheduler.current.owner))
@@ -33,7 +33,7 @@ class VirtualMachine:
 
     def start(self, name: str, arguments: Sequence[str], directory: Path, disk: Disk | None) -> Process:
         """Start the program. `disk` watches its calls of fsync."""
-        write, seed = partial(self._write, name), (self._seed, name, scheduler.now)
+        write, seed = partial(self.write, name), (self._seed, name, scheduler.now)
         process = Process(name, arguments, directory, write, lambda crash: write(crash_report(crash)), seed)
         process.ahead_s = process.random.random()  # a program may seed its timeouts with the time of its start
         self.processes[name] = process

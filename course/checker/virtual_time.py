@@ -46,6 +46,7 @@ class VirtualTime:
             return search(simulator, scenario, self._version, self._seeds)
         for seed in range(ATTEMPTS):
             outcome = simulator.run(partial(attempt_in_simulation, scenario, self._version), seed)
+            outcome.record.seed = seed
             if not outcome.is_interrupted:
                 break
         return outcome

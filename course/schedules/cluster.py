@@ -1,8 +1,11 @@
 """Three or five simulated nodes, to which actions are done. The cluster chooses none itself."""
 
 import json
+import operator
 import os
+from collections import Counter
 from functools import partial
+from itertools import product
 from pathlib import Path
 
 from course.checker.disk import Disk
@@ -37,6 +40,7 @@ class SimulatedCluster:
         self.names = tuple(f"n{number + 1}" for number in range(size))
         members = NAMES if has_changes else self.names
         os.environ[NODE_COUNT] = str(len(members))
+        self.may_pose_as_node = True  # in its probes
         self.trace = Trace()
         self.pauses = Pauses(self.trace, self._probe_soon)
         self.invariants = Invariants(self.names, members, self.trace, self.pauses.was_undisturbed)
@@ -53,7 +57,7 @@ class SimulatedCluster:
         self.trace.tell("", f"{listed(self.names)} start." + f" Only {listed(members)} are members." * has_changes)
         for name in self.names:
             (directory / name).mkdir()
-            self._start(name)
+            self.start(name)
 
     def is_listening(self, name: str) -> bool:
         """Whether a node has started."""
@@ -89,30 +93,42 @@ class SimulatedCluster:
                 heals_at = scheduler.now + action.duration_s
                 sides = f"{listed(action.side)} off from {listed(action.other_side)}"
                 self.trace.tell("", f"A partition cuts {sides}, until {heals_at:.3f} s.")
-                self.messages.cuts.append(action)
-                scheduler.call_at(heals_at, partial(self.messages.cuts.remove, action))
+                links = Counter(frozenset(link) for link in product(action.side, action.other_side))
+                self.messages.cuts += links
+                scheduler.call_at(heals_at, partial(operator.isub, self.messages.cuts, links))
             case Restart():
                 self._restart(action)
 
     # --- processes -----------------------------------------------------------------------------------------------
 
-    def _start(self, name: str) -> None:
+    def is_running(self, name: str) -> bool:
+        """Whether a node has a process, which may be frozen."""
+        return name in self.machine.processes and self.machine.processes[name].poll() is None
+
+    def start(self, name: str) -> None:
+        """Start a node, unless it runs."""
+        if self.is_running(name):
+            return
         arguments = [name, f"{HOST}:{self._ports[name]}", self._registry]
         process = self.machine.start(name, arguments, self._directory / name, self._disks.get(name))
         process.on_exit = partial(self.trace.fail, "", name, f"{name} has ended.")
         self._probe_soon(name)
 
-    def _restart(self, restart: Restart) -> None:
-        name, starts_at = restart.node, scheduler.now + restart.duration_s
+    def kill(self, name: str, is_power_cut: bool, surviving_share: float = 0.0) -> list[str]:
+        """End the process of a node. Return a sentence about that, and one about each loss of its disk."""
         self.machine.processes[name].kill()
         self.pauses.forget(name)
         self.invariants.restarted(name)
-        cause, losses = f"{name} is killed.", []
-        if restart.is_power_cut:
-            cause = f"The power of {name} fails."
-            losses = self._disks[name].lose_power(lambda added: added[: int(len(added) * restart.surviving_share)])
+        if not (is_power_cut and self._disks):
+            return [f"{name} is killed."]
+        losses = self._disks[name].lose_power(lambda added: added[: int(len(added) * surviving_share)])
+        return [f"The power of {name} fails.", *losses]
+
+    def _restart(self, restart: Restart) -> None:
+        name, starts_at = restart.node, scheduler.now + restart.duration_s
+        cause, *losses = self.kill(name, restart.is_power_cut, restart.surviving_share)
         self.trace.tell(name, "\n".join([f"{cause} It starts again at {starts_at:.3f} s.", *losses]))
-        scheduler.call_at(starts_at, partial(self._start, name))
+        scheduler.call_at(starts_at, partial(self.start, name))
 
     def _take_output(self, name: str, data: bytes) -> None:
         text = data.decode(errors="replace")
@@ -137,6 +153,8 @@ class SimulatedCluster:
 
         node = self.invariants.nodes[name]
         ask(CLIENT, {"op": "status"})
+        if not self.may_pose_as_node:
+            return
         if node.votes and is_recent(vote := node.votes[max(node.votes)]):
             rival = next(other for other in self.names if other not in (name, vote.sender))
             ask(rival, {**vote.request, "candidate": rival, "last_term": vote.request["term"], "length": 1000})

@@ -5,15 +5,15 @@ TCP loses nothing in the middle of a connection. So a lost message breaks its co
 
 import json
 import sys
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Mapping
 from functools import partial
 
 from course.checker.network import LOSS_S
 from course.checker.raft_messages import is_raft
 from course.checker.story import Message
-from course.schedules.actions import Cut, Mishap, Route
-from course.schedules.trace import Call, Event, Kind, Trace
+from course.schedules.actions import Mishap, Route
+from course.schedules.trace import Call, Event, Kind, Leg, Trace
 from course.schedules.traps import Offer, Traps
 from course.simulation.connections import End, network
 from course.simulation.program import program
@@ -25,16 +25,17 @@ class Messages:
 
     def __init__(self, ports: Mapping[str, int], trace: Trace, observe: Callable[[Event], object]) -> None:
         self.mishaps: Traps[Mishap] = Traps()
-        self.cuts: list[Cut] = []
+        self.cuts: Counter[frozenset[str]] = Counter()  # by link: the partitions that cut it
+        self.delay_s = 0.0  # of each message but the check's own. A player needs time to see them
         self.choose: Callable[[Route], Offer | None] | None = None  # sees each message, and may add a mishap
         self._ports = ports
         self._trace = trace
-        self._observe = observe
+        self.observe = observe
         network.on_connect = self._watch
 
     def call(self, call: Call, then: Callable[[Call], object] = bool) -> None:
         """Send a request of the check. No mishap befalls it. `then` is called at the reply, or if none can come."""
-        end = End(scheduler.driver)
+        end, delay_s = End(scheduler.driver), 0.0 if call.origin == "check" else self.delay_s
 
         def finish() -> None:
             if end.peer is None or end.is_at_end or b"\n" in end.inbox:
@@ -42,9 +43,12 @@ class Messages:
                 then(call)
 
         def take_reply(line: bytes) -> None:
-            call.reply, call.replied_at = _parsed(line), scheduler.now
+            call.reply, call.replied_at = parsed(line), scheduler.now
             self._note("replied", call.receiver, call)
-            callee.transmit(line)
+            Leg(call, True).travels_in(callee.transmit(line, delay_s, tell_return))
+
+        def tell_return() -> None:  # no judge needs it, so the trace does not keep it
+            self._trace.on_event(Event(scheduler.now, "returned", call.sender, call))
 
         call.sent_at = scheduler.now
         network.connect(end, self._ports[call.receiver])
@@ -54,8 +58,13 @@ class Messages:
         callee, end.on_arrival = end.peer, finish
         callee.send = _Lines(callee, take_reply)
         self._note("sent", call.sender, call)
-        arrive = partial(self._note, "arrived", call.receiver, call)
-        return end.transmit(json.dumps(call.request).encode() + b"\n", then=arrive)
+        return self._transmit(Leg(call, False), end, json.dumps(call.request).encode() + b"\n", delay_s)
+
+    def drop(self, leg: Leg) -> None:
+        """Lose a message that is under way."""
+        packet = leg.call.packets[leg.is_reply]
+        packet.data, packet.then, packet.is_lost = b"", None, True
+        packet.start.hurry(packet)
 
     def repeat(self, node: str, back: int) -> None:
         """Deliver a copy of a request of Raft. Its reply goes nowhere. A forwarded write would be done twice."""
@@ -71,7 +80,7 @@ class Messages:
         unanswered: deque[Call] = deque()
 
         def take_request(line: bytes) -> None:
-            call = Call(sender, receiver, _parsed(line), scheduler.now)
+            call = Call(sender, receiver, parsed(line), scheduler.now)
             call.place = program.calls(sys._getframe()).rpartition("from ")[2]  # the inner calls only pass it on
             unanswered.append(call)
             self._note("sent", sender, call)
@@ -79,7 +88,7 @@ class Messages:
 
         def take_reply(line: bytes) -> None:
             call = unanswered.popleft() if unanswered else Call(sender, receiver, {}, scheduler.now)
-            call.reply, call.replied_at = _parsed(line), scheduler.now
+            call.reply, call.replied_at = parsed(line), scheduler.now
             self._note("replied", receiver, call)
             call.reply_fate = self._carry(line, call, callee, caller, is_reply=True)
 
@@ -90,7 +99,7 @@ class Messages:
         sender, receiver = start.owner.name, goal.owner.name
         fate, delay_s = "", 0.0
         route = Route(sender, receiver, str(call.request.get("op")), is_reply, call.request.get("entries") == [])
-        if any({sender, receiver} & {*cut.side} and {sender, receiver} & {*cut.other_side} for cut in self.cuts):
+        if frozenset((sender, receiver)) in self.cuts:
             fate = "cut"
         elif mishap := self.mishaps.spring(route, self.choose(route) if self.choose else None):
             self._trace.actions.append(mishap)
@@ -99,14 +108,18 @@ class Messages:
             start.transmit(b"", LOSS_S)
             goal.transmit(b"", LOSS_S)
         else:
-            start.transmit(line, delay_s, partial(self._note, "returned" if is_reply else "arrived", receiver, call))
+            self._transmit(Leg(call, is_reply), start, line, delay_s + self.delay_s)
         return fate
+
+    def _transmit(self, leg: Leg, start: End, line: bytes, delay_s: float) -> None:
+        kind: Kind = "returned" if leg.is_reply else "arrived"
+        leg.travels_in(start.transmit(line, delay_s, partial(self._note, kind, leg.ends[1], leg.call)))
 
     def _note(self, kind: Kind, node: str, call: Call) -> None:
         event = Event(scheduler.now, kind, node, call)
         self._trace.add(event)
         try:
-            self._observe(event)
+            self.observe(event)
         except Exception as error:  # this may be a thread of the program, which must not be blamed for it
             scheduler.abort(error)
 
@@ -128,7 +141,8 @@ class _Lines:
             self._end.transmit(b"")
 
 
-def _parsed(line: bytes) -> Message:
+def parsed(line: bytes) -> Message:
+    """The message in a line. Empty if the line is no JSON object."""
     try:
         message = json.loads(line.decode())
     except ValueError:

@@ -51,6 +51,10 @@ class Pauses:
         """Whether no thread of a node has been paused since then."""
         return self._ended_at.get(node, 0.0) < since_at and all(one.task.owner.name != node for one in self._paused)
 
+    def places_in(self, node: str) -> list[str]:
+        """The places at which threads of a node are paused."""
+        return [paused.statement.place for paused in self._paused if paused.task.owner.name == node]
+
     def forget(self, node: str) -> None:
         """A node has died."""
         self._paused = [paused for paused in self._paused if paused.task.owner.name != node]

@@ -76,11 +76,13 @@ class _Over(Exception):
 
 
 class Run:
-    """The argument of a scenario in rules/schedules.py."""
+    """The argument of a scenario in rules/schedules.py. `on_start` gets the cluster before anything happens in it."""
 
     cluster: SimulatedCluster
 
-    def __init__(self, job: Job, directory: Path) -> None:
+    def __init__(self, job: Job, directory: Path, on_start: Callable[[SimulatedCluster], object] = bool) -> None:
+        self.ends_at = job.ends_at
+        self._on_start = on_start
         self._job = job
         self._directory = directory
 
@@ -91,6 +93,7 @@ class Run:
         has_five = changes or (NODE_COUNT in program.strings and self._job.seed % FIVE_EVERY == 0)
         self.cluster = SimulatedCluster(5 if has_five else 3, self._directory, has_disks=crashes, has_changes=changes)
         self.cluster.clients.stale_reads = stale_reads
+        self._on_start(self.cluster)
         more_ops = more_ops or ["session"] * (self._job.version >= "3.3")
         try:
             self._start()
@@ -102,9 +105,9 @@ class Run:
         self.cluster.clients.judge_history()
 
     def _wait(self, limit_s: float, is_done: Callable[[], object] = bool) -> None:
-        trace, left_s = self.cluster.trace, self._job.ends_at - scheduler.now
+        trace, left_s = self.cluster.trace, self.ends_at - scheduler.now
         scheduler.wait(lambda: trace.violation or is_done(), min(limit_s, left_s), trace.waiters)
-        if trace.violation or scheduler.now >= self._job.ends_at:
+        if trace.violation or scheduler.now >= self.ends_at:
             raise _Over
 
     def _start(self) -> None:

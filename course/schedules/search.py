@@ -37,4 +37,5 @@ def search(simulator: Simulator, scenario: Scenario, version: str, seeds: Sequen
     except Died as death:
         return Outcome.unjudged(scenario, f"{death}\nThe seed was {job.seed}.")
     assert report.outcome is not None
+    report.outcome.record.seed, report.outcome.record.actions = job.seed, report.actions
     return report.outcome

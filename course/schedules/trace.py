@@ -1,11 +1,12 @@
 """All that happens in a run, in its order, up to the first violation of a guarantee."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from course.checker.story import Message
 from course.schedules.actions import Action
+from course.simulation.connections import Packet
 from course.simulation.scheduler import Task, scheduler
 
 Kind = Literal["sent", "arrived", "replied", "returned", "fault", "output"]
@@ -26,6 +27,23 @@ class Call:
     replied_at: float = 0.0
     fate: str = ""  # of the request: "lost", "late", or "cut" by a partition
     reply_fate: str = ""
+    packets: dict[bool, Packet] = field(default_factory=dict)  # by `is_reply`
+
+
+class Leg(NamedTuple):
+    """One message: the request of a call, or its reply."""
+
+    call: Call
+    is_reply: bool
+
+    @property
+    def ends(self) -> tuple[str, str]:
+        """Its sender and its receiver."""
+        return (self.call.receiver, self.call.sender) if self.is_reply else (self.call.sender, self.call.receiver)
+
+    def travels_in(self, packet: Packet) -> None:
+        """Tie it to its bytes."""
+        self.call.packets[self.is_reply], packet.label = packet, self
 
 
 @dataclass(eq=False)
@@ -59,9 +77,11 @@ class Trace:
     actions: list[Action] = field(default_factory=list)  # those that have taken effect
     violation: Violation | None = None
     waiters: list[Task] = field(default_factory=list)  # a violation wakes them
+    on_event: Callable[[Event], object] = bool  # gets those after a violation, too
 
     def add(self, event: Event) -> None:
         """Add an event, unless the run has failed already."""
+        self.on_event(event)
         if self.violation is None:
             self.events.append(event)
 

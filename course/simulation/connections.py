@@ -7,7 +7,9 @@ Invariants:
 
 import itertools
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
+from math import inf
 
 from course.simulation.scheduler import Owner, Task, scheduler
 
@@ -16,6 +18,18 @@ FLOOD_GAP_S = 0.005  # equal requests that follow each other so quickly are a fl
 FLOOD_DELAYS_S = {0: 0.0, 20: 0.015, 120: 0.05}  # from so many on. At first it stays quick enough to be noticed
 FIRST_DESCRIPTOR = 100_000  # above those of real files
 FIRST_FREE_PORT = 40_000
+
+
+@dataclass(eq=False, slots=True)
+class Packet:
+    """Bytes on their way from an end to its peer."""
+
+    start: "End"
+    data: bytes
+    due_at: float
+    then: Callable[[], object] | None
+    label: object = None  # becomes the `cause` of the task that reads them
+    is_lost: bool = False
 
 
 class End:
@@ -35,29 +49,46 @@ class End:
         self.on_arrival: Callable[[], object] | None = None  # for an end at which no task waits
         self.send: Callable[[bytes], object] = self.transmit  # the driver may put itself in between
         self.latency_s = LATENCY_S
-        self._last_due_at = 0.0
+        self.label: object = None  # of the last bytes that have arrived
+        self._under_way: list[Packet] = []
         network.ends[self.descriptor] = self
 
     def is_readable(self) -> bool:
         """Whether `recv` or `accept` would return at once."""
         return bool(self.inbox or self.backlog or self.is_at_end)
 
-    def transmit(self, data: bytes, delay_s: float = 0.0, then: Callable[[], object] | None = None) -> None:
+    def transmit(self, data: bytes, delay_s: float = 0.0, then: Callable[[], object] | None = None) -> Packet:
         """Put bytes on their way. No bytes end the stream. `then` is called if they arrive at an open end."""
         if data and self.peer and self.peer.port in network.listeners and self.owner is not scheduler.driver:
             delay_s += network.congestion_s(self.owner, self.peer.port, data)
-        self._last_due_at = max(self._last_due_at, scheduler.now + self.latency_s + delay_s)
-        scheduler.call_at(self._last_due_at, partial(self._deliver, data, then))
+        packet = Packet(self, data, scheduler.now + self.latency_s + delay_s, then)
+        if self._under_way and self._under_way[-1].due_at < inf:
+            packet.due_at = max(packet.due_at, self._under_way[-1].due_at)
+        self._under_way.append(packet)
+        scheduler.call_at(packet.due_at, self._deliver_next)
+        return packet
 
-    def _deliver(self, data: bytes, then: Callable[[], object] | None) -> None:
-        peer = self.peer
-        if peer is None or peer.is_closed or peer.is_at_end:
-            self.is_broken = True
+    def hurry(self, packet: Packet) -> None:
+        """Let a packet arrive now, after all that were sent before it."""
+        network.complete(self)
+        for earlier in self._under_way[: self._under_way.index(packet) + 1]:
+            earlier.due_at = scheduler.now
+        for _ in self._under_way:  # later ones may have been waiting behind it
+            scheduler.call_at(scheduler.now, self._deliver_next)
+
+    def _deliver_next(self) -> None:
+        if not self._under_way or self._under_way[0].due_at > scheduler.now:  # it was hurried, or is held
             return
-        peer.inbox += data
-        peer.is_at_end = not data
-        if then is not None:
-            then()
+        packet, peer = self._under_way.pop(0), self.peer
+        if peer is None or peer.is_closed or peer.is_at_end:
+            self.is_broken = packet.is_lost = True
+            return
+        peer.inbox += packet.data
+        peer.is_at_end = not packet.data
+        if packet.data:
+            peer.label = packet.label
+        if packet.then is not None:
+            packet.then()
         peer.notify()
 
     def notify(self) -> None:
@@ -89,6 +120,7 @@ class Network:
         self.descriptors = itertools.count(FIRST_DESCRIPTOR)
         self.free_ports = itertools.count(FIRST_FREE_PORT)
         self.on_connect: Callable[[End, End], object] = lambda caller, callee: None
+        self._connecting: dict[End, tuple[End, End]] = {}  # by caller: the listener and the callee
         self._last_sent: dict[tuple[Owner, int], tuple[bytes, int, float]] = {}
 
     def congestion_s(self, sender: Owner, port: int, data: bytes) -> float:
@@ -107,10 +139,15 @@ class Network:
         callee = End(listener.owner)
         caller.peer, callee.peer, callee.port = callee, caller, port
         self.on_connect(caller, callee)
-        scheduler.call_at(scheduler.now + LATENCY_S, partial(self._offer, listener, callee))
+        self._connecting[caller] = listener, callee
+        scheduler.call_at(scheduler.now + LATENCY_S, partial(self.complete, caller))
         return True
 
-    def _offer(self, listener: End, callee: End) -> None:
+    def complete(self, caller: End) -> None:
+        """Offer a new connection to its listener, unless that is done already."""
+        if caller not in self._connecting:
+            return
+        listener, callee = self._connecting.pop(caller)
         if listener.is_closed:
             callee.close()
         else:

@@ -40,6 +40,7 @@ class Statement:
     uses: frozenset[str]  # the names of attributes and global variables
     changes: frozenset[str]  # those of them that it seems to change
     may_lock: bool
+    source: str = ""  # all its lines, as the file has them
 
 
 class Program:
@@ -63,7 +64,7 @@ class Program:
 
     def before_each_statement(self, hook: Callable[[int], object]) -> None:
         """Let `hook` get the number of each statement of a function, in the thread that is about to run it."""
-        vars(builtins)["__statement__"] = hook
+        self.hook = vars(builtins)["__statement__"] = hook
 
     def code_of(self, path: str) -> CodeType:
         """A file of the program, with its hooks."""
@@ -156,6 +157,8 @@ class _Hooks:
                 changes.add(self._name_of(part))
             elif isinstance(part, ast.Attribute) and part.attr in CHANGING_METHODS:
                 changes.add(self._name_of(part.value))
+        body = getattr(node, "body", None) or [case.pattern for case in getattr(node, "cases", ())]
+        last_line = max(node.lineno, body[0].lineno - 1) if body else node.end_lineno
         statement = Statement(
             place=self._program.place(self._path, node.lineno),
             line=node.lineno,
@@ -164,6 +167,7 @@ class _Hooks:
             uses=frozenset(uses - {""}),
             changes=frozenset(changes - {""}),
             may_lock="acquire" in uses or _is_plain_with(node),
+            source=b"\n".join(self._lines[node.lineno - 1 : last_line]).decode(errors="replace").rstrip(),
         )
         if function not in ("", "__init__"):
             self._program.state |= statement.changes

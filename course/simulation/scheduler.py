@@ -70,6 +70,7 @@ class Task:
         self.wanted_lock: Any = None
         self.rounds: dict[int, int] = {}  # by loop, since the task last waited; see loops.py
         self.busy_loop: int | None = None
+        self.cause: object = None  # the label of the bytes that it has just read, or the cause of the task that woke it
 
     def frame(self) -> FrameType:
         """Its innermost call."""
@@ -84,6 +85,8 @@ class Scheduler:
         self.driver = Owner("", 0)
         self.current = self._between_tasks = Task(self.driver, lambda: None, Carrier())
         self.abort: Callable[[BaseException], NoReturn]  # ends the run, and raises this in the one who asked for it
+        self.suspend: Callable[[object], Any]  # hands that one a result, and returns the argument of its `resume`
+        self.after_instant: Callable[[], object] | None = None  # is called before the clock moves, and must not wait
         self._events: list[tuple[float, int, Task | Callable[[], object], int]] = []
         self._numbers = itertools.count()
         self._idle: list[Carrier] = []
@@ -97,9 +100,15 @@ class Scheduler:
         """Add an event that calls a function. The function must not wait."""
         heapq.heappush(self._events, (due_at, next(self._numbers), callback, 0))
 
+    def next_event_at(self) -> float:
+        """The time of the earliest event."""
+        return self._events[0][0]
+
     def wake(self, tasks: Sequence[Task]) -> None:
         """Add an event for each task, at which it looks again whether its wait is over."""
         for task in tasks:
+            if task.cause is None and task.wanted_lock is None:
+                task.cause = self.current.cause
             heapq.heappush(self._events, (self.now, next(self._numbers), task, task.turn))
 
     def spawn(self, owner: Owner, work: Callable[[], object]) -> Task:
@@ -141,6 +150,8 @@ class Scheduler:
         while not (found := find()) and self.now + clock.ahead_s < due_at:
             for queue in queues:
                 queue.append(task)
+            if task.wanted_lock is None:
+                task.cause = None
             self.pass_baton(due_at - clock.ahead_s + OVERSLEEP_S)
             for queue in queues:
                 queue.remove(task)
@@ -172,6 +183,8 @@ class Scheduler:
         """Let events happen until one wakes a task."""
         self.current = self._between_tasks
         while True:
+            if self.after_instant and self.next_event_at() > self.now:
+                self.after_instant()
             self.now, _, event, turn = heapq.heappop(self._events)
             if not isinstance(event, Task):
                 event()

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
+from typing import IO, Any, TypeVar
 
 from course.simulation.worker import Died
 
@@ -21,13 +21,17 @@ class Simulator:
     """A worker for one program, which imports `modules` for its jobs. It ends with this process, even at `kill -9`."""
 
     def __init__(self, program: str, modules: Sequence[str] = (), environment: Mapping[str, str] = os.environ) -> None:
+        reader, writer = os.pipe()
         self._worker = subprocess.Popen(
-            [sys.executable, "-P", "-c", START, str(Path(program).resolve()), *modules],
+            [sys.executable, "-P", "-c", START, str(reader), str(Path(program).resolve()), *modules],
+            pass_fds=[reader],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**environment, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": "0"},
             process_group=0,  # Ctrl-C would keep it from removing its files
         )
+        os.close(reader)
+        self._orders = os.fdopen(writer, "wb")
         assert self._worker.stdin and self._worker.stdout
         self._jobs, self._outcomes = self._worker.stdin, self._worker.stdout
 
@@ -36,20 +40,28 @@ class Simulator:
 
         Raises Unsimulated or Died.
         """
+        result: Result = self._exchange(self._jobs, (seed, work))
+        return result
+
+    def resume(self, order: object) -> Any:
+        """Let a run go on whose last result came from `scheduler.suspend`, up to its next result."""
+        return self._exchange(self._orders, order)
+
+    def _exchange(self, pipe: IO[bytes], message: object) -> Any:
         try:
-            pickle.dump((seed, work), self._jobs)
-            self._jobs.flush()
-            outcome: tuple[Result, Exception | None] = pickle.load(self._outcomes)
+            pickle.dump(message, pipe)
+            pipe.flush()
+            result, error = pickle.load(self._outcomes)
         except (OSError, EOFError, ValueError, pickle.UnpicklingError):
             raise Died("The simulation was stopped.") from None
-        result, error = outcome
         if error is not None:
             raise error
         return result
 
     def close(self) -> None:
         """End the worker and its run. Another thread may do this."""
-        with suppress(OSError):
-            self._jobs.close()
+        for pipe in (self._jobs, self._orders):
+            with suppress(OSError):
+                pipe.close()
         self._outcomes.close()
         self._worker.wait()

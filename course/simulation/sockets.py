@@ -107,6 +107,7 @@ class Socket:
         if data and not flags & PEEK:
             del self.end.inbox[:size]
             scheduler.current.rounds.clear()  # a loop that reads is getting somewhere
+            scheduler.current.cause = self.end.label
             if flags & WAIT_FOR_ALL and len(data) < size:
                 data += self.recv(size - len(data), flags)
         return data

@@ -7,6 +7,7 @@ The first thread of that process stays outside the simulation, as a watchdog on 
 still. The worker ends a run when the one who asked for it has gone.
 """
 
+import _thread
 import faulthandler
 import gc
 import importlib
@@ -19,7 +20,9 @@ import sys
 import tempfile
 import time
 import traceback
+from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from io import FileIO
 from os import _exit as real_exit
 from pathlib import Path
@@ -38,6 +41,8 @@ BLOCKED_LOOKS = 20  # fewer than the 5 seconds after which SQLite gives up on a 
 STANDSTILL_S = 3.0  # of processor time, in which neither the clock nor a loop of the program moves on
 INSTANT_S_MAX = 20.0  # of processor time, in which only loops do
 
+_suspended = _thread.allocate_lock()  # held while a run waits for its next order. The watchdog sleeps meanwhile
+
 
 class Died(Exception):
     """The run has ended without an outcome."""
@@ -45,18 +50,18 @@ class Died(Exception):
 
 def main() -> None:
     """Answer each job on the standard input with its outcome, until that input ends."""
-    jobs, outcomes = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb", buffering=0)
+    jobs, outcomes = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
+    orders = os.fdopen(int(sys.argv[1]), "rb")
     for descriptor in (0, 1):
         os.dup2(os.open(os.devnull, os.O_RDWR), descriptor)
     has_memory = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free >= MEMORY_BYTES_MIN
     root = Path(tempfile.mkdtemp(prefix="course-", dir=MEMORY if has_memory else None))
     try:
-        _prepare(sys.argv[1], sys.argv[2:])
+        _prepare(sys.argv[2], sys.argv[3:])
         with suppress(EOFError, BrokenPipeError):
             while True:
-                outcome = _fork(pickle.load(jobs), root / "run", jobs)
-                with open(outcomes.fileno(), "wb", closefd=False) as pipe:
-                    pipe.write(outcome)
+                outcomes.write(_fork(pickle.load(jobs), root / "run", jobs, partial(_converse, outcomes, orders)))
+                outcomes.flush()
     finally:
         shutil.rmtree(root, ignore_errors=True)
     real_exit(0)
@@ -77,7 +82,16 @@ def _prepare(path: str, modules: list[str]) -> None:
     gc.disable()  # it would close forgotten sockets at moments that differ
 
 
-def _fork(job: Any, directory: Path, jobs: BinaryIO) -> bytes:
+def _converse(outcomes: BinaryIO, orders: BinaryIO, result: object) -> object:
+    """A run sends a result past the worker, and waits for the next order."""
+    with _suspended:
+        real_setitimer(signal.ITIMER_PROF, STANDSTILL_S)
+        outcomes.write(pickle.dumps((result, None)))
+        outcomes.flush()
+        return pickle.load(orders)
+
+
+def _fork(job: Any, directory: Path, jobs: BinaryIO, converse: Callable[[object], object]) -> bytes:
     """The outcome of a job, as a pickle of its result and its exception."""
     directory.mkdir()
     stack = directory.with_name("stack")
@@ -86,7 +100,7 @@ def _fork(job: Any, directory: Path, jobs: BinaryIO) -> bytes:
         try:
             # The signal prints where the thread is, and kills. That works even if a call of C lets nobody else run.
             faulthandler.register(signal.SIGPROF, stack.open("wb"), all_threads=False, chain=True)
-            _run(job, directory, os.fdopen(writer, "wb"))
+            _run(job, directory, os.fdopen(writer, "wb"), converse)
         finally:
             real_exit(1)
     os.close(writer)
@@ -109,7 +123,7 @@ def _cause_of_death(code: int, stack: Path) -> str:
     return f"A thread has computed for seconds without waiting: {place}.\nThis code is endless, or very slow."
 
 
-def _run(job: Any, directory: Path, pipe: BinaryIO) -> None:
+def _run(job: Any, directory: Path, pipe: BinaryIO, converse: Callable[[object], object]) -> None:
     def finish(result: object, error: BaseException | None = None) -> NoReturn:
         pipe.write(pickle.dumps((result, error)))
         pipe.flush()
@@ -121,7 +135,7 @@ def _run(job: Any, directory: Path, pipe: BinaryIO) -> None:
 
     seed, work = job
     scheduler.driver.random.seed(seed)
-    scheduler.abort = abort
+    scheduler.abort, scheduler.suspend = abort, converse
     os.dup2(1, 2)
     real_setitimer(signal.ITIMER_PROF, STANDSTILL_S)
     _stay_on_this_core()
@@ -143,6 +157,9 @@ def _watch() -> NoReturn:
     now, moved_s, used_s, idle_looks = scheduler.now, 0.0, 0.0, 0
     while True:
         real_select([], [], [], LOOK_S)
+        if _suspended.locked():
+            with _suspended:
+                idle_looks = 0
         before, now = now, scheduler.now
         rounds_before, rounds = rounds, scheduler.current.rounds.copy()
         used_before_s, used_s = used_s, time.process_time() - time.thread_time()

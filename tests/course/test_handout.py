@@ -44,7 +44,7 @@ def test_its_pages_name_only_files_and_commands_that_it_has():
             named = [os.path.normpath(os.path.join(os.path.dirname(path), link)) for link in links]
             named += re.findall(r"\bcourse/\w+\.py", text)
             named += [f"course/{module}.py" for module in re.findall(r"-m course\.(\w+)", text)]
-            assert set(named) <= set(FILES), path
+            assert set(named) <= {*FILES, handout.PICTURE}, path
 
 
 def test_the_skeleton_and_the_check_run_in_it(run, tmp_path):

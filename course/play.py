@@ -1,0 +1,75 @@
+"""Play the network: step through a cluster in your browser. The chapter is docs/course/play.md.
+
+python3 -m course.play mine.py        your own program
+python3 -m course.play 2.2            the program of a chapter, from 2.1 on
+python3 -m course.play two-leaders    a puzzle. Without an argument, this one
+
+--seed N                        other random numbers for the program than those of seed 1
+--check VERSION --only NAME     a scenario of course.check. Each failure there prints this command
+"""
+
+import argparse
+import signal
+import sys
+import tempfile
+from pathlib import Path
+from typing import NoReturn
+
+from course import check
+from course.checker.machine import DDB
+from course.player.puzzles import PUZZLES
+from course.player.server import Server
+from course.player.sources import CHAPTERS, Source, source_of_check, sources_for
+
+CHOICES = f"The chapters are {', '.join(CHAPTERS)}.\nThe puzzles are {', '.join(PUZZLES)}."
+
+
+class _Parser(argparse.ArgumentParser):
+    def error(self, message: str) -> NoReturn:
+        raise check.Misuse(f"{__doc__}\n{CHOICES}")
+
+
+def _choose(arguments: list[str], directory: Path) -> tuple[dict[str, Source], str]:
+    """All sources, and the key of the one that the command line names. Raises Misuse."""
+    parser = _Parser(add_help=False)
+    parser.add_argument("program", nargs="?", default=next(iter(PUZZLES)))
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--check", choices=["raft", *check.PROMISES])
+    parser.add_argument("--only")
+    options = parser.parse_args(arguments)
+    if bool(options.check) != bool(options.only):
+        raise check.Misuse("--check and --only need each other. A failure of course.check prints the whole command.")
+    own = str(Path(options.program).resolve()) if Path(options.program).is_file() else None
+    sources = sources_for(own, options.seed, directory)
+    if options.check:
+        asked = check.parse([options.check, own or options.program, "--only", options.only])
+        [[scenario]] = check.choose(asked, own or DDB).values()
+        return {
+            "check": source_of_check(own or DDB, check.version_of(asked), scenario, options.seed)
+        } | sources, "check"
+    if not own and options.program not in (*CHAPTERS, *PUZZLES):
+        raise check.Misuse(f"There is no file, chapter or puzzle {options.program}.\n{CHOICES}")
+    return sources, "own" if own else options.program
+
+
+def main(arguments: list[str]) -> int:
+    """Serve the page until Ctrl-C. Returns the exit code."""
+    with tempfile.TemporaryDirectory(prefix="course-puzzles-") as directory:
+        try:
+            sources, first = _choose(arguments, Path(directory))
+        except check.Misuse as misuse:
+            print(misuse)
+            return 2
+        with Server(sources, first) as server:
+            print(f"Open {server.url} in your browser. Ctrl-C ends this.", flush=True)
+            while True:
+                server.handle_request()
+
+
+if __name__ == "__main__":
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    try:
+        sys.exit(main(sys.argv[1:]))
+    except KeyboardInterrupt:
+        sys.exit(130)

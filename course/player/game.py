@@ -1,0 +1,219 @@
+"""One run inside the simulation. Between two instants, it stops where the page wants, and waits for the next order.
+
+Invariant: the events depend on the program, the setup and the moves, and not on where the run has stopped.
+"""
+
+from bisect import bisect_right
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import NoReturn
+
+from course.checker.machine import NODE_COUNT
+from course.checker.processes import NAMES
+from course.checker.scenario import rule_of
+from course.checker.story import CLIENT
+from course.player.goals import Goal
+from course.player.mover import Mover, Skipped, place_of
+from course.player.moves import RUN_S_MAX, Move, Order
+from course.recording.events import Json
+from course.recording.recorder import Recorder, spots
+from course.recording.stories import witnesses_of
+from course.rules.schedules import survives_random_schedules
+from course.schedules.actions import Pause, TimeOut
+from course.schedules.cluster import PROBE_AFTER_S, SimulatedCluster
+from course.schedules.run import Job, Run
+from course.schedules.telling import tell
+from course.schedules.trace import Call
+from course.simulation.connections import LATENCY_S
+from course.simulation.program import program
+from course.simulation.scheduler import scheduler
+
+TRAVEL_S = 0.025  # of a message. The program's timeouts must leave time for a request and its reply
+LOOK_S = 0.25  # between two looks for threads that are stuck
+STUCK_LOOKS = 8  # for so many, a node may leave `status` unanswered
+SAME_STEP_S = 2e-5  # events that follow each other so closely are one step; run.js has the same number
+FIRST_ELECTION_AT = 0.05
+
+
+@dataclass(frozen=True)
+class Setup:
+    """A new cluster, or a random schedule of the check."""
+
+    nodes: int = 3
+    seed: int = 1
+    first_leader: str = ""  # it times out at once
+    goal: Goal | None = None  # of a puzzle. Only this ends its run
+    schedule: Job | None = None
+    spots: Mapping[str, str] = field(default_factory=dict)  # by place, as the file was when the schedule was found
+
+
+@dataclass
+class Progress:
+    """The answer to an order. The page keeps its first `kept` events."""
+
+    until: float
+    kept: int
+    events: list[Json]
+    files: list[str]  # of the program
+    may_have_five: bool  # nodes
+    has_snapshots: bool
+
+
+def spots_by_place(_directory: Path) -> dict[str, str]:
+    """A job that finds the `spots` of a setup."""
+    return {statement.place: spot for statement, spot in zip(program.statements, spots(), strict=False)}
+
+
+class Game:
+    """A job for a `Simulator`. Its result is a `Progress`, and so is that of each `resume` with a further order."""
+
+    _directory: Path
+
+    def __init__(self, setup: Setup, order: Order) -> None:
+        self._setup = setup
+        self._order = order
+        self._run: Run | None = None
+        self._moves_done = 0
+        self._has_ended = False
+        self._warnings: set[object] = set()
+        self._unanswered: dict[str, int] = {}  # by node: the looks since it was asked for its `status`
+
+    def __call__(self, directory: Path) -> NoReturn:
+        self._directory = directory
+        if self._setup.schedule:
+            self._follow(self._setup.schedule)
+        else:
+            size = self._setup.nodes if NODE_COUNT in program.strings else len(NAMES)
+            self._attach(SimulatedCluster(size, directory, has_disks=True))
+            self._cluster.messages.delay_s = TRAVEL_S - LATENCY_S
+            if self._setup.first_leader:
+                self._cluster.plan(TimeOut(FIRST_ELECTION_AT, self._setup.first_leader))
+        self._run, self._cluster.may_pose_as_node = None, False
+        while True:
+            scheduler.pause(LOOK_S)
+            self._look_for_stuck_threads()
+
+    def _attach(self, cluster: SimulatedCluster) -> None:
+        is_raft = "vote" in program.strings  # the invariants know only Raft's messages
+        if not is_raft:
+            cluster.messages.observe = bool
+        self._cluster, self._recorder = cluster, Recorder.of(cluster)
+        self._recording, self._mover = self._recorder.recording, Mover(cluster, self._recorder, is_raft)
+        scheduler.after_instant = self._after_instant
+
+    def _follow(self, job: Job) -> None:
+        """Let the check repeat its actions. Each pause follows its statement, which an edit may have moved."""
+        places = {place: place_of(spot) or "" for place, spot in self._setup.spots.items()}
+        actions = [
+            replace(action, place=places.get(action.place, action.place)) if isinstance(action, Pause) else action
+            for action in job.actions or ()
+        ]
+        self._run = Run(replace(job, actions=actions), self._directory, self._attach)
+        job.scenario(self._run)
+        if not self._cluster.trace.violation and not self._moves_done:
+            applied = len(self._cluster.trace.actions)
+            verdict = {
+                "No rule is broken:": f"{applied} of the check's {len(actions)} actions have applied to this program.",
+                "Run the whole check again:": "Another schedule may still fail.",
+            }
+            self._end("passed", verdict)
+
+    # --- stopping and going on -----------------------------------------------------------------------------------
+
+    def _after_instant(self) -> None:
+        self._recorder.flush()
+        violation = self._cluster.trace.violation
+        if self._recording.last_step_at == scheduler.now or (violation and violation.at == scheduler.now):
+            self._judge()
+        while True:
+            order, event_at = self._order, scheduler.next_event_at()
+            move_at = order.moves[self._moves_done].at if self._moves_done < len(order.moves) else inf
+            if min(event_at, move_at) > RUN_S_MAX and not self._has_ended:
+                self._end("passed", {"The time is up:": f"A run ends after {RUN_S_MAX:.0f} virtual seconds."})
+            if self._has_ended or order.step_after < self._recording.last_step_at < event_at - SAME_STEP_S:
+                self._order = scheduler.suspend(self._progress(scheduler.now))
+            elif min(event_at, move_at) > order.until:
+                self._order = scheduler.suspend(self._progress(order.until))
+            else:
+                break
+        if move_at <= event_at:
+            scheduler.call_at(move_at, partial(self._do, order.moves[self._moves_done]))
+
+    def _progress(self, until: float) -> Progress:
+        events, known = self._recording.events, self._order.known
+        kept = bisect_right(events, self._order.known_until, key=lambda event: event["at"])
+        if kept != known:
+            kept = len(events) if known is None else 0
+        features = NODE_COUNT in program.strings, "snapshot" in program.strings
+        return Progress(until, kept, events[kept:], list(program.codes), *features)
+
+    def _do(self, move: Move) -> None:
+        self._moves_done += 1
+        if self._run:  # the check can't ask for a recovery from the player's faults
+            self._run.ends_at = scheduler.now
+        self._recorder.flush()  # a message may have arrived at this very instant
+        try:
+            self._note(f"{move.why} {self._mover.do(move)}".strip(), move.node, "move")
+        except Skipped as reason:
+            self._note(f'Your move "{move.do}" is skipped, because {reason}.', move.node, "skipped")
+        self._recorder.flush(looks_at_all=True)
+
+    def _note(self, text: str, node: str = "", tone: str = "plain") -> None:
+        self._recording.now = scheduler.now
+        self._recording.note(text, node, tone)
+
+    # --- judging -------------------------------------------------------------------------------------------------
+
+    def _judge(self) -> None:
+        cluster, goal = self._cluster, self._setup.goal
+        if self._run is None and self._recording.last_step_at == scheduler.now:
+            cluster.clients.judge_history()
+            scheduler.call_at(scheduler.now + PROBE_AFTER_S, self._ask_for_status)
+        violation = cluster.trace.violation
+        if goal and (sentence := goal(self._recording, self._mover.requests)):
+            self._end("solved", {"The goal is reached:": sentence})
+        elif violation and goal and violation.guarantee:
+            self._warn(violation.guarantee, f"The check would stop here: {violation.wrong}", violation.node)
+        elif violation:
+            failure = tell(cluster, survives_random_schedules, self._setup.seed, self._directory).failure
+            assert failure is not None
+            unasked = rule_of(survives_random_schedules)  # after a crash, the verdict names the scenario
+            self._end("failed", {title: text for title, text in failure.verdict().items() if text != unasked})
+
+    def _end(self, tone: str, verdict: Mapping[str, str]) -> None:
+        self._has_ended = True
+        self._recorder.flush(looks_at_all=True)
+        self._recording.end(tone, verdict, witnesses_of(self._cluster, self._recorder))
+
+    def _warn(self, subject: object, text: str, node: str) -> None:
+        if subject not in self._warnings:
+            self._warnings.add(subject)
+            self._note(text, node, "warning")
+
+    def _ask_for_status(self) -> None:
+        """The invariants judge the replies."""
+        for name in self._cluster.names:
+            if name not in self._unanswered:
+                self._unanswered[name] = 0
+                call = Call(CLIENT, name, {"op": "status"}, scheduler.now, origin="check")
+                self._cluster.messages.call(call, lambda call: self._unanswered.pop(call.receiver))
+
+    def _look_for_stuck_threads(self) -> None:
+        """A busy loop is only wasteful, as long as its node still answers."""
+        cluster = self._cluster
+        for name, process in cluster.machine.processes.items():
+            if not cluster.is_running(name) or process.parked is not None:
+                continue
+            if threads := process.stuck_threads():
+                self._ask_for_status()
+            for task in process.tasks:
+                if task.busy_loop is not None:
+                    self._warn(task.busy_loop, "\n".join([f"{name} may be stuck.", *threads]), name)
+            if name in self._unanswered:
+                self._unanswered[name] += 1
+                if self._unanswered[name] >= STUCK_LOOKS:
+                    wrong = "\n".join([f"{name} no longer answers.", *cluster.machine.stuck_threads(name)])
+                    cluster.trace.fail("", name, wrong, is_stuck=True)

@@ -1,0 +1,139 @@
+"""The goals of the puzzles, and the comparison of two runs. A goal returns a sentence as soon as it is reached."""
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from itertools import combinations, product
+
+from course.checker.story import CLIENT
+from course.recording.events import Json, Recording
+from course.schedules.trace import Call
+
+SPLIT_TERMS = 3
+
+Goal = Callable[[Recording, Sequence[Call]], str | None]  # it also gets the requests of the client
+
+
+def two_leaders(recording: Recording, _requests: Sequence[Call]) -> str | None:
+    """Two nodes lead in one term. In a program without terms, they must lead at the same moment."""
+    states = [(name, state) for _, name, state in _states(recording.events) if state.get("term")]
+    leaders = {(name, state.get("term")) for name, state in states or recording.nodes.items() if _leads(state)}
+    for (one, term), (other, other_term) in combinations(sorted(leaders), 2):
+        if term == other_term:
+            return f"{one} and {other} " + (f"have both won term {term}." if term else "both lead.")
+    return None
+
+
+def lost_write(recording: Recording, requests: Sequence[Call]) -> str | None:
+    """A majority runs and has a leader. But no running node has an acknowledged write, or one that replaces it."""
+    running = [state for state in recording.nodes.values() if state["life"] != "dead"]
+    if 2 * len(running) <= len(recording.nodes) or not any(map(_leads, running)):
+        return None
+    kept = str([(state.get("data"), state.get("log")) for state in running])
+    for write in _acknowledged(requests, "put"):
+        if not any(value in kept for value in _values_from(write, requests)):
+            return f'The client has heard "ok" for {write.request["value"]}, but no running node has that write.'
+    return None
+
+
+def split_votes(recording: Recording, _requests: Sequence[Call]) -> str | None:
+    """In several terms in a row, two candidates refuse each other, and nobody leads."""
+    states = list(_states(recording.events))
+    candidates = {(name, str(state["term"])) for _, name, state in states if state.get("role") == "candidate"}
+    refusals = {
+        (message["sender"], dict(message["fields"]).get("term"))
+        for message in recording.messages
+        if message["op"] == "vote" and message["is_refusal"]
+    }
+    counts = Counter(int(term) for _, term in candidates & refusals)
+    split = {term for term in counts if counts[term] > 1} - {state.get("term") for *_, state in states if _leads(state)}
+    for first in sorted(split):
+        if split.issuperset(range(first, first + SPLIT_TERMS)):
+            return f"The vote has split in each of the terms {first} to {first + SPLIT_TERMS - 1}."
+    return None
+
+
+def stale_read(recording: Recording, requests: Sequence[Call]) -> str | None:
+    """A leader answers a read, and misses a write that was acknowledged before the read began."""
+    for read, write in product(_acknowledged(requests, "get"), _acknowledged(requests, "put")):
+        if read.replied_at == recording.now and _leads(recording.nodes[read.receiver]):
+            value = (read.reply or {}).get("value")
+            if write.packets[True].due_at < read.sent_at and value not in _values_from(write, requests):
+                answer = f"{read.receiver} calls itself the leader, and answers {value or 'that there is no city'}"
+                return f'The client had heard "ok" for {write.request["value"]}. But {answer}.'
+    return None
+
+
+def replaced_commit(recording: Recording, _requests: Sequence[Call]) -> str | None:
+    """Two different entries are committed at one place of the log."""
+    first: dict[int, tuple[str, object]] = {}
+    for _, name, state in _states(recording.events):
+        for number, term in _committed(state):
+            other, other_term = first.setdefault(number, (name, term))
+            if term != other_term and "?" not in (term, other_term):
+                return f"{other} has committed entry {number} of term {other_term}, and {name} one of term {term}."
+    return None
+
+
+def first_differences(events: Sequence[Json], other_events: Sequence[Json], since_at: float) -> list[Json | None]:
+    """The first thing that a node does only in the first run, and the first that this node does only in the other."""
+    have_terms = all(any(state.get("term") for *_, state in _states(run)) for run in (events, other_events))
+    deeds, other_deeds = (_deeds(run, have_terms, since_at) for run in (events, other_events))
+    first = next((text for text in deeds if text not in other_deeds), "")
+    node = first.partition(" ")[0]
+    instead = next((text for text in other_deeds if text not in deeds and text.startswith(node)), "")
+    return [{"at": run[text], "text": text} if text else None for text, run in ((first, deeds), (instead, other_deeds))]
+
+
+def _deeds(events: Sequence[Json], with_terms: bool, since_at: float) -> dict[str, float]:
+    """Sentences that don't depend on the form of the messages, each with the time at which it first holds."""
+    deeds = []
+    for at, name, state in _states(events):
+        if state.get("role") in ("leader", "candidate"):
+            in_term = f" in term {state.get('term')}" if with_terms else ""
+            deeds.append((at, f"{name} becomes a {state['role']}{in_term}."))
+        if with_terms:
+            deeds += [(at, f"{name} commits entry {number} of term {term}.") for number, term in _committed(state)]
+    messages = [event for event in events if event["kind"] == "sent"]
+    for reply in messages:
+        name, asker = reply["sender"], reply["receiver"]
+        if asker == CLIENT:
+            deeds.append(
+                (reply["at"], f"{name} answers `{messages[reply['answers']]['label']}` with {reply['label']}.")
+            )
+        elif reply["is_reply"] and reply["op"] == "vote" and with_terms:
+            verb, term = "refuses" if reply["is_refusal"] else "votes for", dict(reply["fields"]).get("term")
+            deeds.append((reply["at"], f"{name} {verb} {asker} in term {term}."))
+    first: dict[str, float] = {}
+    for at, text in sorted(deeds):
+        first.setdefault(text, at)
+    return {text: at for text, at in first.items() if at > since_at}
+
+
+def _states(events: Sequence[Json]) -> Iterator[tuple[float, str, Json]]:
+    """The state of a node after each of its steps."""
+    states: dict[str, Json] = {}
+    for event in events:
+        if event["kind"] == "node" and "is_step" in event:
+            state = states[event["name"]] = states.get(event["name"], {}) | event["state"]
+            if "added" in event:
+                state["log"] = (state.get("log") or [])[: event["kept"]] + event["added"]
+            yield event["at"], event["name"], state
+
+
+def _leads(state: Json) -> bool:
+    return state.get("role") == "leader"
+
+
+def _committed(state: Json) -> list[tuple[int, object]]:
+    entries = enumerate(state.get("log") or (), (state.get("base") or 0) + 1)
+    return [(number, term) for number, (term, _) in entries if number <= (state.get("committed") or 0)]
+
+
+def _acknowledged(requests: Sequence[Call], op: str) -> list[Call]:
+    return [call for call in requests if call.request["op"] == op and call.reply and call.reply.get("ok")]
+
+
+def _values_from(write: Call, requests: Sequence[Call]) -> list[str]:
+    """The value of a write, and those of all writes that may have been done after it."""
+    earlier = [call for call in _acknowledged(requests, "put") if call.replied_at < write.sent_at]
+    return [call.request["value"] for call in requests if call.request["op"] == "put" and call not in earlier]

@@ -1,0 +1,129 @@
+"""HTTP for the page, on loopback.
+
+    GET  /              the page
+    POST /run           a `source` and an order; see moves.py. The reply has the new events, or an `error`
+    POST /differences   the same moves on a puzzle and on another `source`. The reply says where their runs part
+
+Any site that the user visits can send requests here. So a request must name this host, and come from this page.
+"""
+
+import json
+import re
+import threading
+from contextlib import suppress
+from http import HTTPStatus
+from http.server import BaseHTTPRequestHandler
+from socketserver import ThreadingTCPServer
+
+from course.player.goals import first_differences
+from course.player.moves import order_in
+from course.player.puzzles import OPENS_AT
+from course.player.sources import Source
+from course.recording.document import document
+from course.recording.events import Json
+from course.simulation.unsimulated import Unsimulated
+from course.simulation.worker import Died
+
+OWN_HOST = re.compile(r"(127\.0\.0\.1|localhost)(:\d+)?")  # a tunnel may have another port
+BODY_BYTES_MAX = 2**22
+OPEN_SOURCES_MAX = 3
+
+
+class Server(ThreadingTCPServer):
+    """Listens at a free port. The page begins with the source `first`."""
+
+    daemon_threads = True
+
+    def __init__(self, sources: dict[str, Source], first: str) -> None:
+        offers = {key: source.offer for key, source in sources.items()}
+        self.page = document({"sources": offers, "first": first}).encode()
+        self._sources = sources
+        self._open: list[Source] = []  # the latest one first
+        self._lock = threading.Lock()
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.url = f"http://127.0.0.1:{self.server_address[1]}/"
+
+    def answer(self, path: str, request: Json) -> Json:
+        """The reply to a POST. A wrong request raises ValueError, TypeError or KeyError."""
+        order, nodes = order_in(request), 5 if request.get("nodes") == 5 else 3
+        with self._lock:
+            source = self._use(request["source"])
+            if request.get("reload"):
+                source.close()
+            try:
+                if path == "/run":
+                    return source.run(order, nodes, request.get("edition"))
+                puzzle = self._use(str(source.offer["puzzle"]))
+                events, other_events = (one.run(order)["events"] for one in (puzzle, source))
+                return {"differences": first_differences(events, other_events, OPENS_AT)}
+            except Died as death:
+                return {"error": str(death)}
+            except Unsimulated as thing:
+                return {"error": f"The program uses {thing}, which is not simulated. So this page can't run it."}
+
+    def _use(self, key: str) -> Source:
+        self._open = list(dict.fromkeys([self._sources[key], *self._open]))
+        if len(self._open) > OPEN_SOURCES_MAX:
+            self._open.pop().close()
+        return self._open[0]
+
+    def server_close(self) -> None:
+        """End all runs, too."""
+        super().server_close()
+        for source in self._open:
+            source.close()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    server: Server
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):  # the tab was closed
+            super().handle()
+
+    def do_GET(self) -> None:
+        if self._admits("/"):
+            self._send(HTTPStatus.OK, self.server.page, "text/html")
+
+    def do_POST(self) -> None:
+        if not self._admits("/run", "/differences"):
+            return
+        try:
+            size = int(self.headers.get("Content-Length", ""))
+            if self.headers.get_content_type() != "application/json" or not 0 <= size <= BODY_BYTES_MAX:
+                raise ValueError(f"it must be application/json, of at most {BODY_BYTES_MAX} bytes")
+            reply = self.server.answer(self.path, json.loads(self.rfile.read(size)))
+        except (ValueError, TypeError, KeyError, OverflowError, RecursionError) as error:
+            reason = f"{error} is missing or unknown" if isinstance(error, KeyError) else error
+            self._refuse(HTTPStatus.BAD_REQUEST, f"The request is wrong: {reason}.")
+        else:
+            self._send(HTTPStatus.OK, json.dumps(reply, separators=(",", ":")).encode())
+
+    def _admits(self, *paths: str) -> bool:
+        host = self.headers.get("Host", "")
+        if not OWN_HOST.fullmatch(host) or self.headers.get("Origin") not in (None, f"http://{host}"):
+            self._refuse(HTTPStatus.FORBIDDEN, f"This server answers only its own page: {self.server.url}")
+        elif self.path.partition("?")[0] not in paths:
+            self._refuse(HTTPStatus.NOT_FOUND, f"The page is at {self.server.url}")
+        else:
+            return True
+        return False
+
+    def _refuse(self, status: HTTPStatus, sentence: str) -> None:
+        self.close_connection = True  # the unread body must not pass for the next request
+        self._send(status, json.dumps({"error": sentence}).encode())
+
+    def _send(self, status: HTTPStatus, body: bytes, kind: str = "application/json") -> None:
+        self.send_response(status)
+        self.send_header("Content-Type", f"{kind}; charset=utf-8")
+        self.send_header("Content-Length", str(len(body)))
+        self.send_header("Cache-Control", "no-store")
+        self.send_header("X-Content-Type-Options", "nosniff")
+        self.send_header("X-Frame-Options", "DENY")
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_: object) -> None:
+        """A page that plays sends many requests each second."""

@@ -1,0 +1,130 @@
+"""All that the page may run: the named file, a scenario of the check on it, the chapters, and the puzzles.
+
+The page names a source by its key, and never by a path.
+"""
+
+import difflib
+import os
+import uuid
+from contextlib import closing, suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+
+from course.check import PROMISES
+from course.checker.runner import Runner
+from course.checker.scenario import Scenario, rule_of
+from course.player.game import TRAVEL_S, Setup, spots_by_place
+from course.player.games import Games, simulator_for
+from course.player.moves import Order
+from course.player.puzzles import OPENS_AT, PUZZLES, Puzzle, chapter
+from course.recording.events import Json
+from course.recording.stories import record_story
+from course.schedules.run import Job
+from course.schedules.search import is_random
+from course.simulation.connections import LATENCY_S
+
+READY_AT = 0.01  # by then, the nodes have asked the registry for each other
+CHAPTERS = [version for version in PROMISES if version >= "2.1" and chapter(version).exists()]
+
+
+class Source:
+    """A program, and how its cluster begins. `offer` is all that the page knows of it before it runs."""
+
+    def __init__(self, program: str | Path, setup: Setup, **offer: object) -> None:
+        self.program = str(program)
+        self.offer = {"travel_s": TRAVEL_S, "has_clock": True, "takes_moves": True, "opens_at": READY_AT, **offer}
+        self.edition = ""  # names the present content of its files
+        self._setup = setup
+        self._stamps: dict[str, object] = {}
+        self._games: Games | None = None
+
+    def run(self, order: Order, nodes: int = 3, known_edition: object = None) -> Json:
+        """Carry out an order on the files as they are now. Raises Died or Unsimulated."""
+        if not self._stamps or any(_stamp(file) != stamp for file, stamp in self._stamps.items()):
+            self.close()
+            self.edition, self._stamps = uuid.uuid4().hex, {self.program: _stamp(self.program)}
+        if known_edition != self.edition:
+            order = replace(order, known=0, known_until=-1.0)
+        return self._run(order, nodes) | {"edition": self.edition}
+
+    def _run(self, order: Order, nodes: int) -> Json:
+        self._games = self._games or Games(self.program)
+        progress = vars(self._games.run(replace(self._setup, nodes=nodes), order))
+        self._stamps = {file: _stamp(file) for file in progress.pop("files")} | self._stamps
+        return progress
+
+    def close(self) -> None:
+        """End its runs. The next order reads the files again."""
+        if self._games:
+            self._games.close()
+        self._games, self._stamps = None, {}
+
+
+class StagedSource(Source):
+    """A scenario in which the check makes all moves."""
+
+    def __init__(self, program: str, version: str, scenario: Scenario, **offer: object) -> None:
+        super().__init__(program, Setup(), **offer, takes_moves=False)
+        self._version = version
+        self._scenario = scenario
+
+    def _run(self, order: Order, nodes: int) -> Json:
+        runner = Runner(self.program, self._version)
+        failure = runner.run(self._scenario)
+        story = record_story(self.program, self._version, self._scenario, runner.records[self._scenario], failure)
+        return story | {"kept": 0}
+
+
+def _stamp(file: str) -> object:
+    with suppress(OSError):
+        return Path(file).read_bytes()
+    return None
+
+
+def source_of_check(program: str, version: str, scenario: Scenario, seed: int) -> Source:
+    """A scenario of the check. A random schedule is shrunk once, and keeps its actions when the file changes."""
+    title = f"{Path(program).name}: {scenario.__name__}"
+    offer: Json = {"group": "Your program", "title": title, "about": rule_of(scenario), "travel_s": LATENCY_S}
+    if is_random(scenario):
+        runner = Runner(program, version, [seed])
+        runner.run(scenario)
+        if (record := runner.records[scenario]).seed is not None:
+            with closing(simulator_for(program)) as simulator:
+                spots = simulator.run(spots_by_place)
+            setup = Setup(seed=seed, schedule=Job(scenario, version, seed, record.actions), spots=spots)
+            return Source(program, setup, **offer)
+    return StagedSource(program, version, scenario, **offer)
+
+
+def sources_for(own: str | None, seed: int, directory: Path) -> dict[str, Source]:
+    """The sources by their keys. The programs of the puzzles are written into `directory`."""
+    sources = {"own": Source(own, Setup(seed=seed), group="Your program", title=os.path.basename(own))} if own else {}
+    for name, puzzle in PUZZLES.items():
+        sources |= _sources_of_puzzle(name, puzzle, own, directory)
+    for version in CHAPTERS:
+        sources[version] = Source(chapter(version), Setup(seed=seed), group="Chapters", title=f"Version {version}")
+    return sources
+
+
+def _sources_of_puzzle(name: str, puzzle: Puzzle, own: str | None, directory: Path) -> dict[str, Source]:
+    """The puzzle, and the programs on which its moves can be tried afterwards."""
+    setup = Setup(first_leader=puzzle.first_leader, goal=puzzle.goal)
+    offer: Json = {"puzzle": name, "opens_at": OPENS_AT, "barred": puzzle.barred}
+    program, correct = directory / f"{name}.py", directory / f"{name}-correct.py"
+    program.write_text(puzzle.program.text(), encoding="utf-8")
+    help: Json = {"task": puzzle.task, "hints": puzzle.hints, "solution": list(map(asdict, puzzle.solution))}
+    sources = {name: Source(program, setup, **offer, **help, group="Puzzles", title=puzzle.title)}
+    if puzzle.correct.version in CHAPTERS:
+        correct.write_text(puzzle.correct.text(), encoding="utf-8")
+        lesson: Json = {"lesson": puzzle.lesson, "difference": _difference(puzzle)}
+        sources[f"{name}/correct"] = Source(correct, setup, **offer, **lesson, title="the correct program")
+    if own:
+        sources[f"{name}/own"] = Source(own, setup, **offer, title=os.path.basename(own))
+    return sources
+
+
+def _difference(puzzle: Puzzle) -> str:
+    if puzzle.program.version != puzzle.correct.version:
+        return f"The correct program is version {puzzle.correct.version}."
+    lines = difflib.unified_diff(puzzle.program.text().splitlines(), puzzle.correct.text().splitlines(), n=0)
+    return "\n".join(line for line in lines if line.startswith(("+ ", "- ")))

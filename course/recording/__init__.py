@@ -1,0 +1,13 @@
+"""Recordings of runs, and the page that shows them. The check's `--html` and `course.play` both use these.
+
+A recording is a list of events with their times. The page can draw any moment from it, and needs no Python for that.
+
+    events.py     the recording, and its format
+    words.py      labels and sentences for messages
+    nodes.py      the state of a node, from its variables or else from its messages
+    recorder.py   watches a simulated run, without changing it
+    tap.py        finds the messages of a staged scenario
+    stories.py    records a run of the check
+    document.py   puts the page and a recording into one HTML file
+    page/         the page, in plain JavaScript
+"""

@@ -1,0 +1,79 @@
+// The three bars at the top: the program, the task or the verdict, and the time.
+
+const SPEEDS = [0.25, 0.5, 1, 2, 4, 8];
+
+function drawTop(view) {
+  const { source, sources, key } = view;
+  const listed = Object.entries(sources ?? {}).filter(([, one]) => one.group);
+  const groups = [...new Set(listed.map(([, one]) => one.group))];
+  return [
+    h("h1", {}, "Play the network"),
+    sources ? h("select", { ...does("open"), "aria-label": "Program or puzzle", value: source.puzzle ?? key },
+      groups.map((label) => h("optgroup", { label },
+        listed.map(([value, one]) => one.group === label && h("option", { value }, one.title))))) : h("span", {}, source.title),
+    sources && source.may_have_five && !source.puzzle && !source.about && h("select", { ...does("nodes"), "aria-label": "Nodes", value: view.nodes },
+      [3, 5].map((value) => h("option", { value }, `${value} nodes`))),
+    sources && /own|check/.test(key) && button("Reload file", { ...does("reload"), title: "Replay the same moves on the file as it is now" }),
+    h("span.gap", {}),
+    sources && button("Save", { ...does("save"), title: "One HTML file that steps through this run without Python" }),
+    button("Light / dark", does("theme")),
+    button("Help", does("show", "help")),
+  ];
+}
+
+function drawBanner(view) {
+  const { run, source, sources } = view;
+  const [tone, title, text] = bannerWords(view);
+  const isPuzzle = sources && source.task;
+  const others = isPuzzle && tone === "solved" ? [`${view.key}/correct`, `${view.key}/own`].filter((key) => sources[key]) : [];
+  return h("div", { class: tone },
+    h("p", {}, h("b", {}, title), " ", text),
+    view.error && button("Try again", does("reload")),
+    run.end && run.end.tone !== "solved" && button("Verdict", does("show", "verdict")),
+    others.map((key) => button(`Same moves on ${sources[key].title}`, { ...does("compare", key), class: "main" })),
+    isPuzzle && tone !== "solved" && [button("Hint", does("hint")), button("Play a solution", does("solve"))],
+    view.differences && button("Where the runs part", does("show", "differences")),
+    sources && source.puzzle && !isPuzzle && button("Back to the puzzle", does("open", source.puzzle)));
+}
+
+/** A tone, a title and a sentence. */
+function bannerWords({ run, now, source, error, moves }) {
+  if (error) return ["failed", "Stopped.", `${error.split("\n")[0]} Your moves are kept.`];
+  if (run.until < 0) return ["", "The program is starting…", ""];
+  const { end } = run;
+  const [title, text] = Object.entries(end?.verdict ?? {})[0] ?? [];
+  if (end && now >= end.at) return [end.tone, `${end.tone === "failed" ? "✕" : "✓"} ${title}`, text.split("\n")[0]];
+  if (end?.tone === "failed") {
+    const left = run.steps.length - countUntil(run.steps, now);
+    return ["warning", `This run fails in ${left} step${left === 1 ? "" : "s"}:`, text.split("\n")[0]];
+  }
+  if (source.task) return ["", "You are the network.", `${source.task}${source.takes_moves && !moves.length ? " Click a node to begin." : ""}`];
+  if (source.puzzle) {
+    return end?.tone === "solved" ? ["warning", `The same moves reach the goal on ${source.title}, too.`, ""]
+      : ["passed", `The same moves don't break ${source.title}.`, "Step through them, or try others."];
+  }
+  const warning = lastUntil(run.warnings, now);
+  if (warning) return ["warning", "⚠", warning.text];
+  if (source.about) return ["", "The rule:", source.about];
+  return source.takes_moves ? ["", "You are the network.", "Press Step to see what happens next. Click a node, a message or ✂ to interfere."]
+    : ["", "A saved run.", "Press Step, and click a message to see the lines that it has run."];
+}
+
+function drawControls(view) {
+  const { run, now, source, moves } = view;
+  const isOver = !view.mayGoOn;
+  return [
+    button("◂ Back", { ...does("back"), title: "←", "aria-disabled": now <= 0 }),
+    button("Step ▸", { ...does("step"), class: "main", title: "→ The next event that is no heartbeat", "aria-disabled": isOver }),
+    button(view.isPlaying ? "Pause" : "Play", { ...does("play"), title: "P", "aria-disabled": isOver }),
+    h("select", { ...does("speed"), "aria-label": "Speed", value: view.speed }, SPEEDS.map((value) => h("option", { value }, `${value}×`))),
+    source.has_clock && h("time", { id: "clock" }, `${clockText(now, source)} s`),
+    h("input", { ...does("seek"), type: "range", "aria-label": "Step", min: 1, max: run.steps.length, value: countUntil(run.steps, now) }),
+    h("span", { id: "remark", role: "status" }, view.remark),
+    source.takes_moves && [
+      button("Mend all links", { ...does("move", "heal"), disabled: !view.mayMove || !run.cutsAt(now).length }),
+      button(`Undo move${moves.length ? ` ${moves.length}` : ""}`, { ...does("undo"), title: "U", disabled: !moves.length }),
+      button("Start over", does("reset")),
+    ],
+  ];
+}

@@ -1,0 +1,60 @@
+// The logs, one below the other. A program without a log shows its data instead.
+
+const COLUMNS_WANTED = 6; // in a longer log, entries that look alike share a column
+
+function drawLogs({ run, now, selection }) {
+  const nodes = run.names.map((name) => ({ ...run.stateAt(name, now), name }));
+  if (!nodes.some((node) => node.log)) {
+    return nodes.some((node) => node.data) && [
+      h("h2", {}, "Data"),
+      h("table", {}, nodes.map((node) => h("tr", {}, h("th", {}, node.name), h("td.data", {}, node.data)))),
+    ];
+  }
+  const leaders = nodes.filter((node) => node.next || node.match).sort((one, other) => other.term - one.term);
+  const leader = leaders.find((node) => node.name === selection?.node) ?? leaders[0];
+  const columns = columnsOf(nodes, leader);
+  return [
+    h("h2", {}, "Logs", h("small", {},
+      nodes.some((node) => isKnown(node.term)) && "Each entry shows its term. ",
+      h("span.entry.committed", {}, "committed"), " ", h("span.entry", {}, "not yet"),
+      leader && ` Of ${leader.name}: ● match${leader.next ? " ▸ next" : ""}`)),
+    h("div.scrolls", {}, h("table", {},
+      h("tr.numbers", {}, h("th", {}), columns.map(([first, last]) => h("td", {}, first === last ? first : `${first}–${last}`))),
+      nodes.map((node) => h("tr", { class: node.life, "data-log": node.name },
+        h("th", {}, node.name, node.role === "leader" && " ★"),
+        columns.map(([first, last]) => drawEntry(entryOf(node, last, leader), last - first + 1)),
+        h("td.counts", {}, ["match", "next"].map((table) => isKnown(leader?.[table]?.[node.name]) && ` ${table} ${leader[table][node.name]}`)))))),
+  ];
+}
+
+function entryOf(node, number, leader) {
+  const base = node.base ?? 0;
+  const [term, word] = number <= base ? [null, "snapshot"] : node.log?.[number - base - 1] ?? [];
+  return {
+    term,
+    word,
+    isCommitted: number <= Math.max(base, node.committed ?? 0),
+    isMatch: leader?.match?.[node.name] === number,
+    isNext: leader?.next?.[node.name] === number - 1, // `next` counts from 0
+  };
+}
+
+/** The first and the last entry of each column. */
+function columnsOf(nodes, leader) {
+  const count = 1 + Math.max(3, ...nodes.map((node) => (node.base ?? 0) + (node.log?.length ?? 0)));
+  const columns = [];
+  let lastLook;
+  for (let number = 1; number <= count; number += 1) {
+    const look = JSON.stringify(nodes.map((node) => ({ ...entryOf(node, number, leader), word: number <= node.base })));
+    if (look === lastLook && columns.length + count - number >= COLUMNS_WANTED) columns.at(-1)[1] = number;
+    else columns.push([number, number]);
+    lastLook = look;
+  }
+  return columns;
+}
+
+function drawEntry({ term, word, isCommitted, isMatch, isNext }, count) {
+  return h("td.place", { class: `${isMatch ? "match" : ""} ${isNext ? "next" : ""}` },
+    isKnown(word) && h("span.entry", { class: `${colourOf(term)} ${isCommitted ? "committed" : ""}`, title: word },
+      h("b", {}, term), " ", count > 1 && word !== "snapshot" ? `×${count}` : word));
+}

@@ -1,0 +1,230 @@
+// Clicks and keys become commands, which run one after the other. The page draws after each, and in each frame while
+// the time runs. It has no timer, so it does nothing while it is paused.
+
+const GLIDE_MS = 250; // of one step
+const QUIET_RATE = 0.2; // virtual seconds in a real one, while only heartbeats are under way
+
+const blankPage = document.documentElement.cloneNode(true);
+const data = JSON.parse(byId("data").textContent);
+const settings = { speed: 1, isPlaying: false, isLarge: false, showsCarriers: false };
+const waiting = []; // commands
+const drawnFor = {};
+let session = new Session(data, Object.hasOwn(data.sources ?? {}, location.hash.slice(1)) ? location.hash.slice(1) : data.first);
+
+const nextFrame = () => new Promise(requestAnimationFrame);
+
+const COMMANDS = {
+  // Time
+  step,
+  back: () => session.go(session.run.stepBefore(session.now)),
+  go: (at) => session.go(Number(at)),
+  seek: (count) => session.go(session.run.steps[count - 1]?.at ?? 0),
+  play() { settings.isPlaying = !settings.isPlaying; },
+  speed(value) { settings.speed = Number(value); },
+  faster(by) { settings.speed = SPEEDS[SPEEDS.indexOf(settings.speed) + Number(by)] ?? settings.speed; },
+  // Looking
+  node: (node) => session.run.names.includes(node) && select({ node }),
+  message: (id) => select({ message: Number(id) }),
+  nextMessage,
+  show: (topic) => select({ topic }),
+  close() { session.selection = null; },
+  carriers() { settings.showsCarriers = !settings.showsCarriers; },
+  enlarge() { settings.isLarge = !settings.isLarge; },
+  theme() { document.documentElement.classList.toggle("dark"); },
+  // Moves
+  move: (kind, node, other) => session.mayMove && session.move({ do: kind, node, other }),
+  carry,
+  pause: pauseThread,
+  undo: () => session.moves.length && session.undo(),
+  reset: () => session.reset(),
+  // Programs and puzzles
+  load: () => session.load(),
+  reload: () => session.load(true),
+  open: (key) => switchTo(key).load(),
+  nodes: (count) => Object.assign(session, { nodes: Number(count) }).load(),
+  save,
+  hint() {
+    session.hints += 1;
+    select({ topic: "hints" });
+  },
+  async solve() {
+    await session.reset(session.source.solution);
+    settings.isPlaying = true;
+  },
+  compare(key) {
+    const puzzle = session;
+    return switchTo(key).compareWith(puzzle);
+  },
+};
+const WHILE_PLAYING = ["play", "speed", "faster", "node", "close", "enlarge", "theme", "move"]; // all others pause
+const KEYS = {
+  ArrowRight: "step", ArrowLeft: "back", Home: "go 0", End: "go Infinity", " ": "play", p: "play", "+": "faster 1",
+  "-": "faster -1", m: "nextMessage", u: "undo", Escape: "close", "?": "show help",
+  1: "node n1", 2: "node n2", 3: "node n3", 4: "node n4", 5: "node n5",
+};
+
+function switchTo(key) {
+  history.replaceState(null, "", `#${key}`);
+  session = new Session(data, key);
+  draw();
+  return session;
+}
+
+function select(selection) {
+  session.selection = selection;
+  settings.isLarge = false;
+  draw();
+  byId("details").focus({ preventScroll: true });
+}
+
+/** Select one after the other of the messages that are under way, or have just arrived. */
+function nextMessage() {
+  const { run, now, selection } = session;
+  const near = run.messages.filter((message) => message.at <= now && now <= message.ended_at);
+  const message = near.find(({ id }) => id > selection?.message) ?? near[0];
+  if (message) select({ message: message.id });
+}
+
+function carry(kind) {
+  const message = session.run.messages[session.selection?.message];
+  if (!message || !session.mayMove) return null;
+  const { sender, receiver, op, is_reply, at } = message;
+  return session.move({ do: kind, node: sender, other: receiver, op, is_reply, sent_at: at });
+}
+
+/** Go back to just before the selected message has run a line, and let the thread pause there. */
+async function pauseThread(id) {
+  const { run, selection } = session;
+  const message = run.messages[selection.message];
+  const { at } = message.lines.find(({ lines }) => lines.includes(Number(id)));
+  await session.insert({ do: "pause", node: message.receiver, spot: run.code.get(Number(id)).spot }, at);
+}
+
+// --- time ------------------------------------------------------------------------------------------------------------
+
+async function step() {
+  const [from, known] = [session.now, session.run.stepAfter(session.now)];
+  const to = known ?? await session.nextStop(from + QUIET_S_MAX);
+  if (!isKnown(session.run.stepAfter(from)) && to > from) session.remark = `Only heartbeats for ${(to - from).toFixed(0)} s.`;
+  const began = performance.now();
+  const glides = to - from > 2 * MOVE_S && !matchMedia("(prefers-reduced-motion: reduce)").matches;
+  while (glides && !waiting.length && performance.now() - began < GLIDE_MS) {
+    session.now = from + (to - from) * Math.min(1, (performance.now() - began) / GLIDE_MS);
+    draw();
+    await nextFrame();
+  }
+  session.go(to);
+}
+
+/** Let the time run until the next command. A message that matters takes a second. */
+async function play() {
+  let last = await nextFrame();
+  while (settings.isPlaying && !waiting.length) {
+    const { run, now, source } = session;
+    const matters = run.messagesAt(now).some((message) => !message.is_routine && now < Math.min(message.held_at, message.due_at))
+      || now - lastUntil(run.steps, now)?.at < source.travel_s / 2;
+    const frame = await nextFrame();
+    const passed_s = Math.min(frame - last, 100) / 1000 * settings.speed * (matters ? source.travel_s : QUIET_RATE);
+    const to = await session.nextStop(now + passed_s);
+    if (waiting.length) return; // the command is meant for the moment that is on the screen
+    session.go(to);
+    settings.isPlaying = session.mayGoOn;
+    last = frame;
+    draw();
+  }
+}
+
+// --- saving and drawing ------------------------------------------------------------------------------------------------
+
+function save() {
+  const { title, about, task, travel_s, has_clock } = session.source;
+  const run = { title, about, task, travel_s, has_clock, events: session.run.events, until: session.run.until };
+  const page = blankPage.cloneNode(true);
+  page.querySelector("#data").textContent = JSON.stringify({ run }).replaceAll("<", "\\u003c");
+  const href = URL.createObjectURL(new Blob(["<!doctype html>\n", page.outerHTML], { type: "text/html" }));
+  Object.assign(document.createElement("a"), { href, download: "run.html" }).click();
+}
+
+/** Whether a part must be drawn again, because one of these values has changed. */
+function isStale(part, ...values) {
+  const before = drawnFor[part];
+  drawnFor[part] = values;
+  return values.some((value, index) => value !== before?.[index]);
+}
+
+function draw() {
+  const view = Object.assign(Object.create(session), settings);
+  const { run, now, selection } = view;
+  const hadFocus = byId("details").contains(document.activeElement);
+  document.body.classList.toggle("large", view.isLarge);
+  const parts = { top: drawTop, banner: drawBanner, controls: drawControls, stage: drawStage, details: drawDetails };
+  for (const [id, drawPart] of Object.entries(parts)) patch(byId(id), drawPart(view));
+  if (hadFocus && (document.activeElement === document.body || document.activeElement.disabled)) byId("details").focus();
+  const pause = [...byId("details").querySelectorAll("td.warning")].at(-1);
+  if (isStale("details", selection, pause)) {
+    byId("details").scrollTop = 0;
+    pause?.scrollIntoView({ block: "nearest" });
+  }
+  if (isStale("logs", run, selection, ...run.names.map((name) => run.stateAt(name, now)))) {
+    patch(byId("logs"), drawLogs(view));
+    byId("logs").querySelector(".scrolls")?.scrollTo(1e6, 0);
+  }
+  if (isStale("diagram", run, selection, run.steps.length, countUntil(run.steps, now), byId("diagram").clientWidth)) {
+    patch(byId("diagram"), drawDiagram(view));
+    const lanes = byId("diagram").querySelector(".scrolls");
+    lanes?.scrollTo(lanes.dataset.present - lanes.clientWidth * 0.75, 0);
+  }
+  if (isStale("story", run, countUntil(run.story, now), byId("story").clientHeight)) {
+    patch(byId("story"), drawStory(view));
+    byId("story").scrollTop = byId("story").scrollHeight;
+  }
+}
+
+// --- commands ----------------------------------------------------------------------------------------------------------
+
+async function command(line) {
+  if (line.startsWith("seek") && waiting.at(-1)?.startsWith("seek")) waiting.pop();
+  waiting.push(line);
+  if (document.body.classList.contains("busy")) return;
+  document.body.classList.add("busy");
+  try {
+    while (waiting.length) {
+      const [name, ...words] = waiting.shift().split(" ");
+      settings.isPlaying &&= WHILE_PLAYING.includes(name);
+      session.remark = "";
+      await COMMANDS[name](...words);
+      draw();
+      session.remember();
+      if (settings.isPlaying) await play();
+    }
+  } finally {
+    session.remember();
+    document.body.classList.remove("busy");
+  }
+}
+
+// A message moves, so it may be gone from under the pointer before a click is complete.
+addEventListener("mousedown", (event) => {
+  const message = event.target.closest("#stage .message");
+  if (message && settings.isPlaying) command(message.dataset.do);
+});
+addEventListener("click", ({ target }) => {
+  const control = target.closest("[data-do]:not(select, input)");
+  if (control) command(control.dataset.do);
+});
+addEventListener("input", ({ target }) => command(`${target.dataset.do} ${target.value}`));
+addEventListener("keydown", (event) => {
+  const { target, key } = event;
+  if (event.ctrlKey || event.metaKey || event.altKey) return;
+  if (target.matches("select") && !["ArrowLeft", "ArrowRight"].includes(key)) return;
+  const presses = ["Enter", " "].includes(key);
+  if (presses && target.matches("button")) return;
+  const line = presses && target.matches("[role=button]") ? target.dataset.do : KEYS[key] ?? KEYS[key.toLowerCase()];
+  if (!line) return;
+  event.preventDefault();
+  if (!event.repeat || !waiting.length) command(line);
+});
+
+document.documentElement.classList.toggle("dark", matchMedia("(prefers-color-scheme: dark)").matches);
+draw();
+command("load");

@@ -1,0 +1,154 @@
+// A recording, sorted so that any moment is quick to look up. events.py has its format.
+
+const SAME_STEP_S = 2e-5; // events that follow each other so closely are one step
+const RANKS = { move: -2, gets: -1, sends: 1, minor: 2 }; // by tone: the order of the story's lines of one instant
+
+/** The number of items up to a time. The items are in the order of their `at`. */
+function countUntil(items, at) {
+  let [low, high] = [0, items.length];
+  while (low < high) {
+    const middle = (low + high) >> 1;
+    if (items[middle].at <= at) low = middle + 1;
+    else high = middle;
+  }
+  return low;
+}
+
+const lastUntil = (items, at) => items[countUntil(items, at) - 1];
+
+class Run {
+  events = [];
+  histories = new Map(); // by node: its states
+  messages = [];
+  code = new Map();
+  cuts = [];
+  steps = [];
+  story = [];
+  warnings = [];
+  end = null;
+
+  constructor(events = [], until = -1) {
+    this.extend(events, until);
+  }
+
+  extend(events, until) {
+    this.until = until;
+    for (const event of events) {
+      this.events.push(event);
+      const isNew = event.is_step && (event.tone === "move" || !this.#prolongStep(event.at));
+      if (isNew) this.steps.push({ began_at: event.at, at: event.at });
+      this.#add(event);
+    }
+    this.#prolongStep(until);
+  }
+
+  /** The same run, without all that follows a time. */
+  cutAt(at) {
+    return at >= this.until ? this : new Run(this.events.slice(0, countUntil(this.events, at)), at);
+  }
+
+  get names() {
+    return [...this.histories.keys()].sort();
+  }
+
+  stateAt(name, at) {
+    return lastUntil(this.histories.get(name) ?? [], at) ?? { life: "absent" };
+  }
+
+  cutsAt(at) {
+    return lastUntil(this.cuts, at)?.links ?? [];
+  }
+
+  fateAt(message, at) {
+    if (at < message.at) return "not sent yet";
+    if (at >= message.ended_at) return message.fate;
+    return at >= message.held_at ? "held" : "under way";
+  }
+
+  /** The messages that are under way or held, and those that were lost in the last `fading_s`. */
+  messagesAt(at, fading_s = 0) {
+    return this.messages.filter((one) => one.at <= at && at < one.ended_at + (one.fate === "lost" ? fading_s : 0));
+  }
+
+  stepAfter(at) {
+    return this.steps[countUntil(this.steps, at)]?.at;
+  }
+
+  stepBefore(at) {
+    return this.steps.findLast((step) => step.at < at)?.at ?? 0;
+  }
+
+  /** The last lines that a message has run before the mistake showed: their time, and its `id`. */
+  get suspect() {
+    const witness = this.messages[this.end.witnesses.at(-1)];
+    return this.events.findLast(({ kind, id, at }) => kind === "ran" && at <= (witness ?? this.end).at
+      && (!witness || witness.sender === this.messages[id].receiver)
+      && (!this.messages[id].is_routine || this.end.witnesses.includes(id)));
+  }
+
+  #prolongStep(at) {
+    const isClose = at - this.steps.at(-1)?.at <= SAME_STEP_S;
+    if (isClose) this.steps.at(-1).at = at;
+    return isClose;
+  }
+
+  #tell(line) {
+    const rank = ({ tone }) => RANKS[tone] ?? 0;
+    this.story.splice(this.story.findLastIndex((other) => other.at < line.at || rank(other) <= rank(line)) + 1, 0, line);
+  }
+
+  #add(event) {
+    const { at, kind } = event;
+    const message = this.messages[event.id];
+    if (kind === "node") this.#addState(event);
+    else if (kind === "sent") this.#addMessage(event);
+    else if (kind === "fate") this.#addFate(event, message);
+    else if (kind === "ran") message.lines.push(event);
+    else if (kind === "code") this.code.set(event.id, event);
+    else if (kind === "cuts") this.cuts.push(event);
+    else if (kind === "end") this.end = event;
+    else if (kind === "note") this.#tell(event);
+    else if (kind === "output" && at > 0) {
+      this.#tell({ at, text: `${event.node} prints: ${event.text.trimEnd()}`, tone: "printed" });
+    }
+    if (event.tone === "warning") this.warnings.push(event);
+  }
+
+  #addMessage(event) {
+    this.messages.push({ ...event, held_at: Infinity, ended_at: Infinity, lines: [] });
+    if (isKnown(event.answers)) this.messages[event.answers].reply = event.id;
+    if (!event.is_step) return;
+    const { at, sender, receiver, label, id } = event;
+    const recent = this.story.slice(countUntil(this.story, at - SAME_STEP_S));
+    const arrival = recent.find((line) => line.at === at && line.tone === "gets" && line.message === event.answers);
+    const sends = `${sender} sends “${label}” to`;
+    const sibling = recent.find((line) => line.at === at && line.text.startsWith(sends));
+    if (arrival) arrival.text = `${arrival.text.slice(0, -1)}, and answers “${label}”.`;
+    else if (sibling) sibling.text = `${sibling.text.slice(0, -1)}, ${receiver}.`;
+    else this.#tell({ at, text: `${sends} ${receiver}.`, message: id, tone: "sends" });
+  }
+
+  #addFate({ at, fate, is_step }, message) {
+    Object.assign(message, fate === "held" ? { held_at: at } : { ended_at: at, fate });
+    const { sender, receiver, label, id } = message;
+    if (!is_step) return;
+    if (fate === "arrived") this.#tell({ at, text: `${receiver} gets “${label}” from ${sender}.`, message: id, tone: "gets" });
+    else this.#tell({ at, text: `“${label}” from ${sender} to ${receiver} is ${fate}.`, message: id, tone: "minor" });
+  }
+
+  #addState({ at, name, state: changes, kept, added }) {
+    if (!this.histories.has(name)) this.histories.set(name, []);
+    const history = this.histories.get(name);
+    const old = history.at(-1) ?? {};
+    const state = { ...old, ...changes, at };
+    if (added) state.log = [...(old.log ?? []).slice(0, kept), ...added];
+    history.push(state);
+    if (!old.life || state.life !== "up") return;
+    const tell = (text) => this.#tell({ at, text: `${name} ${text}.`, tone: "change" });
+    if (state.role && (changes.role || changes.term)) tell(`is a ${state.role}${state.term ? ` in term ${state.term}` : ""}`);
+    if (changes.leader && !isKnown(state.term) && state.leader !== name) tell(`follows ${state.leader}`);
+    const lost = old.log?.[kept];
+    if (lost && lost[0] !== "?" && old.base === state.base) tell(`loses its entries from ${state.base + kept + 1} on`);
+    if (changes.committed) tell(`has committed up to entry ${state.committed}`);
+  }
+}

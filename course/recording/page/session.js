@@ -1,0 +1,151 @@
+// The run that the page shows, the moves that have made it, and the present moment in it. Looking at the past needs no
+// server. The server only adds to the end of the run, which a new move first cuts off.
+
+const MOVE_S = 1e-6; // a move comes so much after the present, so each has a moment of its own
+const START_S = 0.002; // a new process needs so long to ask the registry for the others
+const QUIET_S_MAX = 3; // Step gives up after the longest election timeout
+const RUN_S_MAX = 600;
+const AFTERMATH_S = 3; // the other program gets so much longer to reach a puzzle's goal
+
+class Session {
+  run = new Run();
+  now = 0;
+  moves = [];
+  nodes = 3;
+  error = "";
+  remark = "";
+  selection = null;
+  differences = null;
+  hints = 0;
+
+  /** `data` is that of document.py. */
+  constructor({ sources, run }, key) {
+    this.sources = sources;
+    this.key = key;
+    this.source = { ...(run ?? sources[key]) };
+    if (run) this.run = new Run(run.events, run.until);
+    else Object.assign(this, { now: this.source.opens_at ?? 0 }, remembered(key));
+  }
+
+  get mayGrow() {
+    return Boolean(this.source.takes_moves) && !this.run.end && !this.error;
+  }
+
+  get mayGoOn() {
+    return this.now < this.run.until || this.mayGrow;
+  }
+
+  get mayMove() {
+    return Boolean(this.source.takes_moves) && !this.error && !(this.now >= this.run.end?.at);
+  }
+
+  /** Run all moves from the start. A run of the check opens just before it goes wrong. */
+  async load(reload = false) {
+    const isOfCheck = this.source.about && !this.moves.length;
+    if (this.sources) {
+      const until = isOfCheck ? RUN_S_MAX : Math.max(this.now, this.run.until, this.moves.at(-1)?.at ?? 0);
+      Object.assign(this, { edition: null, error: "", selection: null });
+      await this.#fetch({ until, reload });
+    }
+    if (isOfCheck && this.run.end?.tone === "failed") {
+      const { suspect, end } = this.run;
+      this.now = this.run.stepBefore((suspect ?? end).at);
+      this.selection = suspect ? { message: suspect.id } : { topic: "verdict" };
+    } else if (this.source.about && reload) this.go(this.run.until);
+    else if (!this.error) this.go(this.now);
+  }
+
+  go(at) {
+    this.now = clamp(at, 0, this.run.until);
+    if (this.now >= this.run.end?.at && this.run.end.tone !== "solved") this.selection = { topic: "verdict" };
+  }
+
+  /** The time of the next step, or `until` if that comes first. */
+  async nextStop(until) {
+    if (!isKnown(this.run.stepAfter(this.now)) && until > this.run.until && this.mayGrow) {
+      await this.#fetch({ until, step_after: this.run.until });
+    }
+    return Math.min(this.run.stepAfter(this.now) ?? until, until, this.run.until);
+  }
+
+  /** Make a move now. It replaces all later ones. */
+  async move(move) {
+    const at = this.now + MOVE_S;
+    await this.#branch(this.now, [{ ...move, at }], move.do === "start" ? at + START_S : at);
+  }
+
+  /** Go back to a moment, with a move just before it. A move that has caused the moment stays. */
+  async insert(move, moment) {
+    const before = Math.max(moment - MOVE_S / 2, ...this.moves.map(({ at }) => at).filter((at) => at < moment));
+    const causes = this.moves.filter(({ at }) => at === moment);
+    await this.#branch(before, [{ ...move, at: (before + moment) / 2 }, ...causes], moment);
+  }
+
+  async undo() {
+    const at = this.moves.at(-1).at - MOVE_S * 0.999; // rounding must not lead back before the step
+    await this.#branch(Math.min(at, this.run.until), [], at, this.moves.slice(0, -1));
+  }
+
+  /** Begin anew, with moves that lie ahead. */
+  async reset(moves = []) {
+    Object.assign(this, { moves, run: new Run(), now: this.source.opens_at ?? 0, differences: null });
+    await this.load();
+  }
+
+  /** Take the moves of a solved puzzle, and go to the first moment at which this program acts otherwise. */
+  async compareWith(puzzle) {
+    const until = puzzle.run.until + AFTERMATH_S;
+    Object.assign(this, { moves: puzzle.moves, now: until });
+    await this.load();
+    this.differences = (await this.#post("differences", { until }))?.differences;
+    if (!this.differences) return;
+    this.go(Math.min(...this.differences.map((one) => one?.at ?? until)));
+    this.selection = { topic: "differences" };
+  }
+
+  remember() {
+    const { moves, nodes, now } = this;
+    try {
+      if (this.sources) sessionStorage.setItem(this.key, JSON.stringify({ moves, nodes, now }));
+    } catch { /* the browser forbids it, so a reload of the page begins anew */ }
+  }
+
+  async #branch(at, later, until, earlier = this.moves.filter((move) => move.at <= at)) {
+    Object.assign(this, { moves: [...earlier, ...later], run: this.run.cutAt(at), error: "" });
+    if (!this.run.messages[this.selection?.message] && isKnown(this.selection?.message)) this.selection = null;
+    await this.#fetch({ until });
+    this.go(until);
+  }
+
+  async #fetch(order) {
+    const { run, edition } = this;
+    const reply = await this.#post("run", { ...order, edition, known: run.events.length, known_until: run.until });
+    if (!reply) return;
+    const { events, until, kept, edition: newEdition, ...facts } = reply;
+    if (kept) run.extend(events, until);
+    else this.run = new Run(events, until);
+    if (order.reload || (edition && edition !== newEdition)) {
+      const skipped = this.run.story.filter((line) => line.tone === "skipped").length;
+      this.remark = `Replayed on the file as it is now.${skipped ? ` Skipped moves: ${skipped}.` : ""}`;
+    }
+    this.edition = newEdition;
+    Object.assign(this.source, facts);
+  }
+
+  async #post(path, order) {
+    const body = JSON.stringify({ source: this.key, nodes: this.nodes, moves: this.moves, ...order });
+    const reply = await fetch(path, { method: "POST", headers: { "Content-Type": "application/json" }, body })
+      .then((response) => response.json())
+      .catch(() => ({ error: "course.play no longer answers. You can still look at this run, and save it." }));
+    this.error = reply.error ?? "";
+    return this.error ? null : reply;
+  }
+}
+
+function remembered(key) {
+  try {
+    return JSON.parse(sessionStorage.getItem(key));
+  } catch {
+    return null;
+  }
+}

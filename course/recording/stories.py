@@ -1,0 +1,164 @@
+"""Recordings of the check's runs. A simulated run is repeated with a recorder. One on real time has only its story."""
+
+from contextlib import closing
+from functools import partial, wraps
+from pathlib import Path
+
+from course.checker.attempt import attempt_in_simulation
+from course.checker.cluster import NetworkedCluster
+from course.checker.machine import environment
+from course.checker.peers import Peers
+from course.checker.processes import NAMES, Processes
+from course.checker.scenario import Failure, Record, Scenario, rule_of
+from course.checker.story import CLIENT, Exchange
+from course.checker.virtual_machine import VirtualMachine
+from course.recording.events import Json, Recording
+from course.recording.nodes import told_state
+from course.recording.recorder import Recorder
+from course.recording.tap import Tap
+from course.schedules.cluster import SimulatedCluster
+from course.schedules.run import Job, Run
+from course.schedules.search import is_random
+from course.schedules.trace import Event, Leg
+from course.simulation.connections import LATENCY_S
+from course.simulation.scheduler import scheduler
+from course.simulation.simulator import Simulator
+
+
+def record_story(program: str, version: str, scenario: Scenario, record: Record, failure: Failure | None) -> Json:
+    """A whole run, as the page takes it."""
+    witnesses: list[int] = []
+    if record.seed is None:
+        recording = _from_steps(record)
+    else:
+        with closing(Simulator(program, ["course.check"], environment())) as simulator:
+            if is_random(scenario):
+                job = Job(scenario, version, record.seed, record.actions)
+                recording, witnesses = simulator.run(partial(_repeat_schedule, job), record.seed)
+            else:
+                recording = simulator.run(_Staged(scenario, version), record.seed)
+    recording.now += LATENCY_S
+    if failure:
+        recording.end("failed", failure.verdict(), witnesses)
+    else:
+        recording.end("passed", {"Skipped:" if record.is_skipped else "This rule holds:": rule_of(scenario)})
+    return {
+        "title": f"{Path(program).name}: {scenario.__name__}",
+        "about": rule_of(scenario),
+        "events": recording.events,
+        "until": recording.now,
+        "travel_s": LATENCY_S,
+        "has_clock": record.seed is not None,
+    }
+
+
+def witnesses_of(cluster: SimulatedCluster, recorder: Recorder) -> list[int]:
+    """The messages that contradict each other."""
+    calls = cluster.trace.violation.calls if cluster.trace.violation else ()
+    legs = [Leg(call, is_reply) for call in calls for is_reply in (False, True)]
+    return sorted({recorder.ids[leg] for leg in legs if leg in recorder.ids})
+
+
+def _repeat_schedule(job: Job, directory: Path) -> tuple[Recording, list[int]]:
+    recorders = []
+
+    def attach(cluster: SimulatedCluster) -> None:
+        recorders.append(Recorder.of(cluster))
+        scheduler.after_instant = recorders[0].flush
+
+    run = Run(job, directory, attach)
+    job.scenario(run)
+    recorders[0].flush()
+    return recorders[0].recording, witnesses_of(run.cluster, recorders[0])
+
+
+class _Staged:
+    """A job that repeats a staged scenario."""
+
+    _recorder: Recorder
+
+    def __init__(self, scenario: Scenario, version: str) -> None:
+        self._scenario = scenario
+        self._version = version
+        self._steps_told = 0
+
+    def __call__(self, directory: Path) -> Recording:
+        @wraps(self._scenario)
+        def scenario(processes: Processes) -> None:
+            try:
+                self._scenario(processes)
+            finally:  # the check's search for the cause, and its cleaning up, are no part of the story
+                self._flush(processes)
+                scheduler.after_instant = None
+
+        attempt_in_simulation(scenario, self._version, directory, self._attach)
+        _mark_vain_retries(self._recorder.recording)
+        return self._recorder.recording
+
+    def _attach(self, processes: Processes) -> None:
+        assert isinstance(processes.machine, VirtualMachine)
+        played = processes.peers if isinstance(processes, Peers) else ()
+        recorder = self._recorder = Recorder(processes.machine, processes.story.logs, played)
+        write = processes.machine.write
+
+        def write_and_record(name: str, data: bytes) -> None:
+            write(name, data)
+            recorder.take(Event(scheduler.now, "output", name, text=data.decode(errors="replace")))
+
+        processes.machine.write = write_and_record
+        if isinstance(processes, NetworkedCluster):
+            recorder.cuts = lambda: processes.relay.cuts
+        Tap(processes, recorder.take)
+        scheduler.after_instant = partial(self._flush, processes)
+
+    def _flush(self, processes: Processes) -> None:
+        self._recorder.recording.now = scheduler.now
+        for step in processes.story.steps[self._steps_told :]:
+            if step.exchange is None or step.exchange.receiver == "registry":
+                self._recorder.recording.note(step.text)
+        self._steps_told = len(processes.story.steps)
+        self._recorder.flush(looks_at_all=True)
+
+
+def _mark_vain_retries(recording: Recording) -> None:
+    """A request that is lost again is no step. In a staged scenario, that shows only after it has left."""
+    lost = set()
+    for event in recording.events:
+        if event.get("fate") == "lost":
+            message = recording.messages[event["id"]]
+            content = message["sender"], message["receiver"], *message["fields"]
+            if content in lost:
+                message["is_routine"], message["is_step"], event["is_step"] = True, False, False
+            lost.add(content)
+
+
+def _from_steps(record: Record) -> Recording:
+    """The times are made up, and only give the order."""
+    recording = Recording()
+    names = sorted({*NAMES, *record.output, *record.logs} - {CLIENT, "registry"})
+
+    def show(logs: Json) -> None:
+        for name in names:
+            recording.set_state(name, told_state(logs.get(name)) | {"life": "up"})
+        recording.now += LATENCY_S
+
+    show({})
+    for step in record.steps:
+        if step.exchange and step.exchange.request and step.exchange.receiver in names:
+            _add_exchange(recording, step.exchange)
+        else:
+            recording.note(step.text)
+        show(step.logs)
+    show(record.logs)
+    return recording
+
+
+def _add_exchange(recording: Recording, exchange: Exchange) -> None:
+    ends, request = (exchange.sender, exchange.receiver), exchange.request or {}
+    number = recording.send(ends, request, None, recording.now + LATENCY_S, is_deliberate=True)
+    recording.now += LATENCY_S
+    recording.set_fate(number, "lost" if exchange.is_lost else "arrived")
+    if exchange.reply is not None:
+        number = recording.send((ends[1], ends[0]), request, exchange.reply, recording.now + LATENCY_S, number)
+        recording.now += LATENCY_S
+        recording.set_fate(number, "held" if exchange.is_held else "arrived")
