@@ -11,7 +11,7 @@ import signal
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
@@ -32,8 +32,8 @@ class Browser:
         self._received = b""
 
     @contextlib.contextmanager
-    def showing(self, url: str, text: str) -> Iterator[None]:
-        """Keep `url` open during the block, which begins when the page shows `text`."""
+    def showing(self, url: str, text: str) -> Iterator[Callable[[str], Any]]:
+        """Keep `url` open during the block, which begins when the page shows `text`. It can run scripts there."""
         target = self._call("Target.createTarget", {"url": url})
         session = self._call("Target.attachToTarget", {**target, "flatten": True})
         look = {"expression": f"!document.hidden && document.body?.innerText.includes({json.dumps(text)})"}
@@ -42,8 +42,19 @@ class Browser:
             if time.monotonic() > deadline:
                 raise RuntimeError(f"{url} does not show {text!r}")
             time.sleep(0.1)
-        yield
+        yield lambda script: self._run(script, session)
         self._call("Target.closeTarget", target)
+
+    def page_pids(self) -> list[int]:
+        """The processes that run pages."""
+        processes = self._call("SystemInfo.getProcessInfo", {})["processInfo"]
+        return [process["id"] for process in processes if process["type"] == "renderer"]
+
+    def _run(self, script: str, session: dict[str, str]) -> Any:
+        done = self._call("Runtime.evaluate", {"expression": script, "awaitPromise": True}, **session)
+        if "exceptionDetails" in done:
+            raise RuntimeError(f"a script has failed: {done['result']}")
+        return done["result"].get("value")
 
     def _call(self, method: str, params: dict[str, Any], **session: str) -> Any:
         os.write(self._requests, json.dumps({"id": 1, "method": method, "params": params, **session}).encode() + b"\0")

@@ -11,7 +11,7 @@ from functools import partial
 
 from course.checker.network import LOSS_S
 from course.checker.raft_messages import is_raft
-from course.checker.story import Message
+from course.checker.story import CLIENT, Message
 from course.schedules.actions import Mishap, Route
 from course.schedules.trace import Call, Event, Kind, Leg, Trace
 from course.schedules.traps import Offer, Traps
@@ -48,7 +48,10 @@ class Messages:
             Leg(call, True).travels_in(callee.transmit(line, delay_s, tell_return))
 
         def tell_return() -> None:  # no judge needs it, so the trace does not keep it
-            self._trace.on_event(Event(scheduler.now, "returned", call.sender, call))
+            if call.sender == CLIENT:
+                self._trace.on_event(Event(scheduler.now, "returned", CLIENT, call))
+            else:  # the node has not asked, and never gets this reply
+                call.packets[True].is_lost = True
 
         call.sent_at = scheduler.now
         network.connect(end, self._ports[call.receiver])

@@ -24,6 +24,7 @@ from course.checker.machine import LAUNCH
 from course.checker.runner import Runner
 from course.checker.story import Wrong, show_log
 from course.rules import appending, voting
+from tests.course.play.playing import run_in
 from tests.course.programs import changed, program
 from tests.support.harness import wait
 from tests.support.manual import free_ports
@@ -213,16 +214,11 @@ def test_a_failure_keeps_the_output_between_the_steps_and_is_drawn(
     said = capsys.readouterr().out
     assert f"{kept}/\n" in said and said.endswith("python3 -m course.hint appending\n")
     assert re.search(r"\[check\] A partition .*\n🚢 term 20\n", (kept / "n3.txt").read_text(encoding="utf-8"))
-    [marked] = re.findall(r'<tr class="marked">.*?</tr>', page.read_text(encoding="utf-8"), re.DOTALL)
-    assert "append [10] after 1, term 10" in marked and "yes, term 20" in marked
-    assert re.findall(r">(\d+)</b>", marked.partition("<span>n3")[2]) == ["10", "10"]
-
-
-def test_a_programs_text_stays_text_in_the_diagram(tmp_path: Path) -> None:
-    change = ('return {"ok": True, "term": self.term, "granted": granted}', 'raise ValueError("<script>")')
-    copy, page = changed(program("3.1"), [change], tmp_path), tmp_path / "story.html"
-    assert check.main(["3.1", copy, "--only", "votes_once", "--html", str(page)]) == 1
-    assert "&lt;script&gt;" in page.read_text(encoding="utf-8") and "<script" not in page.read_text(encoding="utf-8")
+    events = run_in(page)["events"]
+    request, reply = [event for event in events if event["kind"] == "sent"][-2:]
+    assert (request["sender"], request["label"], reply["label"]) == ("n1", "entry 2", "yes")
+    *_, change = (event for event in events if event.get("name") == "n3" and "added" in event)
+    assert (change["kept"], change["added"]) == (1, [[10, "entry 2 of term 10"]])
 
 
 @pytest.mark.slow

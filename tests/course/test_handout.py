@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from course import handout, hint, skeleton
+from tests.course.play.playing import post, serving
 from tests.course.programs import program
 
 FILES = handout.handout()
@@ -54,6 +55,16 @@ def test_the_skeleton_and_the_check_run_in_it(run, tmp_path):
     assert code == 1 and said.endswith("course.hint voting\n") and (tmp_path / "story.html").exists()
     assert run("check", "raft", program("3.5"), "--only", "survives_random_changes", "--seed", 1)[0] == 0
     assert [run("bug", version, tmp_path / f"{version}.py")[0] for version in ("3.0", "3.2")] == [0, 2]
+
+
+def test_its_puzzles_compare_with_the_students_own_program(tmp_path):
+    assert handout.main([str(tmp_path / "class")]) == 0 and (tmp_path / "class" / handout.PICTURE).exists()
+    request = {"moves": [{"at": 0.6, "do": "isolate", "node": "n1"}], "until": 3}
+    with serving(program("3.2"), cwd=tmp_path / "class") as url:
+        differences = post(f"{url}differences", {"source": "two-leaders/own", **request})["differences"]
+        assert [one["text"] for one in differences] == ["n1 becomes a leader.", "n1 becomes a candidate."]
+        for source in ("two-leaders/correct", "figure-8", "3.1"):
+            assert "unknown" in post(f"{url}run", {"source": source, **request})["error"]
 
 
 def test_it_has_each_hint_but_the_last(run):

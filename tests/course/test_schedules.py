@@ -25,6 +25,7 @@ from course.schedules.actions import Pause, TimeOut
 from course.schedules.run import Job
 from course.schedules.search import SEEDS
 from course.simulation.simulator import Simulator
+from tests.course.play.playing import run_in
 from tests.course.programs import VARIANTS, changed, program
 from tests.course.races import RACES, RACES_WITH_CHANGES, RACES_WITH_CRASHES, RACES_WITH_SNAPSHOTS
 from tests.support.processes import REPOSITORY
@@ -105,7 +106,7 @@ def test_only_a_program_that_reads_the_variable_gets_five_nodes(tmp_path, monkey
     for changes, has_five in [([], True), (of_three, False)]:
         copy = changed(program("3.2"), changes, tmp_path)
         assert check.main(["raft", copy, "--only", "survives_random_crashes", "--seed", "4", "--html", str(page)]) == 0
-        assert (">n5</span>" in page.read_text(encoding="utf-8")) == has_five
+        assert any(event.get("name") == "n5" for event in run_in(page)["events"]) == has_five
         assert check.main(["raft", copy, "--only", "gives_its_vote"]) == 0
 
 

@@ -10,6 +10,7 @@ const AFTERMATH_S = 3; // the other program gets so much longer to reach a puzzl
 class Session {
   run = new Run();
   now = 0;
+  wanted_at = 0; // the present before an edit, which may have made the run end earlier
   moves = [];
   nodes = 3;
   error = "";
@@ -42,6 +43,8 @@ class Session {
   /** Run all moves from the start. A run of the check opens just before it goes wrong. */
   async load(reload = false) {
     const isOfCheck = this.source.about && !this.moves.length;
+    if (this.now >= this.run.end?.at) this.now = Math.max(this.now, this.wanted_at);
+    this.wanted_at = this.now;
     if (this.sources) {
       const until = isOfCheck ? RUN_S_MAX : Math.max(this.now, this.run.until, this.moves.at(-1)?.at ?? 0);
       Object.assign(this, { edition: null, error: "", selection: null });
@@ -111,7 +114,7 @@ class Session {
   }
 
   async #branch(at, later, until, earlier = this.moves.filter((move) => move.at <= at)) {
-    Object.assign(this, { moves: [...earlier, ...later], run: this.run.cutAt(at), error: "" });
+    Object.assign(this, { moves: [...earlier, ...later], run: this.run.cutAt(at), error: "", wanted_at: 0 });
     if (!this.run.messages[this.selection?.message] && isKnown(this.selection?.message)) this.selection = null;
     await this.#fetch({ until });
     this.go(until);

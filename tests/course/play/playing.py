@@ -4,8 +4,9 @@ import json
 import re
 import subprocess
 import sys
-import urllib.request
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from http.client import HTTPConnection
+from urllib.parse import urlsplit
 
 from tests.support.processes import REPOSITORY
 
@@ -39,9 +40,12 @@ def serving(*arguments, cwd=REPOSITORY):
 
 
 def post(url, request, **headers):
-    asked = urllib.request.Request(url, json.dumps(request).encode(), {"Content-Type": "application/json", **headers})
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(asked, timeout=120) as reply:
-        return json.load(reply)
+    """The reply, with its `status`."""
+    address = urlsplit(url)
+    with closing(HTTPConnection(address.netloc, timeout=120)) as connection:
+        connection.request("POST", address.path, json.dumps(request), {"Content-Type": "application/json", **headers})
+        reply = connection.getresponse()
+        return json.load(reply) | {"status": reply.status}
 
 
 def run_in(page):
@@ -66,8 +70,7 @@ class Player:
         assert complaints == []
 
     def wait(self):
-        while not self.page.run(f"Promise.race([{IDLE}, new Promise((done) => setTimeout(done, 5000))])"):
-            pass
+        self.page.wait(f"Promise.race([{IDLE}, new Promise((done) => setTimeout(done, 5000))])", timeout_s=120)
 
     def point_at(self, selector):
         place = self.page.run(f"({FREE_POINT})({json.dumps(selector)})")

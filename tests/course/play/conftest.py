@@ -1,0 +1,3 @@
+"""A browser for each file of tests."""
+
+from tests.web.conftest import browser as browser

@@ -1,0 +1,68 @@
+"""The command line, and the requests that the server refuses."""
+
+import pytest
+
+from course import play
+from tests.course.play.playing import post, serving
+from tests.course.programs import changed, program
+
+REQUEST = {"source": "3.2", "moves": [], "until": 0.1}
+
+
+@pytest.fixture(scope="module")
+def url():
+    with serving("3.2") as address:
+        yield f"{address}run"
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({"Host": "localhost:9000", "Origin": "http://localhost:9000"}, 200),
+        ({"Host": "127.0.0.1.example.org"}, 403),
+        ({"Origin": "http://example.org"}, 403),
+        ({"Origin": "http://127.0.0.1:1"}, 403),
+        ({"Origin": "null"}, 403),
+        ({"Content-Type": "text/plain"}, 400),
+        ({"Content-Length": "-1"}, 400),
+    ],
+)
+def test_only_its_own_page_is_answered(url, headers, status):
+    assert post(url, REQUEST, **headers)["status"] == status
+
+
+@pytest.mark.parametrize(
+    ("fields", "said"),
+    [
+        ({"source": str(program("3.2"))}, "unknown"),
+        ({"until": float("nan")}, "`until`"),
+        ({"moves": [{"at": 1, "do": "exec"}]}, "no move 'exec'"),
+        ({"moves": [{"at": 1, "do": "kill", "node": []}]}, "`node`"),
+        ({"moves": [{"at": 1, "do": "heal"}] * 2}, "later than"),
+    ],
+)
+def test_a_wrong_request_gets_its_cause(url, fields, said):
+    reply = post(url, REQUEST | fields)
+    assert reply["status"] == 400 and said in reply["error"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (["missing.py"], "There is no file, chapter or puzzle missing.py."),
+        (["2.0"], "The chapters are 2.1, "),
+        (["--help"], "figure-8"),
+        ([program("3.2"), "--only", "votes_once"], "need each other"),
+        ([program("3.2"), "--check", "raft", "--only", "vote"], "There is no scenario 'vote'"),
+    ],
+)
+def test_a_wrong_command_gets_a_sentence(capsys, arguments, said):
+    assert play.main(list(map(str, arguments))) == 2 and said in capsys.readouterr().out
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("line", "said"), [("os.pipe()", "os.pipe (line "), ("any(iter(bool, 1))", "waiting: line ")])
+def test_a_program_that_can_not_be_simulated_gets_its_line(tmp_path, line, said):
+    with serving(changed(program("3.2"), [("self.load()", line)], tmp_path)) as url:
+        assert said in post(f"{url}run", REQUEST | {"source": "own"})["error"]
+        assert post(f"{url}run", REQUEST)["until"] == 0.1
