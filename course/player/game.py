@@ -16,11 +16,13 @@ from course.checker.processes import NAMES
 from course.checker.scenario import rule_of
 from course.checker.story import CLIENT
 from course.player.goals import Goal
-from course.player.mover import Mover, Skipped, place_of
+from course.player.mover import Mover, Skipped
 from course.player.moves import RUN_S_MAX, Move, Order
+from course.recording.code import new_places, spots
 from course.recording.events import Json
-from course.recording.recorder import Recorder, spots
+from course.recording.recorder import Recorder
 from course.recording.stories import witnesses_of
+from course.recording.words import summary_of
 from course.rules.schedules import survives_random_schedules
 from course.schedules.actions import Pause, TimeOut
 from course.schedules.cluster import PROBE_AFTER_S, SimulatedCluster
@@ -47,7 +49,7 @@ class Setup:
     first_leader: str = ""  # it times out at once
     goal: Goal | None = None  # of a puzzle. Only this ends its run
     schedule: Job | None = None
-    spots: Mapping[str, str] = field(default_factory=dict)  # by place, as the file was when the schedule was found
+    spots: dict[str, str] = field(default_factory=dict)  # by place, as the file was when the schedule was found
 
 
 @dataclass
@@ -64,7 +66,7 @@ class Progress:
 
 def spots_by_place(_directory: Path) -> dict[str, str]:
     """A job that finds the `spots` of a setup."""
-    return {statement.place: spot for statement, spot in zip(program.statements, spots(), strict=False)}
+    return spots()
 
 
 class Game:
@@ -106,7 +108,7 @@ class Game:
 
     def _follow(self, job: Job) -> None:
         """Let the check repeat its actions. Each pause follows its statement, which an edit may have moved."""
-        places = {place: place_of(spot) or "" for place, spot in self._setup.spots.items()}
+        places = new_places(self._setup.spots)
         actions = [
             replace(action, place=places.get(action.place, action.place)) if isinstance(action, Pause) else action
             for action in job.actions or ()
@@ -115,11 +117,11 @@ class Game:
         job.scenario(self._run)
         if not self._cluster.trace.violation and not self._moves_done:
             applied = len(self._cluster.trace.actions)
-            verdict = {
-                "No rule is broken:": f"{applied} of the check's {len(actions)} actions have applied to this program.",
-                "Run the whole check again:": "Another schedule may still fail.",
-            }
-            self._end("passed", verdict)
+            summary = (
+                f"No rule is broken in this run. {applied} of the check's {len(actions)} actions have applied. "
+                "That proves no fix yet, so run the whole check again."
+            )
+            self._end("passed" if applied == len(actions) else "warning", summary)
 
     # --- stopping and going on -----------------------------------------------------------------------------------
 
@@ -132,7 +134,7 @@ class Game:
             order, event_at = self._order, scheduler.next_event_at()
             move_at = order.moves[self._moves_done].at if self._moves_done < len(order.moves) else inf
             if min(event_at, move_at) > RUN_S_MAX and not self._has_ended:
-                self._end("passed", {"The time is up:": f"A run ends after {RUN_S_MAX:.0f} virtual seconds."})
+                self._end("passed", f"A run ends after {RUN_S_MAX:.0f} virtual seconds.")
             if self._has_ended or order.step_after < self._recording.last_step_at < event_at - SAME_STEP_S:
                 self._order = scheduler.suspend(self._progress(scheduler.now))
             elif min(event_at, move_at) > order.until:
@@ -174,19 +176,20 @@ class Game:
             scheduler.call_at(scheduler.now + PROBE_AFTER_S, self._ask_for_status)
         violation = cluster.trace.violation
         if goal and (sentence := goal(self._recording, self._mover.requests)):
-            self._end("solved", {"The goal is reached:": sentence})
+            self._end("solved", f"The goal is reached. {sentence}")
         elif violation and goal and violation.guarantee:
-            self._warn(violation.guarantee, f"The check would stop here: {violation.wrong}", violation.node)
+            self._warn(violation.guarantee, f"This breaks a rule of Raft already: {violation.wrong}", violation.node)
         elif violation:
             failure = tell(cluster, survives_random_schedules, self._setup.seed, self._directory).failure
             assert failure is not None
             unasked = rule_of(survives_random_schedules)  # after a crash, the verdict names the scenario
-            self._end("failed", {title: text for title, text in failure.verdict().items() if text != unasked})
+            verdict = {title: text for title, text in failure.verdict().items() if text != unasked}
+            self._end("failed", summary_of(failure), verdict)
 
-    def _end(self, tone: str, verdict: Mapping[str, str]) -> None:
+    def _end(self, tone: str, summary: str, verdict: Mapping[str, str] | None = None) -> None:
         self._has_ended = True
         self._recorder.flush(looks_at_all=True)
-        self._recording.end(tone, verdict, witnesses_of(self._cluster, self._recorder))
+        self._recording.end(tone, summary, verdict, witnesses_of(self._cluster, self._recorder))
 
     def _warn(self, subject: object, text: str, node: str) -> None:
         if subject not in self._warnings:

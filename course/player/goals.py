@@ -24,14 +24,13 @@ def two_leaders(recording: Recording, _requests: Sequence[Call]) -> str | None:
 
 
 def lost_write(recording: Recording, requests: Sequence[Call]) -> str | None:
-    """A majority runs and has a leader. But no running node has an acknowledged write, or one that replaces it."""
-    running = [state for state in recording.nodes.values() if state["life"] != "dead"]
-    if 2 * len(running) <= len(recording.nodes) or not any(map(_leads, running)):
-        return None
-    kept = str([(state.get("data"), state.get("log")) for state in running])
-    for write in _acknowledged(requests, "put"):
-        if not any(value in kept for value in _values_from(write, requests)):
-            return f'The client has heard "ok" for {write.request["value"]}, but no running node has that write.'
+    """A leader of the latest term has neither an acknowledged write, nor one that replaces it."""
+    latest = max(state.get("term") or 0 for *_, state in _states(recording.events))
+    for (name, state), write in product(recording.nodes.items(), _acknowledged(requests, "put")):
+        if _leads(state) and (state.get("term") or 0) == latest and "data" in state:
+            kept = f"{state['data']} {state.get('log')}"
+            if not any(value in kept for value in _values_from(write, requests)):
+                return f'{write.receiver} has said "ok" to {write.request["value"]}, but {name} leads without it.'
     return None
 
 
@@ -98,7 +97,7 @@ def _deeds(events: Sequence[Json], with_terms: bool, since_at: float) -> dict[st
         name, asker = reply["sender"], reply["receiver"]
         if asker == CLIENT:
             deeds.append(
-                (reply["at"], f"{name} answers `{messages[reply['answers']]['label']}` with {reply['label']}.")
+                (reply["at"], f"{name} answers “{messages[reply['answers']]['label']}” with “{reply['label']}”.")
             )
         elif reply["is_reply"] and reply["op"] == "vote" and with_terms:
             verb, term = "refuses" if reply["is_refusal"] else "votes for", dict(reply["fields"]).get("term")
@@ -121,7 +120,7 @@ def _states(events: Sequence[Json]) -> Iterator[tuple[float, str, Json]]:
 
 
 def _leads(state: Json) -> bool:
-    return state.get("role") == "leader"
+    return state.get("role") == "leader" and state["life"] == "up"
 
 
 def _committed(state: Json) -> list[tuple[int, object]]:

@@ -9,13 +9,13 @@ from course.checker.cluster import get, put
 from course.checker.peers import KEY
 from course.checker.story import CLIENT, Message
 from course.player.moves import AT_LINKS, AT_MESSAGES, Move
-from course.recording.recorder import Recorder, spots
+from course.recording.code import place_of
+from course.recording.recorder import Recorder
 from course.recording.words import may_repeat
 from course.schedules.actions import Pause
 from course.schedules.cluster import JUMP_S, SimulatedCluster
 from course.schedules.trace import Call, Leg
 from course.simulation import clocks
-from course.simulation.program import program
 from course.simulation.scheduler import scheduler
 
 TOWNS = ("Oslo", "Moss", "Lima", "Bern", "Riga", "Kyiv", "Rome", "Graz", "Pune", "Cork", "Baku", "Doha")
@@ -24,11 +24,6 @@ PAUSE_S = 0.2  # time for an election, and less than a caller waits
 
 class Skipped(Exception):
     """The reason why a move does not apply."""
-
-
-def place_of(spot: str) -> str | None:
-    """The line of a statement, if the program still has it."""
-    return program.statements[spots().index(spot)].place if spot in spots() else None
 
 
 class Mover:
@@ -51,7 +46,6 @@ class Mover:
         return self._at_links(move) if move.do in AT_LINKS else self._at_node(move)
 
     def _at_message(self, move: Move) -> str:
-        words = f"{'reply' if move.is_reply else f'`{move.op}`'} from {move.node} to {move.other}"
         legs = [
             leg
             for leg in (self._recorder.ids if move.do == "repeat" else self._recorder.under_way)
@@ -59,8 +53,10 @@ class Mover:
             == (move.node, move.other, move.op, move.is_reply)
         ]
         if not legs:
-            raise Skipped(f"there is no {words}")
+            raise Skipped(f"there is no such message from {move.node} to {move.other}")
         leg = min(legs, key=lambda leg: abs((leg.call.replied_at if leg.is_reply else leg.call.sent_at) - move.sent_at))
+        label = self._recorder.recording.messages[self._recorder.ids[leg]]["label"]
+        words = f"“{label}” from {move.node} to {move.other}"
         match move.do:
             case "repeat":
                 self._repeat(leg)
@@ -72,8 +68,8 @@ class Mover:
                 packet = leg.call.packets[leg.is_reply]
                 packet.start.hurry(packet)
                 if packet.start.peer and packet.start.peer.is_closed:
-                    return f"You deliver the {words}, but {move.other} has closed that connection meanwhile."
-        return f"You {move.do} the {words}."
+                    return f"You deliver {words}, but {move.other} has closed that connection meanwhile."
+        return f"You {move.do} {words}."
 
     def _repeat(self, leg: Leg) -> None:
         call = leg.call

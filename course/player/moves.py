@@ -22,7 +22,7 @@ class Move:
     op: str = ""
     is_reply: bool = False
     sent_at: float = 0.0
-    spot: str = ""  # of a pause; see `spots` in recording/recorder.py
+    spot: str = ""  # of a pause; see `spots` in recording/code.py
     why: str = ""  # in the solution of a puzzle
 
 

@@ -55,7 +55,8 @@ PUZZLES = {
             "A node leads if no higher one answers. Can it tell a dead node from one that it can't reach?",
             "Click n1, cut it off, and let the time run.",
         ],
-        lesson="In Raft, silence elects nobody. A leader needs the votes of a majority, so each term has at most one.",
+        lesson="In Raft, silence elects nobody. A leader needs the votes of a majority, so each term has at most one. "
+        "An old leader that is cut off keeps its ★, but only for its old term, in which it can commit nothing more.",
         program=Variant("2.1"),
         correct=Variant("3.2"),
         goal=goals.two_leaders,
@@ -63,7 +64,7 @@ PUZZLES = {
     ),
     "lost-write": Puzzle(
         title="A lost write",
-        task='Version 2.2 copies each write to all. Make it say "ok" to a write, and then go on without it.',
+        task='Version 2.2 copies each write to all. Get an "ok" for a write, and then a leader that lacks it.',
         hints=[
             "The leader sends each write to the others. What does it do if they don't answer?",
             'Cut n3 off, and write at n3. Kill it after its "ok", and wait for the next leader.',
@@ -81,7 +82,8 @@ PUZZLES = {
     # Not in the handout:
     "split-vote": Puzzle(
         title="A split vote",
-        task="All nodes have the same timeout here. Make the vote split in three terms in a row, and touch no clock.",
+        task="All nodes have the same timeout here. Make two candidates deny each other the vote, in three terms in a "
+        "row that nobody wins.",
         hints=[
             "A vote splits if two nodes campaign at the same moment, and no third one decides. Watch the timers.",
             "Both followers hear each heartbeat at the same moment. Kill the leader, and let the time run.",
@@ -119,7 +121,8 @@ PUZZLES = {
     ),
     "stale-read": Puzzle(
         title="A stale read",
-        task='In version 3.2, a node answers reads alone. Make a leader miss a write for which you have heard "ok".',
+        task='In version 3.2, a node answers reads alone. Write, wait until the client has the "ok", and then read at '
+        "a leader that misses this write.",
         hints=[
             "A leader learns only from a message that it has been replaced.",
             'Cut n3 off, and let n2 time out. When n2 leads, write there. After the "ok", read at n3.',

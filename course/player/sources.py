@@ -102,7 +102,8 @@ def sources_for(own: str | None, seed: int, directory: Path) -> dict[str, Source
     for name, puzzle in PUZZLES.items():
         sources |= _sources_of_puzzle(name, puzzle, own, directory)
     for version in CHAPTERS:
-        sources[version] = Source(chapter(version), Setup(seed=seed), group="Chapters", title=f"Version {version}")
+        title = chapter(version).read_text(encoding="utf-8").removeprefix('"""ddb ').partition(". ")[0]
+        sources[version] = Source(chapter(version), Setup(seed=seed), group="Chapters", title=title)
     return sources
 
 
@@ -125,6 +126,6 @@ def _sources_of_puzzle(name: str, puzzle: Puzzle, own: str | None, directory: Pa
 
 def _difference(puzzle: Puzzle) -> str:
     if puzzle.program.version != puzzle.correct.version:
-        return f"The correct program is version {puzzle.correct.version}."
+        return f"Version {puzzle.correct.version} has this rule, and runs here."
     lines = difflib.unified_diff(puzzle.program.text().splitlines(), puzzle.correct.text().splitlines(), n=0)
     return "\n".join(line for line in lines if line.startswith(("+ ", "- ")))

@@ -4,6 +4,7 @@ A recording is a list of events with their times. The page can draw any moment f
 
     events.py     the recording, and its format
     words.py      labels and sentences for messages
+    code.py       the program's lines
     nodes.py      the state of a node, from its variables or else from its messages
     recorder.py   watches a simulated run, without changing it
     tap.py        finds the messages of a staged scenario

@@ -7,8 +7,8 @@
     code     a statement of the program, when a message runs it for the first time
     cuts     these `links` are cut now
     output   `node` has printed `text`
-    note     a sentence. Its `tone` is "plain", "move", "skipped", "warning" or "passed"
-    end      the `verdict`, whose `tone` is "failed", "solved" or "passed"
+    note     a sentence. Its `tone` is "plain", "move", "skipped" or "warning"
+    end      a `summary`, whose `tone` is "failed", "warning", "solved" or "passed"
 
 The button Step stops at the events with `is_step`. Heartbeats that change nothing are no steps.
 """
@@ -93,6 +93,8 @@ class Recording:
         """A message has arrived, or is held or lost."""
         self.add("fate", not self.messages[number]["is_routine"], id=number, fate=fate)
 
-    def end(self, tone: str, verdict: Mapping[str, str], witnesses: Sequence[int] = ()) -> None:
-        """Add the verdict, by its titles. `witnesses` are the messages that show it."""
-        self.add("end", True, tone=tone, verdict=verdict, witnesses=witnesses)
+    def end(
+        self, tone: str, summary: str, verdict: Mapping[str, str] | None = None, witnesses: Sequence[int] = ()
+    ) -> None:
+        """End the run. A failure has a verdict by its titles, and `witnesses`: the messages that show it."""
+        self.add("end", True, tone=tone, summary=summary, verdict=verdict, witnesses=witnesses)

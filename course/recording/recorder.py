@@ -4,17 +4,16 @@ Each task knows its `cause`: the message that it has read, or that of the task t
 lines of a message include those of the threads that it sets going.
 """
 
-import linecache
 import sys
 import traceback
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Collection
-from functools import cache
 from math import inf
 
 from course.checker.logs import Logs
 from course.checker.story import CLIENT
 from course.checker.virtual_machine import VirtualMachine
+from course.recording.code import excerpt, spots
 from course.recording.events import Json, Recording
 from course.recording.nodes import Variables, told_state
 from course.schedules.cluster import SimulatedCluster
@@ -26,18 +25,6 @@ from course.simulation.scheduler import scheduler
 PRINTED_MAX = 4000  # characters of one node at one instant; an endless loop may print
 REPEATS_MAX = 3  # of one statement among the lines of a message
 UNSHOWN_OPS = ("status", "hello")  # the check asks these all the time
-
-
-@cache
-def spots() -> list[str]:
-    """A name for each statement that stays the same when other lines are edited."""
-    seen: Counter[str] = Counter()
-    names = []
-    for statement in program.statements:
-        name = f"{statement.function}: {statement.text}"
-        seen[name] += 1
-        names.append(f"{name} #{seen[name]}")
-    return names
 
 
 class Recorder:
@@ -106,8 +93,7 @@ class Recorder:
             return
         if lines and isinstance(last := lines[-1], int) and program.statements[last].line == line:
             lines.pop()  # a plain `print` has no hook, but this line has one
-        source = linecache.getline(frame.f_code.co_filename, line).rstrip()
-        lines.append({"line": line, "function": frame.f_code.co_name, "source": source, "printed": text})
+        lines.append(excerpt(frame.f_code.co_filename, frame.f_code.co_name, line, line) | {"printed": text})
 
     # --- at its end ----------------------------------------------------------------------------------------------
 
@@ -177,8 +163,9 @@ class Recorder:
     def _add_lines(self, message: int, lines: list[int | Json]) -> None:
         for number in sorted({line for line in lines if type(line) is int} - self._shown_statements):
             self._shown_statements.add(number)
-            one, spot = program.statements[number], "".join(spots()[number : number + 1])  # a late import has none
-            self.recording.add("code", id=number, line=one.line, function=one.function, source=one.source, spot=spot)
+            one = program.statements[number]
+            shown = excerpt(one.path, one.function, one.line, one.last_line)
+            self.recording.add("code", id=number, spot=spots().get(one.place), **shown)
         self.recording.add("ran", id=message, lines=lines)
 
     def _state_of(self, name: str) -> Json:

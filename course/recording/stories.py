@@ -16,6 +16,7 @@ from course.recording.events import Json, Recording
 from course.recording.nodes import told_state
 from course.recording.recorder import Recorder
 from course.recording.tap import Tap
+from course.recording.words import summary_of
 from course.schedules.cluster import SimulatedCluster
 from course.schedules.run import Job, Run
 from course.schedules.search import is_random
@@ -37,11 +38,12 @@ def record_story(program: str, version: str, scenario: Scenario, record: Record,
                 recording, witnesses = simulator.run(partial(_repeat_schedule, job), record.seed)
             else:
                 recording = simulator.run(_Staged(scenario, version), record.seed)
-    recording.now += LATENCY_S
     if failure:
-        recording.end("failed", failure.verdict(), witnesses)
+        recording.end("failed", summary_of(failure), failure.verdict(), witnesses)
+    elif record.is_skipped:
+        recording.end("warning", "The check has skipped this rule, because the program needs real processes.")
     else:
-        recording.end("passed", {"Skipped:" if record.is_skipped else "This rule holds:": rule_of(scenario)})
+        recording.end("passed", f"This rule holds: {rule_of(scenario)}")
     return {
         "title": f"{Path(program).name}: {scenario.__name__}",
         "about": rule_of(scenario),
@@ -121,15 +123,21 @@ class _Staged:
 
 
 def _mark_vain_retries(recording: Recording) -> None:
-    """A request that is lost again is no step. In a staged scenario, that shows only after it has left."""
-    lost = set()
-    for event in recording.events:
-        if event.get("fate") == "lost":
-            message = recording.messages[event["id"]]
-            content = message["sender"], message["receiver"], *message["fields"]
-            if content in lost:
-                message["is_routine"], message["is_step"], event["is_step"] = True, False, False
-            lost.add(content)
+    """A request is no step if it is lost again, or brings a client the same reply again. That shows only afterwards."""
+    last: dict[tuple[str, str], object] = {}  # by route: the request, and its outcome
+    fates = [event for event in recording.events if event["kind"] == "fate"]
+    vain = set()
+    for event in fates:
+        message = recording.messages[event["id"]]
+        request = message if message["answers"] is None else recording.messages[message["answers"]]
+        if event["fate"] == "lost" or message["receiver"] == CLIENT:
+            route, content = (request["sender"], request["receiver"]), (request["fields"], message["fields"])
+            if last.get(route) == content:
+                vain |= {request["id"], message["id"]}
+            last[route] = content
+    for event in (*recording.messages, *fates):
+        if event["id"] in vain:
+            event["is_step"], recording.messages[event["id"]]["is_routine"] = False, True
 
 
 def _from_steps(record: Record) -> Recording:

@@ -1,13 +1,17 @@
 """Messages and commands in words. A wrong program may send anything, so nothing here counts on a field."""
 
+import re
+import textwrap
 from contextlib import suppress
 from typing import Any
 
 from course.checker.raft_messages import is_raft
 from course.checker.raft_peers import reply_in_words, request_in_words
+from course.checker.scenario import Failure
 from course.checker.story import CLIENT, Message, show
 
 LABEL_MAX = 16  # characters
+SUMMARY_MAX = 240
 
 
 def is_heartbeat(request: Message) -> bool:
@@ -44,16 +48,25 @@ def command_label(command: object) -> str:
     return str(word)[: 2 * LABEL_MAX] if isinstance(word, str | int | float) else ""
 
 
+def summary_of(failure: Failure) -> str:
+    """A failure in a line or two, without the messages that its verdict quotes with their times."""
+    if failure.crash:
+        text = f"A crash of {failure.crash.place}: {failure.crash.traceback.splitlines()[-1]}"
+    else:
+        text = " ".join([re.split(r"\n[\d.]+ s, ", failure.wrong)[0], *failure.last_words.splitlines()[-1:]])
+    return textwrap.shorten(text, SUMMARY_MAX, placeholder=" …")
+
+
 def _agrees(reply: Message) -> bool:
     return bool(reply.get("ok") and reply.get("granted", reply.get("matches", True)))
 
 
 def _sentence(sender: str, receiver: str, request: Message, reply: Message | None) -> str:
     with suppress(KeyError, TypeError, AttributeError):
-        if is_raft(request) and reply is None:
-            return request_in_words(receiver, request)
-        if is_raft(request) and reply is not None:
-            return f"{request_in_words(sender, request)} {reply_in_words(sender, request, reply)}"
+        if is_raft(request):
+            words = request_in_words(receiver if reply is None else sender, request)
+            words = re.sub(r"the entries \[(.*?)\]", rf"{_request_label(request)} (of term \1)", words)
+            return words if reply is None else f"{words} {reply_in_words(sender, request, reply)}"
     return ""  # the fields say it all
 
 
@@ -71,11 +84,13 @@ def _request_label(request: Message) -> str:
 def _reply_label(reply: Message) -> str:
     if not reply.get("ok"):
         return str(reply.get("error", "nonsense"))
-    if "granted" in reply or "matches" in reply:
-        return "yes" if _agrees(reply) else "no"
+    if "granted" in reply:
+        return "granted" if reply["granted"] else "denied"
+    if "matches" in reply:
+        return "accepted" if reply["matches"] else "refused"
     if reply.get("found") is False:
         return "not found"
-    return show(reply["value"]) if "value" in reply else "ok"
+    return (command_label(reply) or show(reply["value"])) if "value" in reply else "ok"
 
 
 def _shortened(text: str) -> str:

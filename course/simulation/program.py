@@ -40,7 +40,8 @@ class Statement:
     uses: frozenset[str]  # the names of attributes and global variables
     changes: frozenset[str]  # those of them that it seems to change
     may_lock: bool
-    source: str = ""  # all its lines, as the file has them
+    path: str = ""
+    last_line: int = 0
 
 
 class Program:
@@ -54,6 +55,7 @@ class Program:
         self.libraries: set[str] = set()  # the modules of Python that it imports
         self.strings: set[str] = set()
         self.codes: dict[str, CodeType] = {}  # by file
+        self.lines: dict[str, list[str]] = {}  # by file
 
     def load(self, path: str) -> None:
         """Compile the program, once for all runs."""
@@ -114,7 +116,7 @@ class _Hooks:
     def __init__(self, program: Program, path: str, source: bytes, tree: ast.Module) -> None:
         self._program = program
         self._path = path
-        self._lines = source.splitlines()
+        self._lines = program.lines[path] = [line.decode(errors="replace") for line in source.splitlines()]
         assigned = [node for part in tree.body for node in _head_of(part) if isinstance(node, ast.Name)]
         self._globals = {node.id for node in assigned if isinstance(node.ctx, ast.Store)}
         for node in ast.walk(tree):
@@ -158,16 +160,16 @@ class _Hooks:
             elif isinstance(part, ast.Attribute) and part.attr in CHANGING_METHODS:
                 changes.add(self._name_of(part.value))
         body = getattr(node, "body", None) or [case.pattern for case in getattr(node, "cases", ())]
-        last_line = max(node.lineno, body[0].lineno - 1) if body else node.end_lineno
         statement = Statement(
             place=self._program.place(self._path, node.lineno),
             line=node.lineno,
             function=function,
-            text=self._lines[node.lineno - 1].decode(errors="replace").partition("  #")[0].strip(),
+            text=self._lines[node.lineno - 1].partition("  #")[0].strip(),
             uses=frozenset(uses - {""}),
             changes=frozenset(changes - {""}),
             may_lock="acquire" in uses or _is_plain_with(node),
-            source=b"\n".join(self._lines[node.lineno - 1 : last_line]).decode(errors="replace").rstrip(),
+            path=self._path,
+            last_line=max(node.lineno, body[0].lineno - 1 if body else node.end_lineno or 0),
         )
         if function not in ("", "__init__"):
             self._program.state |= statement.changes

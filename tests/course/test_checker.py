@@ -216,7 +216,7 @@ def test_a_failure_keeps_the_output_between_the_steps_and_is_drawn(
     assert re.search(r"\[check\] A partition .*\n🚢 term 20\n", (kept / "n3.txt").read_text(encoding="utf-8"))
     events = run_in(page)["events"]
     request, reply = [event for event in events if event["kind"] == "sent"][-2:]
-    assert (request["sender"], request["label"], reply["label"]) == ("n1", "entry 2", "yes")
+    assert (request["sender"], request["label"], reply["label"]) == ("n1", "entry 2", "accepted")
     *_, change = (event for event in events if event.get("name") == "n3" and "added" in event)
     assert (change["kept"], change["added"]) == (1, [[10, "entry 2 of term 10"]])
 

@@ -29,7 +29,7 @@ function drawBanner(view) {
   return h("div", { class: tone },
     h("p", {}, h("b", {}, title), " ", text),
     view.error && button("Try again", does("reload")),
-    run.end && run.end.tone !== "solved" && button("Verdict", does("show", "verdict")),
+    run.end?.verdict && button("Verdict", does("show", "verdict")),
     others.map((key) => button(`Same moves on ${sources[key].title}`, { ...does("compare", key), class: "main" })),
     isPuzzle && tone !== "solved" && [button("Hint", does("hint")), button("Play a solution", does("solve"))],
     view.differences && button("Where the runs part", does("show", "differences")),
@@ -41,13 +41,12 @@ function bannerWords({ run, now, source, error, moves }) {
   if (error) return ["failed", "Stopped.", `${error.split("\n")[0]} Your moves are kept.`];
   if (run.until < 0) return ["", "The program is starting…", ""];
   const { end } = run;
-  const [title, text] = Object.entries(end?.verdict ?? {})[0] ?? [];
-  if (end && now >= end.at) return [end.tone, `${end.tone === "failed" ? "✕" : "✓"} ${title}`, text.split("\n")[0]];
+  if (end && now >= end.at) return [end.tone, `${{ failed: "✕", warning: "⚠" }[end.tone] ?? "✓"} ${end.summary}`, ""];
   if (end?.tone === "failed") {
     const left = run.steps.length - countUntil(run.steps, now);
-    return ["warning", `This run fails in ${left} step${left === 1 ? "" : "s"}:`, text.split("\n")[0]];
+    return ["warning", `This run fails in ${left} step${left === 1 ? "" : "s"}:`, end.summary];
   }
-  if (source.task) return ["", "You are the network.", `${source.task}${source.takes_moves && !moves.length ? " Click a node to begin." : ""}`];
+  if (source.task) return ["", "You are the network.", `${source.task}${source.takes_moves && !moves.length ? " Click a node or ✂, and then Step." : ""}`];
   if (source.puzzle) {
     return end?.tone === "solved" ? ["warning", `The same moves reach the goal on ${source.title}, too.`, ""]
       : ["passed", `The same moves don't break ${source.title}.`, "Step through them, or try others."];
@@ -60,7 +59,7 @@ function bannerWords({ run, now, source, error, moves }) {
 }
 
 function drawControls(view) {
-  const { run, now, source, moves } = view;
+  const { run, now, source } = view;
   const isOver = !view.mayGoOn;
   return [
     button("◂ Back", { ...does("back"), title: "←", "aria-disabled": now <= 0 }),
@@ -72,7 +71,7 @@ function drawControls(view) {
     h("span", { id: "remark", role: "status" }, view.remark),
     source.takes_moves && [
       button("Mend all links", { ...does("move", "heal"), disabled: !view.mayMove || !run.cutsAt(now).length }),
-      button(`Undo move${moves.length ? ` ${moves.length}` : ""}`, { ...does("undo"), title: "U", disabled: !moves.length }),
+      button("Undo", { ...does("undo"), title: "U", disabled: !view.history.length }),
       button("Start over", does("reset")),
     ],
   ];

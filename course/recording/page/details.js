@@ -1,6 +1,5 @@
 // The right side: the details of whatever is selected, and the story up to the present.
 
-const STORY_LINES = 120;
 const CARRIERS = ["talk", "refuse", "answer", "call", "ask"]; // the given functions that only pass a message on
 
 const clockText = (at, source) => at.toFixed(source.travel_s < 0.001 ? 4 : 3);
@@ -10,7 +9,7 @@ function drawDetails(view) {
   if (view.error) return [h("h2", {}, "The run can't go on"), h("pre", {}, view.error)];
   if (selection?.node) return nodeDetails(view, selection.node);
   if (run.messages[selection?.message]) return messageDetails(view, run.messages[selection.message]);
-  if (selection?.topic === "verdict" && run.end) return verdictDetails(view);
+  if (selection?.topic === "verdict" && run.end?.verdict) return verdictDetails(view);
   if (selection?.topic === "hints") return [heading("Hints"), h("ol", {}, view.source.hints.slice(0, view.hints).map((hint) => h("li", {}, hint)))];
   if (selection?.topic === "differences") return differenceDetails(view);
   return selection?.topic === "help" && helpDetails();
@@ -80,7 +79,7 @@ function drawLines(view, message, fate) {
     return isProgram && fate !== "lost" && h("p.minor", {}, `When ${message.receiver} has read it, you see the lines that it has run.`);
   }
   const own = all.filter((line) => line.printed || !CARRIERS.includes(line.function));
-  const lines = view.showsCarriers || !own.length ? all : own;
+  const lines = withBranches(view.showsCarriers || !own.length ? all : own);
   const indent = Math.min(...lines.filter((line) => line.source).map((line) => line.source.search(/\S|$/)));
   return [
     h("h3", {}, `${message.receiver} has run these lines`,
@@ -95,6 +94,16 @@ function drawLines(view, message, fate) {
         h("td", {}, line.source.replace(new RegExp(`^[ \t]{${indent}}`, "gm"), ""), line.printed && h("samp", {}, line.printed.trimEnd())));
     })),
   ];
+}
+
+/** Put an `else` or the like before the first line that has run under it. */
+function withBranches(lines) {
+  const last = new Map(); // by function: the number of its last line
+  return lines.flatMap((line) => {
+    const isInside = last.get(line.function) > line.branch?.line;
+    last.set(line.function, line.line);
+    return line.branch && !isInside ? [line.branch, line] : [line];
+  });
 }
 
 function verdictDetails({ run }) {
@@ -130,14 +139,15 @@ function helpDetails() {
   return [heading("Help"), h("ul", {}, lines.map((line) => h("li", {}, line))), drawFields(Object.entries(keys))];
 }
 
-function drawStory({ run, now, source }) {
+function drawStory({ run, now, source, storyLines }) {
   const count = countUntil(run.story, now);
-  const first = Math.max(0, count - STORY_LINES);
+  const first = Math.max(0, count - storyLines);
   const latest_at = lastUntil(run.steps, now)?.began_at;
-  return run.story.slice(first, count).map((line, index) => h("button.line", {
+  const lines = run.story.slice(first, count).map((line, index) => h("button.line", {
     ...(isKnown(line.message) ? does("message", line.message) : does("go", line.at)),
     key: first + index,
     class: `${line.tone ?? ""} ${line.at >= latest_at ? "latest" : ""}`,
     tabindex: line.at >= latest_at ? 0 : -1,
   }, source.has_clock && h("time", {}, clockText(line.at, source)), h("span", {}, line.text)));
+  return [first > 0 && button(`${first} earlier lines`, does("earlier")), lines];
 }

@@ -1,10 +1,10 @@
 // The messages as arrows over time. Each step gets the same width, however long it has taken.
 
-const STEP_WIDTH = 62;
+const STEP_WIDTH = 72;
 
 function drawDiagram({ run, now, selection, isLarge, source }) {
   const lanes = ["client", ...run.names];
-  const laneHeight = (isLarge ? 440 : 160) / Math.max(lanes.length, 4);
+  const laneHeight = isLarge ? 440 / Math.max(lanes.length, 4) : lanes.length > 4 ? 34 : 40;
   const height = laneHeight * lanes.length + 16;
   const [present, around] = [countUntil(run.steps, now), isLarge ? 150 : 20];
   const steps = run.steps.slice(Math.max(0, present - around), present + around);
@@ -61,7 +61,7 @@ function drawArrow(message, x, y, labels, isSelected, end) {
   const [x1, y1, goal] = [x(message.at), y(message.sender) + edge, y(message.receiver) - edge];
   const [x2, y2] = isLost ? [x1 + STEP_WIDTH / 2, y1 + (goal - y1) * 0.8] : [x(message.ended_at), goal];
   const place = { x: x1 + Math.min(x2 - x1, STEP_WIDTH) / 2, y: y1 + Math.sign(edge) * (y("n1") - y("client") - 16) / 2 };
-  const hasRoom = !isLost && !labels.some((other) => Math.abs(other.x - place.x) < 50 && Math.abs(other.y - place.y) < 12);
+  const hasRoom = !isLost && !labels.some((other) => Math.abs(other.x - place.x) < 64 && Math.abs(other.y - place.y) < 12);
   if (hasRoom) labels.push(place);
   const classes = [message.is_reply && "reply", isLost && "lost", isSelected && "selected", end?.witnesses.includes(message.id) && "witness"];
   return h("g.arrow", { ...does("message", message.id), class: classes.filter(Boolean).join(" ") },

@@ -15,9 +15,9 @@ function drawLogs({ run, now, selection }) {
   const columns = columnsOf(nodes, leader);
   return [
     h("h2", {}, "Logs", h("small", {},
-      nodes.some((node) => isKnown(node.term)) && "Each entry shows its term. ",
+      nodes.some((node) => isKnown(node.term)) && !leader && "Each entry shows its term. ",
       h("span.entry.committed", {}, "committed"), " ", h("span.entry", {}, "not yet"),
-      leader && ` Of ${leader.name}: ● match${leader.next ? " ▸ next" : ""}`)),
+      leader && ` Of ${leader.name}: ● match${leader.next ? " ▸ next, which counts from 0" : ""}`)),
     h("div.scrolls", {}, h("table", {},
       h("tr.numbers", {}, h("th", {}), columns.map(([first, last]) => h("td", {}, first === last ? first : `${first}–${last}`))),
       nodes.map((node) => h("tr", { class: node.life, "data-log": node.name },

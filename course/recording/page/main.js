@@ -6,7 +6,7 @@ const QUIET_RATE = 0.2; // virtual seconds in a real one, while only heartbeats 
 
 const blankPage = document.documentElement.cloneNode(true);
 const data = JSON.parse(byId("data").textContent);
-const settings = { speed: 1, isPlaying: false, isLarge: false, showsCarriers: false };
+const settings = { speed: 1, isPlaying: false, isLarge: false, showsCarriers: false, storyLines: 200 };
 const waiting = []; // commands
 const drawnFor = {};
 let session = new Session(data, Object.hasOwn(data.sources ?? {}, location.hash.slice(1)) ? location.hash.slice(1) : data.first);
@@ -30,12 +30,13 @@ const COMMANDS = {
   close() { session.selection = null; },
   carriers() { settings.showsCarriers = !settings.showsCarriers; },
   enlarge() { settings.isLarge = !settings.isLarge; },
-  theme() { document.documentElement.classList.toggle("dark"); },
+  theme: () => remember("isDark", document.documentElement.classList.toggle("dark")),
+  earlier() { settings.storyLines *= 4; },
   // Moves
   move: (kind, node, other) => session.mayMove && session.move({ do: kind, node, other }),
   carry,
   pause: pauseThread,
-  undo: () => session.moves.length && session.undo(),
+  undo: () => session.history.length && session.undo(),
   reset: () => session.reset(),
   // Programs and puzzles
   load: () => session.load(),
@@ -80,8 +81,9 @@ function select(selection) {
 /** Select one after the other of the messages that are under way, or have just arrived. */
 function nextMessage() {
   const { run, now, selection } = session;
-  const near = run.messages.filter((message) => message.at <= now && now <= message.ended_at);
-  const message = near.find(({ id }) => id > selection?.message) ?? near[0];
+  const near = run.messages.filter((message) => message.at <= now && now - SAME_STEP_S <= message.ended_at);
+  near.sort((one, other) => one.is_routine - other.is_routine || (one.ended_at <= now) - (other.ended_at <= now));
+  const message = near[near.findIndex(({ id }) => id === selection?.message) + 1] ?? near[0];
   if (message) select({ message: message.id });
 }
 
@@ -105,7 +107,7 @@ async function pauseThread(id) {
 async function step() {
   const [from, known] = [session.now, session.run.stepAfter(session.now)];
   const to = known ?? await session.nextStop(from + QUIET_S_MAX);
-  if (!isKnown(session.run.stepAfter(from)) && to > from) session.remark = `Only heartbeats for ${(to - from).toFixed(0)} s.`;
+  if (!isKnown(session.run.stepAfter(from)) && to > from) session.remark = `Nothing new in ${(to - from).toFixed(0)} s.`;
   const began = performance.now();
   const glides = to - from > 2 * MOVE_S && !matchMedia("(prefers-reduced-motion: reduce)").matches;
   while (glides && !waiting.length && performance.now() - began < GLIDE_MS) {
@@ -174,10 +176,9 @@ function draw() {
     const lanes = byId("diagram").querySelector(".scrolls");
     lanes?.scrollTo(lanes.dataset.present - lanes.clientWidth * 0.75, 0);
   }
-  if (isStale("story", run, countUntil(run.story, now), byId("story").clientHeight)) {
-    patch(byId("story"), drawStory(view));
-    byId("story").scrollTop = byId("story").scrollHeight;
-  }
+  const lines = countUntil(run.story, now);
+  if (isStale("story", run, lines, view.storyLines)) patch(byId("story"), drawStory(view));
+  if (isStale("its end", run, lines, byId("story").clientHeight)) byId("story").scrollTop = byId("story").scrollHeight;
 }
 
 // --- commands ----------------------------------------------------------------------------------------------------------
@@ -192,7 +193,9 @@ async function command(line) {
       const [name, ...words] = waiting.shift().split(" ");
       settings.isPlaying &&= WHILE_PLAYING.includes(name);
       session.remark = "";
-      await COMMANDS[name](...words);
+      const done = COMMANDS[name](...words);
+      if (!session.selection) patch(byId("details")); // its old buttons must not take clicks meanwhile
+      await done;
       draw();
       session.remember();
       if (settings.isPlaying) await play();
@@ -212,11 +215,12 @@ addEventListener("click", ({ target }) => {
   const control = target.closest("[data-do]:not(select, input)");
   if (control) command(control.dataset.do);
 });
+addEventListener("resize", draw);
 addEventListener("input", ({ target }) => command(`${target.dataset.do} ${target.value}`));
 addEventListener("keydown", (event) => {
   const { target, key } = event;
   if (event.ctrlKey || event.metaKey || event.altKey) return;
-  if (target.matches("select") && !["ArrowLeft", "ArrowRight"].includes(key)) return;
+  if (target.matches("select") && !["ArrowLeft", "ArrowRight", "p"].includes(key)) return;
   const presses = ["Enter", " "].includes(key);
   if (presses && target.matches("button")) return;
   const line = presses && target.matches("[role=button]") ? target.dataset.do : KEYS[key] ?? KEYS[key.toLowerCase()];
@@ -225,6 +229,6 @@ addEventListener("keydown", (event) => {
   if (!event.repeat || !waiting.length) command(line);
 });
 
-document.documentElement.classList.toggle("dark", matchMedia("(prefers-color-scheme: dark)").matches);
+document.documentElement.classList.toggle("dark", remembered("isDark") ?? matchMedia("(prefers-color-scheme: dark)").matches);
 draw();
 command("load");

@@ -4,6 +4,7 @@
 const MOVE_S = 1e-6; // a move comes so much after the present, so each has a moment of its own
 const START_S = 0.002; // a new process needs so long to ask the registry for the others
 const QUIET_S_MAX = 3; // Step gives up after the longest election timeout
+const UNDOS_MAX = 50;
 const RUN_S_MAX = 600;
 const AFTERMATH_S = 3; // the other program gets so much longer to reach a puzzle's goal
 
@@ -12,6 +13,7 @@ class Session {
   now = 0;
   wanted_at = 0; // the present before an edit, which may have made the run end earlier
   moves = [];
+  history = []; // the moves and the present before each change
   nodes = 3;
   error = "";
   remark = "";
@@ -60,7 +62,8 @@ class Session {
 
   go(at) {
     this.now = clamp(at, 0, this.run.until);
-    if (this.now >= this.run.end?.at && this.run.end.tone !== "solved") this.selection = { topic: "verdict" };
+    const hasFailed = this.now >= this.run.end?.at && this.run.end.verdict;
+    if (hasFailed && !isKnown(this.selection?.message)) this.selection = { topic: "verdict" };
   }
 
   /** The time of the next step, or `until` if that comes first. */
@@ -85,12 +88,13 @@ class Session {
   }
 
   async undo() {
-    const at = this.moves.at(-1).at - MOVE_S * 0.999; // rounding must not lead back before the step
-    await this.#branch(Math.min(at, this.run.until), [], at, this.moves.slice(0, -1));
+    Object.assign(this, this.history.pop(), { run: new Run() });
+    await this.load();
   }
 
   /** Begin anew, with moves that lie ahead. */
   async reset(moves = []) {
+    this.#keepForUndo();
     Object.assign(this, { moves, run: new Run(), now: this.source.opens_at ?? 0, differences: null });
     await this.load();
   }
@@ -107,14 +111,18 @@ class Session {
   }
 
   remember() {
-    const { moves, nodes, now } = this;
-    try {
-      if (this.sources) sessionStorage.setItem(this.key, JSON.stringify({ moves, nodes, now }));
-    } catch { /* the browser forbids it, so a reload of the page begins anew */ }
+    const { moves, history, nodes, now } = this;
+    if (this.sources) remember(this.key, { moves, history, nodes, now });
   }
 
-  async #branch(at, later, until, earlier = this.moves.filter((move) => move.at <= at)) {
-    Object.assign(this, { moves: [...earlier, ...later], run: this.run.cutAt(at), error: "", wanted_at: 0 });
+  #keepForUndo() {
+    this.history = [...this.history, { moves: this.moves, now: this.now }].slice(-UNDOS_MAX);
+  }
+
+  async #branch(at, later, until) {
+    const earlier = this.moves.filter((move) => move.at <= at);
+    this.#keepForUndo();
+    Object.assign(this, { moves: [...earlier, ...later], run: this.run.cutAt(at), error: "", wanted_at: 0, differences: null });
     if (!this.run.messages[this.selection?.message] && isKnown(this.selection?.message)) this.selection = null;
     await this.#fetch({ until });
     this.go(until);
@@ -129,7 +137,7 @@ class Session {
     else this.run = new Run(events, until);
     if (order.reload || (edition && edition !== newEdition)) {
       const skipped = this.run.story.filter((line) => line.tone === "skipped").length;
-      this.remark = `Replayed on the file as it is now.${skipped ? ` Skipped moves: ${skipped}.` : ""}`;
+      this.remark = `File reloaded.${skipped ? ` Skipped moves: ${skipped}.` : ""}`;
     }
     this.edition = newEdition;
     Object.assign(this.source, facts);
@@ -143,6 +151,12 @@ class Session {
     this.error = reply.error ?? "";
     return this.error ? null : reply;
   }
+}
+
+function remember(key, value) {
+  try {
+    sessionStorage.setItem(key, JSON.stringify(value));
+  } catch { /* the browser forbids it, so a reload of the page begins anew */ }
 }
 
 function remembered(key) {

@@ -1,7 +1,7 @@
 // The nodes in a ring, the client in its middle, and the messages between them.
 
 const NODE_RADIUS = 40;
-const LANE = 21; // messages keep so far to the right of their link
+const LANE = 14; // messages keep so far to the right of their link
 const PILL_HEIGHT = 24;
 const OVERDUE_S = 0.3; // a program that lets a timer run over for so long does not use it
 const MARKS = { leader: "★", candidate: "?", dead: "✕", frozen: "❄" };
@@ -49,7 +49,7 @@ function drawNode(view, name, [x, y]) {
   const term = isKnown(state.term) ? `term ${state.term}` : "";
   const classes = [condition, colourOf(state.term), view.selection?.node === name && "selected"];
   const outwards = y < 200 ? -1 : 1;
-  const remark = state.life === "played" ? "played by the check" : state.paused?.length ? `paused: ${state.paused[0]}` : "";
+  const isPaused = state.paused?.length > 0;
   const inside = { x: clamp(x, 75, 525) - x };
   return h("g.node", {
     ...drawnButton(`${name} ${condition} ${term}`, "node", name),
@@ -62,8 +62,14 @@ function drawNode(view, name, [x, y]) {
     h("text.name", { y: -17 }, `${name} ${MARKS[condition] ?? ""}`),
     h("text", { y: 3 }, condition),
     h("text", { y: 20 }, term),
-    h("text.beside.vote", { ...inside, y: outwards * 61 }, voteInWords(name, state)),
-    h("text.beside.remark", { ...inside, y: outwards * -58, class: state.life }, remark));
+    h("text.beside.vote", { ...inside, y: outwards * 61, class: isPaused && "paused" },
+      isPaused ? `paused: ${state.paused[0]}` : voteInWords(name, state)),
+    h("text.beside.remark", { ...inside, y: outwards * -58 }, remarkOn(name, state)));
+}
+
+function remarkOn(name, { life, members }) {
+  if (life === "played") return "played by the check";
+  return members && !members.includes(name) ? "no member" : "";
 }
 
 function voteInWords(name, { vote, votes, leader, term }) {
@@ -86,7 +92,7 @@ function drawMessage(view, message, places, taken) {
   const [[x1, y1], [x2, y2]] = [message.sender, message.receiver].map((name) => places.get(name));
   const angle = Math.atan2(y2 - y1, x2 - x1);
   const [cos, sin, length] = [Math.cos(angle), Math.sin(angle), Math.hypot(x2 - x1, y2 - y1)];
-  const margin = Math.min(length / 2, NODE_RADIUS + 16 + (isDot ? 0 : Math.abs(cos) * width * 0.4));
+  const margin = Math.min(length / 2, NODE_RADIUS + 24 + (isDot ? 0 : Math.abs(cos) * width * 0.4));
   const share = fate === "under way" ? clamp((view.now - message.at) / (message.due_at - message.at), 0, 1) : 0.25;
   const way = margin + share * (length - 2 * margin);
   const box = { x: x1 + cos * way - sin * LANE, y: y1 + sin * way + cos * LANE, width };

@@ -71,7 +71,7 @@ def test_each_program_shows_its_leader_and_only_what_it_has(file):
     assert sum(state.get("role") == "leader" for state in states) == 1
     assert any("term" in state for state in states) == (file.stem not in ("v2_1", "v2_2", "v3_0"))
     assert any("timer" in state for state in states) == (file.stem != "actor")
-    assert [one["label"] for one in of_kind(events, "sent") if one["receiver"] == "client"] == ["ok", '"Oslo"']
+    assert [one["label"] for one in of_kind(events, "sent") if one["receiver"] == "client"] == ["ok", "Oslo"]
 
 
 def test_a_message_is_held_delivered_repeated_or_dropped():
@@ -86,8 +86,8 @@ def test_a_message_is_held_delivered_repeated_or_dropped():
     events = events_of(program("3.2"), moves, until=1)
     assert fates(events, "vote?", "n1") == [("held", 0.11), ("arrived", 0.8), ("arrived", 0.925)]
     assert fates(events, "vote?", "n2") == [("lost", 0.12)]
-    assert fates(events, "yes", "n3") == [("lost", 0.825), ("lost", 0.95)]  # nobody waits for either
-    assert of_kind(events, "note")[-1]["text"].endswith("is skipped, because there is no `vote` from n3 to n2.")
+    assert fates(events, "granted", "n3") == [("lost", 0.825), ("lost", 0.95)]  # nobody waits for either
+    assert of_kind(events, "note")[-1]["text"].endswith("is skipped, because there is no such message from n3 to n2.")
 
 
 def test_two_messages_of_one_instant_each_have_their_own_lines():
@@ -120,7 +120,7 @@ def test_a_mistake_ends_the_run_with_its_line(tmp_path, mistake, said):
     copy = changed(program("3.2"), [(VOTE, f"            {mistake}\n{VOTE}")], tmp_path)
     line = Path(copy).read_text(encoding="utf-8").split(VOTE)[0].count("\n")
     events = events_of(copy, until=5)
-    verdict = " ".join(" ".join(events[-1]["verdict"].values()).split())
+    verdict = events[-1]["summary"]
     assert said in verdict and f"line {line}" in verdict and len(str(events)) < 300_000
 
 

@@ -54,8 +54,21 @@ def test_going_back_keeps_the_future_until_another_move(browser, url):
         player.page.run("window.isOld = true; location.reload()")
         player.page.wait("!window.isOld && document.querySelector('.line')?.isConnected")
         assert player.text("#story") == story
-        player.click("undo", "step", "step")
-        assert "leader term 1" in player.node("n3")
+        player.click("reset", "undo")
+        assert player.text("#story") == story
+        player.click("undo", "step")
+        assert player.node("n3") == "n3 ✕ dead"
+
+
+def test_the_lines_of_a_branch_stand_under_their_else(browser, url):
+    with Player(browser, url) as player:
+        player.at_node("n1", "isolate")
+        player.step_until("n3 has committed")
+        player.click("move heal")
+        player.at_node("n2", "timeout")
+        player.step_until("n1 gets “entry 2” from n2, and answers “refused”")
+        player.at_message("refused, from n1 to n2", "deliver")
+        assert re.search(r'if reply\["matches"\]:\s+\d+\s+else:.*\s+\d+\s+self.next', player.text(".code"))
 
 
 def test_the_keyboard_does_it_all(browser, url):
@@ -130,7 +143,7 @@ def test_the_moves_outlast_a_syntax_error(browser, tmp_path):
         assert "line 30 of mine.py" in player.text("#banner") and "SyntaxError" in player.text("#details")
         edit(copy, "= = ", "= ")
         player.click("reload")
-        assert player.node("n2") == "n2 ✕ dead" and "there is no `vote` from n3 to n1" in player.text("#story")
+        assert player.node("n2") == "n2 ✕ dead" and "there is no such message from n3 to n1" in player.text("#story")
 
 
 def test_a_race_is_made_by_hand(browser, tmp_path):
@@ -146,6 +159,7 @@ def test_a_race_is_made_by_hand(browser, tmp_path):
         )
         assert "paused: line" in player.node("n2")
         player.step_until("n2 has voted for n3 and for n1 in term 1.")
+        player.click("show verdict")
         assert "A node votes for one candidate in a term" in player.text("#details")
 
 
@@ -161,7 +175,11 @@ def test_a_race_of_the_check_opens_before_it_and_follows_each_edit(browser, tmp_
         edit(copy, "may_vote = ", "print('vote:', self.vote)\n            may_vote = ")
         player.click("reload")
         assert player.text("#banner") == banner and player.text("samp") == "vote: None"
-        edit(copy, *RACE[0][::-1])
+        no_cure = RACE[0][1].replace("self.lock", "self.changed")
+        edit(copy, RACE[0][1], no_cure)
+        player.click("reload")
+        assert player.text("#banner") == banner
+        edit(copy, no_cure, RACE[0][0])
         player.click("reload")
         assert "No rule is broken" in player.text("#banner")
 

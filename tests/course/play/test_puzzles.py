@@ -26,7 +26,7 @@ def lost_write(player):
         player.click(f"move cut {follower} n3")
     player.step_until("client gets “ok”")
     player.at_node("n3", "kill")
-    return ("n3 answers `put Oslo` with ok.",)
+    return ("n3 answers “put Oslo” with “ok”.",)
 
 
 def split_vote(player):
@@ -52,7 +52,7 @@ def stale_read(player):
     player.at_node("n2", "write")
     player.step_until("client gets “ok”")
     player.at_node("n3", "read")
-    return "n3 answers `get` with not found.", "n3 answers `get` with timeout."
+    return "n3 answers “get” with “not found”.", "n3 answers “get” with “timeout”."
 
 
 def figure_8(player):
@@ -82,7 +82,7 @@ def test_clicks_solve_it_and_leave_the_correct_program_whole(browser, name):
         for sentence in differences:
             assert sentence in player.text("#details")
         player.press("End")
-        assert "skipped" not in player.text("#story") and "would stop" not in player.text("#story")
+        assert "skipped" not in player.text("#story") and "breaks a rule" not in player.text("#story")
 
 
 @needs_chromium
@@ -117,6 +117,8 @@ def test_its_solution_needs_the_moves_and_the_missing_rule(tmp_path, name):
     ("name", "moves"),
     [
         ("two-leaders", [Move(1, "kill", "n3")]),
+        ("two-leaders", [Move(1, "freeze", "n3")]),
+        ("lost-write/correct", [Move(1, "isolate", "n3"), Move(3, "write", "n2")]),
         ("lost-write", [Move(1, "write", "n3"), Move(2, "write", "n3"), Move(3, "kill", "n3")]),
         ("split-vote", [Move(1, "isolate", "n1"), Move(1.01, "isolate", "n2")]),
         ("forgotten-vote", [Move(2, "isolate", "n3")]),
@@ -134,3 +136,10 @@ def test_it_fits_its_programs_and_a_chapter_links_to_it(name):
         assert all(chapter(variant.version).read_text(encoding="utf-8").count(old) == 1 for old, _ in variant.changes)
     pages = (REPOSITORY / "docs" / "course").glob("*.md")
     assert {page.stem for page in pages if f"course.play {name}`" in page.read_text(encoding="utf-8")} > {"play"}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", [Move(0.6, "isolate", "n3"), Move(2, "start", "n3")])
+def test_a_write_can_be_lost_in_other_ways(tmp_path, fault):
+    moves = sorted([fault, Move(1, "write", "n3")], key=lambda move: move.at)
+    assert [tones_of(key, moves, tmp_path) for key in ("lost-write", "lost-write/correct")] == [{"solved"}, set()]

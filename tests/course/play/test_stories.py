@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from course.bug import BUGS
 from course.checker.runner import Runner
 from course.checker.scenario import scenarios_in
 from course.recording.stories import record_story
@@ -47,7 +48,25 @@ def test_each_request_comes_at_the_same_time_and_nodes_have_arrows(tmp_path, ver
 
 def test_a_run_on_real_time_has_the_messages_roles_and_votes_of_its_story():
     _, events = recorded(program("3.2"), "3.2", voting.votes_once, seed=None)
-    assert [event["label"] for event in events if event["kind"] == "sent"][:4] == ["vote?", "yes", "vote?", "no"]
+    assert [event["label"] for event in events if event["kind"] == "sent"][:4] == [
+        "vote?",
+        "granted",
+        "vote?",
+        "denied",
+    ]
     states = [(event["name"], event["state"]) for event in events if event["kind"] == "node"]
     assert ("n3", "n1") in [(name, state.get("vote")) for name, state in states]
     assert ("n2", "candidate") in [(name, state.get("role")) for name, state in states]
+
+
+def test_a_client_that_asks_again_and_again_makes_one_step(tmp_path):
+    copy = changed(program("2.2"), [BUGS["2.2"]], tmp_path)
+    runner = Runner(copy, "2.2")
+    failure = runner.run(promises.replicates)
+    *events, end = record_story(copy, "2.2", promises.replicates, runner.records[promises.replicates], failure)[
+        "events"
+    ]
+    *_, last = (event for event in events if event["kind"] == "sent" and event["receiver"] == "client")
+    misses = [event["is_step"] for event in events if event.get("label") == last["label"]]
+    assert len(misses) > 10 and not any(misses[-10:])
+    assert "expected:" in end["summary"] and "got:" in end["summary"]
