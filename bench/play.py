@@ -1,6 +1,6 @@
 """The speed of `python3 -m course.play` in Chromium, from a command until the page has drawn its result.
 
-python -m bench.play    # 2 minutes
+python -m bench.play    # 4 minutes
 
 The goals: a step takes under 100 ms, and going back in a run of two virtual minutes under a second. The time of a step
 leaves out its animation. Each move in the past comes after a rest, in which the server prepares its spare runs.
@@ -55,7 +55,7 @@ def measure(browser: Browser, nodes: int, run_s: int) -> dict[str, list[float]]:
                     run(TIMED.format(f"Object.assign(session, {{ now: {until} }}).load()"))
                     _rest(server.pid)
                 figures["a step that finds only heartbeats"].append(timed("step"))
-                for share in (0.995, 0.9, 0.745, 0.55, 0.12):  # some lie just before a spare run, which is the worst
+                for share in (0.995, 0.9, 0.745, 0.55, 0.08):  # some lie just before a spare run, which is the worst
                     _rest(server.pid)
                     figures["going back"].append(timed(f"go {share * run_s}"))
                     figures["a new move there"].append(timed("move kill n1"))

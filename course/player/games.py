@@ -7,6 +7,7 @@ in a long run. Therefore a thread prepares *spare* runs, which wait at earlier t
 import threading
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import accumulate
 
 from course.checker.machine import environment
 from course.player.game import Game, Progress, Setup
@@ -15,8 +16,8 @@ from course.simulation.simulator import Simulator
 from course.simulation.unsimulated import Unsimulated
 from course.simulation.worker import Died
 
-SPARE_EVERY_S = 15
-SPARES_MAX = 8  # the latest ones
+SPARE_EVERY_S = 10
+SPARES_S_MAX = 700  # the length of all spare runs together, with which their memory grows. The latest ones stay
 
 
 def simulator_for(program: str) -> Simulator:
@@ -41,7 +42,8 @@ class Games:
     def __init__(self, program: str) -> None:
         self._program = program
         self._changed = threading.Condition()
-        self._simulators: set[Simulator] = set()
+        self._unused = simulator_for(program)
+        self._simulators = {self._unused}
         self._waiting: list[_Waiting] = []
         self._latest = Setup(), Order((), 0.0)
         self._is_closed = False
@@ -78,8 +80,7 @@ class Games:
         with self._changed:
             if self._is_closed:
                 raise Died("The simulation was stopped.")
-            simulator = game.simulator if game else simulator_for(self._program)
-            self._simulators.add(simulator)
+            simulator = game.simulator if game else self._take_simulator()
         try:
             progress: Progress = simulator.resume(order) if game else simulator.run(Game(setup, order), setup.seed)
         except (Died, Unsimulated):
@@ -89,14 +90,21 @@ class Games:
             self._waiting.append(_Waiting(simulator, setup, order.moves_until(progress.until), progress.until))
         return progress
 
+    def _take_simulator(self) -> Simulator:
+        """A simulator is slow to start, so the next one always starts ahead of its use."""
+        simulator, self._unused = self._unused, simulator_for(self._program)
+        self._simulators.add(self._unused)
+        return simulator
+
     def _discard(self, simulator: Simulator) -> None:
         simulator.close()
         self._simulators.discard(simulator)
 
-    def _spare_times(self) -> range:
-        return range(SPARE_EVERY_S, int(self._latest[1].until), SPARE_EVERY_S)[-SPARES_MAX:]
+    def _spare_times(self) -> list[int]:
+        times = range(SPARE_EVERY_S, int(self._latest[1].until), SPARE_EVERY_S)[::-1]
+        return [at for at, total_s in zip(times, accumulate(times), strict=True) if total_s <= SPARES_S_MAX]
 
-    def _missing_times(self) -> set[float]:
+    def _missing_times(self) -> set[int]:
         return {*self._spare_times()} - {game.until for game in self._waiting if game.fits(*self._latest)}
 
     def _prepare_spares(self) -> None:

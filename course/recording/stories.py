@@ -1,6 +1,6 @@
 """Recordings of the check's runs. A simulated run is repeated with a recorder. One on real time has only its story."""
 
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial, wraps
 from pathlib import Path
 
@@ -24,15 +24,16 @@ from course.schedules.trace import Event, Leg
 from course.simulation.connections import LATENCY_S
 from course.simulation.scheduler import scheduler
 from course.simulation.simulator import Simulator
+from course.simulation.unsimulated import Unsimulated
+from course.simulation.worker import Died
 
 
 def record_story(program: str, version: str, scenario: Scenario, record: Record, failure: Failure | None) -> Json:
     """A whole run, as the page takes it."""
     witnesses: list[int] = []
-    if record.seed is None:
-        recording = _from_steps(record)
-    else:
-        with closing(Simulator(program, ["course.check"], environment())) as simulator:
+    recording = told = _from_steps(record)
+    if record.seed is not None:  # the recorder may take a very slow program over the simulation's limits
+        with suppress(Died, Unsimulated), closing(Simulator(program, ["course.check"], environment())) as simulator:
             if is_random(scenario):
                 job = Job(scenario, version, record.seed, record.actions)
                 recording, witnesses = simulator.run(partial(_repeat_schedule, job), record.seed)
@@ -50,7 +51,7 @@ def record_story(program: str, version: str, scenario: Scenario, record: Record,
         "events": recording.events,
         "until": recording.now,
         "travel_s": LATENCY_S,
-        "has_clock": record.seed is not None,
+        "has_clock": recording is not told,
     }
 
 

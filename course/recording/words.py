@@ -6,9 +6,9 @@ from contextlib import suppress
 from typing import Any
 
 from course.checker.raft_messages import is_raft
-from course.checker.raft_peers import reply_in_words, request_in_words
+from course.checker.raft_peers import reply_in_words, request_in_words, terms_of
 from course.checker.scenario import Failure
-from course.checker.story import CLIENT, Message, show
+from course.checker.story import CLIENT, Message, listed, show, show_log
 
 LABEL_MAX = 16  # characters
 SUMMARY_MAX = 240
@@ -65,7 +65,9 @@ def _sentence(sender: str, receiver: str, request: Message, reply: Message | Non
     with suppress(KeyError, TypeError, AttributeError):
         if is_raft(request):
             words = request_in_words(receiver if reply is None else sender, request)
-            words = re.sub(r"the entries \[(.*?)\]", rf"{_request_label(request)} (of term \1)", words)
+            if request["op"] == "append" and (terms := terms_of(request["entries"])):
+                news = f"{_request_label(request)} (of term {listed([str(term) for term in dict.fromkeys(terms)])})"
+                words = words.replace(f"the entries {show_log(terms)}", news)  # the page numbers its entries
             return words if reply is None else f"{words} {reply_in_words(sender, request, reply)}"
     return ""  # the fields say it all
 

@@ -115,7 +115,8 @@ class Process(Owner):
     def stuck_threads(self) -> list[str]:
         """A sentence for each thread that is in a busy loop, waits for a lock, or keeps others waiting for one."""
         holders = [task.wanted_lock.holder for task in self.tasks if task.wanted_lock and task.wanted_lock.locked()]
-        tasks = [*holders, *self.tasks]  # the cause comes before its victims
+        waiting = [task for task in self.tasks if task.wanted_lock or task.busy_loop is not None]
+        tasks = [*holders, *waiting]  # the cause comes before its victims
         return list(dict.fromkeys(sentence for task in tasks for sentence in _why_stuck(task, task in holders)))
 
 

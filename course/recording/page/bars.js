@@ -8,12 +8,31 @@ function drawTop(view) {
   const groups = [...new Set(listed.map(([, one]) => one.group))];
   return [
     h("h1", {}, "Play the network"),
-    sources ? h("select", { ...does("open"), "aria-label": "Program or puzzle", value: source.puzzle ?? key },
-      groups.map((label) => h("optgroup", { label },
-        listed.map(([value, one]) => one.group === label && h("option", { value }, one.title))))) : h("span", {}, source.title),
-    sources && source.may_have_five && !source.puzzle && !source.about && h("select", { ...does("nodes"), "aria-label": "Nodes", value: view.nodes },
-      [3, 5].map((value) => h("option", { value }, `${value} nodes`))),
-    sources && /own|check/.test(key) && button("Reload file", { ...does("reload"), title: "Replay the same moves on the file as it is now" }),
+    sources
+      ? h(
+          "select",
+          { ...does("open"), "aria-label": "Program or puzzle", value: source.puzzle ?? key },
+          groups.map((label) =>
+            h(
+              "optgroup",
+              { label },
+              listed.map(([value, one]) => one.group === label && h("option", { value }, one.title)),
+            ),
+          ),
+        )
+      : h("span", {}, source.title),
+    sources &&
+      source.may_have_five &&
+      !source.puzzle &&
+      !source.about &&
+      h(
+        "select",
+        { ...does("nodes"), "aria-label": "Nodes", value: view.nodes },
+        [3, 5].map((value) => h("option", { value }, `${value} nodes`)),
+      ),
+    sources &&
+      /own|check/.test(key) &&
+      button("Reload file", { ...does("reload"), title: "Replay the same moves on the file as it is now" }),
     h("span.gap", {}),
     sources && button("Save", { ...does("save"), title: "One HTML file that steps through this run without Python" }),
     button("Light / dark", does("theme")),
@@ -25,15 +44,19 @@ function drawBanner(view) {
   const { run, source, sources } = view;
   const [tone, title, text] = bannerWords(view);
   const isPuzzle = sources && source.task;
-  const others = isPuzzle && tone === "solved" ? [`${view.key}/correct`, `${view.key}/own`].filter((key) => sources[key]) : [];
-  return h("div", { class: tone },
+  const others =
+    isPuzzle && tone === "solved" ? [`${view.key}/correct`, `${view.key}/own`].filter((key) => sources[key]) : [];
+  return h(
+    "div",
+    { class: tone },
     h("p", {}, h("b", {}, title), " ", text),
     view.error && button("Try again", does("reload")),
     run.end?.verdict && button("Verdict", does("show", "verdict")),
     others.map((key) => button(`Same moves on ${sources[key].title}`, { ...does("compare", key), class: "main" })),
     isPuzzle && tone !== "solved" && [button("Hint", does("hint")), button("Play a solution", does("solve"))],
     view.differences && button("Where the runs part", does("show", "differences")),
-    sources && source.puzzle && !isPuzzle && button("Back to the puzzle", does("open", source.puzzle)));
+    sources && source.puzzle && !isPuzzle && button("Back to the puzzle", does("open", source.puzzle)),
+  );
 }
 
 /** A tone, a title and a sentence. */
@@ -46,15 +69,22 @@ function bannerWords({ run, now, source, error, moves }) {
     const left = run.steps.length - countUntil(run.steps, now);
     return ["warning", `This run fails in ${left} step${left === 1 ? "" : "s"}:`, end.summary];
   }
-  if (source.task) return ["", "You are the network.", `${source.task}${source.takes_moves && !moves.length ? " Click a node or ✂, and then Step." : ""}`];
+  if (source.task)
+    return [
+      "",
+      "You are the network.",
+      `${source.task}${source.takes_moves && !moves.length ? " Click a node or ✂, and then Step." : ""}`,
+    ];
   if (source.puzzle) {
-    return end?.tone === "solved" ? ["warning", `The same moves reach the goal on ${source.title}, too.`, ""]
+    return end?.tone === "solved"
+      ? ["warning", `The same moves reach the goal on ${source.title}, too.`, ""]
       : ["passed", `The same moves don't break ${source.title}.`, "Step through them, or try others."];
   }
   const warning = lastUntil(run.warnings, now);
   if (warning) return ["warning", "⚠", warning.text];
   if (source.about) return ["", "The rule:", source.about];
-  return source.takes_moves ? ["", "You are the network.", "Press Step to see what happens next. Click a node, a message or ✂ to interfere."]
+  return source.takes_moves
+    ? ["", "You are the network.", "Press Step to see what happens next. Click a node, a message or ✂ to interfere."]
     : ["", "A saved run.", "Press Step, and click a message to see the lines that it has run."];
 }
 
@@ -63,11 +93,27 @@ function drawControls(view) {
   const isOver = !view.mayGoOn;
   return [
     button("◂ Back", { ...does("back"), title: "←", "aria-disabled": now <= 0 }),
-    button("Step ▸", { ...does("step"), class: "main", title: "→ The next event that is no heartbeat", "aria-disabled": isOver }),
+    button("Step ▸", {
+      ...does("step"),
+      class: "main",
+      title: "→ The next event that is no heartbeat",
+      "aria-disabled": isOver,
+    }),
     button(view.isPlaying ? "Pause" : "Play", { ...does("play"), title: "P", "aria-disabled": isOver }),
-    h("select", { ...does("speed"), "aria-label": "Speed", value: view.speed }, SPEEDS.map((value) => h("option", { value }, `${value}×`))),
+    h(
+      "select",
+      { ...does("speed"), "aria-label": "Speed", value: view.speed },
+      SPEEDS.map((value) => h("option", { value }, `${value}×`)),
+    ),
     source.has_clock && h("time", { id: "clock" }, `${clockText(now, source)} s`),
-    h("input", { ...does("seek"), type: "range", "aria-label": "Step", min: 1, max: run.steps.length, value: countUntil(run.steps, now) }),
+    h("input", {
+      ...does("seek"),
+      type: "range",
+      "aria-label": "Step",
+      min: 1,
+      max: run.steps.length,
+      value: countUntil(run.steps, now),
+    }),
     h("span", { id: "remark", role: "status" }, view.remark),
     source.takes_moves && [
       button("Mend all links", { ...does("move", "heal"), disabled: !view.mayMove || !run.cutsAt(now).length }),

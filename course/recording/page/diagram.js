@@ -18,22 +18,63 @@ function drawDiagram({ run, now, selection, isLarge, source }) {
     return 24 + (index + Math.min(1, (at - steps[index].at) / gap_s)) * STEP_WIDTH;
   };
   const isInStep = (at) => steps.some((step) => step.began_at <= at && at <= step.at);
-  const arrows = run.messages.filter((one) => lanes.includes(one.sender) && lanes.includes(one.receiver)
-    && one.at <= steps.at(-1).at && one.ended_at >= steps[0].at
-    && (!one.is_routine || (isInStep(one.ended_at) && one.fate === "arrived") || one.id === selection?.message));
+  const arrows = run.messages.filter(
+    (one) =>
+      lanes.includes(one.sender) &&
+      lanes.includes(one.receiver) &&
+      one.at <= steps.at(-1).at &&
+      one.ended_at >= steps[0].at &&
+      (!one.is_routine || (isInStep(one.ended_at) && one.fate === "arrived") || one.id === selection?.message),
+  );
   const labels = [];
   return [
-    h("h2", {}, "Messages over time", h("small", {}, "Most heartbeats are left out."), button(isLarge ? "Shrink" : "Enlarge", does("enlarge"))),
-    h("div.lanes", {},
-      h("svg", { width: 50, height }, lanes.map((name) => h("text.name", { x: 24, y: y(name) }, name))),
-      h("div.scrolls", { "data-present": x(now) }, h("svg", { width, height },
-        h("marker", { id: "head", viewBox: "0 0 8 8", refX: 8, refY: 4, markerWidth: 8, markerHeight: 8, markerUnits: "userSpaceOnUse", orient: "auto" }, h("path", { d: "M0 0 8 4 0 8z" })),
-        h("line.lane", { x1: 0, x2: width, y1: y("client"), y2: y("client") }),
-        run.names.map((name) => drawRoles(run.histories.get(name), steps, x, y(name), width)),
-        arrows.map((message) => drawArrow(message, x, y, labels, message.id === selection?.message, run.end)),
-        h("rect.future", { x: x(now), width, height }),
-        h("line.present", { x1: x(now), x2: x(now), y1: 0, y2: height - 16 }),
-        source.has_clock && steps.map(({ at }) => h("text.time", { ...does("go", at), x: x(at), y: height - 7 }, clockText(at, source)))))),
+    h(
+      "h2",
+      {},
+      "Messages over time",
+      h("small", {}, "Most heartbeats are left out."),
+      button(isLarge ? "Shrink" : "Enlarge", does("enlarge")),
+    ),
+    h(
+      "div.lanes",
+      {},
+      h(
+        "svg",
+        { width: 50, height },
+        lanes.map((name) => h("text.name", { x: 24, y: y(name) }, name)),
+      ),
+      h(
+        "div.scrolls",
+        { "data-present": x(now) },
+        h(
+          "svg",
+          { width, height },
+          h(
+            "marker",
+            {
+              id: "head",
+              viewBox: "0 0 8 8",
+              refX: 8,
+              refY: 4,
+              markerWidth: 8,
+              markerHeight: 8,
+              markerUnits: "userSpaceOnUse",
+              orient: "auto",
+            },
+            h("path", { d: "M0 0 8 4 0 8z" }),
+          ),
+          h("line.lane", { x1: 0, x2: width, y1: y("client"), y2: y("client") }),
+          run.names.map((name) => drawRoles(run.histories.get(name), steps, x, y(name), width)),
+          arrows.map((message) => drawArrow(message, x, y, labels, message.id === selection?.message, run.end)),
+          h("rect.future", { x: x(now), width, height }),
+          h("line.present", { x1: x(now), x2: x(now), y1: 0, y2: height - 16 }),
+          source.has_clock &&
+            steps.map(({ at }) =>
+              h("text.time", { ...does("go", at), x: x(at), y: height - 7 }, clockText(at, source)),
+            ),
+        ),
+      ),
+    ),
   ];
 }
 
@@ -42,16 +83,24 @@ function drawRoles(history, steps, x, y, width) {
   const bands = [];
   for (const { at } of steps) {
     const state = lastUntil(history, at) ?? { life: "absent" };
-    const condition = ["up", "played"].includes(state.life) ? state.role ?? "" : state.life;
+    const condition = ["up", "played"].includes(state.life) ? (state.role ?? "") : state.life;
     const vote = condition === "follower" && state.vote && state.vote !== "nobody" ? `, voted ${state.vote}` : "";
     const text = `${MARKS[condition] ?? ""} ${condition} ${state.term ?? ""}${vote}`;
     if (text !== bands.at(-1)?.text) bands.push({ left: x(at), text, class: `${condition} ${colourOf(state.term)}` });
   }
   return bands.map((band, index) => {
     const length = (bands[index + 1]?.left ?? width) - band.left - 1;
-    const repeats = Array.from({ length: Math.max(1, Math.round(length / (5 * STEP_WIDTH))) }, (_, count) => count * 5 * STEP_WIDTH);
-    return h("svg.band", { x: band.left, y: y - 8, width: length, height: 16, class: band.class },
-      h("title", {}, band.text), h("rect", { width: length, height: 16 }), repeats.map((left) => h("text", { x: left + 4, y: 8 }, band.text)));
+    const repeats = Array.from(
+      { length: Math.max(1, Math.round(length / (5 * STEP_WIDTH))) },
+      (_, count) => count * 5 * STEP_WIDTH,
+    );
+    return h(
+      "svg.band",
+      { x: band.left, y: y - 8, width: length, height: 16, class: band.class },
+      h("title", {}, band.text),
+      h("rect", { width: length, height: 16 }),
+      repeats.map((left) => h("text", { x: left + 4, y: 8 }, band.text)),
+    );
   });
 }
 
@@ -60,14 +109,26 @@ function drawArrow(message, x, y, labels, isSelected, end) {
   const edge = 8 * Math.sign(y(message.receiver) - y(message.sender));
   const [x1, y1, goal] = [x(message.at), y(message.sender) + edge, y(message.receiver) - edge];
   const [x2, y2] = isLost ? [x1 + STEP_WIDTH / 2, y1 + (goal - y1) * 0.8] : [x(message.ended_at), goal];
-  const place = { x: x1 + Math.min(x2 - x1, STEP_WIDTH) / 2, y: y1 + Math.sign(edge) * (y("n1") - y("client") - 16) / 2 };
-  const hasRoom = !isLost && !labels.some((other) => Math.abs(other.x - place.x) < 64 && Math.abs(other.y - place.y) < 12);
+  const place = {
+    x: x1 + Math.min(x2 - x1, STEP_WIDTH) / 2,
+    y: y1 + (Math.sign(edge) * (y("n1") - y("client") - 16)) / 2,
+  };
+  const hasRoom =
+    !isLost && !labels.some((other) => Math.abs(other.x - place.x) < 64 && Math.abs(other.y - place.y) < 12);
   if (hasRoom) labels.push(place);
-  const classes = [message.is_reply && "reply", isLost && "lost", isSelected && "selected", end?.witnesses.includes(message.id) && "witness"];
-  return h("g.arrow", { ...does("message", message.id), class: classes.filter(Boolean).join(" ") },
+  const classes = [
+    message.is_reply && "reply",
+    isLost && "lost",
+    isSelected && "selected",
+    end?.witnesses.includes(message.id) && "witness",
+  ];
+  return h(
+    "g.arrow",
+    { ...does("message", message.id), class: classes.filter(Boolean).join(" ") },
     h("title", {}, message.text || message.label),
     h("line.target", { x1, y1, x2, y2 }),
     h("line", { x1, y1, x2, y2, "marker-end": !isLost && "url(#head)" }),
     isLost && h("text", { x: x2, y: y2 }, "✕"),
-    hasRoom && h("text", place, message.label));
+    hasRoom && h("text", place, message.label),
+  );
 }

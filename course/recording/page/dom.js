@@ -11,7 +11,11 @@ const colourOf = (term) => (Number.isInteger(term) && term > 0 ? `term${term % 7
 /** The description of an element, such as h("p.wide", {title: "…"}, "text"). A `key` tells it from its siblings. */
 function h(selector, attributes, ...children) {
   const [tag, ...classes] = selector.split(".");
-  return { tag, attributes: { ...attributes, class: [...classes, attributes.class].filter(Boolean).join(" ") }, children };
+  return {
+    tag,
+    attributes: { ...attributes, class: [...classes, attributes.class].filter(Boolean).join(" ") },
+    children,
+  };
 }
 
 /** The attributes with which a click runs a command of main.js. */

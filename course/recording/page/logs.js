@@ -1,35 +1,75 @@
 // The logs, one below the other. A program without a log shows its data instead.
 
+const ROOMY_MAX = 7; // rows and columns together. So small a table is drawn larger
 const COLUMNS_WANTED = 6; // in a longer log, entries that look alike share a column
 
 function drawLogs({ run, now, selection }) {
   const nodes = run.names.map((name) => ({ ...run.stateAt(name, now), name }));
   if (!nodes.some((node) => node.log)) {
-    return nodes.some((node) => node.data) && [
-      h("h2", {}, "Data"),
-      h("table", {}, nodes.map((node) => h("tr", {}, h("th", {}, node.name), h("td.data", {}, node.data)))),
-    ];
+    return (
+      nodes.some((node) => node.data) && [
+        h("h2", {}, "Data"),
+        h(
+          "table",
+          {},
+          nodes.map((node) => h("tr", {}, h("th", {}, node.name), h("td.data", {}, node.data))),
+        ),
+      ]
+    );
   }
   const leaders = nodes.filter((node) => node.next || node.match).sort((one, other) => other.term - one.term);
   const leader = leaders.find((node) => node.name === selection?.node) ?? leaders[0];
   const columns = columnsOf(nodes, leader);
   return [
-    h("h2", {}, "Logs", h("small", {},
-      nodes.some((node) => isKnown(node.term)) && !leader && "Each entry shows its term. ",
-      h("span.entry.committed", {}, "committed"), " ", h("span.entry", {}, "not yet"),
-      leader && ` Of ${leader.name}: ● match${leader.next ? " ▸ next, which counts from 0" : ""}`)),
-    h("div.scrolls", {}, h("table", {},
-      h("tr.numbers", {}, h("th", {}), columns.map(([first, last]) => h("td", {}, first === last ? first : `${first}–${last}`))),
-      nodes.map((node) => h("tr", { class: node.life, "data-log": node.name },
-        h("th", {}, node.name, node.role === "leader" && " ★"),
-        columns.map(([first, last]) => drawEntry(entryOf(node, last, leader), last - first + 1)),
-        h("td.counts", {}, ["match", "next"].map((table) => isKnown(leader?.[table]?.[node.name]) && ` ${table} ${leader[table][node.name]}`)))))),
+    h(
+      "h2",
+      {},
+      "Logs",
+      h(
+        "small",
+        {},
+        nodes.some((node) => isKnown(node.term)) && !leader && "Each entry shows its term. ",
+        h("span.entry.committed", {}, "committed"),
+        " ",
+        h("span.entry", {}, "not yet"),
+        leader && ` Of ${leader.name}: ● match${leader.next ? " ▸ next, which counts from 0" : ""}`,
+      ),
+    ),
+    h(
+      "div.scrolls",
+      {},
+      h(
+        "table",
+        { class: nodes.length + columns.length <= ROOMY_MAX && "roomy" },
+        h(
+          "tr.numbers",
+          {},
+          h("th", {}),
+          columns.map(([first, last]) => h("td", {}, first === last ? first : `${first}–${last}`)),
+        ),
+        nodes.map((node) =>
+          h(
+            "tr",
+            { class: node.life, "data-log": node.name },
+            h("th", {}, node.name, node.role === "leader" && " ★"),
+            columns.map(([first, last]) => drawEntry(entryOf(node, last, leader), last - first + 1)),
+            h(
+              "td.counts",
+              {},
+              ["match", "next"].map(
+                (table) => isKnown(leader?.[table]?.[node.name]) && ` ${table} ${leader[table][node.name]}`,
+              ),
+            ),
+          ),
+        ),
+      ),
+    ),
   ];
 }
 
 function entryOf(node, number, leader) {
   const base = node.base ?? 0;
-  const [term, word] = number <= base ? [null, "snapshot"] : node.log?.[number - base - 1] ?? [];
+  const [term, word] = number <= base ? [null, "snapshot"] : (node.log?.[number - base - 1] ?? []);
   return {
     term,
     word,
@@ -54,7 +94,16 @@ function columnsOf(nodes, leader) {
 }
 
 function drawEntry({ term, word, isCommitted, isMatch, isNext }, count) {
-  return h("td.place", { class: `${isMatch ? "match" : ""} ${isNext ? "next" : ""}` },
-    isKnown(word) && h("span.entry", { class: `${colourOf(term)} ${isCommitted ? "committed" : ""}`, title: word },
-      h("b", {}, term), " ", count > 1 && word !== "snapshot" ? `×${count}` : word));
+  return h(
+    "td.place",
+    { class: `${isMatch ? "match" : ""} ${isNext ? "next" : ""}` },
+    isKnown(word) &&
+      h(
+        "span.entry",
+        { class: `${colourOf(term)} ${isCommitted ? "committed" : ""}`, title: word },
+        h("b", {}, term),
+        " ",
+        count > 1 && word !== "snapshot" ? `×${count}` : word,
+      ),
+  );
 }

@@ -9,7 +9,10 @@ const data = JSON.parse(byId("data").textContent);
 const settings = { speed: 1, isPlaying: false, isLarge: false, showsCarriers: false, storyLines: 200 };
 const waiting = []; // commands
 const drawnFor = {};
-let session = new Session(data, Object.hasOwn(data.sources ?? {}, location.hash.slice(1)) ? location.hash.slice(1) : data.first);
+let session = new Session(
+  data,
+  Object.hasOwn(data.sources ?? {}, location.hash.slice(1)) ? location.hash.slice(1) : data.first,
+);
 
 const nextFrame = () => new Promise(requestAnimationFrame);
 
@@ -19,19 +22,33 @@ const COMMANDS = {
   back: () => session.go(session.run.stepBefore(session.now)),
   go: (at) => session.go(Number(at)),
   seek: (count) => session.go(session.run.steps[count - 1]?.at ?? 0),
-  play() { settings.isPlaying = !settings.isPlaying; },
-  speed(value) { settings.speed = Number(value); },
-  faster(by) { settings.speed = SPEEDS[SPEEDS.indexOf(settings.speed) + Number(by)] ?? settings.speed; },
+  play() {
+    settings.isPlaying = !settings.isPlaying;
+  },
+  speed(value) {
+    settings.speed = Number(value);
+  },
+  faster(by) {
+    settings.speed = SPEEDS[SPEEDS.indexOf(settings.speed) + Number(by)] ?? settings.speed;
+  },
   // Looking
   node: (node) => session.run.names.includes(node) && select({ node }),
   message: (id) => select({ message: Number(id) }),
   nextMessage,
   show: (topic) => select({ topic }),
-  close() { session.selection = null; },
-  carriers() { settings.showsCarriers = !settings.showsCarriers; },
-  enlarge() { settings.isLarge = !settings.isLarge; },
+  close() {
+    session.selection = null;
+  },
+  carriers() {
+    settings.showsCarriers = !settings.showsCarriers;
+  },
+  enlarge() {
+    settings.isLarge = !settings.isLarge;
+  },
   theme: () => remember("isDark", document.documentElement.classList.toggle("dark")),
-  earlier() { settings.storyLines *= 4; },
+  earlier() {
+    settings.storyLines *= 4;
+  },
   // Moves
   move: (kind, node, other) => session.mayMove && session.move({ do: kind, node, other }),
   carry,
@@ -59,9 +76,23 @@ const COMMANDS = {
 };
 const WHILE_PLAYING = ["play", "speed", "faster", "node", "close", "enlarge", "theme", "move"]; // all others pause
 const KEYS = {
-  ArrowRight: "step", ArrowLeft: "back", Home: "go 0", End: "go Infinity", " ": "play", p: "play", "+": "faster 1",
-  "-": "faster -1", m: "nextMessage", u: "undo", Escape: "close", "?": "show help",
-  1: "node n1", 2: "node n2", 3: "node n3", 4: "node n4", 5: "node n5",
+  ArrowRight: "step",
+  ArrowLeft: "back",
+  Home: "go 0",
+  End: "go Infinity",
+  " ": "play",
+  p: "play",
+  "+": "faster 1",
+  "-": "faster -1",
+  m: "nextMessage",
+  u: "undo",
+  Escape: "close",
+  "?": "show help",
+  1: "node n1",
+  2: "node n2",
+  3: "node n3",
+  4: "node n4",
+  5: "node n5",
 };
 
 function switchTo(key) {
@@ -106,8 +137,9 @@ async function pauseThread(id) {
 
 async function step() {
   const [from, known] = [session.now, session.run.stepAfter(session.now)];
-  const to = known ?? await session.nextStop(from + QUIET_S_MAX);
-  if (!isKnown(session.run.stepAfter(from)) && to > from) session.remark = `Nothing new in ${(to - from).toFixed(0)} s.`;
+  const to = known ?? (await session.nextStop(from + QUIET_S_MAX));
+  if (!isKnown(session.run.stepAfter(from)) && to > from)
+    session.remark = `Nothing new in ${(to - from).toFixed(0)} s.`;
   const began = performance.now();
   const glides = to - from > 2 * MOVE_S && !matchMedia("(prefers-reduced-motion: reduce)").matches;
   while (glides && !waiting.length && performance.now() - began < GLIDE_MS) {
@@ -123,10 +155,11 @@ async function play() {
   let last = await nextFrame();
   while (settings.isPlaying && !waiting.length) {
     const { run, now, source } = session;
-    const matters = run.messagesAt(now).some((message) => !message.is_routine && now < Math.min(message.held_at, message.due_at))
-      || now - lastUntil(run.steps, now)?.at < source.travel_s / 2;
+    const matters =
+      run.messagesAt(now).some((message) => !message.is_routine && now < Math.min(message.held_at, message.due_at)) ||
+      now - lastUntil(run.steps, now)?.at < source.travel_s / 2;
     const frame = await nextFrame();
-    const passed_s = Math.min(frame - last, 100) / 1000 * settings.speed * (matters ? source.travel_s : QUIET_RATE);
+    const passed_s = (Math.min(frame - last, 100) / 1000) * settings.speed * (matters ? source.travel_s : QUIET_RATE);
     const to = await session.nextStop(now + passed_s);
     if (waiting.length) return; // the command is meant for the moment that is on the screen
     session.go(to);
@@ -161,7 +194,8 @@ function draw() {
   document.body.classList.toggle("large", view.isLarge);
   const parts = { top: drawTop, banner: drawBanner, controls: drawControls, stage: drawStage, details: drawDetails };
   for (const [id, drawPart] of Object.entries(parts)) patch(byId(id), drawPart(view));
-  if (hadFocus && (document.activeElement === document.body || document.activeElement.disabled)) byId("details").focus();
+  if (hadFocus && (document.activeElement === document.body || document.activeElement.disabled))
+    byId("details").focus();
   const pause = [...byId("details").querySelectorAll("td.warning")].at(-1);
   if (isStale("details", selection, pause)) {
     byId("details").scrollTop = 0;
@@ -223,12 +257,15 @@ addEventListener("keydown", (event) => {
   if (target.matches("select") && !["ArrowLeft", "ArrowRight", "p"].includes(key)) return;
   const presses = ["Enter", " "].includes(key);
   if (presses && target.matches("button")) return;
-  const line = presses && target.matches("[role=button]") ? target.dataset.do : KEYS[key] ?? KEYS[key.toLowerCase()];
+  const line = presses && target.matches("[role=button]") ? target.dataset.do : (KEYS[key] ?? KEYS[key.toLowerCase()]);
   if (!line) return;
   event.preventDefault();
   if (!event.repeat || !waiting.length) command(line);
 });
 
-document.documentElement.classList.toggle("dark", remembered("isDark") ?? matchMedia("(prefers-color-scheme: dark)").matches);
+document.documentElement.classList.toggle(
+  "dark",
+  remembered("isDark") ?? matchMedia("(prefers-color-scheme: dark)").matches,
+);
 draw();
 command("load");

@@ -78,12 +78,18 @@ class Run {
     return this.steps.findLast((step) => step.at < at)?.at ?? 0;
   }
 
-  /** The last lines that a message has run before the mistake showed: their time, and its `id`. */
+  /** The last event at which a message has acted before the mistake showed. Real processes reveal no lines. */
   get suspect() {
+    if (!this.code.size)
+      return this.events.findLast(({ fate, id }) => fate === "arrived" && !this.messages[id].is_reply);
     const witness = this.messages[this.end.witnesses.at(-1)];
-    return this.events.findLast(({ kind, id, at }) => kind === "ran" && at <= (witness ?? this.end).at
-      && (!witness || witness.sender === this.messages[id].receiver)
-      && (!this.messages[id].is_routine || this.end.witnesses.includes(id)));
+    return this.events.findLast(
+      ({ kind, id, at }) =>
+        kind === "ran" &&
+        at <= (witness ?? this.end).at &&
+        (!witness || witness.sender === this.messages[id].receiver) &&
+        (!this.messages[id].is_routine || this.end.witnesses.includes(id)),
+    );
   }
 
   #prolongStep(at) {
@@ -94,7 +100,11 @@ class Run {
 
   #tell(line) {
     const rank = ({ tone }) => RANKS[tone] ?? 0;
-    this.story.splice(this.story.findLastIndex((other) => other.at < line.at || rank(other) <= rank(line)) + 1, 0, line);
+    this.story.splice(
+      this.story.findLastIndex((other) => other.at < line.at || rank(other) <= rank(line)) + 1,
+      0,
+      line,
+    );
   }
 
   #add(event) {
@@ -132,7 +142,8 @@ class Run {
     Object.assign(message, fate === "held" ? { held_at: at } : { ended_at: at, fate });
     const { sender, receiver, label, id } = message;
     if (!is_step) return;
-    if (fate === "arrived") this.#tell({ at, text: `${receiver} gets “${label}” from ${sender}.`, message: id, tone: "gets" });
+    if (fate === "arrived")
+      this.#tell({ at, text: `${receiver} gets “${label}” from ${sender}.`, message: id, tone: "gets" });
     else this.#tell({ at, text: `“${label}” from ${sender} to ${receiver} is ${fate}.`, message: id, tone: "minor" });
   }
 
@@ -145,7 +156,8 @@ class Run {
     history.push(state);
     if (!old.life || state.life !== "up") return;
     const tell = (text) => this.#tell({ at, text: `${name} ${text}.`, tone: "change" });
-    if (state.role && (changes.role || changes.term)) tell(`is a ${state.role}${state.term ? ` in term ${state.term}` : ""}`);
+    if (state.role && (changes.role || changes.term))
+      tell(`is a ${state.role}${state.term ? ` in term ${state.term}` : ""}`);
     if (changes.leader && !isKnown(state.term) && state.leader !== name) tell(`follows ${state.leader}`);
     const lost = old.log?.[kept];
     if (lost && lost[0] !== "?" && old.base === state.base) tell(`loses its entries from ${state.base + kept + 1} on`);

@@ -122,7 +122,13 @@ class Session {
   async #branch(at, later, until) {
     const earlier = this.moves.filter((move) => move.at <= at);
     this.#keepForUndo();
-    Object.assign(this, { moves: [...earlier, ...later], run: this.run.cutAt(at), error: "", wanted_at: 0, differences: null });
+    Object.assign(this, {
+      moves: [...earlier, ...later],
+      run: this.run.cutAt(at),
+      error: "",
+      wanted_at: 0,
+      differences: null,
+    });
     if (!this.run.messages[this.selection?.message] && isKnown(this.selection?.message)) this.selection = null;
     await this.#fetch({ until });
     this.go(until);
@@ -156,7 +162,9 @@ class Session {
 function remember(key, value) {
   try {
     sessionStorage.setItem(key, JSON.stringify(value));
-  } catch { /* the browser forbids it, so a reload of the page begins anew */ }
+  } catch {
+    /* the browser forbids it, so a reload of the page begins anew */
+  }
 }
 
 function remembered(key) {

@@ -1,32 +1,49 @@
 // The nodes in a ring, the client in its middle, and the messages between them.
 
 const NODE_RADIUS = 40;
-const LANE = 14; // messages keep so far to the right of their link
 const PILL_HEIGHT = 24;
 const OVERDUE_S = 0.3; // a program that lets a timer run over for so long does not use it
 const MARKS = { leader: "★", candidate: "?", dead: "✕", frozen: "❄" };
 
 function placesOf(names) {
   const rings = {
-    3: [[70, 325], [300, 72], [530, 325]],
-    5: [[135, 328], [55, 150], [300, 70], [545, 150], [465, 328]],
+    3: [
+      [70, 325],
+      [300, 72],
+      [530, 325],
+    ],
+    5: [
+      [135, 328],
+      [55, 150],
+      [300, 70],
+      [545, 150],
+      [465, 328],
+    ],
   };
   const ring = rings[names.length <= 3 ? 3 : 5];
-  return new Map([["client", [300, names.length <= 3 ? 245 : 212]], ...names.map((name, index) => [name, ring[index % 5]])]);
+  return new Map([
+    ["client", [300, names.length <= 3 ? 245 : 212]],
+    ...names.map((name, index) => [name, ring[index % 5]]),
+  ]);
 }
 
 function drawStage(view) {
   const { run, now } = view;
   const places = placesOf(run.names);
   const links = run.names.flatMap((one, index) => run.names.slice(index + 1).map((other) => [one, other]));
-  const messages = run.messagesAt(now, view.source.travel_s * 0.9)
+  const messages = run
+    .messagesAt(now, view.source.travel_s * 0.9)
     .filter((message) => places.has(message.sender) && places.has(message.receiver))
     .sort((one, other) => other.is_routine - one.is_routine); // the others lie on top
   const taken = [];
   return [
     links.map((link) => drawLink(view, link, places)),
-    h("g.client", { transform: `translate(${places.get("client")})` },
-      h("rect", { x: -27, y: -13, width: 54, height: 26, rx: 4 }), h("text", {}, "client")),
+    h(
+      "g.client",
+      { transform: `translate(${places.get("client")})` },
+      h("rect", { x: -27, y: -13, width: 54, height: 26, rx: 4 }),
+      h("text", {}, "client"),
+    ),
     run.names.map((name) => drawNode(view, name, places.get(name))),
     messages.map((message) => drawMessage(view, message, places, taken)),
   ];
@@ -37,34 +54,49 @@ function drawLink(view, link, places) {
   const isCut = view.run.cutsAt(view.now).some((cut) => `${cut}` === `${link}`);
   const label = `${isCut ? "Mend" : "Cut"} the link between ${link.join(" and ")}`;
   const attributes = view.mayMove ? drawnButton(label, "move", isCut ? "mend" : "cut", ...link) : {};
-  return h("g.link", { key: link, class: isCut && "cut" },
+  return h(
+    "g.link",
+    { key: link, class: isCut && "cut" },
     h("line", { x1, y1, x2, y2 }),
-    (isCut || view.mayMove) && h("g", { ...attributes, key: "switch", transform: `translate(${(x1 + x2) / 2} ${(y1 + y2) / 2})` },
-      view.mayMove && h("title", {}, label), h("circle", { r: 12 }), h("text", {}, isCut ? "✕" : "✂")));
+    (isCut || view.mayMove) &&
+      h(
+        "g",
+        { ...attributes, key: "switch", transform: `translate(${(x1 + x2) / 2} ${(y1 + y2) / 2})` },
+        view.mayMove && h("title", {}, label),
+        h("circle", { r: 12 }),
+        h("text", {}, isCut ? "✕" : "✂"),
+      ),
+  );
 }
 
 function drawNode(view, name, [x, y]) {
   const state = view.run.stateAt(name, view.now);
-  const condition = ["up", "played"].includes(state.life) ? state.role ?? "" : state.life;
+  const condition = ["up", "played"].includes(state.life) ? (state.role ?? "") : state.life;
   const term = isKnown(state.term) ? `term ${state.term}` : "";
   const classes = [condition, colourOf(state.term), view.selection?.node === name && "selected"];
   const outwards = y < 200 ? -1 : 1;
   const isPaused = state.paused?.length > 0;
   const inside = { x: clamp(x, 75, 525) - x };
-  return h("g.node", {
-    ...drawnButton(`${name} ${condition} ${term}`, "node", name),
-    class: classes.filter(Boolean).join(" "),
-    transform: `translate(${x} ${y})`,
-  },
+  return h(
+    "g.node",
+    {
+      ...drawnButton(`${name} ${condition} ${term}`, "node", name),
+      class: classes.filter(Boolean).join(" "),
+      transform: `translate(${x} ${y})`,
+    },
     h("circle.halo", { r: NODE_RADIUS + 11 }),
     h("circle.body", { r: NODE_RADIUS }),
     drawTimer(state, view.now),
     h("text.name", { y: -17 }, `${name} ${MARKS[condition] ?? ""}`),
     h("text", { y: 3 }, condition),
     h("text", { y: 20 }, term),
-    h("text.beside.vote", { ...inside, y: outwards * 61, class: isPaused && "paused" },
-      isPaused ? `paused: ${state.paused[0]}` : voteInWords(name, state)),
-    h("text.beside.remark", { ...inside, y: outwards * -58 }, remarkOn(name, state)));
+    h(
+      "text.beside.vote",
+      { ...inside, y: outwards * 61, class: isPaused && "paused" },
+      isPaused ? `paused: ${state.paused[0]}` : voteInWords(name, state),
+    ),
+    h("text.beside.remark", { ...inside, y: outwards * -58 }, remarkOn(name, state)),
+  );
 }
 
 function remarkOn(name, { life, members }) {
@@ -81,7 +113,12 @@ function voteInWords(name, { vote, votes, leader, term }) {
 function drawTimer({ timer }, now) {
   if (!timer || now > timer[1] + OVERDUE_S) return null;
   const left = clamp((timer[1] - now) / (timer[1] - timer[0]), 0, 1);
-  return h("circle.timer", { r: NODE_RADIUS + 6, pathLength: 1, "stroke-dasharray": `${left} 1`, transform: "rotate(-90)" });
+  return h("circle.timer", {
+    r: NODE_RADIUS + 6,
+    pathLength: 1,
+    "stroke-dasharray": `${left} 1`,
+    transform: "rotate(-90)",
+  });
 }
 
 function drawMessage(view, message, places, taken) {
@@ -95,25 +132,41 @@ function drawMessage(view, message, places, taken) {
   const margin = Math.min(length / 2, NODE_RADIUS + 24 + (isDot ? 0 : Math.abs(cos) * width * 0.4));
   const share = fate === "under way" ? clamp((view.now - message.at) / (message.due_at - message.at), 0, 1) : 0.25;
   const way = margin + share * (length - 2 * margin);
-  const box = { x: x1 + cos * way - sin * LANE, y: y1 + sin * way + cos * LANE, width };
+  const lane = view.run.names.length > 3 ? 14 : 24; // a message keeps so far to the right of its link
+  const box = { x: x1 + cos * way - sin * lane, y: y1 + sin * way + cos * lane, width };
   if (!isDot) makeRoom(box, taken);
-  const classes = [fate, message.is_reply && "reply", message.is_refusal && "refusal", view.selection?.message === message.id && "selected"];
-  return h("g.message", {
-    ...drawnButton(`${label}, from ${message.sender} to ${message.receiver}`, "message", message.id),
-    class: classes.filter(Boolean).join(" "),
-    transform: `translate(${box.x} ${box.y})`,
-  },
+  const classes = [
+    fate,
+    message.is_reply && "reply",
+    message.is_refusal && "refusal",
+    view.selection?.message === message.id && "selected",
+  ];
+  return h(
+    "g.message",
+    {
+      ...drawnButton(`${label}, from ${message.sender} to ${message.receiver}`, "message", message.id),
+      class: classes.filter(Boolean).join(" "),
+      transform: `translate(${box.x} ${box.y})`,
+    },
     h("title", {}, message.text || message.label),
-    isDot ? h("circle", { r: 8 }) : h("rect", { x: -width / 2, y: -11, width, height: 22, rx: message.is_reply ? 11 : 3 }),
-    h("path", { d: "M6 0-4 4-2 0-4-4z", transform: `translate(${isDot ? 0 : 12 - width / 2}) rotate(${angle * 180 / Math.PI})` }),
-    !isDot && h("text", { x: 8 }, label));
+    isDot
+      ? h("circle", { r: 8 })
+      : h("rect", { x: -width / 2, y: -11, width, height: 22, rx: message.is_reply ? 11 : 3 }),
+    h("path", {
+      d: "M6 0-4 4-2 0-4-4z",
+      transform: `translate(${isDot ? 0 : 12 - width / 2}) rotate(${(angle * 180) / Math.PI})`,
+    }),
+    !isDot && h("text", { x: 8 }, label),
+  );
 }
 
 /** Move a box up or down, until it hides no other one. */
 function makeRoom(box, taken) {
-  const hides = (other) => Math.abs(box.x - other.x) < (box.width + other.width) / 2 && Math.abs(box.y - other.y) < PILL_HEIGHT;
+  const hides = (other) =>
+    Math.abs(box.x - other.x) < (box.width + other.width) / 2 && Math.abs(box.y - other.y) < PILL_HEIGHT;
   const y = box.y;
   box.x = clamp(box.x, box.width / 2, 600 - box.width / 2);
-  for (let shift = 1; shift < 200 && taken.some(hides); shift += 1) box.y = clamp(y + (shift % 2 ? shift : -shift), 12, 388);
+  for (let shift = 1; shift < 200 && taken.some(hides); shift += 1)
+    box.y = clamp(y + (shift % 2 ? shift : -shift), 12, 388);
   taken.push(box);
 }
