@@ -51,8 +51,8 @@ def test_going_back_keeps_the_future_until_another_move(browser, url):
         player.step_until("n2 is a leader in term 2")
         assert "killed" not in player.text("#story") and "frozen" in player.node("n3")
         story = player.text("#story")
-        player.page.run("window.isOld = true; location.reload()")
-        player.page.wait("!window.isOld && document.querySelector('.line')?.isConnected")
+        player.page.call("Page.navigate", url=f"{url}?again")
+        player.page.wait("location.search && document.querySelector('.line')?.isConnected")
         assert player.text("#story") == story
         player.click("reset", "undo")
         assert player.text("#story") == story
