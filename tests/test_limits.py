@@ -1,4 +1,8 @@
-"""The table in docs/limits.md shows the numbers that the code uses."""
+"""The tables in docs/limits.md show the numbers that the code uses, and so do the pages that link to them.
+
+A page quotes a limit as the text of a link, such as `[one hour](limits.md#joining)`. Each number in that text must be
+the value of a limit under that heading, and of the same kind: a size, a time or a count.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +18,8 @@ from ddb.client.aio.queue_attempt import FINISH_WRITES
 from ddb.client.replicated import user_class
 from ddb.client.transport import aio_connections
 from ddb.engine import backup_copy, checkpoint_schedule, lease_expiry
-from ddb.net import client_connection, http, limits
+from ddb.net import client_connection, http, limits, unix_socket
+from ddb.net.server import AUTHENTICATION_TIMEOUT_S
 from ddb.process import parent, standard_error
 from ddb.protocol import foreign_fields, unknown_fields
 from ddb.security import credentials, joining
@@ -23,13 +28,17 @@ from ddb.state import commands, conditions, history, kv, leases, queue_keys, que
 from ddb.state.queries import SCAN_BYTES_MAX
 from ddb.storage import group_commit, sqlite_snapshot
 from ddb.tools.cli import formats, undo
+from ddb.tools.cli.import_export import export_data, import_source
 from ddb.tools.consul import api, layout, queries, server, verbs
 from ddb.tools.consul import sessions as consul_sessions
 from ddb.tools.local import local_cluster
 from ddb.tracing import traces
 from tests.support.processes import REPOSITORY
 
-UNITS = {"": 1, "KiB": 1 << 10, "MiB": 1 << 20, "days": 24 * 3600}
+SIZES = {"byte": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
+TIMES = {"ms": 0.001, "s": 1, "second": 1, "minute": 60, "hour": 3600, "day": 24 * 3600}
+WORDS = {"half": 0.5, "one": 1, "2^53": 2**53}
+PAGE = (REPOSITORY / "docs" / "limits.md").read_text(encoding="utf-8")
 NODE = config.NodeSettings(Path())
 SERVER = limits.Limits()
 
@@ -83,7 +92,8 @@ LIMITS: dict[str, list[float]] = {
     "Trace events": [traces.EVENTS_A_SECOND],
     "Sessions": [sessions.SESSIONS_MAX],
     "Idle session": [NODE.session_unused_s, lease_expiry.SESSION_UNUSED_CROWDED_S, sessions.SESSIONS_MAX * 9 // 10],
-    "Replies kept per session": [sessions.REPLIES_MAX, sessions.REPLIES_BYTES_MAX],
+    "Replies kept per session": [sessions.REPLIES_MAX, sessions.REPLIES_BYTES_MAX, 1],
+    "`seq`": [1, commands.WHOLE_MAX],
     "Longer replies kept, of all sessions": [sessions.LONG_REPLIES_BYTES_MAX],
     "Leases": [leases.LEASES_MAX],
     "Keys per lease": [leases.KEYS_MAX],
@@ -91,18 +101,20 @@ LIMITS: dict[str, list[float]] = {
     "Users": [users.USERS_MAX],
     "User name": [commands.USER_NAME_MAX],
     "Prefixes in one change of rights": [commands.PREFIXES_MAX],
+    "One user's share": [0.5],  # no constant: a user may hold as many as remain for the others
     "Connections": [SERVER.connections_max, limits.RESERVED_MAX],
     "Pipelined requests": [SERVER.in_flight_max],
     "Unread replies": [SERVER.output_bytes_max],
     "Buffers of all connections": [SERVER.held_bytes_max],
     "Stalled connection": [SERVER.idle_message_s],
+    "Unauthenticated connection": [client_connection.UNAUTHENTICATED_BYTES_MAX, AUTHENTICATION_TIMEOUT_S],
     "Queued writes": [NODE.bounds.writes_waiting_max, NODE.bounds.writes_waiting_bytes_max],
     "Queued reads": [NODE.bounds.reads_waiting_max],
     "Silent leader": [NODE.timing.election_timeout_s],
     "Silent voter": [NODE.replace_after_s],
     "Nodes per registry": [registry.NODES_MAX],
     "Nodes of a `ddb.testing.Cluster`": [local_cluster.NODES_MAX],
-    "Join code": [joining.VALID_S, credentials.USES_MAX],
+    "Join code": [joining.VALID_S, 1, credentials.USES_MAX],
     "Names and addresses per certificate": [joining.HOSTS_MAX],
     "Cache": [NODE.cache_bytes_max],
     "Changes between checkpoints": [
@@ -114,6 +126,7 @@ LIMITS: dict[str, list[float]] = {
     "Disk reserve": [NODE.ballast_bytes],
     "Stalled fsync": [group_commit.STALLED_S],
     "Path of the database file": [sqlite_snapshot.PATH_BYTES_MAX],
+    "Path of the local socket": [round(unix_socket.LINUX_NAME_BYTES_MAX, -2)],
     "Interrupted backup": [backup_copy.KEPT_S],
     "Unread log output": [standard_error.WAITING_BYTES_MAX],
     "`ddb.log` of a node that a program starts": [parent.LOG_BYTES_MAX, parent.LOG_BYTES_KEPT],
@@ -121,6 +134,7 @@ LIMITS: dict[str, list[float]] = {
     "Concurrent calls per asyncio client": [aio_connections.UNDER_WAY_MAX],
     "Sessions that a client opens by itself": [session_pool.SESSIONS_MAX],
     "State or call of a replicated object": [user_class.TEXT_BYTES_MAX],
+    "File for `ddb import`": [import_source.WHOLE_BYTES_MAX, export_data.LINE_BYTES_MAX],
     "Atomic `ddb undo`": [commands.OPERATIONS_MAX, undo.STEP_BYTES],
     "`DDB_VALUE` for `ddb watch --exec` and `ddb queue work`": [formats.VARIABLE_BYTES_MAX],
     "Consul key": [layout.KEY_BYTES_MAX],
@@ -147,18 +161,65 @@ LIMITS: dict[str, list[float]] = {
 }
 
 
-def values() -> dict[str, str]:
-    """The column "value" of the table, by the name of each limit."""
-    text = (REPOSITORY / "docs" / "limits.md").read_text(encoding="utf-8")
+def values(text: str) -> dict[str, str]:
+    """The column "value" of the tables in `text`, by the name of each limit."""
     return dict(re.findall(r"^\| ([^|]+) \| ([^|]+) \|", text, re.MULTILINE))
 
 
-def numbers(text: str) -> list[float]:
-    """The numbers in `text`, in bytes or seconds if they have a unit. The 8 of UTF-8 is none."""
-    found = re.findall(r"(?<![\w-])(\d+(?:,\d{3})*(?:\.\d+)?)(?: (KiB|MiB|days))?", text)
-    return [float(digits.replace(",", "")) * UNITS[unit] for digits, unit in found]
+def quantities(text: str) -> list[tuple[float, str]]:
+    """The numbers in `text`, each with its kind. Sizes are in bytes, and times in seconds. The 8 of UTF-8 is none."""
+    units = SIZES | TIMES
+    number = "|".join([*map(re.escape, WORDS), r"\d+(?:,\d{3})*(?:\.\d+)?"])
+    found = []
+    for digits, unit in re.findall(rf"(?<![\w-])({number})(?![\w-])(?:\s+({'|'.join(units)})s?\b)?", text):
+        amount = WORDS.get(digits) or float(digits.replace(",", ""))
+        kind = "size" if unit in SIZES else "time" if unit in TIMES else "count"
+        found.append((amount * units.get(unit, 1), kind))
+    return found
+
+
+def limits_under(anchor: str) -> set[tuple[float, str]]:
+    """The quantities under the heading with this `anchor`, from the rows that LIMITS holds to the code."""
+    for section in PAGE.split("\n## ")[1:]:
+        heading = section.partition("\n")[0]
+        if heading.lower().replace(",", "").replace(" ", "-") == anchor:
+            return {one for name, value in values(section).items() if name in LIMITS for one in quantities(value)}
+    return set()
+
+
+def wrong_links(text: str) -> list[str]:
+    """The texts of the links to limits.md that quote a wrong number, or that have a vague word in the place of one."""
+    wrong = []
+    for label, anchor in re.findall(r"\[([^\[\]]+)\]\([\w./]*limits\.md#?([\w-]*)\)", text):
+        quoted = set(quantities(label))
+        is_right = quoted <= limits_under(anchor) if quoted else label.lower() in ("limit", "limits")
+        if not is_right:
+            wrong.append(label)
+    return wrong
 
 
 @pytest.mark.parametrize("name", LIMITS)
 def test_the_table_shows_the_limit_that_the_code_has(name: str) -> None:
-    assert numbers(values()[name]) == LIMITS[name]
+    assert [amount for amount, _ in quantities(values(PAGE)[name])] == LIMITS[name]
+
+
+def test_every_page_quotes_the_limits_that_the_code_has() -> None:
+    pages = [REPOSITORY / "README.md", *sorted((REPOSITORY / "docs").rglob("*.md"))]
+    assert [(page.name, label) for page in pages for label in wrong_links(page.read_text(encoding="utf-8"))] == []
+
+
+@pytest.mark.parametrize(
+    "link",
+    [
+        "[2 hours](limits.md#joining)",
+        "[two hours](limits.md#joining)",
+        "[one\nminute](limits.md#joining)",
+        "[50 seconds](limits.md#joining)",
+        "[one hour and 7 uses](limits.md#joining)",
+        "[one hour](limits.md#users)",
+        "[one hour](limits.md)",
+        "[a limited time](../limits.md#joining)",
+    ],
+)
+def test_a_wrong_or_missing_number_is_found(link: str) -> None:
+    assert len(wrong_links(f"[one hour](limits.md#joining) or {link}")) == 1
