@@ -86,7 +86,7 @@ PYTHON_HEAD = """\
 This page lists each public function and class with its own documentation. [First steps in Python](client.md) is the
 place to begin.
 
-`ddb.aio` has the same names for asyncio. There you await each method that talks to the cluster, and write `async with`
+`ddb.aio` has the same client for asyncio. There you await each method that talks to the cluster, and write `async with`
 and `async for`. In the examples, `db` is a connected client.
 """
 
