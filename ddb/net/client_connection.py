@@ -34,7 +34,6 @@ from ddb.net.access import Access, HttpHosts
 from ddb.net.connection import (
     LARGE_BYTES,
     PEER_FRAME_BYTES_MAX,
-    RECV_BYTES,
     Connection,
     log_exception,
     prepare_for_peer,
@@ -134,7 +133,6 @@ class ClientConnection(Connection):
     )
 
     loop: Loop
-    _recv_bytes = RECV_BYTES
 
     def __init__(
         self,

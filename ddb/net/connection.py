@@ -26,8 +26,9 @@ from ddb.wire import FrameBuffer
 
 log = logging.getLogger(__name__)
 
-RECV_BYTES: Final = 1 << 16  # the most that one `recv` reads from a client
-RECV_BULK_BYTES: Final = 1 << 18  # the most that one `recv` reads from another member
+# `recv` allocates all that it may read, and from 128 KiB on, the C library maps and unmaps that memory each time.
+RECV_BYTES: Final = 1 << 16
+RECV_BULK_BYTES: Final = 1 << 18  # takes the place of RECV_BYTES while a member's frame is incomplete
 SEND_BYTES: Final = 1 << 20  # small pieces of output are joined up to about this size, to save system calls
 # A piece of output that is longer than this is not joined with others: copying it would cost more than a system call.
 LARGE_BYTES: Final = 1 << 16
@@ -86,6 +87,7 @@ class Connection:
         "_lingering",
         "_out",
         "_paused",
+        "_recv_bytes",
         "closed",
         "ended",
         "loop",
@@ -99,7 +101,6 @@ class Connection:
         "sock",
     )
 
-    _recv_bytes = RECV_BULK_BYTES
     _recv_flags = 0
     # Set if the connection streams events. A busy loop may then put off sending its output until a later iteration.
     stream: Stream | None = None
@@ -121,6 +122,7 @@ class Connection:
         self._lingering = False  # our side has shut down, and input is discarded (see `_linger`)
         self._dirty = False  # this connection is in `loop.dirty`, and will be flushed
         self._paused = False  # the socket is not being read (backpressure)
+        self._recv_bytes = RECV_BYTES
         self._interest = 0  # the events for which the loop watches the socket
         if sock is not None:
             prepare(sock)
@@ -264,6 +266,7 @@ class Connection:
             if on_payload is None or self.sock is None:
                 return
             on_payload(payload)
+        self._recv_bytes = RECV_BULK_BYTES if self.parser.missing_bytes else RECV_BYTES
         if self.parser.error is not None:
             self.end(f"sent something that is no frame: {self.parser.error.message}")
 

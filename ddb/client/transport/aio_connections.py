@@ -33,6 +33,7 @@ from typing import Any, Final, TypeVar
 from ddb import wire
 from ddb.client.runtime.owner import Owner
 from ddb.client.transport.abandoned_writes import outwait_interrupted
+from ddb.client.transport.aio_reads import SharedBufferProtocol
 from ddb.client.transport.connecting import FIRST_POLL_SHARE, ChosenServer, ConnectAttempt, reason_of
 from ddb.client.transport.connections import REPLY_BYTES_MAX, ready
 from ddb.client.transport.deadlines import Expiry
@@ -133,7 +134,7 @@ async def _connected(target: Target, timeout_s: float) -> socket.socket:
         raise
 
 
-class Link(asyncio.Protocol):
+class Link(SharedBufferProtocol):
     """One connection to a server, with any number of requests under way. It sends and receives the frames of
     docs/protocol.md."""
 

@@ -21,6 +21,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
+from ddb.client.transport.aio_reads import SharedBufferProtocol
 from ddb.errors import DdbError, Forbidden, TooLarge
 from ddb.net.http import HttpError, HttpParser, Request, Response, render
 from ddb.net.http_api import refuse_foreign_origin
@@ -135,7 +136,7 @@ class Limiter:
         return size_bytes <= SMALL_BYTES or others_bytes < HELD_BYTES_MAX
 
 
-class Connection(asyncio.Protocol):
+class Connection(SharedBufferProtocol):
     """One caller's connection. A task answers its requests in order."""
 
     def __init__(self, answer: Answer, guard: Guard, limiter: Limiter) -> None:
