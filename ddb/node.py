@@ -187,11 +187,11 @@ class Node:
         """Send messages, save new entries, apply committed ones, and answer clients. This runs at the end of each
         iteration of the event loop, so all requests of that iteration share the work."""
         replica = self.engine.replica
-        replica.flush(self.loop.now())
+        has_more = replica.flush(self.loop.now())
         # Some requests waited for earlier ones on their connection, which the flush may have answered.
-        if self.service.begin_waiting():
-            replica.flush(self.loop.now())
-        if replica.has_more:
+        if self.service.order.resume():
+            has_more = replica.flush(self.loop.now())
+        if has_more:
             self.loop.post(lambda: None)  # makes the event loop run again at once, instead of sleeping
         self.service.watchers.turn()
         if self._ticker.is_resting:

@@ -233,7 +233,7 @@ class Raft(RaftState):
     def _admits(self, m: RaftMessage, now: float) -> bool:
         """Beyond the paper: whether to handle a message that could change this member's term, leader or log. False if
         its sender is ignored. Raises BadRequest if no correct member could have sent it."""
-        if type(m) is Append:
+        if type(m) is Append and m.batches:
             _check_batches_in_order(m)
         if self.ignores(m.src, now):
             return False
@@ -485,7 +485,7 @@ class Raft(RaftState):
     def _leave_if_removed(self) -> None:
         """Step down if this leader's own removal is committed (diss. §4.2.2). Until then it goes on leading, because
         it may be the only member that has that entry."""
-        if self._leadership is not None and self._leadership.is_over:
+        if self.id not in self.config.voters and self.config_index <= self.commit and self._leadership is not None:
             self._hand_over(self._leadership)
 
     def _hand_over(self, leadership: Leadership) -> None:
@@ -575,7 +575,7 @@ class Raft(RaftState):
         self.durable = min(self.durable, self.log.last_index)  # the entries that replace them are not on disk yet
         self._out.batches = [b for b in self._out.batches if b.first < first]
         # If a deleted entry changed the membership, the configuration before it is in force again (diss. §4.1).
-        self._configs = [(i, c) for i, c in self._configs if i < first]
+        self._set_configs([(i, c) for i, c in self._configs if i < first])
 
     # --- the log: proposing, saving, committing -----------------------------------------------------------------
 
@@ -594,7 +594,7 @@ class Raft(RaftState):
         self.log.append(batch)
         self._out.batches.append(batch)
         if batch.config is not None:  # a configuration is in force as soon as it is in the log (diss. §4.1)
-            self._configs.append((batch.first, batch.config))
+            self._set_configs([*self._configs, (batch.first, batch.config)])
             if self._leadership is not None:
                 self._leadership.follow_config(self._ticked_at)
 
@@ -670,7 +670,7 @@ class Raft(RaftState):
         invariant(index <= self._last_applied, "only what was applied is compacted")
         self.log.compact(index)
         base = self.log.base_index
-        self._configs = [(base, self.config_at(base)), *((i, c) for i, c in self._configs if i > base)]
+        self._set_configs([(base, self.config_at(base)), *((i, c) for i, c in self._configs if i > base)])
 
     def restore(self, index: int, term: int, config: Configuration) -> None:
         """The leader's snapshot, which ends with the entry (`index`, `term`), has replaced this member's state."""
@@ -688,7 +688,7 @@ class Raft(RaftState):
             self._out.batches.clear()
             self.durable = index
         self.commit = self._last_applied = index
-        self._configs = [(index, config), *((b.first, b.config) for b in self.log.batches(index) if b.config)]
+        self._set_configs([(index, config), *((b.first, b.config) for b in self.log.batches(index) if b.config)])
 
     def reapply(self, index: int) -> None:
         """A snapshot of `index` has replaced this member's corrupt state. `ready` will hand out the committed entries
@@ -724,13 +724,14 @@ class Raft(RaftState):
             self._leadership.send_appends(now)
         out = self._out
         hard_state_changed = self._last_hard_state.term != self.term or self._last_hard_state.vote != self.vote
+        has_more = self.has_more
         has_work = (
             out.messages
             or out.after_save
             or out.batches
             or self._pending_ack
             or out.reads
-            or self.has_more
+            or has_more
             or hard_state_changed
             or out.chunks
             or out.needs_snapshot
@@ -744,7 +745,7 @@ class Raft(RaftState):
             self._pending_ack = None
         if hard_state_changed:
             out.hard_state = self._last_hard_state = HardState(self.term, self.vote)
-        if self.has_more:
+        if has_more:
             out.committed = self.log.after(self._last_applied, self.bounds.apply_bytes_max, self.commit)
             self._last_applied = out.committed[-1].last
         return out

@@ -34,6 +34,9 @@ class Ready:
 class RaftState:
     """The state of the member `id`. `applied` is the index of its snapshot, and `config` the configuration there."""
 
+    config: Configuration
+    config_index: int
+
     def __init__(
         self,
         id: str,
@@ -53,27 +56,21 @@ class RaftState:
         self.durable = log.last_index  # the last index that is on this member's disk
         self.digest: Digest | None = None  # sent along with heartbeats and their replies (replica/digests.py)
         self._saved = hard_state  # the term and vote that are on disk
-        # Each configuration with its index, oldest first. The older ones are kept because a new leader may delete an
-        # uncommitted one, and then the one before it is in force again.
-        self._configs = [(log.base_index, config)]
-        self._configs += [(b.first, b.config) for b in log.batches() if b.config]
+        self._set_configs([(log.base_index, config), *((b.first, b.config) for b in log.batches() if b.config)])
         self._out = Ready()
 
     # --- configurations (diss. §4) ------------------------------------------------------------------------------
 
-    @property
-    def config(self) -> Configuration:
-        """The newest configuration in the log. It is in force even before it is committed (diss. §4.1).
+    def _set_configs(self, configs: list[tuple[int, Configuration]]) -> None:
+        """Note each configuration in the log with its index, oldest first. The older ones are kept because a new leader
+        may delete an uncommitted one, and then the one before it is in force again.
 
-        Followers learn of a commit later than the leader. If they waited for it, the leader could begin the next change
-        while a majority still used the configuration from two changes ago.
+        The newest one, `config`, is in force even before it is committed (diss. §4.1). Followers learn of a commit
+        later than the leader. If they waited for it, the leader could begin the next change while a majority still used
+        the configuration from two changes ago.
         """
-        return self._configs[-1][1]
-
-    @property
-    def config_index(self) -> int:
-        """The index of the newest configuration."""
-        return self._configs[-1][0]
+        self._configs = configs
+        self.config_index, self.config = configs[-1]
 
     def config_at(self, index: int) -> Configuration:
         """The configuration in force at `index`. A snapshot of `index` stores this one, because a newer one may still

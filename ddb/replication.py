@@ -121,12 +121,6 @@ class Leadership:
         that earlier leaders committed (§8)."""
         return self._raft.commit >= self.term_begin
 
-    @property
-    def is_over(self) -> bool:
-        """Whether the leader's own removal from the voters is committed (diss. §4.2.2)."""
-        raft = self._raft
-        return raft.id not in raft.config.voters and raft.config_index <= raft.commit
-
     def follow_config(self, now: float) -> None:
         """Keep a Progress for every other member of the newest configuration, and for nobody else."""
         members = {m.id for m in self._raft.config.members} - {self._raft.id}
@@ -207,7 +201,8 @@ class Leadership:
     def send_appends(self, now: float) -> None:
         """Send every member the entries that it lacks, or a heartbeat if one is due."""
         self._now = now
-        self._start_read_round()
+        if self.reads.waiting:
+            self._start_read_round()
         last_index = self._raft.log.last_index
         for peer, progress in self.progress.items():
             sent = False
@@ -356,7 +351,7 @@ class Leadership:
             progress.sending = Sending.REPLICATE
             progress.next = max(progress.next, m.match + 1)
             progress.in_flight.clear()  # this reply may be a heartbeat's, and the probe's own may never come
-        if progress.sending is not Sending.SNAPSHOT and raft.log.term_at(progress.next - 1) is None:
+        if progress.next <= raft.log.base_index and progress.sending is not Sending.SNAPSHOT:
             # The entries that the member needs next were compacted while its replies were getting lost (§7).
             self._need_snapshot(m.src, progress)
         if self.transfer_to == m.src:
@@ -397,13 +392,14 @@ class Leadership:
     # --- read indexes (diss. §6.4) ------------------------------------------------------------------------------
 
     def _start_read_round(self) -> None:
-        """Begin a round of confirmations if a read waits for one, and no other round is under way."""
+        """Begin a round of confirmations for the reads that wait, unless another round is under way."""
         # A new leader must first commit an entry of its own term (§8). Say A commits entry 5, answers the client, and
         # crashes. B is elected with entry 5 in its log, but with commit index 4. A read at 4 would miss the write.
-        if not self.reads.waiting or self.reads.confirming or not self.has_committed:
+        if self.reads.confirming or not self.has_committed:
             return
         self.reads.start_round(self._raft.commit)
-        self._finish_read_round()  # a single voter needs nobody's answer
+        if len(self._raft.config.voters) == 1:  # a single voter needs nobody's answer
+            self._finish_read_round()
 
     def _finish_read_round(self) -> None:
         """If a majority has confirmed the round that is under way, send the read index to all who asked for it."""

@@ -18,6 +18,7 @@ from ddb.net.loop import Loop
 
 REST_MAX_S: Final = 0.125
 REST_MIN_TICKS: Final = 3  # a node whose rests would be shorter than this many ticks gains too little, and takes none
+TURNS_MAX: Final = 20  # with more turns in one rest, asking after each whether it brought work costs more than ticking
 AWAKE_S: Final = 0.5  # after it has found work, the ticker keeps the usual rate for this long before it asks again
 
 
@@ -46,6 +47,7 @@ class Ticker:
         self._may_rest = min(heartbeat_s, REST_MAX_S) >= REST_MIN_TICKS * tick_s
         self._ask_at = loop.now() + AWAKE_S
         self._due_at: float | None = None  # when the current rest ends; None until `turn` has planned it
+        self._turns = 0  # since the last tick
         self._timer = loop.every(tick_s, self._on_tick)
 
     def _on_tick(self) -> None:
@@ -56,11 +58,13 @@ class Ticker:
             if self._is_idle():
                 self._timer.cancel()
                 self._due_at = None
+                self._turns = 0
                 self.is_resting = True
 
     def turn(self) -> None:
         """While resting: wake up if this turn has brought work, and otherwise plan the next tick."""
-        if not self._is_idle():
+        self._turns += 1
+        if self._turns > TURNS_MAX or not self._is_idle():
             self.wake()
         elif self._due_at is None:
             rest_s = min(self._rest_s(), REST_MAX_S)
@@ -69,6 +73,7 @@ class Ticker:
 
     def _on_rested(self) -> None:
         self._due_at = None
+        self._turns = 0
         self._tick()
 
     def wake(self) -> None:

@@ -13,7 +13,7 @@ its own digest at that index. Then the majority of the voters decides, because t
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, OrderedDict
 from collections.abc import Sequence
 from typing import Final
 
@@ -31,7 +31,7 @@ class Digests:
 
     def __init__(self) -> None:
         self.disputed = False
-        self._own: dict[int, int] = {}  # by index, the newest last
+        self._own: OrderedDict[int, int] = OrderedDict()  # by index, the newest last
         self._question: Digest | None = None
         self._asked_at = 0.0
         self._answers: dict[str, int] = {}
@@ -40,7 +40,7 @@ class Digests:
         """Remember `digest` as that of this member's state after applying the log up to `index`."""
         self._own[index] = digest
         if len(self._own) > DIGESTS_KEPT:
-            del self._own[next(iter(self._own))]
+            self._own.popitem(last=False)
 
     def forget(self) -> None:
         """Forget all digests and answers, because a snapshot has replaced this member's state."""

@@ -138,14 +138,15 @@ class Reads:
         if len(self._confirmed) > CONFIRMED_MAX:
             self._confirmed = deque([group for n, group in enumerate(self._confirmed) if group.reads or n % 2])
 
-    def answer(self) -> None:
-        """Answer the reads whose read index this member has applied, as many as one turn has time for."""
+    def answer(self) -> bool:
+        """Answer the reads whose read index this member has applied, as many as one turn has time for. Returns whether
+        more could be answered now, so that the event loop should take another turn at once."""
+        if not self._confirmed and not self._deferred:
+            return False
         leader_field = b"" if self._state.is_leader else self._state.leader_field
         if self._deferred and self._retry_deferred:
             self._answer_deferred(leader_field)
         confirmed = self._confirmed
-        if not confirmed:
-            return
         applied = self._machine.applied
         began_at = self._clock()
         ends_at = began_at + TURN_S
@@ -171,7 +172,8 @@ class Reads:
                 if checks_time and self._clock() > ends_at:
                     # The turn's time is used up. The rest of the group comes first in the next turn.
                     confirmed.appendleft(_ReadGroup(group.asked_at, reads[position:], group.index))
-                    return
+                    return True
+        return self._retry_deferred and bool(self._deferred)
 
     def _answer(self, command: Command, waiter: Waiter, field: bytes, is_stale: bool = False) -> int:
         """Answer one read from the state as it is, with `field` added to the reply. Returns the size of the reply."""
@@ -198,12 +200,6 @@ class Reads:
             return 0
         waiter.reply(wire.splice(body, field) if field else body)
         return len(body)
-
-    @property
-    def has_more(self) -> bool:
-        """Whether some reads could be answered now, so that the event loop should take another turn at once."""
-        is_applied = bool(self._confirmed) and self._confirmed[0].index <= self._machine.applied
-        return is_applied or (self._retry_deferred and bool(self._deferred))
 
     @property
     def idle(self) -> bool:

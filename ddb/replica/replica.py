@@ -158,11 +158,6 @@ class Replica:
         return f"{self.raft!r} applied={self.machine.applied}"
 
     @property
-    def has_more(self) -> bool:
-        """Whether `flush` left work for another turn: entries to apply, or reads that can be answered."""
-        return self.raft.has_more or self.reads.has_more
-
-    @property
     def idle(self) -> bool:
         """Whether no read and no write waits for its reply."""
         return self.writes.idle and self.reads.idle
@@ -197,25 +192,29 @@ class Replica:
         else:
             self.state.on_disk_report(m, now)
 
-    def flush(self, now: float) -> None:
-        """Send, save, apply and answer: do all the work that has come up since the last call."""
+    def flush(self, now: float) -> bool:
+        """Send, save, apply and answer: do the work that has come up since the last call. Returns whether some is left
+        for another turn: entries to apply, or reads that can be answered."""
         raft = self.raft
         leading = (raft.term, raft.leader, raft.config_index)
         if leading != self._noticed:
             self._noticed = leading
             self._notice_leader(now)
-        self.writes.send(now)
+        if self.writes.queue:
+            self.writes.send(now)
         if self.reads.waiting:
             self.reads.ask_leader(now)
-        raft.may_apply = self._callbacks.may_apply() or self._must_apply
+        if raft.commit > self.machine.applied or not raft.may_apply:
+            raft.may_apply = self._callbacks.may_apply() or self._must_apply
         ready = raft.ready(now)
         if ready is not NOTHING:
             self._process(ready, now)
         if self._saving:
             # The end of a save wakes the event loop only if something can go on because of it.
             self._log_writer.is_awaited = raft.awaits_save
-        self.reads.answer()
+        has_more_reads = self.reads.answer()
         self._callbacks.on_ready(ready, now)
+        return has_more_reads or raft.has_more
 
     def _process(self, ready: Ready, now: float) -> None:
         """Carry out what Raft asks for in `ready`."""

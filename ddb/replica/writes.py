@@ -138,7 +138,7 @@ class Writes:
         self._holds_ttl = holds_ttl
         self._clear_way = clear_way
         self._wall_ms = wall_ms
-        self._queue: deque[Write] = deque()
+        self.queue: deque[Write] = deque()
         self._queue_bytes = 0  # the sum of the sizes of the queued writes
         self._half_full_count = (self._bounds.writes_waiting_max + 1) // 2
         self._half_full_bytes = (self._bounds.writes_waiting_bytes_max + 1) // 2
@@ -156,7 +156,7 @@ class Writes:
     @property
     def idle(self) -> bool:
         """Whether no write is queued, proposed or forwarded."""
-        return not (self._queue or self._proposed or self._forwarded)
+        return not (self.queue or self._proposed or self._forwarded)
 
     # --- step 1: wait in the queue --------------------------------------------------------------------------------
 
@@ -169,19 +169,18 @@ class Writes:
         is_sure = is_sure_put(inner)
         size = len(entry) if is_sure and type(inner[PUT_VALUE]) is bytes else _size(entry)
         # Backpressure: without a limit, clients that write faster than the cluster commits would use up the memory.
-        is_half_full = len(self._queue) >= self._half_full_count or self._queue_bytes >= self._half_full_bytes
+        is_half_full = len(self.queue) >= self._half_full_count or self._queue_bytes >= self._half_full_bytes
         if is_half_full and not self._admits(command, size):
             waiter.fail(Overloaded("Too many writes are waiting on this node; try again in a moment."))
             return
         self._last_number += 1
         with_ttl = len(inner) > PLAIN_PUT_LENGTH if is_sure else has_ttl(inner)
-        self._queue.append(Write(entry, command, waiter, self._last_number, size, is_sure, begin_by, with_ttl))
+        self.queue.append(Write(entry, command, waiter, self._last_number, size, is_sure, begin_by, with_ttl))
         self._queue_bytes += size
 
     def send(self, now: float) -> None:
-        """Propose the queued writes if this member leads, or else forward them. Those that can't go yet stay queued."""
-        if not self._queue:
-            return
+        """Propose the queued writes if this member leads, or else forward them. Those that can't go yet stay queued.
+        Call this only if there are some."""
         if self._settling:
             # Beyond the paper: new writes wait until the earlier ones are decided. Say B forwards x=1 to leader A, and
             # then C is elected. If B forwarded x=2 to C now, A could still return x=1 as not done. B would send x=1
@@ -211,9 +210,9 @@ class Writes:
         """As the leader, propose as many of the queued writes as may go now."""
         if self._holds_writes(now):
             return
-        if not self._clock.may_log and any(write.has_ttl or not write.is_sure_put for write in self._queue):
+        if not self._clock.may_log and any(write.has_ttl or not write.is_sure_put for write in self.queue):
             return  # a new leader must first apply the readings of the expiry clock that earlier leaders logged
-        while self._queue and self._raft.accepts_writes:
+        while self.queue and self._raft.accepts_writes:
             if self._holds_ttl():
                 self._propose_past_ttl(now)
                 break
@@ -224,15 +223,15 @@ class Writes:
         forwarded writes count as one connection."""
         held: list[Write] = []
         blocked: set[object] = set()
-        waiting, self._queue = self._queue, deque()
+        waiting, self.queue = self.queue, deque()
         for write in waiting:
             connection = getattr(write.waiter, "connection", None)
             if write.has_ttl:
                 blocked.add(connection)
-            (held if connection in blocked else self._queue).append(write)
-        while self._queue and self._raft.accepts_writes:
+            (held if connection in blocked else self.queue).append(write)
+        while self.queue and self._raft.accepts_writes:
             self._propose(now)
-        self._queue = deque(sorted([*held, *self._queue], key=attrgetter("number")))
+        self.queue = deque(sorted([*held, *self.queue], key=attrgetter("number")))
 
     def _take_batch(self, now: float) -> list[Write]:
         """Take as many writes from the front of the queue as fit in one batch, and fail those that are past their
@@ -241,7 +240,7 @@ class Writes:
         A batch is limited in bytes, and in the work of applying it, because a member sends no heartbeats while it
         applies a batch. A single write that exceeds the limits is still taken.
         """
-        queue = self._queue
+        queue = self.queue
         bounds = self._bounds
         taken: list[Write] = []
         entry_bytes = 0
@@ -413,7 +412,7 @@ class Writes:
                 self._queue_bytes += write.size
         if own:
             # Writes can come back in any order. Sorting restores the order in which their clients sent them.
-            self._queue = deque(sorted([*own, *self._queue], key=attrgetter("number")))
+            self.queue = deque(sorted([*own, *self.queue], key=attrgetter("number")))
 
     def disconnected(self, peer: str) -> None:
         """The connection to `peer` broke, so the replies to the writes that were forwarded to it are lost.
@@ -445,7 +444,7 @@ class Writes:
     def expire(self, now: float) -> None:
         """Fail the writes that are past their deadlines, whether they are queued, proposed or forwarded."""
         self._shares = None
-        if any(_expires_at(write) <= now for write in self._queue):
+        if any(_expires_at(write) <= now for write in self.queue):
             self._fail_waiting(lambda write: self._too_late_error() if _expires_at(write) <= now else None)
         self._proposed = deque([proposal for proposal in self._proposed if not self._expire_all(proposal.writes, now)])
         self._expire_forwarded(now)
@@ -495,7 +494,7 @@ class Writes:
         leaves room for the others.
         """
         bounds = self._bounds
-        if len(self._queue) >= bounds.writes_waiting_max or self._queue_bytes >= bounds.writes_waiting_bytes_max:
+        if len(self.queue) >= bounds.writes_waiting_max or self._queue_bytes >= bounds.writes_waiting_bytes_max:
             return False
         user = user_of(command)
         if not user:
@@ -506,7 +505,7 @@ class Writes:
 
         if self._shares is None:
             self._shares = defaultdict(float)
-            for write in self._queue:
+            for write in self.queue:
                 if owner := user_of(write.command):
                     self._shares[owner] += share(write.size)
         self._shares[user] += share(size)
@@ -528,7 +527,7 @@ class Writes:
                 write.entry = wire.encode(write.command)
             needed = space_needed(write.command)
             if not held and needed <= space and self._is_in_budget(write, space, now):
-                self._queue.append(write)
+                self.queue.append(write)
             elif needed < FreeSpace.EVERYTHING and (held or self.worker_budget.may_fit_soon(len(write.entry), now)):
                 held.append(write)
             else:
@@ -536,11 +535,11 @@ class Writes:
                 continue
             self._queue_bytes += write.size
         self._propose_queued(now)
-        self._queue.extend(held)
+        self.queue.extend(held)
 
     def renew_budget(self, now: float) -> None:
         """Tell the workers' budget how much space the disks have now."""
-        is_unsaved = bool(self._proposed or (self._queue and self._queue[0].number <= self._budgeted_number))
+        is_unsaved = bool(self._proposed or (self.queue and self.queue[0].number <= self._budgeted_number))
         self.worker_budget.tick(self._state.space_for_writes, is_unsaved, now)
 
     def _is_in_budget(self, write: Write, space: FreeSpace, now: float) -> bool:
@@ -564,15 +563,15 @@ class Writes:
         for write in self._take_all():
             error = why(write)
             if error is None:
-                self._queue.append(write)
+                self.queue.append(write)
                 self._queue_bytes += write.size
             else:
                 write.waiter.fail(error)
 
     def _take_all(self) -> deque[Write]:
         """Empty the queue, and return what was in it."""
-        waiting = self._queue
-        self._queue = deque()
+        waiting = self.queue
+        self.queue = deque()
         self._queue_bytes = 0
         return waiting
 

@@ -86,7 +86,7 @@ class NodeService:
         self._clock = DeadlineClock(loop.now, first_call_id)
         self._has_certificate = identity.has_certificate
         self._is_leaving = False
-        self._order = RequestOrder()
+        self.order = RequestOrder()
         self._calls = Calls(identity.id, cluster.peers.send, first_call_id)
         self._forwarding = Forwarding(state, self._calls, loop.now)
         # Counts the replies to each operation. Internal errors start at 0 instead of being absent, because Prometheus
@@ -95,7 +95,7 @@ class NodeService:
         self.operations = OPERATIONS
         self._help = Help(TOPICS)
         self.routes = {**node_routes(), **web.routes("index.html", lambda: server.pages)}
-        self.authentication = Authentication(identity, replica, cluster.removals, self._order)
+        self.authentication = Authentication(identity, replica, cluster.removals, self.order)
         check_rights = self.authentication.check
         self.watchers = Watchers(replica, engine.history, loop.now, check_rights)
         self.health = Health(
@@ -186,7 +186,7 @@ class NodeService:
         elif ordering is None or responder.connection.ordering is ordering:
             begin(request, responder)
         else:
-            self._order.add(ordering, begin, request, responder)
+            self.order.add(ordering, begin, request, responder)
 
     def _limit_time(self, action: Action, request: Request, responder: Responder, timeout_s: float) -> None:
         """Set the time limits of a request that changes something: `begin_by`, after which it must not start, and
@@ -215,7 +215,7 @@ class NodeService:
     def _watch(self, request: Request, responder: Responder, user: int = 0) -> None:
         # Later requests on this connection wait: if the watch succeeds, the connection belongs to it.
         responder.connection.await_reply(responder)
-        self._order.add(Ordering.READ, partial(self.watchers.watch, user=user), request, responder)
+        self.order.add(Ordering.READ, partial(self.watchers.watch, user=user), request, responder)
 
     def _explain(self, request: Request, responder: Responder) -> None:
         """Handle `help`. A client that has yet to authenticate is also told how to do that."""
@@ -300,11 +300,6 @@ class NodeService:
         self._calls.disconnected(peer)
 
     # --- time passes --------------------------------------------------------------------------------------------
-
-    def begin_waiting(self) -> bool:
-        """Begin the requests that waited for earlier ones on their connection. The node calls this at the end of each
-        iteration of the event loop. Returns whether any has begun."""
-        return self._order.resume()
 
     def tick(self, now: float) -> None:
         """Do the periodic work: send progress events and heartbeats, collect traces, and time out requests."""

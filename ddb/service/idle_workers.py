@@ -35,34 +35,31 @@ class IdleWorkers:
     """The watches of queues at one node, by the queues' prefixes."""
 
     def __init__(self) -> None:
-        self._lines: dict[str, _Line] = {}
+        self.lines: dict[str, _Line] = {}
         self._due: dict[str, None] = {}  # the queues to look at in the next turn
-
-    def __bool__(self) -> bool:
-        return bool(self._lines)
 
     def add(self, prefix: str, stream: Stream) -> None:
         """Let `stream` wait at the end of the line."""
-        self._lines.setdefault(prefix, _Line()).streams[stream] = None
+        self.lines.setdefault(prefix, _Line()).streams[stream] = None
 
     def remove(self, prefix: str, stream: Stream) -> None:
         """Undo an `add`."""
-        del self._lines[prefix].streams[stream]
-        if not self._lines[prefix].streams:
-            del self._lines[prefix]
+        del self.lines[prefix].streams[stream]
+        if not self.lines[prefix].streams:
+            del self.lines[prefix]
             self._due.pop(prefix, None)
 
     def tick(self) -> None:
         """Let the next turn look again at the queues whose free item nobody has taken."""
-        self._due |= {prefix: None for prefix, line in self._lines.items() if line.item is not None}
+        self._due |= {prefix: None for prefix, line in self.lines.items() if line.item is not None}
 
     def turn(self, queues: Queues, rev: int, now: float) -> None:
         """Call the workers whose turn it is. `rev` is the revision of `queues`. Raises CorruptStore."""
         if queues.on_change != self.look_at:  # at first, and after a snapshot has replaced the state
             queues.on_change = self.look_at
-            self._due = dict.fromkeys(self._lines)
+            self._due = dict.fromkeys(self.lines)
         due, self._due = self._due, {}
-        for prefix, line in [(prefix, self._lines[prefix]) for prefix in due]:
+        for prefix, line in [(prefix, self.lines[prefix]) for prefix in due]:
             item = queues.fronts.first_free(prefix)
             if item != line.item:
                 line.item, line.count = item, 0
@@ -71,7 +68,7 @@ class IdleWorkers:
 
     def look_at(self, prefix: str) -> None:
         """Let the next turn look at a queue, if workers wait for it."""
-        if prefix in self._lines:
+        if prefix in self.lines:
             self._due[prefix] = None
 
 

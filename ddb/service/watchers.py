@@ -277,7 +277,7 @@ class Watchers:
                         self._check(watcher.user, watcher.wanted.command)
                     except DdbError as error:
                         self._drop(watcher, error)
-        if self._idle_workers and not self._replica.state.corrupt:
+        if self._idle_workers.lines and not self._replica.state.corrupt:
             try:
                 self._idle_workers.turn(self._replica.machine.queues, self._applied, self._now())
             except CorruptStore as error:

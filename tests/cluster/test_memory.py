@@ -152,7 +152,7 @@ def test_a_follower_that_may_not_apply_keeps_its_log_on_disk_and_counts_for_the_
         assert some.answer(some.write(leader, key=f"k{n}", value=LARGE[:5000]))["ok"]
     some.until(lambda until=some.now + 3: some.now > until)
     assert some.replicas[leader].state.is_leader and follower.raft.term == term, "it has answered the heartbeats"
-    assert follower.machine.applied == applied and not follower.has_more and not follower.state.follows
+    assert follower.machine.applied == applied and not follower.raft.has_more and not follower.state.follows
     assert sum(len(batch.data) for batch in follower.raft.log.batches()) <= 10_000
     read = some.read(slow, "k19")
     some.checkpoints[slow].may_apply = True

@@ -38,9 +38,12 @@ MEMBERS: list[Mutant] = [
     mutant(
         "configuration takes effect at commit instead of append",
         "the old members decide until the change is known to be committed",
-        "ddb.raft_state:RaftState.config",
-        "return self._configs[-1][1]",
-        "return next(c for at, c in reversed(self._configs) if at <= self.commit or at == self._configs[0][0])",
+        "ddb.raft_state:RaftState._set_configs",
+        "self.config_index, self.config = configs[-1]",
+        "self.config_index, self.config = configs[-1][0], self.config_at(max(self.commit, configs[0][0]))",
+        RAFT + "ready",
+        "out = self._out\n",
+        "out = self._out; self._set_configs(self._configs)\n",
         claim="scripts/configuration_in_force.txt",
     ),
     mutant(
@@ -77,7 +80,7 @@ MEMBERS: list[Mutant] = [
         "a configuration that is cut off stays in force",
         "the suffix goes, the members that it named stay",
         RAFT + "_truncate",
-        "self._configs = [(i, c) for i, c in self._configs if i < first]",
+        "self._set_configs([(i, c) for i, c in self._configs if i < first])",
         "pass",
         claim="scripts/membership_rolled_back.txt",
     ),
@@ -85,8 +88,8 @@ MEMBERS: list[Mutant] = [
         "the snapshot does not bring its configuration",
         "a member that installs a snapshot keeps its old configuration",
         RAFT + "restore",
-        "self._configs = [(index, config), *",
-        "self._configs = [(index, self.config), *",
+        "self._set_configs([(index, config), *",
+        "self._set_configs([(index, self.config), *",
         claim="scripts/snapshot_members.txt",
     ),
     mutant(
@@ -99,9 +102,9 @@ MEMBERS: list[Mutant] = [
     mutant(
         "a leader that was removed leads on",
         "its own removal is committed, and it does not go",
-        LEAD + "is_over",
-        "return raft.id not in raft.config.voters and raft.config_index <= raft.commit",
-        "return False",
+        RAFT + "_leave_if_removed",
+        "self._hand_over(self._leadership)",
+        "pass",
         claim="scripts/removed_leader.txt",
     ),
     mutant(

@@ -254,8 +254,8 @@ REPLICATION: list[Mutant] = [
         "writes that were not done go to the front of the queue",
         "of two groups that come back, the later one is sent first",
         WRITES + "_queue_again",
-        'self._queue = deque(sorted([*own, *self._queue], key=attrgetter("number")))',
-        "self._queue.extendleft(reversed(own))",
+        'self.queue = deque(sorted([*own, *self.queue], key=attrgetter("number")))',
+        "self.queue.extendleft(reversed(own))",
         claim="replica/test_replica.py::test_writes_that_come_back_in_any_order_are_sent_in_their_own",
     ),
     mutant(
@@ -286,7 +286,7 @@ REPLICATION: list[Mutant] = [
         "applies what is not committed",
         "what is durable here is applied here",
         RAFT + "ready",
-        "if self.has_more:\n        out.committed = "
+        "if has_more:\n        out.committed = "
         "self.log.after(self._last_applied, self.bounds.apply_bytes_max, self.commit)",
         "if self.durable > self._last_applied:\n        out.committed = "
         "self.log.after(self._last_applied, self.bounds.apply_bytes_max, self.durable)",

@@ -64,6 +64,16 @@ def test_an_idle_node_ticks_a_third_as_often(nodes: int) -> None:
     assert all(len(one) < 10.0 / TIMING.tick_s / 3 for one in ticks)
 
 
+def test_followers_that_confirm_many_reads_tick_instead_of_checking_each_turn_and_then_rest_again() -> None:
+    sim = idle()
+    end_at = sim.clock.now + 2 * REST_MAX_S
+    while sim.clock.now < end_at:
+        ask(sim, sim.leader, op="get", key="k")
+    assert not resting(sim)
+    sim.run(3 * AWAKE_S)
+    assert resting(sim) == set(sim.cluster.nodes)
+
+
 @pytest.mark.parametrize("election_timeout_s", [0.15, 0.75, 10.0])
 def test_a_rest_is_never_taken_for_a_pause_and_delays_no_heartbeat(election_timeout_s: float) -> None:
     timing = Timing.of(election_timeout_s)

@@ -449,8 +449,9 @@ def test_reads_that_waited_for_room_are_answered_over_several_turns() -> None:
     cluster.turn_clock = lambda: next(seconds)
     reads.tick(cluster.now)
     done = [0]
-    while reads.has_more:
-        reads.answer()
+    has_more = True
+    while has_more:
+        has_more = reads.answer()
         done.append(sum(one.done for one in asked))
         assert done[-1] - done[-2] <= 3
     assert done[-1] == 100

@@ -318,21 +318,21 @@ def a_leader_has_votes_of_an_older_term(c: Healthy) -> None:
 def a_learner_leads(c: Healthy) -> None:
     raft = _candidate(c, c.other, c.first)
     raft.role = Role.LEADER
-    raft._configs = [(raft.config_index, raft.config.with_member(Member(raft.id, "x", "x:1", False)))]
+    raft._set_configs([(raft.config_index, raft.config.with_member(Member(raft.id, "x", "x:1", False)))])
     c.turn(c.follower)
 
 
 @violates(invariants.REMOVED)
 def a_leader_leads_after_its_removal(c: Healthy) -> None:
     raft = c.raft(c.first)
-    raft._configs = [(raft.config_index, raft.config.without(raft.id))]
+    raft._set_configs([(raft.config_index, raft.config.without(raft.id))])
     c.turn(c.first)
 
 
 @violates(invariants.SNAPSHOT_CONFIG)
 def a_snapshot_has_a_later_configuration(c: Healthy) -> None:
     replica = c.node(c.follower).engine.replica
-    replica.raft._configs = [(0, Configuration("x"))]
+    replica.raft._set_configs([(0, Configuration("x"))])
     replica.restored(replica.machine)
 
 
