@@ -247,6 +247,18 @@ def test_no_module_of_the_tests_imports_a_test_module() -> None:
     assert found == []
 
 
+def test_no_assertion_assigns_a_name() -> None:
+    """After `assert (x := f()) != 0`, pytest 9.0 calls `f()` again wherever a later assertion compares `x`."""
+    found = [
+        f"{path}:{node.lineno}"
+        for path in (REPOSITORY / "tests").rglob("*.py")
+        if ":=" in (source := path.read_text(encoding="utf-8"))
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Assert) and any(isinstance(part, ast.NamedExpr) for part in ast.walk(node))
+    ]
+    assert not found
+
+
 def test_no_statement_is_squeezed_past_the_formatter() -> None:
     assert [name_of(path) for path in FILES if "# fmt: skip" in path.read_text(encoding="utf-8")] == []
 

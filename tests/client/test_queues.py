@@ -304,7 +304,8 @@ async def test_a_lease_is_used_again_only_while_it_is_young_and_can_have_no_clai
 
     *_, before, reused = [await lease_of_next() for _ in range(4)]
     assert before == reused == await lease_of_next(work_s=2) and not await db.leases()
-    assert (young := await lease_of_next()) != reused
+    young = await lease_of_next()
+    assert young != reused
     with contextlib.suppress(OSError):
         async with queue.take() as task:
             assert task.guard["value"] == young

@@ -153,7 +153,8 @@ def test_an_item_is_found_by_its_number_without_trying_each_priority_or_claim(op
     monkeypatch.setattr(ItemKey, "within", lambda *args: (keys.append(args), within(*args))[1])
     monkeypatch.setattr(db.table, "rows", mock.Mock(wraps=db.table.rows))
     for number in range(1, 1001):
-        assert (reply := db(op, number=number)).get("found", reply["ok"])
+        reply = db(op, number=number)
+        assert reply.get("found", reply["ok"])
     assert len(keys) < 20 * 1000 and db.table.rows.call_count < 10
 
 
