@@ -230,7 +230,7 @@ def test_the_cluster_knows_no_keys() -> None:
 def test_the_consul_front_stands_on_the_public_client_and_only_its_command_knows_it() -> None:
     inside = set(PACKAGE.glob("tools/consul/*.py"))
     used = {name_of(path) for path in set().union(*(import_graph()[path] for path in inside)) - inside}
-    of_http = {"ddb/net/http.py", "ddb/net/http_api.py", "ddb/net/addresses.py"}
+    of_http = {"ddb/net/http.py", "ddb/net/http_api.py", "ddb/net/addresses.py", "ddb/net/aio_reads.py"}
     assert used == {"ddb/aio.py", "ddb/errors.py", "ddb/wire.py", *of_http}
     users = [name_of(path) for path in FILES if path not in inside and import_graph()[path] & inside]
     assert users == ["ddb/tools/cli/consul.py"]

@@ -33,7 +33,6 @@ from typing import Any, Final, TypeVar
 from ddb import wire
 from ddb.client.runtime.owner import Owner
 from ddb.client.transport.abandoned_writes import outwait_interrupted
-from ddb.client.transport.aio_reads import SharedBufferProtocol
 from ddb.client.transport.connecting import FIRST_POLL_SHARE, ChosenServer, ConnectAttempt, reason_of
 from ddb.client.transport.connections import REPLY_BYTES_MAX, ready
 from ddb.client.transport.deadlines import Expiry
@@ -45,6 +44,7 @@ from ddb.client.transport.servers import ClusterView, is_local
 from ddb.client.transport.steps import LATE, Answer, Exchange, Failed, Outcome, Steps, is_success, unconnected
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, DdbError, Overloaded
+from ddb.net.aio_reads import SharedBufferProtocol
 from ddb.net.unix_socket import short_name
 from ddb.protocol.operations import HEARTBEAT, properties
 from ddb.security.credentials import Credentials

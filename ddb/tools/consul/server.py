@@ -21,8 +21,8 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from ddb.client.transport.aio_reads import SharedBufferProtocol
 from ddb.errors import DdbError, Forbidden, TooLarge
+from ddb.net.aio_reads import SharedBufferProtocol
 from ddb.net.http import HttpError, HttpParser, Request, Response, render
 from ddb.net.http_api import refuse_foreign_origin
 from ddb.tools.consul.api import UNKNOWN, text
