@@ -55,7 +55,7 @@ def part(comparison: Comparison) -> Iterator[str]:
         for number in range(comparison.options.rounds):
             for name, row in ROWS.items():
                 for cluster in in_turn(clusters, number):
-                    rate = _take_turn(programs, cluster, workload, name)
+                    rate = take_turn(programs, cluster, workload, name)
                     rates[cluster.title][name].append(rate)
                     progress(f"round {number + 1}: {row.title}: {cluster.title} {rate:,.0f}/s")
     yield (
@@ -80,7 +80,8 @@ def _ratio(name: str, rates: Mapping[str, float]) -> str:
     return ROWS[name].ratio.format(speed=speed)
 
 
-def _take_turn(programs: Programs, cluster: Cluster, workload: Workload, name: str) -> float:
+def take_turn(programs: Programs, cluster: Cluster, workload: Workload, name: str) -> float:
+    """The rate of `name`, with the client of the cluster's own checkout."""
     leader = cluster.await_leader()
     value = databases.value(workload.value_bytes).decode()
     turn = Turn(leader.address, workload.keys, value, workload.seconds, workload.warm_up_s)

@@ -1,10 +1,11 @@
-"""One turn of the part `client`: it uses the blocking Python client in one way, and prints a rate.
+"""One turn of the parts `client` and `lone`: it uses the Python client in one way, and prints a rate.
 
 client.py runs this file as a script. It imports nothing from bench/, so its ddb can be that of any checkout.
 """
 
 from __future__ import annotations
 
+import asyncio
 import itertools
 import json
 import sys
@@ -14,8 +15,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import ddb
+import ddb.aio
 
 PART_KEYS = 1000
+GETS_PER_RUN = 100  # so that entering the event loop costs next to nothing
 TIMEOUT_S = 60.0
 
 
@@ -33,6 +36,25 @@ class Turn:
         keys = itertools.cycle(self._keys())
         with self._connect() as db:
             return self._calls_per_s(lambda: db.put(next(keys), self.value))
+
+    def get(self) -> float:
+        keys = itertools.cycle(self._keys())
+        with self._connect() as db:
+            return self._calls_per_s(lambda: db.get(next(keys)))
+
+    def get_async(self) -> float:
+        keys = itertools.cycle(self._keys())
+
+        async def get_some() -> None:
+            for key in itertools.islice(keys, GETS_PER_RUN):
+                await db.get(key)
+
+        with asyncio.Runner() as runner:
+            db = ddb.aio.connect(self.servers, timeout_s=TIMEOUT_S)
+            try:
+                return GETS_PER_RUN * self._calls_per_s(lambda: runner.run(get_some()))
+            finally:
+                runner.run(db.close())
 
     def pipeline(self, exactly_once: bool = False) -> float:
         def send(keys: list[str]) -> None:

@@ -19,7 +19,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from bench import (
+    batches,
     chart,
+    checkpoint,
     client,
     command,
     costs,
@@ -32,6 +34,7 @@ from bench import (
     lists,
     load,
     locks,
+    lone,
     machine,
     memory,
     queues,
@@ -47,10 +50,13 @@ PARTS: dict[str, Callable[[Comparison], Iterator[str]]] = {
     "locks": locks.part,
     "client": client.part,
     "command": command.part,
+    "lone": lone.part,
     "many": throughput.many,
+    "checkpoint": checkpoint.part,
     "join": join.part,
     "quiet": join.quiet,
     "large": throughput.large,
+    "batches": batches.part,
     "failover": failover.part,
     "memory": memory.part,
     "features": features.part,
@@ -58,7 +64,7 @@ PARTS: dict[str, Callable[[Comparison], Iterator[str]]] = {
     "lists": lists.part,
     "costs": costs.part,
 }
-"""In this order, the first five share their clusters, and so do `many`, `join` and `quiet`."""
+"""In this order, the first five share their clusters, and so do those from `many` to `quiet`."""
 DRAWN = ("small", "many", "large")
 
 Options = argparse.Namespace
@@ -125,12 +131,9 @@ def has_work(name: str, comparison: Comparison) -> bool:
     ours = comparison.makers(["ddb"])
     needed = {
         "locks": comparison.makers(locks.names()),
-        "client": ours,
         "command": comparison.makers(command.names()),
-        "join": ours,
-        "quiet": ours,
         "failover": options.failovers,
-        "memory": ours,
+        **dict.fromkeys(("client", "lone", "checkpoint", "join", "quiet", "batches", "memory"), ours),
         **dict.fromkeys(("features", "queues", "lists", "costs"), "ddb" in options.databases),
     }
     return bool(needed.get(name, True))

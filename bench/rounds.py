@@ -112,13 +112,17 @@ class Rounds:
     def of(cls, clusters: Sequence[Cluster], works: Sequence[Work], count: int) -> Rounds:
         """Measure `count` rounds."""
         rounds = cls()
+        rounds.measure(clusters, works, count)
+        return rounds
+
+    def measure(self, clusters: Sequence[Cluster], works: Sequence[Work], count: int) -> None:
+        """Add `count` rounds."""
         with without_lulls(clusters):
             for number, work in product(range(count), works):
                 for cluster in in_turn(clusters, number):
                     figures = _take_turn(cluster, work.workload, work.at_follower)
-                    rounds.add(work.title, cluster.title, figures)
+                    self.add(work.title, cluster.title, figures)
                     progress(f"round {number + 1}: {work.title}: {cluster.title} {figures['ops_per_s']:,.0f}/s")
-        return rounds
 
     def add(self, work: str, cluster: str, figures: dict[str, Any]) -> None:
         """Record one turn."""

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from functools import partial
 
 from bench.comparison import NODES, Comparison, clients
 from bench.databases import ddb, etcd, zookeeper
+from bench.join import QUIET
 from bench.load import Workload
 from bench.rounds import Rounds, Work
 
@@ -53,12 +55,12 @@ def small(comparison: Comparison) -> Iterator[str]:
 
 
 def many(comparison: Comparison) -> Iterator[str]:
-    """Many small keys."""
+    """Many small keys. The gets follow a rest, in which ddb writes the checkpoints that the puts have made due."""
     options = comparison.options
     workload = replace(comparison.workload, keys=options.many_keys, clients=max(options.clients))
     title = f"{workload.keys:,} keys of {workload.value_bytes:,} bytes"
     rehearsal_s = options.rehearsal / 3  # putting all keys is most of the rehearsal
-    return _with_costs(comparison, title, workload, rehearsal_s, MANY_KEYS_ROUND)
+    return _with_costs(comparison, title, workload, rehearsal_s, MANY_KEYS_ROUND, rest_s=QUIET * workload.seconds)
 
 
 def large(comparison: Comparison) -> Iterator[str]:
@@ -70,15 +72,16 @@ def large(comparison: Comparison) -> Iterator[str]:
 
 
 def _with_costs(
-    comparison: Comparison, title: str, workload: Workload, rehearsal_s: float, put_round: int
+    comparison: Comparison, title: str, workload: Workload, rehearsal_s: float, put_round: int, rest_s: float = 0.0
 ) -> Iterator[str]:
-    works = [
-        Work(f"put, {clients(workload.clients)}", replace(workload, seconds=put_round * workload.seconds)),
-        Work(f"get, {clients(workload.clients)}", replace(workload, op="get")),
-    ]
+    puts = Work(f"put, {clients(workload.clients)}", replace(workload, seconds=put_round * workload.seconds))
+    gets = Work(f"get, {clients(workload.clients)}", replace(workload, op="get"))
     makers = comparison.makers()
     comparison.stop()  # or earlier work would count as memory
-    rounds = Rounds.of(comparison.clusters(makers, workload, rehearsal_s), works, comparison.options.rounds)
+    clusters = comparison.clusters(makers, workload, rehearsal_s)
+    rounds = Rounds.of(clusters, [puts], comparison.options.rounds)
+    time.sleep(rest_s)
+    rounds.measure(clusters, [gets], comparison.options.rounds)
     comparison.ratios[title] = rounds.ratios(ddb.Cluster.title, PEERS)
     yield title
     yield rounds.table(list(makers), with_costs=True)

@@ -52,6 +52,7 @@ PARTS = {
     "join": ["MB a second"],
     "quiet": ["without load", "restart, seconds"],
     "many": ["3,000 keys", "MiB of memory"],
+    "checkpoint": ["ddb: a follower", "ddb: the leader"],
     "large": ["100 keys of 64 KiB"],
     "locks": ["lock and release, 32 clients"],
 }

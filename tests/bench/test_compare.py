@@ -27,7 +27,7 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells 
 
 def measured(directory: Path, part: str, names: str = "ddb") -> dict[str, list[str]]:
     """The cells of each row that a tiny run of `part` prints, by the row's title."""
-    forked = part not in ("client", "command", "queues,lists")
+    forked = part not in ("client", "lone", "command", "queues,lists")
     output = output_of("compare", directory, *TINY, "--databases", names, "--only", part, forked=forked)
     return {title: cells for title, *cells in rows_of(output)}
 
@@ -45,6 +45,18 @@ def test_the_part_client_measures_each_row(tmp_path: Path) -> None:
     rows = measured(tmp_path, "client")
     assert list(rows)[1:] == [row.title for row in client.ROWS.values()]
     assert all(number(rows[row.title][0]) > 0 for row in client.ROWS.values())
+
+
+@pytest.mark.slow
+def test_the_part_lone_measures_the_generator_and_both_clients(tmp_path: Path) -> None:
+    rows = measured(tmp_path, "lone")
+    assert all(number(rows[title][0]) > 0 for title in ("put", "get", "`db.put`", "`db.get`", "`await db.get`"))
+
+
+@pytest.mark.slow
+def test_the_part_batches_writes_with_and_without_a_ttl(tmp_path: Path) -> None:
+    rows = measured(tmp_path, "batches")
+    assert all(number(rows[f"ddb, ttl {ttl}"][0]) > 0 for ttl in ("none", 5, 3600))
 
 
 def test_bulk_writes_are_compared_by_speed() -> None:
