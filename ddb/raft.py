@@ -20,7 +20,7 @@ is in `raft_losses.py`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Final
 
 from ddb.config import Bounds, Timing
@@ -103,6 +103,7 @@ class Raft(RaftState):
         self._connected: set[str] = set()
         self._heard_leader_at = float("-inf")
         self._ticked_at = now
+        self._ran_at = now  # the last tick, or the last sign of life during long work
         self._pre_vote_id = first_pre_vote_id  # numbers this member's pre-votes; only answers to the latest one count
         # The voters that granted or refused this candidate their vote. In a set, a duplicated reply counts once.
         self._votes: set[str] = set()
@@ -285,6 +286,7 @@ class Raft(RaftState):
         self._ticked_at = now
         if self._leadership is not None:
             self._check_quorum(self._leadership, now, now - previous_tick_at)  # may step down
+        self._ran_at = now
         if self._leadership is not None:
             self._leadership.tick(now)
         elif self._is_election_due(now, previous_tick_at):
@@ -296,6 +298,26 @@ class Raft(RaftState):
         # unread. The timer then counts only up to the previous tick, which gives the process one turn to read them.
         was_busy = now - previous_tick_at > self.timing.heartbeat_s
         return (previous_tick_at if was_busy else now) >= self.election.due_at
+
+    def signs_of_life(self, now: float) -> Sequence[RaftMessage]:
+        """Beyond the paper: the messages to send at once, while long work keeps this member from ticking and reading.
+
+        Applying one large entry can take longer than an election timeout. Without these messages, the followers would
+        replace a busy leader, and a leader would step down because its followers are busy.
+        """
+        silent_s = now - self._ran_at
+        if silent_s < self.timing.heartbeat_s:
+            return []
+        if self._leadership is not None and silent_s >= self.timing.election_timeout_s:
+            return []  # this leader was frozen and not busy, and steps down at its next tick
+        self._ran_at = now
+        return self.still_following() if self._leadership is None else self._leadership.urgent_heartbeats()
+
+    def still_following(self) -> list[AppendReply]:
+        """A reply that tells the leader, if there is one, that this follower is alive. It acknowledges no entry."""
+        if self.leader is None or not self.term_is_durable:
+            return []
+        return [AppendReply(self.id, self.leader, self.term, True, 0, 0)]
 
     def receiving(self, peer: str, now: float) -> None:
         """Beyond the paper: count a part of a long message from `peer` as a sign of life. Without an urgent connection
@@ -446,13 +468,14 @@ class Raft(RaftState):
         Otherwise a leader A that is cut off would keep its clients waiting for writes that it can never commit, while B
         and C have long elected another leader.
         """
-        # Beyond the paper: the previous tick may be long ago. If this process was only busy, replies may be waiting
-        # unread, so the check is left to the next tick. If it was frozen for a whole election timeout, no reply counts:
-        # replies that queued up meanwhile look fresh, but their senders may follow a new leader by now.
-        was_frozen = since_tick_s >= self.timing.election_timeout_s
-        if since_tick_s > self.timing.heartbeat_s and not was_frozen:
-            return
-        oldest = now if was_frozen else now - self.timing.election_timeout_s
+        oldest = now - self.timing.election_timeout_s
+        if now - self._ran_at >= self.timing.election_timeout_s:
+            # Beyond the paper: this process was frozen, so no reply counts. Replies that queued up meanwhile look
+            # fresh, but their senders may follow a new leader by now.
+            oldest = now
+        elif since_tick_s > self.timing.heartbeat_s:
+            # It was only busy, and replies may be waiting unread. So only a much longer silence counts.
+            oldest -= since_tick_s + self.timing.election_timeout_s
         if not leadership.is_followed(oldest) and not leadership.may_be_followed(oldest):
             self._step_down()
             self.election.heard_leader(now)  # starts the election timer

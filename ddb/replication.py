@@ -220,8 +220,12 @@ class Leadership:
             # Beyond the paper: on a slow link, all of the above may queue behind earlier entries for longer than the
             # election timeout. An urgent heartbeat overtakes them, so that the member does not start an election.
             if now - progress.urgent_sent_at >= self._raft.timing.heartbeat_s:
-                self._send_empty(peer, progress, progress.match)
+                self._raft.send(self._empty_append(peer, progress, progress.match))
         self._announce_commit = False
+
+    def urgent_heartbeats(self) -> list[Append]:
+        """A heartbeat for every member, which may overtake all other messages."""
+        return [self._empty_append(peer, progress, progress.match) for peer, progress in self.progress.items()]
 
     def send_last_appends(self) -> None:
         """Send every member one more append before this leader steps down, so that all learn the commit index."""
@@ -257,15 +261,15 @@ class Leadership:
     def _send_heartbeat(self, peer: str, progress: Progress) -> None:
         """Send an append without entries, whose previous index is `progress.next - 1`. If an earlier append was lost,
         the member rejects this one, and so the leader learns that it must send the entries again."""
-        self._send_empty(peer, progress, progress.next - 1)
+        self._raft.send(self._empty_append(peer, progress, progress.next - 1))
         progress.commit_sent = self._raft.commit
 
-    def _send_empty(self, peer: str, progress: Progress, prev: int) -> None:
-        """Send an append without entries. The member accepts it if it has the leader's log up to the index `prev`."""
+    def _empty_append(self, peer: str, progress: Progress, prev: int) -> Append:
+        """An append without entries. The member accepts it if it has the leader's log up to the index `prev`."""
         prev_term = None if progress.sending is Sending.SNAPSHOT else self._raft.log.term_at(prev)
         if prev_term is None:
             prev = prev_term = 0  # every log matches at index 0, so this heartbeat only says who leads
-        self._raft.send(self._append_message(peer, progress, prev, prev_term, ()))
+        return self._append_message(peer, progress, prev, prev_term, ())
 
     def _append_message(
         self, peer: str, progress: Progress, prev: int, prev_term: int, batches: tuple[Batch, ...]

@@ -37,7 +37,7 @@ from ddb.protocol.messages import Configuration
 from ddb.state.expiry import has_ended, was_ttl_used
 from ddb.state.history import Extract, Record
 from ddb.state.system_records import SystemRecords
-from ddb.state.table import VALUE, Row, Rows
+from ddb.state.table import PROGRESS_ROWS, VALUE, Row, Rows
 from ddb.storage import checkpoint_writer, snapshot_file, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk, pause, remove_database
@@ -73,6 +73,7 @@ class Store:
         self.digest = 0
         self.key_count = 0  # the number of keys that exist, whether in the file or only in memory
         self.cold = False
+        self.on_progress: Callable[[], None] = lambda: None
         self.flushing: Memtable | None = None
         self.verified = False  # whether all checksums in the file have been compared since it was opened
         self.ending = False  # set at shutdown, so that worker threads stop their work on the file
@@ -84,6 +85,7 @@ class Store:
         self.times_to_save: Callable[[], dict[str, Any]] = dict
         self._file = SnapshotFile(path, disk)
         self._file_has_rows = False
+        self._rows_read = 0  # from the file, one by one
         self._prefetched: Rows = {}
         self._gaps: Gaps = Gaps()
         self._checkpoint: Checkpoint | None = None
@@ -175,6 +177,9 @@ class Store:
                     self.cold = True
                     row = self._file.row(key)
                     self._cache.add(key, row)
+                    self._rows_read += 1
+                    if not self._rows_read % PROGRESS_ROWS:
+                        self.on_progress()
         return row
 
     def header(self, key: str) -> Row | None:
@@ -190,6 +195,8 @@ class Store:
         of them are about to be replaced. A key in `overwritten` is skipped if its header is cached, because a put needs
         no more (see `header`). Raises CorruptStore if a row is damaged.
         """
+        if not self._file_has_rows:
+            return
         wanted = set(keys).difference(self.recent)
         if self.flushing is not None:
             wanted = wanted.difference(self.flushing.rows)
@@ -203,6 +210,8 @@ class Store:
             some = unknown[first : first + PREFETCHED_AT_ONCE]
             rows = self._file.rows_of(some)
             self._prefetched |= dict.fromkeys(some) | rows  # None says that a key does not exist
+            if len(some) >= PROGRESS_ROWS:
+                self.on_progress()
             bytes_left -= sum([len(row[VALUE]) for row in rows.values()])
             if bytes_left < 0:
                 break

@@ -873,6 +873,20 @@ def test_work_is_given_up_where_the_process_ends_and_the_last_checkpoint_stays(p
         assert target.meta.applied == 5 and target.verify().count == target.key_count == 10
 
 
+@pytest.mark.parametrize("together", [False, True])
+def test_a_store_reports_progress_while_it_reads_many_rows_from_the_file(path: Path, together: bool) -> None:
+    with Store.open(path) as target:
+        rows = fill(target, 1100)
+        checkpoint(target, 5)
+    with Store.open(path) as target:
+        calls: list[None] = []
+        target.on_progress = lambda: calls.append(None)
+        if together:
+            target.prefetch(rows)
+        assert {key: target.row(key) for key in rows} == rows
+        assert len(calls) == (2 if together else 4)
+
+
 def test_a_store_is_cold_while_what_is_asked_for_has_to_be_read_from_the_file(path: Path) -> None:
     with Store.open(path) as target:
         rows = fill(target, 700)

@@ -43,7 +43,7 @@ from ddb.replica.digests import Digests
 from ddb.replica.reads import LookUp, Reads
 from ddb.replica.replica_state import ReplicaState
 from ddb.replica.running_clock import RunningClock
-from ddb.replica.writes import Write, Writes
+from ddb.replica.writes import SLOW_BYTES, Write, Writes
 from ddb.state.expiry import was_ttl_used
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
@@ -124,6 +124,7 @@ class Replica:
         self.state = state
         self.raft = raft
         self.machine = machine
+        machine.table.on_progress = self.keep_alive
         self.clock = RunningClock(raft, machine.clock, clock)
         self.writes = Writes(
             state,
@@ -134,6 +135,7 @@ class Replica:
             first_request_id,
             callbacks.holds_ttl,
             callbacks.clear_way,
+            self.keep_alive,
         )
         self.reads = Reads(
             state, machine, callbacks.look_up, callbacks.holds_read, self.mark_corrupt, clock, first_request_id
@@ -170,6 +172,8 @@ class Replica:
             # Refuse entries that this version of ddb can't apply. In the log, they would stop it at every start.
             for batch in m.batches:
                 self.machine.check(batch)
+                if len(batch.data) > SLOW_BYTES:
+                    self.keep_alive()
             question = m.digest  # the leader asks for the digest of this member's rows (digests.py)
             self.raft.digest = None if question is None or self.state.corrupt else self.digests.answer(question)
             self.raft.step(m, now)
@@ -289,7 +293,8 @@ class Replica:
         if self.state.corrupt:
             return
         began_at = self._clock()
-        if self.machine.table.cold:  # recent batches needed rows that were not in memory
+        # A table is cold if recent batches needed rows that were not in memory. A large batch may need thousands.
+        if self.machine.table.cold or len(committed[-1].data) > SLOW_BYTES:
             committed = [_decoded(batch) for batch in committed]
             try:
                 self._prefetch(committed)
@@ -321,6 +326,8 @@ class Replica:
             batch.commands.clear()  # frees memory: the log still has the encoded batch
         self.digests.applied(batch.last, self.machine.table.digest)
         self._callbacks.on_applied(batch)
+        if len(batch.data) > SLOW_BYTES:
+            self.keep_alive()
 
     # --- time, connections and leader changes ---------------------------------------------------------------------
 
@@ -341,6 +348,20 @@ class Replica:
             self._check_disks(now)
             self.writes.renew_budget(now)
             self._save_commit_if_idle(now)
+
+    def keep_alive(self) -> None:
+        """Send a heartbeat or its reply, if one is due. Long work calls this between its steps.
+
+        It receives nothing and reads no row, so it is safe while an entry is half applied. Work that hangs makes no
+        such call, so the others still replace a leader that is stuck.
+        """
+        self._send_now(self.raft.signs_of_life(self._clock()))
+
+    def _send_now(self, messages: Sequence[RaftMessage]) -> None:
+        for message in messages:
+            self.state.send(message)
+        if messages:
+            self._callbacks.push()
 
     def connected(self, peer: str) -> None:
         """There is a new connection to `peer`."""
@@ -424,6 +445,7 @@ class Replica:
         if machine is not self.machine:
             self.machine.close()
         self.machine = machine
+        machine.table.on_progress = self.keep_alive
         self.state.set_corrupt(False)
         self.digests.forget()
         self.digests.applied(machine.applied, machine.table.digest)
@@ -475,12 +497,9 @@ class Replica:
         calls this.
 
         A leader that hears from no majority steps down (diss. §6.2). Without this reply, slow disks at B and C would
-        depose a healthy leader A. The reply acknowledges no entry.
+        depose a healthy leader A.
         """
-        raft = self.raft
-        if raft.leader is not None and raft.term_is_durable:
-            self.state.send(AppendReply(raft.id, raft.leader, raft.term, True, 0, 0))
-            self._callbacks.push()
+        self._send_now(self.raft.still_following())
 
     def loop_stalled(self) -> None:
         """Tell the others that a save has stalled on the event loop's own thread. The log writer's thread calls this,

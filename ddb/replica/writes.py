@@ -71,6 +71,7 @@ NOT_DONE: Final = b"null"
 NEEDS_UPGRADE: Final = "This write works only after `ddb upgrade`, so nothing was done."
 DECODED_VALUE_BYTES: Final = 32  # the size that `_size` counts for each decoded JSON value
 SMALL_BYTES: Final = 256  # a shorter entry counts only with its length: the limit on the number of writes suffices
+SLOW_BYTES: Final = 128 << 10  # an entry or batch of this size may have thousands of keys
 CONFIGURATION: Final[Command] = ["configuration"]  # the `command` of a Write that changes the cluster's configuration
 
 
@@ -113,7 +114,8 @@ class Writes:
     `holds_writes(now)` says whether a leader should pause, so that its checkpoints can keep up. `wall_ms` returns the
     time of day that a leader stamps into entries. Forward messages are numbered from `first_request_id` on. These
     numbers must differ from those before a restart, or a late reply to an old Forward would be taken for the reply to a
-    new one. `holds_ttl` and `clear_way` keep writes in step with expiry (engine/key_expiry.py).
+    new one. `holds_ttl` and `clear_way` keep writes in step with expiry (engine/key_expiry.py). `keep_alive` sends the
+    heartbeats that have become due while a large write was checked.
     """
 
     def __init__(
@@ -126,6 +128,7 @@ class Writes:
         first_request_id: int,
         holds_ttl: Callable[[], bool] = lambda: False,
         clear_way: Callable[[list[Write]], list[Write]] = lambda writes: writes,
+        keep_alive: Callable[[], None] = lambda: None,
     ) -> None:
         self.commit_times = Histogram()  # how long this member's batches took from being proposed to being applied
         self.worker_budget = WorkerBudget(BALLAST_BYTES)  # the engine sets one for the size of its own ballast
@@ -137,6 +140,7 @@ class Writes:
         self._holds_writes = holds_writes
         self._holds_ttl = holds_ttl
         self._clear_way = clear_way
+        self._keep_alive = keep_alive
         self._wall_ms = wall_ms
         self.queue: deque[Write] = deque()
         self._queue_bytes = 0  # the sum of the sizes of the queued writes
@@ -168,6 +172,8 @@ class Writes:
         inner = unwrapped(command)
         is_sure = is_sure_put(inner)
         size = len(entry) if is_sure and type(inner[PUT_VALUE]) is bytes else _size(entry)
+        if size > SLOW_BYTES:
+            self._keep_alive()
         # Backpressure: without a limit, clients that write faster than the cluster commits would use up the memory.
         is_half_full = len(self.queue) >= self._half_full_count or self._queue_bytes >= self._half_full_bytes
         if is_half_full and not self._admits(command, size):
@@ -237,7 +243,7 @@ class Writes:
         """Take as many writes from the front of the queue as fit in one batch, and fail those that are past their
         deadline.
 
-        A batch is limited in bytes, and in the work of applying it, because a member sends no heartbeats while it
+        A batch is limited in bytes, and in the work of applying it, because a member serves no request while it
         applies a batch. A single write that exceeds the limits is still taken.
         """
         queue = self.queue
@@ -315,6 +321,8 @@ class Writes:
         leads_that_term = self._state.is_leader and m.term == raft.term
         commands = m.commands or [wire.decode_trusted(entry) for entry in m.entries]
         for position, (entry, command) in enumerate(zip(m.entries, commands, strict=True)):
+            if len(entry) > SLOW_BYTES:
+                self._keep_alive()
             part = _ForwardedPart(group, position)
             if not leads_that_term:
                 part.reply(NOT_DONE)

@@ -60,6 +60,7 @@ from ddb.state.table import (
     CREATED,
     DIGEST_MASK,
     ENDS,
+    PROGRESS_ROWS,
     REV,
     VALUE,
     VERSION,
@@ -308,6 +309,8 @@ class StateMachine:
                 old_end = WITH_LEASE
         writer = "" if self._user is None else self._user.name
         self._changes.append((rev, key, row, old, self._client, writer, old_end))
+        if not len(self._changes) % PROGRESS_ROWS:
+            table.on_progress()
         if QUEUES in key:  # quicker than `startswith`
             self.queues.changed(rev, key, old, row)
 

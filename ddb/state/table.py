@@ -9,7 +9,7 @@ A node's table is its `Store` (store.py). Simulations and tests also use a `Memo
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from typing import Final, Protocol
 from zlib import crc32
 
@@ -30,6 +30,8 @@ ENDS: Final = 5
 
 Rows = dict[str, Row | None]
 """Rows by key. None means that the key does not exist."""
+
+PROGRESS_ROWS: Final = 256  # see `Table.on_progress`
 
 DIGEST_MASK: Final = 2**64 - 1
 """The *digest* of a table is the sum of the squares of its rows' checksums, cut to 64 bits. Members compare their
@@ -73,6 +75,9 @@ class Table(ReadableTable, Protocol):
     cold: bool
     """Whether the last `prefetch`, or a read since then, needed rows that were not in memory. If so, the next
     `prefetch` is likely to save time."""
+
+    on_progress: Callable[[], None]
+    """Called after every few hundred rows that were changed, or read from a disk. It must not use the table."""
 
     def header(self, key: str) -> Row | None:
         """A cheaper form of `row`. A *header* has the revision 0, and only its `created`, its version, its checksum,

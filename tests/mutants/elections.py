@@ -222,8 +222,8 @@ ELECTIONS: list[Mutant] = [
         "a stopped leader trusts old answers",
         "after a stop, the answers that queued up meanwhile count as fresh",
         RAFT + "_check_quorum",
-        "oldest = now if was_frozen else now - self.timing.election_timeout_s",
-        "oldest = now - self.timing.election_timeout_s",
+        "oldest = now\n",
+        "pass\n",
         claim="test_raft_dissertation.py::test_a_leader_that_was_stopped_steps_down_at_its_next_tick",
     ),
     mutant(

@@ -200,6 +200,9 @@ def test_a_machine_whose_rows_are_on_disk_looks_those_of_a_turn_up_together() ->
     looked_up, table.cold = len(table.prefetched), False
     assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"] is True
     assert len(table.prefetched) == looked_up, "in memory, that would be work for nothing"
+    ops = [{"op": "put", "key": f"k{i}", "value": "x" * 100} for i in range(2000)]
+    assert cluster.answer(cluster.write(leader, "batch", ops=ops))["ok"] is True
+    assert table.prefetched[-1] == {op["key"] for op in ops}, "one by one, these could take a second"
 
 
 def test_a_leader_whose_disk_must_keep_up_lets_writes_wait_and_reads_not() -> None:

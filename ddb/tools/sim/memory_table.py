@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left, insort
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 from ddb.state.system_records import SystemRecords
 from ddb.state.table import Row, Rows
@@ -16,6 +16,7 @@ class MemoryTable:
         self.digest = 0
         self.system_records = SystemRecords()
         self.cold = False
+        self.on_progress: Callable[[], None] = lambda: None
         self._rows: Rows = {}
         self._order: list[str] = []
 
