@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import ast
+import functools
 import importlib
 import inspect
 import json
@@ -27,6 +28,8 @@ from ddb.tools.cli.arguments import COMMANDS, explain, find  # noqa: E402
 from tests.compatibility.python_surface import classes_among, exported_by, members_of  # noqa: E402
 
 Lines = Iterator[str]
+
+source_of = functools.cache(inspect.getsource)  # it parses the whole file, and many classes share a base
 
 
 def pages() -> dict[Path, str]:
@@ -177,7 +180,7 @@ def _meaning(cls: type, name: str, member: Any) -> str:
     """The docstring of a property, or the comment beside an attribute."""
     if isinstance(member, property):
         return " ".join(_text(member).split())
-    source = "".join(inspect.getsource(base) for base in cls.__mro__ if base.__module__.startswith("ddb"))
+    source = "".join(source_of(base) for base in cls.__mro__ if base.__module__.startswith("ddb"))
     found = re.search(rf"(?m)^ +(?:self\.)?{name}(?::| =).*  # (.*)$", source)
     return found[1] if found else ""
 

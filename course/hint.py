@@ -6,7 +6,6 @@
 Each hint tells more than the one before. The last one shows a solution, except in a handout.
 """
 
-import ast
 import sys
 import textwrap
 
@@ -333,7 +332,8 @@ VERSIONS = {"sessions": ("v3_2.py", "v3_3.py"), "snapshots": ("v3_3.py", "v3_4.p
 
 def _code_of(file: str) -> dict[str, str]:
     program = PROGRAM.with_name(file).read_text(encoding="utf-8")
-    return {name: str(ast.get_source_segment(program, one, padded=True)) for name, one in methods(program).items()}
+    lines = program.split("\n")
+    return {name: "\n".join(lines[one.lineno - 1 : one.end_lineno]) for name, one in methods(program).items()}
 
 
 def solution(stage: str) -> str:

@@ -37,6 +37,7 @@ def pytest_configure(config: pytest.Config) -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.signal(signal.SIGHUP, signal.SIG_DFL)
     raise_descriptor_limit()  # some tests open a thousand connections, and most users may open fewer by default
+    gc.set_threshold(20_000)  # the default of 700 costs the tests a twentieth of their time
     config.option.loadscopereorder = False
 
 

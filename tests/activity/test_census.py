@@ -1,6 +1,7 @@
 """The running count equals a count of the keys, whatever happens while it is first taken."""
 
 import random
+from collections import defaultdict
 
 import pytest
 
@@ -60,15 +61,15 @@ def test_the_count_is_that_of_the_keys(seed, monkeypatch):
             counted.load(decode_value(saved))
             assert counted.is_complete
         act(db, rng)
-
-        def rows(folder):
-            return {item.place: row for key, row in db.table.rows() if (item := parse(key)) and item.folder == folder}
-
+        rows = defaultdict(dict)
+        for stored, row in db.table.rows():
+            if item := parse(stored):
+                rows[item.folder][item.place] = row
         tally = counted.queues.get(PREFIX, census.Tally(times))
-        assert tally.folders == {folder: len(rows(folder)) for folder in tally.folders}
-        assert tally.claims == {place: row[CREATED] for place, row in rows(CLAIM).items()}
-        infos = [info_from(decode_value(row[VALUE])) for row in rows(INFO).values()]
+        assert tally.folders == {folder: len(rows[folder]) for folder in tally.folders}
+        assert tally.claims == {place: row[CREATED] for place, row in rows[CLAIM].items()}
+        infos = [info_from(decode_value(row[VALUE])) for row in rows[INFO].values()]
         assert tally.failing == sum(info.attempts >= 3 and not info.is_used_up for info in infos)
-        if rows(ITEM):
-            oldest = min(row[CREATED] for row in rows(ITEM).values())
+        if rows[ITEM]:
+            oldest = min(row[CREATED] for row in rows[ITEM].values())
             assert times.span_start(tally.arrivals.oldest()) == times.span_start(oldest)

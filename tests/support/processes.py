@@ -43,12 +43,7 @@ _EXECUTE = inspect.signature(subprocess.Popen._execute_child)
 _polling = threading.RLock()  # only one thread may read an exit code, and each start reads all that have come
 
 _context = multiprocessing.get_context("forkserver")
-_PRELOADED = [
-    "encodings.idna", "pkgutil", "ddb.node", "ddb.registry", "ddb.tools.cli.main", "ddb.tools.cli.data", "ddb.tools.cli.changes",
-    "ddb.tools.cli.cluster", "ddb.tools.cli.import_export.export_data", "ddb.tools.cli.import_export.import_data", "ddb.tools.cli.locks", "ddb.client.transport.tls",
-    "ddb.tools.consul.front", "ddb.tools.local.up",
-]  # fmt: skip
-_context.set_forkserver_preload([*_PRELOADED, __name__])
+_context.set_forkserver_preload(["tests.support.preloaded", __name__])
 gc.freeze()
 
 

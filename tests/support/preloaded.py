@@ -1,0 +1,15 @@
+"""What the fork server of processes.py does once, so that no server or command that it starts has to."""
+
+import importlib
+import pkgutil
+
+import ddb.client.generated
+import ddb.tools
+from ddb.process import own_code
+
+for name in ("encodings.idna", "ddb.node", "ddb.registry", "ddb.client.transport.tls"):
+    importlib.import_module(name)
+for package in (ddb.client.generated, ddb.tools):
+    for module in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
+        importlib.import_module(module.name)
+own_code.keep()
