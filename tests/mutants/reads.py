@@ -41,6 +41,9 @@ READS: list[Mutant] = [
         LEAD + "_finish_read_round",
         " or not self.is_majority(lambda _, progress: progress.round >= reads.round)",
         "",
+        LEAD + "_start_read_round",
+        "if len(self._raft.config.voters) == 1:",
+        "if True:",
         claim="test_raft_dissertation.py::test_a_leader_that_was_stopped_neither_commits_nor_reads_in_the_past",
     ),
     mutant(
