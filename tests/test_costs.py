@@ -1,4 +1,4 @@
-"""What one request costs, counted on simulated time, so that a few per cent can't hide in a benchmark's noise.
+"""These tests count the costs of a request on simulated time, so that a few per cent can't hide in noise.
 
 Three nodes serve one asyncio client that waits for each reply. Their heartbeats and ticks meanwhile count, too. The
 simulator stands in for the event loop, the sockets and the disk, so only `bench/` shows what those cost.

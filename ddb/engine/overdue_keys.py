@@ -18,7 +18,7 @@ from ddb.protocol.grammar import OP, RANGE, Command, conditions_in, is_sure_put,
 from ddb.state.expiry import BEHIND, has_ended
 from ddb.state.queries import SCAN_BYTES_MAX
 from ddb.state.table import VALUE
-from ddb.store import Store
+from ddb.store import PREFETCHED_AT_ONCE, Store
 
 GRACE_MS: Final = 500  # a read, or a write that looks at a range, may use a key for this long after its end
 FEW_KEYS: Final = 50  # if no more keys than this are overdue, they are compared with a range instead of searching it
@@ -36,7 +36,10 @@ def overdue_keys(
     `deleted_before()` bounds how many keys are deleted before a scan runs, so that it reaches further than it would
     now. Raises Overloaded if a range has overdue keys and is too large to search, and CorruptStore.
     """
-    for used in _used_by(command):
+    uses = list(_used_by(command))
+    if len(uses) > PREFETCHED_AT_ONCE:
+        store.prefetch([used["key"] for used in uses if "key" in used])
+    for used in uses:
         if "key" in used:
             if is_overdue(store, used["key"], clock_ms):
                 yield used["key"]

@@ -234,10 +234,10 @@ class Replica:
             # faster.
             self._callbacks.push()
         self._save(ready, now)
-        if ready.committed:
-            self._apply_some(ready.committed, now)
         for request_id, index in ready.reads:
             self.reads.confirmed(request_id, index)
+        if ready.committed:
+            self._apply_some(ready.committed, now)
 
     def _save(self, ready: Ready, now: float) -> None:
         """Start saving the new term, vote and entries of `ready`. Its `after_save` messages wait until they are
@@ -290,11 +290,15 @@ class Replica:
     def _apply_some(self, committed: Sequence[Batch], now: float) -> None:
         """Apply the `committed` batches in log order (§5.3), as many as one turn has time for. Raft hands out the rest
         again in the next turn, so that a long backlog does not hold up heartbeats."""
+        is_slow = len(committed[-1].data) > SLOW_BYTES  # a large batch always comes last
+        if is_slow:  # nothing that is ready now should wait for it
+            self.reads.answer()
+            self._callbacks.push()
         if self.state.corrupt:
             return
         began_at = self._clock()
         # A table is cold if recent batches needed rows that were not in memory. A large batch may need thousands.
-        if self.machine.table.cold or len(committed[-1].data) > SLOW_BYTES:
+        if self.machine.table.cold or is_slow:
             committed = [_decoded(batch) for batch in committed]
             try:
                 self._prefetch(committed)
@@ -333,7 +337,10 @@ class Replica:
 
     def tick(self, now: float) -> None:
         """Do the work that depends on time: elections and heartbeats, digests, deadlines and checks of the disks."""
+        has_led = self.raft.leader == self.raft.id
         self.raft.tick(now)
+        if has_led and self.raft.leader is None:
+            log.info("%r: steps down, because no majority has answered in time, or this process was paused", self)
         if self.state.corrupt:
             self._lead_as_last_resort(now)
         self.reads.tick(now)

@@ -115,7 +115,7 @@ class Writes:
     time of day that a leader stamps into entries. Forward messages are numbered from `first_request_id` on. These
     numbers must differ from those before a restart, or a late reply to an old Forward would be taken for the reply to a
     new one. `holds_ttl` and `clear_way` keep writes in step with expiry (engine/key_expiry.py). `keep_alive` sends the
-    heartbeats that have become due while a large write was checked.
+    heartbeats that become due while a large write is checked.
     """
 
     def __init__(
@@ -140,7 +140,7 @@ class Writes:
         self._holds_writes = holds_writes
         self._holds_ttl = holds_ttl
         self._clear_way = clear_way
-        self._keep_alive = keep_alive
+        self.keep_alive = keep_alive
         self._wall_ms = wall_ms
         self.queue: deque[Write] = deque()
         self._queue_bytes = 0  # the sum of the sizes of the queued writes
@@ -173,7 +173,7 @@ class Writes:
         is_sure = is_sure_put(inner)
         size = len(entry) if is_sure and type(inner[PUT_VALUE]) is bytes else _size(entry)
         if size > SLOW_BYTES:
-            self._keep_alive()
+            self.keep_alive()
         # Backpressure: without a limit, clients that write faster than the cluster commits would use up the memory.
         is_half_full = len(self.queue) >= self._half_full_count or self._queue_bytes >= self._half_full_bytes
         if is_half_full and not self._admits(command, size):
@@ -322,11 +322,11 @@ class Writes:
         commands = m.commands or [wire.decode_trusted(entry) for entry in m.entries]
         for position, (entry, command) in enumerate(zip(m.entries, commands, strict=True)):
             if len(entry) > SLOW_BYTES:
-                self._keep_alive()
+                self.keep_alive()
             part = _ForwardedPart(group, position)
             if not leads_that_term:
                 part.reply(NOT_DONE)
-            elif well_formed(entry, command):
+            elif well_formed(entry, command, self.keep_alive):
                 self.add(entry, codec.with_text(command, entry), part, m.deadlines_ms[position] / 1000)
             else:
                 # A committed entry that can't be applied would stop every member, again at each restart.

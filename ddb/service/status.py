@@ -182,8 +182,9 @@ class Status:
         timeout_s = self._state.raft.timing.election_timeout_s
         if longest_s > timeout_s:
             yield (
-                f"{name} was once busy for {longest_s:.1f} s without a break. A leader that is silent for "
-                f"{timeout_s:g} s is replaced. If this goes on, start all nodes with a longer --election-timeout."
+                f"{name} was once busy for {longest_s:.1f} s without a break, so its clients had to wait. If "
+                "large writes did that, send smaller ones. If the leader keeps changing, start all nodes with an "
+                f"--election-timeout above {timeout_s:g} s."
             )
 
     # --- the log ------------------------------------------------------------------------------------------------

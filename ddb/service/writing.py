@@ -46,7 +46,7 @@ class Writing:
         level = self._raft.config.level
         if level < QUEUE_REPAIR_LEVEL:
             request.pop("traceback", None)  # a give-back works without it
-        entry, command = prepare(request, user, level)
+        entry, command = prepare(request, user, level, self._writes.keep_alive)
         if "forward" in request:
             self._forwarding.check(request)
         if level < LEVELS[-1] and level < level_of(command):

@@ -13,12 +13,14 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
+from itertools import chain
 from typing import Any, Final
 
 from ddb.errors import BadRequest, TooLarge
 from ddb.protocol.grammar import (
+    COMPOUND,
     KEY,
     ON_RANGES,
     OP,
@@ -35,6 +37,7 @@ from ddb.protocol.operations import OPERATIONS
 from ddb.protocol.spelling import suggestion
 from ddb.protocol.unknown_fields import check_unknown
 from ddb.state.queue_keys import CLAIM, PLACE_LENGTH, PRIORITY, PRIORITY_MAX, queue_prefix
+from ddb.state.table import PROGRESS_ROWS
 from ddb.wire import check_own, encode, encode_string, optional
 
 KEY_BYTES_MAX: Final = 4096
@@ -73,12 +76,17 @@ OPERATION_FIELDS: Final = frozenset({"if", "client", "seq", "rev"}).union(*NESTE
 """An operation within a batch or txn may have these fields. The first four are refused with a more helpful error than
 that of an unknown field."""
 
+OnProgress = Callable[[], None] | None
 
-def prepare(request: dict[str, Any], user: int = 0, level: int = ORDER_LEVEL) -> Prepared:
+
+def prepare(
+    request: dict[str, Any], user: int = 0, level: int = ORDER_LEVEL, on_progress: OnProgress = None
+) -> Prepared:
     """Check a write request, and return its log entry and its command.
 
     Raises BadRequest if the request is malformed, and TooLarge if it exceeds a limit of this module. `user` is the id
-    of the user who sent it, or 0 for a client with all rights. `level` is the cluster's feature level.
+    of the user who sent it, or 0 for a client with all rights. `level` is the cluster's feature level. A large batch or
+    txn calls `on_progress` after every few hundred parts.
     """
     op = request.get("op")
     prepare_op = _PREPARE.get(op) if type(op) is str else None
@@ -86,7 +94,7 @@ def prepare(request: dict[str, Any], user: int = 0, level: int = ORDER_LEVEL) ->
         raise BadRequest(f"{_shown(op)} is not a write; the writes are {_listed(sorted(WRITES))}.")
     if op != "put" and not _RESTRICTED_FIELDS.isdisjoint(request):  # a put accepts all of these fields
         _refuse_useless(request)
-    prepared = prepare_op(request)
+    prepared = prepare_op(request, on_progress) if op in COMPOUND else prepare_op(request)
     if ("client" in request or "seq" in request) and op != "session_close":
         prepared = _once(request, prepared, level)
     entry, command = prepared
@@ -126,7 +134,7 @@ def named_queue(request: dict[str, Any]) -> str | None:
     return None if request.get("queue") is None else queue_prefix(_queue_name(request, "queue"))
 
 
-def well_formed(entry: bytes, command: Any) -> bool:
+def well_formed(entry: bytes, command: Any, on_progress: OnProgress = None) -> bool:
     """Whether `entry` and its decoded form `command` are something that `prepare` could have produced.
 
     The leader checks each write that another member forwards. If an entry that can't be applied were committed, it
@@ -139,7 +147,7 @@ def well_formed(entry: bytes, command: Any) -> bool:
         if is_plain_put(command):
             _key({"key": command[KEY]})
             return True
-        expected, _ = prepare(_request_for(command), user_of(command))
+        expected, _ = prepare(_request_for(command), user_of(command), on_progress=on_progress)
         return expected == entry
     except (BadRequest, TooLarge, LookupError, TypeError, ValueError, OverflowError):
         return False
@@ -244,17 +252,17 @@ def _incr(request: dict[str, Any]) -> Prepared:
     return b'["incr",%b,%b]' % (encode_string(key), encode(by)), ["incr", key, by]
 
 
-def _batch(request: dict[str, Any]) -> Prepared:
+def _batch(request: dict[str, Any], on_progress: OnProgress) -> Prepared:
     if request.get("ops") is None:
         raise BadRequest('A batch needs `ops`: a list like [{"op":"put","key":"a","value":1}].')
-    entry, commands = _operations(request, "ops", {"put": _put, "delete": _delete})
+    entry, commands = _operations(request, "ops", {"put": _put, "delete": _delete}, on_progress)
     return b'["batch",%b]' % entry, ["batch", commands]
 
 
-def _txn(request: dict[str, Any]) -> Prepared:
-    conditions = _conditions(request, None) or []
-    then, then_commands = _operations(request, "then", _IN_TXN)
-    other, other_commands = _operations(request, "else", _IN_TXN)
+def _txn(request: dict[str, Any], on_progress: OnProgress) -> Prepared:
+    conditions = _conditions(request, None, on_progress) or []
+    then, then_commands = _operations(request, "then", _IN_TXN, on_progress)
+    other, other_commands = _operations(request, "else", _IN_TXN, on_progress)
     for name, commands in (("then", then_commands), ("else", other_commands)):
         if sum(command[OP] in ON_RANGES for command in commands) > RANGES_MAX:
             raise TooLarge(f"`{name}` has more than {RANGES_MAX} operations on ranges; split the transaction.")
@@ -347,6 +355,7 @@ def _operations(
     request: dict[str, Any],
     field: str,
     known: dict[str, Callable[[dict[str, Any]], Prepared]],
+    on_progress: OnProgress,
 ) -> tuple[bytes, list[Command]]:
     """Check the list of operations in the request's `field`. Returns them as an encoded JSON array, and as commands."""
     operations = optional(request, field, [])
@@ -356,7 +365,7 @@ def _operations(
         raise TooLarge(f"`{field}` has {len(operations)} operations, but the limit is {OPERATIONS_MAX}; split it.")
     entries: list[bytes] = []
     commands: list[Command] = []
-    for number, operation in enumerate(operations):
+    for number, operation in enumerate(_paced(operations, on_progress)):
         op = operation.get("op") if type(operation) is dict else None
         prepare_op = known.get(op) if type(op) is str else None
         if prepare_op is None:
@@ -373,6 +382,18 @@ def _operations(
         entries.append(entry)
         commands.append(command)
     return b"[%b]" % b",".join(entries), commands
+
+
+def _paced(parts: list[Any], on_progress: OnProgress) -> Iterable[Any]:
+    """Go through `parts`. If they are many, call `on_progress` before each PROGRESS_ROWS of them."""
+    if on_progress is None or len(parts) <= PROGRESS_ROWS:
+        return parts
+
+    def section(start: int) -> list[Any]:
+        on_progress()
+        return parts[start : start + PROGRESS_ROWS]
+
+    return chain.from_iterable(map(section, range(0, len(parts), PROGRESS_ROWS)))
 
 
 def _check_nested_fields(operation: dict[str, Any]) -> None:
@@ -429,7 +450,9 @@ def _whole_or_none(request: dict[str, Any], field: str, least: int = 1) -> int |
 # -------------------------------------------------------------- conditions
 
 
-def _conditions(request: dict[str, Any], own_key: str | None) -> list[dict[str, Any]] | None:
+def _conditions(
+    request: dict[str, Any], own_key: str | None, on_progress: OnProgress = None
+) -> list[dict[str, Any]] | None:
     """Check the conditions in the request's `if`, and fill in their defaults. A condition without a key or a range is
     about `own_key`, the key that the request writes. Returns None if there is no `if`."""
     given = request.get("if")
@@ -438,7 +461,7 @@ def _conditions(request: dict[str, Any], own_key: str | None) -> list[dict[str, 
     conditions = given if type(given) is list else [given]
     if len(conditions) > OPERATIONS_MAX:
         raise TooLarge(f"`if` has {len(conditions)} conditions, but the limit is {OPERATIONS_MAX}.")
-    checked = [_condition(condition, own_key) for condition in conditions]
+    checked = [_condition(condition, own_key) for condition in _paced(conditions, on_progress)]
     ranges = [(condition["start"], condition["end"]) for condition in checked if "start" in condition]
     if len(set(ranges)) > RANGES_MAX or len(ranges) > len(RANGE_SUBJECTS) * RANGES_MAX:
         raise TooLarge(
@@ -652,7 +675,7 @@ _REFUSED_BY: Final = {
 }
 """For each field: the writes that refuse it because it would have no effect there, and the error message."""
 _RESTRICTED_FIELDS: Final = frozenset(_REFUSED_BY)
-_PREPARE: Final[dict[str, Callable[[dict[str, Any]], Prepared]]] = {
+_PREPARE: Final[dict[str, Callable[..., Prepared]]] = {
     "put": _put,
     "delete": _delete,
     "delete_range": _delete_range,

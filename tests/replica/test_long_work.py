@@ -1,13 +1,15 @@
 """Work that takes longer than an election timeout causes no election, as long as it makes progress."""
 
 import itertools
+import math
 
 import pytest
 
 from ddb.config import Timing
 from ddb.protocol.grammar import LEVELS
 from ddb.replica import writes
-from ddb.state.commands import OPERATIONS_MAX
+from ddb.state.commands import OPERATIONS_MAX, prepare
+from ddb.state.table import PROGRESS_ROWS
 from ddb.tracing.observer import hook
 from tests.support.replica_cluster import ReplicaCluster
 
@@ -82,6 +84,24 @@ def test_heartbeats_pass_between_large_forwarded_writes_of_one_turn(monkeypatch)
     assert terms_after(cluster, asked) == term and all(one.body["ok"] for one in asked)
 
 
+@pytest.mark.parametrize("count", [1, PROGRESS_ROWS, PROGRESS_ROWS + 1, 4 * PROGRESS_ROWS])
+@pytest.mark.parametrize(("op", "field"), [("batch", "ops"), ("txn", "then"), ("txn", "else"), ("txn", "if")])
+def test_checking_a_large_write_reports_progress_and_has_the_same_result(op, field, count):
+    parts = [{"key": put["key"], "exists": False} if field == "if" else put for put in PUTS[:count]]
+    request, calls = {"op": op, field: parts}, []
+    assert prepare(request, on_progress=lambda: calls.append(1)) == prepare(request)
+    assert len(calls) == (math.ceil(count / PROGRESS_ROWS) if count > PROGRESS_ROWS else 0)
+
+
+def test_a_confirmed_read_does_not_wait_for_a_large_entry_that_came_with_it():
+    cluster, leader = started()
+    asked = cluster.write(leader, "batch", ops=PUTS[:3000])
+    read = cluster.read(leader, PUTS[0]["key"])
+    answered_before = []
+    hook(cluster.replicas[leader].machine, "apply_batch", before=lambda _: answered_before.append(read.done))
+    assert cluster.answer(asked)["ok"] and answered_before == [True] and not read.body["found"]
+
+
 def test_a_leader_that_hangs_within_an_entry_is_replaced_and_the_entry_survives():
     cluster, leader = started()
     term = cluster.replicas[leader].raft.term
@@ -91,7 +111,8 @@ def test_a_leader_that_hangs_within_an_entry_is_replaced_and_the_entry_survives(
     assert [replica.machine.table.count() for replica in cluster.replicas.values()] == [1000] * 3
 
 
-def test_a_leader_that_is_always_busy_and_hears_nobody_steps_down():
+def test_a_leader_that_is_always_busy_and_hears_nobody_steps_down(caplog):
+    caplog.set_level("INFO")
     cluster, leader = started()
     replica = cluster.replicas[leader]
     cluster.net.cut.update((other, leader) for other in "abc")
@@ -100,4 +121,4 @@ def test_a_leader_that_is_always_busy_and_hears_nobody_steps_down():
         be_busy(cluster, leader, 2 * TIMING.heartbeat_s)
         replica.keep_alive()
         cluster.turn()
-    assert not replica.state.is_leader
+    assert not replica.state.is_leader and caplog.text.count("no majority has answered") == 1

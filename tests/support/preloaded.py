@@ -1,4 +1,4 @@
-"""What the fork server of processes.py does once, so that no server or command that it starts has to."""
+"""The fork server of processes.py loads all this once, so that no server or command that it starts has to."""
 
 import importlib
 import pkgutil
