@@ -1,6 +1,6 @@
 """Compares ddb with etcd and ZooKeeper, and prints the tables of docs/performance.md.
 
-    python -m bench.compare                                  # 40 minutes
+    python -m bench.compare                                  # 45 minutes
     python -m bench.compare --chart docs/performance.svg     # the same, and its chart
     python -m bench.compare --only small --clients 64        # one part
     python -m bench.compare --databases ddb --against DIR    # this checkout of ddb against another

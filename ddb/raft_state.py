@@ -25,8 +25,8 @@ class Ready:
     batches: list[Batch] = field(default_factory=list)  # save; the first one may overwrite the end of the log
     messages: list[RaftMessage] = field(default_factory=list)  # send at once
     after_save: list[RaftMessage] = field(default_factory=list)  # send when everything handed out so far is on disk
-    committed: list[Batch] = field(default_factory=list)  # apply
     reads: list[tuple[int, int]] = field(default_factory=list)  # (request id, index): answer when that index is applied
+    committed: list[Batch] = field(default_factory=list)  # apply
     needs_snapshot: list[str] = field(default_factory=list)  # ids of the members that must be sent a snapshot
     chunks: list[InstallSnapshot | SnapshotReply] = field(default_factory=list)  # received, for the snapshot transfer
 
