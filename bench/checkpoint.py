@@ -8,14 +8,15 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import ddb
-from bench import load
+from bench import databases, load
 from bench.cluster import aimed, table
 from bench.comparison import Comparison, clients
 from bench.load import Result, Workload
-from bench.rounds import in_turn, without_lulls
+from bench.rounds import await_quiet, in_turn, without_lulls
 from bench.servers import Server
 
-PUTS = 5  # the checkpoints save the puts of so many times the `seconds` of the workload
+CHANGED_EVERY = 20  # this spreads over the whole file, and makes no checkpoint due among a million keys
+BATCH_KEYS = 1000
 GIVE_UP_S = 600.0
 
 
@@ -28,13 +29,14 @@ def part(comparison: Comparison) -> Iterator[str]:
         leader = cluster.await_leader()
         follower = next(node for node in cluster.nodes if node is not leader)
         gets = aimed(workload, cluster, leader)
-        with without_lulls([cluster]):  # so that no checkpoint begins by itself
-            load.run(replace(gets, op="put", seconds=PUTS * workload.seconds))
-            results = {
-                "no node": load.run(gets),
-                "a follower": _during(follower, gets),
-                "the leader": _during(leader, gets),
-            }
+        for node in cluster.nodes:
+            _write_checkpoint(node)  # or one could still be under way, or soon due
+        await_quiet([cluster])
+        with without_lulls([cluster]):
+            _change_keys(leader, workload)
+            results = {"no node": load.run(gets)}
+            results["a follower"] = _during(follower, gets)
+            results["the leader"] = _during(leader, gets)
         for who, result in results.items():
             figures = result.figures()
             cells = [f"{figures['ops_per_s']:,.0f}", f"{figures['p99_ms']:.1f}", f"{result.seconds:.1f}"]
@@ -43,13 +45,26 @@ def part(comparison: Comparison) -> Iterator[str]:
     yield table(["written by", "gets a second", "p99 ms", "seconds"], rows)
 
 
+def _change_keys(leader: Server, workload: Workload) -> None:
+    keys = [f"k{number:07}" for number in range(0, workload.keys, CHANGED_EVERY)]
+    value = databases.value(workload.value_bytes).decode()
+    with ddb.connect(leader.address, credentials="", timeout_s=GIVE_UP_S) as db:
+        for first in range(0, len(keys), BATCH_KEYS):
+            db.update(dict.fromkeys(keys[first : first + BATCH_KEYS], value))
+
+
+def _write_checkpoint(node: Server) -> None:
+    with ddb.connect(node.address, credentials="", timeout_s=GIVE_UP_S) as db:
+        db.snapshot(at=node.address)
+
+
 def _during(node: Server, gets: Workload) -> Result:
     """Run `gets` for as long as `node` writes a checkpoint."""
     written = threading.Event()
-    with ddb.connect(node.address, credentials="", timeout_s=GIVE_UP_S) as db, ThreadPoolExecutor(1) as pool:
+    with ThreadPoolExecutor(1) as pool:
         try:
             loading = pool.submit(load.run_until, replace(gets, seconds=GIVE_UP_S), written)
-            db.call({"op": "snapshot"}, at=node.address)
+            _write_checkpoint(node)
         finally:
             written.set()
         return loading.result()
