@@ -208,11 +208,11 @@ class Store:
         bytes_left = self.memory_bytes // PREFETCHED_PART
         for first in range(0, len(unknown), PREFETCHED_AT_ONCE):
             some = unknown[first : first + PREFETCHED_AT_ONCE]
-            rows = self._file.rows_of(some)
-            self._prefetched |= dict.fromkeys(some) | rows  # None says that a key does not exist
+            rows = self._file.rows_of(some, bytes_left)
+            self._prefetched |= rows
             if len(some) >= PROGRESS_ROWS:
                 self.on_progress()
-            bytes_left -= sum([len(row[VALUE]) for row in rows.values()])
+            bytes_left -= sum([len(row[VALUE]) for row in rows.values() if row])
             if bytes_left < 0:
                 break
 

@@ -846,6 +846,19 @@ def test_no_flipped_bit_is_served_by_a_store_that_was_verified(
     assert refused > 2 * count // 3  # the rest hit free space
 
 
+def test_prefetching_large_values_stops_at_its_budget_and_hides_none(path: Path) -> None:
+    with Store.open(path) as target:
+        rows = {f"k{n}": put(target, f"k{n}", b'"%b"' % (b"x" * 30_000), 1) for n in range(50)}
+        checkpoint(target, 5)
+    with Store.open(path, cache_bytes_max=400_000) as target:
+        target.prefetch([*rows, "none"])
+        assert len(target._prefetched) == 4
+        assert {key: target.row(key) for key in rows} == rows and target.row("none") is None
+        fill(target, 10, rev=6)
+        checkpoint(target, 10)
+        assert target.count("k", "l") == 60, "an unfinished statement would still see the old file"
+
+
 def test_no_damaged_row_is_prefetched(path: Path) -> None:
     with Store.open(path) as target:
         rows = fill(target, 10)

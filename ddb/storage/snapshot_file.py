@@ -12,18 +12,18 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from ddb.errors import Compacted, StartupError, invariant
 from ddb.state.history import Record
-from ddb.state.table import Row
+from ddb.state.table import VALUE, Row, Rows
 from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times
 from ddb.storage.disk import Disk, remove_database
 from ddb.storage.expiry_index import End
-from ddb.storage.sqlite_rows import ENDS_FORMAT, ends_column, execute_in
+from ddb.storage.sqlite_rows import ENDS_FORMAT, ends_column, select_in
 from ddb.storage.sqlite_snapshot import Meta, corrupt, errors, translated
 
 POINT: Final = {
@@ -151,13 +151,20 @@ class SnapshotFile:
             raise translated(error, self.path) from error
         return None if fields is None else self._checked(key, fields)
 
-    def rows_of(self, keys: Sequence[str]) -> dict[str, Row]:
-        """The rows of those `keys` that exist."""
+    def rows_of(self, keys: Sequence[str], bytes_max: int) -> Rows:
+        """The rows of `keys`, with None for those that don't exist. Once the values exceed `bytes_max`, it stops, and
+        leaves the other keys out."""
+        rows: Rows = {}
         try:
-            found = execute_in(self._connection, MANY.format(ends_column(self.meta.format)), keys)
+            with closing(select_in(self._connection, MANY.format(ends_column(self.meta.format)), keys)) as found:
+                for fields in found:
+                    row = rows[fields[0]] = self._checked(fields[0], fields[1:])  # the key, then the row
+                    bytes_max -= len(row[VALUE])
+                    if bytes_max < 0:
+                        return rows
         except sqlite_snapshot.FAILURES as error:
             raise translated(error, self.path) from error
-        return {fields[0]: self._checked(fields[0], fields[1:]) for fields in found}  # the key, then the row
+        return dict.fromkeys(keys) | rows
 
     def rows(self, start: str, end: str | None, reverse: bool, *, skip_changed: bool) -> Iterator[tuple[str, Row]]:
         """The rows in the range, read lazily. With `skip_changed`, keys with a newer row in memory are left out."""

@@ -11,7 +11,7 @@ that an older version can still open it. `ends_column` and `insert_with_ends` hi
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Mapping, Sequence
+from collections.abc import Generator, Mapping, Sequence
 from typing import Any, Final
 
 from ddb.errors import invariant
@@ -130,15 +130,18 @@ def insert(connection: sqlite3.Connection, table: str, row: str, fields: list[An
 
 def execute_in(connection: sqlite3.Connection, sql: str, values: Sequence[Any]) -> list[Any]:
     """Execute `sql`, which ends in IN, for all `values`, with as few statements as possible. Returns the rows."""
+    return list(select_in(connection, sql, values))
+
+
+def select_in(connection: sqlite3.Connection, sql: str, values: Sequence[Any]) -> Generator[Any, None, None]:
+    """Like `execute_in`, but it reads the rows one by one. Closing it ends the statement."""
     most = _variables_max(connection)
-    found: list[Any] = []
     for first in range(0, len(values), most):
         some = values[first : first + most]
         # Pad the list to a power of two by repeating its last value, so that sqlite3 can reuse a compiled statement.
         # Compiling one costs as much as looking up five keys.
         count = min(1 << (len(some) - 1).bit_length(), most)
-        found += connection.execute(f"{sql} ({','.join('?' * count)})", [*some, *[some[-1]] * (count - len(some))])
-    return found
+        yield from connection.execute(f"{sql} ({','.join('?' * count)})", [*some, *[some[-1]] * (count - len(some))])
 
 
 def _variables_max(connection: sqlite3.Connection) -> int:
