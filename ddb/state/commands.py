@@ -37,7 +37,6 @@ from ddb.protocol.operations import OPERATIONS
 from ddb.protocol.spelling import suggestion
 from ddb.protocol.unknown_fields import check_unknown
 from ddb.state.queue_keys import CLAIM, PLACE_LENGTH, PRIORITY, PRIORITY_MAX, queue_prefix
-from ddb.state.table import PROGRESS_ROWS
 from ddb.wire import check_own, encode, encode_string, optional
 
 KEY_BYTES_MAX: Final = 4096
@@ -76,6 +75,7 @@ OPERATION_FIELDS: Final = frozenset({"if", "client", "seq", "rev"}).union(*NESTE
 """An operation within a batch or txn may have these fields. The first four are refused with a more helpful error than
 that of an unknown field."""
 
+PROGRESS_PARTS: Final = 256
 OnProgress = Callable[[], None] | None
 
 
@@ -385,15 +385,15 @@ def _operations(
 
 
 def _paced(parts: list[Any], on_progress: OnProgress) -> Iterable[Any]:
-    """Go through `parts`. If they are many, call `on_progress` before each PROGRESS_ROWS of them."""
-    if on_progress is None or len(parts) <= PROGRESS_ROWS:
+    """Go through `parts`. If they are many, call `on_progress` before each PROGRESS_PARTS of them."""
+    if on_progress is None or len(parts) <= PROGRESS_PARTS:
         return parts
 
     def section(start: int) -> list[Any]:
         on_progress()
-        return parts[start : start + PROGRESS_ROWS]
+        return parts[start : start + PROGRESS_PARTS]
 
-    return chain.from_iterable(map(section, range(0, len(parts), PROGRESS_ROWS)))
+    return chain.from_iterable(map(section, range(0, len(parts), PROGRESS_PARTS)))
 
 
 def _check_nested_fields(operation: dict[str, Any]) -> None:

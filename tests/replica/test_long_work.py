@@ -8,8 +8,7 @@ import pytest
 from ddb.config import Timing
 from ddb.protocol.grammar import LEVELS
 from ddb.replica import writes
-from ddb.state.commands import OPERATIONS_MAX, prepare
-from ddb.state.table import PROGRESS_ROWS
+from ddb.state.commands import OPERATIONS_MAX, PROGRESS_PARTS, prepare
 from ddb.tracing.observer import hook
 from tests.support.replica_cluster import ReplicaCluster
 
@@ -84,13 +83,13 @@ def test_heartbeats_pass_between_large_forwarded_writes_of_one_turn(monkeypatch)
     assert terms_after(cluster, asked) == term and all(one.body["ok"] for one in asked)
 
 
-@pytest.mark.parametrize("count", [1, PROGRESS_ROWS, PROGRESS_ROWS + 1, 4 * PROGRESS_ROWS])
+@pytest.mark.parametrize("count", [1, PROGRESS_PARTS, PROGRESS_PARTS + 1, 4 * PROGRESS_PARTS])
 @pytest.mark.parametrize(("op", "field"), [("batch", "ops"), ("txn", "then"), ("txn", "else"), ("txn", "if")])
 def test_checking_a_large_write_reports_progress_and_has_the_same_result(op, field, count):
     parts = [{"key": put["key"], "exists": False} if field == "if" else put for put in PUTS[:count]]
     request, calls = {"op": op, field: parts}, []
     assert prepare(request, on_progress=lambda: calls.append(1)) == prepare(request)
-    assert len(calls) == (math.ceil(count / PROGRESS_ROWS) if count > PROGRESS_ROWS else 0)
+    assert len(calls) == (math.ceil(count / PROGRESS_PARTS) if count > PROGRESS_PARTS else 0)
 
 
 def test_a_confirmed_read_does_not_wait_for_a_large_entry_that_came_with_it():
