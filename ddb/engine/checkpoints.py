@@ -141,13 +141,15 @@ class Checkpoints:
             # lost, so they must not resume from the old history.
             self._history.reset(batch.first - 1, batch.last, self._store)
 
-    def holds_writes(self, now: float) -> bool:
+    def holds_writes(self, now: float, may_use_reserve: bool = False) -> bool:
         """Whether the leader should delay writes right now, so that checkpoints can keep up (backpressure).
 
         While a checkpoint runs, new changes pile up in memory. Up to half of `_waiting_bytes_max`, no write waits.
         Beyond that, writes wait for a growing share of each HOLD_PERIOD_S: half of the time at three quarters, and all
         the time at the maximum. Deleted keys slow writes in the same way, from REMOVED_HELD keys to twice as many.
         After a failed checkpoint, the rows that it did not write count, too.
+
+        While large writes wait, small ones `may_use_reserve`: their delays begin only where the large ones stop.
 
         On a nearly full disk, writes wait as soon as changes make a checkpoint due, because a larger checkpoint might
         not fit. If that checkpoint fails anyway, writes resume: once most keys are deleted, the rest fits into a small
@@ -159,6 +161,8 @@ class Checkpoints:
             return False
         removed = len(self._store.changed.removed)
         excess = max(2 * self._waiting_bytes / self._waiting_bytes_max, removed / REMOVED_HELD) - 1
+        if may_use_reserve:
+            excess -= 1
         return excess > 0 and now % HOLD_PERIOD_S < excess * HOLD_PERIOD_S
 
     @property

@@ -142,7 +142,7 @@ class Engine:
         callbacks = Callbacks(
             look_up=self.history.answer,
             may_apply=lambda: self.checkpoints.may_apply,
-            holds_writes=lambda now: self.checkpoints.holds_writes(now),
+            holds_writes=lambda now, may_use_reserve: self.checkpoints.holds_writes(now, may_use_reserve),
             holds_ttl=lambda: self.key_expiry.holds_ttl(),
             holds_read=lambda command: self.key_expiry.holds_read(command),
             clear_way=lambda writes: self.key_expiry.clear_way(writes),

@@ -28,7 +28,7 @@ from ddb.protocol.codec import decode_batch
 from ddb.protocol.grammar import KEY, KEY_WRITES, OP, Command, with_parts
 from ddb.protocol.messages import Batch, FreeSpace
 from ddb.replica.replica import Replica
-from ddb.replica.writes import Write
+from ddb.replica.write_queue import Write
 from ddb.state.expiry import was_ttl_used
 from ddb.state.kv import DELETED_ROWS_MAX
 from ddb.state.table import ENDS

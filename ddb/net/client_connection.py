@@ -69,6 +69,7 @@ ID_BYTES_MAX: Final = 8192  # the longest `id` of a request; it stays in memory 
 # milliseconds if the messages are tiny.
 PIECE_BYTES: Final = 1 << 13
 HTTP_PIECE_BYTES: Final = 1 << 10  # takes the place of PIECE_BYTES if the input is HTTP
+LONG_BYTES: Final = 128 << 10  # a longer request may be slow to decode, so it waits for its turn (`Loop.defer`)
 REQUEST_BYTES: Final = 500  # the estimated memory of a waiting request, not counting its message
 VALUE_BYTES: Final = 100  # the estimated memory of each decoded JSON value in a request
 # A connection reports its memory to the limiter again once its waiting requests exceed the last report by this much.
@@ -106,6 +107,7 @@ class ClientConnection(Connection):
         "_finishing",
         "_interrupted",
         "_is_arriving",
+        "_long_bytes",
         "_make_responder",
         "_member",
         "_output_bytes_max",
@@ -170,6 +172,7 @@ class ClientConnection(Connection):
         self._start = b""  # those bytes, while they are too few to choose
         self.arrived_at = loop.arrived_at  # the earliest time at which the current requests may have arrived
         self._unread: Iterator[Any] = iter(())  # the messages of the last recv that wait while the connection is paused
+        self._long_bytes = 0  # the length of the first of those, if it is a long one that waits for its turn
         self._awaited: Responder | None = None  # later requests are not handled until this one has its reply
         self._is_arriving = False  # part of a request has arrived since the last heartbeat was due
         self._interrupted = False  # `_handle` must stop after the current message
@@ -328,6 +331,13 @@ class ClientConnection(Connection):
         in_flight_max = self.limits.in_flight_max
         for message in messages:
             if message is not None:
+                size = len(message.body if type(message) is http.Request else message)
+                if size > LONG_BYTES and not self._long_bytes and not self.ended:
+                    self._long_bytes = size
+                    self._pause(chain([message], messages))
+                    self._account()
+                    return
+                self._long_bytes = 0
                 responder = make_responder(self)
                 pending.append(responder)
                 try:
@@ -401,7 +411,9 @@ class ClientConnection(Connection):
         """Handle the messages that have waited, and start reading again."""
         if self._can_resume() and self._paused and not self._finishing and self.sock is not None:
             self._paused = False
-            if self.stream is None:
+            if self._long_bytes and self.has_heartbeats and self._is_at_end_of_input():
+                self.receive_end()  # the client has given up while its request waited
+            elif self.stream is None:
                 self._handle(self._unread)
             self.watch()
         if self.stream is not None:
@@ -433,12 +445,12 @@ class ClientConnection(Connection):
         else:
             super().send(data)
 
-    def send_if_client_waits(self, heartbeat: bytes) -> None:
-        """Send `heartbeat` if the client is waiting for this node: a request of it is unanswered, not read yet, or
-        still arriving. The heartbeat skips the queue of pending replies."""
+    def send_if_client_waits(self, heartbeat: bytes, is_unserved: bool) -> None:
+        """Send `heartbeat` if the client is waiting for this node: a request of it is unanswered or still arriving,
+        or the connection `is_unserved`. The heartbeat skips the queue of pending replies."""
         is_arriving = self._is_arriving
         self._is_arriving = False
-        if (self.pending or is_arriving or self.loop.is_deferred(self)) and not self._blocked:
+        if (self.pending or is_arriving or is_unserved) and not self._blocked:
             super().send(heartbeat)
 
     def flush(self) -> None:
@@ -450,7 +462,7 @@ class ClientConnection(Connection):
         if self.output_bytes < before or not before:
             self.idle_sweeps = 0
         if (self._paused and not self._finishing and self._can_resume()) or (self.stream and self.stream.is_ready):
-            self.loop.defer(self, self._resume)
+            self.loop.defer(self, self._resume, is_long=self._long_bytes > 0)
         if self._blocked or self.held_bytes or self.output_bytes > LARGE_BYTES:
             self._account()
 
@@ -541,6 +553,7 @@ class ClientConnection(Connection):
         limiter = self.limiter
         limits = self.limits
         held = (0 if self.parser is None else len(self.parser)) + self._waiting_bytes + self.stuck_bytes
+        held += self._long_bytes
         limiter.held_bytes += held - self.held_bytes
         self.held_bytes = held
         if self._exceeds_unauthenticated_limit:
@@ -552,8 +565,8 @@ class ClientConnection(Connection):
     @property
     def _exceeds_unauthenticated_limit(self) -> bool:
         # Don't refuse a client while one of its requests holds up the others: that request may be the `auth` that
-        # authenticates it.
-        if self.held_bytes <= UNAUTHENTICATED_BYTES_MAX or self._awaits_reply:
+        # authenticates it. A long request that waits for its turn has passed this check while it arrived.
+        if self.held_bytes - self._long_bytes <= UNAUTHENTICATED_BYTES_MAX or self._awaits_reply:
             return False
         return self.access.requires_tls() and self.is_unauthenticated
 
@@ -566,7 +579,7 @@ class ClientConnection(Connection):
     @property
     def is_idle(self) -> bool:
         """Whether the client has sent nothing since the last call of `sweep`, and waits for no reply or event."""
-        return self.idle_sweeps > 0 and not self.pending and self.stream is None
+        return self.idle_sweeps > 0 and not (self.pending or self._long_bytes) and self.stream is None
 
     def sweep(self, timeout_sweeps: int) -> None:
         """Close the connection if a half-received request or an unread reply has made no progress for more than

@@ -13,6 +13,7 @@ from __future__ import annotations
 from typing import Final
 
 from ddb.net.client_connection import ClientConnection, LineResponder, Responder
+from ddb.net.loop import Loop
 from ddb.net.streams import Event
 from ddb.protocol.operations import HEARTBEAT
 
@@ -25,7 +26,8 @@ EXTENSION_S: Final = 0.6
 class Heartbeats:
     """The connections of one node that have asked for heartbeats."""
 
-    def __init__(self) -> None:
+    def __init__(self, loop: Loop) -> None:
+        self._loop = loop
         self._encoded: dict[ClientConnection, bytes] = {}  # the heartbeat in the dialect of each connection
         self._due_at = 0.0
 
@@ -39,16 +41,19 @@ class Heartbeats:
         return True
 
     def tick(self, now: float, is_leader: bool) -> None:
-        """Every HEARTBEAT_S, send a heartbeat to each client that waits. A leader also extends their deadlines."""
-        if now < self._due_at:
+        """Every HEARTBEAT_S, send a heartbeat to each client that waits. A leader also extends their deadlines.
+        Long work calls this between its steps, too."""
+        if now < self._due_at or not self._encoded:
             return
         self._due_at = now + HEARTBEAT_S
+        unserved = self._loop.unserved()
         for connection, heartbeat in list(self._encoded.items()):
             if connection.closed or connection.stream is not None:
                 del self._encoded[connection]
                 continue
-            connection.send_if_client_waits(heartbeat)
+            connection.send_if_client_waits(heartbeat, connection in unserved)
             if is_leader:
                 for responder in connection.pending:
                     if now < responder.reply_by < responder.reply_by_max:
                         responder.reply_by = min(max(responder.reply_by, now + EXTENSION_S), responder.reply_by_max)
+        self._loop.flush()

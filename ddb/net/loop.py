@@ -9,7 +9,7 @@ message to each follower. A busy turn also takes the input that arrives while it
 Invariants:
 - One thread owns all state. Other threads may only post calls, and `stop`.
 - Clients get a limited time slice in each turn, and their remaining work is deferred. Members and timers never wait,
-  so heartbeats continue whatever clients send.
+  so heartbeats continue whatever clients send. Long requests are decoded last (long_requests.py).
 - An exception in the handler of a connection is logged, and ends only that connection. An exception in a timer, a
   posted call or `on_turn` ends the loop, because the state may be half changed. So do `InvariantError` and `Fatal`,
   wherever they are raised.
@@ -32,6 +32,7 @@ from typing import Any, Final
 from ddb.errors import Fatal, InvariantError
 from ddb.net.addresses import Encrypt
 from ddb.net.connection import PEER_FRAME_BYTES_MAX, Connection, Watched, log_exception
+from ddb.net.long_requests import LongRequests
 from ddb.util.clock import now
 from ddb.wire import format_address
 
@@ -55,6 +56,9 @@ SHARE_S: Final = 0.001
 # writes share one fsync. It stops when no socket is ready, or GATHER_S after the iteration began.
 BUSY_EVENTS: Final = 3
 GATHER_S: Final = 0.004
+# After a long iteration, the next one may gather for this share of its duration. A message of megabytes needs many
+# reads, and would otherwise wait for one large request after each of them.
+GATHER_SHARE: Final = 0.25
 TURN_KEPT_S: Final = 3600.0  # how long `longest_turn_s` remembers its maximum
 
 
@@ -152,12 +156,15 @@ class Loop:
         self.arrived_at = self.turned_at
         self.dirty: list[Connection] = []  # the connections to flush at the end of this iteration
         self.longest_turn_s = 0.0  # the duration of the longest iteration in about the last TURN_KEPT_S
+        self.long_requests = LongRequests()
         self._longest_expires_at = 0.0
         self._selector = selectors.DefaultSelector()
         self._timers = TimerThread(self.post)
         self._posted: deque[tuple[Callable[..., None], tuple[Any, ...]]] = deque()
         # Work for clients that has to wait for a later time slice, oldest first.
         self._deferred: dict[Connection, Callable[[], None]] = {}
+        self._deferred_long: dict[Connection, Callable[[], None]] = {}  # the same for long requests
+        self._turn_s = 0.0  # the duration of the previous iteration
         self._slice_ends_at = 0.0
         self._settled_at = 0.0  # by this time, all input that piled up during the last pause has been read
         self._stopped = False
@@ -246,6 +253,9 @@ class Loop:
         posted = self._posted
         if posted or self._deferred or self.dirty or self._stopped:
             timeout_s = 0
+        elif self._deferred_long:
+            wait_s = self.long_requests.wait_s(now())
+            timeout_s = wait_s if timeout_s is None else min(timeout_s, wait_s)
         events = self._selector.select(timeout_s)
         self._awake = True
         began_at = now()
@@ -258,19 +268,23 @@ class Loop:
             self.arrived_at = began_at
         if events:
             self._dispatch(events)
-            if len(events) >= BUSY_EVENTS:
+            if GATHER_SHARE * self._turn_s > GATHER_S:
+                self._gather(began_at + GATHER_SHARE * min(self._turn_s, PAUSE_S))
+            elif len(events) >= BUSY_EVENTS:
                 self._gather(began_at + GATHER_S)
         if posted:
             for _ in range(len(posted)):
                 fn, args = posted.popleft()
                 fn(*args)
         if self._deferred:
-            self._run_deferred()
+            self._run_deferred(self._deferred)
         for fn in self.on_turn:
             fn()
         if self.dirty:
             self.flush()
-        turn_s = now() - began_at
+        if self._deferred_long:
+            self._run_long()
+        turn_s = self._turn_s = now() - began_at
         if turn_s > self.longest_turn_s or began_at > self._longest_expires_at:
             self.longest_turn_s = turn_s
             self._longest_expires_at = began_at + TURN_KEPT_S
@@ -302,13 +316,15 @@ class Loop:
         while (events := self._selector.select(0)) and now() < stop_at:
             self._dispatch(events)
 
-    def defer(self, connection: Connection, fn: Callable[[], None]) -> None:
-        """Call `fn`, which continues the work for `connection`, once older deferred work has had its time."""
-        self._deferred[connection] = fn
+    def defer(self, connection: Connection, fn: Callable[[], None], is_long: bool = False) -> None:
+        """Call `fn`, which continues the work for `connection`, once older deferred work has had its time. Work that
+        `is_long` has its own queue, so that short work never waits for all of it."""
+        (self._deferred_long if is_long else self._deferred)[connection] = fn
 
-    def is_deferred(self, connection: Connection) -> bool:
-        """Whether the loop has put off work for `connection` until it has time for that client."""
-        return connection in self._deferred
+    def unserved(self) -> set[object]:
+        """The connections whose input waits for the loop: it is deferred, or has not been read yet."""
+        unread = [key.data for key, mask in self._selector.select(0) if mask & EVENT_READ]
+        return {*self._deferred, *self._deferred_long, *unread}
 
     @property
     def slice_is_over(self) -> bool:
@@ -316,15 +332,24 @@ class Loop:
         let the loop go on."""
         return time.monotonic() > self._slice_ends_at
 
-    def _run_deferred(self) -> None:
+    def _run_long(self) -> None:
+        """Decode the next long request, unless small ones must finish first."""
+        began_at = now()
+        self.long_requests.worked(self.turned_at, began_at)
+        if not self.long_requests.wait_s(began_at):
+            self._run_deferred(self._deferred_long)
+            self.long_requests.decoded(began_at, now())
+            self.post(lambda: None)  # the request needs another iteration, for `on_turn`
+
+    def _run_deferred(self, deferred: dict[Connection, Callable[[], None]]) -> None:
         """Do deferred work, oldest first, for about SLICE_S. The rest waits for the next iteration."""
         checked_at = time.monotonic()
         ends_at = checked_at + SLICE_S
-        share_s = SLICE_S if len(self._deferred) == 1 else SHARE_S
-        for connection in list(self._deferred):
+        share_s = SLICE_S if len(deferred) == 1 else SHARE_S
+        for connection in list(deferred):
             self._slice_ends_at = checked_at + share_s
             try:
-                self._deferred.pop(connection)()
+                deferred.pop(connection)()
             except Exception as error:
                 self._failed(connection, error)
             checked_at = time.monotonic()

@@ -193,10 +193,11 @@ def encode_message(message: Message) -> bytes:
         # base64, but Python decodes it five times as fast.
         return b'%b,"data":"%b"}' % (_encode_fields(message)[:-1], binascii.hexlify(message.data))
     if type(message) is Forward:
-        return b'{"m":"forward","term":%d,"ticket":%d,"deadlines":%b,%b}' % (
+        return b'{"m":"forward","term":%d,"ticket":%d,"deadlines":%b,%b%b}' % (
             message.term,
             message.ticket,
             wire.encode(message.deadlines_ms),
+            b'"small":true,' if message.small else b"",
             _encode_sized_list(b"entries", message.entries),
         )
     if type(message) is ForwardReply:
@@ -284,7 +285,8 @@ def _decode_forward(payload: bytes, src: str, dst: str) -> Forward:
     if len(deadlines_ms) != len(entries):
         raise ValueError("it has not a deadline for each entry")
     commands = tuple(map(wire.decode_trusted, entries))
-    return Forward(src, dst, _whole(value["term"]), _whole(value["ticket"]), deadlines_ms, entries, commands)
+    is_small = value.get("small") is True
+    return Forward(src, dst, _whole(value["term"]), _whole(value["ticket"]), deadlines_ms, entries, commands, is_small)
 
 
 def _encode_sized_list(name: bytes, texts: Sequence[bytes]) -> bytes:

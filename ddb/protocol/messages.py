@@ -303,6 +303,8 @@ class Forward(_Sent):
     deadlines_ms: tuple[int, ...]
     entries: tuple[bytes, ...]
     commands: tuple[Command, ...] = field(default=(), compare=False, repr=False)
+    # The writes are small, and may overtake the follower's large ones. A leader that ignores this keeps the order.
+    small: bool = False
 
 
 @_immutable

@@ -10,11 +10,14 @@ elected a new leader and committed x=3 without A noticing. So each read takes th
 3. The member waits until it has applied the log up to that index. Then it answers from its own state (`answer`).
 
 This costs no log entry and no disk write, and one exchange serves all reads that wait. A *stale* read skips the three
-steps, and is answered at once. The field `lag` of its reply says how old the data may be.
+steps, and needs no leader. The field `lag` of its reply says how old the data may be.
+
+When reads take more time than one turn of the event loop has, the large ones take turns (fair_queue.py).
 """
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -24,6 +27,7 @@ from ddb import wire
 from ddb.errors import CorruptStore, DdbError, NoLeader, Overloaded
 from ddb.protocol.grammar import OP, Command, unwrapped
 from ddb.protocol.waiter import Waiter
+from ddb.replica.fair_queue import SMALL_ROWS, FairQueue, rows_touched
 from ddb.replica.replica_state import ReplicaState
 from ddb.state.expiry import BEHIND
 from ddb.state.kv import StateMachine
@@ -41,6 +45,10 @@ GETS_PER_TIME_CHECK: Final = 16
 """A small get is too quick to be worth reading the clock each time, so TURN_S is checked once in this many gets."""
 LARGE_REPLY_BYTES: Final = 1 << 16
 """After a get with a larger reply than this, TURN_S is checked at once."""
+SLOW_S: Final = 0.002
+BUSY_S: Final = 0.05
+"""For BUSY_S after a read took longer than SLOW_S, each read is measured before it is answered. Doing so always would
+slow down short scans."""
 CONFIRMED_MAX: Final = 1000
 """Reads that share one confirmation by the leader form a group. If more groups than this wait for the log to be
 applied, half of the empty ones are dropped."""
@@ -49,6 +57,8 @@ BYTES_BEFORE_BACKPRESSURE: Final = 1 << 20
 
 NOTHING: Final[Command] = ["count", {"start": "", "end": ""}]
 """A read of an empty range, for callers that only want to wait until this member is up to date."""
+NOTHING_LARGE: Final[Command] = list(NOTHING)
+"""The same, for callers that then do as much work as a large read."""
 
 
 @dataclass(slots=True)
@@ -81,6 +91,11 @@ class Reads:
     ) -> None:
         self.confirm_times = Histogram()  # how long reads waited, from the request for a read index to the reply
         self.waiting: list[Read] = []  # the reads for which no read index was requested yet
+        # The large reads that could be answered now. A stale one comes with its `max_lag_s`, any other with None.
+        self.large = FairQueue[tuple[Command, Waiter, float | None]]()
+        self._is_busy = False  # a read was slow lately, so look for large ones
+        self._slow_at = 0.0
+        self._large_at = 0.0  # when the latest turn of large reads ended
         self._state = state
         self._bounds = state.raft.bounds
         self._machine = machine
@@ -101,15 +116,15 @@ class Reads:
 
     def linearizable(self, command: Command, reader: Waiter) -> None:
         """Answer `command` from a state that has all writes acknowledged before now."""
-        if len(self.waiting) >= self._bounds.reads_waiting_max:
+        if len(self.waiting) + self.large.count >= self._bounds.reads_waiting_max:
             reader.fail(Overloaded("Too many reads are waiting on this node; try again in a moment."))
             return
         self.waiting.append((command, reader))
 
-    def confirm(self, reader: Waiter, then: Callable[[], bytes | None]) -> None:
+    def confirm(self, reader: Waiter, then: Callable[[], bytes | None], is_large: bool = False) -> None:
         """Call `then` once this member has applied all writes acknowledged before now. Its result is the reply to
         `reader`, unless it is None."""
-        self.linearizable(NOTHING, Then(reader, lambda _: then()))
+        self.linearizable(NOTHING_LARGE if is_large else NOTHING, Then(reader, lambda _: then()))
 
     def ask_leader(self, now: float) -> None:
         """Ask for one read index for all reads that wait. They go on waiting if no leader is known.
@@ -148,7 +163,7 @@ class Reads:
             self._answer_deferred(leader_field)
         confirmed = self._confirmed
         applied = self._machine.applied
-        began_at = self._clock()
+        began_at = checked_at = self._clock()
         ends_at = began_at + TURN_S
         answered_bytes = 0
         # Wait until the read index is applied (diss. §6.4). Say leader A has committed x=2 at index 8 with B, and gives
@@ -165,11 +180,16 @@ class Reads:
                 if answered_bytes > BYTES_BEFORE_BACKPRESSURE and not reader.is_writable:
                     self._deferred.append((command, reader))
                     continue
-                size = self._answer(command, reader, leader_field)
-                answered_bytes += size
+                size = 0
                 is_get = command[OP] == "get" or unwrapped(command)[OP] == "get"
-                checks_time = size > LARGE_REPLY_BYTES or not position % GETS_PER_TIME_CHECK or not is_get
-                if checks_time and self._clock() > ends_at:
+                if (is_get and not self._is_busy) or not self._queue_if_large(command, reader):
+                    size = self._answer(command, reader, leader_field)
+                    answered_bytes += size
+                if size > LARGE_REPLY_BYTES or not is_get:
+                    checked_at = self._note_time(checked_at)
+                elif not position % GETS_PER_TIME_CHECK:
+                    checked_at = self._clock()
+                if checked_at > ends_at:
                     # The turn's time is used up. The rest of the group comes first in the next turn.
                     confirmed.appendleft(_ReadGroup(group.asked_at, reads[position:], group.index))
                     return True
@@ -207,17 +227,82 @@ class Reads:
         return not (
             self.waiting
             or self._deferred
+            or self.large.count
             or any(group.reads for group in self._asked.values())
             or any(group.reads for group in self._confirmed)
         )
 
+    def in_flight(self) -> list[Waiter]:
+        """The waiters of the reads that are at step 2 or 3."""
+        return [reader for group in (*self._asked.values(), *self._confirmed) for _, reader in group.reads]
+
+    # --- large reads take turns -----------------------------------------------------------------------------------
+
+    def _queue_if_large(self, command: Command, reader: Waiter, max_lag_s: float | None = None) -> bool:
+        """Put a read into the queue `large` if it must wait for its connection's turn. Returns whether it must."""
+        connection = getattr(reader, "connection", None)
+        if connection not in self.large.by_connection and command is not NOTHING_LARGE:
+            pipelined = max(len(connection.pending), 1) if connection else 1
+            if self._state.corrupt or not (self._is_busy or pipelined > SMALL_ROWS):
+                return False
+            rows = rows_touched(self._machine, command)
+            if rows == 1 or pipelined * rows <= SMALL_ROWS:  # reads of one row are answered faster than they arrive
+                return False
+        self._is_busy = True
+        self.large.add(connection or reader, (command, reader, max_lag_s))
+        return True
+
+    def answer_large(self, others_wait: bool) -> bool:
+        """Answer as many large reads as one turn has time for, and at least one. If `others_wait`, do so only once in
+        BUSY_S. Returns whether more could be answered now."""
+        now = self._clock()
+        if others_wait and now < self._large_at + BUSY_S:
+            return True
+        leader_field = b"" if self._state.is_leader else self._state.leader_field
+        ends_at = now + TURN_S
+
+        def answer_some(reads: deque[tuple[Command, Waiter, float | None]]) -> bool:
+            nonlocal now
+            while reads and now <= ends_at and reads[0][1].is_writable:
+                command, reader, max_lag_s = reads.popleft()
+                if reader.done:
+                    continue
+                if max_lag_s is None:
+                    self._answer(command, reader, leader_field)
+                else:
+                    self._answer_stale(command, reader, now, max_lag_s)
+                now = self._note_time(now)
+            return now <= ends_at
+
+        self.large.serve(answer_some)
+        self._large_at = now
+        return now > ends_at
+
+    def _note_time(self, began_at: float) -> float:
+        """Note whether the read that has just been answered was slow. Returns the current time."""
+        now = self._clock()
+        if now - began_at > SLOW_S:
+            self._is_busy = True
+            self._slow_at = now
+        return now
+
     # --- stale reads, and the age of the state --------------------------------------------------------------------
 
-    def stale(self, command: Command, waiter: Waiter, now: float) -> None:
-        """Answer `command` at once from this member's state, and say in the reply how old that state may be."""
+    def stale(self, command: Command, waiter: Waiter, now: float, max_lag_s: float = math.inf) -> None:
+        """Answer `command` from this member's state, and say in the reply how old that state may be. Fail if that is
+        more than `max_lag_s`."""
+        if not (self._is_busy and self._queue_if_large(command, waiter, max_lag_s)):
+            size = self._answer_stale(command, waiter, now, max_lag_s)
+            if size > LARGE_REPLY_BYTES or command[OP] != "get":
+                self._note_time(now)
+
+    def _answer_stale(self, command: Command, waiter: Waiter, now: float, max_lag_s: float) -> int:
         lag_s = self.lag_s(now)
+        if lag_s > max_lag_s:
+            waiter.fail(NoLeader(f"The data here may be older than {max_lag_s} s; ask another node."))
+            return 0
         lag = b'"lag":null' if lag_s == float("inf") else b'"lag":%.3f' % lag_s
-        self._answer(command, waiter, lag, is_stale=True)
+        return self._answer(command, waiter, lag, is_stale=True)
 
     def lag_s(self, now: float) -> float:
         """How old this member's state may be: it has all writes that were committed more than this many seconds ago.
@@ -231,6 +316,7 @@ class Reads:
         it carries the leader's clock, which a follower needs to convert the deadlines of forwarded writes.
         """
         self._retry_deferred = True
+        self._is_busy = self._is_busy and (self.large.count > 0 or now < self._slow_at + BUSY_S)
         if now - self._asked_at < self._state.reply_timeout_s:
             return
         if not self._asked:
@@ -256,7 +342,8 @@ class Reads:
             if not reader.is_writable:
                 self._deferred.append((command, reader))
                 continue
-            self._answer(command, reader, leader_field)
+            if not self._queue_if_large(command, reader):
+                self._answer(command, reader, leader_field)
             if self._clock() > ends_at:
                 self._deferred[:0] = deferred[position:]  # or reads that are held again would always come first
                 return
@@ -280,13 +367,18 @@ class Reads:
         self._machine = machine
         self._fresh_at = float("-inf")
         # A snapshot that replaces corrupt data may be older than the state that it replaces, and so older than the read
-        # index of the deferred reads. They start again at step 1.
+        # index of the deferred and the large reads. They start again at step 1.
         self.waiting += self._deferred
+        self.waiting += [(command, reader) for command, reader, max_lag_s in self.large if max_lag_s is None]
+        self.large.keep(lambda read: read[2] is not None)
         self._deferred = []
 
     def expire(self, now: float) -> None:
         """Fail the reads that are past their deadlines, at whichever step they wait."""
-        unconfirmed = NoLeader("No leader could be confirmed in time; try again, ask another node, or read stale.")
+        late: DdbError = Overloaded("The cluster is busy, and the read waited too long; try again, or read stale.")
+        unconfirmed = late
+        if not self._state.has_leader(now):
+            unconfirmed = NoLeader("No leader could be confirmed in time; try again, ask another node, or read stale.")
         not_taken = Overloaded("The replies before this one were not taken in time; read them, then ask again.")
         asked = [group.reads for group in self._asked.values()]
         confirmed = [group.reads for group in self._confirmed]
@@ -298,6 +390,13 @@ class Reads:
                     else:
                         reader.fail(unconfirmed)
             reads[:] = [(command, reader) for command, reader in reads if not reader.done]
+        if self.large.count:
+            for _, reader, max_lag_s in self.large:
+                if reader.reply_by <= now and not reader.is_writable:
+                    reader.fail(not_taken)
+                elif reader.reply_by <= now and max_lag_s is None:  # `timeout` does not apply to a stale read's turn
+                    reader.fail(late)
+            self.large.keep(lambda read: not read[1].done)
 
 
 class Then:
@@ -307,6 +406,7 @@ class Then:
     def __init__(self, reader: Waiter, then: Callable[[bytes], bytes | None]) -> None:
         self.reply_by = reader.reply_by
         self.fail = reader.fail
+        self.connection = getattr(reader, "connection", None)
         self._reader = reader
         self._then = then
 

@@ -43,7 +43,8 @@ from ddb.replica.digests import Digests
 from ddb.replica.reads import LookUp, Reads
 from ddb.replica.replica_state import ReplicaState
 from ddb.replica.running_clock import RunningClock
-from ddb.replica.writes import SLOW_BYTES, Write, Writes
+from ddb.replica.write_queue import Write
+from ddb.replica.writes import SLOW_BYTES, Writes
 from ddb.state.expiry import was_ttl_used
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
@@ -52,6 +53,8 @@ from ddb.storage.group_commit import STALLED_S, LogWriter
 log = logging.getLogger(__name__)
 
 TURN_S: Final = 0.01  # one turn of the event loop starts no further batch after applying for this long
+SLOW_APPLY_S: Final = 0.1  # applying for longer than this is slow (`ReplicaState.slow_apply_s`)
+SLOW_APPLY_KEPT_S: Final = 3.0
 EXPIRE_EVERY_S: Final = 0.05
 SAVE_COMMIT_AFTER_S: Final = 0.05  # after this long without a save, a new commit index gets a save of its own
 HELD_MESSAGES_MAX: Final = 1000  # at most this many messages wait for one save; older ones are dropped
@@ -80,7 +83,7 @@ class Callbacks:
     may_apply: Callable[[], bool] = lambda: True
     """Whether more entries may be applied. False while too many changed rows wait in memory for a checkpoint."""
 
-    holds_writes: Callable[[float], bool] = lambda now: False
+    holds_writes: Callable[[float, bool], bool] = lambda now, may_use_reserve: False
     """Whether a leader should propose nothing just now, so that the disk can keep up."""
 
     holds_ttl: Callable[[], bool] = lambda: False
@@ -124,6 +127,7 @@ class Replica:
         self.state = state
         self.raft = raft
         self.machine = machine
+        self.on_long_work: list[Callable[[float], None]] = []  # `keep_alive` calls these with the time
         machine.table.on_progress = self.keep_alive
         self.clock = RunningClock(raft, machine.clock, clock)
         self.writes = Writes(
@@ -155,6 +159,7 @@ class Replica:
         self._heard_leader_at = 0.0  # when this member last heard a leader; kept only while its data is corrupt
         self._disks_checked_at = 0.0
         self._expire_at = 0.0
+        self._slow_apply_at = 0.0
 
     def __repr__(self) -> str:
         return f"{self.raft!r} applied={self.machine.applied}"
@@ -204,7 +209,7 @@ class Replica:
         if leading != self._noticed:
             self._noticed = leading
             self._notice_leader(now)
-        if self.writes.queue:
+        if self.writes.queue.count:
             self.writes.send(now)
         if self.reads.waiting:
             self.reads.ask_leader(now)
@@ -216,9 +221,14 @@ class Replica:
         if self._saving:
             # The end of a save wakes the event loop only if something can go on because of it.
             self._log_writer.is_awaited = raft.awaits_save
-        has_more_reads = self.reads.answer()
+        has_more = self.reads.answer()
+        if self.reads.large.count:
+            self._callbacks.push()  # the replies to small requests, and the messages that others wait for
+            has_more |= self.reads.answer_large(has_more)
+        if ready.committed and self.writes.queue.large.count:
+            has_more = True  # applying may have made room for the next large write
         self._callbacks.on_ready(ready, now)
-        return has_more_reads or raft.has_more
+        return has_more or raft.has_more
 
     def _process(self, ready: Ready, now: float) -> None:
         """Carry out what Raft asks for in `ready`."""
@@ -291,6 +301,9 @@ class Replica:
         """Apply the `committed` batches in log order (§5.3), as many as one turn has time for. Raft hands out the rest
         again in the next turn, so that a long backlog does not hold up heartbeats."""
         is_slow = len(committed[-1].data) > SLOW_BYTES  # a large batch always comes last
+        if is_slow and len(committed) > 1:  # the replies to the batches before it go out first
+            self.raft.put_back(committed[-1])
+            committed, is_slow = committed[:-1], False
         if is_slow:  # nothing that is ready now should wait for it
             self.reads.answer()
             self._callbacks.push()
@@ -308,11 +321,16 @@ class Replica:
         prepared_at = self._clock()
         # Batches that are put back must be decoded and prefetched again. So apply for at least as long as that took.
         ends_at = prepared_at + max(TURN_S, prepared_at - began_at)
+        applied_at = prepared_at
         for batch in committed:
-            if self._clock() > ends_at:
+            if applied_at > ends_at:
                 self.raft.put_back(batch)
-                return
+                break
             self._apply(batch, now)
+            applied_at = self._clock()
+        if applied_at - began_at > SLOW_APPLY_S:
+            self.state.slow_apply_s = applied_at - began_at
+            self._slow_apply_at = applied_at
 
     def _apply(self, batch: Batch, now: float) -> None:
         """Apply one committed batch to the state machine, and answer its writes."""
@@ -355,6 +373,8 @@ class Replica:
             self._check_disks(now)
             self.writes.renew_budget(now)
             self._save_commit_if_idle(now)
+            if now - self._slow_apply_at > SLOW_APPLY_KEPT_S:
+                self.state.slow_apply_s = 0.0
 
     def keep_alive(self) -> None:
         """Send a heartbeat or its reply, if one is due. Long work calls this between its steps.
@@ -362,7 +382,10 @@ class Replica:
         It receives nothing and reads no row, so it is safe while an entry is half applied. Work that hangs makes no
         such call, so the others still replace a leader that is stuck.
         """
-        self._send_now(self.raft.signs_of_life(self._clock()))
+        now = self._clock()
+        self._send_now(self.raft.signs_of_life(now))
+        for call in self.on_long_work:
+            call(now)
 
     def _send_now(self, messages: Sequence[RaftMessage]) -> None:
         for message in messages:
@@ -389,11 +412,12 @@ class Replica:
 
     @property
     def _must_apply(self) -> bool:
-        """Whether to apply entries even though the checkpoints lag. A leader does so for its last few batches, because
-        reads wait for them. It limits its memory by pausing new writes instead (`holds_writes`)."""
+        """Whether to apply entries even though the checkpoints lag. A leader does so once it has nearly caught up,
+        because reads wait for them. It limits its memory by pausing new writes instead (`holds_writes`)."""
         if not self.state.is_leader:
             return False
-        return self.raft.log.count_after(self.machine.applied) <= self.raft.bounds.batches_in_flight_max
+        behind = self.raft.log.count_after(self.machine.applied)
+        return self.clock.may_log or behind <= self.raft.bounds.batches_in_flight_max
 
     def _prefetch(self, batches: Sequence[Batch]) -> None:
         """Load the rows that `batches` will change from the snapshot file, all at once. Raises CorruptStore.

@@ -36,6 +36,7 @@ class ReplicaState:
         self.free_space = FreeSpace.EVERYTHING  # the kinds of writes that this member's disk has space for
         self.log_waits = False  # the log can't be written until the disk has free space again
         self.stalled = False  # the disk here has not finished a save for a long time
+        self.slow_apply_s = 0.0  # how long the latest slow batch took to apply; 0 if there was none lately
         self.led_since = now  # when the leader last changed or was lost
         self.leader_changes = 0  # how many new leaders this member has seen since it started
         self.leader_field = b""  # the JSON field `"leader":ADDRESS`, encoded once, to be added to replies
@@ -58,6 +59,13 @@ class ReplicaState:
     def leader(self) -> Member | None:
         """The member that leads, as far as this one knows."""
         return self.raft.config.member(self.raft.leader) if self.raft.leader is not None else None
+
+    def has_leader(self, now: float) -> bool:
+        """Whether this member hears a leader, or leads and has connections to a majority."""
+        if not self.is_leader:
+            return self.raft.hears_leader(now)
+        voters = self.raft.config.voters
+        return 2 * len({self.raft.id, *self._reachable}.intersection(voters)) > len(voters)
 
     @property
     def follows(self) -> bool:

@@ -1,13 +1,13 @@
 """The path of a write: from the member that received it, through the leader's log, to the reply.
 
-1. The write waits in a queue until this member knows a leader (`add`, `send`).
+1. The write waits in a queue until this member knows a leader (`add`, `send`, write_queue.py).
 2. The leader proposes all waiting writes as one batch (`_propose`). Only a few batches may be uncommitted at a time.
    Meanwhile new writes gather, and then share one fsync (group commit, diss. §10.2.2). A follower forwards its writes
-   to the leader instead (`_forward`, diss. §6.2).
+   to the leader instead (`_forward`, diss. §6.2). Large writes get batches of their own, between those of small ones.
 3. When the batch is committed and applied, each write gets its reply (`applied`). The reply to a forwarded write goes
    back through the follower (`on_forward_reply`).
 
-The methods after these handle the exceptions: leader changes, snapshots, deadlines, a full queue and full disks.
+The methods after these handle the exceptions: leader changes, snapshots, deadlines and full disks.
 
 Invariants:
 - A write is answered with success only if its entry was committed with the index and term that it was proposed with
@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections import defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from operator import attrgetter
@@ -48,13 +48,14 @@ from ddb.protocol.grammar import (
     removes,
     timed,
     unwrapped,
-    user_of,
 )
 from ddb.protocol.messages import Batch, Configuration, Forward, ForwardReply, FreeSpace
 from ddb.protocol.waiter import Waiter
+from ddb.replica.fair_queue import ROW_BYTES, SMALL_ROWS, rows_touched
 from ddb.replica.full_disks import WorkerBudget, space_needed
 from ddb.replica.replica_state import ReplicaState
 from ddb.replica.running_clock import RunningClock
+from ddb.replica.write_queue import Write, WriteQueue
 from ddb.state.commands import well_formed
 from ddb.state.kv import StateMachine
 from ddb.storage.ballast import BALLAST_BYTES
@@ -65,7 +66,8 @@ log = logging.getLogger(__name__)
 FORWARD_REPLY_BYTES_MAX: Final = 64 << 20
 """The limit for all replies to one Forward together. The follower would close the connection on a much longer frame."""
 FORWARDED_BYTES_MAX: Final = 16 << 20
-"""A follower stops forwarding while this many bytes are unanswered. Further writes wait in its own, bounded queue."""
+"""A follower stops forwarding small writes while this many bytes of them are unanswered, and likewise large ones.
+Further writes wait in its own, bounded queue."""
 NOT_DONE: Final = b"null"
 """The reply to a forwarded write that had no effect and never will. The follower may safely send that write again."""
 NEEDS_UPGRADE: Final = "This write works only after `ddb upgrade`, so nothing was done."
@@ -73,20 +75,6 @@ DECODED_VALUE_BYTES: Final = 32  # the size that `_size` counts for each decoded
 SMALL_BYTES: Final = 256  # a shorter entry counts only with its length: the limit on the number of writes suffices
 SLOW_BYTES: Final = 128 << 10  # an entry or batch of this size may have thousands of keys
 CONFIGURATION: Final[Command] = ["configuration"]  # the `command` of a Write that changes the cluster's configuration
-
-
-@dataclass(slots=True)
-class Write:
-    """One write, from its arrival at this member until its reply."""
-
-    entry: bytes  # the write as JSON, the form in which the log stores it
-    command: Command  # the same write, decoded for the state machine
-    waiter: Waiter  # gets the reply
-    number: int  # writes are numbered in the order of their arrival at this member
-    size: int  # the bytes that it counts towards the queue's limit, about half of the memory that it takes
-    is_sure_put: bool  # a put without a condition or a lease: the most common write, which skips some steps
-    begin_by: float  # the client's deadline: the write must not be proposed after this moment
-    has_ttl: bool = False  # it needs a reading of the expiry clock
 
 
 @dataclass(slots=True)
@@ -106,16 +94,17 @@ class _Forwarded:
     leader: str
     writes: list[Write]
     entry_bytes: int
+    large_of: set[object]  # the writes' connections if the writes are large, and otherwise empty
 
 
 class Writes:
     """The writes of one member: those of its own clients, and at the leader also those that followers forward.
 
-    `holds_writes(now)` says whether a leader should pause, so that its checkpoints can keep up. `wall_ms` returns the
-    time of day that a leader stamps into entries. Forward messages are numbered from `first_request_id` on. These
-    numbers must differ from those before a restart, or a late reply to an old Forward would be taken for the reply to a
-    new one. `holds_ttl` and `clear_way` keep writes in step with expiry (engine/key_expiry.py). `keep_alive` sends the
-    heartbeats that become due while a large write is checked.
+    `holds_writes` says whether a leader should pause, so that its checkpoints can keep up (engine/checkpoints.py).
+    `wall_ms` returns the time of day that a leader stamps into entries. Forward messages are numbered from
+    `first_request_id` on. These numbers must differ from those before a restart, or a late reply to an old Forward
+    would be taken for the reply to a new one. `holds_ttl` and `clear_way` keep writes in step with expiry
+    (engine/key_expiry.py). `keep_alive` sends the heartbeats that become due while a large write is checked.
     """
 
     def __init__(
@@ -123,7 +112,7 @@ class Writes:
         state: ReplicaState,
         machine: StateMachine,
         clock: RunningClock,
-        holds_writes: Callable[[float], bool],
+        holds_writes: Callable[[float, bool], bool],
         wall_ms: Callable[[], int],
         first_request_id: int,
         holds_ttl: Callable[[], bool] = lambda: False,
@@ -134,7 +123,6 @@ class Writes:
         self.worker_budget = WorkerBudget(BALLAST_BYTES)  # the engine sets one for the size of its own ballast
         self._state = state
         self._raft = state.raft
-        self._bounds = state.raft.bounds
         self._machine = machine
         self._clock = clock
         self._holds_writes = holds_writes
@@ -142,17 +130,13 @@ class Writes:
         self._clear_way = clear_way
         self.keep_alive = keep_alive
         self._wall_ms = wall_ms
-        self.queue: deque[Write] = deque()
-        self._queue_bytes = 0  # the sum of the sizes of the queued writes
-        self._half_full_count = (self._bounds.writes_waiting_max + 1) // 2
-        self._half_full_bytes = (self._bounds.writes_waiting_bytes_max + 1) // 2
+        self.queue = WriteQueue(state.raft.bounds, self._cost)
         self._last_number = 0  # the `number` of the newest write
         self._budgeted_number = 0  # and of the newest one that `worker_budget` has counted
-        # By user id: the fraction of the queue that the user's writes take. `_admits` computes it when needed, and
-        # `expire` discards it.
-        self._shares: dict[int, float] | None = None
         self._proposed: deque[_Proposal] = deque()  # the oldest first
         self._forwarded: dict[int, _Forwarded] = {}  # by request id
+        # The connections that have large writes among those. Their next writes must not overtake them at the leader.
+        self._large_forwarded = Counter[object]()
         self._request_id = first_request_id
         # Set by a leader change. `send` clears it when it has a new write, and no earlier one is undecided any more.
         self._settling = False
@@ -160,7 +144,16 @@ class Writes:
     @property
     def idle(self) -> bool:
         """Whether no write is queued, proposed or forwarded."""
-        return not (self.queue or self._proposed or self._forwarded)
+        return not (self.queue.count or self._proposed or self._forwarded)
+
+    def before_long_request(self) -> list[Waiter]:
+        """The waiters of the writes that should finish before this member decodes another long request: the small ones
+        in flight, and one of a full queue, which would only refuse that request."""
+        batches = [one.writes for one in self._proposed] + [one.writes for one in self._forwarded.values()]
+        first = [write for writes in batches if not writes[0].is_large for write in writes]
+        if self.queue.is_full:
+            first.append(next(iter(self.queue)))
+        return [write.waiter for write in first]
 
     # --- step 1: wait in the queue --------------------------------------------------------------------------------
 
@@ -174,15 +167,23 @@ class Writes:
         size = len(entry) if is_sure and type(inner[PUT_VALUE]) is bytes else _size(entry)
         if size > SLOW_BYTES:
             self.keep_alive()
-        # Backpressure: without a limit, clients that write faster than the cluster commits would use up the memory.
-        is_half_full = len(self.queue) >= self._half_full_count or self._queue_bytes >= self._half_full_bytes
-        if is_half_full and not self._admits(command, size):
-            waiter.fail(Overloaded("Too many writes are waiting on this node; try again in a moment."))
-            return
         self._last_number += 1
         with_ttl = len(inner) > PLAIN_PUT_LENGTH if is_sure else has_ttl(inner)
-        self.queue.append(Write(entry, command, waiter, self._last_number, size, is_sure, begin_by, with_ttl))
-        self._queue_bytes += size
+        write = Write(entry, command, waiter, self._last_number, size, is_sure, begin_by, with_ttl)
+        pipelined = 1
+        if type(waiter) is _ForwardedPart:
+            forward = waiter.group.request
+            write.connection = forward.src
+            write.may_overtake = forward.small
+            pipelined = len(forward.entries)
+        elif connection := getattr(waiter, "connection", None):
+            write.connection = connection
+            pipelined = len(connection.pending) or 1
+        if not write.may_overtake:
+            rows = len(entry) // ROW_BYTES + (1 if is_sure else rows_touched(self._machine, inner))
+            write.is_large = pipelined * rows > SMALL_ROWS or write.connection in self._large_forwarded
+        if not self.queue.add(write, is_new=True):
+            waiter.fail(Overloaded("Too many writes are waiting on this node; try again in a moment."))
 
     def send(self, now: float) -> None:
         """Propose the queued writes if this member leads, or else forward them. Those that can't go yet stay queued.
@@ -213,66 +214,52 @@ class Writes:
             self._fail_waiting(lambda write: None if space_needed(write.command) < FreeSpace.EVERYTHING else refusal)
 
     def _propose_queued(self, now: float) -> None:
-        """As the leader, propose as many of the queued writes as may go now."""
-        if self._holds_writes(now):
-            return
-        if not self._clock.may_log and any(write.has_ttl or not write.is_sure_put for write in self.queue):
-            return  # a new leader must first apply the readings of the expiry clock that earlier leaders logged
-        while self.queue and self._raft.accepts_writes:
-            if self._holds_ttl():
-                self._propose_past_ttl(now)
-                break
-            self._propose(now)
-
-    def _propose_past_ttl(self, now: float) -> None:
-        """While writes with a `ttl` must wait, propose those that follow no such write on their own connection. All
-        forwarded writes count as one connection."""
-        held: list[Write] = []
-        blocked: set[object] = set()
-        waiting, self.queue = self.queue, deque()
-        for write in waiting:
-            connection = getattr(write.waiter, "connection", None)
-            if write.has_ttl:
-                blocked.add(connection)
-            (held if connection in blocked else self.queue).append(write)
-        while self.queue and self._raft.accepts_writes:
-            self._propose(now)
-        self.queue = deque(sorted([*held, *self.queue], key=attrgetter("number")))
-
-    def _take_batch(self, now: float) -> list[Write]:
-        """Take as many writes from the front of the queue as fit in one batch, and fail those that are past their
-        deadline.
-
-        A batch is limited in bytes, and in the work of applying it, because a member serves no request while it
-        applies a batch. A single write that exceeds the limits is still taken.
-        """
+        """As the leader, propose as many of the queued writes as may go now: small and large ones in turn."""
         queue = self.queue
-        bounds = self._bounds
-        taken: list[Write] = []
-        entry_bytes = 0
-        batch_cost = 0
-        while queue and batch_cost < bounds.batch_cost_max:
-            write = queue[0]
-            entry_bytes += len(write.entry)
-            if entry_bytes > bounds.append_bytes_max and taken:
-                break
-            queue.popleft()
-            self._queue_bytes -= write.size
+        if not self._clock.may_log and any(write.has_ttl or not write.is_sure_put for write in queue):
+            return  # a new leader must first apply the readings of the expiry clock that earlier leaders logged
+        while (count := queue.count) and self._raft.accepts_writes:
+            holds_ttl = self._holds_ttl()
+            if queue.small and not self._holds_writes(now, queue.large.count > 0):
+                self._propose(queue.take_small(holds_ttl), now)
+            # Don't ask Raft again. Otherwise a steady stream of small writes would take each place that becomes free.
+            if queue.large.count and self._may_propose_large(now):
+                self._propose(queue.take_large(holds_ttl), now)
+            if queue.count == count:
+                return
+
+    def _may_propose_large(self, now: float) -> bool:
+        """Whether to propose another batch of large writes. All later requests will have to wait for it."""
+        in_flight = [proposal for proposal in self._proposed if proposal.writes[0].is_large]
+        if len(in_flight) >= self._raft.bounds.batches_in_flight_max:
+            return False
+        # A second batch hides the time that the first one spends on links and disks. That gains little if applying it
+        # takes longer, or if it is committed already.
+        if in_flight and (apply_s := self._state.slow_apply_s):
+            oldest = in_flight[0]
+            if oldest.first <= self._raft.commit or now - oldest.proposed_at < apply_s:
+                return False
+        # Checking the small writes may have found corrupt data, and then this member has resigned.
+        return self._state.is_leader and not self._holds_writes(now, False)
+
+    def _in_time(self, writes: list[Write], now: float) -> list[Write]:
+        """Fail those of `writes` that are past their deadline. Returns the others."""
+        others = []
+        for write in writes:
             # Beyond the paper: a write that is past its deadline must not be proposed. Say x=1 is held up at A, and
             # its client gives up and writes x=2 through B. If x=1 were still proposed, it would overwrite x=2.
             if write.begin_by > now and write.waiter.reply_by > now:
-                taken.append(write)
-                batch_cost += 1 if write.is_sure_put else self._cost(write.command)
+                others.append(write)
             else:
                 write.waiter.fail(self._too_late_error())
-        return taken
+        return others
 
     # --- step 2: propose as the leader, or forward as a follower --------------------------------------------------
 
-    def _propose(self, now: float) -> None:
-        """As the leader, append the next batch of writes to the log (§5.3). Their replies wait for `applied`."""
+    def _propose(self, writes: list[Write], now: float) -> None:
+        """As the leader, append `writes` to the log as one batch (§5.3). Their replies wait for `applied`."""
         level = self._raft.config.level
-        writes = self._take_batch(now)
+        writes = self._in_time(writes, now)
         if level < LEVELS[-1]:
             writes = _refuse_too_new(writes, level)
         if writes := self._clear_way(writes):
@@ -298,18 +285,36 @@ class Writes:
 
     def _forward(self, leader: str, now: float) -> None:
         """As a follower, send the queued writes to `leader`. Their replies wait for `on_forward_reply`."""
+        for is_large, take in ((False, self.queue.take_small), (True, self.queue.take_large)):
+            while self.queue.count and self._may_forward(is_large) and (writes := take()):
+                if writes := self._in_time(writes, now):
+                    self._send_forward(leader, writes)
+
+    def _may_forward(self, is_large: bool) -> bool:
+        sizes = [one.entry_bytes for one in self._forwarded.values() if bool(one.large_of) == is_large]
+        if is_large and self._state.slow_apply_s and len(sizes) >= self._raft.bounds.batches_in_flight_max:
+            return False  # the leader would decode them all before it reads the small writes behind them
+        return sum(sizes) < FORWARDED_BYTES_MAX
+
+    def _send_forward(self, leader: str, writes: list[Write]) -> None:
         state = self._state
         raft = self._raft
-        unanswered_bytes = sum([forwarded.entry_bytes for forwarded in self._forwarded.values()])
-        while unanswered_bytes < FORWARDED_BYTES_MAX and (writes := self._take_batch(now)):
-            self._request_id += 1
-            entries = tuple([write.entry for write in writes])
-            size = sum(map(len, entries))
-            self._forwarded[self._request_id] = _Forwarded(leader, writes, size)
-            unanswered_bytes += size
-            # The members' clocks are unrelated, so each deadline is converted to a time on the leader's clock.
-            deadlines_ms = tuple([state.leaders_ms(_expires_at(write)) for write in writes])
-            state.send(Forward(raft.id, leader, raft.term, self._request_id, deadlines_ms, entries))
+        self._request_id += 1
+        entries = tuple([write.entry for write in writes])
+        size = sum(map(len, entries))
+        if large_of := {write.connection for write in writes if write.is_large}:
+            self._large_forwarded.update(large_of)
+        self._forwarded[self._request_id] = _Forwarded(leader, writes, size, large_of)
+        # The members' clocks are unrelated, so each deadline is converted to a time on the leader's clock.
+        deadlines_ms = tuple([state.leaders_ms(_expires_at(write)) for write in writes])
+        state.send(Forward(raft.id, leader, raft.term, self._request_id, deadlines_ms, entries, small=not large_of))
+
+    def _end_forward(self, request_id: int) -> list[Write]:
+        """Stop waiting for the reply to a Forward, and return its writes."""
+        forwarded = self._forwarded.pop(request_id)
+        if forwarded.large_of:
+            self._large_forwarded -= Counter(forwarded.large_of)
+        return forwarded.writes
 
     def on_forward(self, m: Forward) -> None:
         """Queue the writes that a follower has forwarded, like those of this member's own clients."""
@@ -366,7 +371,7 @@ class Writes:
         writes = forwarded.writes
         if len(m.replies) != len(writes):
             raise BadRequest("a peer answered other writes than those that it was sent")
-        del self._forwarded[m.ticket]
+        self._end_forward(m.ticket)
         field = self._state.leader_field  # tells the client where the leader is
         not_done: list[Write] = []
         for write, body in zip(writes, m.replies, strict=True):
@@ -396,7 +401,7 @@ class Writes:
     def leader_changed(self, now: float) -> None:
         """The term or the leader has changed. Queued writes that followers forwarded to this member go back to them."""
         self._settling = True
-        self._queue_again(self._take_all())
+        self._queue_again(self.queue.take_all())
         for proposal in self._proposed:
             for write in proposal.writes:
                 waiter = write.waiter
@@ -417,10 +422,10 @@ class Writes:
                 write.waiter.fail(NoLeader("The leader changed first, and the change was not made; try again."))
             else:
                 own.append(write)
-                self._queue_bytes += write.size
         if own:
             # Writes can come back in any order. Sorting restores the order in which their clients sent them.
-            self.queue = deque(sorted([*own, *self.queue], key=attrgetter("number")))
+            for write in sorted(own + self.queue.take_all(), key=attrgetter("number")):
+                self.queue.add(write)
 
     def disconnected(self, peer: str) -> None:
         """The connection to `peer` broke, so the replies to the writes that were forwarded to it are lost.
@@ -430,7 +435,7 @@ class Writes:
         can retry safely, in a session (diss. §6.3).
         """
         for request_id in [id for id, forwarded in self._forwarded.items() if forwarded.leader == peer]:
-            writes = self._forwarded.pop(request_id).writes
+            writes = self._end_forward(request_id)
             _time_out(writes, "The leader was lost while it worked on the write; it may have been done or not.")
 
     def restored(self, machine: StateMachine) -> None:
@@ -451,8 +456,8 @@ class Writes:
 
     def expire(self, now: float) -> None:
         """Fail the writes that are past their deadlines, whether they are queued, proposed or forwarded."""
-        self._shares = None
-        if any(_expires_at(write) <= now for write in self.queue):
+        self.queue.forget_shares()
+        if self.queue.count and any(_expires_at(write) <= now for write in self.queue):
             self._fail_waiting(lambda write: self._too_late_error() if _expires_at(write) <= now else None)
         self._proposed = deque([proposal for proposal in self._proposed if not self._expire_all(proposal.writes, now)])
         self._expire_forwarded(now)
@@ -469,7 +474,7 @@ class Writes:
             if has_leader and self._settling:
                 _time_out(writes, "The leader was replaced while it worked on the write; it may have been done or not.")
             if self._expire_all(writes, now):
-                del self._forwarded[request_id]
+                self._end_forward(request_id)
 
     def _expire_all(self, writes: list[Write], now: float) -> bool:
         """Fail those of `writes` that are past their deadlines. Returns whether all of `writes` are answered."""
@@ -493,31 +498,7 @@ class Writes:
         fields = {"resend": True} if self._state.is_leader else {}
         return Overloaded("The write waited too long for its turn and was not done; try again later.", **fields)
 
-    # --- limits: a full queue, a costly batch, full disks ---------------------------------------------------------
-
-    def _admits(self, command: Command, size: int) -> bool:
-        """Whether the queue, which is at least half full, accepts `command`.
-
-        A full queue accepts nothing. One user may fill only half of the queue, so that a flood of writes from that user
-        leaves room for the others.
-        """
-        bounds = self._bounds
-        if len(self.queue) >= bounds.writes_waiting_max or self._queue_bytes >= bounds.writes_waiting_bytes_max:
-            return False
-        user = user_of(command)
-        if not user:
-            return True
-
-        def share(size: int) -> float:
-            return max(1 / bounds.writes_waiting_max, size / bounds.writes_waiting_bytes_max)
-
-        if self._shares is None:
-            self._shares = defaultdict(float)
-            for write in self.queue:
-                if owner := user_of(write.command):
-                    self._shares[owner] += share(write.size)
-        self._shares[user] += share(size)
-        return self._shares[user] <= 0.5
+    # --- limits: a costly batch, full disks -----------------------------------------------------------------------
 
     def _cost(self, command: Command) -> int:
         """The work of applying `command`, counted in puts. Revoking a lease also deletes each of the lease's keys."""
@@ -529,25 +510,24 @@ class Writes:
         """Propose the queued writes that the leader and a majority have `space` for (full_disks.py). A write that may
         fit soon waits, and so do those behind it. The others fail, or they would wait until their deadlines."""
         held: list[Write] = []
-        for write in self._take_all():
+        for write in self.queue.take_all():
             if has_traceback(inner := unwrapped(write.command)):  # it would use up the space that workers need
                 inner.pop()
                 write.entry = wire.encode(write.command)
             needed = space_needed(write.command)
             if not held and needed <= space and self._is_in_budget(write, space, now):
-                self.queue.append(write)
+                self.queue.add(write)
             elif needed < FreeSpace.EVERYTHING and (held or self.worker_budget.may_fit_soon(len(write.entry), now)):
                 held.append(write)
             else:
                 write.waiter.fail(self._full_disks_error(space))
-                continue
-            self._queue_bytes += write.size
         self._propose_queued(now)
-        self.queue.extend(held)
+        for write in held:
+            self.queue.add(write)
 
     def renew_budget(self, now: float) -> None:
         """Tell the workers' budget how much space the disks have now."""
-        is_unsaved = bool(self._proposed or (self.queue and self.queue[0].number <= self._budgeted_number))
+        is_unsaved = bool(self._proposed) or any(write.number <= self._budgeted_number for write in self.queue)
         self.worker_budget.tick(self._state.space_for_writes, is_unsaved, now)
 
     def _is_in_budget(self, write: Write, space: FreeSpace, now: float) -> bool:
@@ -568,20 +548,13 @@ class Writes:
 
     def _fail_waiting(self, why: Callable[[Write], DdbError | None]) -> None:
         """Fail each queued write for which `why` returns an error, and keep the others in the queue."""
-        for write in self._take_all():
-            error = why(write)
-            if error is None:
-                self.queue.append(write)
-                self._queue_bytes += write.size
-            else:
-                write.waiter.fail(error)
 
-    def _take_all(self) -> deque[Write]:
-        """Empty the queue, and return what was in it."""
-        waiting = self.queue
-        self.queue = deque()
-        self._queue_bytes = 0
-        return waiting
+        def stays(write: Write) -> bool:
+            if error := why(write):
+                write.waiter.fail(error)
+            return error is None
+
+        self.queue.keep(stays)
 
 
 def _expires_at(write: Write) -> float:

@@ -52,6 +52,8 @@ from ddb.tracing.traces import Traces
 TIMEOUT_S: Final = 5.0
 TIMEOUT_MAX_S: Final = 3600.0
 READY_S: Final = 1.0
+BUSY_FACTOR: Final = 4  # a read may wait for two large writes, each of which is decoded and then applied
+BUSY_MAX_S: Final = 3.0
 _QUERY: Final = Action.QUERY  # cached, because looking up an enum member on every request is slow
 
 Request = dict[str, Any]
@@ -82,7 +84,9 @@ class NodeService:
         self._send = cluster.peers.send
         self._identity = identity
         self._wall_ms = system.wall_ms
-        self._heartbeats = Heartbeats()
+        self._heartbeats = Heartbeats(loop)
+        replica.on_long_work.append(lambda now: self._heartbeats.tick(now, state.is_leader))
+        loop.long_requests.goes_first = lambda: replica.reads.in_flight() + replica.writes.before_long_request()
         self._clock = DeadlineClock(loop.now, first_call_id)
         self._has_certificate = identity.has_certificate
         self._is_leaving = False
@@ -174,6 +178,10 @@ class NodeService:
             raise BadRequest(f"`timeout` is a number of seconds above 0 and up to {TIMEOUT_MAX_S:g}.")
         if operation.action is _QUERY:
             responder.reply_by = self._now() + timeout_s
+            # A client with heartbeats sets a short timeout in order to leave a node that is cut off. Leaving one that
+            # applies large writes would not help, because all nodes apply them.
+            if self._state.slow_apply_s and responder.connection.has_heartbeats:
+                responder.reply_by += min(BUSY_FACTOR * self._state.slow_apply_s, BUSY_MAX_S)
             if request.get("id") == PAGE_ID:
                 self.health.leave_out(op)
         else:

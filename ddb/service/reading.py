@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
@@ -97,13 +98,11 @@ class Reading:
             raise BadRequest('`read` is "linearizable" or "stale".')
 
     def _read_stale(self, command: Command, reader: Waiter, max_lag_s: Any) -> None:
-        now = self._now()
-        if max_lag_s is not None:
-            if max_lag_s.__class__ not in (int, float) or max_lag_s < 0:
-                raise BadRequest("`max_lag` is a number of seconds.")
-            if self._reads.lag_s(now) > max_lag_s:
-                raise NoLeader(f"The data here may be older than {max_lag_s} s; ask another node.")
-        self._reads.stale(command, reader, now)
+        if max_lag_s is None:
+            max_lag_s = math.inf
+        elif max_lag_s.__class__ not in (int, float) or max_lag_s < 0:
+            raise BadRequest("`max_lag` is a number of seconds.")
+        self._reads.stale(command, reader, self._now(), max_lag_s)
 
     def _brief(self, key: str, body: bytes) -> bytes:
         """Add the age to `body`, the reply to a get of `key` that was made just now, and cut a long value short."""

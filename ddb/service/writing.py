@@ -139,6 +139,7 @@ class RangeDelete:
         self._end = end
         self._user = user
         self._responder = responder
+        self.connection = responder.connection
         self._answer_at = (loop.now() + responder.reply_by) / 2
         self._deleted = 0
         self._latest: Request = {}  # the reply for the client if the deletion stops after the last finished step

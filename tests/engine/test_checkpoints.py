@@ -68,6 +68,9 @@ def test_writes_slow_down_and_then_wait_for_a_checkpoint_that_does_not_keep_up_w
         held.append(share_held())
         assert (held[-1] > 0) is (leader.store.changed.bytes > 40_000)
     assert held == sorted(held) and len(set(held)) > 8 and held[-1] == 1.0, "slower and slower"
+    assert not leader.checkpoints.holds_writes(0.99 * HOLD_PERIOD_S, may_use_reserve=True)
+    leader.put(150, "key{:05d}")
+    assert leader.checkpoints.holds_writes(0.99 * HOLD_PERIOD_S, may_use_reserve=True), "the reserve has a limit, too"
     work, done = waiting.pop()
     at_once(work, done)
     assert not leader.store.checkpointing and share_held() == 0

@@ -254,8 +254,8 @@ REPLICATION: list[Mutant] = [
         "writes that were not done go to the front of the queue",
         "of two groups that come back, the later one is sent first",
         WRITES + "_queue_again",
-        'self.queue = deque(sorted([*own, *self.queue], key=attrgetter("number")))',
-        "self.queue.extendleft(reversed(own))",
+        'sorted(own + self.queue.take_all(), key=attrgetter("number"))',
+        "own + self.queue.take_all()",
         claim="replica/test_replica.py::test_writes_that_come_back_in_any_order_are_sent_in_their_own",
     ),
     mutant(
@@ -269,7 +269,7 @@ REPLICATION: list[Mutant] = [
     mutant(
         "a late write is done all the same",
         "the leader appends a forwarded write after its deadline",
-        WRITES + "_take_batch",
+        WRITES + "_in_time",
         "if write.begin_by > now and write.waiter.reply_by > now:",
         "if (write.begin_by > now and write.waiter.reply_by > now) or type(write.waiter) is _ForwardedPart:",
         claim="cluster/test_order.py::test_a_forwarded_write_is_not_done_after_its_time",

@@ -19,7 +19,7 @@ def test_only_a_running_leader_moves_a_deadline_on_and_only_as_far_as_allowed(
     reply_by_max: float, leads_until_s: float, paused_s: float, ends_s: float
 ) -> None:
     connection = mock.Mock(closed=False, stream=None)
-    responder, heartbeats = Responder(connection), Heartbeats()
+    responder, heartbeats = Responder(connection), Heartbeats(mock.Mock(unserved=set))
     responder.reply_by, responder.reply_by_max = 0.9, reply_by_max
     connection.pending = [responder]
     heartbeats.add(responder)

@@ -51,7 +51,6 @@ class LeaseCluster(ReplicaCluster):
 
     def keep_alive(self, lease: int, at: str) -> Asked:
         asked = Asked(self.now + 5.0)
-        asked.is_writable = True  # type: ignore[attr-defined]
         self.expiries[at].answer_keepalive({"lease": lease}, asked)  # type: ignore[arg-type]
         return asked
 

@@ -32,6 +32,8 @@ IDLE_TURN_S = 0.01  # while `until` finds nothing under way; a real node ticks m
 class Asked:
     """Somebody who waits for a reply, and keeps it."""
 
+    is_writable = True
+
     def __init__(self, reply_by: float) -> None:
         self.reply_by = reply_by
         self.body: dict[str, object] | None = None
@@ -86,7 +88,7 @@ class ReplicaPeer(Peer):
             self.disk,
             Callbacks(
                 may_apply=lambda: checkpoints.may_apply,
-                holds_writes=lambda now: checkpoints.holds_writes,
+                holds_writes=lambda now, may_use_reserve: checkpoints.holds_writes,
                 on_applied=lambda batch: self.checker.applied(self.replica.machine, batch, []),
             ),
             wall_ms=lambda: int(self.net.now * 1000),

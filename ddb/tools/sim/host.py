@@ -20,6 +20,7 @@ from typing import Any, Final, Protocol, cast
 from ddb.errors import DdbError, Fatal, InvariantError, Superseded
 from ddb.net.addresses import Encrypt
 from ddb.net.limits import Limits
+from ddb.net.long_requests import LongRequests
 from ddb.net.server import Server
 from ddb.process.operating_system import OperatingSystem, Worker
 from ddb.storage.disk import Disk
@@ -90,6 +91,7 @@ class Host:
         # The probability that an event is delayed. It is then handled in one iteration of the event loop, together with
         # all events that arrive meanwhile.
         self.busy = 0.0
+        self.works_until = 0.0  # the simulated time at which the event loop's current iteration ends (see `work`)
         self.threads: list[SimWriter | SimBackground] = []
         # The connections that this host had when it lost power. The other sides were not told.
         self._cut_off: list[Connection] = []
@@ -106,7 +108,13 @@ class Host:
 
     def now(self) -> float:
         """The current time on this host's monotonic clock."""
-        return self.ahead_s + self.rate * self.clock.now
+        return self.ahead_s + self.rate * max(self.clock.now, self.works_until)
+
+    def work(self, for_s: float) -> None:
+        """Let the current iteration of the event loop take `for_s` longer. The host runs ahead of the simulated time:
+        what it sends leaves that much later, and it handles no event until the others have caught up."""
+        if self._in_turn:
+            self.works_until = max(self.clock.now, self.works_until) + for_s
 
     @property
     def arrived_at(self) -> float:
@@ -132,6 +140,9 @@ class Host:
         """Call `fn(*args)` on this host's event loop: at once, or later if the host is paused or busy."""
         if self.paused or self._waiting:
             self._wait(fn, args)
+        elif self.works_until > self.clock.now:
+            self._wait(fn, args)
+            self.clock.at(self.works_until, None, self._catch_up, self.life)
         elif self.busy and self.rng.random() < self.busy:
             self._wait(fn, args)
             self.clock.after(self.rng.random() * BUSY_S, None, self._catch_up, self.life)
@@ -145,7 +156,9 @@ class Host:
 
     def _catch_up(self, life: int) -> None:
         """Handle the events that piled up while the host was paused or busy, in one iteration of the event loop."""
-        if life == self.life and not self.paused and self._waiting:
+        if self.works_until > self.clock.now:
+            self.clock.at(self.works_until, None, self._catch_up, life)
+        elif life == self.life and not self.paused and self._waiting:
             waiting, self._waiting = self._waiting, []
             self._turn(waiting)
             self._waiting_since = None
@@ -167,6 +180,9 @@ class Host:
                 if self.dirty:
                     self.flush()
                 if not posted:
+                    break
+                if self.works_until > self.clock.now:  # the next iteration also gets the input that arrives until then
+                    self.clock.after(0.0, self, lambda: None)
                     break
         except Crash as crash:
             self.on_exit(self, crash)
@@ -259,6 +275,7 @@ class Host:
         if power:
             self.network.power_lost(self)
         self.life += 1
+        self.works_until = 0.0
         self.program = None
         self._loop = None
         self.listener = None
@@ -303,7 +320,8 @@ class SimLoop:
         self.post = host.post
         self.flush = host.flush
         self.stopped = False
-        self.longest_turn_s = 0.0  # no simulated time passes in an iteration of the loop
+        self.long_requests = LongRequests()  # never asked, because decoding takes no simulated time
+        self.longest_turn_s = 0.0  # not measured
         self._host = host
 
     def call_later(self, delay_s: float, fn: Callable[[], None]) -> SimAlarm:
@@ -327,6 +345,9 @@ class SimLoop:
         connection = Connection(self._host.network, self._host, dialled=True)
         self._host.network.dial(connection, address, timeout_s)
         return connection
+
+    def unserved(self) -> set[object]:
+        return set()  # an iteration handles all input that has arrived
 
     def stop(self) -> None:
         self.stopped = True

@@ -56,6 +56,7 @@ class Endpoint(Actor, Protocol):
 
     name: str
     down: bool  # the host has no power, or is crashing at this moment
+    works_until: float  # what the program sends now leaves at this time, if that is in the future
     dirty: list[Connection]
     listener: Listener | None
     ends: dict[int, Connection]
@@ -194,7 +195,7 @@ class Network:
         self._carry(end, pieces, fin, self.latency_s(src, dst))
 
     def _carry(self, end: Connection, pieces: list[bytes], fin: bool, delay_s: float) -> None:
-        due_at = max(self.clock.now + delay_s, end.due_at)
+        due_at = max(self.clock.now + delay_s, end.host.works_until + delay_s, end.due_at)
         if bytes_per_s := self.bytes_per_s.get((end.host.name, end.far.host.name)):
             # Only the arrival is delayed. The sender feels no backpressure.
             due_at += sum(map(len, pieces)) / bytes_per_s
@@ -500,7 +501,7 @@ class ServedConnection(Connection):
         self._collect()
         super().send(data)
 
-    def send_if_client_waits(self, heartbeat: bytes) -> None:
+    def send_if_client_waits(self, heartbeat: bytes, is_unserved: bool) -> None:
         if self.pending or self._is_arriving:
             self.send(heartbeat)
         self._is_arriving = False

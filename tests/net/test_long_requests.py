@@ -1,0 +1,93 @@
+"""Long requests are decoded one at a time, after the small ones that wait."""
+
+import math
+import select
+
+import pytest
+
+from ddb.net.client_connection import LONG_BYTES
+from ddb.net.heartbeats import Heartbeats
+from ddb.net.long_requests import WAIT_FACTOR, LongRequests
+from ddb.protocol.waiter import Continuation
+from tests.support.harness import wait
+from tests.support.serving import TIMEOUT_S, Echo, frames, read_frames, running, talk
+
+LONG = {"op": "echo", "value": '"\\🌊' * (LONG_BYTES // 7)}
+SHORT = {"op": "echo", "value": 1}
+
+
+def test_a_long_request_waits_for_the_small_ones_that_came_during_the_previous_one_and_not_for_later_ones():
+    requests, small = LongRequests(), [Continuation(math.inf)]
+    requests.goes_first = small.copy
+    assert requests.wait_s(10.0) == 0
+    requests.decoded(10.0, 10.2)
+    assert requests.wait_s(10.2) > 0 and requests.wait_s(10.3) > 0
+    small.append(Continuation(math.inf))
+    small[0].reply(b"")
+    assert requests.wait_s(10.31) == 0
+
+
+def test_a_small_request_that_hangs_starves_no_long_one():
+    requests = LongRequests()
+    requests.goes_first = lambda: [Continuation(math.inf)]
+    requests.decoded(10.0, 10.25)
+    due_at = 10.25 + WAIT_FACTOR * 0.25
+    assert requests.wait_s(10.5) == pytest.approx(due_at - 10.5) and requests.wait_s(due_at) == 0
+
+
+@pytest.fixture
+def server():
+    service = Echo()
+    with running(service) as server:
+        server.service, server.heartbeats = service, Heartbeats(server.loop)
+        service.other = lambda _, responder: server.heartbeats.add(responder) and responder.reply(b'{"ok":true}')
+        yield server
+
+
+def hold(server, client, *requests):
+    server.loop.long_requests.wait_s = lambda now: 0.01
+    client.sendall(frames(*requests))
+    wait(lambda: server.call(lambda: bool(server.loop._deferred_long)))
+
+
+def test_a_long_request_that_waits_holds_up_only_its_own_connection_and_counts_as_memory(server):
+    with server.connect() as client, server.connect() as other:
+        hold(server, client, LONG, SHORT)
+        other.sendall(frames(SHORT))
+        assert read_frames(other, 1)[0]["ok"] and server.server.limiter.held_bytes > LONG_BYTES
+        del server.loop.long_requests.wait_s
+        assert [reply["value"] for reply in read_frames(client, 2)] == [LONG["value"], 1]
+
+
+def test_a_long_request_is_dropped_if_its_client_has_given_up_meanwhile(server):
+    with server.connect() as client:
+        client.sendall(frames({"op": "ping"}))
+        read_frames(client, 1)
+        hold(server, client, {**LONG, "op": "hold"})
+    (connection,) = server.server.connections
+    assert select.select([connection.sock], [], [], TIMEOUT_S)[0]
+    del server.loop.long_requests.wait_s
+    wait(lambda: not server.server.connections)
+    assert not server.service.held
+
+
+@pytest.mark.parametrize("end", [b"", b"\n"])
+def test_long_lines_are_answered_after_the_end_of_the_input(server, end):
+    line = frames(LONG).split(b"\n")[1]
+    assert talk(server, line + b"\n" + line + end).count(b'{"ok":true') == 2
+
+
+def test_long_work_sends_a_heartbeat_for_a_request_that_is_still_in_the_socket_and_none_to_an_idle_client(server):
+    with server.connect() as client, server.connect() as idle:
+        for one in (client, idle):
+            one.sendall(frames({"op": "ping"}))
+            read_frames(one, 1)
+
+        def work():
+            client.sendall(frames(SHORT))
+            select.select([one.sock for one in server.server.connections], [], [], TIMEOUT_S)
+            server.heartbeats.tick(server.loop.now(), True)
+            return read_frames(client, 1)
+
+        assert server.call(work) == [{"event": "heartbeat"}]
+        assert not select.select([idle], [], [], 0)[0]
