@@ -11,6 +11,9 @@ fifths of its ttl without a keepalive. The leader then logs when the lease will 
 leader continues from there. If the previous leader did not last long enough to find a lease overdue, the new leader may
 not either, so it treats that lease as overdue at once.
 
+Time in which the leader's process is paused counts against no lease, because nobody could renew one. A long pause is
+like a restart: a lease that is not overdue gets its full ttl again, but only once between two keepalives.
+
 Invariants:
 - Only a log entry ends a lease. A leader A that was cut off may propose one while the new leader B renews the lease,
   but no majority accepts A's entry.
@@ -20,14 +23,15 @@ Invariants:
 - The keepalive of an overdue lease is answered only after a log entry has withdrawn the logged end. Otherwise the next
   leader would end the lease at that old time. Any other keepalive writes nothing to the log.
 - The lease clock never runs ahead: a leader logs only time that has passed, and the next one begins at that reading.
-- A lease without keepalives ends after about twice its ttl, counting only time with a leader. At most two leaders waste
-  two fifths of the ttl each before it is overdue. Each later leader wastes only the time since it last logged the
-  clock.
+- A lease without keepalives ends after about twice its ttl, counting only time in which a leader runs. At most two
+  leaders waste two fifths of the ttl each before it is overdue. Each later leader wastes only the time since it last
+  logged the clock.
 - Only the leader's monotonic clock counts. With the time of day, setting the clock forward would end leases early.
 """
 
 from __future__ import annotations
 
+import contextlib
 import logging
 import math
 from collections.abc import Callable
@@ -35,10 +39,11 @@ from dataclasses import dataclass
 from itertools import islice, takewhile
 from typing import Any, Final
 
-from ddb.errors import BadRequest, Forbidden, NoLeader
+from ddb.errors import BadRequest, DdbError, Forbidden, NoLeader, Overloaded
 from ddb.protocol.grammar import LEASE_TIME_LEVEL, Command, timed
 from ddb.protocol.messages import FreeSpace
 from ddb.protocol.waiter import Waiter
+from ddb.replica.fair_queue import SMALL_ROWS
 from ddb.replica.replica import Replica
 from ddb.state.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole
 from ddb.state.leases import KEYS_MAX, seconds, unknown_lease
@@ -69,13 +74,13 @@ STEP_MIN_S: Final = 0.25
 STEP_SHARE: Final = 1 / 8
 
 LATE_S: Final = 0.25
-"""If two ticks are further apart than this, the leader assumes that its process was paused."""
+"""If two ticks are further apart than this, the process was busy or paused. If long work has not reported progress
+either, it was paused. This much of each pause still counts, so that a leader that keeps stalling ends leases, too."""
 GRACE_S: Final = 0.25
-"""No lease ends for this long after the leader's process was paused, so that it first reads the keepalives waiting in
-its sockets."""
+"""No lease ends for this long after a late tick, so that the leader first reads the keepalives in its sockets."""
 GRACE_EVERY_S: Final = 1.0
-"""A new grace period (GRACE_S) begins at most this often. Otherwise an overloaded leader, whose ticks are always late,
-would never end a lease."""
+"""A new grace period (GRACE_S) begins only after a tick that came this long after the previous one began. Otherwise an
+overloaded leader, whose ticks are always late, would never end a lease."""
 
 
 @dataclass(slots=True)
@@ -107,7 +112,9 @@ class LeaseExpiry:
         self._wall_ms = wall_ms
         self._term = 0  # the last term in which this member was leader and kept deadlines
         self._ticked_at = float("inf")
-        self._paused_at = float("-inf")
+        self._late_at = float("-inf")
+        self._ran_at = now()  # the last tick, or the last progress of long work
+        self._restarted: set[int] = set()  # leases that a pause has given their full ttl since their last keepalive
         self._deadlines: dict[int, float] = {}  # when each lease ends; a lease is removed once its end is proposed
         self._newest_lease = 0  # the id of the newest lease that has been given a deadline
         self._expiry_check_at = 0.0  # when to check the deadlines again
@@ -126,6 +133,7 @@ class LeaseExpiry:
         # For each session: the revision of its last use, and when this leader first saw that revision.
         self._last_uses: dict[int, tuple[int, float]] = {}
         self._session_check_at = 0.0
+        replica.on_long_work.append(self._skip_pause)
 
     # --- requests -----------------------------------------------------------------------------------------------
 
@@ -134,14 +142,17 @@ class LeaseExpiry:
         member still leads. Raises BadRequest if the field `lease` is malformed."""
         lease = whole(request, "lease")
 
-        def confirmed() -> bytes | None:
+        def renew() -> int:
             now = self._now()
             if not self.leads(now):
                 raise NoLeader("The leader has changed meanwhile; ask again.")
             machine = self._replica.machine
             machine.leases.require(lease, machine.lease_owner(user))
-            reply = b'{"ok":true,"lease":%d,"ttl":%b}' % (lease, encode(seconds(self.keep_alive(lease, now))))
-            if lease in machine.leases.overdue or lease in self._proposed_ends:
+            return self.keep_alive(lease, now)
+
+        def confirmed() -> bytes | None:
+            reply = b'{"ok":true,"lease":%d,"ttl":%b}' % (lease, encode(seconds(renew())))
+            if lease in self._replica.machine.leases.overdue or lease in self._proposed_ends:
                 # The log says when this overdue lease will end, or soon will. If this leader replied now and then
                 # crashed, the next leader would end the lease at that time. So the reply waits for an entry that
                 # withdraws it.
@@ -149,6 +160,10 @@ class LeaseExpiry:
                 return None
             return reply
 
+        # The lease must not end or become overdue while its keepalive waits at a busy leader. Moving the deadline is
+        # always safe. Only the reply is a promise, and so is an error: both wait for the confirmation.
+        with contextlib.suppress(DdbError):
+            renew()
         self._replica.reads.confirm(reader, confirmed)
 
     def answer_list(self, request: dict[str, Any], reader: Waiter, user: int = 0) -> None:
@@ -160,7 +175,9 @@ class LeaseExpiry:
             raise BadRequest("`key` must be a string.")
         limit = whole(request, "limit", 1, SCAN_LIMIT_MAX, SCAN_LIMIT)
         start = whole(request, "from", 0, default=0)
-        self._replica.reads.confirm(reader, lambda: self._listed(lease, key, start, limit, user))
+        leases = self._replica.machine.leases
+        rows = min(limit, len(leases.ttl_ms)) if lease is None and key is None else leases.key_count(lease or 0)
+        self._replica.reads.confirm(reader, lambda: self._listed(lease, key, start, limit, user), rows > SMALL_ROWS)
 
     def _listed(self, lease: int | None, key: str | None, start: int, limit: int, user: int) -> bytes:
         state = self._replica.state
@@ -196,8 +213,9 @@ class LeaseExpiry:
     def tick(self, now: float) -> None:
         """Propose the end of expired leases and idle sessions. Every member calls this often, but only the leader
         proposes anything."""
-        if now - self._ticked_at > LATE_S and now - self._paused_at > GRACE_EVERY_S:
-            self._paused_at = now
+        self._skip_pause(now)
+        if now - self._ticked_at > LATE_S and self._ticked_at - self._late_at > GRACE_EVERY_S:
+            self._late_at = now
         self._ticked_at = now
         self._measure_leader(now)
         if not self.leads(now):
@@ -210,11 +228,13 @@ class LeaseExpiry:
             self._answer_renewals()
         self._give_up_renewals(now)
         if not self.may_propose(now):
+            if self._renewals and is_time_applied and self._may_append:
+                self._log_time(now, {})
             return
         if now >= self._expiry_check_at:
             self._expire_leases(now)
         if is_time_applied and self._replica.raft.config.level >= LEASE_TIME_LEVEL:
-            self._log_time(now)
+            self._log_time(now, self._newly_overdue(now) if now >= self._overdue_check_at else {})
         if now >= self._session_check_at:
             self._session_check_at = now + min(SESSIONS_EVERY_S, self._session_unused_s / 10)
             self._expire_sessions(now)
@@ -237,17 +257,36 @@ class LeaseExpiry:
         return True
 
     def may_propose(self, now: float) -> bool:
-        """Whether this leader may propose an entry now. It may not while there is no disk space, while it hands over
-        the leadership, or for GRACE_S after its process was paused."""
-        has_space = self._replica.state.space_for_writes is not FreeSpace.NOTHING
-        return has_space and self._replica.raft.transfer_to is None and now >= self._paused_at + GRACE_S
+        """Whether this leader may propose an entry against a lease now. It may not for GRACE_S after a late tick."""
+        return self._may_append and now >= self._late_at + GRACE_S
+
+    @property
+    def _may_append(self) -> bool:
+        """False while there is no disk space, and while this leader hands over the leadership."""
+        return self._replica.state.space_for_writes is not FreeSpace.NOTHING and self._replica.raft.transfer_to is None
+
+    def _skip_pause(self, now: float) -> None:
+        """Note that this process runs. If it was paused until now, give the leases that time back."""
+        paused_s = now - self._ran_at
+        self._ran_at = now
+        if paused_s <= LATE_S or not self._replica.state.is_leader:
+            return
+        leases = self._replica.machine.leases
+        self._began_at += paused_s - LATE_S  # the lease clock stood still, so the logged ends move, too
+        # A leader that has followers loses its office after such a pause, and the next one starts the leases again.
+        is_restart = paused_s >= self._replica.raft.timing.election_timeout_s
+        for lease, due in self._deadlines.items():
+            full_at = now + leases.ttl_ms.get(lease, 0) / 1000
+            if is_restart and not (lease in self._restarted or lease in leases.overdue or lease in self._proposed_ends):
+                self._restarted.add(lease)
+                self._deadlines[lease] = full_at
+            else:
+                self._deadlines[lease] = min(due + paused_s - LATE_S, full_at)
+        self._restarted.intersection_update(self._deadlines)
 
     def keep_alive(self, lease: int, now: float) -> int:
         """Give `lease` its full ttl again, and return that in milliseconds. Raises BadRequest if the lease does not
-        exist, or if its end has been proposed.
-
-        A majority must have confirmed this leader after the client asked.
-        """
+        exist, or if its end has been proposed."""
         self._track_new_leases(now)
         ttl_ms = self._replica.machine.leases.ttl_ms.get(lease)
         # A lease without a deadline still exists, but its end has been proposed. If the keepalive succeeded, the client
@@ -256,6 +295,7 @@ class LeaseExpiry:
             raise unknown_lease(lease)
         self._deadlines[lease] = now + ttl_ms / 1000
         self._overdue_at_once.discard(lease)
+        self._restarted.discard(lease)
         return ttl_ms
 
     def remaining_s(self, lease: int, now: float) -> float | None:
@@ -274,7 +314,7 @@ class LeaseExpiry:
         self._last_uses.clear()
         self._expiry_check_at = self._session_check_at = self._overdue_check_at = now
         leases = self._replica.machine.leases
-        self._began_at = now
+        self._began_at = self._ran_at = now
         self._began_ms = leases.clock_ms
         self._log_clock_at = now + STEP_MIN_S
         self._lease_time_index = 0
@@ -353,10 +393,9 @@ class LeaseExpiry:
                 first = now
             self._leader_heard = (raft.term, first, now)
 
-    def _log_time(self, now: float) -> None:
-        """Propose a `lease_time` entry if leases have become overdue, if overdue leases were renewed, or if it is time
-        to log the lease clock again."""
-        ends = self._newly_overdue(now) if now >= self._overdue_check_at else {}
+    def _log_time(self, now: float, ends: dict[int, int]) -> None:
+        """Propose a `lease_time` entry if there are `ends` of newly overdue leases, if overdue leases were renewed, or
+        if it is time to log the lease clock again."""
         if ends or self._renewals or (self._replica.machine.leases.overdue and now >= self._log_clock_at):
             renewed = sorted({renewal.lease for renewal in self._renewals})
             # The clock is rounded down, and the ends are rounded up, so that rounding never shortens a lease.
@@ -399,7 +438,8 @@ class LeaseExpiry:
         """Fail the waiting keepalives that time out at or before `until`, and forget all that have been answered."""
         for renewal in self._renewals:
             if renewal.reader.reply_by <= until and not renewal.reader.done:
-                renewal.reader.fail(NoLeader("No majority has noted the keepalive yet; ask again."))
+                error = Overloaded if self._replica.state.has_leader(self._now()) else NoLeader
+                renewal.reader.fail(error("No majority has noted the keepalive yet; ask again."))
         self._renewals = [renewal for renewal in self._renewals if not renewal.reader.done]
 
     def _propose(self, command: Command) -> None:

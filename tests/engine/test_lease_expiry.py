@@ -143,11 +143,56 @@ def test_after_a_pause_the_leader_reads_waiting_keepalives_first() -> None:
     assert cluster.lived_s(lease, kept) >= 0.3
 
 
-def test_after_a_pause_a_lease_without_a_keepalive_ends_soon() -> None:
+def test_a_busy_leader_reads_waiting_keepalives_first_and_then_counts_the_time_of_its_work() -> None:
     cluster = LeaseCluster("a")
-    lease = cluster.grant(0.3)
-    cluster.net.now += 5.0
-    assert cluster.lived_s(lease, cluster.now) <= lease_expiry.GRACE_S + TICK_S + COMMIT_S
+    cluster.turn_clock = lambda: cluster.now
+    renewed, abandoned = cluster.grant(1.0), cluster.grant(1.0)
+    for _ in range(20):
+        cluster.net.now += 0.1
+        cluster.replicas["a"].keep_alive()
+    worked = cluster.now
+    cluster.expiries["a"].tick(worked)
+    assert cluster.kept_alive(renewed)["ok"]
+    assert cluster.lived_s(abandoned, worked) <= lease_expiry.GRACE_S + TICK_S + COMMIT_S
+
+
+@pytest.mark.parametrize(
+    ("ran_s", "paused_s", "left_s"),
+    [(3, 13, 10), (3, 0.7, 7 - lease_expiry.LATE_S), (6, 13, 4 - lease_expiry.LATE_S)],
+    ids=["like a restart", "a short pause", "an overdue lease"],
+)
+def test_a_pause_of_the_leader_counts_against_no_lease(ran_s, paused_s, left_s) -> None:
+    cluster = LeaseCluster("a")
+    lease = cluster.grant(10)
+    cluster.wait(ran_s)
+    cluster.net.now += paused_s
+    assert cluster.lived_s(lease, cluster.now) == pytest.approx(left_s, abs=0.1)
+
+
+def test_the_next_leader_does_not_count_the_pause_either() -> None:
+    cluster = LeaseCluster("a")
+    lease = cluster.grant(10)
+    cluster.wait(5)
+    cluster.net.now += 13
+    cluster.wait(1)
+    cluster.start("a")
+    cluster.leads()
+    assert 3.5 < cluster.lived_s(lease, cluster.now) < 5
+
+
+@pytest.mark.parametrize("level", [1, 5])
+@pytest.mark.parametrize(("runs_s", "paused_s"), [(0.01, 0.5), (0.01, 13), (0.5, 1), (3, 13)])
+def test_repeated_pauses_keep_only_a_lease_that_is_renewed(runs_s, paused_s, level) -> None:
+    cluster = LeaseCluster("a", level=level)
+    renewed, abandoned = cluster.grant(10), cluster.grant(10)
+    counted_s = 0.0
+    while cluster.has(abandoned, "a"):
+        assert counted_s < 20
+        cluster.net.now += paused_s
+        cluster.wait(runs_s)
+        assert cluster.kept_alive(renewed)["ok"]
+        counted_s += runs_s + lease_expiry.LATE_S
+    assert counted_s > 9
 
 
 def test_a_leader_that_is_always_late_ends_leases_all_the_same() -> None:

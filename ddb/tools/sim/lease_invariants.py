@@ -9,7 +9,7 @@ So a lease may end that much before its ttl, but no earlier.
 
 A lease must not end late either, however often the leader changes. Only time in which a leader could have ended it
 counts. For each term, that time runs up to the last moment when the leader had applied its whole log and was free to
-propose, provided that an entry which it proposed after that moment was committed.
+propose, provided that an entry which it proposed after that moment was committed. Its pauses don't count.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from ddb import wire
+from ddb.engine import lease_expiry
 from ddb.errors import CorruptStore
 from ddb.node import Node
 from ddb.protocol.codec import decode_batch
@@ -80,6 +81,7 @@ class LeaseInvariants(Observer):
         # For each term, the time until which its leader could surely have ended a lease. This is the `_proposed` time
         # of its last committed batch.
         self._led_until: dict[int, float] = {}
+        self._pauses: list[tuple[float, float]] = []  # when a leader's pause ended, and how much of it does not count
         self._renewed: dict[int, list[tuple[float, int, float]]] = {}
         """For each lease, its keep-alives: the time, the leader's term, and the sum of all clock jumps until then."""
 
@@ -89,6 +91,7 @@ class LeaseInvariants(Observer):
         replica = node.engine.replica
         raft = replica.raft
         was_idle = False
+        ticked_at = self._now()
 
         def beginning(term: int, now: float) -> None:
             self._leads_since.append((self._now(), term))
@@ -101,7 +104,10 @@ class LeaseInvariants(Observer):
                 self._able_at[raft.term] = self._now()
 
         def ticking(now: float) -> None:
-            nonlocal was_idle
+            nonlocal was_idle, ticked_at
+            if replica.state.is_leader and (paused_s := self._now() - ticked_at - lease_expiry.LATE_S) > 0:
+                self._pauses.append((self._now(), paused_s))
+            ticked_at = self._now()
             was_idle = replica.machine.applied == raft.log.last_index
 
         def proposed(batch: Batch, *_: object) -> None:
@@ -187,6 +193,7 @@ class LeaseInvariants(Observer):
         if self._now() - since > most_s:
             spans_s = [self._led_until.get(term, 0.0) - max(began, since) for began, term in self._leads_since]
             led_s = sum(max(0.0, span_s - TERM_LOSS_S) for span_s in spans_s)
+            led_s -= sum(min(paused_s, at - since) for at, paused_s in self._pauses if at > since)
             if led_s > most_s:
                 evidence = (
                     f"lease {lease} of {known.ttl_s:g} s lives, though leaders had {led_s:.3f} s since {since:.6f}"
