@@ -1,7 +1,8 @@
 """The asyncio client's connections. connections.py has the same names for threads.
 
 failover.py decides what a call does next. Many calls share a few connections. A call takes an idle connection, or opens
-a new one. If a server already has LINKS_MAX connections, the call queues on the one with the fewest calls.
+a new one. If a server already has LINKS_MAX connections, the call queues on the one with the fewest calls. Only
+keep-alives may use one more connection, so that they don't wait behind the program's own large requests.
 
 Invariants:
 - The n-th reply of a connection belongs to its n-th request, even if the task that sent it was cancelled.
@@ -52,6 +53,7 @@ from ddb.security.credentials import Credentials
 T = TypeVar("T")
 # The most connections that a client uses to one server. Further calls share them.
 LINKS_MAX: Final = 8
+_KEEPALIVE: Final = b'{"op":"lease_keepalive"'  # how a lease's renewal begins
 # The most calls of one client that run at once. Further calls wait until one has ended.
 UNDER_WAY_MAX: Final = 512
 
@@ -518,7 +520,8 @@ class Connections:
         now = time.monotonic()
         timeout_s = step.deadline_at - now
         connect_s = self.cluster.connecting_s(min(step.connect_s, timeout_s))
-        link = self._link(step.address, connect_s, step.end_at)
+        links_max = LINKS_MAX + step.payloads[0].startswith(_KEEPALIVE)
+        link = self._link(step.address, connect_s, step.end_at, links_max)
         link.calls += 1
         try:
             if not link.opening.done():
@@ -545,15 +548,16 @@ class Connections:
         finally:
             link.calls -= 1
 
-    def _link(self, address: str, patience_s: float, end_at: float) -> Link:
-        """Return an idle connection to `address`, or else a new one. If LINKS_MAX are busy, return the one with the
+    def _link(self, address: str, patience_s: float, end_at: float, links_max: int) -> Link:
+        """Return an idle connection to `address`, or else a new one. If `links_max` are busy, return the one with the
         fewest calls."""
         links = self.links.setdefault(address, [])
         while links:
-            best = min(links, key=lambda link: link.calls)
+            allowed = links[LINKS_MAX:links_max] or links[:LINKS_MAX]
+            best = min(allowed, key=lambda link: link.calls)
             if best.owes_abandoned:
-                best = min(links, key=lambda link: (link.owes_abandoned, link.calls))
-            if (best.calls or best.owes_abandoned) and len(links) < LINKS_MAX:
+                best = min(allowed, key=lambda link: (link.owes_abandoned, link.calls))
+            if (best.calls or best.owes_abandoned) and len(links) < links_max:
                 break
             if best.owes_abandoned:  # all of them do, so make room for a new one
                 best.retire()
