@@ -33,6 +33,7 @@ from ddb.tools.sim.invariants import History, Invariants, Violation
 from ddb.tools.sim.lease_clients import LeaseClient, SessionClient
 from ddb.tools.sim.lease_invariants import LeaseInvariants
 from ddb.tools.sim.network import Network
+from ddb.tools.sim.overload import Flood, charge_for_rows
 from ddb.tools.sim.trace import RareEvents, Trace
 from ddb.tools.sim.watchers import Changes, Watcher
 from ddb.tools.verify import hostile_values
@@ -170,6 +171,7 @@ class Cluster:
         self.clients: list[Client] = []
         self.lease_clients: list[LeaseClient] = []
         self.watchers: list[Watcher] = []
+        self.flood: Flood | None = None  # the latest overload
         self.operations: list[Operation] = []
         self.restart_s: dict[str, float] = {}  # host -> the delay before its restart, after its next exit
         self.healed = False
@@ -265,6 +267,8 @@ class Cluster:
         for observer in observers:
             observe(node.engine.replica, node.engine.log_writer, observer)
         self.lease_invariants.watch(node)
+        if self.flood is not None:
+            charge_for_rows(host, node.engine.store)
 
         def turn_done(host: Host) -> None:
             for observer in observers:
@@ -528,6 +532,14 @@ class Cluster:
         for host, own in hosts("w", plan.watchers):
             self.watchers.append(Watcher(host, addresses, own, self.changes, self.count, self.trace))
 
+    def overload(self, request: dict[str, Any], at: str) -> Flood:
+        """Let many clients repeat the large `request` at the node `at`."""
+        if self.flood is None:
+            for node in self.running:
+                charge_for_rows(self.hosts[node.identity.name], node.engine.store)
+        self.flood = Flood(self._operator, at, request)
+        return self.flood
+
     def _record(self, operation: Operation) -> None:
         self.operations.append(operation)
         if self.trace is not None:
@@ -538,6 +550,8 @@ class Cluster:
     def why_not_settled(self) -> str | None:
         """Say why the cluster has not fully recovered yet, or return None if it has. It has recovered when all nodes
         run, follow one leader, have the same state, and survive as many failures as their number allows."""
+        if self.flood is not None and any(node.engine.replica.writes.queue.count for node in self.running):
+            return "the writes of an overload still wait"
         for name in self.nodes:
             if self.node(name) is None:
                 return f"{name} is down"

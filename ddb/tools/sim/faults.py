@@ -18,6 +18,7 @@ from typing import Final
 
 from ddb.storage.log_record import lines
 from ddb.tools.sim.cluster import Cluster
+from ddb.tools.sim.overload import REQUESTS
 
 Undo = Callable[[], None] | None
 Links = list[tuple[str, str]]
@@ -377,6 +378,14 @@ def _checkpoint(fault: Fault, cluster: Cluster) -> None:
     cluster.ask({"op": "snapshot"}, at=cluster.victim(fault.where))
 
 
+def _overload(fault: Fault, cluster: Cluster) -> Undo:
+    """Many clients send large reads or writes to one node, unless they are doing so already."""
+    if cluster.flood is not None and not cluster.flood.is_over:
+        return None
+    request = list(REQUESTS.values())[int(fault.how * len(REQUESTS))]
+    return cluster.overload(request, cluster.victim(fault.where)).stop
+
+
 _FUNCTIONS: Final[tuple[Callable[[Fault, Cluster], Undo], ...]] = (
     _isolate,
     _one_way,
@@ -418,5 +427,6 @@ ALL_KINDS: Final = {
     "ring": _ring,
     "lost-tail": _lost_tail,
     "registry-slow": _registry_slow,
+    "overload": _overload,
 }
 """All kinds of faults: `KINDS`, and some more that occur only if `--faults` names them."""

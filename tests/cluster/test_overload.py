@@ -1,0 +1,119 @@
+"""A flood of large requests slows down the clients that send it, and a pause costs nobody a lease."""
+
+import asyncio
+import random
+
+import pytest
+
+from ddb import aio
+from ddb.config import Bounds
+from ddb.replica.fair_queue import SMALL_ROWS
+from ddb.tools.sim import overload
+from ddb.tools.sim.overload import BULK, REQUESTS
+from ddb.tools.sim.run import Options, run
+from tests.support.proving import SEED, few, size
+from tests.support.simulated import CALM, SimulatedPrograms
+
+KEY = 'a/"b"\\🌊'
+LARGE_WRITE_S = overload.ROWS * overload.WRITE_ROW_S
+LARGE_READ_S = (overload.ROWS - SMALL_ROWS) * overload.READ_ROW_S
+
+
+def waits_during_flood(kind, role, seed=1):
+    """Hold a lock and a claim beside the flood. Returns the longest time of each small request."""
+    waits_s = {}
+
+    async def main():
+        at = sim.leader if role == "leader" else sim.followers[0]
+        term = sim.raft(at).term
+        small = [{"op": "put", "key": KEY, "value": 1}, {"op": "get", "key": KEY}, {"op": "scan", "prefix": "a/"}]
+        small.append({"op": "txn", "then": small[:]})
+        async with sim.connect() as db:
+            await db.queue(KEY).put(1)
+            async with db.lock(KEY, ttl_s=10) as lock, db.queue(KEY).take(ttl_s=10) as task:
+                flood = sim.cluster.overload(REQUESTS[kind], at)
+                end_at = sim.now + 11
+                await asyncio.sleep(2)
+                while sim.now < end_at:
+                    for request in small:
+                        began_at = sim.now
+                        await db.call(request, at=sim.address(at))
+                        waits_s[request["op"]] = max(waits_s.get(request["op"], 0), sim.now - began_at)
+                        await asyncio.sleep(0.1)
+                assert not lock.lost and not task.lost
+        await sim.until(lambda: all(flood.served), within_s=15)
+        assert sim.raft(at).term == term
+
+    with SimulatedPrograms(seed=seed, bounds=Bounds(batch_cost_max=overload.ROWS)) as sim:
+        sim.play(main())
+    return waits_s
+
+
+@pytest.mark.parametrize("role", few(["leader", "follower"]))
+@pytest.mark.parametrize("kind", REQUESTS)
+def test_a_flood_costs_no_lock_starves_nobody_and_delays_small_requests_little(kind, role):
+    one_s = LARGE_READ_S if "scan" in kind else LARGE_WRITE_S
+    waits_s = waits_during_flood(kind, role)
+    assert max(waits_s.values()) < 3 * one_s, waits_s
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("seed", range(SEED, SEED + size(1, 100)))
+def test_a_random_flood_costs_no_lock(seed):
+    rng = random.Random(seed)
+    waits_s = waits_during_flood(rng.choice(list(REQUESTS)), rng.choice(["leader", "follower"]), seed)
+    assert max(waits_s.values()) < overload.CLIENTS * LARGE_WRITE_S / 3
+
+
+@pytest.mark.slow
+def test_overload_is_a_fault_that_the_simulator_mixes_with_others():
+    result = run(Options(seed=1, faults=("overload", "kill", "pause", "transfer")))
+    assert result.violation is None and result.events["fault: overload"]
+
+
+def test_a_program_keeps_its_lock_beside_its_own_scans():
+    async def scan(db):
+        while True:
+            await db.call(REQUESTS["scan"], timeout_s=60)
+
+    async def main():
+        sim.cluster.overload(REQUESTS["scan"], "n1").stop()
+        async with sim.connect() as db, db.lock(KEY, ttl_s=3) as lock:
+            await db.call(REQUESTS["batch"])
+            scans = [asyncio.create_task(scan(db)) for _ in range(64)]
+            await asyncio.sleep(6)
+            assert not lock.lost
+            for one in scans:
+                one.cancel()
+
+    with SimulatedPrograms(1) as sim:
+        sim.play(main())
+
+
+def test_a_read_that_waits_too_long_at_a_busy_leader_is_not_told_that_there_is_no_leader():
+    async def main():
+        async with sim.connect() as db:
+            await db.get(KEY)
+            sim.cluster.overload(REQUESTS["stale scan"], "n1")
+            await asyncio.sleep(5)
+            with pytest.raises(aio.Overloaded):
+                await db.call({"op": "scan", "prefix": BULK}, timeout_s=1.3)
+
+    with SimulatedPrograms(1) as sim:
+        sim.play(main())
+
+
+def test_a_worker_completes_its_item_after_it_was_paused_together_with_the_only_node():
+    async def work():
+        async with sim.connect() as db:
+            queue = db.queue(KEY, attempts_max=1)
+            await queue.put(1)
+            async with queue.take(ttl_s=10) as task:
+                task.put("done", True)
+                sim.clock.after(1, None, sim.pause, "n1", 13)
+                sim.clock.after(1, None, sim.pause, "main", 14.5)
+                await asyncio.sleep(2)
+            return (await db.get("done")).value
+
+    with SimulatedPrograms(1, timing=CALM) as sim:
+        assert sim.play(work()) is True
