@@ -1,6 +1,6 @@
 """Compares ddb with etcd and ZooKeeper, and prints the tables of docs/performance.md.
 
-    python -m bench.compare                                  # 45 minutes
+    python -m bench.compare                                  # an hour
     python -m bench.compare --chart docs/performance.svg     # the same, and its chart
     python -m bench.compare --only small --clients 64        # one part
     python -m bench.compare --databases ddb --against DIR    # this checkout of ddb against another
@@ -37,6 +37,7 @@ from bench import (
     lone,
     machine,
     memory,
+    overload,
     queues,
     throughput,
 )
@@ -57,6 +58,7 @@ PARTS: dict[str, Callable[[Comparison], Iterator[str]]] = {
     "quiet": join.quiet,
     "large": throughput.large,
     "batches": batches.part,
+    "overload": overload.part,
     "failover": failover.part,
     "memory": memory.part,
     "features": features.part,
@@ -87,6 +89,7 @@ def read_options() -> Options:
         help="of load before the first round, for ZooKeeper. The others get a fifth (default 30)",
     )
     add("--many-keys", type=int, default=1_000_000, metavar="N", help="of a large store (default %(default)s)")
+    add("--loads", default=",".join(overload.LOADS), metavar="LOAD,…", help="of `overload` (default %(default)s)")
     add("--joins", type=int, default=1, help="how often a node joins (default %(default)s)")
     add("--failovers", type=int, default=3, help="how often to kill and to freeze a leader (default %(default)s)")
     add("--dir", type=Path, help="where the data goes: on the disk to measure (default: a temporary one)")
@@ -98,6 +101,9 @@ def read_options() -> Options:
     options.databases = list(dict.fromkeys(options.databases.split(",")))
     if not set(options.only) <= set(PARTS):
         parser.error(f"--only takes {', '.join(PARTS)}")
+    options.loads = options.loads.split(",")
+    if not set(options.loads) <= set(overload.LOADS):
+        parser.error(f"--loads takes {', '.join(overload.LOADS)}")
     if not set(options.databases) <= set(databases.NAMES):
         parser.error(f"--databases takes {', '.join(databases.NAMES)}")
     if min(options.rounds, options.joins, options.many_keys) < 1 or min(options.rehearsal, options.failovers) < 0:
@@ -132,6 +138,7 @@ def has_work(name: str, comparison: Comparison) -> bool:
     needed = {
         "locks": comparison.makers(locks.names()),
         "command": comparison.makers(command.names()),
+        "overload": any(overload.makers(comparison, name) for name in options.loads),
         "failover": options.failovers,
         **dict.fromkeys(("client", "lone", "checkpoint", "join", "quiet", "batches", "memory"), ours),
         **dict.fromkeys(("features", "queues", "lists", "costs"), "ddb" in options.databases),

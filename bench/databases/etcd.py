@@ -138,6 +138,10 @@ class Codec:
     def stale(self, number: int) -> bytes:
         return self._call(self._stale, number)
 
+    def scan(self, count: int) -> bytes:
+        """The request for the first `count` keys, for bench/overload.py."""
+        return self._call(Call(b"Range", field(1, KEY % 0) + field(2, KEY % count)), 0)
+
     def batch(self, first: int, count: int) -> bytes:
         puts = (field(2, field(2, field(1, KEY % number) + self._value)) for number in range(first, first + count))
         return self._call(Call(b"Txn", b"".join(puts), first), first)
@@ -234,7 +238,7 @@ class Cluster(servers.Cluster):
 
     def find_leader(self) -> Server | None:
         try:
-            replies = [_status(node.address, self.tls) for node in self.nodes]
+            replies = [call(node.address, "maintenance/status", {}, self.tls) for node in self.nodes]
         except (OSError, ValueError, http.client.HTTPException):
             return None
         leaders = {reply.get("leader") for reply in replies}
@@ -257,15 +261,15 @@ def _program() -> str:
     return program
 
 
-def _status(address: str, tls: bool) -> dict[str, Any]:
-    """A server's status. Raises OSError, ValueError or HTTPException if it isn't ready."""
+def call(address: str, path: str, request: dict[str, Any], tls: bool = False) -> dict[str, Any]:
+    """Ask a server's JSON gateway. Raises OSError, ValueError or HTTPException if it isn't ready."""
     connection = (
         http.client.HTTPSConnection(address, timeout=STATUS_TIMEOUT_S, context=databases.unverified_tls("http/1.1"))
         if tls
         else http.client.HTTPConnection(address, timeout=STATUS_TIMEOUT_S)
     )
     try:
-        connection.request("POST", "/v3/maintenance/status", "{}", {"Content-Type": "application/json"})
+        connection.request("POST", f"/v3/{path}", json.dumps(request), {"Content-Type": "application/json"})
         response = connection.getresponse()
         reply: dict[str, Any] = json.loads(response.read())
         if response.status != http.HTTPStatus.OK:

@@ -59,6 +59,13 @@ def test_the_part_batches_writes_with_and_without_a_ttl(tmp_path: Path) -> None:
     assert all(number(rows[f"ddb, ttl {ttl}"][0]) > 0 for ttl in ("none", 5, 3600))
 
 
+@pytest.mark.slow
+def test_the_part_overload_counts_large_requests_beside_locks(tmp_path: Path) -> None:
+    rows = measured(tmp_path, "overload", "--loads", "scan,forwarded")
+    for row in (rows["ddb, 64 × scan"], rows["ddb, 30 × forwarded"]):
+        assert number(row[1]) > 0 and row[5].endswith(" of 6")
+
+
 def test_bulk_writes_are_compared_by_speed() -> None:
     rates = dict(zip(client.ROWS, (1000, 20_000, 10_000, 50_000, 30_000), strict=True))
     assert [row[1:] for row in rows_of(client.table_of({"ddb": rates}))[1:]] == [
