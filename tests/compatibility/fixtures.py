@@ -9,7 +9,8 @@
 From 5.1.0 on, the cluster also holds entries of feature level 2, the keys of recipes and of a replicated object
 (recipe_data.py), and those of the Consul front. From 5.2.0 on, it holds entries of level 3, keys that expire, replaced
 values in the history, jobs, and an object with more than JSON's types (typed_data.py). From 5.3.0 on, it holds entries
-of level 4, and a queue with items in every state (queue_data.py).
+of level 4, and a queue with items in every state (queue_data.py). From 5.4.0 on, it holds entries of level 5,
+tracebacks, a repair after a plain write, and the saved counts of its queues.
 
 The snapshots of the nodes end at different revisions, and n3 has never written one. So each node has to get another
 part of the data from its log. The keys and certificates in these files protect nothing.
@@ -111,6 +112,17 @@ def write(release: str, node: NodeServer, part: str) -> list[Request]:
         ask(op="put", key=f"{part}/expiring", value='"kept" \\', keep_ttl=True)
         in_session.append({"op": "queue_put", "queue": part, "values": STRINGS})
         in_session.append({"op": "queue_get", "queue": part})
+    if release in releases.since("5.4.0"):
+        queue = f"{part}-repaired"
+        for _ in range(3):
+            ask(op="queue_put", queue=queue, value=STRINGS, delay=YEAR_S)
+        assert ask(op="queue_promote", queue=queue)["promoted"] == 3
+        ask(op="queue_take", queue=queue, lease=kept, attempts_max=1)
+        ask(op="queue_give_back", queue=queue, number=1, lease=kept, error="failed", traceback=queue_data.NAME)
+        ask(op="queue_take", queue=queue, lease=kept, attempts_max=1)
+        (claim,) = ask(op="scan", prefix=f"ddb/queue/{queue}/claim/")["items"]
+        ask(op="delete", key=claim["key"])
+        in_session.append({"op": "queue_retry_all", "queue": queue})
     client = ask(op="session_open")["client"]
     requests = [{**request, "client": client, "seq": seq} for seq, request in enumerate(in_session, 1)]
     for request in requests:

@@ -22,6 +22,7 @@ WITH_CREDENTIALS = since("5.0.0")
 WITH_RECIPES = since("5.1.0")
 WITH_TYPES = since("5.2.0")
 WITH_ATTEMPTS = since("5.3.0")
+WITH_REPAIRS = since("5.4.0")
 
 
 def cluster_on(directory: Path) -> Cluster:
@@ -49,6 +50,16 @@ def assert_same_answers(node: NodeServer, answers: dict[str, Any]) -> None:
                 assert ttl_s - age_s - DAY_S <= change["previous"]["ttl"] <= ttl_s
                 change["previous"]["ttl"] = ttl_s
         assert {name: today.get(name) for name in reply} == reply, (node.name, request)
+
+
+def assert_new_cluster_has_the_keys(release: str, node: NodeServer, answers: dict[str, Any]) -> None:
+    """From level 5 on, a restore or a recovery sets the counters of the queues to its own revision."""
+    today, then = answer(node, {"op": "scan"}), recorded(answers, "scan")
+    for item, old in zip(today["items"], then["items"], strict=True):
+        if release in WITH_REPAIRS and re.fullmatch("ddb/queue/[^/]+/tickets", old["key"]):
+            assert item["rev"] > answers["statuses"]["n1"]["log"]["last"]
+            old.update(value=item["rev"], rev=item["rev"], version=old["version"] + 1)
+    assert today == then
 
 
 def assert_object_and_queue_go_on(db: ddb.Client, first_items: list[Any]) -> None:
@@ -135,6 +146,8 @@ def test_the_entries_of_later_levels_lead_to_the_same_digest_as_then(release: st
         assert re.search(rb'\["once",\d+,\d+,\[\d', written), "a write that follows another"
     if release in WITH_ATTEMPTS:
         assert b'["queue_take",' in written and b'["queue_give_back",' in written
+    if release in WITH_REPAIRS:
+        assert b'["queue_promote",' in written and b'["queue_retry_all",' in written
     cluster = cluster_on(tmp_path)
     for node in cluster.nodes:
         node.module = "tests.support.without_logged_time"
@@ -153,7 +166,7 @@ def test_the_data_of_one_node_recover_a_cluster(release: str, tmp_path: Path) ->
     cluster = Cluster(tmp_path, 1, registry=False)
     cluster.nodes[0].is_secured = release in WITH_CREDENTIALS
     with cluster:
-        assert answer(cluster.nodes[0], {"op": "scan"}) == recorded(answers, "scan")
+        assert_new_cluster_has_the_keys(release, cluster.nodes[0], answers)
 
 
 @pytest.mark.parametrize("release", few(RELEASES))
@@ -188,8 +201,8 @@ def test_a_backup_is_restored(release: str, tmp_path: Path) -> None:
     done = processes.run("ddb.tools.cli.main", "restore", tmp_path / "backup.db", "--data-dir", node.directory)
     assert done.returncode == 0, done.stderr
     with cluster:
-        for op in ("scan", "lease_list"):
-            assert answer(node, {"op": op}) == recorded(answers, op)
+        assert_new_cluster_has_the_keys(release, node, answers)
+        assert answer(node, {"op": "lease_list"}) == recorded(answers, "lease_list")
 
 
 @pytest.mark.parametrize("release", few(WITH_CREDENTIALS))
@@ -210,6 +223,9 @@ def test_recipes_replicated_objects_and_the_consul_front_go_on(release: str, tmp
     answers = unpack(release, tmp_path)
     with cluster_on(tmp_path) as cluster:
         db = cluster.client(timeout_s=30)
+        if release in WITH_REPAIRS:
+            (failed,) = db.queue(queue_data.NAME).failed()
+            assert "in fail" in failed.traceback
         assert_object_and_queue_go_on(db, ["urgent"])
         if release in WITH_TYPES:
             assert_types_jobs_and_times_go_on(db)
