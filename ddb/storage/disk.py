@@ -21,6 +21,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Final
 from urllib.parse import quote
@@ -46,6 +47,19 @@ def _full_fsync(handle: int) -> None:
 
 _fsync = _full_fsync if hasattr(fcntl, "F_FULLFSYNC") else os.fsync
 _fdatasync = getattr(os, "fdatasync", _fsync)
+
+
+@cache
+def _has_reserve_for_root(device: int) -> bool:
+    """Whether the file system on `device` lets this process, which runs as root, use its reserved blocks."""
+    with contextlib.suppress(OSError):
+        if os.stat("/proc").st_uid != 0:  # the host's root owns /proc, and a rootless container's root is another user
+            return False
+        for mount in Path("/proc/self/mountinfo").read_bytes().splitlines():
+            _, _, number, *_, kind, _, options = mount.split(b" ")
+            if number == b"%d:%d" % (os.major(device), os.minor(device)):
+                return kind in (b"ext2", b"ext3", b"ext4", b"overlay") and b"resuid=" not in options
+    return False
 
 
 class Disk:
@@ -95,7 +109,11 @@ class Disk:
             return sys.maxsize
         # Root may use the blocks that ext4 keeps from other users, except for those that ext4 needs itself.
         root_bytes = status.f_bfree * status.f_frsize - EXT4_OWN_BYTES if os.geteuid() == 0 else 0
-        return max(status.f_bavail * status.f_frsize, root_bytes)
+        user_bytes = status.f_bavail * status.f_frsize
+        # btrfs keeps blocks from root, too. It reports no inodes, which reveals it even under an overlay.
+        if root_bytes > user_bytes and status.f_files and _has_reserve_for_root(os.stat(directory).st_dev):
+            return root_bytes
+        return user_bytes
 
     def rename(self, old: Path, new: Path) -> None:
         """Rename `old` to `new`, replacing any file of that name."""

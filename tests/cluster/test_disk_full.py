@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import os
 import sqlite3
+import subprocess
+import sys
 import time
 from contextlib import closing
 from pathlib import Path
@@ -20,6 +22,7 @@ from ddb.storage.ballast import Ballast
 from ddb.store import Store
 from tests.support.harness import NodeServer
 from tests.support.load import Load, Register, rows
+from tests.support.processes import environment
 from tests.support.proving import few
 from tests.support.small_disks import Disk, Small, read_only, small, use_up_reserve
 from tests.support.stores import checkpoint, put, remove
@@ -237,3 +240,38 @@ def test_a_program_that_takes_each_loan_gets_only_half_of_the_reserve(tmp_path):
             checkpoint(store, 2)
         reserve.close()
         assert reserve.held_bytes == 1 << 20
+
+
+MEASURE_AND_FILL = """
+import contextlib, ctypes, os, pathlib, sys
+from ddb.storage.disk import Disk
+if sys.argv[1] == "rootless":
+    os.chmod(".", 0o777)
+    os.setgroups([]), os.setgid(1234), os.setuid(1234)
+    libc = ctypes.CDLL(None)
+    libc.prctl(4, 1, 0, 0, 0)  # PR_SET_DUMPABLE, so that the process owns its uid_map
+    try:
+        libc.unshare(0x10000000)  # CLONE_NEWUSER
+        pathlib.Path("/proc/self/uid_map").write_text("0 1234 1")
+    except OSError:
+        sys.exit()
+print(Disk().free_bytes(pathlib.Path(".")))
+with open("filler", "wb", buffering=0) as file, contextlib.suppress(OSError):
+    while file.write(bytes(1 << 20)):
+        pass
+print(os.path.getsize("filler"))
+"""
+
+
+@pytest.mark.parametrize("user", ["root", "rootless"])
+def test_the_free_space_on_ext4_is_what_the_process_can_write(tmp_path: Path, user: str) -> None:
+    with closing(Disk(tmp_path / "disk", 100 << 20)) as disk:
+        mount = "truncate -s 96M image; mkfs.ext4 -q -m 50 image; mkdir ext4; mount -o loop image ext4"
+        if subprocess.run(["sh", "-ec", mount], cwd=disk.path).returncode:
+            pytest.skip("ext4 can't be mounted here")
+        command = [sys.executable, "-c", MEASURE_AND_FILL, user]
+        output = subprocess.check_output(command, cwd=disk.path / "ext4", env=environment())
+    if not output:
+        pytest.skip("this system allows no user namespaces")
+    reported_bytes, written_bytes = map(int, output.split())
+    assert -16 << 20 <= reported_bytes - written_bytes <= 1 << 20

@@ -316,3 +316,10 @@ def test_macos_is_asked_to_empty_the_cache_of_the_disk(
     with contextlib.nullcontext() if synced_by is not None else pytest.raises(OSError, match="Input/output"):
         real_disk._full_fsync(7)
     assert plain == (synced_by or [])
+
+
+def test_the_blocks_that_btrfs_keeps_are_not_free_for_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    btrfs = os.statvfs_result((4096, 4096, 250_000, 140_000, 10_000, 0, 0, 0, 0, 255))
+    monkeypatch.setattr(os, "statvfs", lambda path: btrfs)
+    monkeypatch.setattr(os, "geteuid", lambda: 0)
+    assert Disk().free_bytes(tmp_path) == 10_000 * 4096
