@@ -65,6 +65,7 @@ class Engine:
         self.has_stopped_in_order = False  # if not, the state in memory may be half changed
         reasons = data.reasons_set_aside()
         self._losses = {folder: why for folder, why in reasons.items() if why.startswith((LOST, WIPED))}
+        self._ballast = data.ballast
         self._settings = settings
         self._system = system
         self._now = system.loop.now
@@ -291,6 +292,11 @@ class Engine:
         for folder, loss in self._losses.items():
             if self.store.disk.exists(folder):
                 yield f"{loss} Its old data is in {folder}. Take what you need from there, then move the folder away."
+        if self._ballast.size_bytes < self._ballast.wanted_bytes:
+            yield (
+                f"A --ballast of {self._ballast.wanted_bytes >> 20:,} MiB would fill the disk of {name}, so it "
+                f"reserves {self._ballast.size_bytes >> 20:,} MiB. Lower it or free some space, then restart {name}."
+            )
         if replica.state.read_only:
             yield f"The disk of {name} is full. Free some space for {self.path}, or delete keys."
         if not replica.raft.may_apply:

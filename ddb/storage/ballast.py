@@ -9,6 +9,7 @@ Invariants:
   step is released only when the node starts.
 - A checkpoint that enlarges the snapshot with more keys or with history may use at most half of the ballast. The rest
   is kept for deletions.
+- A ballast above the default size gets that size only if it leaves space for data.
 """
 
 from __future__ import annotations
@@ -31,15 +32,26 @@ class Ballast:
     def __init__(self, disk: Disk, path: Path, size_bytes: int = BALLAST_BYTES) -> None:
         """Open the file, and release its space, because a node that starts on a full disk needs some. Raises
         OSError."""
-        self.size_bytes = size_bytes
         self.held_bytes = 0
         self.lent_bytes = 0
-        self._step_bytes = max(1, size_bytes // STEPS)
         self._disk = disk
         self.path = path
         self._lock = threading.Lock()
         self._handle: int | None = disk.open(path)
+        self.wanted_bytes = size_bytes
+        self.size_bytes = self._fitting_bytes(disk.size(self._handle))
+        self._step_bytes = max(1, self.size_bytes // STEPS)
         disk.truncate(self._handle, 0)
+
+    def _fitting_bytes(self, had_bytes: int) -> int:
+        """The full size for this start. The previous start left a file of `had_bytes`."""
+        if self.wanted_bytes <= max(BALLAST_BYTES, had_bytes):
+            return self.wanted_bytes
+        room_bytes = had_bytes + self._disk.free_bytes(self.path.parent)
+        if self.wanted_bytes + BALLAST_BYTES <= room_bytes:
+            return self.wanted_bytes
+        # Either the size is a mistake, or the disk has filled up. In the second case, the node needs what it had.
+        return max(had_bytes, min(BALLAST_BYTES, room_bytes // 2), 1 << 20)
 
     @property
     def free_space(self) -> FreeSpace:

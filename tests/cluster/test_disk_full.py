@@ -7,6 +7,7 @@ tests/storage/test_log.py fill a simulated disk at every single write.)
 from __future__ import annotations
 
 import os
+import shutil
 import sqlite3
 import subprocess
 import sys
@@ -275,3 +276,27 @@ def test_the_free_space_on_ext4_is_what_the_process_can_write(tmp_path: Path, us
         pytest.skip("this system allows no user namespaces")
     reported_bytes, written_bytes = map(int, output.split())
     assert -16 << 20 <= reported_bytes - written_bytes <= 1 << 20
+
+
+@pytest.mark.parametrize("mib", few([1_000_000, 105]))
+def test_a_ballast_that_would_fill_the_disk_stays_small(small: Small, mib: int) -> None:
+    cluster, _ = small(1, 100 << 20)
+    (node,) = cluster.nodes
+    node.flags = ["--ballast", str(mib)]
+    node.restart()
+    assert cluster.leader().ask(op="put", key="k", value=1)["ok"]
+    assert shutil.disk_usage(node.directory).free > 64 << 20
+    assert f"{mib:,} MiB would fill the disk of n1, so it reserves 32 MiB" in str(node.status()["warnings"])
+
+
+def test_a_large_ballast_survives_a_restart_on_a_full_disk(small: Small) -> None:
+    cluster, disks = small(1, 100 << 20)
+    (node,) = cluster.nodes
+    node.flags = ["--ballast", "64"]
+    node.restart()
+    assert cluster.leader().ask(op="put", key="k", value=1)["ok"]
+    disks[node.name].fill()
+    use_up_reserve(cluster)
+    node.restart()
+    assert cluster.leader().ask(op="delete", key="k")["ok"]
+    cluster.wait(lambda: (node.directory / "ballast").stat().st_size > 48 << 20)
