@@ -38,6 +38,7 @@ RESERVE_BYTES: Final = 1 << 20
 # fdatasync would have to process all of it.
 RESERVE_PIECE_BYTES: Final = 64 << 10
 LARGE_WRITE_BYTES: Final = 48 << 10  # a write of at least this size appends no reserve
+CHECK_PIECE_BYTES: Final = 1 << 20  # `is_truncated` reads this much at a time
 
 _log = logging.getLogger(__name__)
 
@@ -61,6 +62,7 @@ class Segment:
     places: dict[int, Place] = field(default_factory=dict)
     may_reserve: bool = True  # becomes False once a write finds the disk full
     is_dropped: bool = False  # whether the log has begun to remove the file
+    checked: int = 0  # the records up to this offset were whole when they were last read
 
     @property
     def last(self) -> tuple[int, int] | None:
@@ -115,9 +117,20 @@ class Segment:
         return line.payload
 
     def is_truncated(self, disk: Disk) -> bool:
-        """Whether another program has cut the file short. A later write restores its length, but leaves zeros."""
+        """Whether another program has cut the file short. A later write restores its length, but leaves zeros,
+        which no record contains. They reach up to that write, so each call reads only from where the last one ended."""
         end = self.end  # before the size, because another thread may be appending
-        return disk.size(self.handle) < end or disk.pread(self.handle, 1, 0) == b"\0"
+        if disk.size(self.handle) < end:
+            return True
+        for offset in range(max(0, self.checked - 2), end, CHECK_PIECE_BYTES):
+            piece = disk.pread(self.handle, min(CHECK_PIECE_BYTES + 1, end - offset), offset)
+            if piece.startswith(2 * FILL):  # the reserve of an older copy, which was written over the file
+                return True
+            # A single zero within a record is a flipped bit, which the checksum finds.
+            if b"\0" in piece and (b"\0\0" in piece or b"}\0" in piece):
+                return True
+        self.checked = end
+        return disk.pread(self.handle, 1, 0) == b"\0"
 
     def finish(self, disk: Disk) -> None:
         """Truncate the file after its last record, which removes the unused reserve."""
@@ -217,7 +230,7 @@ def recover(disk: Disk, segment: Segment, take: Callable[[Record, int, int], Non
         except ValueError as error:  # the checksum is right, so this is not a write that a crash tore
             raise corrupt(path, line.start, str(error)) from error
         segment.end = line.end
-    end = segment.end
+    end = segment.checked = segment.end
     if end == 0:  # a segment gets its name only when its header is durable
         raise corrupt(path, 0, "its header is not valid")
     if buffer.count(FILL, end) != len(buffer) - end:  # more than line feeds follows the last valid record

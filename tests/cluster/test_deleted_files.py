@@ -5,7 +5,8 @@ from __future__ import annotations
 import json
 import sqlite3
 import subprocess
-from contextlib import closing
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, suppress
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -78,6 +79,25 @@ def test_a_node_writes_its_files_again_says_so_and_goes_on(tmp_path: Path, accid
         assert any(node.directory.rglob("*.found-1")) == (accident in ("logrotate", "replaced snapshot"))
         writes.check_after_restart()
         assert node.status()["id"] == id and not warns(node)
+
+
+@pytest.mark.parametrize("script", few(["echo > {}", "dd if=/dev/null of={} bs=1 seek=5000"]))
+def test_a_busy_node_notices_that_its_log_was_cut_short(tmp_path: Path, script: str) -> None:
+    def write() -> None:
+        with suppress(OSError):
+            while writes.put():
+                pass
+
+    with ThreadPoolExecutor() as pool, node_alone(tmp_path) as node:
+        writes = Writes(node)
+        writers = [pool.submit(write) for _ in range(4)]
+        wait(lambda: len(writes.acknowledged) > 60)
+        happen(node, script.format("log/00000001.log"))
+        wait(lambda: writes.put() and warns(node))
+        assert node.term() == 0
+        for writer in writers:
+            writer.result()
+        writes.check_after_restart()
 
 
 def test_a_deleted_file_without_data_interrupts_nothing(tmp_path: Path) -> None:

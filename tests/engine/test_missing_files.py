@@ -137,3 +137,21 @@ def test_no_node_restarts_without_its_certificate(tmp_path: Path) -> None:
         missing.will_restart = True
     with closing(missing.restart(start)) as node:
         assert node.identity.certificate is not None and node.engine.log.last >= last
+
+
+@pytest.mark.parametrize("was_checked", [False, True])
+def test_no_later_write_hides_a_truncation_at_any_length(was_checked: bool) -> None:
+    for size in count():
+        disk = SimDisk()
+        with Log(Path("/log"), disk, segment_bytes_max=1000) as log:
+            (segment,) = log.segments
+            log.write(None, [batch(1, 1, 1)])
+            log.sync()
+            assert not (was_checked and log.truncated_files())
+            loses_records = size < segment.end
+            disk.truncate(segment.handle, size)
+            log.write(None, [batch(2, 2, 1)])
+            log.sync()
+            assert bool(log.truncated_files()) == loses_records
+        if not loses_records:
+            break
