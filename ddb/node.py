@@ -331,6 +331,7 @@ def main(arguments: list[str] | None = None) -> int:
             try:
                 node = Node(settings) if missing is None else _restart(settings, missing)
                 missing = None
+                node.engine.missing_files.may_wait = lambda: not asked_to_leave
                 if asked_to_leave:
                     node.loop.post(node.leave)
                 node.service.health.begin()  # starts sampling for the live web page; simulated nodes skip this

@@ -350,7 +350,7 @@ def main(arguments: list[str] | None = None) -> int:
             systemd.Notifier().follow(loop, lambda: f"lists {plural(len(registry.nodes), 'node')}")
             loop.run()
             if settings.data_dir.is_dir():  # `kill PID; rm -r DIR` must leave nothing behind
-                files.check()
+                files.check(is_last=True)
     except StartupError as error:
         sys.stderr.write(f"ddb-registry: {error.message}\n")
         return error.exit_code

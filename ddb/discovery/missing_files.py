@@ -15,7 +15,7 @@ from ddb.errors import ReadOnly
 from ddb.security.joining import AUTHORITY
 from ddb.storage.data_directory import new_set_aside_folder
 from ddb.storage.disk import Disk, read_file
-from ddb.storage.rescue import write_private
+from ddb.storage.rescue import Deletions, write_private
 
 log = logging.getLogger("ddb.registry")
 
@@ -33,14 +33,19 @@ class MissingFiles:
         self._key = read_file(disk, self._authority) if disk.exists(self._authority) else None
         self._is_wiped = False
         self._failure = ""
+        self._deletions = Deletions(disk, record.parent)
 
-    def check(self) -> None:
-        """Write the missing files again. If that fails, the next call tries again."""
+    def check(self, is_last: bool = False) -> None:
+        """Write the missing files again, once the deletions have stopped or if this call `is_last`. If that fails, a
+        later call tries again."""
+        is_pending = self._deletions.are_pending
         # Without members, the operator may be deleting the files to start over.
-        if self._is_wiped or not self._has_members():
+        if self._is_wiped or not (is_pending or self._has_members()):
             return
         try:
-            self._write_missing()
+            is_whole = self._disk.exists(self._record) and (self._key is None or self._disk.exists(self._authority))
+            if (is_pending or not is_whole) and (is_last or self._deletions.have_stopped()):
+                self._write_missing()
         except (OSError, ReadOnly) as error:
             if str(error) != self._failure:
                 log.error("The registry can't write its missing files in %s again: %s", self._record.parent, error)

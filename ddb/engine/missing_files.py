@@ -28,7 +28,15 @@ from ddb.errors import DdbError
 from ddb.storage.data_directory import DataDirectory, encode_identity, new_set_aside_folder
 from ddb.storage.disk import Disk, read_file
 from ddb.storage.log import Log
-from ddb.storage.rescue import CHECK_EVERY_S, RETRY_S, DiskWithHeldFiles, put_back, wait_for_space, write_private
+from ddb.storage.rescue import (
+    CHECK_EVERY_S,
+    RETRY_S,
+    Deletions,
+    DiskWithHeldFiles,
+    put_back,
+    wait_for_space,
+    write_private,
+)
 from ddb.store import Store
 
 log = logging.getLogger("ddb.node")
@@ -56,6 +64,7 @@ class MissingFiles:
         self.found: list[Path] = []  # the files that were last seen to be missing
         self.has_failed = False  # whether the directory is left without the node's data
         self.will_restart = False
+        self.may_wait: Callable[[], bool] = lambda: False  # whether `hold` has time to wait for the end of deletions
         self.warning = ""  # about missing files that hold no data
         self._data = data
         self._log = disk_log
@@ -63,6 +72,7 @@ class MissingFiles:
         self._disk = disk = store.disk
         self._wall_ms = wall_ms
         self._check_at = 0.0
+        self._deletions = Deletions(disk, data.path)
         self._was_whole_at_stop = False
         self._is_log_truncated = False
         self._held: dict[Path, int] = {}
@@ -84,7 +94,7 @@ class MissingFiles:
         """Update `found` every CHECK_EVERY_S."""
         if now >= self._check_at:
             self._check_at = now + CHECK_EVERY_S
-            self._check()
+            self._check(is_tick=True)
 
     def stop_begins(self) -> None:
         """The node begins to stop. If all its files are there now, it won't save a directory that is wiped later, as by
@@ -92,7 +102,7 @@ class MissingFiles:
         self._check()
         self._was_whole_at_stop = not self.found
 
-    def _check(self) -> None:
+    def _check(self, is_tick: bool = False) -> None:
         disk = self._disk
         # An error says nothing about the files. If the disk has failed, the next write ends the node.
         with contextlib.suppress(OSError), self._log.open_files() as segments:
@@ -105,15 +115,18 @@ class MissingFiles:
             truncated = self._log.truncated_files()
             self._is_log_truncated |= bool(truncated)
             missing += truncated
-            missing = missing or self._check_files_without_data(gone)
+            missing = missing or self._check_files_without_data(gone, is_tick)
             is_news = missing and not self.found
             self.found = missing or self.found
             if is_news:
                 log.error("%s The node stops to save its data.", self.description)
 
-    def _check_files_without_data(self, gone: list[Path]) -> list[Path]:
+    def _check_files_without_data(self, gone: list[Path], is_tick: bool) -> list[Path]:
         """Warn if the lock, the ballast or the socket is missing. Returns the lock if another process has it now."""
         if (lock := self._data.path / "lock") in gone:
+            # Only a tick creates the lock again, because the checks of a stop follow each other too quickly.
+            if not self._disk.exists(lock) and not (is_tick and self._deletions.have_stopped()):
+                return []
             try:
                 self._data.lock_again()
             except BlockingIOError:
@@ -128,9 +141,14 @@ class MissingFiles:
     # --- saving -------------------------------------------------------------------------------------------------
 
     def hold(self) -> None:
-        """If a file is missing, keep all data open beyond the closing of the log and the store."""
+        """If a file is missing, wait until the deletions have stopped. Then keep all data open beyond the closing of
+        the log and the store."""
         self._check()
         if self.found:
+            deletions = Deletions(self._disk, self._data.path)
+            while self.may_wait() and not deletions.have_stopped():
+                time.sleep(RETRY_S)
+            self._check()  # a segment may have been truncated meanwhile
             self._data.ballast.lend_all()
             with self._log.open_files() as segments:
                 files = segments | self._store.open_files()

@@ -115,6 +115,16 @@ class Disk:
             return root_bytes
         return user_bytes
 
+    def files_left(self, directory: Path) -> int:
+        """A number that keeps falling while a program deletes `directory`, or a tree that contained it."""
+        for path in (directory, *directory.parents):
+            with contextlib.suppress(OSError):
+                free_inodes = os.statvfs(path).f_ffree
+                if path != directory:  # the tree around it may be too large to count
+                    return -free_inodes
+                return sum(1 + len(files) for _, _, files in os.walk(path))
+        return 0
+
     def rename(self, old: Path, new: Path) -> None:
         """Rename `old` to `new`, replacing any file of that name."""
         os.rename(old, new)

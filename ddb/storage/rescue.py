@@ -26,6 +26,30 @@ log = logging.getLogger(__name__)
 CHECK_EVERY_S: Final = 1.0  # how often a server looks for its files
 PIECE_BYTES: Final = 256 << 10
 RETRY_S: Final = 0.5
+LOOKS_MAX: Final = 20  # a server looks this often whether deletions have stopped, and then writes anyway
+
+
+class Deletions:
+    """Follows the deletions in `directory`. A file that is written during `rm -r` would make that command fail."""
+
+    def __init__(self, disk: Disk, directory: Path) -> None:
+        self._disk = disk
+        self._directory = directory
+        self._counts: list[int] = []
+
+    @property
+    def are_pending(self) -> bool:
+        """Whether the last call of `have_stopped` returned False."""
+        return bool(self._counts)
+
+    def have_stopped(self) -> bool:
+        """Whether nothing was deleted since the previous call. The first call for each accident returns False."""
+        left = self._disk.files_left(self._directory)
+        if self._counts and (left >= self._counts[-1] or len(self._counts) >= LOOKS_MAX):
+            self._counts.clear()
+            return True
+        self._counts.append(left)
+        return False
 
 
 class DiskWithHeldFiles(Disk):

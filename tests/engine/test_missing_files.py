@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 from ddb.config import NodeSettings
+from ddb.discovery.missing_files import MissingFiles as RegistryFiles
 from ddb.errors import CorruptLog, StartupError
 from ddb.node import Node
 from ddb.process.operating_system import OperatingSystem
@@ -155,3 +156,48 @@ def test_no_later_write_hides_a_truncation_at_any_length(was_checked: bool) -> N
             assert bool(log.truncated_files()) == loses_records
         if not loses_records:
             break
+
+
+def test_a_node_creates_no_lock_while_its_directory_is_being_deleted(tmp_path: Path) -> None:
+    with closing(Node(NodeSettings(tmp_path, port=0))) as node:
+        for now, name in enumerate(["lock", "ballast", "ddb.sock"]):
+            (tmp_path / name).unlink()
+            node.engine.missing_files.tick(now)
+            assert not (tmp_path / "lock").exists()
+        node.engine.missing_files.tick(3)
+        assert (tmp_path / "lock").exists()
+
+
+def test_a_registry_writes_nothing_while_its_directory_is_being_deleted(tmp_path: Path) -> None:
+    paths = [tmp_path / name for name in ("registry.json", "codes.json", "admin.ddb", "lock")]
+    for path in paths:
+        path.touch()
+    files = RegistryFiles(paths[0], paths[0].touch, lambda: True)
+    for path in paths[:-1]:
+        path.unlink()
+        files.check()
+        assert not paths[0].exists()
+    files.check()
+    assert paths[0].exists()
+
+
+# A node in whose directory `rm -r` takes one step whenever the node sleeps, so that no timer decides the order.
+DELETED_SLOWLY = """
+import os, sys, types
+from ddb import node
+from ddb.engine import missing_files
+steps = ["rm -r n1/log", "rm n1/identity.json", "rm n1/*", "rmdir n1 && touch deleted"]
+missing_files.time = types.SimpleNamespace(sleep=lambda _: steps and os.system(steps.pop(0)))
+sys.exit(node.main())
+"""
+
+
+def test_a_node_saves_its_data_only_when_the_deletions_have_stopped(tmp_path: Path) -> None:
+    (tmp_path / "deleted_slowly.py").write_text(DELETED_SLOWLY)
+    with closing(Cluster(tmp_path, 1, registry=False)) as cluster:
+        (node,) = cluster.nodes
+        node.module, node.inherits = "deleted_slowly", True
+        cluster.start()
+        (node.directory / "state.db").unlink()
+        cluster.wait(lambda: "files again" in node.log or not node.alive)
+        assert (tmp_path / "deleted").exists() and any(node.directory.glob("set-aside-*/log/*.log"))

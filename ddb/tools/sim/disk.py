@@ -308,6 +308,9 @@ class SimDisk(Disk):
     def has_name(self, handle: int) -> bool:
         return self._file(handle) in self.names.values()
 
+    def files_left(self, directory: Path) -> int:
+        return sum(directory in path.parents for path in self.names)
+
     def rename(self, old: Path, new: Path) -> None:
         self._called("rename", old)
         file = self._existing(old)
