@@ -31,6 +31,7 @@ from ddb.config import NodeSettings, end_on_signals, node_settings
 from ddb.engine.engine import Engine
 from ddb.engine.migration import migrate
 from ddb.engine.missing_files import MissingFiles
+from ddb.engine.outdated_copy import refuse_outdated_copy
 from ddb.errors import CorruptLog, CorruptStore, DdbError, Fatal, InvariantError, Removed, StartupError, Superseded
 from ddb.net.access import Access
 from ddb.net.addresses import ALL_ADDRESSES
@@ -43,6 +44,7 @@ from ddb.protocol.messages import Call, CallReply, Configuration, Message
 from ddb.security.joining import CERTIFICATE, is_exposed, own_command, unsecured
 from ddb.service.handlers import NodeService
 from ddb.storage.data_directory import DataDirectory
+from ddb.storage.disk import Disk
 
 log = logging.getLogger("ddb.node")
 
@@ -326,6 +328,8 @@ def main(arguments: list[str] | None = None) -> int:
         if settings.registry and is_exposed(settings.registry[0]) and not is_exposed(settings.host):
             log.warning("nodes on other hosts can't reach this one at %s; --host gives it an address", settings.host)
         migrate(settings.data_dir)
+        if not settings.accept_outdated:
+            refuse_outdated_copy(settings.data_dir, Disk())
         missing: MissingFiles | None = None  # those of the previous round
         while True:  # another round follows after the old data was set aside, or missing files were written again
             try:

@@ -291,7 +291,8 @@ class Engine:
             yield self.checkpoints.failure
         for folder, loss in self._losses.items():
             if self.store.disk.exists(folder):
-                yield f"{loss} Its old data is in {folder}. Take what you need from there, then move the folder away."
+                what = "The data that it had then" if loss.startswith(WIPED) else "Its old data"
+                yield f"{loss} {what} is in {folder}. Take what you need from there, then move the folder away."
         if self._ballast.size_bytes < self._ballast.wanted_bytes:
             yield (
                 f"A --ballast of {self._ballast.wanted_bytes >> 20:,} MiB would fill the disk of {name}, so it "

@@ -5,7 +5,8 @@ for its files every second. If one is missing, the node stops in the orderly way
 files again (storage/rescue.py), and the process goes on with a new node. Files without data cause no stop.
 
 A directory that has lost *all* its files may have been wiped on purpose. Then the data goes into a `set-aside-…`
-folder, the process ends, and the next start is that of an empty node.
+folder, the process ends, and the next start is that of an empty node. If a copy has taken the place of the files, see
+outdated_copy.py.
 
 Invariants:
 - Files are copied only after all writers have ended, so the copies have every acknowledged write.
@@ -233,7 +234,8 @@ class MissingFiles:
         wait_for_space(folder, partial(self._disk.make_directory, folder.resolve()))
         self._contents["why.txt"] = f"{WIPED}\n".encode()
         self._write_to(folder)
-        log.critical("%s Its data is saved in %s. To use it, move the files from there one level up.", WIPED, folder)
+        way_back = "To use it, move the files from there one level up, in place of any log and state.db* there."
+        log.critical("%s Its data is saved in %s. %s", WIPED, folder, way_back)
 
     def _write_to(self, folder: Path) -> None:
         """Write each file that `folder` lacks. A start creates the ballast, the lock and the socket."""

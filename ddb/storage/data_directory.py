@@ -126,7 +126,7 @@ class DataDirectory:
         self._disk = disk = disk or Disk()
         self._lock: int | None = lock_directory(path, disk, "identity.json")
         try:
-            self.identity = _read_identity(path, disk, new_id)
+            self.identity = read_identity(path, disk, new_id)
             self.ballast = Ballast(disk, path / "ballast", ballast_bytes)
             if self.identity.aside is not None:
                 self._move_aside(self.identity.aside)
@@ -299,7 +299,8 @@ def lock_directory(path: Path, disk: Disk, main_file: str) -> int:
     return lock
 
 
-def _read_identity(path: Path, disk: Disk, new_id: Callable[[], str]) -> Identity:
+def read_identity(path: Path, disk: Disk, new_id: Callable[[], str]) -> Identity:
+    """The identity in the directory `path`, or a new one if that holds no data. Raises StartupError."""
     file = path / "identity.json"
     try:
         fields = json.loads(read_file(disk, file))

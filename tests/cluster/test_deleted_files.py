@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sqlite3
 import subprocess
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from itertools import count
@@ -15,6 +17,7 @@ import pytest
 
 from ddb.storage.disk import Disk
 from tests.support.alone import node_alone, wait_leading
+from tests.support.copies import TRANSIENT
 from tests.support.harness import Cluster, NodeServer, Server, wait
 from tests.support.proving import few
 from tests.support.small_disks import Small, small  # noqa: F401
@@ -158,6 +161,68 @@ def test_harmless_changes_are_no_accident(tmp_path: Path, script: str) -> None:
         happen(node, script)
         writes = Writes(node)
         assert node.term() == 0 and "Another program" not in node.log
+        writes.check_after_restart()
+
+
+def move_to_another_disk(node: NodeServer, meanwhile: Callable[[], object]) -> None:
+    """Do what `mv` and `ln -s` do, and call `meanwhile` between the copying and the deletion."""
+    node.stop_signal()
+    shutil.copytree(node.directory, node.directory.with_name("moved"), ignore=TRANSIENT)
+    node.cont()
+    meanwhile()
+    happen(node, f"cd ..; rm -r {node.name}; ln -s moved {node.name}; kill {node.pid}")
+    assert node.wait_ended() == 1
+
+
+def refusal_of(node: NodeServer) -> str:
+    node.spawn()
+    wait(lambda: not node.alive or "listening" in node.log)
+    assert "is an older copy" in node.log and node.wait_ended() == 1
+    return node.log
+
+
+@pytest.mark.parametrize("restarts", few([0, 1]))
+def test_a_lone_node_refuses_an_older_copy_and_prints_the_way_out(tmp_path: Path, restarts: int) -> None:
+    (home := tmp_path / "Zoë's $data").mkdir()
+    with node_alone(home) as node:
+        writes = Writes(node)
+        move_to_another_disk(node, lambda: (restarts and writes.check_after_restart(), writes.put()))
+        refusal_of(node)
+        command = refusal_of(node).split("`")[1]
+        assert [subprocess.run(["sh", "-c", command]).returncode for _ in range(2)] == [0, 1]
+        writes.check_after_restart()
+        assert not warns(node, "set-aside")
+
+
+@pytest.mark.parametrize("restarts", few([2, 0]))
+def test_an_older_copy_needs_to_be_accepted_only_once(tmp_path: Path, restarts: int) -> None:
+    with node_alone(tmp_path) as node:
+        writes = Writes(node)
+
+        def go_on() -> None:
+            for _ in range(restarts):
+                writes.check_after_restart()
+            assert all(node.ask(op="incr", key="given up")["ok"] for _ in range(10))
+
+        move_to_another_disk(node, go_on)
+        refusal_of(node)
+        for flags in ["--accept-outdated"], []:
+            node.flags = flags
+            writes.check_after_restart()
+
+
+def test_a_copy_that_lacks_no_write_starts(tmp_path: Path) -> None:
+    with node_alone(tmp_path) as node:
+        writes = Writes(node)
+        move_to_another_disk(node, lambda: None)
+        writes.check_after_restart()
+
+
+@pytest.mark.slow
+def test_a_member_on_an_older_copy_gets_the_rest_from_its_cluster(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 3) as cluster:
+        writes = Writes(cluster.leader())
+        move_to_another_disk(writes.node, writes.put)
         writes.check_after_restart()
 
 

@@ -66,7 +66,7 @@ CLUSTER: list[Mutant] = [
     mutant(
         "wiped disk votes under its old identity",
         "a node's id comes from where it lives, so an empty disk has the old one's vote",
-        "ddb.storage.data_directory:_read_identity",
+        "ddb.storage.data_directory:read_identity",
         "return Identity(new_id())",
         'return Identity(f"node at {path}")',
         claim="storage/test_data_directory.py::test_a_wiped_directory_is_somebody_else",
