@@ -128,7 +128,7 @@ def node_parser() -> ServerParser:
         epilog="example:\n  python3 -m ddb.registry &\n"
         "  python3 -m ddb.node -ra 127.0.0.1:8080 --port 8051 --data-dir n1\n\n"
         "exit codes: 0 after SIGTERM or SIGINT, 1 after a failure, 2 for invalid options,\n"
-        "  3 if the node was removed from its cluster",
+        "  3 if the node was removed from its cluster, or is a copy of a running lone node",
     )
     add = parser.setting
     add(

@@ -22,13 +22,14 @@ from typing import Any, Final
 import ddb.process.unix_only  # noqa: F401
 from ddb import web, wire
 from ddb.config import end_on_signals, registry_settings
+from ddb.discovery.clones import Clones
 from ddb.discovery.founder_grant import Bootstrap, GrantFile
 from ddb.discovery.missing_files import MissingFiles
 from ddb.discovery.secured_registry import SecuredRegistry
-from ddb.errors import BadRequest, DdbError, Overloaded, StartupError, WrongCluster
+from ddb.errors import BadRequest, DdbError, Outdated, Overloaded, StartupError, WrongCluster
 from ddb.net.access import Access
 from ddb.net.addresses import ALL_ADDRESSES
-from ddb.net.client_connection import Responder
+from ddb.net.client_connection import ClientConnection, Responder
 from ddb.net.http_api import Routes, registry_routes
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.loop import Loop
@@ -80,13 +81,14 @@ class Registry:
         self._silent: dict[str, RegisteredNode] = {}
         self._bootstrap = Bootstrap(file, now())
         self.security = SecuredRegistry(self._bootstrap, file.path.parent, now)
+        self._clones = Clones()
         self._file = file
         self._ttl_s = ttl_s
         self._now = now
         self._started_at = now()
         self._founder_warned_at = float("-inf")
-        self._second_cluster_warning = ""  # the latest warning about a node of another cluster
-        self._warned_of: set[str] = set()  # the nodes of other clusters about which a warning was logged
+        self._second_cluster_warning = ""  # the latest warning about a node of another cluster, or a clone
+        self._warned_of: set[str] = set()  # the refused nodes about which a warning was logged
         self._second_cluster_seen_at = float("-inf")
         self._operations: dict[str, Callable[[Request], Request]] = {
             "register": self._register,
@@ -124,7 +126,13 @@ class Registry:
         if ignored := check_unknown(request, operation):
             responder.report_ignored(ignored, operation)
         self.security.check(request, responder.connection)
-        fields = self._operations[op](request)
+        if op == "register":
+            self._expect_no_clone(self._node_of(request), responder.connection)
+        # A clone that leaves must not take its original off the list.
+        is_ignored = op == "unregister" and self._clones.is_refused(responder.connection)
+        fields = {} if is_ignored else self._operations[op](request)
+        if op == "register":
+            self._clones.accept(request["id"], responder.connection)
         if op == "help":
             responder.reply_with_help(fields)
         else:
@@ -137,6 +145,7 @@ class Registry:
         for node in [node for node in self.nodes.values() if now - node.given_at >= self._ttl_s]:
             self._silent[node.id] = self.nodes.pop(node.id)
             log.info("Forgot node %s (%s) at %s: silent for %g s", node.id, node.name, node.address, self._ttl_s)
+        self._clones.prune(self.nodes)
 
     def watch_files(self) -> MissingFiles:
         """Return the part that writes this registry's files again if somebody deletes them."""
@@ -152,10 +161,9 @@ class Registry:
     def _register(self, request: Request) -> Request:
         """Add a node to the list, or renew its place there, and reply with the list. Raises WrongCluster if the node
         belongs to a cluster that this registry does not serve."""
-        cluster = None if request.get("cluster") is None else _short_string(request, "cluster")
-        id = _short_string(request, "id")
-        name = _short_string(request, "name")
-        node = RegisteredNode(id, name, _address(request), self._now(), cluster)
+        node = self._node_of(request)
+        id = node.id
+        cluster = node.cluster
         known = self.nodes.get(node.id)
         if known is None and len(self.nodes) >= NODES_MAX:
             raise Overloaded(f"{NODES_MAX} nodes are registered here, and no more are taken.")
@@ -188,6 +196,22 @@ class Registry:
         removed = {"removed": self._bootstrap.grant.removed} if self._bootstrap.grant.removed else {}
         return {"ttl": self._ttl_s, **self._list(request), **self._warning(), **removed}
 
+    def _node_of(self, request: Request) -> RegisteredNode:
+        cluster = None if request.get("cluster") is None else _short_string(request, "cluster")
+        id = _short_string(request, "id")
+        name = _short_string(request, "name")
+        return RegisteredNode(id, name, _address(request), self._now(), cluster)
+
+    def _expect_no_clone(self, node: RegisteredNode, connection: ClientConnection) -> None:
+        """Raise an error if the only listed member has the id of `node`, but is another process."""
+        is_member = node.cluster is not None and node.cluster == self.cluster
+        if is_member and not any(n.cluster and n.id != node.id for n in self.nodes.values()):
+            try:
+                self._clones.check(node, connection, self.nodes.get(node.id))
+            except Outdated as error:
+                self._warn(node, error.message)
+                raise
+
     def _expect_end_of_cluster(self, successor: RegisteredNode) -> None:
         """Raise WrongCluster unless the present cluster has stopped, so that the cluster of `successor` may replace it.
 
@@ -209,12 +233,16 @@ class Registry:
             raise WrongCluster(f"This registry has just started, and still listens for the cluster {self.cluster}.")
 
     def _warn_of_second_cluster(self, node: RegisteredNode) -> None:
-        """Warn that `node` belongs to another cluster: once in the log, and for a while in the replies to all nodes."""
+        """Warn that `node` belongs to another cluster."""
         warning = (
             f"There is a second cluster: node {node.name} at {node.address} belongs to {node.cluster}, not to "
             f"{self.cluster}, and asked the registry of the latter. To have one cluster, start the nodes of the other "
             "with empty data directories, after an export of what is needed."
         )
+        self._warn(node, warning)
+
+    def _warn(self, node: RegisteredNode, warning: str) -> None:
+        """Warn of the refused `node`: once in the log, and for a while in the replies to all nodes."""
         if node.id not in self._warned_of and len(self._warned_of) < NODES_MAX:
             self._warned_of.add(node.id)
             log.warning("%s", warning)

@@ -165,7 +165,7 @@ class Cluster:
     def may_take_part(self, now: float) -> bool:
         """Whether this node may vote and serve. It may not if it runs on a copy or an old backup of a member's data.
         Raises Fatal or Removed if the others have refused it for too long."""
-        return self._incarnations.may_take_part(now)
+        return not self.contacts.may_be_clone() and self._incarnations.may_take_part(now)
 
     def tick(self, now: float) -> None:
         """Act on a changed configuration, and go on founding or leaving the cluster. A leader also proposes the next

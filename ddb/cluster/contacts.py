@@ -15,7 +15,7 @@ from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.removals import Removals
 from ddb.discovery.registration import Discovery
-from ddb.errors import Removed
+from ddb.errors import IdentityInUse, Outdated, Removed
 from ddb.net.loop import Loop
 from ddb.net.peers import Peers
 from ddb.protocol.messages import Contact, Newcomer
@@ -51,6 +51,7 @@ class Contacts:
         self._listed_cluster: str | None = None
         self._newcomers: dict[str, Contact] = {}  # by id: the newcomers that followers have reported to this leader
         self._too_old: dict[str, tuple[str, float]] = {}  # by id: why a node of 4.0.0 was last refused, and when
+        self._term_at_start = state.raft.term
         self.discovery: Discovery | None = None
         if registry is not None:
             encrypt = partial(identity.certificate.dial, machine=REGISTRY) if identity.certificate else None
@@ -131,6 +132,20 @@ class Contacts:
         """How many nodes wait at the registry to found a cluster. 0 if the registry has a cluster, or has not
         answered."""
         return len(self._listed) if self._listed_cluster is None else 0
+
+    def may_be_clone(self) -> bool:
+        """Whether this sole voter must not lead yet, because the registry lists another node with its id
+        (discovery/clones.py). Raises Removed once the registry knows that the other node runs."""
+        discovery = self.discovery
+        if discovery is None or discovery.refusal is None:
+            return False
+        raft = self._state.raft
+        # A node that has led since its start may have the only copy of some writes, so it only warns.
+        if raft.config.voters != (raft.id,) or raft.term != self._term_at_start:
+            return False
+        if discovery.refusal == Outdated.code:
+            raise Removed(discovery.remedy)
+        return discovery.refusal == IdentityInUse.code
 
     def others(self) -> list[Contact]:
         """The other nodes that the registry lists. Without a registry, those that this node has ever heard of."""

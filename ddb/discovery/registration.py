@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from ddb import wire
-from ddb.errors import BadRequest, DdbError, Fatal, Unauthorized, WrongCluster
+from ddb.errors import BadRequest, DdbError, Fatal, IdentityInUse, Unauthorized, WrongCluster
 from ddb.net.addresses import Encrypt
 from ddb.net.connection import Connection
 from ddb.net.loop import Loop, Timer
@@ -51,6 +51,7 @@ class Discovery:
         self.was_asked = False  # true once the first attempt to register has ended, with or without success
         self.registered = False  # the registry has accepted this node on the present connection
         self.warning: str | None = None  # the current problem with the registry, which `status` shows
+        self.refusal: str | None = None  # the error code of the latest registration on the present connection
         self.remedy = UNREACHED  # what to do while the node is not registered
         self.removed: tuple[str, ...] = ()  # the nodes and machines that the registry lists as removed
         self._loop = loop
@@ -104,6 +105,7 @@ class Discovery:
     def _on_close(self, channel: Connection) -> None:
         self._channel = None
         self.registered = False
+        self.refusal = None
         if channel.parser.error is not None and not self._closed:  # a web server, for example
             self._refused(NOT_A_REGISTRY)
         was_refused = self._was_refused
@@ -139,7 +141,8 @@ class Discovery:
             self._waiting.pop(0)(reply)
 
     def _registered(self, reply: dict[str, Any]) -> None:
-        if reply.get("error") == Unauthorized.code and self._encrypt is None and self._introduce()["cluster"] is None:
+        self.refusal = reply.get("error")
+        if self.refusal == Unauthorized.code and self._encrypt is None and self._introduce()["cluster"] is None:
             raise Fatal(
                 f"The registry is secured; start this node with --join and a code from `ddb invite`. Or is "
                 f"{self.where} a secured node? {CHECK_ADDRESS}"
@@ -186,7 +189,7 @@ class Discovery:
             self._on_nodes(contacts, cluster)
 
     def _refused(self, why: str, is_our_registry: bool = False) -> None:
-        """Warn that the registration was refused, and retry in a second. `is_our_registry` is false if the server at
+        """Warn that the registration was refused, and retry soon. `is_our_registry` is false if the server at
         that address serves another cluster, or is no registry at all."""
         self._was_refused = True
         self.remedy = why[:1].upper() + why[1:]
@@ -194,7 +197,7 @@ class Discovery:
             self._warn(f"The registry at {self.where} refuses this node: {why}")
         else:
             self._warn(f"{self.where} is not this node's registry: {why}")
-        self._schedule(1.0, self.register)
+        self._schedule(RETRY_S if self.refusal == IdentityInUse.code else 1.0, self.register)
 
     def _warn(self, message: str, is_new: bool = True) -> None:
         """Make `message` the current warning. Log it too if `is_new` is true and it was not the last message logged."""

@@ -21,8 +21,10 @@ from ddb.errors import BadRequest, Fatal, IdentityInUse, Outdated, ShuttingDown,
 from ddb.protocol.messages import Configuration, Contact, Member
 from ddb.storage.data_directory import STARTS_MAX, DataDirectory
 from ddb.tools.sim.disk import Crash, SimDisk
+from tests.support import releases
 from tests.support.copies import TRANSIENT, bring_back
-from tests.support.harness import Cluster, wait
+from tests.support.harness import Cluster, NodeServer, wait
+from tests.support.proving import few
 
 HOME = Path("/data")
 IDS = ("a", "b", "c")
@@ -455,3 +457,83 @@ def test_an_old_copy_of_the_founder_that_was_removed_never_leads_by_itself(tmp_p
         founder.spawn()  # in this copy, it is the only member
         assert founder.wait_ended() == 3
         assert "leader" not in founder.log and "was removed from its cluster" in founder.log
+
+
+def clone_of(cluster: Cluster) -> NodeServer:
+    """A node, not started yet, on a copy of the data of the only node of `cluster`."""
+    (original,) = cluster.nodes
+    assert original.ask(op="put", key="k", value=1)["ok"]
+    clone = cluster.new_node("clone")
+    original.stop_signal()
+    shutil.copytree(original.directory, clone.directory, ignore=TRANSIENT)
+    original.cont()
+    return clone
+
+
+def listed(cluster: Cluster) -> list[str]:
+    assert cluster.registry
+    return [node["address"] for node in cluster.registry.ask(op="nodes")["nodes"]]
+
+
+@pytest.mark.parametrize("secure", few([False, True]))
+def test_a_clone_of_a_lone_node_ends_and_the_original_stays_listed(tmp_path: Path, secure: bool) -> None:
+    patient: dict[str, object] = {"ddb.cluster.incarnations.ALONE_S": 60}
+    with Cluster(tmp_path, 1, secure=secure, registry_flags=["--ttl", "6"], tuned=patient) as cluster:
+        original, clone = cluster.nodes[0], clone_of(cluster)
+        clone.start()
+        wait(lambda: not clone.alive or clone.role() == "leader")
+        assert not clone.alive and clone.wait_ended() == 3 and "copies of one data directory" in clone.log
+        assert listed(cluster) == [original.address]
+        wait(lambda: f"and {clone.address} were started on copies" in str(original.status()["warnings"]))
+        clone.wipe()
+        clone.start()
+        wait(lambda: clone.ask(op="get", key="k")["value"] == 1)
+
+
+def test_a_killed_lone_node_restarts_at_a_new_address_without_a_wait(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1, registry_flags=["--ttl", "600"]) as cluster:
+        moved = clone_of(cluster)
+        cluster.nodes[0].kill()
+        moved.start()
+        wait(lambda: listed(cluster) == [moved.address] and moved.role() == "leader")
+        assert "refuses" not in moved.log
+
+
+@pytest.mark.slow
+def test_a_lone_node_whose_host_fell_silent_restarts_elsewhere_and_stays_listed(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1) as cluster:
+        silent, moved = cluster.nodes[0], clone_of(cluster)
+        silent.stop_signal()
+        moved.start()
+        wait(lambda: listed(cluster) == [moved.address] and moved.role() == "leader")
+        silent.cont()
+        wait(lambda: "copies of one data directory" in str(silent.status()["warnings"]))
+        assert silent.term() == 0 and listed(cluster) == [moved.address]
+
+
+@pytest.mark.slow
+def test_a_clone_of_an_earlier_release_stays_unlisted_while_its_original_restarts(tmp_path: Path) -> None:
+    with Cluster(tmp_path, 1, registry_flags=["--ttl", "6"]) as cluster:
+        original, clone = cluster.nodes[0], clone_of(cluster)
+        releases.install("5.4.0", clone)
+        clone.start()
+        wait(lambda: "copies of one data directory" in clone.log)
+        original.term()
+        refused_until = clone.status()["uptime"] + 1.5
+        wait(lambda: clone.status()["uptime"] > refused_until, what="it has asked again")
+        assert not listed(cluster)
+        original.start()
+        wait(lambda: listed(cluster) == [original.address])
+
+
+@pytest.mark.slow
+def test_a_clone_does_not_lead_while_its_original_is_connected(tmp_path: Path) -> None:
+    patient: dict[str, object] = {"ddb.cluster.incarnations.ALONE_S": 5}
+    with Cluster(tmp_path, 1, registry_flags=["--ttl", "600"], tuned=patient) as cluster:
+        original, clone = cluster.nodes[0], clone_of(cluster)
+        original.stop_signal()
+        clone.start()
+        wait(lambda: clone.status()["uptime"] > 7)
+        assert clone.status()["role"] == "follower"
+        original.kill()
+        wait(lambda: listed(cluster) == [clone.address] and clone.role() == "leader")
