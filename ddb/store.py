@@ -339,14 +339,15 @@ class Store:
         heaps = [memtable.ends for memtable in (self.changed, self.flushing) if memtable is not None]
         return self._expiry_index.ended(clock_ms, heaps, self.row, keys_max)
 
-    def has_ended(self, start: str, end: str | None, clock_ms: int) -> bool:
-        """Whether the time of a key in the range is over at `clock_ms`. This costs about as much as a count."""
+    def has_ended(self, start: str, end: str | None, earliest_ms: int, clock_ms: int) -> bool:
+        """Whether the time of a key in the range is over at `clock_ms`, given that none ends before `earliest_ms`.
+        This costs about as much as a count."""
         for memtable in self._memtables:
             rows = map(self.row, memtable.may_have_ended(start, end, clock_ms))
             if any(row is not None and has_ended(row, clock_ms) for row in rows):
                 return True
         is_long = self.count(start, end, SHORT_RANGE_KEYS) > SHORT_RANGE_KEYS
-        return self._file.has_ended(start, end, clock_ms, by_ends=is_long)
+        return self._file.has_ended(start, end, earliest_ms, clock_ms, by_ends=is_long)
 
     def _is_changed(self, key: str) -> bool:
         """Whether memory has something newer for `key` than the file has."""

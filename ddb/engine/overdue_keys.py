@@ -45,13 +45,15 @@ def overdue_keys(
                 yield used["key"]
             continue
         late, next_ms = store.ended(late_ms, FEW_KEYS)
+        in_range = [key for key in late if used["start"] <= key and (used["end"] is None or key < used["end"])]
         if next_ms is None or next_ms >= late_ms:
-            yield from (key for key in late if used["start"] <= key and (used["end"] is None or key < used["end"]))
+            yield from in_range
         else:
             try:
                 yield from _search(store, used, clock_ms, deleted_before())
             except Overloaded:
-                if store.has_ended(used["start"], used["end"], late_ms):
+                # A waiting read comes here at every tick, so `next_ms` spares it the keys that are already deleted.
+                if in_range or store.has_ended(used["start"], used["end"], next_ms, late_ms):
                     raise
 
 

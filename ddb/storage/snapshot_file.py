@@ -182,17 +182,20 @@ class SnapshotFile:
             raise corrupt(self.path, "its index of the keys that expire is not what was written")
         return found
 
-    def has_ended(self, start: str, end: str | None, clock_ms: int, *, by_ends: bool) -> bool:
-        """Whether a key in the range has ended before `clock_ms`, and has no newer row in memory. SQLite goes through
-        the range, or `by_ends` through all keys that have ended."""
+    def has_ended(self, start: str, end: str | None, earliest_ms: int, clock_ms: int, *, by_ends: bool) -> bool:
+        """Whether a key in the range has `earliest_ms <= ends < clock_ms`, and no newer row in memory. SQLite goes
+        through the range, or `by_ends` through all keys that have ended."""
         if self.meta.format < ENDS_FORMAT:
             return False
         # SQLite uses no index for a column with a `+`.
         key, ends = ("+key", "ends") if by_ends else ("key", "+ends")
-        where = f"{ends} > 0 AND {ends} < :clock AND {key} >= :start" + ("" if end is None else f" AND {key} < :end")
+        where = f"{ends} >= :earliest AND {ends} > 0 AND {ends} < :clock AND {key} >= :start"
+        if end is not None:
+            where += f" AND {key} < :end"
+        bounds = {"earliest": earliest_ms, "clock": clock_ms, "start": start, "end": end}
         sql = f"SELECT 1 FROM kv WHERE {where} AND NOT changed(key) LIMIT 1"
         with errors(self.path):
-            return bool(self._connection.execute(sql, {"clock": clock_ms, "start": start, "end": end}).fetchall())
+            return bool(self._connection.execute(sql, bounds).fetchall())
 
     def _checked(self, key: str, fields: tuple[Any, ...]) -> Row:
         """`fields` as a row. Raises CorruptStore if their checksum, which also covers `key`, is wrong."""
