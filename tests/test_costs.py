@@ -2,11 +2,15 @@
 
 Three nodes serve one asyncio client that waits for each reply. Their heartbeats and ticks meanwhile count, too. The
 simulator stands in for the event loop, the sockets and the disk, so only `bench/` shows what those cost.
+
+Bulk operations run on one node that has just restarted, so that their rows are only in the snapshot file. Their costs
+are per 1,000 keys or items, and include the next checkpoint.
 """
 
 import asyncio
 import sys
 from collections import Counter
+from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
@@ -14,7 +18,7 @@ import pytest
 
 import ddb
 from ddb.tracing.observer import hook
-from tests.support.simulated import SimulatedPrograms
+from tests.support.simulated import CALM, SimulatedPrograms
 
 RECORDED = {
     "put": {"calls in nodes": 520, "calls in the client": 82, "peer messages": 4.3, "fsyncs": 3},
@@ -23,6 +27,9 @@ RECORDED = {
 }
 TOLERANCE = 0.05
 REQUESTS = 100
+BULK = 2000
+EXPIRING = 16_000  # so many that the deletions fall behind, and a count has to wait for them
+HOUR_S = 3600
 KEY = 'a/"b"\\🌊'
 VALUE = {"text": '"\\😀', "number": 10**30}
 PACKAGE = Path(ddb.__file__).parent
@@ -57,15 +64,27 @@ def is_checking(frame):
     return frame is not None and frame.f_code.co_filename.endswith(("invariants.py", "watchers.py", "cluster.py"))
 
 
-def costs_of(work):
-    counts = Counter()
-
-    def on_event(frame, event, _):
+@contextmanager
+def counting(counts):
+    def on_event(frame, event, function):
         code = frame.f_code
+        if event == "c_call" and function.__name__ == "execute" and not is_checking(frame):
+            counts["SQL statements"] += 1
         if event != "call" or code.co_name in COMPREHENSIONS or code.co_filename == hook.__code__.co_filename:
             return
         if is_product(code.co_filename) and not is_checking(frame):
             counts["calls in the client" if asyncio._get_running_loop() else "calls in nodes"] += 1
+
+    previous = sys.getprofile()
+    sys.setprofile(on_event)
+    try:
+        yield
+    finally:
+        sys.setprofile(previous)
+
+
+def costs_of(work):
+    counts = Counter()
 
     async def repeat(count):
         for _ in range(count):
@@ -79,12 +98,8 @@ def costs_of(work):
         for name in sim.cluster.nodes:
             hook(sim.node(name).cluster.peers, "send", before=lambda _: counts.update(["peer messages"]))
             hook(sim.cluster.hosts[name].disk, "fdatasync", before=lambda _: counts.update(["fsyncs"]))
-        previous = sys.getprofile()
-        sys.setprofile(on_event)
-        try:
+        with counting(counts):
             sim.play(repeat(REQUESTS))
-        finally:
-            sys.setprofile(previous)
     return {name: counts[name] / REQUESTS for name in RECORDED[work.__name__]}
 
 
@@ -92,3 +107,145 @@ def costs_of(work):
 def test_a_request_costs_what_is_recorded(work):
     """If a count has grown, spare the request that work. If it has fallen, record the gain, so that it lasts."""
     assert costs_of(work) == pytest.approx(RECORDED[work.__name__], rel=TOLERANCE)
+
+
+# Each bulk operation prepares its data, yields the number of keys or items, and then does the work that counts.
+
+
+async def put_keys(db, numbers=range(BULK), **options):
+    puts = [{"op": "put", "key": f"{KEY}{number:05}", "value": VALUE, **options} for number in numbers]
+    await db.call({"op": "txn", "if": {"key": "absent", "exists": False}, "then": puts})
+
+
+async def new_keys(db):
+    yield BULK
+    await put_keys(db)
+
+
+async def new_keys_with_ttl(db):
+    await db.put("other", VALUE, ttl_s=HOUR_S)
+    yield BULK
+    await put_keys(db, ttl=HOUR_S)
+
+
+async def overwrites(db):
+    await put_keys(db)
+    yield BULK
+    await put_keys(db)
+
+
+async def overwrites_with_ttl(db):
+    await put_keys(db, ttl=HOUR_S)
+    yield BULK
+    await put_keys(db, ttl=HOUR_S)
+
+
+async def deletes(db):
+    await put_keys(db)
+    yield BULK
+    await db.call({"op": "batch", "ops": [{"op": "delete", "key": f"{KEY}{number:05}"} for number in range(BULK)]})
+    assert await db.count(KEY) == 0
+
+
+async def delete_range(db):
+    await put_keys(db)
+    yield BULK
+    assert await db.delete_prefix(KEY) == BULK
+
+
+async def lease_revoke(db):
+    lease = (await db.call({"op": "lease_grant", "ttl": HOUR_S}))["lease"]
+    await put_keys(db, lease=lease)
+    yield BULK
+    assert (await db.call({"op": "lease_revoke", "lease": lease}))["deleted"] == BULK
+
+
+async def wait_until_gone(db, prefix=KEY):
+    assert await db.count(prefix)
+    while await db.count(prefix):
+        await asyncio.sleep(0.2)
+
+
+async def lease_expiry(db):
+    await put_keys(db, lease=(await db.call({"op": "lease_grant", "ttl": 2}))["lease"])
+    yield BULK
+    await wait_until_gone(db)
+
+
+async def key_expiry(db):
+    for first in range(0, EXPIRING, BULK):
+        await put_keys(db, range(first, first + BULK), ttl=2)
+    yield EXPIRING
+    await wait_until_gone(db)
+
+
+async def queue_put_all(db):
+    yield BULK
+    await db.queue(KEY).put_all([VALUE] * BULK)
+
+
+async def queue_clear(db):
+    await db.queue(KEY).put_all([VALUE] * BULK)
+    yield BULK
+    assert await db.queue(KEY).clear() == BULK
+
+
+async def queue_delete_range(db):
+    await db.queue(KEY).put_all([VALUE] * BULK)
+    yield BULK
+    assert await db.delete_prefix(db.queue(KEY).prefix + "item/") == BULK
+
+
+async def queue_delays_end(db):
+    await db.queue(KEY).put_all([VALUE] * BULK, delay_s=2)
+    yield BULK
+    await wait_until_gone(db, db.queue(KEY).prefix + "later/")
+
+
+async def queue_promote(db):
+    await db.queue(KEY).put_all([VALUE] * BULK, delay_s=HOUR_S)
+    yield BULK
+    assert await db.queue(KEY).promote() == BULK
+
+
+RECORDED_IN_BULK = {
+    new_keys: {"calls in nodes": 19_400, "SQL statements": 28.5},
+    new_keys_with_ttl: {"calls in nodes": 30_300, "SQL statements": 29.5},
+    overwrites: {"calls in nodes": 24_300, "SQL statements": 38.5},
+    overwrites_with_ttl: {"calls in nodes": 36_300, "SQL statements": 39},
+    deletes: {"calls in nodes": 32_400, "SQL statements": 1034},
+    delete_range: {"calls in nodes": 15_300, "SQL statements": 32.5},
+    lease_revoke: {"calls in nodes": 22_300, "SQL statements": 68.5},
+    lease_expiry: {"calls in nodes": 25_500, "SQL statements": 95},
+    key_expiry: {"calls in nodes": 34_200, "SQL statements": 1022},
+    queue_put_all: {"calls in nodes": 43_400, "SQL statements": 1030},
+    queue_clear: {"calls in nodes": 58_100, "SQL statements": 2040},
+    queue_delete_range: {"calls in nodes": 27_300, "SQL statements": 32.5},
+    queue_delays_end: {"calls in nodes": 116_000, "SQL statements": 3083},
+    queue_promote: {"calls in nodes": 113_100, "SQL statements": 3058},
+}
+
+
+def bulk_costs_of(work):
+    counts = Counter()
+
+    async def step():
+        size = await anext(steps, None)
+        await db.call({"op": "snapshot"})
+        return size
+
+    with SimulatedPrograms(1, timing=CALM) as sim:
+        db = sim.connect(timeout_s=60)
+        steps = work(db)
+        sim.play(db.put("other", VALUE))
+        size = sim.play(step())
+        sim.kill(sim.leader, restart_s=0.1)
+        sim.play(db.count())
+        with counting(counts):
+            sim.play(step())
+    return {name: 1000 * counts[name] / size for name in ("calls in nodes", "SQL statements")}
+
+
+@pytest.mark.parametrize("work", RECORDED_IN_BULK)
+def test_a_bulk_operation_costs_what_is_recorded(work):
+    assert bulk_costs_of(work) == pytest.approx(RECORDED_IN_BULK[work], rel=TOLERANCE)
