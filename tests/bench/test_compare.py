@@ -25,10 +25,10 @@ TINY = ["--rounds", "1", "--rehearsal", "0", "--warm-up", "0", "--keys", "30", "
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the figures")
 
 
-def measured(directory: Path, part: str, names: str = "ddb") -> dict[str, list[str]]:
+def measured(directory: Path, part: str, names: str = "ddb", *more: str) -> dict[str, list[str]]:
     """The cells of each row that a tiny run of `part` prints, by the row's title."""
-    forked = part not in ("client", "lone", "command", "queues,lists")
-    output = output_of("compare", directory, *TINY, "--databases", names, "--only", part, forked=forked)
+    forked = part not in ("client", "lone", "command", "queues,lists", "overload")
+    output = output_of("compare", directory, *TINY, "--databases", names, "--only", part, *more, forked=forked)
     return {title: cells for title, *cells in rows_of(output)}
 
 
@@ -61,7 +61,7 @@ def test_the_part_batches_writes_with_and_without_a_ttl(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_the_part_overload_counts_large_requests_beside_locks(tmp_path: Path) -> None:
-    rows = measured(tmp_path, "overload", "--loads", "scan,forwarded")
+    rows = measured(tmp_path, "overload", "ddb", "--loads", "scan,forwarded")
     for row in (rows["ddb, 64 × scan"], rows["ddb, 30 × forwarded"]):
         assert number(row[1]) > 0 and row[5].endswith(" of 6")
 

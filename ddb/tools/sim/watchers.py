@@ -205,7 +205,8 @@ class Watcher:
 
     def _event(self, message: dict[str, Any]) -> None:
         more = message.pop("more", False)
-        message.pop("ttl", None)  # the time that a key has left depends on when the event is sent
+        for name in ("ttl", "reason"):  # `Changes` leaves out the details of expiry
+            message.pop(name, None)
         if self._repeats_expected and message["rev"] == self._last_rev:
             self._repeats_expected -= 1
             return
