@@ -22,6 +22,7 @@ from ddb.protocol.messages import FreeSpace
 from ddb.storage.disk import Disk
 
 BALLAST_BYTES: Final = 32 << 20  # enough for the largest write, plus other writes that are in flight with it
+DATA_BYTES_MIN: Final = 4 << 20  # the free space that a larger ballast must leave
 STEPS: Final = 32  # the ballast shrinks by 1/32 of its full size at a time
 LOW_SHARE: Final = 4  # with less than 1/4 of BALLAST_BYTES still reserved, the node refuses even deletions
 
@@ -48,7 +49,7 @@ class Ballast:
         if self.wanted_bytes <= max(BALLAST_BYTES, had_bytes):
             return self.wanted_bytes
         room_bytes = had_bytes + self._disk.free_bytes(self.path.parent)
-        if self.wanted_bytes + BALLAST_BYTES <= room_bytes:
+        if self.wanted_bytes + DATA_BYTES_MIN <= room_bytes:
             return self.wanted_bytes
         # Either the size is a mistake, or the disk has filled up. In the second case, the node needs what it had.
         return max(had_bytes, min(BALLAST_BYTES, room_bytes // 2), 1 << 20)

@@ -289,6 +289,15 @@ def test_a_ballast_that_would_fill_the_disk_stays_small(small: Small, mib: int) 
     assert f"{mib:,} MiB would fill the disk of n1, so it reserves 32 MiB" in str(node.status()["warnings"])
 
 
+def test_a_ballast_may_take_most_of_the_disk(small: Small) -> None:
+    cluster, _ = small(1, 100 << 20)
+    (node,) = cluster.nodes
+    node.flags = ["--ballast", "90"]
+    node.restart()
+    assert cluster.leader().ask(op="put", key="k", value=1)["ok"]
+    assert (node.directory / "ballast").stat().st_size == 90 << 20
+
+
 def test_a_large_ballast_survives_a_restart_on_a_full_disk(small: Small) -> None:
     cluster, disks = small(1, 100 << 20)
     (node,) = cluster.nodes
