@@ -235,7 +235,7 @@ class MissingFiles:
         self._contents["why.txt"] = f"{WIPED}\n".encode()
         self._write_to(folder)
         way_back = "To use it, move the files from there one level up, in place of any log and state.db* there."
-        log.critical("%s Its data is saved in %s. %s", WIPED, folder, way_back)
+        log.critical("%s Its data is saved in %s. A copy made earlier may lack writes. %s", WIPED, folder, way_back)
 
     def _write_to(self, folder: Path) -> None:
         """Write each file that `folder` lacks. A start creates the ballast, the lock and the socket."""

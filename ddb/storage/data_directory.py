@@ -282,7 +282,14 @@ def lock_directory(path: Path, disk: Disk, main_file: str) -> int:
         names = {name for name in disk.list(path) if not name.startswith((".", "set-aside-"))}
         foreign = {name for name in names if not name.endswith(".new")} - HOST_FILES
         if foreign and not names & {main_file, "log", "state.db"}:
-            raise StartupError(f"The directory {path} holds other files, such as {min(foreign)}; give an empty one.")
+            message = f"The directory {path} holds other files, such as {min(foreign)}; give an empty one."
+            # After `mv`, a running server creates the directory again to save its data. `ln -s` then puts a link in it.
+            if saved := [name for name in disk.list(path) if name.startswith("set-aside-")]:
+                message += (
+                    f" If you moved this directory while its server ran, the newest data is in {path / max(saved)}. "
+                    "Move that folder into the new directory before you start the server there."
+                )
+            raise StartupError(message)
         lock = disk.lock(path / "lock")
     except BlockingIOError:
         raise StartupError(

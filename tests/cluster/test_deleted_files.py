@@ -164,13 +164,14 @@ def test_harmless_changes_are_no_accident(tmp_path: Path, script: str) -> None:
         writes.check_after_restart()
 
 
-def move_to_another_disk(node: NodeServer, meanwhile: Callable[[], object]) -> None:
+def move_to_another_disk(node: NodeServer, meanwhile: Callable[[], object], links: bool = True) -> None:
     """Do what `mv` and `ln -s` do, and call `meanwhile` between the copying and the deletion."""
     node.stop_signal()
     shutil.copytree(node.directory, node.directory.with_name("moved"), ignore=TRANSIENT)
     node.cont()
     meanwhile()
-    happen(node, f"cd ..; rm -r {node.name}; ln -s moved {node.name}; kill {node.pid}")
+    link = f"ln -s moved {node.name};" if links else ""
+    happen(node, f"cd ..; rm -r {node.name}; {link} kill {node.pid}")
     assert node.wait_ended() == 1
 
 
@@ -209,6 +210,19 @@ def test_an_older_copy_needs_to_be_accepted_only_once(tmp_path: Path, restarts: 
         for flags in ["--accept-outdated"], []:
             node.flags = flags
             writes.check_after_restart()
+
+
+def test_a_link_that_is_made_after_the_node_has_ended_leads_to_the_newest_data(tmp_path: Path) -> None:
+    with node_alone(tmp_path) as node:
+        writes = Writes(node)
+        move_to_another_disk(node, writes.put, links=False)
+        happen(node, f"cd ..; ln -s moved {node.name}")
+        (saved,) = node.directory.glob("set-aside-*")
+        node.spawn()
+        assert node.wait_ended() == 1 and f"{saved.name}. Move that folder into the new directory" in node.log
+        happen(node, f"mv {saved.name} ../moved; cd ..; rm -r {node.name}; ln -s moved {node.name}")
+        subprocess.run(["sh", "-c", refusal_of(node).split("`")[1]], check=True)
+        writes.check_after_restart()
 
 
 def test_a_copy_that_lacks_no_write_starts(tmp_path: Path) -> None:
