@@ -350,6 +350,7 @@ def test_writes_that_come_back_in_any_order_are_sent_in_their_own() -> None:
         replica.flush(cluster.now)
     for ticket in range(replica.writes._request_id - 3, replica.writes._request_id + 1):
         replica.step(ForwardReply(leader, follower, ticket, (NOT_DONE,)), cluster.now)
+    assert [write.waiter for write in replica.writes.queue] == asked
     cluster.heal()
     assert all(cluster.answer(write)["ok"] for write in asked)
     assert cluster.answer(cluster.read(leader, "k"))["value"] == 3
