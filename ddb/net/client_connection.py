@@ -108,6 +108,7 @@ class ClientConnection(Connection):
         "_interrupted",
         "_is_arriving",
         "_long_bytes",
+        "_long_cost",
         "_make_responder",
         "_member",
         "_output_bytes_max",
@@ -173,6 +174,7 @@ class ClientConnection(Connection):
         self.arrived_at = loop.arrived_at  # the earliest time at which the current requests may have arrived
         self._unread: Iterator[Any] = iter(())  # the messages of the last recv that wait while the connection is paused
         self._long_bytes = 0  # the length of the first of those, if it is a long one that waits for its turn
+        self._long_cost = 0  # its estimated size after decoding
         self._awaited: Responder | None = None  # later requests are not handled until this one has its reply
         self._is_arriving = False  # part of a request has arrived since the last heartbeat was due
         self._interrupted = False  # `_handle` must stop after the current message
@@ -331,9 +333,10 @@ class ClientConnection(Connection):
         in_flight_max = self.limits.in_flight_max
         for message in messages:
             if message is not None:
-                size = len(message.body if type(message) is http.Request else message)
-                if size > LONG_BYTES and not self._long_bytes and not self.ended:
-                    self._long_bytes = size
+                body = message.body if type(message) is http.Request else message
+                if len(body) > LONG_BYTES and not self._long_bytes and not self.ended:
+                    self._long_bytes = len(body)
+                    self._long_cost = len(body) + _values_bytes(body)
                     self._pause(chain([message], messages))
                     self._account()
                     return
@@ -462,7 +465,7 @@ class ClientConnection(Connection):
         if self.output_bytes < before or not before:
             self.idle_sweeps = 0
         if (self._paused and not self._finishing and self._can_resume()) or (self.stream and self.stream.is_ready):
-            self.loop.defer(self, self._resume, is_long=self._long_bytes > 0)
+            self.loop.defer(self, self._resume, self._long_cost if self._long_bytes else 0)
         if self._blocked or self.held_bytes or self.output_bytes > LARGE_BYTES:
             self._account()
 
@@ -539,7 +542,7 @@ class ClientConnection(Connection):
         size += len(message)
         # A request that has not begun is kept as decoded JSON, so estimate the memory of its values.
         if self._awaited is responder:
-            size += VALUE_BYTES * min(message.count(b",") + message.count(b"["), VALUES_MAX)
+            size += _values_bytes(message)
         responder.request_bytes = size
         self._waiting_bytes += size
         if self._waiting_bytes > self.held_bytes + UNCOUNTED_BYTES:
@@ -871,3 +874,8 @@ def internal() -> Internal:
     """Log the exception that is being handled. Returns the error for the client."""
     reference = log_exception("a request failed")
     return Internal(f"A bug was met; the server's log tells more under the reference {reference}.")
+
+
+def _values_bytes(message: bytes) -> int:
+    """Estimate how much memory the JSON values in `message` need beyond their text."""
+    return VALUE_BYTES * min(message.count(b",") + message.count(b"["), VALUES_MAX)

@@ -34,6 +34,7 @@ from ddb.net.addresses import Encrypt
 from ddb.net.connection import PEER_FRAME_BYTES_MAX, Connection, Watched, log_exception
 from ddb.net.long_requests import LongRequests
 from ddb.util.clock import now
+from ddb.util.turn_order import turn_order
 from ddb.wire import format_address
 
 PAUSE_S: Final = 0.25
@@ -164,6 +165,8 @@ class Loop:
         # Work for clients that has to wait for a later time slice, oldest first.
         self._deferred: dict[Connection, Callable[[], None]] = {}
         self._deferred_long: dict[Connection, Callable[[], None]] = {}  # the same for long requests
+        self._long_costs: dict[Connection, int] = {}
+        self._long_turn = 0
         self._turn_s = 0.0  # the duration of the previous iteration
         self._slice_ends_at = 0.0
         self._settled_at = 0.0  # by this time, all input that piled up during the last pause has been read
@@ -277,7 +280,7 @@ class Loop:
                 fn, args = posted.popleft()
                 fn(*args)
         if self._deferred:
-            self._run_deferred(self._deferred)
+            self._run_deferred(self._deferred, list(self._deferred))
         for fn in self.on_turn:
             fn()
         if self.dirty:
@@ -316,10 +319,14 @@ class Loop:
         while (events := self._selector.select(0)) and now() < stop_at:
             self._dispatch(events)
 
-    def defer(self, connection: Connection, fn: Callable[[], None], is_long: bool = False) -> None:
-        """Call `fn`, which continues the work for `connection`, once older deferred work has had its time. Work that
-        `is_long` has its own queue, so that short work never waits for all of it."""
-        (self._deferred_long if is_long else self._deferred)[connection] = fn
+    def defer(self, connection: Connection, fn: Callable[[], None], long_cost: int = 0) -> None:
+        """Call `fn`, which continues the work for `connection`, once older deferred work has had its time. A long
+        request gives its `long_cost`. It has its own queue, so that short work never waits for all long requests."""
+        if long_cost:
+            self._deferred_long[connection] = fn
+            self._long_costs[connection] = long_cost
+        else:
+            self._deferred[connection] = fn
 
     def unserved(self) -> set[object]:
         """The connections whose input waits for the loop: it is deferred, or has not been read yet."""
@@ -337,16 +344,19 @@ class Loop:
         began_at = now()
         self.long_requests.worked(self.turned_at, began_at)
         if not self.long_requests.wait_s(began_at):
-            self._run_deferred(self._deferred_long)
+            waiting = self._deferred_long
+            self._run_deferred(waiting, turn_order(self._long_turn, waiting, self._long_costs.__getitem__))
+            self._long_costs = {connection: self._long_costs[connection] for connection in waiting}
+            self._long_turn += 1
             self.long_requests.decoded(began_at, now())
             self.post(lambda: None)  # the request needs another iteration, for `on_turn`
 
-    def _run_deferred(self, deferred: dict[Connection, Callable[[], None]]) -> None:
-        """Do deferred work, oldest first, for about SLICE_S. The rest waits for the next iteration."""
+    def _run_deferred(self, deferred: dict[Connection, Callable[[], None]], order: list[Connection]) -> None:
+        """Do deferred work in this `order`, for about SLICE_S. The rest waits for the next iteration."""
         checked_at = time.monotonic()
         ends_at = checked_at + SLICE_S
         share_s = SLICE_S if len(deferred) == 1 else SHARE_S
-        for connection in list(deferred):
+        for connection in order:
             self._slice_ends_at = checked_at + share_s
             try:
                 deferred.pop(connection)()

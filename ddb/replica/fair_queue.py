@@ -9,7 +9,7 @@ pipeline share that allowance, because a thousand puts are as much work as a bat
 
 Invariants:
 - A connection keeps its order: while it has requests in a `FairQueue`, its small ones join them there.
-- No connection starves: it gets a turn before any other gets two (round robin).
+- No connection starves: at least every second turn goes to the one that has waited longest (util/turn_order.py).
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from ddb.protocol.grammar import OP, Command, conditions_in, cost, unwrapped
 from ddb.state.kv import StateMachine
 from ddb.state.queue_keys import folder_end, queue_prefix
 from ddb.state.table import VALUE, Table
+from ddb.util.turn_order import turn_order
 
 SMALL_ROWS: Final = 128
 ROW_BYTES: Final = 1024
@@ -34,9 +35,11 @@ T = TypeVar("T")
 class FairQueue(Generic[T]):
     """Requests that wait for the turn of their connection."""
 
-    def __init__(self) -> None:
-        self.by_connection: dict[object, deque[T]] = {}  # in the order of their next turns
+    def __init__(self, cost: Callable[[T], int] = lambda request: 1) -> None:
+        self.by_connection: dict[object, deque[T]] = {}  # the first has waited longest for a turn
         self.count = 0
+        self._cost = cost
+        self._turn = 0
 
     def __iter__(self) -> Iterator[T]:
         return chain.from_iterable(self.by_connection.values())
@@ -52,7 +55,8 @@ class FairQueue(Generic[T]):
         """Run one turn. `take` removes requests from the front of a connection's queue, and returns whether the turn
         has room for those of the next connection."""
         count = self.count
-        for connection, requests in list(self.by_connection.items()):
+        order = turn_order(self._turn, self.by_connection.items(), lambda item: self._cost(item[1][0]))
+        for connection, requests in order:
             is_first = self.count == count
             self.count -= len(requests)
             has_room = take(requests)
@@ -62,7 +66,9 @@ class FairQueue(Generic[T]):
             elif is_first and self.count < count:  # the others got only the rest of a turn, and keep their places
                 self.by_connection[connection] = self.by_connection.pop(connection)
             if not has_room:
-                return
+                break
+        if self.count < count:
+            self._turn += 1
 
     def keep(self, is_wanted: Callable[[T], bool]) -> None:
         """Drop the requests that are not wanted. The connections keep their places."""

@@ -46,7 +46,7 @@ class WriteQueue:
 
     def __init__(self, bounds: Bounds, cost: Callable[[Command], int]) -> None:
         self.small: deque[Write] = deque()
-        self.large = FairQueue[Write]()
+        self.large = FairQueue[Write](attrgetter("size"))
         self.count = 0
         self._bounds = bounds
         self._cost = cost

@@ -2,6 +2,7 @@
 
 import math
 import select
+from contextlib import ExitStack
 
 import pytest
 
@@ -46,8 +47,9 @@ def server():
 
 def hold(server, client, *requests):
     server.loop.long_requests.wait_s = lambda now: 0.01
+    held = len(server.loop._deferred_long)
     client.sendall(frames(*requests))
-    wait(lambda: server.call(lambda: bool(server.loop._deferred_long)))
+    wait(lambda: server.call(lambda: len(server.loop._deferred_long) > held))
 
 
 def test_a_long_request_that_waits_holds_up_only_its_own_connection_and_counts_as_memory(server):
@@ -57,6 +59,18 @@ def test_a_long_request_that_waits_holds_up_only_its_own_connection_and_counts_a
         assert read_frames(other, 1)[0]["ok"] and server.server.limiter.held_bytes > LONG_BYTES
         del server.loop.long_requests.wait_s
         assert [reply["value"] for reply in read_frames(client, 2)] == [LONG["value"], 1]
+
+
+def test_cheaper_long_requests_get_every_second_turn(server, monkeypatch):
+    order = []
+    server.service.other = lambda request, _: order.append(request["n"])
+    with ExitStack() as stack:
+        for n, value in enumerate([[10**9] * 20_000] * 3 + [LONG["value"] * 2] * 2):
+            hold(server, stack.enter_context(server.connect()), {"op": "note", "n": n, "value": value})
+        monkeypatch.setattr("ddb.net.loop.SLICE_S", 0.0)  # one request in each turn
+        del server.loop.long_requests.wait_s
+        wait(lambda: len(order) == 5)
+    assert order == [0, 3, 1, 4, 2]
 
 
 def test_a_long_request_is_dropped_if_its_client_has_given_up_meanwhile(server):

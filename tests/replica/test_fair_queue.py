@@ -62,6 +62,14 @@ def test_a_small_write_waits_for_at_most_two_large_ones(role, flood):
     assert sum(cluster.answer(one)["rev"] < rev for one in large) <= 2
 
 
+def test_cheaper_large_writes_get_every_second_turn():
+    cluster, names = started()
+    costly = {"op": "batch", "ops": BATCH["ops"] * 4}
+    asked = [Connection(cluster, names["leader"]).ask(request) for request in [costly] * 4 + [BATCH] * 4]
+    order = sorted(range(8), key=lambda n: cluster.answer(asked[n])["rev"])
+    assert sorted([order[::2], order[1::2]]) == [[0, 1, 2, 3], [4, 5, 6, 7]]
+
+
 def test_a_long_pipeline_takes_turns_with_other_connections():
     cluster, names = started()
     flooder = Connection(cluster, names["leader"])
