@@ -249,7 +249,12 @@ def run(options: Options, write: Callable[[str], None] | None = None) -> Result:
     collects = gc.isenabled()
     gc.disable()  # for speed; a run is too short to pile up much garbage
     try:
-        return Simulation(options, write).run()
+        simulation = Simulation(options, write)
+        result = simulation.run()
+        # The garbage collector can't see through SQLite's callbacks, so one open connection keeps the whole run alive.
+        for host in simulation.cluster.hosts.values():
+            host.disk.wipe()
+        return result
     finally:
         logging.disable(level)
         if collects:

@@ -6,6 +6,7 @@ The default run tries the same seeds each time, so that it fails only for a chan
 
 from __future__ import annotations
 
+import gc
 import os
 import random
 import subprocess
@@ -18,6 +19,7 @@ from pathlib import Path
 import pytest
 
 from ddb.replication import Leadership
+from ddb.store import Store
 from ddb.tools.cli.main import main
 from ddb.tools.sim.faults import KINDS, draw_faults
 from ddb.tools.sim.invariants import MAJORITY
@@ -312,3 +314,13 @@ def test_a_wrong_option_gets_a_sentence(
     said = capsys.readouterr().err
     assert sentence in said
     assert said.count("\n") == 1
+
+
+def test_finished_runs_do_not_pile_up_in_memory() -> None:
+    def stores_after_a_run() -> int:
+        run(Options(seed=1, nodes=1, faults=()))
+        gc.collect()
+        return sum(type(one) is Store for one in gc.get_objects())
+
+    first = stores_after_a_run()
+    assert stores_after_a_run() <= first
