@@ -34,6 +34,7 @@ function drawTop(view) {
       /own|check/.test(key) &&
       button("Reload file", { ...does("reload"), title: "Replay the same moves on the file as it is now" }),
     h("span.gap", {}),
+    data.has_intro && h("a", { href: "intro" }, "Introduction"),
     sources && button("Save", { ...does("save"), title: "One HTML file that steps through this run without Python" }),
     button("Light / dark", does("theme")),
     button("Help", does("show", "help")),

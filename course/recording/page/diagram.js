@@ -2,20 +2,34 @@
 
 const STEP_WIDTH = 72;
 
-function drawDiagram({ run, now, selection, isLarge, source }) {
-  const lanes = ["client", ...run.names];
-  const laneHeight = isLarge ? 440 / Math.max(lanes.length, 4) : lanes.length > 4 ? 34 : 40;
-  const height = laneHeight * lanes.length + 16;
+function drawDiagram(view) {
+  const { run, now, isLarge } = view;
+  const count = 1 + run.names.length;
+  const laneHeight = isLarge ? 440 / Math.max(count, 4) : count > 4 ? 34 : 40;
   const [present, around] = [countUntil(run.steps, now), isLarge ? 150 : 20];
   const steps = run.steps.slice(Math.max(0, present - around), present + around);
   if (!steps.length) return null;
-  const width = (steps.length + 2) * STEP_WIDTH;
+  return [
+    h(
+      "h2",
+      {},
+      "Messages over time",
+      h("small", {}, "Most heartbeats are left out."),
+      button(isLarge ? "Shrink" : "Enlarge", does("enlarge")),
+    ),
+    drawLanes(view, steps, { width: (steps.length + 2) * STEP_WIDTH, stepWidth: STEP_WIDTH, laneHeight }),
+  ];
+}
+
+function drawLanes({ run, now, selection, source }, steps, { width, stepWidth, laneHeight }) {
+  const lanes = ["client", ...run.names];
+  const height = laneHeight * lanes.length + 16;
   const y = (name) => (lanes.indexOf(name) + 0.5) * laneHeight;
   const x = (at) => {
     const index = countUntil(steps, at) - 1;
     if (index < 0) return 0;
     const gap_s = steps[index + 1] ? steps[index + 1].at - steps[index].at : source.travel_s;
-    return 24 + (index + Math.min(1, (at - steps[index].at) / gap_s)) * STEP_WIDTH;
+    return 24 + (index + Math.min(1, (at - steps[index].at) / gap_s)) * stepWidth;
   };
   const isInStep = (at) => steps.some((step) => step.began_at <= at && at <= step.at);
   const arrows = run.messages.filter(
@@ -26,56 +40,48 @@ function drawDiagram({ run, now, selection, isLarge, source }) {
       one.ended_at >= steps[0].at &&
       (!one.is_routine || (isInStep(one.ended_at) && one.fate === "arrived") || one.id === selection?.message),
   );
+  const grid = { x, y, stepWidth, laneHeight };
   const labels = [];
-  return [
+  return h(
+    "div.lanes",
+    {},
     h(
-      "h2",
-      {},
-      "Messages over time",
-      h("small", {}, "Most heartbeats are left out."),
-      button(isLarge ? "Shrink" : "Enlarge", does("enlarge")),
+      "svg",
+      { width: 50, height },
+      lanes.map((name) => h("text.name", { x: 24, y: y(name) }, name)),
     ),
     h(
-      "div.lanes",
-      {},
+      "div.scrolls",
+      { "data-present": x(now) },
       h(
         "svg",
-        { width: 50, height },
-        lanes.map((name) => h("text.name", { x: 24, y: y(name) }, name)),
-      ),
-      h(
-        "div.scrolls",
-        { "data-present": x(now) },
+        { width, height },
         h(
-          "svg",
-          { width, height },
-          h(
-            "marker",
-            {
-              id: "head",
-              viewBox: "0 0 8 8",
-              refX: 8,
-              refY: 4,
-              markerWidth: 8,
-              markerHeight: 8,
-              markerUnits: "userSpaceOnUse",
-              orient: "auto",
-            },
-            h("path", { d: "M0 0 8 4 0 8z" }),
-          ),
-          h("line.lane", { x1: 0, x2: width, y1: y("client"), y2: y("client") }),
-          run.names.map((name) => drawRoles(run.histories.get(name), steps, x, y(name), width)),
-          arrows.map((message) => drawArrow(message, x, y, labels, message.id === selection?.message, run.end)),
-          h("rect.future", { x: x(now), width, height }),
-          h("line.present", { x1: x(now), x2: x(now), y1: 0, y2: height - 16 }),
-          source.has_clock &&
-            steps.map(({ at }) =>
-              h("text.time", { ...does("go", at), x: x(at), y: height - 7 }, clockText(at, source)),
-            ),
+          "marker",
+          {
+            id: "head",
+            viewBox: "0 0 8 8",
+            refX: 8,
+            refY: 4,
+            markerWidth: 8,
+            markerHeight: 8,
+            markerUnits: "userSpaceOnUse",
+            orient: "auto",
+          },
+          h("path", { d: "M0 0 8 4 0 8z" }),
         ),
+        h("line.lane", { x1: 0, x2: width, y1: y("client"), y2: y("client") }),
+        run.names.map((name) => drawRoles(run.histories.get(name), steps, x, y(name), width)),
+        arrows.map((message) => drawArrow(message, grid, labels, message.id === selection?.message, run.end)),
+        h("rect.future", { x: x(now), width, height }),
+        h("line.present", { x1: x(now), x2: x(now), y1: 0, y2: height - 16 }),
+        source.has_clock &&
+          steps.map(({ at }) =>
+            h("text.time", { ...does("go", at), x: x(at), y: height - 7 }, clockText(at, source)),
+          ),
       ),
     ),
-  ];
+  );
 }
 
 /** A band for each stretch in which a node has the same role, term and vote. */
@@ -104,14 +110,14 @@ function drawRoles(history, steps, x, y, width) {
   });
 }
 
-function drawArrow(message, x, y, labels, isSelected, end) {
+function drawArrow(message, { x, y, stepWidth, laneHeight }, labels, isSelected, end) {
   const isLost = message.fate === "lost";
   const edge = 8 * Math.sign(y(message.receiver) - y(message.sender));
   const [x1, y1, goal] = [x(message.at), y(message.sender) + edge, y(message.receiver) - edge];
-  const [x2, y2] = isLost ? [x1 + STEP_WIDTH / 2, y1 + (goal - y1) * 0.8] : [x(message.ended_at), goal];
+  const [x2, y2] = isLost ? [x1 + stepWidth / 2, y1 + (goal - y1) * 0.8] : [x(message.ended_at), goal];
   const place = {
-    x: x1 + Math.min(x2 - x1, STEP_WIDTH) / 2,
-    y: y1 + (Math.sign(edge) * (y("n1") - y("client") - 16)) / 2,
+    x: x1 + Math.min(x2 - x1, stepWidth) / 2,
+    y: y1 + (Math.sign(edge) * (laneHeight - 16)) / 2,
   };
   const hasRoom =
     !isLost && !labels.some((other) => Math.abs(other.x - place.x) < 64 && Math.abs(other.y - place.y) < 12);

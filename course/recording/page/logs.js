@@ -3,7 +3,7 @@
 const ROOMY_MAX = 7; // rows and columns together. So small a table is drawn larger
 const COLUMNS_WANTED = 6; // in a longer log, entries that look alike share a column
 
-function drawLogs({ run, now, selection }) {
+function drawLogs({ run, now, selection, columns }) {
   const nodes = run.names.map((name) => ({ ...run.stateAt(name, now), name }));
   if (!nodes.some((node) => node.log)) {
     return (
@@ -19,7 +19,7 @@ function drawLogs({ run, now, selection }) {
   }
   const leaders = nodes.filter((node) => node.next || node.match).sort((one, other) => other.term - one.term);
   const leader = leaders.find((node) => node.name === selection?.node) ?? leaders[0];
-  const columns = columnsOf(nodes, leader);
+  columns ??= columnsOf(nodes, leader);
   return [
     h(
       "h2",

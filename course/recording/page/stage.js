@@ -5,7 +5,8 @@ const PILL_HEIGHT = 24;
 const OVERDUE_S = 0.3; // a program that lets a timer run over for so long does not use it
 const MARKS = { leader: "★", candidate: "?", dead: "✕", frozen: "❄" };
 
-function placesOf(names) {
+/** The size of the picture, and the place of each node. A message keeps `lane` to the right of its link. */
+function layoutOf(names) {
   const rings = {
     3: [
       [70, 325],
@@ -21,18 +22,19 @@ function placesOf(names) {
     ],
   };
   const ring = rings[names.length <= 3 ? 3 : 5];
-  return new Map([
+  const places = new Map([
     ["client", [300, names.length <= 3 ? 245 : 212]],
     ...names.map((name, index) => [name, ring[index % 5]]),
   ]);
+  return { width: 600, height: 400, places, lane: names.length > 3 ? 14 : 24 };
 }
 
+/** The introduction brings its own `layout`, and chooses the `messages`. */
 function drawStage(view) {
-  const { run, now } = view;
-  const places = placesOf(run.names);
+  const { run, now, layout = layoutOf(run.names) } = view;
+  const { places } = layout;
   const links = run.names.flatMap((one, index) => run.names.slice(index + 1).map((other) => [one, other]));
-  const messages = run
-    .messagesAt(now, view.source.travel_s * 0.9)
+  const messages = (view.messages ?? run.messagesAt(now, view.source.travel_s * 0.9))
     .filter((message) => places.has(message.sender) && places.has(message.receiver))
     .sort((one, other) => other.is_routine - one.is_routine); // the others lie on top
   const taken = [];
@@ -44,8 +46,8 @@ function drawStage(view) {
       h("rect", { x: -27, y: -13, width: 54, height: 26, rx: 4 }),
       h("text", {}, "client"),
     ),
-    run.names.map((name) => drawNode(view, name, places.get(name))),
-    messages.map((message) => drawMessage(view, message, places, taken)),
+    run.names.map((name) => drawNode(view, name, layout)),
+    messages.map((message) => drawMessage(view, message, layout, taken)),
   ];
 }
 
@@ -69,14 +71,15 @@ function drawLink(view, link, places) {
   );
 }
 
-function drawNode(view, name, [x, y]) {
+function drawNode(view, name, { places, width }) {
+  const [x, y] = places.get(name);
   const state = view.run.stateAt(name, view.now);
   const condition = ["up", "played"].includes(state.life) ? (state.role ?? "") : state.life;
   const term = isKnown(state.term) ? `term ${state.term}` : "";
   const classes = [condition, colourOf(state.term), view.selection?.node === name && "selected"];
   const outwards = y < 200 ? -1 : 1;
   const isPaused = state.paused?.length > 0;
-  const inside = { x: clamp(x, 75, 525) - x };
+  const inside = { x: clamp(x, 75, width - 75) - x };
   return h(
     "g.node",
     {
@@ -88,8 +91,8 @@ function drawNode(view, name, [x, y]) {
     h("circle.body", { r: NODE_RADIUS }),
     drawTimer(state, view.now),
     h("text.name", { y: -17 }, `${name} ${MARKS[condition] ?? ""}`),
-    h("text", { y: 3 }, condition),
-    h("text", { y: 20 }, term),
+    h("text.role", { y: 3 }, condition),
+    h("text.term", { y: 20 }, term),
     h(
       "text.beside.vote",
       { ...inside, y: outwards * 61, class: isPaused && "paused" },
@@ -121,7 +124,8 @@ function drawTimer({ timer }, now) {
   });
 }
 
-function drawMessage(view, message, places, taken) {
+function drawMessage(view, message, layout, taken) {
+  const { places, lane } = layout;
   const fate = view.run.fateAt(message, view.now);
   const isDot = message.is_routine && fate !== "held";
   const label = message.label + (fate === "under way" ? "" : `: ${fate}`);
@@ -129,12 +133,11 @@ function drawMessage(view, message, places, taken) {
   const [[x1, y1], [x2, y2]] = [message.sender, message.receiver].map((name) => places.get(name));
   const angle = Math.atan2(y2 - y1, x2 - x1);
   const [cos, sin, length] = [Math.cos(angle), Math.sin(angle), Math.hypot(x2 - x1, y2 - y1)];
-  const margin = Math.min(length / 2, NODE_RADIUS + 24 + (isDot ? 0 : Math.abs(cos) * width * 0.4));
+  const margin = layout.margin ?? Math.min(length / 2, NODE_RADIUS + 24 + (isDot ? 0 : Math.abs(cos) * width * 0.4));
   const share = fate === "under way" ? clamp((view.now - message.at) / (message.due_at - message.at), 0, 1) : 0.25;
   const way = margin + share * (length - 2 * margin);
-  const lane = view.run.names.length > 3 ? 14 : 24; // a message keeps so far to the right of its link
   const box = { x: x1 + cos * way - sin * lane, y: y1 + sin * way + cos * lane, width };
-  if (!isDot) makeRoom(box, taken);
+  if (!isDot) makeRoom(box, taken, layout);
   const classes = [
     fate,
     message.is_reply && "reply",
@@ -161,12 +164,12 @@ function drawMessage(view, message, places, taken) {
 }
 
 /** Move a box up or down, until it hides no other one. */
-function makeRoom(box, taken) {
+function makeRoom(box, taken, { width, height }) {
   const hides = (other) =>
     Math.abs(box.x - other.x) < (box.width + other.width) / 2 && Math.abs(box.y - other.y) < PILL_HEIGHT;
   const y = box.y;
-  box.x = clamp(box.x, box.width / 2, 600 - box.width / 2);
+  box.x = clamp(box.x, box.width / 2, width - box.width / 2);
   for (let shift = 1; shift < 200 && taken.some(hides); shift += 1)
-    box.y = clamp(y + (shift % 2 ? shift : -shift), 12, 388);
+    box.y = clamp(y + (shift % 2 ? shift : -shift), 12, height - 12);
   taken.push(box);
 }
