@@ -21,6 +21,7 @@ Each package imports only from those before it in this list, and has a map of it
     reporting/    prints the results
     recording/    records a run, and draws it as a page
     player/       lets you control a run from that page
+    intro/        records "Raft in five minutes". It is also a command
 
 Each `python3 -m course.X` reads this file first, so older Pythons must understand it.
 """

@@ -13,11 +13,11 @@ from pathlib import Path
 from course import skeleton
 
 ROOT = Path(__file__).resolve().parents[1]
-PARTS = ("LICENSE*", "course/**/*.py", "course/recording/page/*", "docs/course/*.md")
+PARTS = ("LICENSE*", "course/**/*.py", "course/recording/page/*", "docs/course/*.md", "docs/course/intro.html")
 PICTURE = "docs/course/play.png"
 RAFT = r"v3_[1-9]"  # the programs and chapters that have solutions
 PROGRAM = rf"course/{RAFT}\.py"
-LEFT_OUT = re.compile(rf"course/({RAFT}|handout|speedup|split)\.py|docs/course/(reading|split|teaching)\.md")
+LEFT_OUT = re.compile(rf"course/({RAFT}|handout|intro/.*|speedup|split)\.py|docs/course/(reading|split|teaching)\.md")
 
 MARKED = re.compile(r"^ *(?:#|<!--) Not in the handout:.*?^ *(?:#|<!--) End\.(?: -->)?\n", re.MULTILINE | re.DOTALL)
 SECTIONS = re.compile(r"^## (?:The difference in the code|In ddb|Exercises)\n.*?(?=^## |\Z)", re.MULTILINE | re.DOTALL)
@@ -43,10 +43,12 @@ the real database whose files and commands the chapters mention. You don't need 
 
 README = f"""# Write your own Raft
 
+Start with [Raft in five minutes](docs/course/intro.html): open that file in a browser, and watch what you will build.
+
 You need Python 3.11 or later, and nothing else. Type all commands in this directory. On Windows, use WSL. In GitHub
 Codespaces or a dev container, Python is already installed.
 
-1. Read [the introduction](docs/course/README.md), and work through the chapters 1.0 to 3.0.
+1. Read [the overview](docs/course/README.md), and work through the chapters 1.0 to 3.0.
 2. Read [3.1](docs/course/v3_1.md), [Partitions](docs/course/partitions.md) and [3.2](docs/course/v3_2.md).
 3. Make your file with `python3 -m course.skeleton mine.py`, and [write Raft](docs/course/write.md).
 4. Read [3.3](docs/course/v3_3.md), [3.4](docs/course/v3_4.md) and [3.5](docs/course/v3_5.md), and

@@ -1,8 +1,9 @@
 """Play the network: step through a cluster in your browser. The chapter is docs/course/play.md.
 
+python3 -m course.play                Raft in five minutes, with a link to the puzzles
 python3 -m course.play mine.py        your own program
 python3 -m course.play 2.2            the program of a chapter, from 2.1 on
-python3 -m course.play two-leaders    a puzzle. Without an argument, this one
+python3 -m course.play two-leaders    a puzzle
 
 --seed N                        other random numbers for the program than those of seed 1
 --port N                        listen at this port of 127.0.0.1 instead of a free one
@@ -40,12 +41,15 @@ def _port(text: str) -> int:
 def _parse(arguments: list[str]) -> argparse.Namespace:
     """The command line. Raises Misuse."""
     parser = _Parser(add_help=False)
-    parser.add_argument("program", nargs="?", default=next(iter(PUZZLES)))
+    parser.add_argument("program", nargs="?")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--port", type=_port, default=0)
     parser.add_argument("--check", choices=["raft", *PROMISES])
     parser.add_argument("--only")
     options = parser.parse_args(arguments)
+    options.opens_intro = options.program is None
+    if options.opens_intro:
+        options.program = next(iter(PUZZLES))
     if bool(options.check) != bool(options.only):
         raise check.Misuse("--check and --only need each other. A failure of course.check prints the whole command.")
     return options
@@ -76,7 +80,7 @@ def main(arguments: list[str]) -> int:
             print(misuse)
             return 2
         try:
-            server = Server(sources, first, options.port)
+            server = Server(sources, first, options.port, options.opens_intro)
         except OSError as error:
             print(f"Can't listen at 127.0.0.1:{options.port}: {error.strerror}. Choose another --port, or omit it.")
             return 2

@@ -89,7 +89,7 @@ class Game:
             self._follow(self._setup.schedule)
         else:
             scheduler.has_jitter = False  # the player causes all accidents, and simultaneous events stay one step
-            size = self._setup.nodes if NODE_COUNT in program.strings else len(NAMES)
+            size = self._setup.nodes if NODE_COUNT in program.strings else min(self._setup.nodes, len(NAMES))
             self._attach(SimulatedCluster(size, directory, has_disks=True))
             self._cluster.messages.delay_s = TRAVEL_S - LATENCY_S
             if self._setup.first_leader:

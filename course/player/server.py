@@ -1,6 +1,8 @@
 """HTTP for the page, on loopback.
 
-    GET  /              the page
+    GET  /play          the page
+    GET  /intro         the introduction
+    GET  /              the page if the command names a program or puzzle, and otherwise the introduction
     POST /run           a `source` and an order; see moves.py. The reply has the new events, or an `error`
     POST /differences   the same moves on a puzzle and on another `source`. The reply says where their runs part
 
@@ -14,6 +16,7 @@ import threading
 from contextlib import suppress
 from http import HTTPStatus
 from http.server import BaseHTTPRequestHandler
+from pathlib import Path
 from socketserver import ThreadingTCPServer
 
 from course.player.goals import first_differences
@@ -25,6 +28,7 @@ from course.recording.events import Json
 from course.simulation.unsimulated import Unsimulated
 from course.simulation.worker import Died
 
+INTRO = Path(__file__).resolve().parents[2] / "docs/course/intro.html"
 OWN_HOST = re.compile(r"(127\.0\.0\.1|localhost)(:\d+)?")  # a tunnel may have another port
 BODY_BYTES_MAX = 2**22
 OPEN_SOURCES_MAX = 3
@@ -36,9 +40,13 @@ class Server(ThreadingTCPServer):
     daemon_threads = True
     allow_reuse_address = True  # or the port would stay taken for a minute after Ctrl-C
 
-    def __init__(self, sources: dict[str, Source], first: str, port: int = 0) -> None:
+    def __init__(self, sources: dict[str, Source], first: str, port: int = 0, opens_intro: bool = False) -> None:
         offers = {key: source.offer for key, source in sources.items()}
-        self.page = document({"sources": offers, "first": first}).encode()
+        self.page = document({"sources": offers, "first": first, "has_intro": INTRO.exists()}).encode()
+        self.pages = {"/": self.page, "/play": self.page}
+        if INTRO.exists():  # course/ also works without docs/
+            intro = INTRO.read_bytes().replace(b'data-sources=""', f'data-sources="{" ".join(sources)}"'.encode())
+            self.pages |= {"/intro": intro, "/": intro if opens_intro else self.page}
         self._sources = sources
         self._open: list[Source] = []  # the latest one first
         self._lock = threading.Lock()
@@ -97,8 +105,8 @@ class _Handler(BaseHTTPRequestHandler):
             super().handle()
 
     def do_GET(self) -> None:
-        if self._admits("/"):
-            self._send(HTTPStatus.OK, self.server.page, "text/html")
+        if self._admits(*self.server.pages):
+            self._send(HTTPStatus.OK, self.server.pages[self.path.partition("?")[0]], "text/html")
 
     def do_POST(self) -> None:
         if not self._admits("/run", "/differences"):

@@ -49,7 +49,8 @@ class Source:
 
     def _run(self, order: Order, nodes: int) -> Json:
         self._games = self._games or Games(self.program)
-        progress = vars(self._games.run(replace(self._setup, nodes=nodes), order))
+        setup = self._setup if self._setup.nodes == 1 else replace(self._setup, nodes=nodes)
+        progress = vars(self._games.run(setup, order))
         self._stamps = {file: _stamp(file) for file in progress.pop("files")} | self._stamps
         return progress
 
@@ -104,7 +105,16 @@ def sources_for(own: str | None, seed: int, directory: Path) -> dict[str, Source
     for version in CHAPTERS:
         title = chapter(version).read_text(encoding="utf-8").removeprefix('"""ddb ').partition(". ")[0]
         sources[version] = Source(chapter(version), Setup(seed=seed), group="Chapters", title=title)
-    return sources
+    return sources | intro_sources()
+
+
+def intro_sources() -> dict[str, Source]:
+    """The runs that the introduction shows, as far as their programs are present. `--seed` must not change them."""
+    sources = {
+        "intro-server": Source(chapter("2.0"), Setup(nodes=1), group="Introduction", title="One server"),
+        "intro-raft": Source(chapter("3.2"), Setup(), group="Introduction", title="Raft"),
+    }
+    return {key: source for key, source in sources.items() if os.path.exists(source.program)}
 
 
 def _sources_of_puzzle(name: str, puzzle: Puzzle, own: str | None, directory: Path) -> dict[str, Source]:

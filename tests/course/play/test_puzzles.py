@@ -89,7 +89,7 @@ def test_clicks_solve_it_and_leave_the_correct_program_whole(browser, name):
 @pytest.mark.slow
 def test_hints_come_one_by_one_and_a_solution_plays(browser):
     first, second = PUZZLES["two-leaders"].hints
-    with serving() as url, Player(browser, url) as player:
+    with serving("two-leaders") as url, Player(browser, url) as player:
         player.click("hint")
         assert first in player.text() and second not in player.text()
         player.click("hint")

@@ -1,0 +1,192 @@
+"""The introduction says only what the programs did, and works as a file, on a phone, and under course.play."""
+
+import json
+import re
+import shutil
+from dataclasses import replace
+from itertools import pairwise
+
+import pytest
+
+from course import handout
+from course.intro.build import build
+from course.intro.captions import Caption, Message, State
+from course.intro.scene import FalseCaption
+from course.intro.story import CHAPTERS
+from course.player.game import Setup
+from course.player.mover import TOWNS
+from course.player.server import INTRO
+from course.player.sources import Source, intro_sources
+from tests.course.play.playing import Player, serving
+from tests.course.programs import changed, program
+from tests.support.browser import needs_chromium
+
+CAPTIONS = [caption for captions in CHAPTERS.values() for caption in captions]
+PAGE = INTRO.read_text(encoding="utf-8")
+DATA = json.loads(re.search(r'<script id="data".*?>(.*?)</script>', PAGE)[1])
+
+VISIBLE_TEXT = """[...document.querySelectorAll("#picture :is(text, .entry, .legend, h2)")]
+  .filter((one) => one.checkVisibility({ visibilityProperty: true }))
+  .map((one) => one.innerText ?? one.textContent).join(" ")"""
+MISFITS = """[...document.querySelectorAll("#caption span, #picture text, .place .entry, button, a")].filter((one) => {
+  const box = one.getBoundingClientRect();
+  const frame = one.closest("body > *").getBoundingClientRect();
+  return one.checkVisibility({ visibilityProperty: true }) && one.textContent && (
+    box.left < 0 || box.right > WIDTH || box.top < frame.top - 1 || box.bottom > Math.min(frame.bottom + 1, HEIGHT)
+    || box.height < 11 || (one.matches(".entry") && one.scrollWidth > one.clientWidth));
+}).map((one) => one.textContent)"""
+TRACK = """(() => {
+  let [waiting, time] = [null, performance.now()];
+  window.requestAnimationFrame = (callback) => { waiting = callback; };
+  document.querySelector("[data-do=next]").click();
+  const places = [];
+  while (waiting) {
+    const callback = waiting;
+    waiting = null;
+    callback(time += 50);
+    places.push(...[...document.querySelectorAll(".message")].map((one) => one.getBoundingClientRect().x));
+  }
+  return places;
+})()"""
+"""Presses Next, and follows the messages through frames on a simulated clock."""
+
+
+def number_of(words):
+    [number] = [number for number, one in enumerate(CAPTIONS, 1) if words in f"{one.text} {one.question}"]
+    return number
+
+
+def arrive_at_player(player):
+    player.page.wait("location.pathname === '/play' && document.readyState === 'complete'")
+    player.wait()
+
+
+def test_the_file_is_a_recording_of_todays_programs():
+    is_current = build(CHAPTERS, intro_sources()) == PAGE
+    assert is_current, "Run python3 -m course.intro"
+    assert INTRO.stat().st_size < 500_000
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "fact", [State("n1", town="Lima"), Message("n1", "ok", "client", "lost"), Message("n1", "ok", "client n2")]
+)
+def test_a_false_caption_stops_the_build(fact):
+    with pytest.raises(FalseCaption, match=re.escape(str(fact))):
+        build({"": [replace(CAPTIONS[1], facts=[fact])]}, intro_sources())
+
+
+def test_a_caption_can_not_claim_an_earlier_message():
+    again = Caption("Again.", [Message("n1", "ok", "client")], scene=CAPTIONS[1].scene)
+    with pytest.raises(FalseCaption, match="Again"):
+        build({"": [CAPTIONS[1], again]}, intro_sources())
+
+
+@pytest.mark.slow
+def test_a_program_that_contradicts_a_caption_stops_the_build(tmp_path):
+    wrong = changed(program("3.2"), [("self.patience_s\n", "self.patience_s and self.name != 'n2'\n")], tmp_path)
+    with pytest.raises(FalseCaption, match="candidate in term 2"):
+        build(CHAPTERS, intro_sources() | {"intro-raft": Source(wrong, Setup())})
+
+
+def test_each_node_town_and_term_that_a_caption_names_is_in_its_facts():
+    for caption in CAPTIONS:
+        named = re.findall(rf"\bn\d|term \d|{'|'.join(TOWNS)}", caption.text)
+        assert [word for word in named if word.replace(" ", "=") not in str(caption.facts)] == [], caption.text
+
+
+def test_each_question_is_answered_by_the_next_caption():
+    pairs = [(one, other) for one, other in pairwise(CAPTIONS) if one.question or other.answer]
+    assert len(pairs) == 4 and all(one.question and other.answer in one.choices for one, other in pairs)
+
+
+def test_it_has_no_code_so_the_handout_includes_it():
+    assert "self." not in json.dumps(DATA["scenes"]) and "give_vote" not in PAGE
+    assert handout.handout()["docs/course/intro.html"] == PAGE
+
+
+@needs_chromium
+@pytest.mark.parametrize(("width", "height"), [(1280, 720), (390, 844)])
+def test_each_caption_fits_the_screen_and_shows_no_term_before_its_explanation(browser, tmp_path, width, height):
+    unexplained = {term for caption in CAPTIONS for term in re.findall(r"\*(?:election )?(.*?)s?\*", caption.text)}
+    assert unexplained > {"leader", "term", "log", "committed", "timer"}
+    with Player(browser, shutil.copyfile(INTRO, tmp_path / "alone.html").as_uri()) as player:
+        player.page.resize(width, height)
+        player.page.wait_drawn()
+        for caption in CAPTIONS:
+            assert caption.text.replace("*", "") in player.text("#caption").replace("\xa0", " ")
+            unexplained -= {term for term in unexplained if re.search(rf"{term}s?\*", caption.text)}
+            seen = f"{player.text('#caption')} {player.page.run(VISIBLE_TEXT)}"
+            assert [term for term in unexplained if re.search(rf"\b{term}", seen, re.IGNORECASE)] == [], seen
+            assert all(fact.label in seen for fact in caption.facts if isinstance(fact, Message)), seen
+            assert player.page.run(MISFITS.replace("WIDTH", str(width)).replace("HEIGHT", str(height))) == [], seen
+            assert player.page.run("document.querySelectorAll('[data-focus]').length") == len(caption.focus.split())
+            player.press("ArrowRight")
+        assert f"{len(CAPTIONS)} / " in player.text("#buttons") and "Take over" not in player.text()
+
+
+@needs_chromium
+def test_messages_travel_unless_the_reader_prefers_reduced_motion(browser):
+    url = f"{INTRO.as_uri()}#{number_of('The client writes Oslo') - 1}"
+    with Player(browser, url) as player:
+        assert player.page.run(TRACK) == [] and "Oslo" in player.text("#logs")
+    with Player(browser, url, prefers_reduced_motion="no-preference") as player:
+        places = player.page.run(TRACK)
+        assert len(set(places)) > 10 and places == sorted(places) and "Oslo" in player.text("#logs")
+
+
+@needs_chromium
+def test_each_key_turns_one_page_even_during_an_animation(browser):
+    with Player(browser, f"{INTRO.as_uri()}#nonsense", prefers_reduced_motion="no-preference") as player:
+        visited = player.page.run("history.length")
+        player.press("ArrowLeft", *["ArrowRight"] * 8)
+        player.click("back")
+        player.press(" ", "ArrowLeft")
+        assert player.page.run("[location.hash, history.length]") == ["#8", visited]
+        assert "leader" in player.node("n3")
+        player.page.run("location.hash = 2")
+        player.page.wait_text("#caption", "Start with one server")
+
+
+@needs_chromium
+def test_a_prediction_gets_its_answer(browser):
+    with Player(browser, f"{INTRO.as_uri()}#{number_of('Will n1 vote')}") as player:
+        for command, reaction in [("next", "Answer: no."), ("guess 0", "Actually, no."), ("guess 1", "✓ Right: no.")]:
+            assert "denied" not in player.text("#stage")
+            player.click(command)
+            assert player.text("#caption").startswith(reaction) and "denied" in player.text("#stage")
+            player.click("back")
+
+
+@needs_chromium
+@pytest.mark.slow
+def test_a_reader_takes_over_where_the_caption_ends(browser):
+    with serving("--seed", 7) as url:
+        with Player(browser, f"{url}#{number_of('It writes Lima')}") as player:
+            before = list(map(player.node, ("n1", "n2", "n3")))
+            player.point_at("[data-do=takeOver]")
+            arrive_at_player(player)
+            assert list(map(player.node, ("n1", "n2", "n3"))) == before and "Lima" in player.text("#logs")
+            player.click("move heal")
+            player.step_until("n1 loses its entries from 5 on")
+        with Player(browser, f"{url}#lost-write") as player:
+            arrive_at_player(player)
+            assert "Version 2.2" in player.text("#banner")
+
+
+@needs_chromium
+@pytest.mark.slow
+def test_the_handout_offers_the_puzzles_and_only_the_program_that_it_has(browser, tmp_path):
+    assert handout.main([str(tmp_path / "class")]) == 0
+    with serving(cwd=tmp_path / "class") as url:
+        with Player(browser, url) as player:
+            assert "Take over" not in player.text()
+            player.point_at("#top a")
+            arrive_at_player(player)
+            assert "Make two nodes lead" in player.text("#banner")
+        with Player(browser, f"{url}intro#3") as player:
+            player.point_at("[data-do=takeOver]")
+            arrive_at_player(player)
+            player.at_node("n1", "start", "read")
+            player.step_until("not found")
+            assert player.node("n2") == ""
