@@ -14,7 +14,7 @@ class State:
     role: str | None = None
     term: int | None = None
     vote: str | None = None
-    log: str | None = None  # such as "empty Oslo"
+    log: str | None = None  # such as "start Oslo"
     committed: int | None = None
     town: str | None = None  # in its data
     life: str = "up"
@@ -45,4 +45,4 @@ class Caption:
     question: str = ""
     choices: Sequence[str] = ("Yes", "No")
     answer: str = ""  # to the previous caption's question
-    recaps: int = 0  # a diagram shows the messages of this many previous captions
+    recaps: Sequence[int] = ()  # a diagram shows the messages of these captions; -1 is the previous one

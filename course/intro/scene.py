@@ -17,7 +17,7 @@ TICK_S = 0.001
 CAPTION_S_MAX = 3.0  # longer than any timeout of the programs
 NODE_FIELDS = ("life", "role", "term", "vote", "committed", "timer")
 MESSAGE_FIELDS = ("at", "kind", "sender", "receiver", "is_reply", "is_refusal")
-PLAIN_WORDS = {"put": "write", "get": "read", "noop": "empty"}
+PLAIN_WORDS = {"put": "write", "get": "read", "noop": "start", "denied": "refused"}
 
 
 class FalseCaption(Exception):

@@ -16,7 +16,7 @@ from course.checker.processes import NAMES
 from course.checker.scenario import rule_of
 from course.checker.story import CLIENT
 from course.player.goals import Goal
-from course.player.mover import Mover, Skipped
+from course.player.mover import TOWNS, Mover, Skipped
 from course.player.moves import RUN_S_MAX, Move, Order
 from course.recording.code import new_places, spots
 from course.recording.events import Json
@@ -50,6 +50,7 @@ class Setup:
     goal: Goal | None = None  # of a puzzle. Only this ends its run
     schedule: Job | None = None
     spots: dict[str, str] = field(default_factory=dict)  # by place, as the file was when the schedule was found
+    towns: tuple[str, ...] = TOWNS  # the values that the client writes
 
 
 @dataclass
@@ -104,7 +105,8 @@ class Game:
         if not is_raft:
             cluster.messages.observe = bool
         self._cluster, self._recorder = cluster, Recorder.of(cluster)
-        self._recording, self._mover = self._recorder.recording, Mover(cluster, self._recorder, is_raft)
+        self._recording = self._recorder.recording
+        self._mover = Mover(cluster, self._recorder, is_raft, self._setup.towns)
         scheduler.after_instant = self._after_instant
 
     def _follow(self, job: Job) -> None:

@@ -3,6 +3,7 @@
 import itertools
 import signal
 from collections import Counter
+from collections.abc import Sequence
 from math import inf
 
 from course.checker.cluster import get, put
@@ -29,12 +30,14 @@ class Skipped(Exception):
 class Mover:
     """Each write has a value of its own, so that a read shows which one it has seen."""
 
-    def __init__(self, cluster: SimulatedCluster, recorder: Recorder, is_judged: bool) -> None:
+    def __init__(
+        self, cluster: SimulatedCluster, recorder: Recorder, is_judged: bool, towns: Sequence[str] = TOWNS
+    ) -> None:
         self.requests: list[Call] = []  # of the client
         self._cluster = cluster
         self._recorder = recorder
         self._is_judged = is_judged
-        self._values = itertools.chain(TOWNS, (f"No. {number:04}" for number in itertools.count(len(TOWNS) + 1)))
+        self._values = itertools.chain(towns, (f"No. {number:04}" for number in itertools.count(len(towns) + 1)))
 
     def do(self, move: Move) -> str:
         """Return a sentence about the move. Raises Skipped."""

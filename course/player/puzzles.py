@@ -50,7 +50,8 @@ class Puzzle:
 PUZZLES = {
     "two-leaders": Puzzle(
         title="Two leaders",
-        task="Version 2.1 has the bully election. Make two nodes lead at once.",
+        task="These nodes don't use Raft's votes: each follows the highest-numbered node that it can reach. "
+        "Make two nodes lead at once.",
         hints=[
             "A node leads if no higher one answers. Can it tell a dead node from one that it can't reach?",
             "Click n1, cut it off, and let the time run.",

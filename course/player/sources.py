@@ -24,6 +24,7 @@ from course.schedules.search import is_random
 from course.simulation.connections import LATENCY_S
 
 READY_AT = 0.01  # by then, the nodes have asked the registry for each other
+INTRO_TOWNS = ("Oslo", "Rome", "Lima", "Bern", "Kyiv", "Riga", "Doha", "Baku")  # well-known ones
 CHAPTERS = [version for version in PROMISES if version >= "2.1" and chapter(version).exists()]
 
 
@@ -112,7 +113,7 @@ def intro_sources() -> dict[str, Source]:
     """The runs that the introduction shows, as far as their programs are present. `--seed` must not change them."""
     sources = {
         "intro-server": Source(chapter("2.0"), Setup(nodes=1), group="Introduction", title="One server"),
-        "intro-raft": Source(chapter("3.2"), Setup(), group="Introduction", title="Raft"),
+        "intro-raft": Source(chapter("3.2"), Setup(towns=INTRO_TOWNS), group="Introduction", title="Raft"),
     }
     return {key: source for key, source in sources.items() if os.path.exists(source.program)}
 

@@ -166,6 +166,20 @@ class Page:
         """Wait until `script` is true, and return its value."""
         return wait(lambda: self.run(script), timeout_s, script)
 
+    def wait_navigated(self, path: str) -> None:
+        """Wait until the page has loaded `path`. A script can't watch for that, because the navigation ends it."""
+
+        def has_navigated() -> bool:
+            self._browser.call("Browser.getVersion")  # collects the events
+            return any(
+                event["params"]["frame"]["url"].endswith(path)
+                for event in self._browser.events
+                if (event.get("sessionId"), event["method"]) == (self._session, "Page.frameNavigated")
+            )
+
+        wait(has_navigated, TIMEOUT_S, path)
+        self.wait("document.readyState === 'complete'")
+
     def wait_text(self, selector: str, text: str, timeout_s: float = 15.0) -> str:
         """Wait until `text` is a part of what a reader sees there, and return all of that."""
         seen = ""

@@ -1,8 +1,9 @@
 // Shows one caption at a time, and plays its part of the recording. Only the reader turns the page.
 
-const LEAD_MS = 600; // to start reading before anything moves
+const PUZZLES = "play#two-leaders";
+const LEAD_MS = 1100; // to start reading before anything moves
 const TRAVEL_MS = 1000; // of one message
-const QUIET_RATE = 0.55; // virtual seconds in a real one, while no message is drawn
+const QUIET_RATE = 0.8; // virtual seconds in a real one, while no message is drawn
 
 const { captions, scenes, travel_s } = JSON.parse(byId("data").textContent);
 const runs = new Map(Object.entries(scenes).map(([key, { events }]) => [key, new Run(events)]));
@@ -36,6 +37,7 @@ const KEYS = {
   ArrowRight: "next",
   PageDown: "next",
   " ": "next",
+  Enter: "next",
   ArrowLeft: "back",
   PageUp: "back",
   Home: "go 0",
@@ -73,7 +75,7 @@ function later(passed_ms) {
 
 function shownMessages() {
   const { scene, recaps } = captions[index];
-  const ids = captions.slice(index - recaps, index + 1).flatMap((caption) => caption.messages);
+  const ids = [...recaps, 0].flatMap((offset) => captions[index + offset].messages);
   return ids.map((id) => runs.get(scene).messages[id]);
 }
 
@@ -83,8 +85,9 @@ function draw() {
   const caption = captions[index];
   const [run, messages] = [runs.get(caption.scene), shownMessages()];
   byId("picture").dataset.shows = caption.shows.join(" ");
-  patch(byId("picture"), drawPicture({ caption, run, now, messages, travel_s }));
-  highlight(caption.focus);
+  const isLast = caption === captions.at(-1);
+  patch(byId("picture"), isLast ? drawEnding(caption) : drawPicture({ caption, run, now, messages, travel_s }));
+  highlight(caption, run, now);
 }
 
 function drawWords() {
@@ -112,18 +115,18 @@ function drawHeader(caption) {
     h("nav", { "aria-label": "Chapters" }, [...new Set(chapters)].map(drawChapter)),
     sources.includes(caption.scene) &&
       button("Take over", { ...does("takeOver"), title: "Continue from this moment, and cause the failures yourself" }),
-    sources.length > 0 && h("a", { href: "play#two-leaders" }, "Puzzles"),
+    sources.length > 0 && h("a", { href: PUZZLES }, "Puzzles"),
   ];
 }
 
 function drawCaption({ text, question, answer }) {
   const guess = guesses.get(index - 1);
   const unbroken = text.replace(/ (?=\d)/g, "\u00a0"); // "term 2" stays on one line
-  const [tone, reaction] = !guess ? ["", "Answer:"] : guess === answer ? ["right", "✓ Right:"] : ["wrong", "Actually,"];
+  const [tone, reaction] = !guess ? ["", ""] : guess === answer ? ["right", " is right"] : ["wrong", ", actually"];
   return h(
     "span",
     { key: index },
-    answer && h("b", { class: tone }, `${reaction} ${answer.toLowerCase()}. `),
+    answer && h("b", { class: tone }, tone === "right" ? `✓ “${answer}”` : answer, reaction, ". "),
     unbroken.split("*").map((part, count) => (count % 2 ? h("dfn", {}, part) : part)),
     question && h("b.question", {}, " ", question),
   );
@@ -131,9 +134,7 @@ function drawCaption({ text, question, answer }) {
 
 function drawButtons({ question, choices, begins_at, ends_at }) {
   const isStill = begins_at === ends_at || prefersStill.matches;
-  const onward = sources.length
-    ? h("a.main", { href: "play#two-leaders" }, "Try a puzzle")
-    : button("Start over", does("go", 0)); // no link, because this file may have been sent alone
+  const isLast = index === captions.length - 1;
   return [
     h(
       "div.choices",
@@ -143,10 +144,20 @@ function drawButtons({ question, choices, begins_at, ends_at }) {
     button("← Back", { ...does("back"), "aria-disabled": index === 0 }),
     button("Replay", { ...does("replay"), class: isStill && "unseen" }),
     h("small", {}, `${index + 1} / ${captions.length}`),
-    index === captions.length - 1
-      ? onward
-      : button(question ? "Skip →" : "Next →", { ...does("next"), class: !question && "main" }),
+    button(question ? "Skip →" : "Next →", { ...does("next"), class: !question && "main", "aria-disabled": isLast }),
   ];
+}
+
+/** The ways to continue. A file that was sent alone has nothing to link to, so it says where the course is. */
+function drawEnding({ scene }) {
+  return h(
+    "div.ending",
+    {},
+    sources.includes(scene) && h("p", {}, button("Take over", does("takeOver")), "Crash these nodes yourself."),
+    sources.length > 0 && h("p", {}, h("a", { href: PUZZLES }, "Try a puzzle"), "Break a program that lacks a rule."),
+    h("p", {}, button("Watch again", does("go", 0))),
+    h("small", {}, "The course comes with ddb, a database written in Python. It starts in docs/course/README.md."),
+  );
 }
 
 // --- input -----------------------------------------------------------------------------------------------------------
@@ -171,7 +182,8 @@ addEventListener("click", ({ target, detail }) => {
 });
 addEventListener("keydown", (event) => {
   const { target, key } = event;
-  if (event.ctrlKey || event.metaKey || event.altKey || !KEYS[key] || (key === " " && target.matches("button"))) return;
+  if (event.ctrlKey || event.metaKey || event.altKey || !KEYS[key]) return;
+  if ([" ", "Enter"].includes(key) && target.matches("button, a")) return;
   event.preventDefault();
   command(KEYS[key]);
 });

@@ -14,9 +14,8 @@ from course.intro.captions import Caption, Message, State
 from course.intro.scene import FalseCaption
 from course.intro.story import CHAPTERS
 from course.player.game import Setup
-from course.player.mover import TOWNS
 from course.player.server import INTRO
-from course.player.sources import Source, intro_sources
+from course.player.sources import INTRO_TOWNS, Source, intro_sources
 from tests.course.play.playing import Player, serving
 from tests.course.programs import changed, program
 from tests.support.browser import needs_chromium
@@ -25,7 +24,7 @@ CAPTIONS = [caption for captions in CHAPTERS.values() for caption in captions]
 PAGE = INTRO.read_text(encoding="utf-8")
 DATA = json.loads(re.search(r'<script id="data".*?>(.*?)</script>', PAGE)[1])
 
-VISIBLE_TEXT = """[...document.querySelectorAll("#picture :is(text, .entry, .legend, h2)")]
+VISIBLE_TEXT = """[...document.querySelectorAll("#picture :is(text, .entry, .legend)")]
   .filter((one) => one.checkVisibility({ visibilityProperty: true }))
   .map((one) => one.innerText ?? one.textContent).join(" ")"""
 MISFITS = """[...document.querySelectorAll("#caption span, #picture text, .place .entry, button, a")].filter((one) => {
@@ -57,7 +56,7 @@ def number_of(words):
 
 
 def arrive_at_player(player):
-    player.page.wait("location.pathname === '/play' && document.readyState === 'complete'")
+    player.page.wait_navigated("/play")
     player.wait()
 
 
@@ -86,12 +85,12 @@ def test_a_caption_can_not_claim_an_earlier_message():
 def test_a_program_that_contradicts_a_caption_stops_the_build(tmp_path):
     wrong = changed(program("3.2"), [("self.patience_s\n", "self.patience_s and self.name != 'n2'\n")], tmp_path)
     with pytest.raises(FalseCaption, match="candidate in term 2"):
-        build(CHAPTERS, intro_sources() | {"intro-raft": Source(wrong, Setup())})
+        build(CHAPTERS, intro_sources() | {"intro-raft": Source(wrong, Setup(towns=INTRO_TOWNS))})
 
 
 def test_each_node_town_and_term_that_a_caption_names_is_in_its_facts():
     for caption in CAPTIONS:
-        named = re.findall(rf"\bn\d|term \d|{'|'.join(TOWNS)}", caption.text)
+        named = re.findall(rf"\bn\d|term \d|{'|'.join(INTRO_TOWNS)}", caption.text)
         assert [word for word in named if word.replace(" ", "=") not in str(caption.facts)] == [], caption.text
 
 
@@ -106,7 +105,7 @@ def test_it_has_no_code_so_the_handout_includes_it():
 
 
 @needs_chromium
-@pytest.mark.parametrize(("width", "height"), [(1280, 720), (390, 844)])
+@pytest.mark.parametrize(("width", "height"), [(1280, 720), (390, 844), (360, 640)])
 def test_each_caption_fits_the_screen_and_shows_no_term_before_its_explanation(browser, tmp_path, width, height):
     unexplained = {term for caption in CAPTIONS for term in re.findall(r"\*(?:election )?(.*?)s?\*", caption.text)}
     assert unexplained > {"leader", "term", "log", "committed", "timer"}
@@ -150,11 +149,11 @@ def test_each_key_turns_one_page_even_during_an_animation(browser):
 
 @needs_chromium
 def test_a_prediction_gets_its_answer(browser):
-    with Player(browser, f"{INTRO.as_uri()}#{number_of('Will n1 vote')}") as player:
-        for command, reaction in [("next", "Answer: no."), ("guess 0", "Actually, no."), ("guess 1", "✓ Right: no.")]:
-            assert "denied" not in player.text("#stage")
+    with Player(browser, f"{INTRO.as_uri()}#{number_of('Should n1 vote')}") as player:
+        for command, reaction in [("next", "No. "), ("guess 0", "No, actually."), ("guess 1", "✓ “No” is right.")]:
+            assert "refused" not in player.text("#stage")
             player.click(command)
-            assert player.text("#caption").startswith(reaction) and "denied" in player.text("#stage")
+            assert player.text("#caption").startswith(reaction) and "refused" in player.text("#stage")
             player.click("back")
 
 
@@ -169,7 +168,8 @@ def test_a_reader_takes_over_where_the_caption_ends(browser):
             assert list(map(player.node, ("n1", "n2", "n3"))) == before and "Lima" in player.text("#logs")
             player.click("move heal")
             player.step_until("n1 loses its entries from 5 on")
-        with Player(browser, f"{url}#lost-write") as player:
+        with Player(browser, url) as player:
+            player.page.run("location.hash = 'lost-write'")  # as in a bookmark of the player
             arrive_at_player(player)
             assert "Version 2.2" in player.text("#banner")
 
