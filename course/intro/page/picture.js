@@ -1,7 +1,7 @@
 // The picture under a caption. stage.js, logs.js and diagram.js draw it, and intro.css hides the parts that the story
 // has not reached yet. Each message leaves an arrow behind, so the last frame tells the caption's whole story.
 
-const LANE = -14; // an arrow keeps this far to the left of its link, and its label as far again
+const LANE = -9; // an arrow keeps this far to the left of its link
 const LOG_COLUMNS = [1, 2, 3, 4, 5, 6].map((number) => [number, number]);
 
 // The client talks only to n1 and n3, so no two routes cross.
@@ -54,7 +54,7 @@ function drawTrail(message, now, places) {
   const share = (Math.min(now, message.ended_at) - message.at) / (message.due_at - message.at);
   const tip = start + share * (length - start - gap);
   const isLost = message.fate === "lost" && now >= message.ended_at;
-  const upright = `translate(${(start + length - gap) / 2} ${LANE}) rotate(${Math.abs(angle) > 90 ? 180 : 0})`;
+  const upright = `translate(${(start + length - gap) / 2} -14) rotate(${Math.abs(angle) > 90 ? 180 : 0})`;
   return h(
     "g.trail",
     {
