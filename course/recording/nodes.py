@@ -4,7 +4,6 @@ The programs of the course keep it in the global variable `node`. This reads tho
 names and types, as a debugger would, and runs none of the program's code. Messages and `status` fill the gaps.
 """
 
-from contextlib import suppress
 from math import isfinite
 from typing import Any
 
@@ -12,7 +11,8 @@ from course.checker.logs import Log
 from course.checker.raft_messages import members_in
 from course.checker.story import show
 from course.recording.events import Json
-from course.recording.words import command_label
+from course.recording.objects import dictionary_of, is_plain, plain
+from course.recording.words import LABEL_MAX
 from course.simulation.clocks import UPTIME_S
 from course.simulation.process import Process
 
@@ -39,22 +39,31 @@ class Variables:
 
     def __init__(self, process: Process) -> None:
         self.process = process
-        self._copies: list[object] = []
+        self._ids: list[int] = []  # of the watched values and their items, because `==` might run the program's code
+        self._kept: dict[int, object] = {}  # so that no id is reused. Only plain data, which holds no socket open
         self._state: Json = {}
         self._first_term: object = None
 
     def state(self) -> Json:
         """The fields that they reveal."""
-        variables = getattr(vars(self.process.modules["__main__"]).get("node"), "__dict__", {})
-        values: list[Any] = list(map(variables.get, WATCHED))
-        if values != self._copies:
-            self._copies = [value.copy() if type(value) in (list, dict, set) else value for value in values]
+        variables = dictionary_of(vars(self.process.modules["__main__"]).get("node"))
+        parts: list[Any] = list(map(variables.get, WATCHED))
+        for value in parts[len(NUMBERS) + len(NAMES) :]:
+            if issubclass(type(value), dict):
+                parts += [None, *dict.keys(value), *dict.values(value)]
+            elif type(value) is list or type(value) is set:
+                parts += [None, *value]
+        if (ids := list(map(id, parts))) != self._ids:
+            self._ids, kept = ids, self._kept
+            self._kept = {key: part for key, part in zip(ids, parts, strict=True) if key in kept or is_plain(part)}
             self._state = self._read(variables)
         return self._state | {"timer": self._timer(variables)}
 
-    def _read(self, variables: Json) -> Json:
+    def _read(self, originals: Json) -> Json:
+        variables = {name: plain(originals[name]) for name in WATCHED if name in originals and name != "log"}
+        names = [name for name in NAMES if issubclass(type(originals.get(name, 0)), str | None)]
         state: Json = {name: variables[name] for name in NUMBERS if type(variables.get(name)) is int}
-        state |= {name: variables[name] or NOBODY for name in NAMES if isinstance(variables.get(name, 0), str | None)}
+        state |= {name: variables[name] or NOBODY for name in names}
         if self._first_term is None:
             self._first_term = state.get("term")
         if "leader" in state and ("vote" in state or "term" not in state):
@@ -62,13 +71,13 @@ class Variables:
         for name in TABLES:
             if state.get("role") == "leader" and isinstance(table := variables.get(name), dict):
                 state[name] = {key: value for key, value in table.items() if (type(key), type(value)) == (str, int)}
-        if state.get("role") == "candidate" and isinstance(votes := variables.get("votes"), set | list):
+        if state.get("role") == "candidate" and isinstance(votes := variables.get("votes"), list):
             state["votes"] = sorted(voter for voter in votes if type(voter) is str)
-        if type(log := variables.get("log")) is list and all(type(entry) is dict for entry in log):
+        if type(log := originals.get("log")) is list and all(type(entry) is dict for entry in log):
             state["log"], state["base"] = list(map(_entry, log)), state.get("base", 0)
         if members := members_in(variables):
             state["members"] = members
-        with suppress(KeyError, TypeError, ValueError):
+        if "data" in variables:
             state["data"] = show(variables["data"])
         return state
 
@@ -82,6 +91,7 @@ class Variables:
         """The start and the end of the election timer, on the clock of the run."""
         heard_at = variables.get("heard_at")
         patience_s: Any = variables.get("patience_s", vars(self.process.modules["__main__"]).get("ELECTION_TIMEOUT_S"))
+        patience_s = plain(patience_s, 0)
         if self._state.get("role") == "leader" or type(heard_at) is not float or type(patience_s) not in (int, float):
             return None
         began_at = round(heard_at - UPTIME_S - self.process.ahead_s, 3)
@@ -90,4 +100,7 @@ class Variables:
 
 def _entry(entry: Json) -> tuple[int | None, str]:
     """The term and the command. In version 3.0, an entry is a bare command."""
-    return entry["term"] if type(entry.get("term")) is int else None, command_label(entry.get("command", entry))
+    term, command = entry.get("term"), entry.get("command", entry)
+    word = command.get("value", command.get("op")) if type(command) is dict else None
+    is_word = type(word) is str or issubclass(type(word), int | float)
+    return plain(term) if type(term) is int else None, str(plain(word))[: 2 * LABEL_MAX] if is_word else ""
