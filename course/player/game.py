@@ -22,6 +22,7 @@ from course.recording.code import new_places, spots
 from course.recording.events import Json
 from course.recording.recorder import Recorder
 from course.recording.stories import witnesses_of
+from course.recording.tracer import Tracer
 from course.recording.words import summary_of
 from course.rules.schedules import survives_random_schedules
 from course.schedules.actions import Pause, TimeOut
@@ -51,6 +52,7 @@ class Setup:
     schedule: Job | None = None
     spots: dict[str, str] = field(default_factory=dict)  # by place, as the file was when the schedule was found
     towns: tuple[str, ...] = TOWNS  # the values that the client writes
+    is_traced: bool = False  # then the run yields values instead of events
 
 
 @dataclass
@@ -63,6 +65,7 @@ class Progress:
     files: list[str]  # of the program
     may_have_five: bool  # nodes
     has_snapshots: bool
+    values: Json | None = None
 
 
 def spots_by_place(_directory: Path) -> dict[str, str]:
@@ -86,6 +89,7 @@ class Game:
 
     def __call__(self, directory: Path) -> NoReturn:
         self._directory = directory
+        self._tracer = Tracer() if self._setup.is_traced else None
         if self._setup.schedule:
             self._follow(self._setup.schedule)
         else:
@@ -104,7 +108,7 @@ class Game:
         is_raft = "vote" in program.strings  # the invariants know only Raft's messages
         if not is_raft:
             cluster.messages.observe = bool
-        self._cluster, self._recorder = cluster, Recorder.of(cluster)
+        self._cluster, self._recorder = cluster, Recorder.of(cluster, self._tracer)
         self._recording = self._recorder.recording
         self._mover = Mover(cluster, self._recorder, is_raft, self._setup.towns)
         scheduler.after_instant = self._after_instant
@@ -153,6 +157,9 @@ class Game:
         if kept != known:
             kept = len(events) if known is None else 0
         features = NODE_COUNT in program.strings, "snapshot" in program.strings
+        if self._tracer:
+            values = self._tracer.values(self._recording, self._order.known_until, until)
+            return Progress(until, 0, [], [], *features, values)
         return Progress(until, kept, events[kept:], list(program.codes), *features)
 
     def _do(self, move: Move) -> None:

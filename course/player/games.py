@@ -101,6 +101,8 @@ class Games:
         self._simulators.discard(simulator)
 
     def _spare_times(self) -> list[int]:
+        if self._latest[0].is_traced:  # these are slow, and no move waits for them
+            return []
         times = range(SPARE_EVERY_S, int(self._latest[1].until), SPARE_EVERY_S)[::-1]
         return [at for at, total_s in zip(times, accumulate(times), strict=True) if total_s <= SPARES_S_MAX]
 

@@ -5,23 +5,27 @@ The page names a source by its key, and never by a path.
 
 import difflib
 import os
+import threading
 import uuid
 from contextlib import closing, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from course.checker.scenario import Scenario, rule_of
+from course.checker.scenario import Record, Scenario, rule_of
 from course.player.game import TRAVEL_S, Setup, spots_by_place
 from course.player.games import Games, simulator_for
 from course.player.moves import Order
 from course.player.puzzles import OPENS_AT, PUZZLES, Puzzle, chapter
 from course.recording.events import Json
-from course.recording.stories import record_story
+from course.recording.stories import record_story, record_values
+from course.recording.tracer import TOO_SLOW
 from course.runners.runner import Runner
 from course.runners.stages import PROMISES
 from course.schedules.run import Job
 from course.schedules.search import is_random
 from course.simulation.connections import LATENCY_S
+from course.simulation.unsimulated import Unsimulated
+from course.simulation.worker import Died
 
 READY_AT = 0.01  # by then, the nodes have asked the registry for each other
 INTRO_TOWNS = ("Oslo", "Rome", "Lima", "Bern", "Kyiv", "Riga", "Doha", "Baku")  # well-known ones
@@ -38,10 +42,12 @@ class Source:
         self._setup = setup
         self._stamps: dict[str, object] = {}
         self._games: Games | None = None
+        self._traced_games: Games | None = None
+        self._tracing = threading.Lock()
 
     def run(self, order: Order, nodes: int = 3, known_edition: object = None) -> Json:
         """Carry out an order on the files as they are now. Raises Died or Unsimulated."""
-        if not self._stamps or any(_stamp(file) != stamp for file, stamp in self._stamps.items()):
+        if self._is_stale():
             self.close()
             self.edition, self._stamps = uuid.uuid4().hex, {self.program: _stamp(self.program)}
         if known_edition != self.edition:
@@ -53,17 +59,38 @@ class Source:
         setup = self._setup if self._setup.nodes == 1 else replace(self._setup, nodes=nodes)
         progress = vars(self._games.run(setup, order))
         self._stamps = {file: _stamp(file) for file in progress.pop("files")} | self._stamps
+        del progress["values"]
         return progress
+
+    def _is_stale(self) -> bool:
+        return not self._stamps or any(_stamp(file) != stamp for file, stamp in self._stamps.items())
+
+    def values(self, order: Order, nodes: int, edition: object) -> Json:
+        """The values from `known_until` to `until`. Another thread may call `run` meanwhile."""
+        with self._tracing:
+            if edition != self.edition or self._is_stale():
+                return {"error": "The file has changed. Reload it to see more values."}
+            try:
+                return self._values(order, nodes)
+            except (Died, Unsimulated):
+                return {"error": TOO_SLOW}
+
+    def _values(self, order: Order, nodes: int) -> Json:
+        games = self._traced_games = self._traced_games or Games(self.program)
+        return games.run(replace(self._setup, nodes=nodes, is_traced=True), order).values or {}
 
     def close(self) -> None:
         """End its runs. The next order reads the files again."""
-        if self._games:
-            self._games.close()
-        self._games, self._stamps = None, {}
+        for games in (self._games, self._traced_games):
+            if games:
+                games.close()
+        self._games, self._traced_games, self._stamps = None, None, {}
 
 
 class StagedSource(Source):
     """A scenario in which the check makes all moves."""
+
+    _record: Record
 
     def __init__(self, program: str, version: str, scenario: Scenario, **offer: object) -> None:
         super().__init__(program, Setup(), **offer, takes_moves=False)
@@ -73,8 +100,12 @@ class StagedSource(Source):
     def _run(self, order: Order, nodes: int) -> Json:
         runner = Runner(self.program, self._version)
         failure = runner.run(self._scenario)
-        story = record_story(self.program, self._version, self._scenario, runner.records[self._scenario], failure)
+        self._record = runner.records[self._scenario]
+        story = record_story(self.program, self._version, self._scenario, self._record, failure, has_values=False)
         return story | {"kept": 0}
+
+    def _values(self, order: Order, nodes: int) -> Json:
+        return record_values(self.program, self._version, self._scenario, self._record)
 
 
 def _stamp(file: str) -> object:

@@ -5,8 +5,12 @@ A recording is a list of events with their times. The page can draw any moment f
     events.py     the recording, and its format
     words.py      labels and sentences for messages
     code.py       the program's lines
+    objects.py    reads the program's objects without running its code
     nodes.py      the state of a node, from its variables or else from its messages
     recorder.py   watches a simulated run, without changing it
+    tracer.py     records each line and its changes, in a second replay
+    hooks.py      adds the tracer's calls to the program
+    mirror.py     a copy of the program's objects, which reveals their changes
     tap.py        finds the messages of a staged scenario
     stories.py    records a run of the check
     document.py   puts the page and a recording into one HTML file

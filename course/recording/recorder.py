@@ -16,6 +16,7 @@ from course.checker.virtual_machine import VirtualMachine
 from course.recording.code import excerpt, spots
 from course.recording.events import Json, Recording
 from course.recording.nodes import Variables, told_state
+from course.recording.tracer import Tracer
 from course.schedules.cluster import SimulatedCluster
 from course.schedules.trace import Call, Event, Leg
 from course.simulation.connections import LATENCY_S
@@ -36,6 +37,7 @@ class Recorder:
         self.under_way: dict[Leg, str] = {}  # with "held", or else an empty fate
         self.cuts: Callable[[], Collection[frozenset[str]]] = tuple
         self.pauses: Callable[[str], list[str]] = lambda name: []
+        self.tracer: Tracer | None = None
         self._machine = machine
         self._logs = logs
         self._played = played
@@ -51,9 +53,10 @@ class Recorder:
         self._printed: dict[str, str] = {}
 
     @classmethod
-    def of(cls, cluster: SimulatedCluster) -> "Recorder":
+    def of(cls, cluster: SimulatedCluster, tracer: Tracer | None = None) -> "Recorder":
         """A recorder that follows the trace of a cluster."""
         recorder = cls(cluster.machine, Logs())
+        recorder.tracer = tracer
         recorder.cuts, recorder.pauses = lambda: cluster.messages.cuts, cluster.pauses.places_in
         cluster.trace.on_event = recorder.take
         for event in cluster.trace.events:
@@ -75,6 +78,10 @@ class Recorder:
             return self._take_output(event.node, event.text)
         if event.kind == "fault" and scheduler.current.owner is not scheduler.driver:
             self._lines[scheduler.current.cause].append({"note": event.text})
+            if self.tracer:
+                self.tracer.tell("note", event.text)
+        if self.tracer and event.call and event.kind in ("sent", "replied"):
+            self.tracer.tell("sent", Leg(event.call, event.kind == "replied"))
         return self._events.append(event)
 
     def _take_output(self, name: str, text: str) -> None:
@@ -84,6 +91,8 @@ class Recorder:
         if len(printed + text) > PRINTED_MAX:
             text = f"{text[:PRINTED_MAX]}…"
         self._printed[name] = printed + text
+        if self.tracer:
+            self.tracer.tell("printed", text)
         frame = next((frame for frame, _ in traceback.walk_stack(sys._getframe()) if is_of_program(frame)), None)
         if frame is None:  # Python prints a traceback
             return
@@ -112,6 +121,8 @@ class Recorder:
         for cause, lines in self._lines.items():
             if isinstance(cause, Leg) and cause in self.ids:
                 self._add_lines(self.ids[cause], lines)
+        if self.tracer:
+            self.tracer.flush(self.ids)
         for name, text in self._printed.items():
             self.recording.add("output", node=name, text=text)
         if (links := set(self.cuts())) != self._links:

@@ -1,7 +1,10 @@
 """Recordings of the check's runs. A simulated run is repeated with a recorder. One on real time has only its story."""
 
 import re
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
+from dataclasses import dataclass
 from functools import partial, wraps
 from pathlib import Path
 
@@ -19,6 +22,7 @@ from course.recording.events import Json, Recording
 from course.recording.nodes import told_state
 from course.recording.recorder import PRINTED_MAX, Recorder
 from course.recording.tap import Tap
+from course.recording.tracer import TOO_SLOW, Tracer
 from course.recording.words import summary_of
 from course.runners.attempt import attempt_in_simulation
 from course.schedules.cluster import SimulatedCluster
@@ -32,19 +36,15 @@ from course.simulation.unsimulated import Unsimulated
 from course.simulation.worker import Died
 
 
-def record_story(program: str, version: str, scenario: Scenario, record: Record, failure: Failure | None) -> Json:
+def record_story(
+    program: str, version: str, scenario: Scenario, record: Record, failure: Failure | None, has_values: bool = True
+) -> Json:
     """A whole run, as the page takes it."""
-    witnesses: list[int] = []
-    recording = told = _from_steps(record)
-    if record.seed is not None:  # the recorder may take a very slow program over the simulation's limits
-        with suppress(Died, Unsimulated), closing(Simulator(program, ["course.check"], environment())) as simulator:
-            if is_random(scenario):
-                job = Job(scenario, version, record.seed, record.actions)
-                recording, witnesses = simulator.run(partial(_repeat_schedule, job), record.seed)
-            elif isinstance(scenario, Budget):
-                recording = simulator.run(partial(_repeat_situation, scenario.situation), record.seed)
-            else:
-                recording = simulator.run(_Staged(scenario, version), record.seed)
+    repeat = partial(_repeat, program, version, scenario, record)
+    with ThreadPoolExecutor() as pool:
+        traced = pool.submit(repeat, is_traced=True) if has_values else None
+        replay = repeat(is_traced=False)
+    recording, witnesses = (replay.recording, replay.witnesses) if replay else (_from_steps(record), [])
     if failure:
         recording.end("failed", summary_of(failure), failure.verdict(), witnesses)
     elif record.is_skipped and record.figures:
@@ -59,8 +59,48 @@ def record_story(program: str, version: str, scenario: Scenario, record: Record,
         "events": recording.events,
         "until": recording.now,
         "travel_s": LATENCY_S,
-        "has_clock": recording is not told,
+        "has_clock": replay is not None,
+        "values": [_values_in(traced.result())] if replay and traced else [],
     }
+
+
+@dataclass
+class _Replay:
+    recording: Recording
+    witnesses: list[int]
+    values: Json | None = None
+
+
+def record_values(program: str, version: str, scenario: Scenario, record: Record) -> Json:
+    """The values of a story that was recorded without them."""
+    return _values_in(_repeat(program, version, scenario, record, is_traced=True))
+
+
+def _values_in(replay: _Replay | None) -> Json:
+    return (replay and replay.values) or {"error": TOO_SLOW}
+
+
+def _repeat(program: str, version: str, scenario: Scenario, record: Record, is_traced: bool) -> _Replay | None:
+    if record.seed is None:
+        return None
+    work: Callable[[Path, Tracer | None], _Replay]
+    if is_random(scenario):
+        work = partial(_repeat_schedule, Job(scenario, version, record.seed, record.actions))
+    elif isinstance(scenario, Budget):
+        work = partial(_repeat_situation, scenario.situation)
+    else:
+        work = _Staged(scenario, version)
+    with suppress(Died, Unsimulated), closing(Simulator(program, ["course.check"], environment())) as simulator:
+        return simulator.run(partial(_record, work, is_traced), record.seed)
+    return None  # the recorder may take a very slow program over the simulation's limits
+
+
+def _record(work: Callable[[Path, Tracer | None], _Replay], is_traced: bool, directory: Path) -> _Replay:
+    tracer = Tracer() if is_traced else None
+    replay = work(directory, tracer)
+    if tracer:
+        replay.values = tracer.values(replay.recording, -1.0, replay.recording.now)
+    return replay
 
 
 def witnesses_of(cluster: SimulatedCluster, recorder: Recorder) -> list[int]:
@@ -70,23 +110,23 @@ def witnesses_of(cluster: SimulatedCluster, recorder: Recorder) -> list[int]:
     return sorted({recorder.ids[leg] for leg in legs if leg in recorder.ids})
 
 
-def _repeat_schedule(job: Job, directory: Path) -> tuple[Recording, list[int]]:
+def _repeat_schedule(job: Job, directory: Path, tracer: Tracer | None) -> _Replay:
     recorders: list[Recorder] = []
-    run = Run(job, directory, partial(_attach_recorder, recorders))
+    run = Run(job, directory, partial(_attach_recorder, recorders, tracer))
     job.scenario(run)
     recorders[0].flush()
-    return recorders[0].recording, witnesses_of(run.cluster, recorders[0])
+    return _Replay(recorders[0].recording, witnesses_of(run.cluster, recorders[0]))
 
 
-def _repeat_situation(situation: Situation, directory: Path) -> Recording:
+def _repeat_situation(situation: Situation, directory: Path, tracer: Tracer | None) -> _Replay:
     recorders: list[Recorder] = []
-    measure(situation, directory, partial(_attach_recorder, recorders))
+    measure(situation, directory, partial(_attach_recorder, recorders, tracer))
     recorders[0].flush()
-    return recorders[0].recording
+    return _Replay(recorders[0].recording, [])
 
 
-def _attach_recorder(recorders: list[Recorder], cluster: SimulatedCluster) -> None:
-    recorders.append(Recorder.of(cluster))
+def _attach_recorder(recorders: list[Recorder], tracer: Tracer | None, cluster: SimulatedCluster) -> None:
+    recorders.append(Recorder.of(cluster, tracer))
     scheduler.after_instant = recorders[0].flush
 
 
@@ -100,7 +140,7 @@ class _Staged:
         self._version = version
         self._steps_told = 0
 
-    def __call__(self, directory: Path) -> Recording:
+    def __call__(self, directory: Path, tracer: Tracer | None) -> _Replay:
         @wraps(self._scenario)
         def scenario(processes: Processes) -> None:
             try:
@@ -109,14 +149,15 @@ class _Staged:
                 self._flush(processes)
                 scheduler.after_instant = None
 
-        attempt_in_simulation(scenario, self._version, directory, self._attach)
+        attempt_in_simulation(scenario, self._version, directory, partial(self._attach, tracer))
         _mark_vain_retries(self._recorder.recording)
-        return self._recorder.recording
+        return _Replay(self._recorder.recording, [])
 
-    def _attach(self, processes: Processes) -> None:
+    def _attach(self, tracer: Tracer | None, processes: Processes) -> None:
         assert isinstance(processes.machine, VirtualMachine)
         played = processes.peers if isinstance(processes, Peers) else ()
         recorder = self._recorder = Recorder(processes.machine, processes.story.logs, played)
+        recorder.tracer = tracer
         write = processes.machine.write
 
         def write_and_record(name: str, data: bytes) -> None:

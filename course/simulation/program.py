@@ -57,6 +57,7 @@ class Program:
         self.strings: set[str] = set()
         self.codes: dict[str, CodeType] = {}  # by file
         self.lines: dict[str, list[str]] = {}  # by file
+        self._add_more_hooks: Callable[[str, ast.Module], object] = lambda path, tree: None
 
     def load(self, path: str) -> None:
         """Compile the program, once for all runs."""
@@ -64,6 +65,11 @@ class Program:
         self.before_each_statement(bool)  # which does nothing, and quickly
         with suppress(SyntaxError, ValueError, OSError):  # each process will meet it again, and report it
             self.code_of(path)
+
+    def compile_again(self, add_more_hooks: Callable[[str, ast.Module], object]) -> None:
+        """Let a function change the tree of each file, for this run only. The statements keep their numbers."""
+        self._add_more_hooks, self.statements, self.codes = add_more_hooks, [], {}
+        self.load(self.path)
 
     def before_each_statement(self, hook: Callable[[int], object]) -> None:
         """Let `hook` get the number of each statement of a function, in the thread that is about to run it."""
@@ -77,6 +83,7 @@ class Program:
                 tree = ast.parse(source, path)
                 nodes = list(ast.walk(tree))
                 _Hooks(self, path, source, tree).add_below(tree, "")
+                self._add_more_hooks(path, tree)
                 self.codes[path] = compile(ast.fix_missing_locations(tree), path, "exec")
             self.strings |= {node.value for node in nodes if isinstance(node, ast.Constant) and type(node.value) is str}
             for node in nodes:

@@ -106,6 +106,7 @@ class Scheduler:
         self.abort: Callable[[BaseException], NoReturn]  # ends the run, and raises this in the one who asked for it
         self.suspend: Callable[[object], Any]  # hands that one a result, and returns the argument of its `resume`
         self.after_instant: Callable[[], object] | None = None  # is called before the clock moves, and must not wait
+        self.before_waiting: Callable[[], object] | None = None  # is called in the task that passes the baton
         self._events: list[tuple[float, int, Task | Callable[[], object], int]] = []
         self._numbers = itertools.count()
         self._idle: list[Carrier] = []
@@ -189,6 +190,8 @@ class Scheduler:
 
     def pass_baton(self, due_at: float = inf) -> None:
         """Let others run, until somebody wakes the present task, or until `due_at`."""
+        if self.before_waiting:
+            self.before_waiting()
         task = self.current
         if due_at < inf:
             heapq.heappush(self._events, (due_at, next(self._numbers), task, task.turn))
