@@ -1,12 +1,11 @@
 // The right side: the details of whatever is selected, and the story up to the present.
 
-const CARRIERS = ["talk", "refuse", "answer", "call", "ask"]; // the given functions that only pass a message on
-
 const clockText = (at, source) => at.toFixed(source.travel_s < 0.001 ? 4 : 3);
 
 function drawDetails(view) {
   const { selection, run } = view;
   if (view.error) return [h("h2", {}, "The run can't go on"), h("pre", {}, view.error)];
+  if (selection?.row) return lineDetails(view, selection.row, selection.deed);
   if (selection?.node) return nodeDetails(view, selection.node);
   if (run.messages[selection?.message]) return messageDetails(view, run.messages[selection.message]);
   if (selection?.topic === "verdict" && run.end?.verdict) return verdictDetails(view);
@@ -35,12 +34,15 @@ function nodeDetails(view, name) {
     !view.source.barred?.includes(kind) &&
     button(label, { ...does("move", kind, name), title, disabled: !isPossible || !view.mayMove });
   const left_s = state.timer ? state.timer[1] - view.now : -1;
-  const fields = ["role", "term", "vote", "leader", "committed", "members", "data"].map((field) => [
-    field,
-    state[field],
-  ]);
+  const variables = drawVariables(view, name);
+  const names = variables ? ["role"] : ["role", "term", "vote", "leader", "committed", "members", "data"];
+  const fields = names.map((field) => [field, state[field]]);
   return [
-    heading(name, h("small", {}, { up: "", played: "is played by the check" }[state.life] ?? `is ${state.life}`)),
+    heading(
+      name,
+      h("small", {}, { up: "", played: "is played by the check" }[state.life] ?? `is ${state.life}`),
+      drawReturn(view),
+    ),
     view.source.takes_moves &&
       h(
         "p.buttons",
@@ -59,6 +61,7 @@ function nodeDetails(view, name) {
         view.source.has_snapshots && move("Snapshot", "snapshot", "A client asks it to take a snapshot"),
       ),
     drawFields([...fields, ["timer", left_s >= 0 ? `${left_s.toFixed(2)} s left` : null]]),
+    variables ?? (state.life !== "played" && drawWait(view)),
   ];
 }
 
@@ -73,11 +76,12 @@ function drawFields(fields) {
 function messageDetails(view, message) {
   const { run, now, source } = view;
   const fate = run.fateAt(message, now);
+  const sender = view.values.senders.get(message.id);
   const isOpen = ["under way", "held"].includes(fate);
   const move = (label, kind, isPossible, title) =>
     button(label, { ...does("carry", kind), title, disabled: !isPossible || !view.mayMove });
   return [
-    heading(`${message.sender} → ${message.receiver}: ${message.label}`, h("small", {}, fate)),
+    heading(`${message.sender} → ${message.receiver}: ${message.label}`, h("small", {}, fate), drawReturn(view)),
     h(
       "p.buttons",
       {},
@@ -94,6 +98,7 @@ function messageDetails(view, message) {
       ],
       !isOpen && button("Go to its sending", does("go", message.at)),
       now < message.ended_at && message.fate === "arrived" && button("Go to its arrival", does("go", message.ended_at)),
+      sender && button("Lines that sent it", does("line", sender.number, asWord(`sent “${message.label}”`))),
       isKnown(message.answers) && button("Its request", does("message", message.answers)),
       run.messages[message.reply]?.at <= now && button("Its reply", does("message", message.reply)),
     ),
@@ -101,67 +106,6 @@ function messageDetails(view, message) {
     drawFields([...message.fields, ["sent by", message.place || null]]),
     drawLines(view, message, fate),
   ];
-}
-
-function drawLines(view, message, fate) {
-  const all = message.lines
-    .filter(({ at }) => at <= view.now)
-    .flatMap(({ lines }) => lines.map((line) => view.run.code.get(line) ?? line));
-  if (!all.length) {
-    const isProgram =
-      view.source.has_clock && !["absent", "played"].includes(view.run.stateAt(message.receiver, view.now).life);
-    return (
-      isProgram &&
-      fate !== "lost" &&
-      h("p.minor", {}, `When ${message.receiver} has read it, you see the lines that it has run.`)
-    );
-  }
-  const own = all.filter((line) => line.printed || !CARRIERS.includes(line.function));
-  const lines = withBranches(view.showsCarriers || !own.length ? all : own);
-  const indent = Math.min(...lines.filter((line) => line.source).map((line) => line.source.search(/\S|$/)));
-  return [
-    h(
-      "h3",
-      {},
-      `${message.receiver} has run these lines`,
-      own.length < all.length && button(view.showsCarriers ? "Fewer" : `All ${all.length}`, does("carriers")),
-    ),
-    h(
-      "table.code",
-      {},
-      lines.map((line, index) => {
-        if (line.note) return h("tr", {}, h("td.warning", { colspan: 3 }, line.note));
-        const isFirst = line.function !== lines[index - 1]?.function;
-        const title = "Go back, and pause the thread before this line";
-        return h(
-          "tr",
-          { class: isFirst && "first" },
-          h("th", {}, isFirst && line.function),
-          h(
-            "td",
-            {},
-            line.spot && view.source.takes_moves ? button(line.line, { ...does("pause", line.id), title }) : line.line,
-          ),
-          h(
-            "td",
-            {},
-            line.source.replace(new RegExp(`^[ \t]{${indent}}`, "gm"), ""),
-            line.printed && h("samp", {}, line.printed.trimEnd()),
-          ),
-        );
-      }),
-    ),
-  ];
-}
-
-/** Put an `else` or the like before the first line that has run under it. */
-function withBranches(lines) {
-  const last = new Map(); // by function: the number of its last line
-  return lines.flatMap((line) => {
-    const isInside = last.get(line.function) > line.branch?.line;
-    last.set(line.function, line.line);
-    return line.branch && !isInside ? [line.branch, line] : [line];
-  });
 }
 
 function verdictDetails({ run }) {
@@ -202,6 +146,7 @@ function helpDetails() {
     "The ring around a node is its election timer. ★ marks a leader, and ? a candidate.",
     "A filled box is a request, and a rounded one its reply. The dots are heartbeats and vain retries.",
     "Click a message that has arrived, in the story or the diagram, to see the lines that it has run.",
+    "Click a node to see its variables. Click any value to jump to the line that last changed it.",
     "Play slows down while a box is under way.",
   ];
   const keys = {
@@ -210,6 +155,7 @@ function helpDetails() {
     "+ −": "speed",
     "1 to 5": "a node",
     M: "the next message",
+    R: "return from a jump",
     U: "undo a move",
     "Tab, Enter": "any button",
   };

@@ -9,6 +9,7 @@ const data = JSON.parse(byId("data").textContent);
 const settings = { speed: 1, isPlaying: false, isLarge: false, showsCarriers: false, storyLines: 200 };
 const waiting = []; // commands
 const drawnFor = {};
+let collecting = null; // a promise, while values are being fetched
 let session = new Session(
   data,
   Object.hasOwn(data.sources ?? {}, location.hash.slice(1)) ? location.hash.slice(1) : data.first,
@@ -36,8 +37,13 @@ const COMMANDS = {
   message: (id) => select({ message: Number(id) }),
   nextMessage,
   show: (topic) => select({ topic }),
+  origin: jumpToOrigin,
+  line: (number, deed) => jumpToRow(session.values.rows[number], fromWord(deed)),
+  follow: (id) => jump({ message: Number(id) }, session.now),
+  return: returnFromJump,
+  unfold: (key, count) => session.opened.set(key, Number(count)),
   close() {
-    session.selection = null;
+    Object.assign(session, { selection: null, trail: [] });
   },
   carriers() {
     settings.showsCarriers = !settings.showsCarriers;
@@ -74,7 +80,7 @@ const COMMANDS = {
     return switchTo(key).compareWith(puzzle);
   },
 };
-const WHILE_PLAYING = ["play", "speed", "faster", "node", "close", "enlarge", "theme", "move"]; // all others pause
+const WHILE_PLAYING = ["play", "speed", "faster", "node", "unfold", "close", "enlarge", "theme", "move"]; // all others pause
 const KEYS = {
   ArrowRight: "step",
   ArrowLeft: "back",
@@ -86,6 +92,7 @@ const KEYS = {
   "-": "faster -1",
   m: "nextMessage",
   u: "undo",
+  r: "return",
   Escape: "close",
   "?": "show help",
   1: "node n1",
@@ -133,6 +140,53 @@ async function pauseThread(id) {
   await session.insert({ do: "pause", node: message.receiver, spot: run.code.get(Number(id)).spot }, at);
 }
 
+// --- values ----------------------------------------------------------------------------------------------------------
+
+/** Fetch the values that the details need. No command waits for this, except Save. */
+function collectValues(isForSaving = false) {
+  const { selection, now, run } = session;
+  const isWanted = isForSaving || selection?.node || isKnown(selection?.message);
+  if (collecting || !isWanted || !session.lacksValues(isForSaving ? run.until : Math.min(now, run.until)))
+    return collecting;
+  document.body.classList.add("collecting");
+  collecting = session.fetchValues().then(() => {
+    collecting = null;
+    document.body.classList.remove("collecting");
+    draw();
+  });
+  return collecting;
+}
+
+function jumpToOrigin(word, tick) {
+  const path = fromWord(word);
+  const row = lastChange({ ...path, root: session.values.objects[path.root] }, Number(tick))?.row;
+  if (row) jumpToRow(row, `${row.code.is_entry ? "received" : "last changed"} ${path.name}`);
+  else session.remark = `No earlier line set ${path.name}.`;
+}
+
+function jumpToRow(row, deed) {
+  jump({ row, deed }, row.turn.at);
+  byId("details").querySelector(".marked")?.focus({ preventScroll: true });
+}
+
+function jump(to, at) {
+  const { now, selection } = session;
+  session.trail.push({ now, selection, scroll: byId("details").scrollTop, control: document.activeElement.dataset.do });
+  session.now = at;
+  select(to);
+}
+
+function returnFromJump() {
+  if (!session.trail.length) return;
+  const { now, selection, scroll, control } = session.trail.pop();
+  session.now = now;
+  select(selection);
+  byId("details").scrollTop = scroll;
+  [...byId("details").querySelectorAll("button")]
+    .find((one) => one.dataset.do === control)
+    ?.focus({ preventScroll: true });
+}
+
 // --- time ------------------------------------------------------------------------------------------------------------
 
 async function step() {
@@ -171,9 +225,18 @@ async function play() {
 
 // --- saving and drawing ------------------------------------------------------------------------------------------------
 
-function save() {
+async function save() {
+  while (collectValues(true) && !waiting.length) {
+    session.remark = `Collecting the values… ${Math.max(0, session.values.until).toFixed(0)} s. Escape saves without the rest.`;
+    await collecting;
+  }
+  session.remark = "";
   const { title, about, task, travel_s, has_clock } = session.source;
   const run = { title, about, task, travel_s, has_clock, events: session.run.events, until: session.run.until };
+  run.values = [
+    ...session.values.pieces,
+    { error: session.values.error || "This page was saved without these values." },
+  ];
   const page = blankPage.cloneNode(true);
   page.querySelector("#data").textContent = JSON.stringify({ run }).replaceAll("<", "\\u003c");
   const href = URL.createObjectURL(new Blob(["<!doctype html>\n", page.outerHTML], { type: "text/html" }));
@@ -200,7 +263,13 @@ function draw() {
   if (isStale("details", selection, pause)) {
     byId("details").scrollTop = 0;
     pause?.scrollIntoView({ block: "nearest" });
+    const marked = byId("details").querySelector(".marked");
+    if (marked) {
+      const [row, panel] = [marked, byId("details")].map((one) => one.getBoundingClientRect());
+      byId("details").scrollTop += row.bottom - panel.top - panel.height * 0.75;
+    }
   }
+  collectValues();
   if (isStale("logs", run, selection, ...run.names.map((name) => run.stateAt(name, now)))) {
     patch(byId("logs"), drawLogs(view));
     byId("logs").querySelector(".scrolls")?.scrollTo(1e6, 0);

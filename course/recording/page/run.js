@@ -55,6 +55,14 @@ class Run {
     return lastUntil(this.histories.get(name) ?? [], at) ?? { life: "absent" };
   }
 
+  /** Nodes may disagree about the members. The page follows the latest leader, or else the highest term. */
+  isMemberAt(name, at) {
+    const rank = ({ term, role }) => (term ?? 0) + (role === "leader") * 1e9;
+    const states = this.names.map((one) => this.stateAt(one, at)).filter((one) => one.members);
+    const members = states.sort((one, other) => rank(other) - rank(one))[0]?.members;
+    return !members || members.includes(name);
+  }
+
   cutsAt(at) {
     return lastUntil(this.cuts, at)?.links ?? [];
   }
@@ -150,12 +158,19 @@ class Run {
     else this.#tell({ at, text: `“${label}” from ${sender} to ${receiver} is ${fate}.`, message: id, tone: "minor" });
   }
 
+  /** The sender of the snapshot that a node is working on. */
+  #installerOf(name, at) {
+    const isInstall = (one) => one.op === "install" && !one.is_reply && one.receiver === name;
+    return this.messages.findLast((one) => isInstall(one) && (one.lines.at(-1)?.at ?? one.ended_at) === at)?.sender;
+  }
+
   #addState({ at, name, state: changes, kept, added }) {
     if (!this.histories.has(name)) this.histories.set(name, []);
     const history = this.histories.get(name);
     const old = history.at(-1) ?? {};
     const state = { ...old, ...changes, at };
     if (added) state.log = [...(old.log ?? []).slice(0, kept), ...added];
+    if ("base" in changes) state.installed_from = this.#installerOf(name, at);
     history.push(state);
     if (!old.life || state.life !== "up") return;
     const tell = (text) => this.#tell({ at, text: `${name} ${text}.`, tone: "change" });
@@ -164,6 +179,11 @@ class Run {
     if (changes.leader && !isKnown(state.term) && state.leader !== name) tell(`follows ${state.leader}`);
     const lost = old.log?.[kept];
     if (lost && lost[0] !== "?" && old.base === state.base) tell(`loses its entries from ${state.base + kept + 1} on`);
+    if (changes.base) {
+      const deed = old.life === "dead" ? "loads its snapshot" : "takes a snapshot";
+      tell(`${state.installed_from ? `installs ${state.installed_from}'s snapshot` : deed} up to entry ${state.base}`);
+    }
+    if (changes.members && old.members) tell(`now counts ${state.members.join(", ")} as members`);
     if (changes.committed) tell(`has committed up to entry ${state.committed}`);
   }
 }

@@ -7,6 +7,7 @@ const QUIET_S_MAX = 3; // Step gives up after the longest election timeout
 const UNDOS_MAX = 50;
 const RUN_S_MAX = 600;
 const AFTERMATH_S = 3; // the other program gets so much longer to reach a puzzle's goal
+const VALUES_S = 1; // are fetched in one request
 
 class Session {
   run = new Run();
@@ -20,6 +21,8 @@ class Session {
   selection = null;
   differences = null;
   hints = 0;
+  trail = []; // the present and the selection before each jump to a line
+  opened = new Map(); // by variable: the number of its parts that are shown
 
   /** `data` is that of document.py. */
   constructor({ sources, run }, key) {
@@ -28,6 +31,29 @@ class Session {
     this.source = { ...(run ?? sources[key]) };
     if (run) this.run = new Run(run.events, run.until);
     else Object.assign(this, { now: this.source.opens_at ?? 0 }, remembered(key));
+  }
+
+  /** They belong to the run, so a move in the past collects them again. */
+  get values() {
+    return (this.run.values ??= new Values());
+  }
+
+  /** Whether more values can be had, up to a time. */
+  lacksValues(until) {
+    const { values, source, sources, edition, error } = this;
+    if (!sources) return values.pieces.length < source.values?.length;
+    return Boolean(source.has_clock && edition && !error && !values.error) && values.until < until;
+  }
+
+  /** Add the next piece of them. This runs beside the commands, which may replace the run meanwhile. */
+  async fetchValues() {
+    const { values, run, edition } = this;
+    const order = {
+      edition,
+      known_until: values.until,
+      until: Math.min(run.until, Math.max(0, values.until) + VALUES_S),
+    };
+    await values.add(this.sources ? await this.#ask("values", order) : this.source.values[values.pieces.length], run);
   }
 
   get mayGrow() {
@@ -49,7 +75,7 @@ class Session {
     this.wanted_at = this.now;
     if (this.sources) {
       const until = isOfCheck ? RUN_S_MAX : Math.max(this.now, this.run.until, this.moves.at(-1)?.at ?? 0);
-      Object.assign(this, { edition: null, error: "", selection: null });
+      Object.assign(this, { edition: null, error: "", selection: null, trail: [] });
       await this.#fetch({ until, reload });
     }
     if (isOfCheck && this.run.end?.tone === "failed") {
@@ -62,6 +88,7 @@ class Session {
 
   go(at) {
     this.now = clamp(at, 0, this.run.until);
+    if (this.selection?.row) this.selection = { node: this.selection.row.turn.node };
     const hasFailed = this.now >= this.run.end?.at && this.run.end.verdict;
     if (hasFailed && !isKnown(this.selection?.message)) this.selection = { topic: "verdict" };
   }
@@ -127,8 +154,10 @@ class Session {
       run: this.run.cutAt(at),
       error: "",
       wanted_at: 0,
+      trail: [],
       differences: null,
     });
+    if (this.selection?.row) this.selection = null;
     if (!this.run.messages[this.selection?.message] && isKnown(this.selection?.message)) this.selection = null;
     await this.#fetch({ until });
     this.go(until);
@@ -140,7 +169,7 @@ class Session {
     if (!reply) return;
     const { events, until, kept, edition: newEdition, ...facts } = reply;
     if (kept) run.extend(events, until);
-    else this.run = new Run(events, until);
+    else Object.assign(this, { run: new Run(events, until), trail: [] });
     if (order.reload || (edition && edition !== newEdition)) {
       const skipped = this.run.story.filter((line) => line.tone === "skipped").length;
       this.remark = `File reloaded.${skipped ? ` Skipped moves: ${skipped}.` : ""}`;
@@ -149,11 +178,15 @@ class Session {
     Object.assign(this.source, facts);
   }
 
-  async #post(path, order) {
+  #ask(path, order) {
     const body = JSON.stringify({ source: this.key, nodes: this.nodes, moves: this.moves, ...order });
-    const reply = await fetch(path, { method: "POST", headers: { "Content-Type": "application/json" }, body })
+    return fetch(path, { method: "POST", headers: { "Content-Type": "application/json" }, body })
       .then((response) => response.json())
       .catch(() => ({ error: "course.play no longer answers. You can still look at this run, and save it." }));
+  }
+
+  async #post(path, order) {
+    const reply = await this.#ask(path, order);
     this.error = reply.error ?? "";
     return this.error ? null : reply;
   }
