@@ -4,6 +4,7 @@
     GET  /intro         the introduction
     GET  /              the page if the command names a program or puzzle, and otherwise the introduction
     POST /run           a `source` and an order; see moves.py. The reply has the new events, or an `error`
+    POST /values        the same. The reply has the values of the variables; see recording/tracer.py
     POST /differences   the same moves on a puzzle and on another `source`. The reply says where their runs part
 
 Any site that the user visits can send requests here. So a request must name this host, and come from this page.
@@ -56,6 +57,8 @@ class Server(ThreadingTCPServer):
     def answer(self, path: str, request: Json) -> Json:
         """The reply to a POST. A wrong request raises ValueError, TypeError or KeyError."""
         order, nodes = order_in(request), 5 if request.get("nodes") == 5 else 3
+        if path == "/values":  # without the lock, so that no step waits for it
+            return self._sources[request["source"]].values(order, nodes, request.get("edition"))
         with self._lock:
             source = self._use(request["source"])
             if request.get("reload"):
@@ -109,7 +112,7 @@ class _Handler(BaseHTTPRequestHandler):
             self._send(HTTPStatus.OK, self.server.pages[self.path.partition("?")[0]], "text/html")
 
     def do_POST(self) -> None:
-        if not self._admits("/run", "/differences"):
+        if not self._admits("/run", "/values", "/differences"):
             return
         try:
             size = int(self.headers.get("Content-Length", ""))

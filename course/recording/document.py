@@ -10,7 +10,8 @@ from string import Template
 from course.recording.events import Json
 
 PAGE = Path(__file__).with_name("page")
-SCRIPTS = ("dom", "run", "stage", "logs", "diagram", "details", "bars", "session", "main")
+DETAILS = ("values", "variables", "lines", "details")
+SCRIPTS = ("dom", "run", "stage", "logs", "diagram", *DETAILS, "bars", "session", "main")
 
 
 def document(data: Json) -> str:

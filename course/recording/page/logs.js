@@ -51,7 +51,13 @@ function drawLogs({ run, now, selection, columns }) {
           h(
             "tr",
             { class: node.life, "data-log": node.name },
-            h("th", {}, node.name, node.role === "leader" && " ★"),
+            h(
+              "th",
+              {},
+              node.name,
+              node.role === "leader" && " ★",
+              !run.isMemberAt(node.name, now) && h("small", {}, " not a member"),
+            ),
             columns.map(([first, last]) => drawEntry(entryOf(node, last, leader), last - first + 1)),
             h(
               "td.counts",
@@ -73,6 +79,8 @@ function entryOf(node, number, leader) {
   return {
     term,
     word,
+    isSnapshot: number <= base,
+    installer: number === base && node.installed_from,
     isCommitted: number <= Math.max(base, node.committed ?? 0),
     isMatch: leader?.match?.[node.name] === number,
     isNext: leader?.next?.[node.name] === number - 1, // `next` counts from 0
@@ -85,7 +93,9 @@ function columnsOf(nodes, leader) {
   const columns = [];
   let lastLook;
   for (let number = 1; number <= count; number += 1) {
-    const look = JSON.stringify(nodes.map((node) => ({ ...entryOf(node, number, leader), word: number <= node.base })));
+    const look = JSON.stringify(
+      nodes.map((node) => ({ ...entryOf(node, number, leader), word: null, installer: null })),
+    );
     if (look === lastLook && columns.length + count - number >= COLUMNS_WANTED) columns.at(-1)[1] = number;
     else columns.push([number, number]);
     lastLook = look;
@@ -93,17 +103,18 @@ function columnsOf(nodes, leader) {
   return columns;
 }
 
-function drawEntry({ term, word, isCommitted, isMatch, isNext }, count) {
+function drawEntry({ term, word, isSnapshot, installer, isCommitted, isMatch, isNext }, count) {
   return h(
     "td.place",
     { class: `${isMatch ? "match" : ""} ${isNext ? "next" : ""}` },
     isKnown(word) &&
       h(
         "span.entry",
-        { class: `${colourOf(term)} ${isCommitted ? "committed" : ""}`, title: word },
+        { class: `${colourOf(term)} ${isCommitted ? "committed" : ""} ${isSnapshot ? "snapshot" : ""}`, title: word },
         h("b", {}, term),
         " ",
-        count > 1 && word !== "snapshot" ? `×${count}` : word,
+        count > 1 && !isSnapshot ? `×${count}` : word,
+        installer && ` from ${installer}`,
       ),
   );
 }

@@ -58,7 +58,7 @@ function drawLink(view, link, places) {
   const attributes = view.mayMove ? drawnButton(label, "move", isCut ? "mend" : "cut", ...link) : {};
   return h(
     "g.link",
-    { key: link, class: isCut && "cut" },
+    { key: link, class: isCut ? "cut" : link.some((name) => !view.run.isMemberAt(name, view.now)) && "outside" },
     h("line", { x1, y1, x2, y2 }),
     (isCut || view.mayMove) &&
       h(
@@ -76,7 +76,13 @@ function drawNode(view, name, { places, width }) {
   const state = view.run.stateAt(name, view.now);
   const condition = ["up", "played"].includes(state.life) ? (state.role ?? "") : state.life;
   const term = isKnown(state.term) ? `term ${state.term}` : "";
-  const classes = [condition, colourOf(state.term), view.selection?.node === name && "selected"];
+  const isOutside = !view.run.isMemberAt(name, view.now);
+  const classes = [
+    condition,
+    colourOf(state.term),
+    isOutside && "outside",
+    view.selection?.node === name && "selected",
+  ];
   const outwards = y < 200 ? -1 : 1;
   const isPaused = state.paused?.length > 0;
   const inside = { x: clamp(x, 75, width - 75) - x };
@@ -88,7 +94,7 @@ function drawNode(view, name, { places, width }) {
       transform: `translate(${x} ${y})`,
     },
     h("circle.halo", { r: NODE_RADIUS + 11 }),
-    h("circle.body", { r: NODE_RADIUS }),
+    isOutside ? h("rect.body", { x: -36, y: -31, width: 72, height: 62 }) : h("circle.body", { r: NODE_RADIUS }),
     drawTimer(state, view.now),
     h("text.name", { y: -17 }, `${name} ${MARKS[condition] ?? ""}`),
     h("text.role", { y: 3 }, condition),
@@ -98,13 +104,23 @@ function drawNode(view, name, { places, width }) {
       { ...inside, y: outwards * 61, class: isPaused && "paused" },
       isPaused ? `paused: ${state.paused[0]}` : voteInWords(name, state),
     ),
-    h("text.beside.remark", { ...inside, y: outwards * -58 }, remarkOn(name, state)),
+    h("text.beside.remark", { ...inside, y: outwards * -58 }, remarkOn(state, isOutside)),
+    state.base > 0 && drawSnapshot(state),
   );
 }
 
-function remarkOn(name, { life, members }) {
-  if (life === "played") return "played by the check";
-  return members && !members.includes(name) ? "no member" : "";
+function remarkOn({ life }, isOutside) {
+  if (isOutside) return life === "played" ? "played, not a member" : "not a member";
+  return life === "played" ? "played by the check" : "";
+}
+
+function drawSnapshot({ base }) {
+  return h(
+    "g.badge",
+    { transform: "translate(0 40)" },
+    h("rect", { x: -51, y: -8, width: 102, height: 16, rx: 3 }),
+    h("text", {}, `snapshot 1–${base}`),
+  );
 }
 
 function voteInWords(name, { vote, votes, leader, term }) {
