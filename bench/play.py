@@ -49,6 +49,11 @@ def measure(browser: Browser, nodes: int, run_s: int) -> dict[str, list[float]]:
                 run("matchMedia = () => ({ matches: true })")  # as if the user had asked for reduced motion
                 timed(f"nodes {nodes}")
                 figures["a step"] += [timed("step") for _ in range(5)]
+                timed("node n1")
+                run("(async () => { while (collecting) await collecting; })()")
+                timed("move write n1")
+                figures["a step with a node's variables open"] += [timed("step") for _ in range(6)]
+                timed("close")
                 for until in range(WRITE_EVERY_S, run_s + 1, WRITE_EVERY_S):
                     figures["a move"].append(timed("move write n1"))
                     figures["a step"] += [timed("step") for _ in range(6)]

@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 from tests.support.processes import REPOSITORY
 
 IDLE = """new Promise((done) => {
-  const look = () => document.body.classList.contains("busy") ? setTimeout(look, 5) : done(true);
+  const look = () => document.body.matches(".busy, .collecting") ? setTimeout(look, 5) : done(true);
   look();
 })"""
 FREE_POINT = """(selector) => {
@@ -90,6 +90,22 @@ class Player:
         self.point_at(f'#stage .message[aria-label="{label}"]')
         self.wait()
         self.click(*(f"carry {move}" for move in moves))
+
+    def click_on(self, words):
+        """Click the last button in the details that has these words."""
+        buttons = "[...document.querySelectorAll('#details button')]"
+        command = self.page.run(
+            f"{buttons}.findLast((one) => one.textContent.includes({json.dumps(words)}))?.dataset.do"
+        )
+        assert command, f"{words!r} is missing:\n{self.text('#details')}"
+        self.click(command)
+
+    def at_variable(self, name, part=".value"):
+        self.point_at(f'[data-name="{name}"] {part}')
+        self.wait()
+
+    def variable(self, name):
+        return self.text(f'[data-name="{name}"] td')
 
     def choose(self, command, value):
         self.page.type(f'select[data-do="{command}"]', str(value))

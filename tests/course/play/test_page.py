@@ -68,7 +68,7 @@ def test_the_lines_of_a_branch_stand_under_their_else(browser, url):
         player.at_node("n2", "timeout")
         player.step_until("n1 gets “entry 2” from n2, and answers “refused”")
         player.at_message("refused, from n1 to n2", "deliver")
-        assert re.search(r'if reply\["matches"\]:\s+\d+\s+else:.*\s+\d+\s+self.next', player.text(".code"))
+        assert re.search(r'if reply\["matches"\]:.*False\s+\d+\s+else:.*\s+\d+\s+self.next', player.text(".code"))
 
 
 def test_the_keyboard_does_it_all(browser, url):
@@ -175,6 +175,7 @@ def test_a_race_of_the_check_opens_before_it_and_follows_each_edit(browser, tmp_
         edit(copy, "may_vote = ", "print('vote:', self.vote)\n            may_vote = ")
         player.click("reload")
         assert player.text("#banner") == banner and player.text("samp") == "vote: None"
+        assert "→ may_vote = True" in player.text(".code")
         no_cure = RACE[0][1].replace("self.lock", "self.changed")
         edit(copy, RACE[0][1], no_cure)
         player.click("reload")
@@ -195,6 +196,7 @@ def test_a_staged_failure_looks_the_same_in_the_file_and_from_the_server(browser
                 )
                 player.click("step")
                 assert "if False:" in player.text(".code") and "20" not in player.text('[data-log="n3"]')
+                assert "→ self.leader = " in player.text(".code")
         edit(copy, *change[::-1])
         with Player(browser, url) as player:
             player.press("End")
