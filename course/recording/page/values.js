@@ -4,7 +4,7 @@
 // object. A `path` names a value: it has a `root` object, `labels` such as ".log" and "[3]", and a `name` to show.
 
 const NAMES_MAX = 3; // of one object
-const NAME_DEPTH_MAX = 12;
+const DEPTH_MAX = 12; // of a name or a text
 
 const isObject = (value) => typeof value === "object" && value !== null;
 const isScope = (value) => ["module", "type"].includes(value?.base);
@@ -179,7 +179,7 @@ function pathsOf(object, tick, call, top = call?.module) {
     for (const [label] of names) add(anchored(pathTo(pathFrom(call), label), tick));
     if (here === top || here === call) add(pathFrom(here));
     else if (here.base === "module") add(pathFrom(here, here.holders[0].label.slice(1)));
-    else if (!(names.length && here.base === "object") && labels.length < NAME_DEPTH_MAX && queue.length < 5000) {
+    else if (!(names.length && here.base === "object") && labels.length < DEPTH_MAX && queue.length < 5000) {
       const holders = here.holders.filter((one) => changeAt(one.object, one.label, tick) === one);
       const outer = holders.filter((one) => ![here, ...below].includes(one.object) && !(one.object.gone <= tick));
       for (const one of outer) queue.push([one.object, [one.label, ...labels], [here, ...below]]);
@@ -205,7 +205,7 @@ function pathInCall(labels, call, tick) {
 /** The last parts of a list and its length, without a walk through all of them. */
 function endOfList(list, tick, wanted) {
   let length = 0;
-  for (let stride = 2 ** 24; stride >= 1; stride /= 2)
+  for (let stride = 2 ** Math.floor(Math.log2(list.parts.size)); stride >= 1; stride /= 2)
     if (isKnown(partAt(list, `[${length + stride - 1}]`, tick))) length += stride;
   const labels = Array.from({ length: Math.min(length, wanted) }, (_, index) => `[${length - 1 - index}]`).reverse();
   return [labels.map((label) => [label, partAt(list, label, tick)]), length];
@@ -222,7 +222,7 @@ function textOf(value, tick, room, around = []) {
   const name = ["dict", "list", "tuple", "set"].includes(type) ? "" : type;
   const [parts, count = parts.length] = type === "list" ? endOfList(value, tick, room) : [partsAt(value, tick)];
   if (!count) return type === "set" ? "set()" : name + open + close;
-  if (around.includes(value) || room < 8) return `${name}${open}…${close}`;
+  if (around.includes(value) || around.length > DEPTH_MAX || room < 8) return `${name}${open}…${close}`;
   const keepsEnd = open === "[";
   const texts = [];
   for (const [label, part] of keepsEnd ? parts.reverse() : parts) {
