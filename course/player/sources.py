@@ -56,11 +56,14 @@ class Source:
 
     def _run(self, order: Order, nodes: int) -> Json:
         self._games = self._games or Games(self.program)
-        setup = self._setup if self._setup.nodes == 1 else replace(self._setup, nodes=nodes)
-        progress = vars(self._games.run(setup, order))
+        progress = vars(self._games.run(self._setup_with(nodes), order))
         self._stamps = {file: _stamp(file) for file in progress.pop("files")} | self._stamps
         del progress["values"]
         return progress
+
+    def _setup_with(self, nodes: int) -> Setup:
+        """The page chooses between three and five nodes, but a single server stays alone."""
+        return self._setup if self._setup.nodes == 1 else replace(self._setup, nodes=nodes)
 
     def _is_stale(self) -> bool:
         return not self._stamps or any(_stamp(file) != stamp for file, stamp in self._stamps.items())
@@ -77,7 +80,7 @@ class Source:
 
     def _values(self, order: Order, nodes: int) -> Json:
         games = self._traced_games = self._traced_games or Games(self.program)
-        return games.run(replace(self._setup, nodes=nodes, is_traced=True), order).values or {}
+        return games.run(replace(self._setup_with(nodes), is_traced=True), order).values or {}
 
     def close(self) -> None:
         """End its runs. The next order reads the files again."""

@@ -189,4 +189,4 @@ def test_the_handout_offers_the_puzzles_and_only_the_program_that_it_has(browser
             arrive_at_player(player)
             player.at_node("n1", "start", "read")
             player.step_until("not found")
-            assert player.node("n2") == ""
+            assert player.node("n2") == "" and player.variable("data") == "{}"
