@@ -7,8 +7,8 @@ references as Python does, and `collect` releases the objects that the program h
 """
 
 import sys
-from collections.abc import Callable, Iterator
-from itertools import compress, count
+from collections.abc import Callable, Collection, Iterator
+from itertools import compress, count, dropwhile
 from operator import is_, is_not
 
 from course.recording.objects import has_parts, parts_of, shape_of, text_of
@@ -131,6 +131,9 @@ class Mirror:
         else:
             copy.labels = [f".{name}" for name in names] + _item_labels(keys, range(len(values) - len(names)), {})
             places, kept = [*range(len(values))], set(copy.labels)
+            if issubclass(type(copy.original), dict):
+                for label in _moved_to_end(copy.parts, copy.labels):  # the page lists keys in the order of insertion
+                    self.delete(copy, label)
             for label in [label for label in copy.parts if label not in kept]:
                 self._release(copy.parts.pop(label))
                 changes[label] = None
@@ -141,6 +144,12 @@ class Mirror:
             if part != old:
                 copy.parts[label], changes[label] = part, part if isinstance(part, str) else part.number
         return changes
+
+
+def _moved_to_end(old: Collection[str], new: list[str]) -> list[str]:
+    """The old labels that follow the longest start of `new` that is still in the old order."""
+    rest = iter(old)
+    return [label for label in dropwhile(lambda label: label in rest, new) if label in old]
 
 
 def _item_labels(keys: list[object], places: range, taken: dict[str, Copy | str]) -> list[str]:

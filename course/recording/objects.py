@@ -6,7 +6,7 @@ comparison of two classes (through their metaclass). So this file asks only `typ
 
 import sys
 import zlib
-from collections import deque
+from collections import OrderedDict, deque
 from contextlib import suppress
 from enum import Enum
 from types import FunctionType, GetSetDescriptorType, MemberDescriptorType, MethodType, ModuleType
@@ -66,7 +66,7 @@ def has_parts(value: object) -> bool:
         return _is_own(_namespace_of(value).get("__module__")) and Enum.__name__ not in shape.name
     if shape.base is ModuleType:
         return _is_own(attributes_of(value).get("__name__"))
-    return shape.is_container or shape.is_instance
+    return shape.is_container or shape.is_instance or shape.base is bytearray
 
 
 def dictionary_of(value: object) -> dict[str, Any]:
@@ -102,9 +102,21 @@ def parts_of(value: Any) -> tuple[list[str], list[object], list[object]]:
     elif shape.is_thread:
         found = {name: part for name, part in found.items() if name not in THREAD_FIELDS}
     if shape.base is dict:
-        return [*found], [*dict.keys(value)], [*found.values(), *dict.values(value)]
+        pairs = _items_of(value)
+        return [*found], [key for key, _ in pairs], [*found.values(), *(part for _, part in pairs)]
+    if shape.base is bytearray:
+        found["content"] = bytes(bytearray.copy(value))
     items = shape.base.__iter__(value) if shape.is_container and not shape.fields else ()
     return [*found], [], [*found.values(), *items]
+
+
+def _items_of(value: Any) -> list[tuple[object, object]]:
+    """An `OrderedDict` keeps an order of its own. Reading that hashes its keys, so these must be built-in values."""
+    if issubclass(type(value), OrderedDict):
+        keys = [part for key in dict.keys(value) for part in (key if type(key) is tuple else [key])]
+        if is_plain(keys):
+            return [(key, dict.get(value, key)) for key in OrderedDict.__iter__(value)]
+    return [*dict.items(value)]
 
 
 def text_of(value: Any, depth: int = 2) -> str:

@@ -208,7 +208,8 @@ class Tracer:
         for item in self._sent:
             item[1] = ids.get(item[1])
         for turn in self._new_turns:
-            turn["message"] = ids.get(turn["message"])
+            cause = turn["message"]  # a restarted process inherits the last message that the check has read
+            turn["message"] = ids[cause] if cause in ids and cause.ends[1] == turn["node"] else None
             self._item_count += len(turn["items"])
         self.turns += self._new_turns
         self._new_turns, self._sent = [], []

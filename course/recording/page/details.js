@@ -178,7 +178,7 @@ function drawStory({ run, now, source, storyLines }) {
     h(
       "button.line",
       {
-        ...(isKnown(line.message) ? does("message", line.message) : does("go", line.at)),
+        ...(isKnown(line.message) ? does("message", line.message) : does("visit", line.at, line.node ?? "")),
         key: first + index,
         class: `${line.tone ?? ""} ${line.at >= latest_at ? "latest" : ""}`,
         tabindex: line.at >= latest_at ? 0 : -1,

@@ -1,7 +1,7 @@
 // The lines that ran, with the values that each has read and changed.
 
 const CARRIERS = ["talk", "refuse", "answer", "call", "ask"]; // the given functions that only pass a message on
-const REPEATS_MAX = 3; // of one line, unless it is near the marked one or changes the node for the last time
+const REPEATS_MAX = 3; // of one line, unless it is near the marked one, or runs or changes the node for the last time
 const NEAR_ROWS = 12;
 const ROWS_MAX = 1500;
 const HELPER_ROWS_MAX = 4;
@@ -119,6 +119,7 @@ function drawResult(call) {
 /** Leave out the carriers, the helpers, and the middle of long loops. */
 function essentialRows(all, place) {
   const lastChanges = new Map(all.filter(changesState).map((row) => [row.code, row]));
+  const lastRuns = new Map(all.map((row) => [row.code, row]));
   const [counts, rows] = [new Map(), []];
   all.forEach((row, index) => {
     const { code } = row;
@@ -127,7 +128,8 @@ function essentialRows(all, place) {
       (CARRIERS.includes(code.function) || isHelper(row.call)) && !(row.call && row.call === all[place]?.call);
     if (!matters && (isMinor || (code.is_definition && !code.is_entry))) return;
     counts.set(code, (counts.get(code) ?? 0) + 1);
-    if (matters || counts.get(code) <= REPEATS_MAX || Math.abs(index - place) <= NEAR_ROWS) rows.push(row);
+    const isFirstOrLast = counts.get(code) <= REPEATS_MAX || lastRuns.get(code) === row;
+    if (matters || isFirstOrLast || Math.abs(index - place) <= NEAR_ROWS) rows.push(row);
     else if (rows.at(-1).skipped) rows.at(-1).skipped += 1;
     else rows.push({ code: {}, skipped: 1 });
   });
@@ -184,7 +186,6 @@ function drawReads(row) {
   const paths = code.reads.map((labels) => pathInCall(labels, call, tick)).filter(Boolean);
   const shown = paths.filter((path) => isTelling(path.name, valueAt(path, tick)));
   return [
-    began && h("button.value.read", does("line", began.number, asWord("began to wait")), "after a wait"),
     [...new Map(shown.map((path) => [path.name, path])).values()].map((path) =>
       h(
         "button.value.read",
@@ -192,6 +193,7 @@ function drawReads(row) {
         `${path.name}: ${textOf(valueAt(path, tick), tick, 36)}`,
       ),
     ),
+    began && h("button.value.read", does("line", began.number, asWord("began to wait")), "…then it waited"),
     row.calls.slice(-REPEATS_MAX).filter(isHelper).map(drawResult),
   ];
 }
@@ -233,6 +235,7 @@ function drawChange({ code, call }, { path, tick, isAlias }) {
   let jump = findsOrigin(isKnown(old) || !holder.labels.length ? path : holder, tick - 1);
   if ((code.is_entry || path.name === "return") && call.caller)
     jump = does("line", call.caller.number, asWord(`called ${code.function}`));
+  else if (code.is_entry && isObject(value)) jump = findsOrigin(pathFrom(value, path.name), tick); // a thread has no caller
   return [
     h(
       "button.value.set",

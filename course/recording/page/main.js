@@ -35,6 +35,10 @@ const COMMANDS = {
   // Looking
   node: (node) => session.run.names.includes(node) && select({ node }),
   message: (id) => select({ message: Number(id) }),
+  visit(at, node) {
+    session.go(Number(at));
+    COMMANDS.node(node);
+  },
   nextMessage,
   show: (topic) => select({ topic }),
   origin: jumpToOrigin,

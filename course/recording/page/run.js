@@ -173,7 +173,7 @@ class Run {
     if ("base" in changes) state.installed_from = this.#installerOf(name, at);
     history.push(state);
     if (!old.life || state.life !== "up") return;
-    const tell = (text) => this.#tell({ at, text: `${name} ${text}.`, tone: "change" });
+    const tell = (text) => this.#tell({ at, text: `${name} ${text}.`, tone: "change", node: name });
     if (state.role && (changes.role || changes.term))
       tell(`is a ${state.role}${state.term ? ` in term ${state.term}` : ""}`);
     if (changes.leader && !isKnown(state.term) && state.leader !== name) tell(`follows ${state.leader}`);

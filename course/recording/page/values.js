@@ -20,7 +20,9 @@ const pathTo = ({ root, labels, name }, label) => ({
 
 /** The labels and values of an object's parts. Modules and classes omit their functions and imports. */
 function partsAt(object, tick) {
-  const parts = [...object.parts.keys()].map((label) => [label, partAt(object, label, tick)]);
+  const changes = [...object.parts.values()].map((history) => lastUntil(history, tick)).filter(Boolean);
+  if (object.base === "dict") changes.sort((one, other) => one.insertion - other.insertion);
+  const parts = changes.map(({ label, value }) => [label, value]);
   return parts.filter(([, value]) => isKnown(value) && !(isScope(object) && /^</.test(value)));
 }
 
@@ -36,6 +38,7 @@ class Values {
   senders = new Map(); // by message: the row that sent it
   #code = [];
   #tick = 0;
+  #insertions = 0;
 
   async add(piece, run) {
     if (piece.turns && (piece.messages !== countUntil(run.messages, piece.until) || piece.until <= this.until))
@@ -110,8 +113,10 @@ class Values {
   #set(object, parts, row, isShown) {
     for (const [label, part] of Object.entries(parts)) {
       const value = typeof part === "number" ? this.#object(part) : part;
-      const change = { at: this.#tick, object, label, value, row };
-      if (object.parts.has(label)) object.parts.get(label).push(change);
+      const before = object.parts.get(label)?.at(-1);
+      const insertion = isKnown(before?.value) ? before.insertion : this.#insertions++;
+      const change = { at: this.#tick, object, label, value, row, insertion };
+      if (before) object.parts.get(label).push(change);
       else object.parts.set(label, [change]);
       if (isObject(value) && !object.isCall) value.holders.push(change);
       if (isShown) row?.changes.push(change);

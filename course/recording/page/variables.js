@@ -25,7 +25,7 @@ function drawVariables(view, node) {
   const at = Math.min(now, values.until); // the old values stay until the new ones come, so that nothing flickers
   const tick = values.tickAt(at);
   const process = values.processAt(node, tick);
-  if (!process || (at < now && (values.error || now - at > QUIET_S_MAX))) return null;
+  if (!process || (at < now && (values.error || now - at > VALUES_S))) return null;
   const groups = groupsOf(process, tick);
   const all = groups.flatMap(({ object, parts }) => parts.map(([label]) => pathTo(pathFrom(object), label)));
   const earlier = run.steps
@@ -43,7 +43,7 @@ function drawVariables(view, node) {
       "p.minor",
       {},
       isDead && h("b", {}, "Its memory is lost. These were its last values. "),
-      "Click a value to see the line that last changed it. ",
+      at < now ? "Updating these values… " : "Click a value to see the line that last changed it. ",
       before && h("mark", {}, `● changed since ${clockText(before.at, view.source)} s`),
     ),
     groups.map(({ title, object, parts }) => {

@@ -52,6 +52,28 @@ def test_a_snapshot_that_shares_the_data_is_pointed_out(browser, tmp_path):
         assert 'self.data = snapshot["data"]' in player.text(".marked")
 
 
+def test_a_restart_shows_the_last_round_of_its_loop(browser, tmp_path):
+    change = 'record["term"], record["vote"]', 'record["term"], self.vote or record["vote"]'
+    with Player(browser, page_of_failure(tmp_path, "3.2", "remembers_its_vote", change)) as player:
+        player.press("End", "3")
+        player.at_variable("vote")
+        assert "in its main thread" in player.text("#details h2")
+        assert "record['vote']: 'n2'" in player.text("#details")
+
+
+def test_the_story_leads_to_variables_and_an_argument_of_a_thread_to_its_origin(browser):
+    with serving("3.2") as url, Player(browser, url) as player:
+        player.click("step")
+        player.point_at("#story .change")
+        player.wait()
+        assert player.variable("term") == "1 was 0"
+        player.at_message("vote?, from n3 to n1")
+        player.click_on("Lines that sent it")
+        player.point_at(".code tr:first-child .set")  # the argument `request` of the thread's function
+        player.wait()
+        assert "request = {" in player.text(".marked code")
+
+
 def test_values_follow_a_restart_and_a_move_in_the_past_and_are_saved(browser):
     with serving("3.2") as url, Player(browser, url) as player:
         player.click("step", "node n3")
@@ -105,6 +127,11 @@ def lab(browser, tmp_path_factory):
         yield player
 
 
+def test_a_dictionary_keeps_its_order(lab):
+    lab.press("r")
+    assert "{'b': 2, 'a': 1}" in lab.variable("recent") and "{'b': 2, 'a': 3}" in lab.variable("order")
+
+
 def test_a_long_list_shows_its_changed_part(lab):
     lab.press("r")
     assert "latest: [500]['term'] = 9" in lab.variable("entries")
@@ -124,6 +151,8 @@ def test_a_long_list_shows_its_changed_part(lab):
         ("text", '"b"', "→ self.text = 'aaa"),
         ("acks", "add", "self.acks[4] = {'n2'}"),
         ("table", "del ", "self.table['x'] is removed"),
+        ("recent", "move_to_end", "self.recent['a'] = 1"),
+        ("buffer", "extend", "b'az' was b'a'"),
         ("heap", "heappush", "self.heap[0] = 3"),
         ("mail", "put", "self.mail.queue[0] = 'hi'"),
         ("added", "add(1)", "self.added[0] = 1"),
