@@ -12,7 +12,7 @@ from course.checker.raft_messages import members_in
 from course.checker.story import show
 from course.recording.events import Json
 from course.recording.objects import dictionary_of, is_plain, plain
-from course.recording.words import LABEL_MAX
+from course.recording.words import command_label
 from course.simulation.clocks import UPTIME_S
 from course.simulation.process import Process
 
@@ -101,6 +101,4 @@ class Variables:
 def _entry(entry: Json) -> tuple[int | None, str]:
     """The term and the command. In version 3.0, an entry is a bare command."""
     term, command = entry.get("term"), entry.get("command", entry)
-    word = command.get("value", command.get("op")) if type(command) is dict else None
-    is_word = type(word) is str or issubclass(type(word), int | float)
-    return plain(term) if type(term) is int else None, str(plain(word))[: 2 * LABEL_MAX] if is_word else ""
+    return plain(term) if type(term) is int else None, command_label(command)

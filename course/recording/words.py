@@ -9,6 +9,7 @@ from course.checker.raft_messages import is_raft
 from course.checker.raft_peers import reply_in_words, request_in_words, terms_of
 from course.checker.scenario import Failure
 from course.checker.story import CLIENT, Message, listed, show, show_log
+from course.recording.objects import plain
 
 LABEL_MAX = 16  # characters
 SUMMARY_MAX = 240
@@ -42,10 +43,10 @@ def may_repeat(sender: str, request: Message) -> bool:
 
 def command_label(command: object) -> str:
     """A word for the command in an entry: the value that it writes, or its `op`."""
-    if not isinstance(command, dict):
+    if type(command) is not dict:
         return ""
     word = command.get("value", command.get("op"))
-    return str(word)[: 2 * LABEL_MAX] if isinstance(word, str | int | float) else ""
+    return str(plain(word))[: 2 * LABEL_MAX] if issubclass(type(word), str | int | float) else ""
 
 
 def summary_of(failure: Failure) -> str:

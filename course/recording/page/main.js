@@ -278,7 +278,9 @@ function draw() {
     patch(byId("logs"), drawLogs(view));
     byId("logs").querySelector(".scrolls")?.scrollTo(1e6, 0);
   }
-  if (isStale("diagram", run, selection, run.steps.length, countUntil(run.steps, now), byId("diagram").clientWidth)) {
+  const width = byId("diagram").clientWidth;
+  const isHidden = !width && byId("diagram").hasChildNodes(); // to make room for the details
+  if (isStale("diagram", run, selection, run.steps.length, countUntil(run.steps, now), width) && !isHidden) {
     patch(byId("diagram"), drawDiagram(view));
     const lanes = byId("diagram").querySelector(".scrolls");
     lanes?.scrollTo(lanes.dataset.present - lanes.clientWidth * 0.75, 0);
