@@ -232,6 +232,7 @@ async function play() {
 async function save() {
   while (collectValues(true) && !waiting.length) {
     session.remark = `Collecting the values… ${Math.max(0, session.values.until).toFixed(0)} s. Escape saves without the rest.`;
+    draw();
     await collecting;
   }
   session.remark = "";
