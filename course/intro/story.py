@@ -104,8 +104,8 @@ WRITE = [
         focus="n1:2 n2:2",
     ),
     Caption(
-        "Once a majority has its new entry, the leader marks it *committed* (solid). "
-        "Its “ok” promises the client that this write will never be lost.",
+        "The leader hears that a majority has its new entry, and marks it *committed* (solid). "
+        "Its “ok” promises that this write will never be lost.",
         [Message("n1 n2", "accepted", "n3"), State("n3", committed=2), Message("n3", "ok", "client")],
         adds="legend",
         focus="n3:2",

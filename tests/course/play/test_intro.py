@@ -111,6 +111,7 @@ def test_each_caption_fits_the_screen_and_shows_no_term_before_its_explanation(b
     assert unexplained > {"leader", "term", "log", "committed", "timer"}
     with Player(browser, shutil.copyfile(INTRO, tmp_path / "alone.html").as_uri()) as player:
         player.page.resize(width, height)
+        player.page.wait(f"innerWidth === {width}")
         player.page.wait_drawn()
         for caption in CAPTIONS:
             assert caption.text.replace("*", "") in player.text("#caption").replace("\xa0", " ")
