@@ -7,12 +7,10 @@ import shlex
 import shutil
 import subprocess
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from ddb.security.joining import join_command
-from ddb.storage.log_segment import corrupt
+from ddb.security.joining import join_command, own_command
 from tests.support.manual import blocks
 from tests.support.processes import REPOSITORY
 
@@ -70,16 +68,18 @@ def test_a_mistake_is_found_in_each_kind_of_block(command: str) -> None:
         assert not mistakes(block.format(f"echo {shlex.quote(command)}"))
 
 
-@pytest.mark.skipif(shutil.which("zsh") is None, reason="there is no zsh")
+@pytest.mark.parametrize("shell", ["bash", "zsh"])
 @pytest.mark.parametrize(
     ("message", "argument"),
     [
         (join_command("[::1]:8080", "CODE"), "[::1]:8080"),
-        (corrupt(Path("/Ada's data [1]/log/1.log"), 0, "").message, "/Ada's data [1]"),
+        (own_command("node", ["--data-dir", "/Ada's data [1]"]), "/Ada's data [1]"),
     ],
     ids=["join", "repair"],
 )
-def test_zsh_keeps_the_arguments_of_a_command_in_a_message(message: str, argument: str) -> None:
+def test_a_shell_keeps_the_arguments_of_a_command_in_a_message(shell: str, message: str, argument: str) -> None:
+    if shutil.which(shell) is None:
+        pytest.skip(f"there is no {shell}")
     arguments = message.partition("python3 ")[2]
-    ran = subprocess.run(["zsh", "-fc", f"printf '%s\\n' {arguments}"], capture_output=True, text=True, timeout=60)
+    ran = subprocess.run([shell, "-fc", f"printf '%s\\n' {arguments}"], capture_output=True, text=True, timeout=60)
     assert argument in ran.stdout.splitlines(), ran.stderr
