@@ -102,8 +102,11 @@ class Talk:
         return json.loads(self.frame())
 
     def ask(self, **request: Any) -> Any:
-        """Send one request as a frame, and return its reply."""
-        return self.send(frame(request)).reply()
+        """Send one request as a frame, and return its reply. Heartbeats may come before it."""
+        self.send(frame(request))
+        while (reply := self.reply()) == {"event": "heartbeat"}:
+            pass
+        return reply
 
     def response(self, method: str = "GET") -> Response:
         """The next HTTP response, to a request of `method`."""
