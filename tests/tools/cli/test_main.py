@@ -21,11 +21,10 @@ from unittest import mock
 import pytest
 
 from ddb import errors
-from ddb.tools.admin import cluster_status
 from ddb.tools.cli import main
 from ddb.tools.cli.arguments import COMMANDS, find, parse
 from ddb.util.terminal import wants_colour
-from tests.support import processes
+from tests.support import patient_cli, processes
 from tests.support.fake_server import FakeServer, failure
 from tests.support.harness import wait
 from tests.support.processes import REPOSITORY, Forked, environment
@@ -51,7 +50,15 @@ def server() -> Iterator[FakeServer]:
 
 
 @pytest.fixture
-def run_here(server: FakeServer, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> Run:
+def frozen_servers():
+    with patient_cli.patient_clock() as addresses:
+        yield addresses
+
+
+@pytest.fixture
+def run_here(
+    server: FakeServer, frozen_servers, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> Run:
     """Runs a command line in this process against the fake server."""
     monkeypatch.setenv("DDB_SERVER", server.address)
 
@@ -68,7 +75,7 @@ def item(key: str, value: Any, rev: int = 7) -> dict[str, Any]:
 
 def command(*argv: str | bytes, server: str = NOBODY, input: bytes = b"") -> subprocess.CompletedProcess[bytes]:
     """Runs a command line as a process of its own."""
-    return processes.run("ddb.tools.cli.main", "--server", server, *map(os.fsdecode, argv), stdin=input)
+    return processes.run(patient_cli.__name__, "--server", server, *map(os.fsdecode, argv), stdin=input)
 
 
 # Values in and out
@@ -143,7 +150,7 @@ def test_json_prints_the_reply_as_it_came(server: FakeServer, run_here: Run) -> 
 
 def test_output_is_utf_8_whatever_the_locale_says(server: FakeServer) -> None:
     server.answer = lambda request: {"ok": True, "found": True, **item("k", "Ærø \U0001f30a")}
-    argv = [sys.executable, "-m", "ddb", "--server", server.address, "get", "k"]
+    argv = [sys.executable, "-m", patient_cli.__name__, "--server", server.address, "get", "k"]
     env = environment(PYTHONIOENCODING="ascii", LC_ALL="C")
     assert subprocess.run(argv, capture_output=True, env=env, check=True).stdout.decode() == "Ærø \U0001f30a\n"
 
@@ -152,7 +159,7 @@ def test_rows_are_aligned_for_people_and_have_tabs_for_programs(server: FakeServ
     items = [item("a", 1), item("日本", "x"), item("long key", "two\nlines")]
     server.answer = lambda request: {"ok": True, "items": items, "more": False, "rev": 9}
     assert command("scan", server=server.address).stdout.decode() == 'a\t1\n日本\tx\nlong key\t"two\\nlines"\n'
-    argv = [sys.executable, "-m", "ddb", "--server", server.address, "scan"]
+    argv = [sys.executable, "-m", patient_cli.__name__, "--server", server.address, "scan"]
     with Terminal(argv, tmp_path, environment(), False) as terminal:
         terminal.wait_for('long key  "two')
         assert "\na         1\n日本      x\n" in f"\n{terminal.screen()}"
@@ -231,7 +238,7 @@ def test_an_argument_that_is_no_text_is_a_value_at_most(server: FakeServer) -> N
 
 def test_bytes_are_not_let_loose_on_a_terminal(server: FakeServer, tmp_path: Path) -> None:
     server.answer = lambda request: {"ok": True, "found": True, **item("k", {"$b64": "G1sySg=="})}
-    argv = [sys.executable, "-m", "ddb", "--server", server.address, "get", "k"]
+    argv = [sys.executable, "-m", patient_cli.__name__, "--server", server.address, "get", "k"]
     with Terminal(argv, tmp_path, environment(), False) as terminal:
         terminal.wait_for('{"$b64":"G1sySg=="}')
 
@@ -271,6 +278,14 @@ def test_the_conditions_of_a_write_all_reach_the_server(server: FakeServer, run_
     assert server.requests[1]["if"] == [{"exists": False}]
 
 
+@pytest.mark.parametrize("write", [["put", "k", "new"], ["del", "k"]], ids=["put", "del"])
+@pytest.mark.parametrize("condition", [["--if-rev", "0"], ["--if-value", ""]], ids=["rev", "value"])
+def test_a_zero_or_empty_condition_still_protects_the_key(client, run_here: Run, write, condition) -> None:
+    client.put("k", "old")
+    assert run_here("--server", client.servers[0], *write, *condition).code == 4
+    assert client["k"] == "old"
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("code", "exit_code"), [("no_leader", 5), ("timeout", 6), ("bad_request", 2), ("too_large", 2), ("read_only", 1)]
@@ -279,8 +294,7 @@ def test_a_failure_is_one_sentence_and_its_exit_code(
     server: FakeServer, run_here: Run, code: str, exit_code: int
 ) -> None:
     server.answer = lambda request: failure(code)
-    timeout = "2" if errors.BY_CODE[code].retry else "60"
-    assert run_here("put", "k", "v", "--timeout", timeout) == Ran(exit_code, "", f"ddb: The fake server says {code}.\n")
+    assert run_here("put", "k", "v") == Ran(exit_code, "", f"ddb: The fake server says {code}.\n")
     assert exit_code == errors.BY_CODE[code].exit_code
 
 
@@ -366,7 +380,7 @@ def test_ctrl_c_while_the_program_is_still_being_loaded_is_130_too(tmp_path: Pat
 def test_a_reader_that_has_seen_enough_causes_no_traceback(server: FakeServer) -> None:
     page = [item(f"key{n}", "x" * 1000) for n in range(1000)]
     server.answer = lambda request: {"ok": True, "items": page, "more": False, "rev": 1}
-    argv = [sys.executable, "-m", "ddb", "--server", server.address, "scan"]
+    argv = [sys.executable, "-m", patient_cli.__name__, "--server", server.address, "scan"]
     with Forked(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
         assert process.stdout is not None and process.stderr is not None
         assert process.stdout.readline().startswith(b"key0\t")
@@ -497,7 +511,7 @@ def test_a_member_that_runs_is_removed_only_if_the_user_agrees(server: FakeServe
         (["n1"], "", "The cluster survives 1 more failure."),
     ):
         server.requests.clear()
-        argv = [sys.executable, "-m", "ddb", "--server", server.address, "remove", *words]
+        argv = [sys.executable, "-m", patient_cli.__name__, "--server", server.address, "remove", *words]
         with Terminal(argv, tmp_path, environment(), False) as terminal:
             if answer:
                 terminal.wait_for("Remove it permanently? [y/N]")
@@ -529,7 +543,7 @@ def test_a_transaction_comes_from_the_argument_a_file_or_standard_input(
     assert run_here("txn", str(file)) == Ran(0, shown, "")
     piped = command("txn", server=server.address, input=text.encode())
     assert (piped.stdout.decode(), piped.stderr) == (shown, b"")
-    argv = [sys.executable, "-m", "ddb", "--server", server.address, "txn"]
+    argv = [sys.executable, "-m", patient_cli.__name__, "--server", server.address, "txn"]
     with Terminal(argv, tmp_path, environment(), False) as terminal:
         terminal.wait_for("Type the transaction as a JSON object")
         terminal.type(text + ENTER + CTRL_D)
@@ -547,8 +561,11 @@ def voter(name: str, address: str) -> dict[str, Any]:
     return {"name": name, "id": name * 2, "address": address, "role": "voter"}
 
 
-def test_status_asks_every_member_and_shows_one_aligned_table(server: FakeServer, run_here: Run) -> None:
+def test_status_asks_every_member_and_shows_one_aligned_table(
+    server: FakeServer, run_here: Run, frozen_servers
+) -> None:
     with FakeServer() as other, socket.create_server(("127.0.0.1", 0)) as frozen:
+        frozen_servers.add(frozen.getsockname())
         silent = f"127.0.0.1:{frozen.getsockname()[1]}"
         named = {"n1": server.address, "n2": other.address, "n3": silent}
         members = [voter(name, address) for name, address in named.items()]
@@ -604,11 +621,7 @@ def test_status_leaves_out_removed_members_and_warns_of_equal_names(server: Fake
 
 @pytest.mark.slow
 @pytest.mark.proof
-def test_without_a_majority_every_command_names_the_voters_to_start_again(
-    server: FakeServer, run_here: Run, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    ask_all_of = cluster_status.ask_all_of  # it gets only an eighth of the timeout
-    monkeypatch.setattr(cluster_status, "ask_all_of", lambda client, _, *more: ask_all_of(client, 30, *more))
+def test_without_a_majority_every_command_names_the_voters_to_start_again(server: FakeServer, run_here: Run) -> None:
     members = [voter("n1", server.address), voter("n3", NOBODY_3), voter("n2", NOBODY_2)]
     members += [{**voter("n4", NOBODY), "role": "learner"}]
     server.answer = lambda request: (
@@ -802,9 +815,16 @@ def test_a_registry_finds_the_nodes_or_says_how(server: FakeServer, run_here: Ru
 @pytest.mark.slow
 def test_a_command_loads_only_what_it_needs(server: FakeServer) -> None:
     """Or all commands feel slow."""
-    code = "import sys; from ddb.tools.cli.main import main; main(); print(*sys.modules)"
+    code = """if True:
+        import sys
+        from ddb.client.transport import timeouts
+        from ddb.tools.cli.main import main
+        timeouts.READ_ATTEMPT_S = timeouts.PROBE_TIMEOUT_S = 60  # patient_cli would import more modules
+        main()
+        print(*sys.modules)
+    """
     server.answer = lambda request: {"ok": True, "found": True, **item("k", "v")}
-    argv = [sys.executable, "-c", code, "--server", server.address, "get", "k"]
+    argv = [sys.executable, "-c", code, "--server", server.address, "get", "k", "--timeout", "60"]
     loaded = set(subprocess.run(argv, env=environment(), capture_output=True, text=True, timeout=30).stdout.split())
     assert "ddb.tools.cli.data" in loaded
     assert not loaded & {

@@ -1,0 +1,63 @@
+"""The command line on a clock that doesn't race with a `FakeServer`.
+
+The client resends a request after a second of silence, and a busy machine can stall the server's thread for that long.
+Here, a reply takes no time however late it comes. Time passes only when the client sleeps or asks a frozen server.
+
+Use `patient_clock` in the test's own process, or run this module instead of `python -m ddb`.
+"""
+
+import contextlib
+import errno
+import math
+import sys
+import threading
+import time
+from unittest import mock
+
+from ddb.client.transport import connecting, connections
+from ddb.client.transport.steps import LATE
+from ddb.tools.cli import cluster
+from ddb.tools.cli import main as cli
+from tests.support.timeouts import HANG_S
+
+
+class Clock(threading.local):
+    """Replaces the `time` module. Each thread has its own time, so that a wait in one can't time out another."""
+
+    def __init__(self):
+        self.now = time.monotonic()
+
+    def monotonic(self):
+        return self.now
+
+    def sleep(self, seconds):
+        self.now += seconds
+
+
+@contextlib.contextmanager
+def patient_clock():
+    """Yields a set, to which a test adds the socket addresses of servers that will never answer."""
+    clock, frozen, real_wait = Clock(), set(), connections.Link._wait
+
+    def wait(link, writing, patience_s, end_at):
+        if frozen and link._socket.getpeername() in frozen:
+            clock.sleep(min(patience_s, end_at - clock.now))
+            raise TimeoutError(errno.ETIMEDOUT, LATE)
+        return real_wait(link, writing, HANG_S, math.inf)
+
+    with (
+        mock.patch.object(connections, "time", clock),
+        mock.patch.object(connecting, "time", clock),
+        mock.patch.object(cluster, "time", clock),
+        mock.patch.object(connections.Link, "_wait", wait),
+    ):
+        yield frozen
+
+
+def main(arguments):
+    with patient_clock():
+        return cli.main(arguments)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
