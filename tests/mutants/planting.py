@@ -73,7 +73,7 @@ def _function(where: str) -> FunctionType:
     found: Any = importlib.import_module(module)
     for part in path.split("."):
         try:
-            found = inspect.getattr_static(found, part)
+            found = getattr(found, part)
         except AttributeError:
             raise Rotten(f"there is no {where} (any more)") from None
     if isinstance(found, property):
@@ -96,13 +96,11 @@ def _patched(function: FunctionType, patches: list[Patch]) -> FunctionType:
     lines = source.splitlines()
     while not lines[0].startswith(("def ", "async def ")):
         del lines[0]  # a decorator: the function inside is what is wanted
-    # Inside of a function, so that `super()` and `__class__` have the same place in the new code as in the old one.
-    outer = (
-        "def outer(__class__):\n" + textwrap.indent("\n".join(lines), "    ") + f"\n    return {function.__name__}\n"
-    )
+    # Inside a class, so that `super()` works, and a recursive function still finds itself among the globals.
+    outer = "class Outer:\n" + textwrap.indent("\n".join(lines), "    ")
     namespace: dict[str, Any] = {}
     exec(compile(outer, f"<{where}, patched>", "exec", FLAGS, dont_inherit=True), function.__globals__, namespace)
-    made: FunctionType = namespace["outer"](None)
+    made: FunctionType = getattr(namespace["Outer"], function.__name__)
     if made.__code__.co_freevars != function.__code__.co_freevars:
         raise Rotten(f"{where} is a closure, which can't be patched")
     return made

@@ -1,0 +1,6 @@
+"""Mechanical mutation testing: make one small change to ddb at a time, and see whether a quick test fails.
+
+`bin/test -e mutation` runs it. The hand-written bugs that CI plants are in tests/mutants/.
+
+mutmut and cosmic-ray have no operator that deletes a statement, and a forgotten fsync is the bug that matters most here.
+"""
