@@ -12,7 +12,7 @@ import pytest
 
 from ddb.client.generated.client import Client
 from ddb.net.limits import raise_descriptor_limit
-from tests.support import proving
+from tests.support import missing_packages, proving  # in this order, because `proving` imports Hypothesis
 from tests.support.alone import emptied
 from tests.support.harness import Cluster
 
@@ -39,6 +39,9 @@ def pytest_configure(config: pytest.Config) -> None:
     raise_descriptor_limit()  # some tests open a thousand connections, and most users may open fewer by default
     gc.set_threshold(20_000)  # the default of 700 costs the tests a twentieth of their time
     config.option.loadscopereorder = False
+    config.pluginmanager.register(missing_packages)
+    if not (config.option.markexpr or config.option.keyword or config.option.file_or_dir):
+        config.option.markexpr = proving.QUICK
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

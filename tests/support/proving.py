@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 import pytest
 from hypothesis import settings
 
+QUICK = "not slow and not release"  # selects the tests of a plain `pytest`
 LONG = os.environ.get("DDB_TEST_PROOFS") == "long"
 SEED = int(os.environ.get("DDB_TEST_PROOFS_SEED", "1"))
 

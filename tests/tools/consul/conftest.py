@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 import pytest
-from consul import Consul
 
 from ddb.client.generated.client import Client
 from tests.support.consul import Front
@@ -34,6 +33,6 @@ def front(running_front: Front, client: Client) -> Iterator[Front]:
 
 
 @pytest.fixture
-def consul(front: Front) -> Iterator[Consul]:
-    with Consul(front.host, front.port) as consul:
+def consul(front: Front):
+    with pytest.importorskip("consul", reason="not installed: consul").Consul(front.host, front.port) as consul:
         yield consul
