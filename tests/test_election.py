@@ -217,7 +217,6 @@ def test_no_member_waits_for_ever(election: str) -> None:
     check()
 
 
-@pytest.mark.slow
 @both
 def test_a_seed_replays_an_election(election: str) -> None:
     def tell(seed: int) -> list[tuple[float, RaftMessage]]:

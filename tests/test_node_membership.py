@@ -103,7 +103,6 @@ def test_a_second_node_whose_disk_hangs_does_not_get_a_vote() -> None:
     sim.wait(lambda: sim.voters == "n1 n2")
 
 
-@pytest.mark.slow
 def test_a_leader_whose_disk_hangs_hands_over_before_it_can_take_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft, "UNSAVED_BATCHES_MAX", 20)
     monkeypatch.setattr(engine, "UNSAVED_BATCHES_MAX", 20)
@@ -346,7 +345,6 @@ def test_three_voters_that_are_stopped_in_turn_stay_voters_and_any_two_serve_aga
     assert sim.put(sim.leader)["ok"]
 
 
-@pytest.mark.slow
 def test_a_leader_that_was_started_by_mistake_may_stop_again() -> None:
     sim = Simulated(1)
     sim.wait(lambda: sim.voters == "n1")
@@ -475,7 +473,6 @@ class OtherTime(OperatingSystem):
         return self._wall_ms
 
 
-@pytest.mark.slow
 def test_a_founder_that_lost_its_first_entry_founds_the_cluster_with_the_same_bytes(tmp_path: Path) -> None:
     """Other members may have that entry already. A crash may have spared the term."""
     firsts = set()

@@ -275,7 +275,6 @@ def test_another_program_that_looks_into_the_file_takes_nothing_from_under_the_s
         assert path.with_name(path.name + "-shm").exists()
 
 
-@pytest.mark.slow
 def test_a_checkpoint_does_not_wait_for_another_program_that_reads(path: Path) -> None:
     wal = Path(f"{path}-wal")
     with Store.open(path) as target, contextlib.closing(sqlite3.connect(path, isolation_level=None)) as other:
@@ -292,7 +291,6 @@ def test_a_checkpoint_does_not_wait_for_another_program_that_reads(path: Path) -
         assert wal.stat().st_size == 0
 
 
-@pytest.mark.slow
 def test_a_checkpoint_gives_way_to_another_program_that_writes_and_the_next_one_has_all(path: Path) -> None:
     with Store.open(path) as target, contextlib.closing(sqlite3.connect(path, isolation_level=None)) as other:
         fill(target, 10)
@@ -307,7 +305,6 @@ def test_a_checkpoint_gives_way_to_another_program_that_writes_and_the_next_one_
         assert again.count() == 10
 
 
-@pytest.mark.slow
 def test_a_snapshot_is_installed_while_another_program_reads_the_old_one(path: Path, tmp_path: Path) -> None:
     with Store.open(path) as target, contextlib.closing(sqlite3.connect(path, isolation_level=None)) as other:
         fill(target, 10)
@@ -330,7 +327,6 @@ def test_a_snapshot_is_installed_while_another_program_reads_the_old_one(path: P
         assert (again.meta.applied, again.count()) == (4, 11)
 
 
-@pytest.mark.slow
 def test_the_wal_does_not_grow_from_checkpoint_to_checkpoint(path: Path) -> None:
     with Store.open(path) as target:
         for rev in range(1, 4):
@@ -716,7 +712,6 @@ def full_disk(monkeypatch: pytest.MonkeyPatch) -> Callable[[bool], None]:
     return switch
 
 
-@pytest.mark.slow
 def test_a_full_disk_fails_a_checkpoint_and_loses_nothing(path: Path, full_disk: Callable[[bool], None]) -> None:
     with Store.open(path) as target:
         rows = fill(target, 3)
@@ -963,7 +958,6 @@ def test_what_has_changed_is_not_prefetched_from_the_file(path: Path) -> None:
         assert target.row("none") is None
 
 
-@pytest.mark.slow
 def test_a_damaged_schema_is_refused_also_where_sqlite_quotes_what_is_no_utf_8(
     path: Path, healthy: tuple[bytes, dict[str, Row]]
 ) -> None:
@@ -1123,7 +1117,6 @@ def test_a_file_of_a_later_version_is_refused_kindly(path: Path) -> None:
         Store.open(path)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "script",
     [
@@ -1168,7 +1161,6 @@ def test_a_copy_is_one_file_with_the_last_checkpoint(path: Path, tmp_path: Path)
     assert sorted(file.name for file in tmp_path.iterdir()) == ["copy.db", "store.db"]
 
 
-@pytest.mark.slow
 def test_a_copy_can_be_made_while_checkpoints_go_on(path: Path, tmp_path: Path) -> None:
     with Store.open(path) as target:
         fill(target, 2000)
@@ -1216,7 +1208,6 @@ def test_an_installed_copy_replaces_everything(path: Path, tmp_path: Path) -> No
     assert not copied.path.exists()
 
 
-@pytest.mark.slow
 def test_a_copy_that_is_not_right_is_refused(tmp_path: Path, path: Path) -> None:
     with Store.open(path) as target:
         fill(target, 300)
@@ -1257,7 +1248,6 @@ def test_no_install_while_a_checkpoint_is_under_way(path: Path, tmp_path: Path) 
         target.install(copied.path)
 
 
-@pytest.mark.slow
 def test_a_copy_can_be_made_while_the_file_is_being_verified(path: Path, tmp_path: Path) -> None:
     """A member may want it when a node that was started just now has its million rows to look at."""
     with Store.open(path) as target:

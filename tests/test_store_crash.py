@@ -94,7 +94,6 @@ def test_a_finished_checkpoint_survives_a_loss_of_power() -> None:
         again.close()
 
 
-@pytest.mark.slow
 def test_a_crash_at_every_change_of_an_install_leaves_the_old_state_or_the_new() -> None:
     source_disk, source = begun()
     put(source, "key00009", b'"theirs"', 5)

@@ -73,7 +73,6 @@ def page(store, count, reverse=False):
     return [key for key, _ in islice(store.rows("key", "kez", reverse), count)]
 
 
-@pytest.mark.slow
 @both_ways
 @all_layers
 def test_a_page_does_not_pass_its_rewritten_neighbours(store, work, layers, reverse):
@@ -112,7 +111,6 @@ def test_a_drained_queue_is_cheap_to_fill_and_to_count(store, work, layers):
         assert len(work) < 500 or number == KEYS  # the first scan finds the gap
 
 
-@pytest.mark.slow
 @both_ways
 def test_scans_learn_to_jump_between_a_few_survivors(store, work, reverse):
     keys = arrange(store, "file changed", lambda key: key.endswith("500") or remove(store, key))
@@ -129,7 +127,6 @@ def test_scattered_deletions_cause_few_queries(store, work):
     assert work.count("query") < 10 * 30
 
 
-@pytest.mark.slow
 def test_a_gap_that_is_filled_again_leaves_no_splinters(store, work):
     keys = arrange(store, "file changed", lambda key: remove(store, key))
     assert page(store, 1) == []
@@ -140,7 +137,6 @@ def test_a_gap_that_is_filled_again_leaves_no_splinters(store, work):
     assert len(work) < 2.2 * KEYS
 
 
-@pytest.mark.slow
 def test_a_gap_lasts_as_long_as_its_deleted_keys(store, work):
     for key in arrange(store, "flushing changed"):
         remove(store, key)

@@ -370,7 +370,6 @@ def test_a_huge_message_in_small_chunks_costs_linear_time(chunk_bytes: int) -> N
         assert time.process_time() - began < 5.0  # quadratic would be minutes at 7 bytes a chunk
 
 
-@pytest.mark.slow
 def test_deep_and_wide_json_is_judged_in_linear_time() -> None:
     payload = b"[" + b",".join([nested(127, "array")] * 1900) + b"]"
     began = time.process_time()

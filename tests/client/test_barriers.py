@@ -213,7 +213,6 @@ async def test_a_task_leaves_a_double_barrier_when_the_last_other_one_has_left_o
         assert await barrier.leave()
 
 
-@pytest.mark.slow
 @simulated(policy=CheckpointPolicy(entries=3, retain_entries=0))
 async def test_a_waiter_looks_again_if_the_changes_since_its_last_look_are_no_longer_kept(sim: Observed) -> None:
     async def wait_for_it() -> bool:

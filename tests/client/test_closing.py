@@ -56,7 +56,6 @@ def test_an_item_is_put_back_once_after_a_get_that_failed(
     assert client.queue("q").size() == 0
 
 
-@pytest.mark.slow
 def test_a_thread_tries_again_and_again_to_put_an_item_back(
     relay: Relay, removal: str, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -82,7 +81,6 @@ def test_a_thread_tries_again_and_again_to_put_an_item_back(
     assert client.queue("q").get(wait_s=0) == VALUE and not client.queue("q").size()
 
 
-@pytest.mark.slow
 def test_a_get_that_is_under_way_at_close_loses_no_item(
     do: Program, relay: Relay, removal: str, client: Client
 ) -> None:
@@ -102,7 +100,6 @@ def test_a_get_that_is_under_way_at_close_loses_no_item(
     assert getting.result() == VALUE
 
 
-@pytest.mark.slow
 def test_an_item_that_can_not_be_put_back_is_named_in_a_warning(
     do: Program, relay: Relay, removal: str, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -261,7 +258,6 @@ def test_closing_during_a_write_does_not_claim_that_nothing_was_done(server: Fak
     asyncio.run(work())
 
 
-@pytest.mark.slow
 def test_ended_threads_and_forgotten_watches_leave_little_behind(client: Client) -> None:
     before, old = descriptors(), threads()
     workers = [threading.Thread(target=lambda: client.get("k")) for _ in range(200)]
@@ -321,7 +317,6 @@ CLOSINGS: dict[str, Callable[[Callable[[], Any]], Any]] = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("error")
 @pytest.mark.parametrize("how", CLOSINGS)
 def test_an_asyncio_watch_or_lease_is_closed_with_and_without_await(server: FakeServer, how: str) -> None:

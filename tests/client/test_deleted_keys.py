@@ -53,7 +53,6 @@ async def test_two_producers_that_got_the_same_number_both_keep_their_items(sim)
     assert await drained(queue) == ["quick", "slow"]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_the_item_of_a_failed_get_replaces_no_newer_one(sim, caplog):
@@ -120,7 +119,6 @@ def test_the_command_fails_if_its_key_is_deleted(client, then):
     assert done.returncode == 1 and "may have been lost" in done.stderr
 
 
-@pytest.mark.slow
 def test_a_holder_with_threads_learns_of_it_too(client):
     with pytest.raises(errors.LockLost), client.lock(NAME, ttl_s=TTL_S) as lock:
         client.delete_prefix("ddb/")

@@ -124,7 +124,6 @@ def test_call_once_needs_no_exactly_once(do: Program, relay: Relay) -> None:
 # Sessions that end
 
 
-@pytest.mark.slow
 def test_an_expired_session_is_replaced_unnoticed(do: Program, db: Any, relay: Relay) -> None:
     do(db.incr(KEY))
     relay.expire()
@@ -136,7 +135,6 @@ def test_an_expired_session_is_replaced_unnoticed(do: Program, db: Any, relay: R
     assert [call.result.value for call in calls] == [3, 4, 4, 5] and len(relay.opened) == 3
 
 
-@pytest.mark.slow
 def test_a_pipeline_keeps_its_order_if_only_some_of_its_sessions_have_ended(do: Program, db: Any, relay: Relay) -> None:
     def send() -> list[Any]:
         pipe = db.pipeline()
@@ -236,7 +234,6 @@ def test_a_slow_conditional_write_holds_up_no_other(do: Program, db: Any, relay:
     assert slow.result() == 1
 
 
-@pytest.mark.slow
 def test_writes_wait_in_order_if_the_cluster_gives_no_more_sessions(do: Program, db: Any, relay: Relay) -> None:
     go = threading.Event()
 
@@ -308,7 +305,6 @@ def test_writes_that_time_out_leave_their_session_usable(do: Program, db: Any, r
     assert do(db.incr("n")).value == 1 and len(relay.opened) == 1
 
 
-@pytest.mark.slow
 @simulated()
 async def test_cancelled_tasks_leave_the_client_usable(sim: Observed) -> None:
     db = sim.connect(exactly_once=True)

@@ -68,7 +68,6 @@ def test_a_write_of_a_child_is_not_taken_for_one_of_its_parents_session(client: 
         assert client.incr("n").value == 3
 
 
-@pytest.mark.slow
 def test_a_child_holds_nothing_and_gives_nothing_back_of_its_parents_blocks(client: Client) -> None:
     def leave(session: Any, lease: Any, lock: Any) -> bool:
         session.__exit__(None, None, None)
@@ -88,7 +87,6 @@ def test_a_child_holds_nothing_and_gives_nothing_back_of_its_parents_blocks(clie
         assert not client.barrier("b").wait(0) and "there" in client
 
 
-@pytest.mark.slow
 def test_a_child_leaves_the_prefetched_lease_to_its_parent(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     def lease_of_a_lock() -> int:
         with client.lock("l", 6000) as lock:
@@ -155,7 +153,6 @@ def test_a_child_ends_nothing_that_its_parent_has_taken(client: Client) -> None:
         assert lease.keepalive() > 0 and not client.barrier("b").wait(0) and queue.size() == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("running", [False, True])
 def test_an_asyncio_client_goes_on_in_the_loop_of_a_child_and_in_that_of_its_parent(
     client: Client, running: bool
@@ -190,7 +187,6 @@ def test_an_asyncio_client_goes_on_in_the_loop_of_a_child_and_in_that_of_its_par
         runner.run(end())
 
 
-@pytest.mark.slow
 def test_a_forked_process_has_sessions_of_its_own(alone: Cluster, client: Client) -> None:
     def work() -> int:
         with db:

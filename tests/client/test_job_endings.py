@@ -204,7 +204,6 @@ db.once({JOB!a}, job, every_s=3600)
     assert client[KEY]["runs"][0]["result"] == "ok"
 
 
-@pytest.mark.slow
 @simulated()
 async def test_an_exit_with_0_does_not_hide_a_lost_lock(sim):
     async def job():

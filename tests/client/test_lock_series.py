@@ -52,7 +52,6 @@ def threads(name: str = "ddb") -> set[threading.Thread]:
     return {thread for thread in threading.enumerate() if thread.name.startswith(name)}
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("exactly_once", [False, True])
 def test_a_lock_in_a_series_takes_two_round_trips_and_no_thread(
     alone: Cluster, client: Client, exactly_once: bool, monkeypatch: pytest.MonkeyPatch
@@ -75,7 +74,6 @@ def test_a_lock_in_a_series_takes_two_round_trips_and_no_thread(
     assert all_leases(client) <= leases_before and threads() <= threads_before
 
 
-@pytest.mark.slow
 def test_locks_in_a_series_are_kept_alive_though_the_on_lost_of_another_hangs(
     db: Client, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -171,7 +169,6 @@ def test_a_waiter_needs_no_thread_for_its_watch_and_can_be_cancelled(db: Client,
         assert waiting.result(HANG_S) is False
 
 
-@pytest.mark.slow
 def test_a_prefetched_lease_hides_no_lease_of_another_cluster_and_ends_quietly(
     cluster: Callable[..., Cluster], caplog
 ) -> None:

@@ -90,7 +90,6 @@ async def test_a_write_lock_excludes_everybody_and_a_read_lock_only_writers(
     assert writers or most == readers, "readers disturb no reader"
 
 
-@pytest.mark.slow
 @simulated()
 async def test_when_a_holder_leaves_only_the_next_one_wakes_up(sim: Observed) -> None:
     db = sim.connect()
@@ -173,7 +172,6 @@ async def test_a_free_lock_is_got_at_once_though_the_prefetched_lease_was_revoke
     assert await db.lock("l").acquire(wait_s=0)
 
 
-@pytest.mark.slow
 @simulated()
 async def test_a_client_that_releases_many_locks_keeps_few_prefetched_leases(sim: Observed) -> None:
     db = sim.connect()
@@ -279,7 +277,6 @@ async def test_a_task_that_got_a_lock_through_wait_for_holds_it_while_other_task
     assert not await db.count("ddb/")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("through", [asyncio.create_task, asyncio.shield, lambda work: asyncio.wait_for(work, 5)])
 @simulated()
 async def test_another_task_may_carry_out_what_the_holder_calls(sim: Observed, through: Callable[[Any], Any]) -> None:
@@ -298,7 +295,6 @@ async def test_another_task_may_carry_out_what_the_holder_calls(sim: Observed, t
         assert not await db.count("ddb/")
 
 
-@pytest.mark.slow
 @simulated()
 async def test_a_block_that_lost_its_lock_and_got_it_anew_gives_it_back(sim: Observed) -> None:
     sim.set_round_trip("main", 0.02)  # so that the block sees the loss
@@ -319,7 +315,6 @@ async def test_a_block_that_lost_its_lock_and_got_it_anew_gives_it_back(sim: Obs
     assert not lock.held and not await db.count("ddb/"), "nobody wants it after the block"
 
 
-@pytest.mark.slow
 @simulated()
 async def test_a_lock_is_kept_alive_and_lost_in_the_moment_in_which_the_cluster_may_end_its_lease(
     sim: Observed,
@@ -336,7 +331,6 @@ async def test_a_lock_is_kept_alive_and_lost_in_the_moment_in_which_the_cluster_
     assert told == [(pytest.approx(until_s, abs=0.001), 1)] and lock.lost and not sim.leases
 
 
-@pytest.mark.slow
 @simulated()
 async def test_a_block_and_on_lost_may_both_ask_for_the_lost_lock_and_one_gets_it(sim: Observed) -> None:
     sim.set_round_trip("main", 0.02)  # so that the block sees the loss
@@ -560,7 +554,6 @@ async def test_a_waiter_watches_at_the_leader_and_gets_the_lock_though_that_fail
 # Threads
 
 
-@pytest.mark.slow
 def test_a_thread_that_loses_its_lease_while_it_waits_begins_again(client: ddb.Client) -> None:
     semaphore = client.semaphore("s", 1, HOUR_S)
     with ThreadPoolExecutor(1) as pool:
@@ -586,7 +579,6 @@ def test_a_thread_sees_who_leads(client: ddb.Client) -> None:
         assert [next(leaders).value, next(leaders).value] == ["Ada!", "Bob"] and campaign.result()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["refuses", "is silent"])
 def test_a_waiting_thread_goes_on_if_the_leader_does_not_serve_its_watch(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch, trouble: str

@@ -315,7 +315,6 @@ async def force(sim: Any, job: Any = nothing, every_s: float = 20) -> bool:
         return await Once(db, JOB, every_s, False, 10, None, force=True).run(job)
 
 
-@pytest.mark.slow
 @simulated()
 async def test_a_forced_run_leaves_the_schedule_alone_even_if_it_is_the_first_or_is_due(sim) -> None:
     assert await force(sim) and await call(sim, every_s=20)

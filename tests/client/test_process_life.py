@@ -223,7 +223,6 @@ def warnings_of(caplog: pytest.LogCaptureFixture, *calls: Any) -> Any:
     return in_child(work)
 
 
-@pytest.mark.slow
 @forks
 def test_a_child_is_warned_once_that_on_change_has_ended(client: Client, caplog: pytest.LogCaptureFixture) -> None:
     with client.on_change(print, "flag"), client.on_change(print, "other"):

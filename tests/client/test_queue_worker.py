@@ -126,7 +126,6 @@ async def test_a_worker_that_is_stopped_finishes_its_item_and_leaves_the_next_un
     assert await next_attempt(queue) == (VALUE, 1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_deleted", [True, False])
 @simulated()
 async def test_a_deleted_claim_or_an_overwritten_item_costs_exactly_one_attempt(sim, is_deleted):
@@ -143,7 +142,6 @@ async def test_a_deleted_claim_or_an_overwritten_item_costs_exactly_one_attempt(
     assert attempts == [1, 2]
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("either_level")
 @simulated()
 async def test_an_idle_worker_is_quiet_and_stops_at_once(sim):
@@ -252,7 +250,6 @@ async def test_a_block_that_gives_up_says_that_the_outcome_is_unknown(sim):
             crash_at(sim, "queue_complete", True, 600)
 
 
-@pytest.mark.slow
 @simulated()
 async def test_a_completion_that_a_full_disk_refuses_costs_no_attempt(sim):
     queue = sim.connect().queue(NAME, attempts_max=1)
@@ -383,7 +380,6 @@ async def test_a_failed_item_has_the_frames_of_the_program_and_the_cause(sim, er
     assert item.traceback.count('File "') == item.traceback.count(__file__) == 2 + in_block
 
 
-@pytest.mark.slow
 @simulated()
 async def test_the_traceback_after_a_time_limit_shows_where_the_function_was(sim):
     queue = sim.connect().queue(NAME, attempts_max=1, time_limit_s=1)

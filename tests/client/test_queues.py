@@ -30,7 +30,6 @@ def test_a_queue_gives_what_is_urgent_first(client: Client) -> None:
             queue.put("x", priority=256)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("not_upgraded")
 @simulated()
 async def test_without_waiting_a_consumer_gets_an_item_though_others_took_the_first_ones(sim: Observed) -> None:

@@ -70,7 +70,6 @@ async def test_a_lock_is_kept_though_each_keep_alive_is_slow(sim: Observed) -> N
         assert lock.held
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lease", "lock", "barrier"])
 @simulated()
 async def test_a_grant_that_takes_longer_than_the_ttl_gives_a_lease_that_lives(sim: Observed, kind: str) -> None:
@@ -80,7 +79,6 @@ async def test_a_grant_that_takes_longer_than_the_ttl_gives_a_lease_that_lives(s
         assert not (held if kind == "lease" else held._required_hold).lost
 
 
-@pytest.mark.slow
 @simulated()
 async def test_a_ttl_that_is_shorter_than_a_round_trip_ends_the_call(sim: Observed) -> None:
     sim.set_round_trip("main", 0.5)
@@ -93,7 +91,6 @@ async def test_a_ttl_that_is_shorter_than_a_round_trip_ends_the_call(sim: Observ
             await block.__aenter__()
 
 
-@pytest.mark.slow
 @simulated()
 async def test_such_a_ttl_also_ends_a_call_that_would_wait_for_ever(sim: Observed) -> None:
     sim.set_round_trip("main", 0.5)
@@ -185,7 +182,6 @@ async def test_a_pause_during_the_last_attempt_does_not_hide_that_there_is_no_le
         await sim.connect(left, discover=False).get("k")
 
 
-@pytest.mark.slow
 @simulated(3)
 async def test_after_many_refusals_a_silent_node_does_not_take_all_the_time(sim: Observed) -> None:
     silent, *others = sim.cluster.nodes

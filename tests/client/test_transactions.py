@@ -69,7 +69,6 @@ def test_a_txn_in_a_session_has_10_000_conditions_besides_10_000_writes(db: Clie
     assert [result["value"] for result in done.results] == [*range(1, 10_001)]
 
 
-@pytest.mark.slow
 def test_writes_in_a_session_return_large_values(db: Client) -> None:
     huge = BIG * 20
     db.update({"big": BIG, "huge": huge})

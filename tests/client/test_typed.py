@@ -149,12 +149,10 @@ def test_a_program_that_uses_the_client_is_strictly_typed(said: str) -> None:
     assert "program.py" not in said
 
 
-@pytest.mark.slow
 def test_a_program_that_misuses_the_client_is_told_so(said: str) -> None:
     assert len(re.findall(r"^misuse\.py:\d+: error:", said, re.MULTILINE)) >= len(MISTAKES)
 
 
-@pytest.mark.slow
 def test_the_earlier_path_of_the_client_keeps_its_types(said: str) -> None:
     assert "earlier_path.py" not in said
 

@@ -139,7 +139,6 @@ def test_an_open_view_lets_the_program_exit_in_silence(alone: Cluster) -> None:
 # Whole transactions
 
 
-@pytest.mark.slow
 def test_lookups_that_belong_to_an_iteration_see_its_revision(client: ddb.Client, monkeypatch: Any) -> None:
     def replace_all() -> None:
         """Replace both keys, and let the view have that without a call of `wait`."""
@@ -279,7 +278,6 @@ def test_a_view_follows_a_restored_backup_and_then_an_empty_cluster(do: Program,
         assert do(view.wait(other.put(P + "new", 1, repeat=True).rev)) and view == {P + "new": 1}
 
 
-@pytest.mark.slow
 def test_a_view_does_not_mix_in_a_new_cluster_that_has_passed_its_revision(tmp_path: Path) -> None:
     async def opened() -> aio.View:
         return await db.view(P)

@@ -278,7 +278,6 @@ def test_after_its_client_was_closed_a_watch_asks_no_further_node() -> None:
     assert len(nodes.requests) == 1
 
 
-@pytest.mark.slow
 def test_a_watch_that_has_begun_goes_on_for_ever() -> None:
     log = Log([1])
 

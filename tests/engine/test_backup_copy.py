@@ -91,7 +91,6 @@ def test_a_node_with_a_full_disk_makes_no_copy_which_it_would_remove_at_once() -
     assert reader.read(2)["size"]
 
 
-@pytest.mark.slow
 def test_a_node_that_finds_damage_in_its_copy_gets_the_data_of_another_member() -> None:
     reader = Reader(3)
     reader.cluster.cluster.ask({"op": "put", "key": "it's", "value": "\\"}, "n1", 1.0, lambda reply: None)

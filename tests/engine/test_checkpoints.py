@@ -358,7 +358,6 @@ def test_a_checkpoint_that_can_not_open_the_file_is_tried_again(disk: SimDisk) -
     member.close()
 
 
-@pytest.mark.slow
 def test_after_a_quiet_minute_a_start_has_nothing_to_replay(disk: SimDisk) -> None:
     leader = StoringMember(disk)
     leader.replica.state.read_only = False

@@ -112,7 +112,6 @@ def test_a_restart_of_all_nodes_costs_about_the_time_without_a_leader(has_snapsh
         sim.play(main())
 
 
-@pytest.mark.slow
 def test_a_new_leader_takes_a_ttl_only_after_the_readings_of_the_old_one():
     """The followers save the old leader's last reading, but have not applied it when they are elected."""
     with SimulatedPrograms(timing=CALM) as sim:

@@ -156,7 +156,6 @@ def test_a_busy_leader_reads_waiting_keepalives_first_and_then_counts_the_time_o
     assert cluster.lived_s(abandoned, worked) <= lease_expiry.GRACE_S + TICK_S + COMMIT_S
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ran_s", "paused_s", "left_s"),
     [(3, 13, 10), (3, 0.7, 7 - lease_expiry.LATE_S), (6, 13, 4 - lease_expiry.LATE_S)],
@@ -181,7 +180,6 @@ def test_the_next_leader_does_not_count_the_pause_either() -> None:
     assert 3.5 < cluster.lived_s(lease, cluster.now) < 5
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("level", [1, 5])
 @pytest.mark.parametrize(("runs_s", "paused_s"), [(0.01, 0.5), (0.01, 13), (0.5, 1), (3, 13)])
 def test_repeated_pauses_keep_only_a_lease_that_is_renewed(runs_s, paused_s, level) -> None:
@@ -217,7 +215,6 @@ def test_leases_end_on_a_full_disk_while_there_is_room_for_that() -> None:
     assert cluster.lived_s(lease, cluster.now) <= TICK_S + COMMIT_S
 
 
-@pytest.mark.slow
 def test_many_leases_that_are_due_end_in_few_entries() -> None:
     cluster = LeaseCluster("a")
     waiting = [cluster.write("a", "lease_grant", ttl=0.5) for _ in range(2500)]
@@ -290,7 +287,6 @@ def test_an_unused_session_ends_after_an_hour_of_the_leaders_time() -> None:
     assert len({(r.machine.applied, r.machine.table.digest) for r in cluster.replicas.values()}) == 1
 
 
-@pytest.mark.slow
 def test_when_sessions_run_short_less_time_without_use_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 10)
     monkeypatch.setattr(lease_expiry, "SESSION_UNUSED_CROWDED_S", 6.0)

@@ -124,7 +124,6 @@ def test_a_second_deletion_just_before_the_restart_loses_nothing(tmp_path: Path,
         assert content(node) == before and node.engine.log.last >= last
 
 
-@pytest.mark.slow
 def test_no_node_restarts_without_its_certificate(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=True) as cluster:
         settings = NodeSettings(cluster.nodes[0].directory, name="n1", port=0)
@@ -195,7 +194,6 @@ sys.exit(node.main())
 """
 
 
-@pytest.mark.slow
 def test_a_node_saves_its_data_only_when_the_deletions_have_stopped(tmp_path: Path) -> None:
     (tmp_path / "deleted_slowly.py").write_text(DELETED_SLOWLY)
     with closing(Cluster(tmp_path, 1, registry=False)) as cluster:

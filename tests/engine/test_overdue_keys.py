@@ -48,7 +48,6 @@ async def test_a_write_ends_an_overdue_key_at_once_and_a_read_waits_for_that(sim
     assert (await db.history(key=KEY)).changes[1].reason == "expired"
 
 
-@pytest.mark.slow
 @simulated(3)
 async def test_an_incr_after_the_end_of_a_window_opens_a_new_one(sim):
     db = sim.connect(*sim.followers, discover=False)
@@ -57,7 +56,6 @@ async def test_an_incr_after_the_end_of_a_window_opens_a_new_one(sim):
         await asyncio.sleep(1.01)
 
 
-@pytest.mark.slow
 @simulated(3)
 async def test_reads_fail_while_nothing_can_be_deleted_even_at_a_follower_whose_clock_is_behind(sim, monkeypatch):
     db, follower = sim.connect(), sim.followers[0]
@@ -134,7 +132,6 @@ async def test_the_key_that_a_read_waits_for_is_deleted_before_older_ones(sim, m
     assert await db.get(KEY) is None and await db.count(read="stale") > 500
 
 
-@pytest.mark.slow
 @simulated()
 async def test_writers_can_not_outrun_expiry(sim, monkeypatch):
     monkeypatch.setattr(key_expiry, "KEYS_MAX", 20)  # so 200 keys end in a second, while the writer offers 500

@@ -184,7 +184,6 @@ def test_requests_are_the_same_however_they_are_cut(cuts: list[int]) -> None:
     assert parser.error is None and len(parser) == 0
 
 
-@pytest.mark.slow
 @given(
     st.lists(
         st.sampled_from(

@@ -157,7 +157,6 @@ def test_timers_fire_in_order_and_a_cancelled_one_never(clock: Clock) -> None:
     assert fired == ["early", "late"]
 
 
-@pytest.mark.slow
 def test_timers_go_on_if_a_signal_interrupts_their_thread_while_another_is_busy() -> None:
     before = signal.signal(signal.SIGUSR1, lambda *_: None)
     fired: list[None] = []

@@ -210,7 +210,6 @@ def test_a_bug_becomes_internal_with_a_reference_and_no_traceback(caplog: pytest
     assert any(reference in record.getMessage() and record.exc_info for record in caplog.records)
 
 
-@pytest.mark.slow
 @given(st.lists(st.binary(max_size=200) | st.sampled_from([b"2\n{}\n", b'{"op":"echo"}\n', b"GET / HTTP/1.1\r\n\r\n"])))
 @settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow])
 def test_no_garbage_harms_the_next_connection(shared_server: Running, chunks: list[bytes]) -> None:
@@ -298,7 +297,6 @@ def test_a_large_reply_is_framed_and_has_its_id_like_a_small_one(size: int) -> N
 # --- bounds
 
 
-@pytest.mark.slow
 def test_a_connection_with_too_many_requests_in_flight_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Loop, "slice_is_over", False)  # its end would pause the connection below the limit
     service = Echo()
@@ -327,7 +325,6 @@ def test_requests_held_back_by_backpressure_are_answered_before_the_end(end: str
         assert [reply["error"] for reply in replies[1000:]] == (["bad_frame"] if end == "garbage" else [])
 
 
-@pytest.mark.slow
 def test_a_client_that_never_reads_does_not_grow_the_servers_memory() -> None:
     limits = Limits(output_bytes_max=1 << 20, in_flight_max=64)
     with running(limits=limits) as server, server.connect() as client:

@@ -64,7 +64,6 @@ def test_an_idle_node_ticks_a_third_as_often(nodes: int) -> None:
     assert all(len(one) < 10.0 / TIMING.tick_s / 3 for one in ticks)
 
 
-@pytest.mark.slow
 def test_followers_that_confirm_many_reads_tick_instead_of_checking_each_turn_and_then_rest_again() -> None:
     sim = idle()
     end_at = sim.clock.now + 2 * REST_MAX_S

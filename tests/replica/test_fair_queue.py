@@ -132,7 +132,6 @@ def test_a_get_overtakes_the_scans_of_others_and_not_those_of_its_own_connection
     assert cluster.answer(own)["ok"] and all(len(scan.body["items"]) == 2 * SMALL_ROWS for scan in scans)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("request_", "is_large"),
     [

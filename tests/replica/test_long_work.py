@@ -73,7 +73,6 @@ def test_an_entry_that_takes_seconds_to_apply_causes_no_election(op, role):
     assert asked.body["ok"] and cluster.now - began_at > 3 * TIMEOUT_S
 
 
-@pytest.mark.slow
 def test_heartbeats_pass_between_large_forwarded_writes_of_one_turn(monkeypatch):
     cluster, leader = started()
     term = cluster.replicas[leader].raft.term

@@ -386,7 +386,6 @@ def test_a_member_whose_digest_differs_stops_answering_and_asks_for_a_snapshot()
     assert not cluster.replicas[follower].raft.may_campaign
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("election", ["bully", "raft"])
 def test_a_member_that_distrusts_its_state_leads_only_to_pass_on_what_nobody_else_has(election: str) -> None:
     cluster = ReplicaCluster(election=election)
@@ -426,7 +425,6 @@ def test_a_leader_that_hears_nobody_steps_down_soon_after_many_large_writes() ->
     cluster.until(lambda: not cluster.replicas[name].state.is_leader, within_s=2.0)
 
 
-@pytest.mark.slow
 def test_a_large_write_has_its_time_though_one_before_it_was_acknowledged() -> None:
     cluster = ReplicaCluster()
     cluster.net.waived.add(MAJORITY)  # the acknowledgements are forged
@@ -617,7 +615,6 @@ def test_while_a_majority_of_the_disks_is_full_only_deletions_are_taken() -> Non
     assert cluster.answer(cluster.write(leader, key="k", value=4))["ok"] is True
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("full,error", [(1, "no_leader"), (2, "read_only"), (3, "read_only")])
 def test_a_member_without_a_leader_names_a_majority_of_full_disks(full: int, error: str) -> None:
     cluster = ReplicaCluster()
@@ -691,7 +688,6 @@ def test_a_leader_stays_while_a_large_message_keeps_answers_back(beside: bool) -
     assert leader.state.is_leader
 
 
-@pytest.mark.slow
 def test_a_follower_forwards_only_so_much_at_a_time_and_refuses_what_is_too_much() -> None:
     cluster = ReplicaCluster()
     replica = cluster.replicas[a_follower(cluster)]
@@ -719,7 +715,6 @@ def test_what_nobody_waits_for_holds_no_later_write_back() -> None:
     assert cluster.answer(cluster.write(name, key="k", value=2))["ok"] is True
 
 
-@pytest.mark.slow
 def test_a_leader_whose_disk_hangs_takes_only_so_many_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ddb.raft.UNSAVED_BATCHES_MAX", 10)
     cluster = ReplicaCluster()
@@ -743,7 +738,6 @@ def test_a_leader_whose_disk_hangs_takes_only_so_many_writes(monkeypatch: pytest
     cluster.until(lambda: all(one.done for one in asked))
 
 
-@pytest.mark.slow
 def test_the_end_of_a_lease_with_many_keys_has_a_batch_of_its_own() -> None:
     cluster = ReplicaCluster("a")
     replica = cluster.replicas[cluster.leader()]

@@ -78,7 +78,6 @@ def test_each_key_is_found_when_its_time_is_over_and_until_it_is_deleted(seed, t
     db.store.close()
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("value", "at_once"), [(1, expiry_index.KEYS_MAX), ("x" * 600_000, 2)], ids=["many", "large"])
 def test_keys_that_end_together_come_in_small_steps(value, at_once, tmp_path):
     db = Db(tmp_path / "store.db")

@@ -293,7 +293,6 @@ def test_a_suffix_is_overruled_across_segments_of_which_the_first_are_dropped() 
     assert (log.base, log.last, log.read(4)) == expected
 
 
-@pytest.mark.slow
 def test_a_reader_never_sees_another_file_while_segments_are_dropped(tmp_path: Path) -> None:
     with Log(tmp_path / "log", segment_bytes_max=2000) as log:
         durable, failures = [0], list[BaseException]()

@@ -129,7 +129,6 @@ def test_a_log_cut_at_every_byte_of_its_last_three_records_is_recovered(groups: 
         assert contents(log) == [b.data for b in built.batches[: built.record_at(offset) - 2]]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("groups", [[1, 1, 1, 1], [1, 3]], ids=["each its own group", "one group"])
 def test_a_log_zeroed_from_every_byte_of_its_last_three_records_is_recovered(groups: list[int]) -> None:
     built = build(groups)
@@ -432,7 +431,6 @@ def test_a_log_goes_on_after_crash_after_crash(seed: int) -> None:
         disk.crash(rng)
 
 
-@pytest.mark.slow
 def test_what_a_failed_fsync_lost_is_not_taken_for_durable_by_the_next_process() -> None:
     for seed in range(20):
         rng = random.Random(seed)
@@ -454,7 +452,6 @@ def test_what_a_failed_fsync_lost_is_not_taken_for_durable_by_the_next_process()
         assert after.last == (recovered[0] + 1, 2) and after.hard_state == log.hard_state
 
 
-@pytest.mark.slow
 @pytest.mark.proof
 def test_what_a_killed_process_had_not_synced_is_durable_once_the_next_one_has_read_it() -> None:
     found = set()

@@ -92,7 +92,6 @@ def with_sqlite(change: str, *argv: object) -> subprocess.CompletedProcess[str]:
     return subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=PATIENCE_S, check=False)
 
 
-@pytest.mark.slow
 def test_a_node_does_not_start_with_an_sqlite_that_is_too_old(tmp_path: Path) -> None:
     old = "sqlite3.sqlite_version_info, sqlite3.sqlite_version = (3, 24, 0), '3.24.0'"
     done = with_sqlite(old, "node", "--data-dir", tmp_path, "--port", 0, "--repair")
@@ -210,7 +209,6 @@ def test_a_path_that_is_too_long_for_sqlite_is_called_that(tmp_path: Path) -> No
 # --------------------------------------------------------------------- names
 
 
-@pytest.mark.slow
 def test_any_name_of_a_directory_works(tmp_path: Path) -> None:
     home = tmp_path / os.fsdecode(b"caf\xe9 ?mode=ro #1 %41 '\"")
     try:

@@ -63,7 +63,6 @@ def test_the_newest_whole_revisions_within_all_limits_stay(connection):
             assert stored == [one.last for one in expected for _ in one.records]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(("floor", "passes"), [(0, 1.2), (500, 0.1)], ids=["most of it stays", "none of it stays"])
 def test_a_checkpoint_passes_over_a_full_history_at_most_once(connection, floor, passes):
     pages = [page(rev, 20) for rev in range(1, 501)]

@@ -180,7 +180,6 @@ def test_an_exception_from_outside_ends_a_replay_and_leaves_no_trace(client, cls
         assert reader.read(lambda bank: bank.a + bank.b) == 1000
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("_limited")
 @pytest.mark.parametrize("cls", [Bank, CarefulBank])
 def test_no_snapshot_is_stored_from_an_interrupted_replay(client, monkeypatch, cls):

@@ -262,7 +262,6 @@ def test_large_calls_bring_the_snapshot_forward(db):
     assert journal(db).read() == Journal(['"' * 300_000] * 2)
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("often")
 def test_a_snapshot_that_fails_does_not_fail_the_call_and_is_made_up_for(db, monkeypatch, caplog):
     before_next(monkeypatch, "compact", lambda: fail(ddb.OutcomeUnknown("lost")))
@@ -287,7 +286,6 @@ def test_a_command_that_would_spoil_the_state_is_refused_at_its_first_call(db):
     assert journal(db).read() == Journal()
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("often", "large")
 def test_a_state_that_cannot_be_stored_stays_readable_and_takes_only_calls_that_mend_it(db):
     one = journal(db)
@@ -371,7 +369,6 @@ def test_an_outdated_copy_blames_the_right_call_and_no_other(db, monkeypatch):
     assert list(one.read().by_name) == [NAME, "a", "b"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("line", [NAME, "x" * 200_000], ids=["small", "large"])
 @pytest.mark.parametrize("use", ["read", "wait_for"])
 def test_a_read_may_call_only_commands_that_change_nothing(db, use, line):
@@ -419,7 +416,6 @@ def test_a_read_that_changes_the_state_is_noticed_and_never_stored(db):
     assert one.read() == Journal(list(range(FEW)))
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("often")
 def test_a_program_with_other_code_notices_even_after_later_calls(db):
     class Other(Journal):
@@ -447,7 +443,6 @@ class Moody(Journal):
         self.lines.append({"mood": lambda: self.mood, "time": lambda: int(time.time()) // 10**10, "": str}[what]())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("calls", [["mood"], ["", "mood", ""], [""] * 30 + ["mood", ""]], ids=len)
 def test_the_next_program_notices_at_once_that_its_copy_differs(db, monkeypatch, calls):
     first = db.replicated(NAME, Moody)
@@ -542,7 +537,6 @@ def test_a_result_that_cannot_be_copied_is_lost(db):
         journal(db).read(lambda state: vars(state).keys())
 
 
-@pytest.mark.slow
 @pytest.mark.usefixtures("often")
 def test_a_short_history_costs_a_reload_and_at_worst_a_result(tmp_path, monkeypatch):
     with node_alone(tmp_path, "--retain", "3") as node, ddb.connect(node.address, timeout_s=HANG_S) as db:
@@ -581,7 +575,6 @@ def test_an_interrupt_in_a_command_leaves_no_half_applied_call(db):
     assert one.read().lines == list("aabb")
 
 
-@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
 def test_a_forked_child_uses_the_object_though_a_thread_of_its_parent_held_it(db):
     one = journal(db)

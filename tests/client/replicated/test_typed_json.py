@@ -151,7 +151,6 @@ def test_random_calls_in_three_processes_do_what_they_do_to_a_local_object(progr
         assert exactly(vars(program(name, "read", (), {}))) == exactly(vars(local))
 
 
-@pytest.mark.slow
 def test_each_process_claims_another_job(programs):
     jobs = [f"job {number:02}" for number in range(18)]
     programs[0]("claims", "offer", (frozenset(jobs),), {})

@@ -34,7 +34,6 @@ class Colour(enum.StrEnum):
     RED = "red"
 
 
-@pytest.mark.slow
 @given(VALUES | st.binary() | st.sampled_from([{"$b64": "AA=="}, "\ud800"]))
 def test_a_value_survives_a_call_and_a_snapshot(value):
     box = Box()

@@ -67,7 +67,6 @@ def test_a_client_stays_in_the_cluster_that_it_was_given(do: Program, far: Clust
     assert far.client(discover=False).count() == 2 and client.status()["log"]["last"] == before
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("stranger", [node_of("near"), lambda request: failure("unauthorized")])
 def test_a_stranger_at_a_learnt_address_is_only_asked_who_it_is(do: Program, stranger: Any) -> None:
     with FakeServer(stranger) as near, FakeServer(node_of("far", near, leader=near)) as given:
@@ -125,7 +124,6 @@ def test_after_a_restore_the_given_address_names_the_new_cluster(do: Program, le
 # Addresses that lead nowhere
 
 
-@pytest.mark.slow
 def test_a_leader_that_is_named_with_each_reply_and_silent_is_not_tried_with_each_call_or_watch(do: Program) -> None:
     with FakeServer() as nowhere, FakeServer(node_of("ours", nowhere, leader=nowhere)) as balancer:
         nowhere.silent = True

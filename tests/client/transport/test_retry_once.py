@@ -194,7 +194,6 @@ def test_when_time_is_up_each_of_them_has_its_own_error() -> None:
 EACH = st.sampled_from([REFUSED, CUT, LOST, ok(rev=1), no("overloaded"), no("timeout"), no("bad_request")])
 
 
-@pytest.mark.slow
 @given(rounds=st.lists(st.lists(EACH, min_size=4, max_size=4), min_size=1, max_size=6), once=st.booleans())
 @examples(300)
 def test_in_no_world_is_a_write_of_several_sent_after_it_may_have_happened(
