@@ -41,6 +41,7 @@ from ddb.state.kv import StateMachine
 from ddb.tools.sim.invariants import DIGEST, MAJORITY
 from ddb.tools.sim.memory_table import MemoryTable
 from ddb.tools.verify import hostile_values
+from ddb.tracing.observer import hook
 from tests.support.replica_cluster import Asked, ReplicaCluster
 
 
@@ -344,12 +345,14 @@ def test_writes_that_come_back_in_any_order_are_sent_in_their_own() -> None:
     leader, follower = cluster.leader(), a_follower(cluster)
     replica = cluster.replicas[follower]
     cluster.net.cut.add((follower, leader))
-    asked = []
+    sent, asked = [], []
+    hook(replica.state, "send", before=sent.append)
     for value in range(4):
         asked.append(cluster.write(follower, key="k", value=value))
         replica.flush(cluster.now)
-    for ticket in range(replica.writes._request_id - 3, replica.writes._request_id + 1):
-        replica.step(ForwardReply(leader, follower, ticket, (NOT_DONE,)), cluster.now)
+    tickets = [message.ticket for message in sent if type(message) is Forward]
+    for position in (3, 0, 2, 1):  # the last one belongs neither at the front of the queue nor at its end
+        replica.step(ForwardReply(leader, follower, tickets[position], (NOT_DONE,)), cluster.now)
     assert [write.waiter for write in replica.writes.queue] == asked
     cluster.heal()
     assert all(cluster.answer(write)["ok"] for write in asked)
