@@ -8,7 +8,7 @@ import pytest
 
 from ddb.config import Bounds
 from ddb.protocol.grammar import LEVELS
-from ddb.replica.fair_queue import ROW_BYTES, SMALL_ROWS, rows_touched
+from ddb.replica.fair_queue import ROW_BYTES, SMALL_ROWS, FairQueue, rows_touched
 from ddb.state.commands import prepare, prepare_read
 from tests.support.proving import few
 from tests.support.replica_cluster import Asked, ReplicaCluster
@@ -50,6 +50,47 @@ def started(**bounds):
 def slow_reads(cluster):
     ticks = itertools.count()
     cluster.turn_clock = lambda: cluster.now + 0.011 * (next(ticks) // 2)
+
+
+def queue_of(requests):
+    """In a request such as "a1", the letter is its connection and the length is its cost."""
+    queue = FairQueue(len)
+    for request in requests.split():
+        queue.add(request[0], request)
+    return queue
+
+
+def turn(queue, room=1, blocked=""):
+    served = []
+
+    def take(requests):
+        while requests and len(served) < room and requests[0][0] not in blocked:
+            served.append(requests.popleft())
+        return len(served) < room
+
+    queue.serve(take)
+    assert queue.count == len(list(queue))
+    return " ".join(served)
+
+
+def test_connections_take_turns():
+    queue = queue_of("a1 a2 a3 b1 b2 c1")
+    assert [turn(queue) for _ in range(7)] == ["a1", "b1", "c1", "a2", "b2", "a3", ""]
+
+
+def test_a_connection_that_got_only_the_rest_of_a_turn_keeps_its_place():
+    queue = queue_of("a1 b1 b2 c1")
+    assert [turn(queue, room=2), turn(queue)] == ["a1 b1", "b2"]
+
+
+def test_a_blocked_connection_keeps_its_place():
+    queue = queue_of("a1 b1 c1")
+    assert [turn(queue, blocked="a"), turn(queue)] == ["b1", "a1"]
+
+
+def test_a_turn_that_serves_nobody_does_not_count():
+    queue = queue_of("a-costly b-costly c1")
+    assert [turn(queue, blocked="abc"), turn(queue), turn(queue)] == ["", "a-costly", "c1"]
 
 
 @pytest.mark.slow
@@ -132,6 +173,14 @@ def test_a_get_overtakes_the_scans_of_others_and_not_those_of_its_own_connection
     assert cluster.answer(own)["ok"] and all(len(scan.body["items"]) == 2 * SMALL_ROWS for scan in scans)
 
 
+@pytest.fixture(scope="module")
+def machine():
+    """A state with one huge value, followed by many small ones."""
+    cluster, names = started()
+    cluster.answer(cluster.write(names["leader"], key="huge", value="x" * SMALL_ROWS * ROW_BYTES))
+    return cluster.replicas[names["leader"]].machine
+
+
 @pytest.mark.parametrize(
     ("request_", "is_large"),
     [
@@ -141,7 +190,12 @@ def test_a_get_overtakes_the_scans_of_others_and_not_those_of_its_own_connection
         ({"op": "scan", "prefix": "a/", "limit": 10_000}, False),
         (SCAN, True),
         ({**SCAN, "limit": 2}, False),
+        ({"op": "scan", "limit": 1}, True),
+        ({"op": "scan", "limit": 1, "reverse": True}, False),
         ({"op": "count"}, False),
+        ({"op": "count", "prefix": "huge"}, False),
+        ({"op": "count", "start": "a"}, True),
+        ({"op": "count", "end": "z"}, True),
         ({"op": "count", "prefix": "many/"}, True),
         ({"op": "txn", "then": [PUT, {"op": "scan", "prefix": "a/"}]}, False),
         ({"op": "txn", "else": [SCAN]}, True),
@@ -153,8 +207,22 @@ def test_a_get_overtakes_the_scans_of_others_and_not_those_of_its_own_connection
         ({**BATCH, "client": 1, "seq": 1}, True),
     ],
 )
-def test_a_request_is_large_by_the_data_that_it_touches(request_, is_large):
-    cluster, names = started()
-    cluster.answer(cluster.write(names["leader"], key="huge", value="x" * SMALL_ROWS * ROW_BYTES))
+def test_a_request_is_large_by_the_data_that_it_touches(machine, request_, is_large):
     command = prepare_read(request_) if request_["op"] in ("get", "scan", "count") else prepare(request_)[1]
-    assert (rows_touched(cluster.replicas[names["leader"]].machine, command) > SMALL_ROWS) is is_large
+    assert (rows_touched(machine, command) > SMALL_ROWS) is is_large
+
+
+def test_a_search_of_the_history_is_always_large(machine):
+    assert rows_touched(machine, ["history", {}]) > SMALL_ROWS
+
+
+@pytest.mark.parametrize("reads", [[SCAN], [GET] * 2 * SMALL_ROWS], ids=["one range", "many parts"])
+def test_counting_stops_as_soon_as_a_request_is_known_to_be_large(machine, reads):
+    assert rows_touched(machine, prepare({"op": "txn", "then": reads})[1]) == SMALL_ROWS + 1
+
+
+def test_revoking_a_lease_touches_each_of_its_keys():
+    cluster = ReplicaCluster("a")
+    lease = cluster.answer(cluster.write("a", "lease_grant", ttl=60))["lease"]
+    cluster.answer(cluster.write("a", "batch", ops=[{**put, "lease": lease} for put in BATCH["ops"]]))
+    assert rows_touched(cluster.replicas["a"].machine, ["lease_revoke", lease]) > SMALL_ROWS
