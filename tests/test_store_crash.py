@@ -82,16 +82,14 @@ def test_a_crash_at_every_change_of_a_checkpoint_in_a_new_file_leaves_the_old_on
 
 
 def test_a_finished_checkpoint_survives_a_loss_of_power() -> None:
-    disk, one = begun()
-    put(one, "key00001", b'"new"', 2)
-    remove(one, "key00002")
-    checkpoint(one, 2)
     for seed in range(5):
-        copy = disk.copy()
-        copy.crash(random.Random(seed))
-        again = Store.open(PATH, disk=copy)
-        assert (again.meta.applied, again.row("key00002")) == (2, None)
-        again.close()
+        disk, one = begun()
+        put(one, "key00001", b'"new"', 2)
+        remove(one, "key00002")
+        checkpoint(one, 2)
+        disk.crash(random.Random(seed))
+        with Store.open(PATH, disk=disk) as again:
+            assert (again.meta.applied, again.row("key00002")) == (2, None)
 
 
 def test_a_crash_at_every_change_of_an_install_leaves_the_old_state_or_the_new() -> None:
