@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import random
 from pathlib import Path
 
@@ -72,3 +73,56 @@ def test_a_loan_begins_small_so_that_another_program_gets_little_of_it(grows, st
     while one.lend(grows):
         lent.append(disk.room_bytes * 32 // SIZE)
     assert lent == steps and one.free_space is FreeSpace.EVERYTHING
+
+
+@pytest.mark.parametrize(
+    ("wanted_mib", "had_mib", "free_mib", "size_mib"),
+    [
+        (4, 0, 0, 4),  # the default size needs no free space
+        (5, 5, 0, 5),  # nor does the size of the last start
+        (20, 2, 22, 20),
+        (20, 2, 21, 4),  # this would leave too little for data
+        (20, 0, 6, 3),
+        (20, 5, 0, 5),
+        (20, 0, 0, 1),
+    ],
+)
+def test_a_large_ballast_must_leave_space_for_data(monkeypatch, wanted_mib, had_mib, free_mib, size_mib):
+    monkeypatch.setattr("ddb.storage.ballast.BALLAST_BYTES", 4 << 20)
+    disk = SimDisk()
+    disk.put(PATH, bytes(had_mib << 20))
+    disk.room_bytes = free_mib << 20
+    assert Ballast(disk, PATH, wanted_mib << 20).size_bytes == size_mib << 20
+
+
+def test_a_loan_counts_as_reserved_until_the_ballast_fails_to_get_it_back():
+    disk = SimDisk()
+    one = ballast(disk)
+    one.take()
+    one.lend_all()
+    assert not one.lend(keeps_half=True)
+    assert (len(disk.content(PATH)), one.free_space) == (SIZE // 32, FreeSpace.EVERYTHING)
+    disk.room_bytes = 0
+    one.take()
+    assert one.free_space is FreeSpace.NOTHING
+
+
+def test_a_failed_reservation_keeps_no_space():
+    disk = SimDisk()
+    disk.fail("fdatasync", errno.ENOSPC)
+    ballast(disk).take()
+    assert disk.content(PATH) == b""
+
+
+def test_a_closed_ballast_keeps_its_size_and_no_handle():
+    disk = SimDisk()
+    one = ballast(disk)
+    disk.room_bytes = SIZE // 2
+    one.take()
+    assert disk.is_at(one.open_files()[PATH], PATH)
+    one.close()
+    one.close()
+    assert one.open_files() == disk.handles == {}
+    disk.room_bytes = SIZE
+    one.take()
+    assert not one.give() and len(disk.content(PATH)) == SIZE // 2

@@ -5,15 +5,21 @@ from __future__ import annotations
 import contextlib
 import errno
 import fcntl
+import itertools
 import os
+import random
 import sqlite3
 import subprocess
 import sys
 import threading
+import time
 import zlib
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from queue import SimpleQueue
+from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 
@@ -323,3 +329,161 @@ def test_the_blocks_that_btrfs_keeps_are_not_free_for_root(tmp_path: Path, monke
     monkeypatch.setattr(os, "statvfs", lambda path: btrfs)
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     assert Disk().free_bytes(tmp_path) == 10_000 * 4096
+
+
+DEVICES = itertools.count(1)  # the answer for a device is cached, so each test needs its own
+
+
+@pytest.mark.parametrize(
+    ("differences", "free_mib"),
+    [
+        ({}, 84),
+        ({"user": 1000}, 50),
+        ({"owner of /proc": 65534}, 50),
+        ({"mount": "xfs /dev/b rw"}, 50),
+        ({"mount": "ext4 /dev/b rw,resuid=7"}, 50),
+        ({"mount": None}, 50),
+        ({"mount": "overlay overlay rw", "inodes": 0}, 50),
+        ({"unused_mib": 60}, 50),
+    ],
+    ids=str,
+)
+def test_only_the_real_root_may_use_the_blocks_that_ext4_reserves(differences, free_mib):
+    host = {"user": 0, "owner of /proc": 0, "mount": "ext4 /dev/b rw", "inodes": 9, "unused_mib": 100} | differences
+    minor = next(DEVICES)
+    mounts = "1 0 0:0 / /tmp rw - tmpfs tmpfs rw\n"
+    if host["mount"]:
+        mounts += f"2 0 120:{minor} / /data rw - {host['mount']}\n"
+    space = SimpleNamespace(
+        f_frsize=1 << 20, f_blocks=999, f_bfree=host["unused_mib"], f_bavail=50, f_files=host["inodes"]
+    )
+    status = SimpleNamespace(st_uid=host["owner of /proc"], st_dev=os.makedev(120, minor))
+    with (
+        mock.patch.multiple(os, statvfs=lambda path: space, stat=lambda path: status, geteuid=lambda: host["user"]),
+        mock.patch.object(Path, "read_bytes", lambda path: mounts.encode()),
+    ):
+        assert Disk().free_bytes(Path("/data")) == free_mib << 20
+
+
+def test_the_name_of_each_new_directory_is_synced(tmp_path):
+    disk, durable = Disk(), set()
+    disk.fsync_dir = lambda handle: durable.update(os.listdir(handle))
+    disk.make_directory(tmp_path / "a" / "b")
+    assert durable == {"a", "b"}
+
+
+def test_a_replaced_file_survives_a_power_cut_and_leaves_no_handle_open():
+    disk, path = SimDisk(), Path("/data/a")
+    for seed in range(10):
+        disk.put(path, b"old")
+        replace_durably(disk, path, b"new")
+        assert read_file(disk, path, 1, 1) == b"e" and disk.handles == {}
+        disk.crash(random.Random(seed))
+        assert disk.content(path) == b"new"
+
+
+@pytest.mark.parametrize(("make", "mode"), [(Path.mkdir, 0o700), (Path.touch, 0o600)])
+def test_only_the_owner_may_use_a_private_path(tmp_path, make, mode):
+    path = tmp_path / "a"
+    make(path)
+    path.chmod(0o755)
+    Disk().make_private(path)
+    assert path.stat().st_mode & 0o777 == mode
+
+
+def test_a_handle_tells_whether_its_file_was_moved_or_deleted(disk, home):
+    with opened(disk, home / "a") as handle:
+        assert disk.is_at(handle, home / "a")
+        disk.rename(home / "a", home / "b")
+        assert disk.has_name(handle) and not disk.is_at(handle, home / "a")
+        replace_durably(disk, home / "b", b"another")
+        assert not disk.has_name(handle) and not disk.is_at(handle, home / "b")
+
+
+def test_each_deletion_lowers_the_number_of_files_left(disk, home):
+    touch(disk, home / "a")
+    before = disk.files_left(home)
+    disk.remove(home / "a")
+    assert 0 <= disk.files_left(home) == before - 1
+
+
+@pytest.fixture
+def unclosed(monkeypatch):
+    """The descriptors that were opened during the test, and are still open."""
+    handles = set()
+
+    def open_and_note(*arguments):
+        handle = os.open(*arguments)
+        handles.add(handle)
+        return handle
+
+    def close(handle):
+        handles.remove(handle)
+        os.close(handle)
+
+    monkeypatch.setattr(real_disk, "os", SimpleNamespace(**vars(os) | {"open": open_and_note, "close": close}))
+    return handles
+
+
+def test_a_refused_lock_leaks_no_descriptor(tmp_path, unclosed):
+    lock = Disk().lock(tmp_path / "lock")
+    with pytest.raises(BlockingIOError):
+        Disk().lock(tmp_path / "lock")
+    Disk().close(lock)
+    assert not unclosed
+
+
+def test_flushing_begins_with_the_write_ahead_log_and_leaks_no_descriptor(tmp_path, monkeypatch, unclosed):
+    disk, synced = Disk(), SimpleQueue()
+    touch(disk, tmp_path / "db-wal")
+    monkeypatch.setattr("ddb.storage.disk._fdatasync", lambda handle: synced.put(os.fstat(handle).st_ino))
+    monkeypatch.setattr("ddb.storage.disk.FLUSH_EVERY_S", 0.001)
+    with opened(disk, tmp_path / "db") as handle, disk.flushing(tmp_path / "db", handle):
+        for name in ("db-wal", "db"):
+            assert synced.get(timeout=10) == (tmp_path / name).stat().st_ino
+    assert not unclosed
+
+
+def test_short_reads_are_continued(tmp_path, monkeypatch):
+    (tmp_path / "a").write_bytes(b"0123456789")
+    pread = os.pread
+    monkeypatch.setattr(os, "pread", lambda handle, count, offset: pread(handle, min(count, 3), offset))
+    assert read_file(Disk(), tmp_path / "a", 1, 7) == b"1234567"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="this system can't drop a file from its cache")
+def test_the_cache_of_the_whole_file_is_dropped_if_the_system_can_do_that(monkeypatch):
+    advice = []
+    monkeypatch.setattr(os, "posix_fadvise", lambda *arguments: advice.append(arguments))
+    Disk().drop_cache(7)
+    monkeypatch.delattr(os, "posix_fadvise")
+    Disk().drop_cache(8)
+    assert advice == [(7, 0, 0, os.POSIX_FADV_DONTNEED)]
+
+
+def test_nothing_is_written_if_the_file_system_reserves_the_space(tmp_path):
+    with (
+        opened(Disk(), tmp_path / "a") as handle,
+        mock.patch.object(os, "posix_fallocate", lambda handle, _, size: os.ftruncate(handle, size), create=True),
+        mock.patch.object(os, "fstat", lambda handle: SimpleNamespace(st_blocks=1)),
+    ):
+        Disk().allocate(handle, 512)
+    assert (tmp_path / "a").read_bytes() == bytes(512)
+
+
+def test_an_allocation_fails_on_a_full_disk(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "posix_fallocate", mock.Mock(side_effect=OSError(errno.ENOSPC, "full")), raising=False)
+    with opened(Disk(), tmp_path / "a") as handle, pytest.raises(OSError, match="full"):
+        Disk().allocate(handle, 512)
+
+
+def test_a_connection_may_be_handed_to_a_worker_thread(tmp_path):
+    touch(Disk(), tmp_path / "db")
+    with contextlib.closing(Disk().database(tmp_path / "db")) as connection, ThreadPoolExecutor(1) as worker:
+        assert worker.submit(connection.execute, "SELECT 1").result().fetchall() == [(1,)]
+
+
+def test_a_pause_gives_other_threads_time_to_run():
+    began_at = time.perf_counter()
+    real_disk.pause(4)
+    assert time.perf_counter() - began_at > 3 * real_disk.PAUSE_S

@@ -14,6 +14,7 @@ from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.state.table import ENDS
 from ddb.storage import expiry_index
+from ddb.storage.expiry_index import ExpiryIndex
 from ddb.store import Store
 from ddb.wire import encode
 from tests.support.proving import few
@@ -134,3 +135,49 @@ def test_a_damaged_end_is_noticed(damage, tmp_path):
         connection.executescript(damage)
     with pytest.raises(CorruptStore):
         Store.open(tmp_path / "store.db")
+
+
+def index_of(ends):
+    """The index of a file with these `ends`, which it reads two at a time, and the list of those reads."""
+    reads = []
+
+    def ends_after(last):
+        reads.append(last)
+        return [end for end in ends if end > last][:2]
+
+    return ExpiryIndex(ends_after), reads
+
+
+def rows_ending(**ends):
+    return {key: (b"1234", 1, 1, 1, 0, ends_ms) for key, ends_ms in ends.items()}
+
+
+@pytest.mark.parametrize(
+    ("in_file", "in_memory", "now", "expected"),
+    [
+        ([(1, "a"), (3, "c")], [(2, "b"), (5, "d")], rows_ending(a=1, b=2, c=3, d=5), (["a", "b", "c"], 5)),
+        ([(1, "a")], [(2, "b")], {}, ([], None)),
+        ([], [(1, "a")], rows_ending(a=0), ([], None)),
+        ([], [(1, "a")], rows_ending(a=9), ([], 9)),
+        ([(1, "a"), (2, "b"), (3, "c")], [(9, "a")], rows_ending(a=9, b=2, c=3), (["b", "c"], 9)),
+    ],
+    ids=["in order", "deleted", "made permanent", "renewed", "a renewed key does not hide the next page"],
+)
+def test_a_search_goes_by_the_current_rows_and_may_be_repeated(in_file, in_memory, now, expected):
+    index, _ = index_of(in_file)
+    heaps = [list(in_memory)]
+    for _ in range(2):
+        assert index.ended(5, heaps, now.get, 10) == expected
+
+
+def test_a_search_that_finds_nothing_reads_one_page_and_one_row():
+    index, reads = index_of([(7, "a"), (8, "b"), (9, "c")])
+    assert index.ended(5, [], rows_ending(a=7).pop, 10) == ([], 7)
+    assert len(reads) == 1
+
+
+@pytest.mark.parametrize(("keys_max", "bytes_max"), [(2, 100), (100, 10)])
+def test_a_search_stops_at_either_limit(monkeypatch, keys_max, bytes_max):
+    monkeypatch.setattr(expiry_index, "BYTES_MAX", bytes_max)
+    index, _ = index_of([(1, "a"), (2, "b"), (3, "c")])
+    assert index.ended(5, [], rows_ending(a=1, b=2, c=3).get, keys_max) == (["a", "b"], 3)

@@ -6,16 +6,20 @@ import errno
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from queue import SimpleQueue
+from queue import Empty, SimpleQueue
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 
-from ddb.errors import InvariantError
+from ddb.errors import CorruptLog, InvariantError
 from ddb.protocol.messages import HardState
+from ddb.storage import group_commit
 from ddb.storage.disk import Disk
 from ddb.storage.group_commit import SLOW_SYNCS, LogWriter
 from ddb.storage.log import Log
+from ddb.tools.sim.disk import SimDisk
 from tests.support.log_batches import batch
 
 
@@ -168,13 +172,15 @@ def test_a_full_disk_is_said_once_and_writing_goes_on_when_there_is_room(tmp_pat
 
 def test_closing_does_not_wait_for_room(tmp_path: Path, disk: GatedDisk) -> None:
     loop = Loop()
-    writer = loop.writer(Log(tmp_path / "log", disk=disk), space_retry_s=60)
+    closed = Log(tmp_path / "log", disk=disk)
+    writer = loop.writer(closed, space_retry_s=60)
     writer.save(None, [batch(1, 1)])
     assert loop.next() == ("saved", 1)
     disk.room.clear()
     writer.save(None, [batch(2, 2, value="x" * 100_000)])
     assert loop.next() == ("space", False)
     writer.close()
+    assert not closed.segments
     disk.room.set()
     with Log(tmp_path / "log") as log:
         assert log.last == (1, 1)
@@ -255,7 +261,7 @@ def test_a_save_in_place_on_a_failing_disk_is_a_failure_at_once_and_the_last_tha
     disk.error = None
     writes = disk.writes
     writer.close()
-    assert disk.writes == writes
+    assert disk.writes == writes and loop.calls.empty()
 
 
 def test_the_thread_speaks_for_a_loop_that_a_save_in_place_holds_up(tmp_path, monkeypatch) -> None:
@@ -291,3 +297,86 @@ def test_the_thread_speaks_for_the_loop_long_before_a_slow_save_counts_as_stalle
     finally:
         writer.close()
     assert calls[0] == "held up"
+
+
+class SteppedWriter(LogWriter):
+    """A writer on a simulated disk. It has no thread: the test takes its steps, and finds its reports in `told`."""
+
+    def __init__(self):
+        self.disk, self.told = SimDisk(), []
+        super().__init__(
+            Log(Path("/log"), self.disk), lambda *call: self.told.append(call), "saved", "failure", "space"
+        )
+
+    def start(self):
+        pass
+
+
+def test_the_loop_hears_once_that_the_disk_is_full_and_once_that_it_has_space():
+    writer = SteppedWriter()
+    writer.disk.room_bytes = 0
+    writer.save(None, [batch(1, 1, value="x" * 100_000)])
+    assert writer.take() == 1
+    assert not writer.sync() and not writer.sync()
+    writer.disk.room_bytes = None
+    assert writer.sync() and writer.sync()
+    writer.report(1)
+    assert writer.told == [("space", False), ("space", True), ("saved", 1)]
+
+
+@pytest.mark.parametrize(("error", "logged"), [(OSError(errno.EIO, "bad"), ["CRITICAL"]), (CorruptLog("bad"), [])])
+def test_a_failure_is_remembered_and_logged_if_it_is_not_one_of_ddbs_own(caplog, error, logged):
+    caplog.set_level("WARNING")
+    writer = SteppedWriter()
+    assert not writer.failed
+    writer.fail(error)
+    assert writer.failed and writer.told == [("failure", error)]
+    assert [record.levelname for record in caplog.records] == logged
+
+
+def test_the_time_of_each_sync_is_recorded(monkeypatch):
+    monkeypatch.setattr(group_commit, "time", SimpleNamespace(monotonic=iter([100, 102]).__next__))
+    writer = SteppedWriter()
+    writer.save(HardState(1), in_place=True)
+    assert (sum(writer.sync_times.counts), writer.sync_times.sum_s) == (1, 2)
+
+
+def test_a_save_in_place_is_reported_from_the_second_check_until_it_ends(monkeypatch):
+    queue = mock.Mock(SimpleQueue)
+    monkeypatch.setattr(group_commit, "SimpleQueue", lambda: queue)
+    monkeypatch.setattr(group_commit, "WATCH_EVERY_S", 1)
+    writer, reports = SteppedWriter(), []
+    writer.on_loop_held_up = lambda: reports.append("held up")
+    writer.on_loop_stalled = lambda: reports.append("stalled")
+
+    def wait_four_seconds():
+        queue.get.side_effect = [Empty] * 4 + [None]
+        writer.take()
+
+    writer.disk.on_change = lambda operation, path: operation == "fdatasync" and wait_four_seconds()
+    writer.save(HardState(1), in_place=True)
+    wait_four_seconds()
+    assert reports == ["held up", "stalled", "stalled"]
+
+
+def test_closing_ends_an_idle_thread_and_closes_the_files():
+    loop, disk = Loop(), SimDisk()
+    writer = loop.writer(Log(Path("/log"), disk))
+    writer.save(HardState(1))
+    assert loop.next() == ("saved", 1)
+    writer.close()
+    assert disk.handles == {}
+
+
+def test_a_hanging_disk_does_not_block_the_exit_and_still_gets_the_queued_saves(tmp_path, disk):
+    loop, others = Loop(), set(threading.enumerate())
+    writer = loop.writer(Log(tmp_path, disk))
+    closed_gate(disk)
+    writer.save(HardState(1))
+    assert disk.waiting.acquire(timeout=10)
+    writer.save(HardState(2))
+    writer.close(timeout_s=0)
+    assert all(thread.daemon for thread in set(threading.enumerate()) - others)
+    disk.gate.set()
+    assert [loop.next(), loop.next()] == [("saved", 1), ("saved", 2)]
+    writer.close()

@@ -103,3 +103,11 @@ def test_a_store_with_little_memory_answers_like_a_table_in_memory(tmp_path, see
                 begun = store.begin_checkpoint(machine.applied, 1, None)
                 begun.write()
         assert list(store.rows()) == list(expected.table.rows())
+
+
+def test_a_full_cache_uses_nearly_all_of_its_memory_and_no_more():
+    cache = HeaderCache(11_500)
+    rows = {f'"\\😀{number}': (b"1", 1, 1, 1, number, 0) for number in range(1000)}
+    cache.update(rows, rows)
+    assert 11_000 < cache.size_bytes <= 11_500
+    assert cache.cached(['"\\😀0', '"\\😀999']) == ['"\\😀999']

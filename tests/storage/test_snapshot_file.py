@@ -1,11 +1,30 @@
-"""The queries of the snapshot file seek what they want."""
+"""The open snapshot file: what it holds on to, what its reads return, and what they cost."""
 
+import errno
+import random
+import sqlite3
 from contextlib import closing
+from itertools import islice
+from pathlib import Path
 
-from ddb.storage import sqlite_snapshot
+import pytest
+
+from ddb.errors import Compacted, CorruptStore, InvariantError, StartupError
+from ddb.storage import snapshot_file, sqlite_history, sqlite_snapshot
 from ddb.storage.disk import Disk
-from ddb.storage.snapshot_file import ENDS_AFTER
+from ddb.storage.snapshot_file import ENDS_AFTER, SnapshotFile
 from ddb.storage.sqlite_rows import ENDS_FORMAT
+from ddb.tools.sim.disk import SimDisk
+from tests.support.snapshot_files import (
+    KEY,
+    change,
+    checkpoint_with,
+    extract_of,
+    other_program,
+    put_expiring,
+    watched_store,
+)
+from tests.support.stores import checkpoint, fill, put, row_of
 
 
 def test_a_late_page_of_ends_costs_no_more_than_the_first(tmp_path):
@@ -25,3 +44,155 @@ def test_a_late_page_of_ends_costs_no_more_than_the_first(tmp_path):
         assert steps_after(9000) < 1.2 * steps_after(0)
         ((*_, plan),) = connection.execute(f"EXPLAIN QUERY PLAN {ENDS_AFTER}", ends[0])
         assert "INDEX expiring ((ends,key)>(?,?))" in plan
+
+
+PATH = Path("/data/state.db")
+
+
+@pytest.fixture
+def store(tmp_path):
+    with watched_store(tmp_path) as opened:
+        yield opened
+
+
+def creations(*revs):
+    return [change(rev, row_of(KEY, b"1", rev)) for rev in revs]
+
+
+def test_a_start_syncs_what_a_killed_process_wrote_and_removes_its_unfinished_file():
+    files = [PATH, Path(f"{PATH}-wal")]
+    for seed in range(5):
+        disk = SimDisk()
+        for file in (*files, Path(f"{PATH}.new")):
+            disk.put(file, b"old")
+            disk.pwrite(disk.open(file), b"new", 0)
+        disk.restart(random.Random(seed))
+        snapshot_file.prepare(disk, PATH)
+        assert list(disk.names) == files and disk.handles == {}
+        disk.crash(random.Random(seed))
+        assert [disk.content(file) for file in files] == [b"new", b"new"]
+
+
+@pytest.mark.parametrize("operation", ["rename", "fdatasync", "open"])
+def test_a_disk_error_prevents_the_start(operation):
+    disk = SimDisk()
+    disk.put(Path(f"{PATH}.next"), b"")
+    disk.fail(operation, errno.EIO)
+    with pytest.raises(StartupError):
+        snapshot_file.prepare(disk, PATH)
+
+
+def test_a_write_protected_file_is_not_opened():
+    disk = SimDisk()
+    disk.make_directory(PATH.parent)
+    snapshot_file.prepare(disk, PATH)
+    disk.fail("open", errno.EACCES)
+    with closing(SnapshotFile(PATH, disk)) as file, pytest.raises(StartupError):
+        file.open(bool)
+
+
+@pytest.mark.parametrize("suffix", ["", "-wal", "-shm"])
+def test_no_checkpoint_is_written_after_another_program_deleted_a_file(store, suffix):
+    Path(f"{store.path}{suffix}").unlink()
+    with pytest.raises(StartupError, match=f"state.db{suffix}"):
+        checkpoint(store, 1)
+
+
+def test_a_closed_file_holds_nothing_and_refuses_reads(store):
+    store.close()
+    assert (store.handle, store.open_files(), store.disk.connections) == (-1, {}, [])
+    with pytest.raises(InvariantError):
+        store.saved_times()
+
+
+def test_the_reader_has_a_large_page_cache(store):
+    (reader,) = store.disk.connections
+    assert reader.execute("PRAGMA cache_size").fetchone() == (-snapshot_file.READER_CACHE_KIB,)
+
+
+def test_a_damaged_page_fails_a_read_instead_of_hiding_the_key(store):
+    put(store, KEY, b"1", 1)
+    checkpoint(store, 1)
+    store.disk.refuse("SELECT*", sqlite3.SQLITE_CORRUPT)
+    for read in (lambda: store.row(KEY), lambda: store.prefetch([KEY])):
+        with pytest.raises(CorruptStore):
+            read()
+
+
+def test_reading_many_rows_stops_once_they_exceed_the_budget(store):
+    rows = {key: put(store, key, b"12345", 1) for key in "abc"}
+    checkpoint(store, 1)
+    store.close()
+    with closing(SnapshotFile(store.path, store.disk)) as file:
+        file.open(bool)
+        assert list(file.rows_of([*rows, KEY], 9)) == ["a", "b"]
+        assert file.rows_of([*rows, KEY], 15) == rows | {KEY: None}
+
+
+@pytest.mark.parametrize("damage", ["ends = 'x'", "key = x'00'"])
+def test_an_end_of_the_wrong_type_is_damage(store, damage):
+    put_expiring(store, "a", 5)
+    put_expiring(store, "b", 6)
+    checkpoint(store, 1)
+    with other_program(store) as other:
+        other.execute(f"UPDATE kv SET {damage} WHERE key = 'b'")
+    with pytest.raises(CorruptStore):
+        store.ended(0)
+
+
+@pytest.mark.parametrize("short_range_keys", [-1, 100], ids=["long ranges", "short ranges"])
+def test_a_range_has_ended_keys_only_if_they_are_inside_it(store, monkeypatch, short_range_keys):
+    monkeypatch.setattr("ddb.store.SHORT_RANGE_KEYS", short_range_keys)
+    assert not store.has_ended("", None, 0, 6) and store.ended(6) == ([], None)
+    put_expiring(store, KEY, 5)
+    checkpoint(store, 1)
+    ranges = [("", None), (KEY, "z"), ("", KEY), ("z", None)]
+    assert [store.has_ended(*bounds, 0, 6) for bounds in ranges] == [True, True, False, False]
+    assert not store.has_ended("", None, 0, 5)
+
+
+def test_checking_a_short_range_does_not_pass_the_ended_keys_outside_it(store):
+    for number in range(300):
+        put_expiring(store, f"{KEY}{number}", 5)
+    checkpoint(store, 1)
+    steps = []
+    store.disk.connections[0].set_progress_handler(lambda: steps.append(1), 1)
+    store.has_ended("a", "b", 0, 6)  # this also loads the changed schema
+    steps.clear()
+    assert not store.has_ended("a", "b", 0, 6) and len(steps) < 300
+
+
+def test_a_count_for_a_worker_sees_the_moment_it_began_and_closes_its_connection(store):
+    fill(store, 3)
+    checkpoint(store, 1)
+    count = store.counting("key", None)
+    fill(store, 5, 2)
+    checkpoint(store, 2)
+    assert (store.count("key", "kez"), count()) == (5, 3)
+    assert len(store.disk.connections) == 1
+
+
+def test_the_history_is_read_page_by_page_in_both_directions(store, monkeypatch):
+    monkeypatch.setattr(sqlite_history, "READ_AT_ONCE", 2)
+    checkpoint_with(store, creations(*range(1, 9)))
+    assert list(islice(store.history(2, 7), 9)) == creations(3, 4, 5, 6, 7)
+    assert list(islice(store.history(0, 3, reverse=True), 9)) == creations(3, 2, 1)
+
+
+@pytest.mark.parametrize("floor", [2, sqlite_history.ORIGIN_STEP])
+def test_a_read_notices_that_a_running_checkpoint_has_dropped_its_changes(store, floor):
+    checkpoint_with(store, creations(1, 2, 3))
+    store.begin_checkpoint(floor + 2, 1, None, extract_of([], floor)).write()
+    with pytest.raises(Compacted) as caught:
+        list(store.history(1, 3))
+    assert (caught.value.fields["oldest"], store.history_span[0]) == (floor + 1, floor)
+
+
+def test_a_replaced_row_is_found_before_and_after_the_next_commit(store):
+    old = put(store, KEY, b"1", 1)
+    checkpoint(store, 1)
+    header = store.header(KEY)
+    record = change(2, put(store, KEY, b"2", 2), header)
+    assert (store.replaced(2, KEY), store.replaced(2, "missing")) == (old, None)
+    store.begin_checkpoint(2, 1, None, extract_of([record], floor=1)).write()
+    assert store.replaced(2, KEY) == old

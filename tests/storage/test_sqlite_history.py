@@ -3,25 +3,21 @@
 from __future__ import annotations
 
 import random
-import sqlite3
-from contextlib import closing
 from unittest import mock
 
 import pytest
 
-from ddb.state.history import Extract, Page
+from ddb.state.history import NOT_KEPT, Extract, Page
 from ddb.state.table import checksum
-from ddb.storage import sqlite_history, sqlite_snapshot
-from ddb.storage.sqlite_history import CHANGE_BITS, CHANGE_BYTES, TOTALS, Kept
-
-KEY = 'k"\\😀'
+from ddb.storage import sqlite_history, sqlite_replaced, sqlite_snapshot
+from ddb.storage.sqlite_history import CHANGE_BITS, CHANGE_BYTES, ORIGIN_STEP, TOTALS, Kept
+from tests.support.snapshot_files import KEY, change, extract_of, tables_in_memory
+from tests.support.stores import row_of
 
 
 @pytest.fixture
 def connection():
-    with closing(sqlite3.connect(":memory:")) as opened:
-        for table in sqlite_snapshot.TABLES:
-            opened.execute(table)
+    with tables_in_memory() as opened:
         yield opened
 
 
@@ -81,3 +77,80 @@ def test_no_statement_copies_megabytes_of_values(connection, monkeypatch):
     assert write(connection, Extract(pages, 0, 64 << 20), Kept(), 0).change_count == 100
     copied = [sum(len(field) for field in call.args[-1] if type(field) is bytes) for call in insert.call_args_list]
     assert max(copied) < 1 << 20
+
+
+FIRST = row_of(KEY, b'"first"', 1)
+SECOND = row_of(KEY, b'"second"', 2, FIRST)
+
+
+def read(connection, origin=0, **keys):
+    found = sqlite_history.read(connection, sqlite_snapshot.FORMAT, origin, 0, 1 << 62, **keys)
+    return [record for _, record in found]
+
+
+@pytest.mark.parametrize("user", ["", KEY])
+def test_each_kind_of_change_is_read_as_it_was_written(connection, user):
+    records = [
+        change(1, FIRST, user=user),
+        change(2, SECOND, FIRST, user=user, old_end=7),
+        change(3, None, SECOND, user=user),
+        change(3, None, NOT_KEPT, key="z", user=user),
+    ]
+    write(connection, extract_of(records), Kept(), 0)
+    assert read(connection) == records
+    assert (read(connection, end="z"), read(connection, start="z")) == (records[:3], records[3:])
+
+
+def test_changes_without_a_user_or_a_replaced_row_need_no_second_table(connection):
+    records = [change(1, FIRST), change(2, SECOND, NOT_KEPT)]
+    write(connection, extract_of(records), Kept(), 0)
+    assert read(connection) == records and not sqlite_replaced.exists(connection)
+
+
+@pytest.mark.parametrize("damage", ["value = '7'", "term = 'x'"])
+def test_a_damaged_change_is_not_returned(connection, damage):
+    write(connection, extract_of([change(1, FIRST), change(2, SECOND, FIRST)]), Kept(), 0)
+    connection.execute(f"UPDATE history SET {damage} WHERE version = 2")
+    with pytest.raises(ValueError, match="2"):
+        read(connection)
+
+
+@pytest.mark.parametrize(
+    ("damage", "user"),
+    [("value = '7'", "ada"), ("value = NULL", "ada"), ("user = 'eve'", ""), ("leased = 'x'", ""), ("row_crc = 1", "")],
+)
+def test_a_damaged_user_or_replaced_row_counts_as_unknown(connection, damage, user):
+    write(connection, extract_of([change(2, SECOND, FIRST, user="ada")]), Kept(), 0)
+    connection.execute(f"UPDATE replaced SET {damage}")
+    assert read(connection) == [change(2, SECOND, NOT_KEPT, user=user)]
+
+
+def test_a_stored_history_with_a_gap_is_dropped(connection):
+    kept = write(connection, extract_of([change(1, FIRST), change(2, SECOND, FIRST)]), Kept(), 0)
+    connection.execute("DELETE FROM history WHERE version = 2")
+    later = [change(3, None, SECOND)]
+    assert write(connection, extract_of(later), kept, 2).floor == 2
+    assert read(connection) == later
+
+
+@pytest.mark.parametrize(("spare_bytes", "count"), [(0, 1), (-1, 0)])
+def test_a_replaced_value_counts_towards_the_size_limit(connection, spare_bytes, count):
+    bytes_max = CHANGE_BYTES + len(KEY) + len(FIRST[0] + SECOND[0]) + spare_bytes
+    assert write(connection, extract_of([change(2, SECOND, FIRST)], 0, bytes_max), Kept(), 0).change_count == count
+
+
+@pytest.mark.parametrize("floor", [ORIGIN_STEP, 1 << 52])
+def test_the_high_revisions_of_a_restored_cluster_count_from_a_new_origin(connection, floor):
+    pages = [page(floor + 1, 1), page(floor + 2, 1)]
+    kept = write(connection, Extract(pages, floor, 1 << 20, revisions_max=1), Kept(), floor)
+    assert (kept.origin, kept.floor) == (floor, floor + 1)
+    assert read(connection, kept.origin) == list(pages[1].records)
+    assert write(connection, extract_of([], floor + 2), kept, floor + 2).origin == floor
+
+
+def test_writing_many_changes_pauses_for_the_event_loop(connection, monkeypatch):
+    written = []
+    monkeypatch.setattr(sqlite_history, "WRITTEN_AT_ONCE", 3)
+    monkeypatch.setattr(sqlite_history, "pause", lambda: written.append(len(read(connection))))
+    write(connection, Extract([page(1, 7)], 0, 1 << 20), Kept(), 0)
+    assert written == [3, 6, 7]
