@@ -21,6 +21,7 @@ from ddb.storage.log_record import Header, decode, lines
 from ddb.storage.log_segment import LARGE_WRITE_BYTES
 from ddb.store import Store
 from ddb.tools.sim.disk import SimDisk
+from tests.support.file_faults import durable_files
 from tests.support.log_batches import batch
 
 SIMULATED = Path("/data/log")
@@ -122,7 +123,9 @@ def test_a_batch_may_take_the_place_of_the_whole_log() -> None:
     assert (log.base, log.last, contents(log)) == ((0, 0), (1, 2), [batch(1, 1, 2).data])
 
 
-@pytest.mark.parametrize("wrong", [batch(4, 4), batch(2, 2), batch(3, 3, term=1)], ids=["gap", "inside", "older term"])
+@pytest.mark.parametrize(
+    "wrong", [batch(4, 4, 2), batch(2, 2, 2), batch(3, 3, term=1)], ids=["gap", "inside", "older term"]
+)
 def test_a_batch_that_does_not_adjoin_is_a_bug(wrong: Batch) -> None:
     log = Log(SIMULATED, disk=SimDisk())
     synced(log, batch(1, 2, term=2))
@@ -130,10 +133,49 @@ def test_a_batch_that_does_not_adjoin_is_a_bug(wrong: Batch) -> None:
         log.write(None, [wrong])
 
 
-def test_data_with_a_line_feed_is_a_bug() -> None:
+@pytest.mark.parametrize("data", [b'{\n"first":1}', b""])
+def test_data_that_is_not_one_line_of_json_is_a_bug(data: bytes) -> None:
     log = Log(SIMULATED, disk=SimDisk())
     with pytest.raises(InvariantError):
-        log.write(None, [Batch(1, 1, 1, b'{\n"first":1}')])
+        log.write(None, [Batch(1, 1, 1, data)])
+
+
+@pytest.mark.parametrize("is_synced", [True, False])
+@pytest.mark.parametrize("reset", [(0, 0), (100, 1)])
+def test_two_leaders_in_a_row_may_overrule_entries_at_any_position(is_synced: bool, reset: tuple[int, int]) -> None:
+    base, _ = reset
+    for first in range(base + 1, base + 6):
+        log = Log(SIMULATED, disk=SimDisk(), segment_bytes_max=250)
+        log.write(HardState(1), reset=reset)
+        for index in range(base + 1, base + 7):
+            log.write(None, [batch(index, index)])
+            if is_synced:
+                log.sync()
+        synced(log, batch(first + 1, first + 1, term=2), batch(first, first, term=3))
+        assert (log.base, log.last) == (reset, (first, 3))
+
+
+def test_the_first_write_frees_the_recovered_batches() -> None:
+    disk = SimDisk()
+    with Log(SIMULATED, disk=disk) as log:
+        synced(log, batch(1, 1))
+    with Log(SIMULATED, disk=disk) as log:
+        log.write(HardState(2))
+        assert not log.batches
+
+
+def test_a_sync_without_records_does_not_touch_the_disk() -> None:
+    log = Log(SIMULATED, disk=(disk := SimDisk()))
+    disk.calls.clear()
+    log.sync()
+    assert not disk.calls
+
+
+def test_writing_to_a_closed_log_is_a_bug() -> None:
+    log = Log(SIMULATED, disk=SimDisk())
+    log.close()
+    with pytest.raises(InvariantError):
+        synced(log, batch(1, 1))
 
 
 def test_a_reset_voids_everything_before() -> None:
@@ -210,6 +252,43 @@ def test_a_segment_that_is_full_is_followed_by_another_that_carries_the_state_on
         assert contents(log) == [batch(i, i).data for i in range(1, 41)]
 
 
+def test_a_request_for_a_new_segment_begins_one_as_soon_as_the_old_one_has_entries() -> None:
+    log = Log(SIMULATED, disk=SimDisk(), segment_bytes_max=4000)
+    log.begin_segment()
+    for index in range(1, 5):
+        synced(log, batch(index, index))
+    assert [segment.last for segment in log.segments] == [(1, 1), (4, 1)]
+
+
+@pytest.mark.parametrize(("number", "error"), [(errno.ENOSPC, ReadOnly), (errno.EIO, OSError)])
+def test_no_segment_begins_until_the_old_one_is_trimmed_durably(number: int, error: type[Exception]) -> None:
+    log = Log(SIMULATED, disk=(disk := SimDisk()), segment_bytes_max=100)
+    synced(log, batch(1, 1))
+    disk.fail("truncate", number, path=str(FIRST), times=1)
+    with pytest.raises(error):
+        synced(log, batch(2, 2))
+    assert list(disk.names) == [FIRST]
+    if error is ReadOnly:
+        log.sync()
+        assert durable_files(disk)[FIRST].endswith(batch(1, 1).data + b"\n")
+
+
+def test_the_last_entry_before_the_newest_bytes_ends_a_segment() -> None:
+    log = Log(SIMULATED, disk=SimDisk(), segment_bytes_max=100)
+    synced(log, batch(1, 2))
+    synced(log, hard_state=HardState(1, "n1"))  # a segment without entries
+    synced(log, batch(3, 4))
+    assert [log.last_before(newest_bytes) for newest_bytes in (0, 1, 10_000)] == [4, 2, 0]
+
+
+def test_dropped_segments_are_closed_and_stay_away_after_a_power_cut() -> None:
+    log = Log(SIMULATED, disk=(disk := SimDisk()), segment_bytes_max=100)
+    for index in range(1, 5):
+        synced(log, batch(index, index))
+    assert log.drop_below(2) == (2, 1)
+    assert len(disk.handles) == len(durable_files(disk)) == 2
+
+
 def test_a_group_larger_than_a_segment_goes_down_whole(tmp_path: Path) -> None:
     big = batch(2, 2, value="x" * 5000)
     with Log(tmp_path / "log", segment_bytes_max=1000) as log:
@@ -268,6 +347,8 @@ def test_a_segment_that_cant_be_removed_stays_and_so_do_all_behind_it(operation:
     with pytest.raises(OSError):
         log.drop_below(8)
     assert (log.base, log.read(1)) == ((0, 0), batch(1, 1).data)
+    with log.open_files() as files:
+        assert FIRST not in files, "the node must not take it for a file that another program has deleted"
     if operation == "remove":  # the next call removes the segment
         assert log.drop_below(8)[0] > 0
     else:  # nobody knows whether the name is gone from the medium
