@@ -116,6 +116,14 @@ def segments(disk):
 # --- the start
 
 
+def test_the_start_logs_the_last_revision_on_disk(leader, caplog):
+    leader.raft.propose([b'["noop"]'] * 75, [["noop"]] * 75, 0)
+    leader.finish_saves()
+    caplog.set_level("INFO", "ddb.node")
+    leader.power_cycle()
+    assert "77" in caplog.messages[-1].removeprefix(repr(leader.replica))
+
+
 def test_a_member_whose_log_was_deleted_refuses_to_start(leader):
     leader.stop()
     for path in segments(leader.disk):
@@ -285,8 +293,9 @@ def test_the_history_trusts_the_expiry_clock_only_while_this_member_leads_the_sa
     assert previous_ttl() == 40
 
 
-def test_the_age_of_a_key_survives_a_checkpoint_and_a_restart(leader):
+def test_the_age_of_a_key_survives_a_restart_even_without_its_history(leader):
     leader.commit()
+    leader.engine.history.forget(leader.applied)
     leader.checkpoint()
     leader.wait(100)
     leader.power_cycle()
@@ -388,7 +397,7 @@ def test_a_stop_writes_a_deleted_log_again(leader):
     leader.commit()
     leader.disk.remove(segments(leader.disk)[-1])
     leader.stop()
-    leader.power_cycle()
+    leader.start()
     assert leader.lead().read_stale()["value"] == PUT["value"]
 
 

@@ -360,8 +360,8 @@ def test_a_client_that_takes_no_replies_gets_only_a_few_and_delays_nobody_else(m
     monkeypatch.setattr("ddb.replica.reads.BYTES_BEFORE_BACKPRESSURE", 1.5 * ROW_BYTES)
     reads = [read(member, MEDIUM_GET, is_writable=False) for _ in range(3)] + [read(member)]
     member.confirm()
-    assert not member.tick()
     assert answered(reads) == [True, True, False, True]
+    assert not member.tick() and not reads[2].done
     reads[2].is_writable = True
     member.tick()
     assert reads[2].body["ok"]

@@ -57,7 +57,7 @@ def test_a_member_with_a_fault_neither_follows_nor_campaigns_until_it_recovers(f
 
 def test_a_member_follows_only_if_it_knows_a_leader_and_may_apply_its_entries():
     member = ScriptedReplica()
-    assert not member.state.follows
+    assert member.state.can_save and not member.state.follows
     assert member.follow().state.follows
     member.raft.may_apply = False
     assert not member.state.follows

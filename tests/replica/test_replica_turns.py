@@ -3,7 +3,7 @@
 import pytest
 
 from ddb.config import Bounds, Timing
-from ddb.protocol.messages import AppendReply, FreeSpace, ReadReply, ReadRequest
+from ddb.protocol.messages import AppendReply, Forward, FreeSpace, ReadReply, ReadRequest
 from ddb.replica.fair_queue import ROW_BYTES, SMALL_ROWS
 from ddb.replica.replica import SLOW_APPLY_KEPT_S, SLOW_APPLY_S, TURN_S
 from ddb.replica.writes import SLOW_BYTES
@@ -38,6 +38,14 @@ def test_a_turn_applies_for_as_long_as_loading_the_rows_took(member):
     member.apply_s = TURN_S
     member.append(*[PUT] * 6)
     assert member.applied == 4
+
+
+def test_a_change_of_membership_is_applied_while_the_rows_are_not_in_memory(member):
+    member.replica.machine.table.cold = True
+    batch = member.lead().raft.change(member.raft.config.without("c"), 0)
+    member.acknowledge(by="b")
+    member.finish_saves()
+    assert member.applied == batch.last
 
 
 def test_a_large_entry_gets_a_turn_of_its_own_and_only_its_rows_are_loaded_ahead(member):
@@ -188,6 +196,14 @@ def test_a_forwarded_write_fails_as_soon_as_the_connection_to_the_leader_breaks(
     member.flush()
     member.replica.disconnected("b", member.now)
     assert asked.body["error"] == "timeout"
+
+
+def test_a_write_for_a_new_leader_waits_for_the_outcome_of_those_sent_to_the_old_one(member):
+    for leader in "bc":
+        member.follow(leader).confirm()
+        member.write()
+        member.flush()
+    assert [forward.dst for forward in member.messages(Forward)] == ["b"]
 
 
 def test_a_tick_renews_the_budget_for_workers_on_full_disks(member):
