@@ -523,13 +523,26 @@ def test_a_worker_is_refused_only_if_the_shortage_lasts(full):
 
 
 @pytest.mark.parametrize("is_queued", [False, True], ids=["proposed", "queued"])
-def test_a_write_is_charged_once_and_the_budget_is_not_renewed_before_it_is_saved(full, is_queued):
+def test_the_budget_is_not_renewed_before_the_writes_are_saved(full, is_queued):
     checkpoints = full.cluster.checkpoints[full.name]
     checkpoints.holds_writes = is_queued
     batches = full.send(GRANT, GRANT)
     full.writes.renew_budget(full.now + 2 * DISK_REPORT_S)
     checkpoints.holds_writes = False
     assert ops(batches + full.send(after_s=2 * DISK_REPORT_S)) == [["lease_grant"]]
+
+
+def test_a_write_that_stays_queued_is_charged_only_once(full):
+    checkpoints = full.cluster.checkpoints[full.name]
+    checkpoints.holds_writes = True
+    assert not full.send(GRANT)
+    checkpoints.holds_writes = False
+    assert full.send()
+
+
+def test_the_budget_does_not_apply_once_the_disk_has_space_again(full):
+    full.state.free_space = FreeSpace.EVERYTHING
+    assert ops(full.send(GRANT, GRANT, PUT)) == [["lease_grant", "lease_grant", "put"]]
 
 
 def test_a_full_disk_keeps_the_error_of_a_failed_item_but_not_its_traceback(full):
