@@ -25,6 +25,7 @@ def intervals(
     member="c",
     policy=None,
     asked_after=None,
+    growth_mib=0,
 ):
     """After how many entries each of three checkpoints is due. Somebody asks for another one after `asked_after`."""
     disk = SimpleNamespace(size=lambda handle: file_mib * MIB, free_bytes=lambda path: free_mib * MIB)
@@ -36,16 +37,19 @@ def intervals(
     batch = Batch(1, batch_entries, 1, bytes(entry_bytes * batch_entries))
     found = []
     for _ in range(3):
+        if len(found) == asked_after:
+            schedule.start_over()
         store.changed = Memtable()
         applied = 0
         while not schedule.is_due(applied):
+            assert applied < 1000 * batch_entries, "no checkpoint is ever due"
             schedule.applied(batch)
             applied += batch_entries
             store.changed.bytes += memory_per_entry * batch_entries
         schedule.start_over()
+        file_mib += growth_mib
+        schedule.measure_file()
         found.append(applied)
-        if len(found) == asked_after:
-            schedule.start_over()
     return found
 
 
@@ -67,13 +71,14 @@ def test_little_memory_makes_no_checkpoint_earlier_than_the_policy_does():
     assert intervals(500, memory_per_entry=10_000) == [100_000] * 3
 
 
-@pytest.mark.slow
 def test_the_small_batches_of_a_lone_client_do_not_pile_up():
-    assert intervals(500, batch_entries=1) == [100_000] * 3
+    assert intervals(500, batch_entries=1, policy=CheckpointPolicy(entries=100)) == [100] * 3
+    assert intervals(500, batch_entries=2, policy=CheckpointPolicy(entries=100)) == [200] * 3
 
 
 def test_a_disk_without_space_for_a_longer_log_gets_none():
-    assert intervals(500, free_mib=1000) == [100_000] * 3
+    assert intervals(500, free_mib=1012) == [100_000] * 3
+    assert intervals(500, free_mib=1013) == [400_000] * 3
 
 
 def test_the_voters_begin_at_different_times_and_stay_apart():
@@ -84,10 +89,15 @@ def test_the_voters_begin_at_different_times_and_stay_apart():
 
 def test_the_voters_part_again_after_a_checkpoint_that_all_were_asked_for():
     assert intervals(500, member="a", asked_after=1) == [134_000, 134_000, 400_000]
+    assert intervals(500, member="a", asked_after=0) == [134_000, 400_000, 400_000]
 
 
 def test_the_short_checkpoints_of_a_smaller_file_need_no_turns():
     assert intervals(32, member="a") == [200_000] * 3
+
+
+def test_the_voters_take_turns_once_the_file_has_grown_large():
+    assert intervals(32, member="a", growth_mib=100) == [200_000, 134_000, 400_000]
 
 
 def test_the_option_checkpoint_every_holds_for_a_file_of_any_size():
@@ -95,7 +105,7 @@ def test_the_option_checkpoint_every_holds_for_a_file_of_any_size():
     assert intervals(500, policy=node_settings(["--retain", "5"]).policy) == [400_000] * 3
 
 
-def lull_s(entries, entry_bytes=10, *, entries_per_s=0, member="c", tick_s=1):
+def lull_s(entries, entry_bytes=10, *, entries_per_s=0, member="c", tick_s=1, checkpoint_s=0):
     """How long after a burst of `entries` a checkpoint is due, or None if that takes over 100 s."""
     disk = SimpleNamespace(size=lambda handle: 0)
     store = SimpleNamespace(
@@ -104,7 +114,9 @@ def lull_s(entries, entry_bytes=10, *, entries_per_s=0, member="c", tick_s=1):
     raft = SimpleNamespace(id=member, config=SimpleNamespace(voters=VOTERS))
     schedule = CheckpointSchedule(store, CheckpointPolicy(), raft)
     schedule.applied(Batch(1, entries, 1, bytes(entries * entry_bytes)))
-    for now in range(0, 100, tick_s):
+    for step in range(int(100 / tick_s)):
+        now = step * tick_s
+        store.checkpointing = now <= checkpoint_s
         applied = entries + now * entries_per_s
         schedule.tick(applied, 1000 + now)
         if schedule.is_due(applied):
@@ -121,8 +133,17 @@ def test_a_trickle_of_writes_is_a_lull_but_a_steady_load_is_none():
     assert [lull_s(5000, entries_per_s=rate) for rate in (5, 50)] == [30, None]
 
 
+def test_a_lull_is_measured_in_seconds_and_not_in_ticks():
+    assert lull_s(5000, tick_s=0.25) == 30
+
+
+def test_a_lull_begins_only_after_the_running_checkpoint():
+    assert lull_s(5000, checkpoint_s=20) == 50
+
+
 def test_a_short_replay_is_not_worth_a_checkpoint():
     assert lull_s(4000) is None
+    assert [lull_s(entries, 0) for entries in (4999, 5000)] == [None, 30]
 
 
 def test_the_time_for_which_a_process_was_suspended_is_no_lull():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import math
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
@@ -13,18 +14,25 @@ import pytest
 
 from ddb.config import CheckpointPolicy
 from ddb.engine import checkpoint_schedule, checkpoints
-from ddb.engine.checkpoints import HOLD_PERIOD_S
+from ddb.engine.checkpoints import FREE_EVERY_S, HOLD_PERIOD_S, RETRY_S, Checkpoints
 from ddb.engine.disk_space import DiskSpace
 from ddb.engine.key_expiry import KeyExpiry
-from ddb.errors import Overloaded, ReadOnly
+from ddb.errors import CorruptStore, InvariantError, Overloaded, ReadOnly, StartupError
 from ddb.protocol.codec import encode_batch, encode_config
+from ddb.protocol.grammar import QUEUE_REPAIR_LEVEL
 from ddb.protocol.messages import Configuration, FreeSpace
 from ddb.service.watchers import Watchers
+from ddb.state.queue_keys import QUEUES
 from ddb.storage import sqlite_snapshot
-from ddb.store import REPLAY_PAUSE_FACTOR
+from ddb.store import REPLAY_PAUSE_FACTOR, Store
 from ddb.tools.sim.disk import SimDisk, sqlite_error
+from tests.support import stores
+from tests.support.pausable_worker import PausableWorker
+from tests.support.replica_cluster import Asked
 from tests.support.storing_member import HOME, StoringMember, at_once
 from tests.support.watching import FakeResponder
+
+KEY = 'a "key" \\ 🗝'
 
 
 @pytest.fixture
@@ -392,3 +400,406 @@ def test_keys_go_on_ending_during_a_checkpoint_unless_the_next_one_might_not_fit
     assert len(leader.store.changed.removed) == ended
     assert leader.checkpoints.holds_writes(0.0) is (room_bytes is not None)
     leader.close()
+
+
+class Member(StoringMember):
+    """A healthy member whose log keeps ten entries before a checkpoint. `dropped` lists the cuts of the log's files."""
+
+    def __init__(self, disk, interval_bytes=40_000):
+        self.worker = PausableWorker()
+        self.dropped = []
+        policy = CheckpointPolicy(bytes=interval_bytes, retain_entries=10, retain_bytes=100_000)
+        super().__init__(disk, self.worker, policy, self.dropped.append)
+        self.raft, self.state = self.replica.raft, self.replica.state
+        self.state.read_only = False
+        self.raft.commit = self.raft.log.base_index = 0
+        self.raft.compact = lambda index: self.raft.log.configure_mock(base_index=index)
+        self.replica.restored = self.restored
+
+    def restored(self, machine):
+        self.machine = self.replica.machine = machine
+
+    def apply(self, *command, log_bytes=0):
+        batch = encode_batch(self.machine.applied + 1, 3, 0, [bytes(log_bytes)], [list(command)])
+        self.machine.apply_batch(batch)
+        self.checkpoints.applied(batch)
+
+    def checkpoint(self):
+        """Ask for a checkpoint, as an operator does."""
+        asked = Asked(math.inf)
+        self.checkpoints.checkpoint(asked, 0.0)
+        return asked
+
+    def fail_checkpoint(self, error):
+        self.worker.pause()
+        asked = self.checkpoint()
+        self.worker.fail(error)
+        self.worker.resume()
+        return asked
+
+    def install(self, applied, value=b"1"):
+        """Install the snapshot of another member."""
+        disk = SimDisk()
+        disk.make_directory(HOME)
+        with Store.open(HOME / "state.db", disk=disk) as other:
+            stores.put(other, KEY, value, applied)
+            stores.checkpoint(other, applied, stores.CONFIGURATION)
+            self.store.disk.put(HOME / "incoming.db", disk.content(other.path))
+            assert self.checkpoints.install(HOME / "incoming.db", other.meta)
+
+
+@pytest.fixture
+def member(disk):
+    with closing(Member(disk)) as one:
+        yield one
+
+
+def disk_full():
+    error = ReadOnly("full")
+    error.__cause__ = sqlite_error(sqlite3.SQLITE_FULL, "database or disk is full")
+    return error
+
+
+def levels(caplog):
+    return [record.levelname for record in caplog.records]
+
+
+# --- writing a checkpoint
+
+
+def test_a_checkpoint_waits_until_the_log_has_its_entries_on_disk(member):
+    member.put(5)
+    member.raft.durable = 4
+    member.worker.pause()
+    member.checkpoints.checkpoint(None, 0.0)
+    assert not member.worker.jobs and not member.checkpoints.writing and not member.checkpoints.is_idle
+    member.put(1)
+    member.raft.durable = 5
+    member.checkpoints.tick(1.0)
+    assert member.checkpoints.writing
+    member.worker.resume()
+    assert (member.store.meta.applied, member.store.meta.term) == (5, 3)
+    assert member.checkpoints.is_idle and not member.checkpoints.writing
+
+
+def test_a_request_during_a_checkpoint_waits_for_one_that_covers_its_writes(member):
+    member.worker.pause()
+    member.put(1)
+    first = member.checkpoint()
+    member.put(1)
+    second = member.checkpoint()
+    member.worker.resume()
+    assert (first.body, second.body) == ({"ok": True, "rev": 1}, None)
+    assert not member.checkpoints.is_idle
+    member.checkpoints.tick(1.0)
+    assert second.body == {"ok": True, "rev": 2} and member.checkpoints.is_idle
+
+
+def test_a_request_is_answered_without_a_write_if_nothing_has_changed(member):
+    member.put(1)
+    member.checkpoint()
+    member.worker.pause()
+    assert member.checkpoint().body == {"ok": True, "rev": 1}
+    assert not member.worker.jobs
+
+
+def test_a_corrupt_member_writes_no_checkpoint(member):
+    member.put(1)
+    member.state.corrupt = True
+    member.checkpoint()
+    assert member.checkpoints.index == 0
+
+
+def test_no_checkpoint_is_written_for_an_entry_that_the_log_has_lost(member):
+    member.put(1)
+    member.raft.log.term_at = lambda index: None
+    with pytest.raises(InvariantError):
+        member.checkpoint()
+
+
+def test_closing_cancels_a_running_checkpoint(member):
+    member.put(1)
+    member.worker.pause()
+    asked = member.checkpoint()
+    member.checkpoints.close()
+    member.worker.resume()
+    assert not asked.body["ok"] and member.checkpoints.index == 0
+
+
+@pytest.mark.parametrize("origin", ["checkpoint", "leader"])
+def test_a_new_snapshot_begins_an_interval_that_fits_its_size(disk, origin):
+    with closing(Member(disk, interval_bytes=100_000)) as member:
+        large = b'"%b"' % (b"x" * 100_000)
+        member.apply("put", KEY, large, log_bytes=100_000)
+        if origin == "leader":
+            member.install(1, large)
+        else:
+            member.checkpoint()
+        for log_bytes, index in ((399_000, 1), (1000, 3)):
+            member.apply("put", KEY, b"1", log_bytes=log_bytes)
+            member.checkpoints.tick(0.0)
+            assert member.checkpoints.index == index
+
+
+def test_only_the_entries_after_the_snapshot_count_towards_the_next_checkpoint(member):
+    member.install(1_000_000)
+    member.put(1)
+    member.checkpoints.tick(0.0)
+    assert member.checkpoints.index == 1_000_000
+
+
+def test_the_log_is_dropped_after_the_checkpoint_and_keeps_a_tail(member, caplog):
+    member.put(10)
+    member.checkpoint()
+    member.put(5)
+    member.worker.pause()
+    member.checkpoint()
+    assert member.raft.log.base_index == 0
+    member.worker.resume()
+    assert member.dropped == [5] and not caplog.records
+
+
+def test_the_log_after_the_checkpoint_stays_even_if_it_has_left_memory(member):
+    member.put(5)
+    member.raft.log.evicted_index = 8
+    member.checkpoint()
+    assert member.dropped == [5]
+
+
+@pytest.mark.parametrize(("memory_bytes", "limit_bytes"), [(0, 40_000), (60_000, 60_000), (1 << 30, 80_000)])
+def test_less_memory_lets_fewer_changes_wait_for_the_next_checkpoint(member, memory_bytes, limit_bytes):
+    member.put(1)
+    member.worker.pause()
+    member.checkpoint()
+    member.store.memory_bytes += memory_bytes - member.store.memory_for_changes
+    for changed_bytes, may_apply in ((limit_bytes - 1, True), (limit_bytes, False)):
+        member.store.changed.bytes = changed_bytes
+        assert member.checkpoints.may_apply is may_apply
+
+
+def test_a_tick_frees_the_memory_of_prefetched_rows(member):
+    member.put(1, KEY)
+    member.checkpoint()
+    member.store.prefetch(["missing"])
+    member.store.cold = False
+    member.checkpoints.tick(0.0)
+    assert member.store.row("missing") is None and member.store.cold, "it reads the file again"
+
+
+def test_watchers_get_the_old_history_up_to_the_entry_before_a_restored_cluster(member):
+    ends = []
+    member.history.on_reset = ends.append
+    member.apply("put", KEY, b"1")
+    member.checkpoints.applied(encode_config(2, 3, 0, Configuration("new", "bully", ()), last=1000))
+    assert ends == [1]
+
+
+# --- failures
+
+
+@pytest.mark.parametrize(
+    ("errors", "lacks_space", "failure", "wait_s"),
+    [
+        ([ReadOnly("locked")], False, "locked", RETRY_S),
+        ([StartupError("no descriptors")], False, "no descriptors", RETRY_S),
+        ([disk_full()], True, "", FREE_EVERY_S),  # without the history, it may fit
+        ([disk_full(), disk_full()], True, "", RETRY_S),
+        ([disk_full(), ReadOnly("locked")], True, "locked", RETRY_S),
+    ],
+)
+def test_a_failed_checkpoint_is_reported_and_retried_after_a_wait(member, errors, lacks_space, failure, wait_s):
+    member.put(1)
+    member.checkpoints.tick(100.0)
+    for error in errors:
+        assert member.fail_checkpoint(error).body["error"] == ReadOnly.code
+    assert (member.checkpoints.lacks_space, member.checkpoints.failure) == (lacks_space, failure)
+    member.checkpoints.tick(99.9 + wait_s)
+    assert member.checkpoints.index == 0
+    member.checkpoints.tick(100.0 + wait_s)
+    assert (member.checkpoints.index, member.checkpoints.lacks_space, member.checkpoints.failure) == (1, False, "")
+    member.put(1)
+    member.checkpoints.tick(200.0)
+    assert member.checkpoints.index == 1, "the usual schedule applies again"
+
+
+def test_a_checkpoint_that_fills_the_disk_after_its_commit_needs_no_more_space(member):
+    member.put(1)
+    member.worker.pause()
+    member.checkpoint()
+    write, done = member.worker.jobs.pop()
+    write()
+    done(None, disk_full())
+    assert member.checkpoints.index == 1 and not member.checkpoints.lacks_space
+
+
+def test_a_failed_fsync_ends_the_node_and_drops_no_log(member, disk):
+    member.put(20)
+    disk.fail("commit", errno.EIO)
+    with pytest.raises(OSError):
+        member.checkpoint()
+    assert not member.dropped
+
+
+def test_a_failure_to_shrink_the_file_ends_the_node_unless_it_is_temporary(member, caplog):
+    member.store.shrink = mock.Mock(side_effect=[disk_full(), OSError(errno.EIO, "I/O error")])
+    member.put(1)
+    assert member.checkpoint().body["ok"] and levels(caplog) == ["WARNING"]
+    member.put(1)
+    with pytest.raises(OSError):
+        member.checkpoint()
+
+
+def test_shrinking_gives_way_to_the_next_checkpoint(member):
+    member.store.shrink = lambda: True
+    member.worker.pause()
+    for _ in range(2):
+        member.put(1)
+        member.checkpoint()
+        member.worker.step()
+    assert member.checkpoints.writing and len(member.worker.jobs) == 1
+
+
+# --- a disk that is full, or nearly so
+
+
+def test_a_full_disk_drops_the_log_and_shrinks_the_file_at_intervals(member):
+    member.put(5)
+    member.checkpoint()
+    member.state.read_only = True
+    member.store.shrink = mock.Mock(return_value=False)
+    for intervals, attempts in ((0, 1), (0.5, 1), (1, 2)):
+        member.checkpoints.tick(100 + intervals * FREE_EVERY_S)
+        assert member.dropped == [5] * attempts and member.store.shrink.call_count == attempts
+
+
+def test_many_deletions_on_a_full_disk_free_space_before_the_interval_is_over(member, disk, monkeypatch):
+    monkeypatch.setattr(checkpoint_schedule, "REMOVED_DUE_FULL", 1)
+    disk.room_bytes, member.state.read_only = 1 << 20, True
+    member.put(2, "k{}")
+    member.checkpoints.tick(100.0)
+    member.worker.pause()
+    member.apply("delete", "k1")
+    member.checkpoints.tick(100.1)
+    assert member.checkpoints.writing and member.raft.log.base_index == 2
+    jobs = len(member.worker.jobs)
+    member.apply("delete", "k2")
+    member.checkpoints.tick(100.2)
+    assert len(member.worker.jobs) == jobs, "jobs don't pile up behind the checkpoint"
+
+
+@pytest.fixture
+def filling(member, disk, monkeypatch):
+    """A member whose disk can safely take a checkpoint of 15,000 bytes."""
+    monkeypatch.setattr(checkpoint_schedule, "CHANGED_BYTES_MIN", 1000)
+    monkeypatch.setattr(type(member.machine.queues), "level", QUEUE_REPAIR_LEVEL)
+    disk.room_bytes = 90_000
+    return member
+
+
+@pytest.mark.parametrize(
+    ("key", "value_bytes", "level", "is_early"),
+    [
+        (QUEUES + KEY, 16_000, QUEUE_REPAIR_LEVEL, True),
+        (QUEUES + KEY, 14_000, QUEUE_REPAIR_LEVEL, False),
+        (QUEUES + KEY, 16_000, QUEUE_REPAIR_LEVEL - 1, False),
+        (KEY, 16_000, QUEUE_REPAIR_LEVEL, False),
+    ],
+)
+def test_queues_get_a_checkpoint_while_it_still_fits(filling, monkeypatch, key, value_bytes, level, is_early):
+    monkeypatch.setattr(type(filling.machine.queues), "level", level)
+    filling.worker.pause()
+    filling.apply("put", key, b"1" * value_bytes)
+    filling.checkpoints.tick(0.0)
+    assert filling.checkpoints.writing is is_early
+    filling.apply("put", key, b"1")
+    assert filling.checkpoints.holds_writes(0.0) is is_early
+
+
+@pytest.mark.parametrize("error", [disk_full(), ReadOnly("locked")])
+def test_writes_resume_if_an_early_checkpoint_fails(filling, error):
+    filling.apply("put", QUEUES + KEY, b"1" * 16_000)
+    filling.fail_checkpoint(error)
+    filling.checkpoints.tick(0.1)
+    assert filling.checkpoints.index == 0 and not filling.checkpoints.holds_writes(0.1)
+
+
+@pytest.mark.parametrize(
+    ("value_bytes", "room_bytes", "deleted", "floor"),
+    [(20_000, 99_999, KEY, 3), (20_000, 100_000, KEY, 0), (20_000, 99_999, "missing", 0), (1, 99_999, KEY, 0)],
+)
+def test_a_filling_disk_drops_history_only_if_deleted_values_might_not_fit(
+    filling, disk, value_bytes, room_bytes, deleted, floor
+):
+    disk.room_bytes = room_bytes
+    filling.checkpoints.tick(0.0)
+    filling.put(1, KEY)
+    filling.apply("delete", deleted)
+    filling.apply("put", QUEUES + KEY, b"1" * value_bytes)
+    filling.worker.pause()
+    filling.checkpoint()
+    assert filling.history.floor == floor
+
+
+def test_a_smaller_file_that_replaces_the_snapshot_has_no_history(member, disk):
+    member.put(3, "k{}")
+    member.checkpoint()
+    member.apply("delete", "k1")
+    disk.fail("commit", errno.ENOSPC, path="*/state.db")
+    member.checkpoint()
+    assert member.checkpoints.index == member.history.floor == 4
+
+
+# --- other uses of the file
+
+
+@pytest.mark.parametrize("commit", [49, 50, 51])
+def test_raft_continues_after_an_installed_snapshot(member, commit):
+    member.raft.commit = commit
+    member.install(50)
+    assert member.machine.applied == 50
+    if commit < 50:
+        member.raft.restore.assert_called_once_with(50, 1, stores.CONFIGURATION)
+    else:
+        member.raft.reapply.assert_called_once_with(50)
+
+
+def test_an_installed_snapshot_supersedes_failed_and_waiting_checkpoints(member):
+    member.put(5)
+    member.fail_checkpoint(ReadOnly("locked"))
+    member.raft.durable = 4
+    asked = member.checkpoint()
+    member.install(50)
+    member.raft.durable = 50
+    member.checkpoints.tick(1.0)
+    assert asked.body == {"ok": True, "rev": 50} and not member.checkpoints.failure
+
+
+def test_too_many_readers_of_the_file_block_counts_but_no_checkpoint(member):
+    readers = PausableWorker()
+    readers.pause()
+    for _ in range(checkpoints.COUNTS_MAX):
+        member.checkpoints.count("", None, lambda count, error: None)
+        member.checkpoints.use_file(lambda: 0, lambda result, error: None, readers)
+    with pytest.raises(Overloaded):
+        member.checkpoints.count("", None, lambda count, error: None)
+    member.put(1)
+    assert member.checkpoint().body == {"ok": True, "rev": 1}
+
+
+def test_a_file_that_was_not_verified_when_it_was_opened_is_verified_on_a_separate_worker(member):
+    member.store.verified = False
+    member.worker.pause()
+    Checkpoints(
+        member.replica, member.store, member.history, member.worker, member.worker, None, None, verification=at_once
+    )
+    assert member.store.verified and not member.worker.jobs
+
+
+@pytest.mark.parametrize(
+    ("error", "is_corrupt", "logged"),
+    [(None, False, []), (CorruptStore("bad row"), True, []), (StartupError("no descriptors"), False, ["WARNING"])],
+)
+def test_a_verification_distrusts_the_file_only_if_it_finds_damage(member, caplog, error, is_corrupt, logged):
+    member.store.verify = mock.Mock(side_effect=error)
+    member.checkpoints.verify()
+    assert (member.replica.mark_corrupt.called, levels(caplog)) == (is_corrupt, logged)
