@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import random
-from collections.abc import Callable
 from contextlib import closing
 from dataclasses import replace
 from typing import Any
@@ -15,7 +15,7 @@ import pytest
 from ddb.config import Bounds, CheckpointPolicy
 from ddb.engine.checkpoints import RETRY_S, Checkpoints
 from ddb.engine.log_retention import CATCH_UP_TIMEOUT_S
-from ddb.engine.snapshot_transfer import SEND_TIMEOUT_S, IncomingFile, SnapshotTransfer
+from ddb.engine.snapshot_transfer import PROBE_AFTER_S, REQUEST_EVERY_S, SEND_TIMEOUT_S, IncomingFile, SnapshotTransfer
 from ddb.errors import CorruptStore
 from ddb.protocol.codec import encode_batch
 from ddb.protocol.messages import Configuration, InstallSnapshot, Member, SnapshotReply, SnapshotRequest
@@ -28,6 +28,8 @@ from ddb.storage.disk import read_file
 from ddb.storage.sqlite_snapshot import Copy
 from ddb.store import Store
 from ddb.tools.sim.disk import SimDisk
+from tests.support import stores
+from tests.support.pausable_worker import PausableWorker
 from tests.support.proving import few
 from tests.support.simulated import CALM, Simulated
 from tests.support.storing_member import HOME, StoringMember, at_once, loader
@@ -75,7 +77,12 @@ class Receiver:
         self.checkpoints = Checkpoints(
             self.replica, self.store, self.history, at_once, at_once, mock.Mock(), loader(self.store, self.history)
         )
-        self.snapshots = SnapshotTransfer(self.replica, self.store, self.checkpoints, HOME, at_once)
+        self.worker = PausableWorker()
+        self.snapshots = SnapshotTransfer(self.replica, self.store, self.checkpoints, HOME, self.worker)
+
+    @property
+    def has_file(self) -> bool:
+        return self.disk.exists(HOME / "incoming.db")
 
     def offer(self, copied: Copy, content: bytes, offset: int) -> list[tuple[int, bool]]:
         """Deliver the chunk at `offset`; returns the acknowledgements: up to where, and whether it is installed."""
@@ -83,8 +90,16 @@ class Receiver:
         data = content[offset : offset + CHUNK_BYTES]
         size, sha256 = copied.size_bytes, copied.sha256
         chunk = InstallSnapshot("id1", "id2", 3, copied.meta.applied, copied.meta.term, offset, size, sha256, data)
-        self.snapshots.work(Ready(chunks=[chunk]), 0.0)
+        return self.hear(chunk)
+
+    def hear(self, *chunks: InstallSnapshot) -> list[tuple[int, bool]]:
+        self.snapshots.work(Ready(chunks=list(chunks)), 0.0)
+        return self.replies()
+
+    def replies(self) -> list[tuple[int, bool]]:
+        """The acknowledgements since the last call."""
         replies: list[SnapshotReply] = [call.args[0] for call in self.replica.state.send.call_args_list]
+        self.replica.state.send.reset_mock()
         return [(reply.offset, reply.installed) for reply in replies]
 
     def offer_all(self, copied: Copy, content: bytes) -> list[tuple[int, bool]]:
@@ -168,15 +183,13 @@ def test_what_the_disk_failed_to_keep_replaces_nothing_and_is_sent_anew(
 
 def test_chunks_that_wait_behind_one_that_found_no_room_are_sent_again(receiver: Receiver) -> None:
     copied, content = leaders_copy()
-    waiting: list[tuple[Callable[[], Any], Callable[[Any, Exception | None], None]]] = []
-    with mock.patch.object(receiver.snapshots, "_background", lambda work, done: waiting.append((work, done))):
-        for offset in range(0, 3 * CHUNK_BYTES, CHUNK_BYTES):
-            assert receiver.offer(copied, content, offset) == [], "a chunk is acknowledged when it is written"
+    receiver.worker.pause()
+    for offset in range(0, 3 * CHUNK_BYTES, CHUNK_BYTES):
+        assert receiver.offer(copied, content, offset) == [], "a chunk is acknowledged when it is written"
     receiver.disk.room_bytes = 100
-    at_once(*waiting[0])
+    receiver.worker.step()
     receiver.disk.room_bytes = None
-    for work, done in waiting[1:]:
-        at_once(work, done)
+    receiver.worker.resume()
     assert receiver.offer_all(copied, content)[-1] == (copied.size_bytes, True)
 
 
@@ -218,8 +231,9 @@ def test_a_checkpoint_takes_history_along_and_a_snapshot_brings_it(receiver: Rec
 class Pair:
     """A leader with a snapshot of the entry 50, and a follower that has nothing."""
 
-    def __init__(self) -> None:
+    def __init__(self, chunk_bytes: int = CHUNK_BYTES) -> None:
         self.now = 0.0
+        self.worker = PausableWorker()
         self.receiver = Receiver()
         self.receiver.replica.raft.id = "id2"
         self.receiver.replica.raft.term = 3
@@ -241,7 +255,7 @@ class Pair:
         self.checkpoints = Checkpoints(
             self.replica, self.store, history, at_once, at_once, mock.Mock(), loader(self.store, history), policy
         )
-        self.snapshots = SnapshotTransfer(self.replica, self.store, self.checkpoints, HOME, at_once, CHUNK_BYTES)
+        self.snapshots = SnapshotTransfer(self.replica, self.store, self.checkpoints, HOME, self.worker, chunk_bytes)
 
     def said(self, replica: mock.MagicMock) -> list[Chunk]:
         """What a side has sent since it was last asked."""
@@ -378,24 +392,12 @@ def test_half_a_snapshot_of_a_former_leader_is_dropped_and_the_next_one_is_asked
     receiver.replica.raft.leader = "id1"
     receiver.offer(copied, content, 0)
     receiver.snapshots.tick(1.0)
-    assert receiver.snapshots._incoming is not None
+    assert receiver.has_file
     receiver.replica.raft.leader, receiver.replica.state.corrupt = "id3", True
     receiver.replica.state.send.reset_mock()
     receiver.snapshots.tick(10.0)
     assert receiver.disk.list(HOME) == ["state.db"]
     assert [call.args[0].dst for call in receiver.replica.state.send.call_args_list] == ["id3"]
-
-
-def test_a_chunk_of_another_file_begins_anew(receiver: Receiver) -> None:
-    chunk = InstallSnapshot("id1", "id2", 3, 50, 3, 0, 9000, "a", b"x" * CHUNK_BYTES)
-    receiver.snapshots.work(Ready(chunks=[chunk]), 0.0)
-    first = receiver.snapshots._incoming
-    receiver.snapshots.work(Ready(chunks=[replace(chunk, offset=CHUNK_BYTES)]), 0.0)
-    assert receiver.snapshots._incoming is first
-    for other in (replace(chunk, sha256="b"), replace(chunk, size=9001), replace(chunk, index=51)):
-        before = receiver.snapshots._incoming
-        receiver.snapshots.work(Ready(chunks=[other]), 0.0)
-        assert receiver.snapshots._incoming is not before
 
 
 def test_a_leader_without_room_for_a_copy_says_so_and_tries_again(caplog: pytest.LogCaptureFixture) -> None:
@@ -505,3 +507,380 @@ def test_a_leader_whose_copy_is_deleted_makes_another() -> None:
         pair.replica.raft.snapshot_sent.assert_called_once_with("id2", None)
         pair.run(random.Random(1), 0.0)
         assert pair.receiver.store.meta == pair.store.meta
+
+
+# --- the sender, message by message
+
+
+class Sender(Pair):
+    """A leader whose receivers are played by the test."""
+
+    def __init__(self):
+        super().__init__(chunk_bytes=100)
+        self.size = len(self.disk.content(self.store.path))
+        self.outcomes = []  # what Raft is told: the member, and the index that it has installed or None
+        self.replica.raft.snapshot_sent = lambda *outcome: self.outcomes.append(outcome)
+        self.wait(100.0)
+
+    def work(self, **ready):
+        """Run one turn of the event loop. Returns the offsets of the chunks that were sent."""
+        self.snapshots.work(Ready(**ready), self.now)
+        return [chunk.offset for chunk in self.said(self.replica)]
+
+    def begin(self, *peers):
+        return self.work(needs_snapshot=list(peers)) + self.work()
+
+    def hear(self, offset, installed=False, peer="id2", index=50):
+        return self.work(chunks=[SnapshotReply(peer, "id1", 3, index, offset, installed)])
+
+    def wait(self, for_s):
+        """Let time pass. Returns the offsets of the probes that were sent."""
+        self.now += for_s
+        self.snapshots.tick(self.now)
+        return [chunk.offset for chunk in self.said(self.replica)]
+
+    @property
+    def has_copy(self):
+        return self.disk.exists(HOME / "outgoing.db")
+
+
+@pytest.fixture
+def sender():
+    with closing(Sender()) as one:
+        yield one
+
+
+def test_the_first_acknowledgement_opens_a_window_that_fills_two_chunks_at_a_time(sender, monkeypatch):
+    monkeypatch.setattr("ddb.engine.snapshot_transfer.CHUNKS_IN_FLIGHT", 3)
+    assert sender.begin("id2") == [0]
+    assert [sender.hear(100), sender.work(), sender.work()] == [[100, 200], [300], []]
+    assert sender.hear(200) == [400]
+
+
+def test_the_sender_skips_the_part_that_the_receiver_has_and_stops_at_the_end(sender):
+    sender.begin("id2")
+    assert sender.hear(sender.size - 10) == [sender.size - 10]
+
+
+def test_the_sender_starts_over_with_one_chunk_if_the_receiver_does(sender):
+    sender.begin("id2")
+    sender.hear(100)
+    assert sender.hear(0) == [0]
+
+
+def test_only_the_answer_to_a_probe_makes_the_sender_repeat_a_chunk(sender):
+    sender.begin("id2")
+    assert sender.hear(0) == []
+    sender.wait(PROBE_AFTER_S)
+    assert [sender.hear(0), sender.hear(0)] == [[0], []]
+
+
+def test_probes_are_sent_at_intervals_while_the_receiver_is_silent(sender):
+    sender.begin("id2")
+    assert [sender.wait(PROBE_AFTER_S / 2) for _ in range(5)] == [[], [100], [], [100], []]
+    sender.hear(100)
+    assert [sender.wait(PROBE_AFTER_S / 2) for _ in range(2)] == [[], [300]]
+
+
+@pytest.mark.parametrize("receiver_is", ["writing", "verifying", "stuck"])
+def test_a_transfer_times_out_only_if_the_receiver_is_stuck(sender, receiver_is):
+    offsets = {"writing": [100, 200], "verifying": [sender.size] * 2, "stuck": [100, 100]}
+    sender.begin("id2")
+    for offset in offsets[receiver_is]:
+        sender.hear(offset)
+        sender.wait(SEND_TIMEOUT_S / 2)
+    assert sender.outcomes == ([("id2", None)] if receiver_is == "stuck" else [])
+
+
+@pytest.mark.parametrize("stray", [{"peer": "id3"}, {"index": 49}])
+def test_an_acknowledgement_of_another_transfer_is_ignored(sender, stray):
+    sender.begin("id2")
+    assert sender.hear(sender.size, installed=True, **stray) == []
+    assert not sender.outcomes
+
+
+def test_a_repeated_request_does_not_restart_the_transfer(sender):
+    assert [sender.begin("id2"), sender.begin("id2")] == [[0], []]
+
+
+def test_a_repeated_request_does_not_wait_for_a_newer_checkpoint(sender):
+    for applied in (60, 70, 80):
+        sender.replica.machine.applied = applied
+        sent = sender.work(needs_snapshot=["id2"])
+    assert sent == [0] and sender.checkpoints.index == 60
+
+
+def test_members_are_served_in_a_reproducible_order(sender):
+    peers = [f"id{number}" for number in range(2, 10)]
+    sender.work(needs_snapshot=peers)
+    sender.snapshots.work(Ready(), sender.now)
+    assert [chunk.dst for chunk in sender.said(sender.replica)] == peers
+
+
+def test_one_copy_serves_all_members_and_holds_the_log_until_the_last_has_it(sender):
+    droppable = sender.checkpoints.retention.droppable
+    sender.worker.pause()
+    sender.begin("id3", "id4")
+    assert len(sender.worker.jobs) == 1 and droppable(100) == 0
+    sender.worker.resume()
+    for peer in ("id3", "id4"):
+        sender.wait(0.1)
+        assert sender.has_copy and droppable(100) == 50
+        sender.hear(sender.size, installed=True, peer=peer)
+    sender.wait(0.1)
+    assert not sender.has_copy and droppable(100) == 100
+    assert sender.outcomes == [("id3", 50), ("id4", 50)]
+
+
+def test_a_failed_copy_releases_the_log_until_the_next_attempt(sender):
+    sender.disk.room_bytes = 0
+    sender.begin("id2")
+    assert sender.checkpoints.retention.droppable(100) == 100
+    sender.disk.room_bytes = None
+    for has_copy in (False, True):
+        sender.wait(RETRY_S / 2)
+        sender.work()
+        assert sender.has_copy is has_copy
+
+
+def test_a_corrupt_leader_sends_no_snapshot(sender):
+    sender.replica.state.corrupt = True
+    assert sender.begin("id2") == []
+
+
+def test_the_copy_waits_for_a_running_checkpoint(sender):
+    sender.replica.machine.applied, sender.replica.raft.durable = 60, 59
+    sender.replica.raft.progress["id2"].sending = Sending.SNAPSHOT
+    sender.checkpoints.checkpoint(None, sender.now)
+    assert sender.begin("id2") == []
+    assert sender.begin("a stranger") == []
+
+
+@pytest.mark.parametrize(("retry_in_s", "index"), [(0, 60), (1, 50)])
+def test_a_lagging_member_gets_a_new_checkpoint_unless_one_has_just_failed(sender, retry_in_s, index):
+    sender.replica.machine.applied = 60
+    sender.replica.raft.progress["id2"].sending = Sending.SNAPSHOT
+    sender.checkpoints.retry_at = sender.now + retry_in_s
+    sender.begin("id2")
+    assert sender.has_copy and sender.checkpoints.index == index
+
+
+def test_a_refused_copy_is_removed_once_nobody_else_reads_it(sender):
+    sender.begin("id2", "id3")
+    for peer, has_copy in (("id2", True), ("id3", False)):
+        sender.hear(sender.size, peer=peer)
+        sender.hear(0, peer=peer)
+        assert sender.has_copy is has_copy
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_broken_connection_ends_the_transfer_to_that_member(sender, has_begun):
+    sender.work(needs_snapshot=["id2"])
+    if has_begun:
+        sender.work()
+    sender.snapshots.disconnected("id3")
+    sender.snapshots.disconnected("id2")
+    assert sender.wait(1.0) == [] and not sender.has_copy
+    assert sender.outcomes == [("id2", None)]
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_deposed_leader_removes_its_copy(sender, has_begun):
+    sender.work(needs_snapshot=["id2"])
+    if has_begun:
+        sender.work()
+    sender.replica.state.is_leader = False
+    assert sender.wait(1.0) == [] and not sender.has_copy
+
+
+def test_closing_in_the_middle_of_a_transfer_removes_the_copy_and_sends_no_more(sender):
+    sender.begin("id2")
+    sender.snapshots.close()
+    assert not sender.has_copy and sender.hear(100) == sender.wait(1.0) == []
+
+
+# --- the receiver, message by message
+
+
+@pytest.fixture(scope="module")
+def whole():
+    """The snapshot of the entry 50 as a single chunk."""
+    copied, content = leaders_copy()
+    return InstallSnapshot("id1", "id2", 3, 50, 3, 0, len(content), copied.sha256, content)
+
+
+def part(whole, start, end=None):
+    return replace(whole, offset=start, data=whole.data[start:end])
+
+
+def test_chunks_queue_up_for_a_slow_disk(receiver, whole):
+    receiver.worker.pause()
+    assert receiver.hear(part(whole, 0, 100), part(whole, 100, 200)) == []
+    receiver.worker.step()
+    assert receiver.hear(part(whole, 200, 300)) == [(100, False)]
+    receiver.worker.resume()
+    assert receiver.replies() == [(200, False), (300, False)]
+
+
+def test_a_full_disk_is_reported_once_and_the_transfer_resumes_with_a_probe(receiver, whole, caplog):
+    assert not receiver.snapshots.lacks_space
+    receiver.disk.room_bytes = 150
+    receiver.worker.pause()
+    receiver.hear(*[part(whole, start, start + 100) for start in (0, 100, 200)])
+    receiver.worker.resume()
+    probe = part(whole, 300, 300)
+    assert receiver.hear(probe, probe) == [(100, False)] and receiver.snapshots.lacks_space
+    assert [record.levelname for record in caplog.records].count("ERROR") == 1
+    receiver.disk.room_bytes = None
+    assert receiver.hear(probe) == [(200, False)] and not receiver.snapshots.lacks_space
+    assert receiver.hear(part(whole, 200))[-1] == (whole.size, True)
+
+
+def test_a_transfer_resumes_if_space_appears_between_two_queued_attempts(receiver, whole):
+    receiver.disk.room_bytes = 0
+    receiver.hear(part(whole, 0, 100))
+    receiver.worker.pause()
+    receiver.hear(part(whole, 100, 100), part(whole, 100, 100))
+    receiver.worker.step()
+    receiver.disk.room_bytes = None
+    receiver.worker.resume()
+    assert receiver.hear(part(whole, 100))[-1] == (whole.size, True)
+
+
+@pytest.mark.parametrize(("size", "replies"), [(100, [(10, False)]), (101, [])])
+def test_a_full_disk_takes_another_snapshot_only_if_it_fits_in_place_of_the_partial_one(receiver, whole, size, replies):
+    receiver.disk.room_bytes = 100
+    receiver.hear(part(whole, 0, 100), part(whole, 100, 200))
+    assert receiver.hear(replace(part(whole, 0, 10), size=size)) == replies
+
+
+@pytest.mark.parametrize(("code", "is_full"), [(errno.ENOSPC, True), (errno.EIO, False)])
+def test_a_failed_final_fsync_discards_the_file(receiver, whole, code, is_full):
+    receiver.disk.fail("fdatasync", code, times=1)
+    assert receiver.hear(whole) == [(whole.size, False)]
+    assert not receiver.has_file and receiver.snapshots.lacks_space is is_full
+
+
+def test_a_write_error_other_than_a_full_disk_ends_the_node(receiver, whole):
+    receiver.disk.fail("pwrite", errno.EIO)
+    with pytest.raises(OSError):
+        receiver.hear(whole)
+
+
+@pytest.mark.parametrize("claim", [{"index": 51}, {"sha256": "0" * 64}])
+def test_a_sound_file_is_refused_if_it_is_not_the_announced_one(receiver, whole, claim):
+    assert receiver.hear(replace(whole, **claim)) == [(whole.size, False)]
+    assert receiver.store.meta.applied == 0 and not receiver.has_file
+
+
+def test_a_snapshot_without_a_configuration_is_refused(receiver, whole):
+    with store_of_50(SimDisk()) as store:
+        stores.checkpoint(store, 51, configuration=None)
+        data = store.disk.content(store.path)
+    chunk = replace(whole, index=51, size=len(data), sha256=hashlib.sha256(data).hexdigest(), data=data)
+    assert receiver.hear(chunk) == [(len(data), False)] and not receiver.has_file
+
+
+def test_a_verified_file_is_closed_before_it_becomes_the_snapshot(whole):
+    """Closing any descriptor of a file releases the process's POSIX locks on it, including those of SQLite."""
+    disk = SimDisk()
+    disk.make_directory(HOME)
+    file = IncomingFile(disk, HOME / "incoming.db", whole)
+    file.write(whole.data, 0)
+    assert file.verify().applied == 50 and not disk.handles
+
+
+def test_a_leftover_file_does_not_end_up_in_the_new_one(receiver, whole):
+    receiver.disk.put(HOME / "incoming.db", bytes(1000))
+    receiver.hear(part(whole, 0, 100))
+    assert receiver.disk.content(HOME / "incoming.db") == whole.data[:100]
+
+
+@pytest.mark.parametrize("other", [{"sha256": "b"}, {"size": 9001}, {"index": 51}, {"src": "id3"}])
+def test_a_chunk_of_another_file_starts_over(receiver, whole, other):
+    receiver.worker.pause()
+    receiver.hear(part(whole, 0, 100), replace(part(whole, 0, 10), **other))
+    receiver.worker.resume()
+    assert receiver.replies() == [(10, False)]
+    receiver.close()
+    assert not receiver.has_file and not receiver.disk.handles
+
+
+def test_a_partial_file_is_removed_when_its_sender_disconnects(receiver, whole):
+    receiver.hear(part(whole, 0, 100))
+    receiver.snapshots.disconnected("id3")
+    assert receiver.has_file
+    receiver.snapshots.disconnected("id1")
+    assert not receiver.has_file
+
+
+def test_a_complete_file_is_verified_once_and_installed_whatever_happens_to_its_sender(receiver, whole):
+    probe = part(whole, whole.size)
+    receiver.worker.pause()
+    receiver.hear(whole, probe)
+    receiver.worker.step()
+    receiver.worker.step()
+    assert receiver.hear(probe) == [(whole.size, False)] * 3 and len(receiver.worker.jobs) == 1
+    receiver.snapshots.disconnected("id1")
+    receiver.replica.raft.leader = "id3"
+    receiver.snapshots.tick(1.0)
+    assert receiver.hear(replace(whole, src="id3", index=60)) == []
+    receiver.worker.resume()
+    assert receiver.store.meta.applied == 50
+
+
+def test_closing_during_the_verification_installs_nothing(receiver, whole):
+    receiver.worker.pause()
+    receiver.hear(whole)
+    receiver.worker.step()
+    receiver.snapshots.close()
+    receiver.worker.resume()
+    assert receiver.store.meta.applied == 0 and not receiver.has_file
+
+
+def test_the_install_waits_for_the_readers_of_the_old_file(receiver, whole):
+    reader = PausableWorker()
+    reader.pause()
+    receiver.checkpoints.use_file(lambda: 0, lambda result, error: None, reader)
+    assert receiver.hear(whole) == [(whole.size, False)]
+    reader.resume()
+    receiver.snapshots.tick(1.0)
+    assert receiver.replies() == [(whole.size, True)] and receiver.store.meta.applied == 50
+
+
+@pytest.mark.parametrize(
+    ("is_corrupt", "base", "commit", "applied"),
+    [(False, 0, 49, 50), (False, 0, 50, 0), (True, 50, 60, 50), (True, 51, 60, 0)],
+)
+def test_a_snapshot_that_the_log_overtakes_replaces_only_corrupt_data_and_leaves_no_gap(
+    receiver, whole, is_corrupt, base, commit, applied
+):
+    receiver.worker.pause()
+    receiver.hear(whole)
+    receiver.replica.state.corrupt = is_corrupt
+    receiver.replica.raft.log.base_index, receiver.replica.raft.commit = base, commit
+    receiver.worker.resume()
+    assert receiver.store.meta.applied == applied and not receiver.has_file
+
+
+def test_a_member_with_an_empty_log_acknowledges_chunks(receiver, whole):
+    receiver.replica.raft.durable = 0
+    assert receiver.hear(part(whole, 0, 100)) == [(100, False)]
+
+
+@pytest.mark.parametrize(
+    ("is_corrupt", "leader", "requests"), [(True, "id1", 2), (False, "id1", 0), (True, None, 0), (True, "id2", 0)]
+)
+def test_only_a_corrupt_follower_asks_for_a_snapshot_and_only_at_intervals(receiver, is_corrupt, leader, requests):
+    receiver.replica.raft.configure_mock(id="id2", leader=leader)
+    receiver.replica.state.corrupt = is_corrupt
+    for intervals in (0, 0.5, 1):
+        receiver.snapshots.tick(100 + intervals * REQUEST_EVERY_S)
+    assert receiver.replica.state.send.call_count == requests
+
+
+def test_a_corrupt_member_stops_asking_while_a_snapshot_arrives(receiver, whole):
+    receiver.replica.raft.leader, receiver.replica.state.corrupt = "id1", True
+    receiver.hear(part(whole, 0, 100))
+    receiver.snapshots.tick(100.0)
+    receiver.replica.state.send.assert_not_called()
