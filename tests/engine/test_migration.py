@@ -14,8 +14,8 @@ import pytest
 from ddb.engine import migration
 from ddb.engine.migration import OLD, WORK, migrate
 from ddb.errors import CorruptLog, CorruptStore, StartupError
-from ddb.protocol.codec import decode_batch
-from ddb.protocol.messages import HardState
+from ddb.protocol.codec import decode_batch, encode_config
+from ddb.protocol.messages import Configuration, HardState, Member
 from ddb.state.kv import StateMachine
 from ddb.state.table import VALUE
 from ddb.storage import log_record, sqlite_snapshot
@@ -61,12 +61,15 @@ def migrated(directory, disk=None):
     migrate(directory, disk or QuickDisk())
     with Log(directory / "log", QuickDisk()) as log, Store.open(directory / "state.db", disk=QuickDisk()) as store:
         machine = StateMachine(store, store.meta.applied)
+        changed = []
+        machine.on_changes = lambda batch, changes: changed.extend(key for _, key, *_ in changes)
         batches = [decode_batch(log.read(batch.first)) for batch in log.batches]
         return SimpleNamespace(
             replies=[json.loads(reply) for batch in batches for reply in machine.apply_batch(batch)],
-            commands=[command for batch in batches for command in batch.commands],
+            commands=[command for batch in batches for command in batch.commands or ()],
             values={key: json.loads(row[VALUE]) for key, row in store.rows()},
             history={key: row and json.loads(row[VALUE]) for _, key, row, *_ in store.history(*store.history_span)},
+            changed=changed,
             leases=machine.leases.of,
             hard_state=log.hard_state,
         )
@@ -146,6 +149,15 @@ def test_a_new_attempt_discards_unfinished_files_and_keeps_earlier_old_ones(data
     assert files(data / f"{OLD}-1") == earlier
 
 
+def test_another_process_may_finish_the_migration_first(data):
+    class Overtaken(QuickDisk):
+        def lock(self, path):
+            migrate(data, QuickDisk())
+            return super().lock(path)
+
+    assert list(migrated(data, Overtaken()).values) == ["a", "b", "c"]
+
+
 def test_a_directory_without_old_data_is_not_touched(tmp_path):
     migrate(tmp_path / "n1")
     assert not any(tmp_path.iterdir())
@@ -214,6 +226,12 @@ def test_several_segments_are_copied_unchanged_in_groups_of_limited_size(empty, 
     assert (new.commands, new.hard_state) == ([command] * 6, HardState(2, "n1"))
     _, *lines = log_record.lines(files(empty)["log/00000001.log"])
     assert len({line.group for line in lines}) == 3
+
+
+def test_a_configuration_may_contain_escaped_characters(empty):
+    config = Configuration("c", "bully", (Member("n1", '"n1"', "host:1", True),))
+    write_segment(empty, json.loads(encode_config(1, 1, 1, config).data), put(2, "a"))
+    assert migrated(empty).values == {"a": 1}
 
 
 def test_a_cut_may_reach_back_before_the_oldest_segment(data):
@@ -304,6 +322,12 @@ def test_entries_keep_the_effects_and_the_replies_that_they_had(empty):
     assert [result.get("value") for result in txn["results"]] == [huge + 2, 3, 3, None]
 
 
+def test_changes_that_cancel_each_other_out_are_kept_for_watchers(empty, monkeypatch):
+    monkeypatch.setattr("ddb.state.kv.REPLY_BYTES_MAX", 1)  # so that today's rules refuse the txn
+    write_segment(empty, entries(1, ["txn", [], [["put", "a", 1], ["delete", "a"]], []]))
+    assert migrated(empty).changed == ["a", "a"]
+
+
 def test_long_replies_are_limited_as_they_were(empty):
     def txn(key, kib):
         return ["txn", [], [*[["get", "16 KiB"]] * (kib // 16), ["put", key, 1]], []]
@@ -337,7 +361,7 @@ def test_a_condition_on_a_misread_string_still_holds_and_doubtful_ones_are_named
             put_if("doubtful order", "old", "<", "D:"),
             put_if("misread", "old", "=", MISREAD),
             put_if("same term", "new", "=", PATH),
-            put_if("no escapes", "plain", "=", "text"),
+            put_if("no escapes", "plain", "<", "z"),
             put_if("no string", "list", "=", [PATH]),
             put_if("another value", "old", "=", "D:"),
             put_if("no key", "absent", "=", PATH),

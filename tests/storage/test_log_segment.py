@@ -80,6 +80,14 @@ def test_a_recovery_syncs_what_a_killed_process_had_only_written(disk, log, oper
     assert durable_files(disk)[second].startswith(disk.content(second))
 
 
+def test_a_recovery_ignores_what_a_failed_fsync_left_in_the_cache(disk, log):
+    disk.fail("fdatasync", errno.EIO, times=1)
+    with pytest.raises(OSError):
+        append(log)
+    disk.restart(random.Random(1))
+    assert Log(DIRECTORY, disk).last == (1, 1)
+
+
 def test_a_torn_write_is_removed_durably_with_a_warning(disk, log, caplog):
     whole = records(disk)
     disk.put(FIRST, whole + b"70 0 12bb" * 30)
@@ -146,6 +154,12 @@ def test_a_file_that_lacks_its_last_byte_is_truncated(disk, log):
     assert not log.truncated_files()
     disk.names[FIRST].truncate(size - 1)
     assert log.truncated_files() == [FIRST]
+
+
+def test_zeros_after_the_last_record_are_no_truncation(disk, log):
+    disk.names[FIRST].write(bytes(10), len(records(disk)))
+    for _ in ("all records", "only the end"):
+        assert not log.truncated_files()
 
 
 def test_an_older_copy_that_was_written_over_the_file_counts_as_a_truncation(disk, log):
