@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import random
 import sqlite3
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -98,6 +100,15 @@ def test_saved_times_stay_until_there_are_newer_ones(store):
     assert store.saved_times() == (2, {KEY: 1})
 
 
+def test_pages_beyond_the_writers_cache_go_to_the_disk_before_the_commit(store, monkeypatch):
+    monkeypatch.setattr(checkpoint_writer, "WRITER_CACHE_KIB", 16)
+    put(store, KEY, LARGE, 2)
+    written_before = {}
+    store.disk.on_statement = lambda path, sql: written_before.update({sql: wal_bytes(store)})
+    checkpoint(store, 2)
+    assert written_before["COMMIT"] > 0
+
+
 def test_a_shutdown_cancels_a_checkpoint(store):
     fill(store, 3, 2)
     store.ending = True
@@ -158,6 +169,15 @@ def test_borrowing_stops_at_half_if_another_program_takes_the_space(store, taker
     disk.refuse("PRAGMA wal_checkpoint*")
     store.shrink()
     assert asked == [False, taker == "another program"]
+
+
+@pytest.mark.parametrize(("number", "raised"), [(errno.ENOSPC, ReadOnly), (errno.EIO, OSError)])
+def test_a_small_write_tells_a_full_disk_from_a_broken_one(store, number, raised):
+    store.disk.refuse("COMMIT", sqlite3.SQLITE_IOERR_WRITE)
+    store.disk.pwrite = mock.Mock(side_effect=OSError(number, "refused"))
+    with pytest.raises(raised):
+        checkpoint(store, 2)
+    assert raised is OSError or not Path(f"{store.path}.new").exists()
 
 
 def test_a_locked_file_is_neither_replaced_nor_a_reason_to_borrow(store, loans):

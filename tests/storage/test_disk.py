@@ -434,13 +434,17 @@ def test_a_refused_lock_leaks_no_descriptor(tmp_path, unclosed):
 
 
 def test_flushing_begins_with_the_write_ahead_log_and_leaks_no_descriptor(tmp_path, monkeypatch, unclosed):
-    disk, synced = Disk(), SimpleQueue()
+    disk, synced, others = Disk(), SimpleQueue(), set(threading.enumerate())
     touch(disk, tmp_path / "db-wal")
     monkeypatch.setattr("ddb.storage.disk._fdatasync", lambda handle: synced.put(os.fstat(handle).st_ino))
     monkeypatch.setattr("ddb.storage.disk.FLUSH_EVERY_S", 0.001)
-    with opened(disk, tmp_path / "db") as handle, disk.flushing(tmp_path / "db", handle):
-        for name in ("db-wal", "db"):
-            assert synced.get(timeout=10) == (tmp_path / name).stat().st_ino
+    with opened(disk, tmp_path / "db") as handle:
+        with disk.flushing(tmp_path / "db", handle):
+            (flusher,) = [thread for thread in set(threading.enumerate()) - others if thread.name == "flusher"]
+            assert flusher.daemon, "a hanging disk must not block the exit"
+            for name in ("db-wal", "db"):
+                assert synced.get(timeout=10) == (tmp_path / name).stat().st_ino
+        assert not flusher.is_alive(), "it could miss a failure, or use a closed handle"
     assert not unclosed
 
 

@@ -317,6 +317,7 @@ def test_the_loop_hears_once_that_the_disk_is_full_and_once_that_it_has_space():
     writer.disk.room_bytes = 0
     writer.save(None, [batch(1, 1, value="x" * 100_000)])
     assert writer.take() == 1
+    assert writer.is_awaited, "until the loop says otherwise, each save wakes it"
     assert not writer.sync() and not writer.sync()
     writer.disk.room_bytes = None
     assert writer.sync() and writer.sync()
@@ -344,19 +345,19 @@ def test_the_time_of_each_sync_is_recorded(monkeypatch):
 def test_a_save_in_place_is_reported_from_the_second_check_until_it_ends(monkeypatch):
     queue = mock.Mock(SimpleQueue)
     monkeypatch.setattr(group_commit, "SimpleQueue", lambda: queue)
-    monkeypatch.setattr(group_commit, "WATCH_EVERY_S", 1)
+    monkeypatch.setattr(group_commit, "WATCH_EVERY_S", group_commit.STALLED_S / 4)
     writer, reports = SteppedWriter(), []
     writer.on_loop_held_up = lambda: reports.append("held up")
     writer.on_loop_stalled = lambda: reports.append("stalled")
 
-    def wait_four_seconds():
-        queue.get.side_effect = [Empty] * 4 + [None]
+    def wait_for_five_checks():
+        queue.get.side_effect = [Empty] * 5 + [None]
         writer.take()
 
-    writer.disk.on_change = lambda operation, path: operation == "fdatasync" and wait_four_seconds()
+    writer.disk.on_change = lambda operation, path: operation == "fdatasync" and wait_for_five_checks()
     writer.save(HardState(1), in_place=True)
-    wait_four_seconds()
-    assert reports == ["held up", "stalled", "stalled"]
+    wait_for_five_checks()
+    assert reports == ["held up", "held up", "stalled", "stalled"]
 
 
 def test_closing_ends_an_idle_thread_and_closes_the_files():

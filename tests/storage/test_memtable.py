@@ -176,3 +176,17 @@ def test_many_evicted_rows_are_freed_in_slices_on_another_thread(monkeypatch):
         if thread.name == "ddb-free":
             thread.join(10)
     assert pauses == [(15, True), (5, True), (0, True)]
+
+
+def test_the_rows_of_a_checkpoint_do_not_overfill_the_cache():
+    cache = RowCache(BYTES_MAX)
+    cache.absorb(with_new(KEYS))
+    assert 0 < cache.bytes <= BYTES_MAX
+
+
+def test_the_cache_keeps_only_a_few_generations_because_a_miss_searches_them_all(monkeypatch):
+    monkeypatch.setattr(memtable, "MOVED_MAX", 1)
+    cache = RowCache(BYTES_MAX)
+    for keys in ("ab", "cd", "ef", "gh", "ij"):
+        cache.absorb(with_new(keys))
+    assert sorted(cache.pick("abcdefghij")) == list("cdefghij")

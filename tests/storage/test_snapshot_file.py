@@ -82,6 +82,20 @@ def test_a_disk_error_prevents_the_start(operation):
         snapshot_file.prepare(disk, PATH)
 
 
+def test_a_start_finishes_an_interrupted_replacement():
+    disk = SimDisk()
+    disk.put(Path(f"{PATH}.next"), b"new")
+    snapshot_file.prepare(disk, PATH)
+    assert disk.content(PATH) == b"new"
+
+
+def test_a_file_without_the_tables_of_a_snapshot_is_not_opened():
+    disk = SimDisk()
+    disk.put(PATH, b"")
+    with closing(SnapshotFile(PATH, disk)) as file, pytest.raises(CorruptStore):
+        file.open(bool)
+
+
 def test_a_write_protected_file_is_not_opened():
     disk = SimDisk()
     disk.make_directory(PATH.parent)
