@@ -8,7 +8,7 @@ import pytest
 
 from ddb import errors
 from ddb.client import prefetched_leases
-from tests.support.simulated_tests import simulated
+from tests.support.simulated_tests import Observed, simulated
 
 KEY = 'k/"\\🌊'
 
@@ -73,10 +73,10 @@ async def test_a_keepalive_gets_half_of_the_remaining_time_or_two_seconds_if_the
 ):
     caplog.set_level(logging.DEBUG, "ddb.client")
     sim.delays_s["lease_keepalive"] = 60
-    async with sim.connect().lease(ttl_s):
+    async with sim.connect().lease(ttl_s) as lease:
         await asyncio.sleep(ttl_s / 3)
         with sim.takes(timeout_s - 0.1, timeout_s + 0.1):
-            await sim.until(lambda: any(record.module == "leases" for record in caplog.records), ttl_s)
+            await sim.until(lambda: f"lease {lease.id}" in caplog.text.lower(), ttl_s)
 
 
 @simulated()
@@ -109,6 +109,23 @@ async def test_a_renewal_task_that_is_cancelled_from_outside_warns(sim, caplog):
     assert task.cancelled() and str(lease.id) in warning
 
 
+@simulated()
+async def test_a_keepalive_that_overlaps_the_change_to_the_next_item_is_no_loss(sim):
+    async def work(task):
+        if task.value == "first":
+            sim.delays_s["scan"] = 0.2  # the keepalive looks for this claim only after it is completed
+            await sim.until(lambda: "lease_keepalive" in sim.ops, 4)
+        else:
+            await asyncio.sleep(0.5)
+            losses.append(task.lost)
+            stop.set()
+
+    queue, stop, losses = sim.connect().queue(KEY), asyncio.Event(), []
+    await queue.put_all(["first", "second"])
+    await queue.work(work, stop=stop)
+    assert losses == [False] and sim.ops.count("lease_grant") == 1
+
+
 # ---------------------------------------------------------------- ends
 
 
@@ -130,7 +147,10 @@ async def test_ending_a_lease_twice_is_no_error_but_using_it_again_is(sim, caplo
     lease = await sim.connect().lease(3)
     for end in (lease.give_back, lease.revoke, lease.give_back):
         await end()
-    assert not sim.leases and not warnings(caplog)
+        assert not sim.leases and not warnings(caplog)
+    with pytest.raises(errors.BadRequest) as caught:
+        await lease.keepalive()
+    assert "lease_grant" not in str(caught.value), "a Python program knows it as `db.lease`"
     with pytest.raises(errors.BadRequest):
         async with lease:
             pass
@@ -217,6 +237,22 @@ async def test_a_forked_child_can_neither_rely_on_a_lease_nor_end_it(sim, caplog
     assert sim.ops == ["lease_grant"] * 2 and not warnings(caplog)
 
 
+def test_a_lease_can_not_be_kept_or_given_back_once_its_event_loop_is_closed():
+    async def keep():
+        return (await sim.connect().lease(60)).keep()
+
+    async def use(lease):
+        with pytest.raises(errors.BadRequest):
+            lease.keep()
+        await lease.give_back()
+
+    with Observed(nodes=1, seed=1) as sim:
+        lease = sim.play(keep(), on="first")
+        sim.loop("first").close()
+        sim.play(use(lease), on="second")
+        assert sim.ops == ["lease_grant"]
+
+
 # ---------------------------------------------------------------- prefetched leases
 
 
@@ -252,6 +288,18 @@ async def test_a_lock_in_a_series_may_be_released_after_its_client_is_closed(sim
         await lock.acquire()
     await lock.release()
     assert not sim.leases and not warnings(caplog)
+
+
+@simulated()
+async def test_a_forked_child_sends_nothing_when_it_releases_a_lock_of_a_series(sim):
+    db = sim.connect()
+    await take_locks_until_one_is_prefetched(db)
+    lock = db.lock(KEY)
+    await lock.acquire()
+    sim.asked.clear()
+    with forked():
+        await lock.release()
+    assert not sim.ops
 
 
 @simulated()

@@ -60,7 +60,7 @@ async def test_a_lock_reports_that_it_is_lost_once_its_key_was_deleted(sim, capl
     with pytest.raises(errors.LockLost):
         async with lock:
             await asyncio.sleep(0.4)
-            assert lock.held and str(lock.token) in repr(lock)
+            assert lock.held and not lock.lost and str(lock.token) in repr(lock)
             assert ["value" in item for item in sim.asked[-1].reply["items"]] == [False]
             await db.delete(lock.key)
             if comes_back:
@@ -89,7 +89,7 @@ async def test_a_lease_that_expires_during_the_release_is_no_loss(sim):
 
 
 @simulated()
-async def test_on_lost_is_called_for_a_holder_but_not_for_a_waiter(sim):
+async def test_on_lost_is_called_for_a_holder_but_not_for_a_waiter(sim, caplog):
     db, calls = sim.connect(), []
     lock = db.lock(NAME, 1, on_lost=lambda: calls.append("lost"))
     async with db.lock(NAME):
@@ -99,8 +99,7 @@ async def test_on_lost_is_called_for_a_holder_but_not_for_a_waiter(sim):
     assert await waiting and not calls
     await sim.end_lease(lock.lease.id)
     await asyncio.sleep(0.5)
-    await lock.release()
-    assert len(calls) == 1
+    assert calls == ["lost"] and not [record for record in caplog.records if record.name == "ddb.client"]
 
 
 @simulated()
@@ -188,6 +187,8 @@ async def test_a_semaphore_admits_a_waiter_as_soon_as_any_holder_leaves(sim):
     oldest = db.semaphore(NAME, 2)
     assert await oldest.acquire() and await db.semaphore(NAME, 2).acquire()
     waiting = await waiter(db.semaphore(NAME, 2))
+    assert not await db.semaphore(NAME, 2).acquire(wait_s=0)
+    assert "scan" not in sim.ops, "a change behind the waiter does not wake it"
     with sim.takes(0, 0.1):
         await oldest.release()
         assert await waiting
@@ -225,7 +226,7 @@ async def test_the_holders_of_a_write_lock_are_the_first_readers_or_one_writer(s
 async def test_only_a_leader_can_proclaim_and_its_value_lasts_into_the_next_campaign(sim):
     db = sim.connect()
     election = db.election(NAME)
-    await election.campaign("first")
+    assert await election.campaign("first") and (await election.leader()).value == "first"
     await election.proclaim(NAME)
     await db.delete(election.key)
     with pytest.raises(errors.LockLost):

@@ -79,6 +79,7 @@ def write(op, **fields):
 
 
 def test_the_clock_is_logged_once_a_second_while_a_key_has_a_ttl(leader):
+    assert not leader.expiry.has_keys
     leader.put([KEY], ttl=2.25)
     assert [leader.tick(0.5) for _ in range(4)] == [[], [[]], [], [[]]] and leader.expiry.has_keys
     assert leader.tick(0.5) == [[KEY]] and leader.expiry.has_keys

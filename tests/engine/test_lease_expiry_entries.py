@@ -6,6 +6,7 @@ import pytest
 
 from ddb.engine import lease_expiry
 from ddb.protocol.codec import decode_batch
+from ddb.protocol.grammar import LEASE_TIME_LEVEL
 from ddb.protocol.messages import FreeSpace
 from tests.support import replica_cluster
 from tests.support.lease_cluster import LeaseCluster
@@ -54,7 +55,7 @@ def transfer(cluster, to=None):
 
 @pytest.mark.parametrize(("ttl_s", "after_s"), [(1.5, 1), (5, 2)])
 def test_a_lease_is_overdue_after_two_fifths_of_its_ttl_but_at_least_a_second(ttl_s, after_s):
-    cluster = LeaseCluster("a")
+    cluster = LeaseCluster("a", level=LEASE_TIME_LEVEL)
     lease = overdue_lease(cluster, ttl_s)
     assert after_s <= ttl_s - remaining_s(cluster, lease) < after_s + 0.35
     assert len(logged(cluster, "lease_time")) == 1
@@ -202,6 +203,16 @@ def test_a_member_that_leads_again_forgets_its_old_deadlines():
     assert logged(cluster, "session_expire") == []
 
 
+def test_a_member_that_leads_again_checks_the_deadlines_without_its_old_delay(monkeypatch):
+    cluster = LeaseCluster("ab")
+    with monkeypatch.context() as many_leases:
+        many_leases.setattr(lease_expiry, "CHECK_PAUSE_PER_LEASE_S", 5)
+        lease = cluster.grant(0.3)
+    transfer(cluster)
+    transfer(cluster)
+    assert cluster.lived_s(lease, cluster.now) < 1
+
+
 def test_a_member_that_leads_again_does_not_wait_for_its_lost_entry():
     cluster = LeaseCluster()
     lease, first = overdue_lease(cluster, 5), cluster.leads()
@@ -221,7 +232,8 @@ def test_a_new_leader_sets_no_deadline_until_it_has_applied_the_last_renewal():
     assert cluster.kept_alive(lease)["ok"]
     cluster.net.bounds = replace(cluster.net.bounds, apply_bytes_max=1)  # one batch in each turn
     cluster.start("a")
-    cluster.until(lambda: cluster.replicas["a"].machine.applied > lease + 2)
+    cluster.leads()
+    assert cluster.has(lease) and not overdue(cluster)
     assert remaining_s(cluster, lease) == pytest.approx(3, abs=0.1)
 
 
