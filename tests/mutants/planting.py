@@ -96,6 +96,8 @@ def _patched(function: FunctionType, patches: list[Patch]) -> FunctionType:
     lines = source.splitlines()
     while not lines[0].startswith(("def ", "async def ")):
         del lines[0]  # a decorator: the function inside is what is wanted
+    if "__class__" in function.__code__.co_freevars:
+        lines.append("    __class__")  # the new code needs the same cell, even if it no longer calls `super()`
     # Inside a class, so that `super()` works, and a recursive function still finds itself among the globals.
     outer = "class Outer:\n" + textwrap.indent("\n".join(lines), "    ")
     namespace: dict[str, Any] = {}

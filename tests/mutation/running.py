@@ -88,7 +88,7 @@ def judge(mutation, tests, budget_s, hints):
     def cost(test):
         path = test.item.path
         odds = 1 + 3 * (path.parent.name in module.parts) + 10 * (module.stem in path.stem)
-        return test.item.nodeid not in proven, test.seconds / odds
+        return test.seconds / (odds + 100 * (test.item.nodeid in proven))
 
     tests = sorted(tests, key=cost)
     totals = itertools.accumulate((test.seconds for test in tests), initial=0)
