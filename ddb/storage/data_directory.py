@@ -267,6 +267,7 @@ def _move(disk: Disk, old: Path, new: Path) -> None:
     for name in names:
         _move(disk, old / name, new / name)
     fsync_directory(disk, new)
+    fsync_directory(disk, old)  # or a power failure could bring the files back
 
 
 def lock_directory(path: Path, disk: Disk, main_file: str) -> int:

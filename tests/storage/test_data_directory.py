@@ -298,8 +298,7 @@ def test_the_data_is_durable_in_its_folder_before_the_identity_says_so(disk, dat
         disk.put(SIMULATED / name, b"data")
     places = watch_durable_data(disk)
     folder = data.set_aside("why", 0, "new")
-    assert places[-1] >= {folder / "state.db", folder / "log/00000001.log"}
-    assert data.store_path not in places[-1]
+    assert places[-1] == {folder / "state.db", folder / "log/00000001.log"}
 
 
 def test_the_next_start_finishes_setting_the_data_aside(disk, data):
