@@ -1,7 +1,7 @@
 """Planted bugs (tests/mutants) are noticed by a test or by the simulator. Each is planted in a process of its own.
 
-The default run plants one bug in eight, and the others are `slow`. The simulator looks for those that no test notices
-and a few more. In the long form, it looks for all that it can find.
+The default run plants one bug in eight, and CI plants all that a test notices. `bin/test -e release` also replays each
+recorded run of the simulator, with and without its bug.
 """
 
 from __future__ import annotations
@@ -16,23 +16,17 @@ from tests.mutants import CATALOGUE
 from tests.mutants.claims import check, module_of
 from tests.mutants.forks import Forks
 from tests.mutants.planting import Mutant, Patch, Rotten, mutant, planted
-from tests.mutants.simulated import Found, recorded, search, simulate
-from tests.support.proving import few, size
+from tests.mutants.simulated import recorded, search, simulate
 
 # A worker of pytest-xdist has a thread. The forked processes take none of its locks.
 pytestmark = pytest.mark.filterwarnings("ignore:.*use of fork:DeprecationWarning")
 
-SEEDS_MORE = range(1, 31)  # where the code has changed, the bug may be found in other seeds than was recorded
 CLAIMED = [bug for bug in CATALOGUE if bug.claim]
 CLAIMS = sorted({bug.claim for bug in CLAIMED})
 SAMPLE = CLAIMED[::8]
 FOUND = recorded()
 SIMULATED = [bug for bug in CATALOGUE if bug.name in FOUND]
-SIMULATED = size([bug for number, bug in enumerate(SIMULATED) if not bug.claim or number % 5 == 0], SIMULATED)
 RUNS = sorted({(FOUND[bug.name].aim, FOUND[bug.name].seed) for bug in SIMULATED})
-RUNS = size(
-    [run for run in RUNS if run[0] != "all faults"], RUNS
-)  # tests/tools/sim/test_run.py has some with all faults
 for _claim in CLAIMS:
     module_of(_claim)  # once, here, rather than in each forked process
 
@@ -51,15 +45,11 @@ def work_of(item: pytest.Item) -> tuple[Callable[[], Any], Mutant | None] | None
     if name == test_without_a_mutant_the_claim_holds.__name__:
         return partial(check, values["claim"]), None
     if name == test_the_simulator_finds_the_mutant.__name__:
-        return partial(find, FOUND[values["bug"].name]), values["bug"]
+        found = FOUND[values["bug"].name]
+        return partial(simulate, found.aim, found.seed), values["bug"]
     if name == test_without_a_mutant_the_simulator_finds_nothing.__name__:
         return partial(simulate, values["aim"], values["seed"]), None
     return None
-
-
-def find(found: Found) -> str | None:
-    """What the simulator finds now."""
-    return simulate(found.aim, found.seed) or str(search(found.aim, SEEDS_MORE) or "") or None
 
 
 def assert_is_the_planted_bug(outcome: str) -> None:
@@ -70,7 +60,7 @@ def assert_is_the_planted_bug(outcome: str) -> None:
 @pytest.fixture(scope="module")
 def forks(request: pytest.FixtureRequest) -> Iterator[Forks]:
     """The processes of all chosen tests of this file, in the order of these."""
-    made = Forks(patience_s=size(60.0, 600.0))  # one that looks for a bug in many seeds takes minutes
+    made = Forks(patience_s=200.0)
     for item in request.session.items:
         if item.path == request.path and (work := work_of(item)) is not None:
             made.add(item.nodeid, *work)
@@ -119,11 +109,10 @@ def test_without_a_mutant_the_claim_holds(claim: str, outcome: str | None) -> No
     assert outcome is None
 
 
-@pytest.mark.slow
-@pytest.mark.proof
-@pytest.mark.parametrize("bug", few(SIMULATED, 2), ids=str)
+@pytest.mark.release
+@pytest.mark.parametrize("bug", SIMULATED, ids=str)
 def test_the_simulator_finds_the_mutant(bug: Mutant, outcome: str | None) -> None:
-    assert outcome is not None, f"neither {FOUND[bug.name]} nor more seeds notice: {bug.wrong}"
+    assert outcome is not None, f"{FOUND[bug.name]} is stale. To record a new run: python3 -m tests.mutants --recorded"
     assert_is_the_planted_bug(outcome)
 
 
@@ -134,8 +123,7 @@ def test_the_simulator_notices_strings_that_a_restart_spoils_within_ten_seeds() 
         assert search("rot", range(1, 11)) is not None  # these faults restart nodes
 
 
-@pytest.mark.slow
-@pytest.mark.proof
+@pytest.mark.release
 @pytest.mark.parametrize(("aim", "seed"), RUNS, ids=str)
 def test_without_a_mutant_the_simulator_finds_nothing(aim: str, seed: int, outcome: str | None) -> None:
     assert outcome is None

@@ -1,6 +1,7 @@
 """The seeded programs of tests/tools/sim/programs/ find nothing in the client, and each fault that is put back."""
 
 import random
+import sys
 from unittest import mock
 
 import pytest
@@ -15,6 +16,7 @@ from tests.tools.sim.programs.run import BY_NAME, WORKLOADS, Run
 
 
 @pytest.mark.proof
+@pytest.mark.ci_cases(len(WORKLOADS))
 @pytest.mark.parametrize("seed", few(range(size(3, 30) * len(WORKLOADS))))
 def test_the_client_keeps_its_promises(seed):
     run = Run(seed).play()
@@ -23,22 +25,29 @@ def test_the_client_keeps_its_promises(seed):
 
 @pytest.mark.slow
 @pytest.mark.proof
-@pytest.mark.parametrize("seed", few(range(size(3, 30)), 1))
-@pytest.mark.parametrize("workload", few(BY_NAME, 2))
+@pytest.mark.ci_cases(len(BY_NAME))
+@pytest.mark.parametrize("workload", BY_NAME)
+@pytest.mark.parametrize("seed", range(size(3, 30)))
 def test_a_named_workload_keeps_its_promises(workload, seed):
     run = Run(seed, workload).play()
     assert run.violation is None, run.story
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("name", few(MENDED))
+@pytest.mark.release
+@pytest.mark.parametrize("name", MENDED)
 def test_a_fault_that_is_put_back_is_found(name):
-    """The recorded seed comes first, to save time. Another version of asyncio may need another one."""
     mended = MENDED[name]
+
+    def finds(seed):
+        violation = Run(seed, mended.workload).play().violation
+        return violation and violation.invariant == mended.invariant
+
     others = range(SEEDS // 10) if mended.workload else range(mended.seed % len(WORKLOADS), SEEDS, len(WORKLOADS))
     with planted(mended.bug):
-        violations = (Run(seed, mended.workload).play().violation for seed in [mended.seed, *others])
-        assert mended.invariant in (violation.invariant for violation in violations if violation)
+        seed = next(filter(finds, [mended.seed, *others]), None)
+    assert seed is not None, "no seed finds this bug any more"
+    if sys.version_info[:2] == (3, 11):  # the seeds were recorded with this version of asyncio
+        assert seed == mended.seed, f"The seed of {name!r} is stale. Replace {mended.seed} with {seed}."
 
 
 @pytest.mark.parametrize(
@@ -66,6 +75,7 @@ def test_every_fault_still_fits_the_code():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("workload", few([None, "queues", "mixed"]))
 def test_a_seed_gives_the_same_run_every_time(workload):
     first, second = (Run(8, workload).play() for _ in range(2))

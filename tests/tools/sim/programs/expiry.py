@@ -151,5 +151,5 @@ PLANTED = [
     (mutant(
         "ends-in-file", "the keys that a checkpoint has written never expire",
         "ddb.storage.snapshot_file:SnapshotFile.ends_after", "if self.meta.format < ENDS_FORMAT:", "if True:",
-    ), IN_TIME, 2),
+    ), IN_TIME, 5),
 ]  # fmt: skip

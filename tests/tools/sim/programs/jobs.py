@@ -222,7 +222,7 @@ PLANTED = [
             "once-gives-up-at-lock", "a caller gives up because the lock is taken, though its holder has not started",
             CALL + "run", "periods.is_running(state.record, state.token) and", "state.token is not None and",
         ),
-        NOT_SKIPPED, 0,
+        NOT_SKIPPED, 13,
     ),
     (
         mutant(

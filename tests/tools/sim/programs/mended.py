@@ -36,7 +36,7 @@ def _mended(name: str, seed: int, invariant: str, wrong: str, *texts: str) -> tu
 MENDED = dict(
     [
         _mended(
-            "no-deadline", 80, keys.IN_ORDER,
+            "no-deadline", 10, keys.IN_ORDER,
             "a write has no deadline, so one that was given up arrives later",
             "ddb.client.transport.handshake:Handshake.with_deadline", "if expiry is None or self._clock_ms is None:", "if True:",
         ),

@@ -106,5 +106,5 @@ PLANTED = [
     (mutant(
         "hidden-by-clock", "a node hides a key by its own clock",
         "ddb.state.queries:get_reply", "if row is None:", "if row is None or 0 < row[-1] < clock_ms():",
-    ), STAYS_GONE, 1),
+    ), STAYS_GONE, 3),
 ]  # fmt: skip

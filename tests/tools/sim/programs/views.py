@@ -165,6 +165,6 @@ PLANTED = [
             "view-waits-from-now", "`wait` ignores the changes that came since its previous call",
             VIEW + "wait", "self._reported_to.setdefault(task, self._reported)", "follower.changes",
         ),
-        NO_CHANGE_MISSED, 0,
+        NO_CHANGE_MISSED, 1,
     ),
 ]  # fmt: skip

@@ -17,11 +17,11 @@ PLANTED = [
     (mutant(
         "put-jumps-queue", "a put takes the first free number of a counter that has gone back",
         *TRUSTS_COUNTER,
-    ), queues.IN_LINE, 14),
+    ), queues.IN_LINE, 2),
     (mutant(
         "lock-deleted-unnoticed", "the holder of a lock renews its lease, and never looks for its key",
         "ddb.client.aio.holds:Holdable._record_hold", "{hold.key: hold.token}", "{}",
-    ), holds.LEARNS, 0),
+    ), holds.LEARNS, 12),
     (mutant(
         "claim-deleted-unnoticed", "a worker renews its lease, and never looks for its claim",
         "ddb.client.aio.queue_claim:ClaimLease.hold", "self._stands_for =", "_ =",

@@ -10,7 +10,7 @@ PLANTED = [
     (mutant(
         "numbers-start-over", "a queue forgets its numbers when its keys are deleted",
         "ddb.state.queue_numbers:Numbers.last", "return max(floor, int(remembered))", "pass",
-    ), model.NUMBERED, 0),
+    ), model.NUMBERED, 4),
     (mutant(
         "urgent-item-waits", "an item that becomes free goes behind the candidates that are known",
         "ddb.state.queue_fronts:Fronts.offer", "heappush(front.places, item.place)", "front.places.append(item.place)",
@@ -26,15 +26,15 @@ PLANTED = [
     (mutant(
         "deleted-claim-is-no-failure", "an item waits again when the claim of its last attempt is deleted",
         QUEUES + "_end_claim", "info.is_used_up", "False",
-    ), model.ATTEMPTS, 4),
+    ), model.ATTEMPTS, 50),
     (mutant(
         "backoff-from-old-reading", "the backoff after a killed worker counts from the last logged reading",
         QUEUES + "needs_clock", "leases] if is_running:", "leases] if False:",
-    ), model.NEVER_EARLY, 0),
+    ), model.NEVER_EARLY, 6),
     (mutant(
         "backoff-stays", "a backoff does not double",
         QUEUES + "_after_failure", " << doublings", "",
-    ), model.NEVER_EARLY, 0),
+    ), model.NEVER_EARLY, 42),
     (mutant(
         "clear-takes-running", "`clear` also removes the items that workers have",
         QUEUES + "queue_clear", " if self._table.row(item.within(CLAIM)) is None", "",
@@ -42,7 +42,7 @@ PLANTED = [
     (mutant(
         "retry-keeps-attempts", "`retry` does not give an item its attempts back",
         QUEUES + "queue_retry", "Info()", "self._info(item)",
-    ), model.ATTEMPTS, 5),
+    ), model.ATTEMPTS, 0),
     (mutant(
         "enqueue-after-completion", "the last write of a block follows its completion in a request of its own",
         ATTEMPT + "_complete", "[complete, *writes], ()) if writes else complete",
