@@ -163,7 +163,7 @@ class Checkpoints:
         excess = max(2 * self._waiting_bytes / self._waiting_bytes_max, removed / REMOVED_HELD) - 1
         if may_use_reserve:
             excess -= 1
-        return excess > 0 and now % HOLD_PERIOD_S < excess * HOLD_PERIOD_S
+        return now % HOLD_PERIOD_S < excess * HOLD_PERIOD_S
 
     @property
     def _is_urgent(self) -> bool:

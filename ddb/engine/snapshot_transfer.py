@@ -362,7 +362,7 @@ class SnapshotTransfer:
         self._stop_receiving()
 
     def _install(self, file: IncomingFile, meta: Meta) -> None:
-        fits = meta.applied > self._raft.commit or self._raft.log.base_index <= meta.applied
+        fits = self._raft.log.base_index <= meta.applied
         if not self._is_useless(meta.applied) and fits:
             if not self._checkpoints.install(self._incoming_path, meta):
                 return  # the next tick tries again
