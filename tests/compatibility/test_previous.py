@@ -1,4 +1,4 @@
-"""`bin/test -e previous -- --changed` skips a release's test file only if today's tests include the same one."""
+"""`bin/test -e previous -- --changed` leaves out a release's slow test only if today's tests include the same one."""
 
 import shutil
 
@@ -8,14 +8,8 @@ from tests.compatibility.previous import __main__ as previous
 from tests.compatibility.previous.unchanged import unchanged
 
 RELEASE = {
-    "conftest.py": "import tests.support.fixtures\n",
-    "client/test_a.py": "from tests.support import (\n    first,\n)\ndef test_a(): pass\n",
-    "client/test_b.py": "COMMAND = ['-m', 'tests.support.program']\ndef test_b(): pass\n",
-    "client/programs/data.txt": "1",
-    "support/first.py": "from tests.support.second import X\n",
-    "support/second.py": "import tests.support.first\nX = 1\n",
-    **{f"support/{name}.py": "X = 1\n" for name in ("fixtures", "program", "unused", "skew/sitecustomize")},
-    **{f"{folder}/__init__.py": "" for folder in (".", "client", "support")},
+    "client/test_a.py": "def test_a(): pass\n",
+    "client/test_b.py": "import pytest\n@pytest.mark.slow\ndef test_b(): pass\n",
 }
 
 
@@ -29,29 +23,7 @@ def checkouts(tmp_path):
 
 
 def skipped(checkouts):
-    return "".join(file.stem.removeprefix("test_") for file in unchanged(*checkouts, ["tests/client"]))
-
-
-@pytest.mark.parametrize(
-    ("changed", "expected"),
-    [
-        ("support/unused.py", "ab"),
-        ("client/test_new.py", "ab"),
-        ("client/test_a.py", "b"),
-        ("support/first.py", "b"),
-        ("support/second.py", "b"),
-        ("support/program.py", "a"),
-        ("conftest.py", ""),
-        ("client/conftest.py", ""),
-        ("support/fixtures.py", ""),
-        ("support/__init__.py", ""),
-        ("support/skew/sitecustomize.py", ""),
-        ("client/programs/data.txt", ""),
-    ],
-)
-def test_a_file_runs_again_if_anything_that_it_uses_has_changed(checkouts, changed, expected):
-    (checkouts[1] / "tests" / changed).write_text("X = 2\n")
-    assert skipped(checkouts) == expected
+    return "".join(file.stem.removeprefix("test_") for file in unchanged(*checkouts))
 
 
 def test_a_file_that_was_deleted_since_the_release_runs(checkouts):
@@ -59,15 +31,17 @@ def test_a_file_that_was_deleted_since_the_release_runs(checkouts):
     assert skipped(checkouts) == "b"
 
 
-@pytest.mark.parametrize(("mark", "expected"), [("slow", "ab"), ("skip", "b")])
-def test_only_the_slow_mark_does_not_count_as_a_change(checkouts, mark, expected):
+@pytest.mark.parametrize(
+    ("mark", "expected"), [("slow", "ab"), ("release", "ab"), ("ci_cases(2)", "ab"), ("skip", "b")]
+)
+def test_only_a_new_tier_does_not_count_as_a_change(checkouts, mark, expected):
     file = checkouts[1] / "tests/client/test_a.py"
     file.write_text(file.read_text().replace("def ", f"@pytest.mark.{mark}\ndef "))
     assert skipped(checkouts) == expected
 
 
 @pytest.mark.slow
-def test_the_command_skips_files_only_on_request_and_reports_a_failure(checkouts, monkeypatch, capfd):
+def test_the_command_leaves_tests_out_only_on_request_and_reports_a_failure(checkouts, monkeypatch, capfd):
     old, new = checkouts
     monkeypatch.setattr(previous.processes, "REPOSITORY", new)
     monkeypatch.setattr(previous.processes, "BYTECODE", new / ".bytecode")
@@ -76,7 +50,7 @@ def test_the_command_skips_files_only_on_request_and_reports_a_failure(checkouts
     assert previous.main([]) == 0
     assert "2 passed" in capfd.readouterr().out
     assert previous.main(["--changed"]) == 0
-    assert "Skipping 2 " in capfd.readouterr().out
-    (old / "tests/client/test_b.py").write_text("def test_b(): assert False\n")
+    assert "1 passed" in capfd.readouterr().out
+    (old / "tests/client/test_b.py").write_text(RELEASE["client/test_b.py"].replace("pass", "assert False"))
     assert previous.main(["--changed"]) == 1
-    assert "1 failed in" in capfd.readouterr().out
+    assert "1 failed, 1 passed" in capfd.readouterr().out

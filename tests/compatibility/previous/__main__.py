@@ -3,7 +3,7 @@
 Today's tests change together with the code, so they can't show that a behaviour has changed. The old ones can. They run
 in a copy of this checkout in which `tests/` is that of the release.
 
-With `--changed`, it skips the files that are the same today (unchanged.py). `.ci/run` has just run those.
+With `--changed`, slow tests run only if their file has changed since the release. Today's tests include the others.
 """
 
 import os
@@ -35,15 +35,10 @@ def main(arguments):
         shutil.copy(Path(__file__).with_name("differences.py"), copy / "conftest.py")
         bytecode = copy / processes.BYTECODE.relative_to(processes.REPOSITORY)
         variables = {**os.environ, "PYTHONPATH": str(copy), "PYTHONPYCACHEPREFIX": str(bytecode)}
-        command = [sys.executable, "-m", "pytest", "-o", f"testpaths={FOLDERS}", "-rfEsx"]
+        command = [sys.executable, "-m", "pytest", "-o", f"testpaths={FOLDERS}", "-rfEsx", "-m", "slow or not slow"]
         command += [argument for argument in arguments if argument != "--changed"]
         if "--changed" in arguments:
-            same = unchanged(copy, processes.REPOSITORY, FOLDERS.split())
-            total = len([file for folder in FOLDERS.split() for file in (copy / folder).rglob("test_*.py")])
-            print(f"Skipping {len(same)} of the {total} test files of {release}: they are the same today.", flush=True)
-            if len(same) == total:
-                return 0
-            command += [f"--ignore={file}" for file in same]
+            command += [f"--quick-only={file}" for file in unchanged(copy, processes.REPOSITORY)]
         return subprocess.call(command, cwd=copy, env=variables)
 
 

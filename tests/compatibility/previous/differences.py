@@ -10,7 +10,16 @@ import pytest
 EXPECTED = {}
 
 
-def pytest_collection_modifyitems(items):
+def pytest_addoption(parser):
+    parser.addoption("--quick-only", action="append", default=[], help="a file whose slow tests are left out")
+
+
+def pytest_collection_modifyitems(config, items):
+    def is_left_out(item):
+        is_slow = any(map(item.get_closest_marker, ["slow", "release"]))
+        return is_slow and item.nodeid.partition("::")[0] in config.option.quick_only
+
+    items[:] = [item for item in items if not is_left_out(item)]
     for item in items:
         if reason := EXPECTED.get(item.nodeid) or EXPECTED.get(item.nodeid.partition("[")[0]):
             item.add_marker(pytest.mark.xfail(reason=reason, strict=True))
