@@ -38,8 +38,9 @@ class Verdict:
 
 
 def coverage(items, files, cache, jobs):
-    """A `Covering` for each passing test. A file's tests run again only if it or the source files have changed."""
-    source = b"".join(file.read_bytes() for file in files)
+    """A `Covering` for each passing test. A file's tests run again only if it, ddb or a test helper has changed."""
+    shared = sorted([*Path("ddb").rglob("*.py"), *Path("tests/support").rglob("*.py")])
+    source = hashlib.sha256(b"".join(file.read_bytes() for file in [*files, *shared])).digest()
     by_record = {}
     for path, group in itertools.groupby(sorted(items, key=lambda item: item.path), lambda item: item.path):
         group = list(group)
