@@ -7,8 +7,8 @@ from unittest import mock
 
 import pytest
 
-PACKAGES = "apscheduler click consul debugpy eventlet fastapi gevent gunicorn hypothesis mypy pexpect pydantic requests"
-MISSING = [name for name in PACKAGES.split() if importlib.util.find_spec(name) is None]
+IMPORTED = ["click", "consul", "hypothesis", "pexpect", "pydantic", "requests"]  # at the top of test files
+MISSING = [name for name in IMPORTED if importlib.util.find_spec(name) is None]
 
 
 def needs(*packages):
