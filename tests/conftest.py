@@ -44,8 +44,10 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.markexpr = proving.QUICK
 
 
+@pytest.hookimpl(tryfirst=True)  # before pytest selects tests by their marks
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Begin with the files that take longest, so that no worker has nothing to do in the end."""
+    proving.mark_release_cases(items)
     items.sort(key=lambda item: LONGEST.isdisjoint(item.path.parts))
 
 

@@ -16,13 +16,14 @@ import pytest
 
 from tests.support.harness import wait
 from tests.support.manual import blocks
+from tests.support.missing_packages import needs
 from tests.support.parallel import in_parallel
 from tests.support.processes import REPOSITORY, environment
 
 PAGE = (REPOSITORY / "docs/applications.md").read_text(encoding="utf-8")
 SHOP, MAILER, REPORTS = (program for _, program in blocks(PAGE, "py"))
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, needs("apscheduler", "fastapi", "gunicorn", "uvicorn_worker")]
 
 
 @contextlib.contextmanager
@@ -75,6 +76,7 @@ def test_the_shop_has_flags_a_rate_limit_and_idempotency_keys(client, tmp_path):
             assert ask("/orders?item=dog", "bob", "first")["order"] == 3
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 @pytest.mark.parametrize(("stop", "workers"), [("stop", 1), ("stop", 2), ("None", 1)])
 def test_a_signal_lets_the_worker_finish_its_item_and_then_ends_uvicorn(client, tmp_path, number, stop, workers):

@@ -40,6 +40,7 @@ def test_the_same_source_gives_the_same_bytes(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("is_same_python", [True, False])
 def test_the_bytecode_is_for_one_python_and_the_sources_for_all(tmp_path: Path, is_same_python: bool) -> None:
     """Either way, a traceback shows the lines of the source."""
@@ -83,6 +84,7 @@ def test_a_program_starts_a_node_from_the_file(tmp_path: Path) -> None:
     assert done.stdout == "True ddb.pyz/ddb/__init__.pyc\n", done.stderr
 
 
+@pytest.mark.slow
 def test_one_file_starts_a_cluster(tmp_path: Path) -> None:
     """Its servers come from the same file, and import nothing from the current directory."""
     plant_modules(tmp_path)
@@ -108,7 +110,7 @@ def test_one_file_starts_a_cluster(tmp_path: Path) -> None:
         up.wait(20)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_scripts_of_a_checkout_import_no_other_file_from_it(tmp_path: Path) -> None:
     plant_modules(tmp_path)
     for folder in ("ddb", "bin"):

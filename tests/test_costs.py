@@ -247,6 +247,7 @@ def bulk_costs_of(work):
     return {name: 1000 * counts[name] / size for name in ("calls in nodes", "SQL statements")}
 
 
+@pytest.mark.ci_cases(4)
 @pytest.mark.parametrize("work", few(RECORDED_IN_BULK))
 def test_a_bulk_operation_costs_what_is_recorded(work):
     assert bulk_costs_of(work) == pytest.approx(RECORDED_IN_BULK[work], rel=TOLERANCE)

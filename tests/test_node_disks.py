@@ -156,6 +156,7 @@ class Accident:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("writes", "loss", "leads"), few(product([1, 5], ["copy", "tail"], ["forgetful", "away"])))
 def test_the_member_that_has_lost_writes_sets_them_aside_and_names_them(monkeypatch, loss, leads, writes) -> None:
     accident = Accident(monkeypatch, loss, leads, writes)

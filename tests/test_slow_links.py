@@ -64,6 +64,7 @@ LOADS: dict[str, list[dict[str, Any]]] = {
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(
     ("load", "role"),
     few(
@@ -167,6 +168,7 @@ def test_no_connection_with_the_leader_is_idle_for_long() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(4)
 @pytest.mark.parametrize("seed", few(range(6)))
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 @pytest.mark.parametrize("election", ["bully", "raft"])
@@ -207,6 +209,7 @@ def test_a_distant_follower_knows_the_leaders_clock_but_for_the_way_of_one_messa
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("seed", few(range(3)))
 @pytest.mark.parametrize("election", few(["bully", "raft"]))
 def test_five_members_with_slow_disks_replace_their_leader(

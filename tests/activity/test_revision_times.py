@@ -13,6 +13,7 @@ YEAR_MS = 365 * 86_400_000
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("pace", ["random", "quickening"])
 def test_each_age_is_right_over_ten_years(seed, pace):

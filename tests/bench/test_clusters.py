@@ -22,6 +22,7 @@ BRIEF = ["--warm-up", "0", "--keys", "100"]
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(
     ("module", "arguments", "shown"),
     few(
@@ -59,7 +60,7 @@ PARTS = {
 }
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_each_part_of_the_comparison_prints_its_table(tmp_path: Path) -> None:
     def prints_table(part: str) -> None:
         output = compare(tmp_path / part, "--databases", "ddb", "--only", part, "--clients", "4", "--failovers", "1")
@@ -92,7 +93,7 @@ def test_tls_is_set_against_the_same_database_without_it() -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("name", ["etcd", "zookeeper"])
 def test_a_database_that_is_installed_is_compared(name: str, tmp_path: Path) -> None:
     if not (shutil.which("etcd") if name == "etcd" else zookeeper.JAR.exists()):
@@ -102,7 +103,7 @@ def test_a_database_that_is_installed_is_compared(name: str, tmp_path: Path) -> 
     assert ("etcd with TLS" in output) == (name == "etcd")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.skipif(not shutil.which("etcd"), reason="etcd is not installed")
 def test_the_chart_shows_the_ratios_of_the_table(tmp_path: Path) -> None:
     chart = tmp_path / "chart.svg"

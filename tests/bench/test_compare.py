@@ -40,26 +40,26 @@ def type_command(monkeypatch: pytest.MonkeyPatch, *arguments: str | Path) -> Non
     monkeypatch.setattr(sys, "argv", ["compare", *map(str, arguments)])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_part_client_measures_each_row(tmp_path: Path) -> None:
     rows = measured(tmp_path, "client")
     assert list(rows)[1:] == [row.title for row in client.ROWS.values()]
     assert all(number(rows[row.title][0]) > 0 for row in client.ROWS.values())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_part_lone_measures_the_generator_and_both_clients(tmp_path: Path) -> None:
     rows = measured(tmp_path, "lone")
     assert all(number(rows[title][0]) > 0 for title in ("put", "get", "`db.put`", "`db.get`", "`await db.get`"))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_part_batches_writes_with_and_without_a_ttl(tmp_path: Path) -> None:
     rows = measured(tmp_path, "batches")
     assert all(number(rows[f"ddb, ttl {ttl}"][0]) > 0 for ttl in ("none", 5, 3600))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_part_overload_counts_large_requests_beside_locks(tmp_path: Path) -> None:
     rows = measured(tmp_path, "overload", "ddb", "--loads", "scan,forwarded")
     for row in (rows["ddb, 64 × scan"], rows["ddb, 30 × forwarded"]):
@@ -77,7 +77,7 @@ def test_bulk_writes_are_compared_by_speed() -> None:
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_part_command_times_each_command_that_is_installed(tmp_path: Path) -> None:
     has_etcd = bool(shutil.which("etcd") and shutil.which("etcdctl"))
     rows = measured(tmp_path, "command", "ddb,etcd" if has_etcd else "ddb")
@@ -134,7 +134,7 @@ def test_the_processor_time_of_a_thread_that_has_ended_counts(tmp_path: Path) ->
 
 
 @on_linux
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_part_memory_has_a_peak_for_each_load(tmp_path: Path) -> None:
     peaks = {title: list(map(number, cells)) for title, cells in list(measured(tmp_path, "memory").items())[1:]}
     assert list(peaks) == [
@@ -148,7 +148,7 @@ def test_the_part_memory_has_a_peak_for_each_load(tmp_path: Path) -> None:
     assert peaks["5 keys of 500 kB, overwritten continuously"][0] > peaks["idle, no data"][0]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_part_features_prints_three_tables_without_goals(tmp_path: Path) -> None:
     rows = measured(tmp_path, "features")
     assert rows[""] == ["measured", "note"] and number(rows["longest put while 200 keys end, s"][0]) > 0
@@ -156,7 +156,7 @@ def test_the_part_features_prints_three_tables_without_goals(tmp_path: Path) -> 
     assert rows["keys and prefixes"][0] == "15" and "the same key" in rows and "goal" not in rows
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_parts_queues_and_lists_take_their_sizes_from_the_comparison(tmp_path: Path) -> None:
     rows = measured(tmp_path, "queues,lists")
     assert rows["waiting"][0] == "2,000" and {"idle workers", "30 queues of 1 item"} <= rows.keys()

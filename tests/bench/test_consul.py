@@ -14,7 +14,7 @@ from tests.support.consul import Front
 from tests.support.harness import Cluster
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_benchmark_prints_its_rows_and_the_goals(tmp_path: Path) -> None:
     output = output_of("consul", tmp_path, "--nodes", "1", "--queries", "9", "--changes", "20")
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in output.splitlines()[-3:]]

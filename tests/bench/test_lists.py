@@ -6,7 +6,7 @@ from bench.browser import CHROMIUM
 from tests.bench.running import output_of, rows_of
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_commands_and_the_open_page_are_measured(tmp_path):
     sizes = ("--queues", "3", "--items", "1001", "--rounds", "1", "--nodes", "1", "--keys", "10", "--warm-up", "0")
     output = output_of("lists", tmp_path, *sizes, forked=False)

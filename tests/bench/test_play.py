@@ -8,7 +8,7 @@ from tests.support.browser import needs_chromium
 
 
 @needs_chromium
-@pytest.mark.slow
+@pytest.mark.release
 def test_each_kind_of_command_is_measured(monkeypatch):
     monkeypatch.setattr(play, "REST_S", 0.05)
     with chromium() as browser:

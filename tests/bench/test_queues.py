@@ -9,7 +9,7 @@ from tests.bench.running import output_of, rows_of
 TINY = ("--rounds", "1", "--workers", "2", "--items", "40", "--waiting", "100", "--idle", "3")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("part", "titles", "least"),
     [

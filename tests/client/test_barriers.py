@@ -169,6 +169,7 @@ async def test_a_barrier_that_tasks_share_falls_when_the_last_one_has_left(sim: 
     assert await db.barrier("b").wait(wait_s=0)
 
 
+@pytest.mark.slow
 @given(seed=SEEDS, rounds=st.integers(1, 3), count=st.integers(1, 5), shared=st.booleans())
 @examples(size(40, 240))
 @simulated()

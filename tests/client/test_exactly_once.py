@@ -212,6 +212,7 @@ def test_a_full_disk_still_takes_deletes(do: Program, db: Any, relay: Relay, cli
 
 
 @pytest.mark.slow
+@pytest.mark.proof
 @pytest.mark.parametrize("if_", [{"key": "none", "exists": False}, None], ids=["conditional", "plain"])
 def test_many_threads_or_tasks_share_few_sessions(do: Program, alone: Cluster, client: Client, if_: Any) -> None:
     before = sessions(alone)

@@ -324,6 +324,7 @@ def test_a_barrier_that_could_not_be_raised_keeps_no_lease_alive(client: Client)
 
 @pytest.mark.slow
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+@pytest.mark.ci_cases(2)
 @pytest.mark.parametrize("kind", ["lock", "lasting barrier", "lease", "task", "semaphore", "barrier", "double barrier"])
 def test_an_interrupt_at_any_moment_of_a_block_leaves_nothing_held(client: Client, kind: str) -> None:
     queue, lasting = client.queue("q"), {"queue/", "item/", "info/", "tickets"}

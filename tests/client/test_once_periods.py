@@ -152,6 +152,7 @@ def faults(line: str, every: str, overdue: str, zone: str) -> set[str]:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York"])
 def test_each_line_of_the_guide_runs_once_each_time_and_is_never_overdue(zone: str) -> None:
     assert len(TABLE) == GUIDE.count("\n| `") > 0

@@ -26,10 +26,11 @@ def run_program(program: str, cluster: Cluster, *arguments: str) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("library", "when"), few(itertools.product(["gevent", "eventlet"], ["early", "late"])))
 def test_green_threads_use_locks_watches_and_leases_over_tls(secured: Cluster, library: str, when: str) -> None:
     if importlib.util.find_spec(library) is None:
-        pytest.skip(f"{library} is not installed")
+        pytest.skip(f"not installed: {library}")
     run_program("green.py", secured, library, when)
 
 

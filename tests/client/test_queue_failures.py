@@ -160,6 +160,7 @@ async def test_clear_leaves_a_worker_its_item_and_drop_does_not(sim):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("seed", range(3))
 @simulated()
 async def test_an_operator_beside_producers_and_workers_loses_no_item(sim, seed, monkeypatch):

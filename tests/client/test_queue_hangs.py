@@ -68,7 +68,7 @@ async def test_an_item_is_retried_after_its_first_hang_but_not_during_a_second(s
     assert await sim.connect().get("result", None) == result
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @simulated()
 async def test_a_retry_that_ends_when_its_guard_fails_has_its_error_and_its_backoff(sim):
     db = sim.connect()

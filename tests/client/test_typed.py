@@ -129,7 +129,7 @@ MISTAKES = {
 def said(tmp_path_factory: pytest.TempPathFactory) -> str:
     """What mypy says of three programs outside this repository. It keeps its cache, so it reads only what has changed."""
     if importlib.util.find_spec("mypy") is None:
-        pytest.skip("mypy is not installed")
+        pytest.skip("not installed: mypy")
     directory, misuse = tmp_path_factory.mktemp("typed"), PROGRAM
     for right, wrong in MISTAKES.items():
         assert right in misuse

@@ -129,6 +129,7 @@ def test_a_debugger_keeps_its_place(uwsgi, tmp_path):
 
 # Not with --threads: such a worker of uWSGI 2.0.21 may hang at its end if the application merely imports `threading`.
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("options", ["", "--enable-threads", "--lazy-apps", ADVISED])
 def test_calls_sessions_and_blocks_work_with_any_options(uwsgi, options):
     with uwsgi(f"{RESPAWNING} {options}", f"work(); {COUNT_THREADS}") as ask:

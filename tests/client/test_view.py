@@ -299,6 +299,7 @@ def test_a_view_does_not_mix_in_a_new_cluster_that_has_passed_its_revision(tmp_p
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("release", releases.since("5.0.0"))
 def test_a_view_works_against_an_earlier_release(release: str, tmp_path: Path, monkeypatch: Any) -> None:
     tune(monkeypatch, SCAN_LIMIT_MAX=2, CONFIRM_S=0.05)
@@ -352,11 +353,12 @@ def test_a_child_of_subprocess_gets_no_thread(client: ddb.Client, monkeypatch: p
 
 @forks
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("when", ["early", "late"])
 @pytest.mark.parametrize("library", ["gevent", "eventlet"])
 def test_a_view_goes_on_in_a_child_with_green_threads(alone: Cluster, library: str, when: str) -> None:
     if importlib.util.find_spec(library) is None:
-        pytest.skip(f"{library} is not installed")
+        pytest.skip(f"not installed: {library}")
     command = [sys.executable, str(Path(__file__).with_name("programs") / "green_view.py"), library, when]
     done = subprocess.run(
         [*command, alone.addresses], env=processes.environment(), capture_output=True, text=True, timeout=HANG_S

@@ -193,6 +193,8 @@ CHILDREN = """
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(3)
+@pytest.mark.proof
 @pytest.mark.parametrize(
     "start_and_stop",
     few(
@@ -322,6 +324,7 @@ def test_a_forked_child_can_be_terminated_and_becomes_no_worker(run):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(
     "hang",
     few(

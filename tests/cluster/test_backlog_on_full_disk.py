@@ -87,13 +87,14 @@ async def test_new_workers_empty_the_backlog_of_a_node_that_has_restarted(sim):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("full", [slice(3), slice(2), slice(1, 3)], ids=["all", "leader", "followers"])
 @simulated(3, **PLAN)
 async def test_new_workers_empty_the_backlog_of_a_cluster(sim, full):
     await work_off(sim, await fill(sim, [sim.leader, *sim.followers][full]))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @simulated(**PLAN)
 async def test_results_that_outgrow_their_items_stop_takes_and_neither_completions_nor_deletions(sim):
     count = await fill(sim)
@@ -117,7 +118,7 @@ async def test_a_burst_of_large_results_leaves_room_for_deletions(sim):
     await sim.until(lambda: space(sim) is FreeSpace.EVERYTHING)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @simulated(**PLAN)
 async def test_an_item_that_always_fails_and_a_refused_lock_do_not_use_up_the_reserve(sim):
     count = await fill(sim)
@@ -162,7 +163,7 @@ async def test_a_worker_that_writes_its_own_claims_goes_on(sim):
     assert await queue.size() == count - 1
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_backlog_that_has_filled_a_real_disk_is_worked_off(small, nodes):
     one, _ = small(nodes, 40 << 20)
@@ -210,7 +211,7 @@ async def test_looking_for_free_space_does_not_end_a_node_whose_directory_is_bei
     assert looked.call_count > 1
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @simulated(**PLAN)
 async def test_tracebacks_from_before_the_disk_was_full_do_not_stop_the_workers(sim):
     db = sim.connect()

@@ -73,6 +73,7 @@ def warns(node: NodeServer, words: str = "has saved its data") -> bool:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(4)
 @pytest.mark.parametrize("accident", few(list(ACCIDENTS), 3))
 def test_a_node_writes_its_files_again_says_so_and_goes_on(tmp_path: Path, accident: str) -> None:
     with node_alone(tmp_path, "--retain", "0", tuned=SMALL_SEGMENTS) as node:
@@ -275,7 +276,7 @@ def test_a_node_that_has_no_space_for_its_files_waits_for_some(small: Small) -> 
     assert (node.directory / "renamed").stat().st_size == size_bytes
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("accident", few(["clean-up", "copytruncate"]))
 def test_a_secured_cluster_survives_the_same_accident_on_all_hosts(tmp_path: Path, accident: str) -> None:
     with Cluster(tmp_path, 3, secure=True) as cluster:

@@ -78,6 +78,7 @@ STOPS = {
 }
 
 
+@pytest.mark.ci_cases(2)
 @pytest.mark.parametrize(
     ("kind", "fits", "target"),
     [

@@ -32,6 +32,7 @@ def test_a_leader_cut_off_from_the_rest_answers_neither_a_write_nor_a_linearizab
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("nodes", "election"), few([(3, "raft"), (5, "bully")]))
 def test_a_network_that_breaks_in_any_shape_stops_no_majority_and_spoils_nothing(nodes: int, election: str) -> None:
     sim = Healthy(nodes=nodes, election=election)

@@ -4,7 +4,7 @@ While clients write, read and race each other, the network is broken in every sh
 every way of tests/support/netns.py. Where a majority is left that can talk, writes go on; afterwards everybody agrees,
 nothing acknowledged is lost, and the clients' histories are linearizable.
 
-The default run takes one shape, and `.ci/run` one for each way; test_failover_simulated.py has all shapes. `tox -e faults`
+`.ci/run` tries one shape for each way, and test_failover_simulated.py has all shapes. `tox -e faults`
 takes each in every way, under both elections, with three and with five nodes.
 
 Disks, clocks and long ways have files of their own (tests/cluster/test_faults_disk.py, …_clock.py,
@@ -59,6 +59,7 @@ def name(case: Shape | Break) -> str:
     return case.value if isinstance(case, Break) else case.__name__
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape,how", few(CASES if LONG else FEW), ids=name)
 def test_a_network_that_breaks_stops_no_majority_and_spoils_nothing(
     some: Cluster, firewall: Firewall, tmp_path: Path, shape: Shape, how: Break

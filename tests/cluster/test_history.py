@@ -40,7 +40,7 @@ def test_history_and_watches_name_the_user_to_a_reader(cluster, tmp_path):
     )
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_node_keeps_replaced_values_among_older_nodes_and_can_go_back(cluster):
     three = cluster(3, start=False, retain=8)
     releases.install("5.1.0", *three.nodes)

@@ -188,7 +188,7 @@ def test_a_follower_whose_checkpoints_stand_still_stops_applying_and_catches_up_
 # ------------------------------------------ requests that wait for a leader
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_requests_that_wait_for_a_leader_fill_no_memory(cluster: Callable[..., Cluster]) -> None:
     (node,) = cluster(1, start=False, expect=3).start(ready=False).nodes
     before_bytes = memory_bytes(node)

@@ -44,7 +44,7 @@ def invite(registry: RegistryServer, *flags: object) -> str:
     return done.stdout.decode()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="there is no IPv6 here")
 @needs_loopback_range
 def test_three_nodes_with_names_of_several_addresses_join_with_one_file(tmp_path: Path) -> None:

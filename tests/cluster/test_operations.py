@@ -250,6 +250,7 @@ def test_every_node_answers_the_same(stages: Stages) -> None:
 
 @pytest.mark.slow
 @pytest.mark.proof
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("dialect", "role"), few(size([*PASSES[:6:2], *PASSES[7::2]], PASSES)))  # each dialect once
 def test_every_operation_answers_as_the_table_says_after_a_restart(restarted: Stages, dialect: str, role: str) -> None:
     go_through_table(restarted, dialect, role)

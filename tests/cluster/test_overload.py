@@ -50,6 +50,7 @@ def waits_during_flood(kind, role, seed=1):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(2)
 @pytest.mark.parametrize("role", few(["leader", "follower"]))
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_a_flood_costs_no_lock_starves_nobody_and_delays_small_requests_little(kind, role):
@@ -67,7 +68,7 @@ def test_a_random_flood_costs_no_lock(seed):
     assert max(waits_s.values()) < overload.CLIENTS * LARGE_WRITE_S / 3
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_overload_is_a_fault_that_the_simulator_mixes_with_others():
     result = run(Options(seed=1, faults=("overload", "kill", "pause", "transfer")))
     assert result.violation is None and result.events["fault: overload"]

@@ -340,7 +340,7 @@ def test_a_chunked_body_may_not_grow_over_the_limit(node: NodeServer) -> None:
 # ------------------------------------------------------- crowds of connections
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_thousand_half_messages_neither_fill_the_memory_nor_stop_the_others(node: NodeServer) -> None:
     before = memory_bytes(node)
     halves = (
@@ -436,7 +436,7 @@ def large(node_with_large_value: NodeServer) -> NodeServer:
     return node_with_large_value
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_who_reads_gets_all_of_many_large_replies(large: NodeServer) -> None:
     with Talk(large.address) as talk:
         talk.send(b"".join(frame({"op": "get", "key": "large", "id": n, "timeout": 60}) for n in range(300)))
@@ -485,7 +485,7 @@ def test_small_writes_with_large_replies_cannot_fill_a_node_that_applies_them(la
     assert memory_peak_bytes(large) < 300 * MIB
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_writes_that_come_faster_than_the_disk_takes_them_fill_no_memory(tmp_path: Path) -> None:
     """200 MiB arrive while no checkpoint can be written, however quick the disk is. The limits are an eighth of the
     usual ones."""

@@ -55,6 +55,7 @@ def tool(*command: object, stdin: str = "") -> subprocess.CompletedProcess[str]:
     return subprocess.run([str(word) for word in command], input=stdin, capture_output=True, text=True, timeout=20)
 
 
+@pytest.mark.slow
 def test_a_write_without_credentials_is_always_refused_and_never_in_doubt(cluster: Cluster) -> None:
     for node in cluster.nodes * 4:
         with connect(node.address) as stranger, pytest.raises(Unauthorized, match="--credentials FILE"):

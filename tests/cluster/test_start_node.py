@@ -199,7 +199,7 @@ def test_a_busy_port_a_directory_in_use_and_damaged_data_raise_the_message_of_th
         start()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("secure", few([False, True]))
 def test_a_program_brings_up_its_whole_cluster_again_and_again(start: Start, secure: bool) -> None:
     addresses = set()
@@ -279,7 +279,7 @@ def test_a_frozen_application_does_not_start_itself_again(start: Start, monkeypa
 # --- several nodes ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_one_thread_starts_three_nodes_in_turn_and_again_at_other_ports(
     start: Start, cluster: Callable[..., Cluster]
 ) -> None:

@@ -17,6 +17,7 @@ __all__ = ["shim"]
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("role", ["leader", "follower"])
 def test_a_spare_takes_the_vote_of_a_node_whose_disk_hangs_and_status_names_it(shim, tmp_path, role) -> None:
     cluster = Cluster(tmp_path, 3)

@@ -53,6 +53,7 @@ def three(shared: Cluster) -> Iterator[Cluster]:
     shared.heal()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", few(FAULTS))
 def test_another_node_leads_after_a_fault_and_a_healed_node_has_all_writes(three: Cluster, fault: str) -> None:
     old = three.leader()

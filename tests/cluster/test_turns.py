@@ -224,7 +224,7 @@ def test_a_delete_of_a_range_names_it_and_has_no_condition_or_session(request_: 
         prepare({"op": "delete_range", **request_})
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_no_request_keeps_a_cluster_from_its_heartbeats(tmp_path: Path) -> None:
     """Requests that once deposed a leader. Each turn has 100 ms of processor time, and takes in one large message
     besides."""

@@ -30,6 +30,7 @@ TEXT = 'C:\\temp\\new "\u0007🦉'
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(2)
 @pytest.mark.parametrize(("sender", "receiver"), few([pair for old in ROLLING for pair in ((old, None), (None, old))]))
 def test_a_secured_newcomer_gets_a_snapshot_from_the_other_version(
     cluster: Callable[..., Cluster], sender: str | None, receiver: str | None
@@ -116,6 +117,7 @@ def test_after_the_upgrade_the_data_stay_and_only_a_release_of_a_lower_level_is_
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("release", ROLLING)
 def test_the_command_line_of_a_release_works_with_todays_server(alone: Cluster, tmp_path: Path, release: str) -> None:
     """tests/compatibility/ does the same with the Python clients."""

@@ -185,7 +185,7 @@ def command(cluster: Cluster, *words: str) -> str:
     return done.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_right_to_one_lock_is_enough_to_pass_it_from_hand_to_hand(cluster: Cluster, tmp_path: Path) -> None:
     path = user(cluster, tmp_path, "turns", "ddb/lock/turns/:rw", "ddb/semaphore/turns/:rw")
     tokens: list[int] = []

@@ -128,6 +128,7 @@ def test_a_node_that_joins_waits_to_catch_up_before_it_serves():
         assert reasons[reasons.index(None) - 1] == "waits to catch up with the cluster"
 
 
+@pytest.mark.slow
 def test_a_join_code_at_a_node_says_that_this_is_no_registry(tmp_path):
     with Cluster(tmp_path, 1, secure=True) as cluster:
         words = ["-ra", cluster.nodes[0].address, "--port", "0", "--data-dir", str(tmp_path / "new")]

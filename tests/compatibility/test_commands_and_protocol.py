@@ -57,7 +57,8 @@ def today(tmp_path_factory: pytest.TempPathFactory) -> Surface:
     return probed(tmp_path_factory, environment())
 
 
-@pytest.mark.parametrize("release", releases.RELEASES)
+@pytest.mark.ci_cases(1)
+@pytest.mark.parametrize("release", releases.since("4.0.0"))
 @pytest.mark.slow
 def test_the_lists_have_all_that_a_release_offered(tmp_path_factory: pytest.TempPathFactory, release: str) -> None:
     surface = probed(tmp_path_factory, releases.environment(release))

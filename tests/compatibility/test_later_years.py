@@ -11,7 +11,7 @@ from tests.support import processes, releases
 
 OFF_S = 11 * YEAR_S
 SELECTIONS = {
-    **{release: ("compatibility/test_data.py", release) for release in releases.RELEASES},
+    **{release: ("compatibility/test_data.py", release) for release in reversed(releases.RELEASES)},
     "migration": ("compatibility/test_migration.py", ""),
     "other systems": ("storage/test_other_systems.py", ""),
     "import": ("tools/cli/import_export/test_import_backups.py", "earlier_releases"),
@@ -35,6 +35,7 @@ def python(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("file", "keyword"), SELECTIONS.values(), ids=SELECTIONS)
 def test_the_tests_of_recorded_data_pass_in_eleven_years(python, tmp_path, file, keyword):
     assert " passed" in python("-m", "pytest", file, "-k", keyword, "--basetemp", tmp_path / "t")

@@ -63,6 +63,7 @@ def test_a_program_of_a_release_works(cluster: Callable[..., Cluster], release: 
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(3)
 @pytest.mark.parametrize(
     ("old", "client", "node"),
     few([(old, *pair) for old in MIXABLE for pair in ((None, old), (old, None), (None, None))]),
@@ -79,6 +80,7 @@ def test_the_program_of_a_release_works_with_a_client_and_a_node_of_either_versi
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("old", MIXABLE)
 def test_the_program_of_a_release_works_through_a_follower_during_an_upgrade(
     cluster: Callable[..., Cluster], old: str

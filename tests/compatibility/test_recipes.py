@@ -120,6 +120,7 @@ def test_a_limit_that_differs_from_that_of_an_old_holder_is_refused(client: Clie
         client.semaphore(NAME, 3).acquire(0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("old", few(releases.since("5.0.0")), indirect=True)
 def test_read_locks_write_locks_and_parties_are_shared(client: Client, old: Old) -> None:
     with client.write_lock(NAME):

@@ -14,7 +14,7 @@ from tests.support.timeouts import HANG_S
 NAME = 'a/"b"\\🌊'
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_workers_of_both_releases_share_a_queue_in_a_mixed_cluster(tmp_path):
     cluster = Cluster(tmp_path, 3)
     releases.install("5.3.0", *cluster.nodes)

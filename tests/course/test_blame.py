@@ -46,6 +46,7 @@ def test_the_tasks_and_the_scenarios_are_in_the_order_of_the_text() -> None:
 
 @pytest.mark.slow
 @pytest.mark.proof
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("stage", few(SECTIONS))
 def test_each_failure_points_to_the_method_that_comes_next(tmp_path: Path, stage: str) -> None:
     """Only the long form repeats the scenarios that passed at the step before."""
@@ -65,6 +66,7 @@ def test_half_of_a_change_explains_the_failure_of_an_earlier_stage(tmp_path: Pat
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("stage", skeleton.STAGES)
 def test_the_code_decides_what_comes_next_and_not_the_comments(tmp_path: Path, stage: str) -> None:
     for method in [*skeleton.STAGES[stage], None]:
@@ -78,6 +80,7 @@ def test_a_task_that_is_done_in_another_way_is_not_named(tmp_path: Path) -> None
     assert next_task(source_of(text + 'NOOP = {"op": "noop"}', tmp_path), number_of("members"), False) == ""
 
 
+@pytest.mark.slow
 def test_a_mistake_is_blamed_though_later_methods_are_todos(tmp_path: Path) -> None:
     text = with_all_todos(file_before("voting", "hold_election"))
     failure = first_failure(text.replace('self.vote_for(request["candidate"])', "pass"), staged("voting"), tmp_path)
@@ -91,6 +94,7 @@ NO_VOTE = ("granted = may_vote", "granted = False and may_vote")
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(3)
 @pytest.mark.parametrize(
     ("scenario", "change", "said"),
     few([
@@ -119,6 +123,7 @@ def test_a_failed_setup_blames_no_rule(tmp_path: Path, scenario, change: tuple[s
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(6)
 @pytest.mark.parametrize("slip", few([(slip,) for slip in SLIPS]), ids=lambda slip: slip.name)
 def test_a_slip_in_python_is_named_and_blames_no_rule(tmp_path: Path, slip: Slip) -> None:
     text = with_all_todos(file_before(slip.stage))

@@ -64,7 +64,7 @@ def is_accepted(history: list[Operation], stale_reads: bool = False) -> bool:
     return True
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @examples(4000)
 @given(st.lists(operations(), max_size=5))
 def test_the_judge_agrees_with_a_search_of_all_orders(history: list[Operation]) -> None:
@@ -123,6 +123,7 @@ def test_a_power_cut_leaves_what_was_synced(tmp_path: Path, code: str, left: dic
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(
     ("scenario", "old", "new", "said"),
     few([
@@ -225,7 +226,7 @@ def test_a_failure_keeps_the_output_between_the_steps_and_is_drawn(
     assert (change["kept"], change["added"]) == (1, [[10, "entry 2 of term 10"]])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_json_reports_each_scenario_also_after_a_failure(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     copy = changed(program("3.2"), [(' and self.vote in (None, request["candidate"])', "")], tmp_path)
     assert check.main(["raft", copy, "voting", "--json"]) == 1

@@ -9,10 +9,16 @@ from tests.course.programs import program
 from tests.support.proving import few
 
 
-@pytest.mark.proof
-@pytest.mark.parametrize("version", few(["2.1", "1.0", "3.5", "3.4", "3.3", "3.2", "3.1", "3.0", "2.2", "2.0"], 2))
-def test_each_version_passes(version: str) -> None:
+@pytest.mark.parametrize("version", few(["2.1", "1.0", "3.0", "2.2", "2.0"], 2))
+def test_each_version_before_raft_passes(version: str) -> None:
     assert check.main([version, str(program(version))]) == 0
+
+
+@pytest.mark.slow
+@pytest.mark.ci_cases(1)  # CI also checks an extended 3.5, in test_reading.py
+@pytest.mark.parametrize(("version", "seeds"), [("3.2", 5), *((f"3.{minor}", 50) for minor in range(1, 6))])
+def test_each_version_of_raft_passes(version: str, seeds: int) -> None:
+    assert check.main([version, str(program(version)), "--seeds", str(seeds)]) == 0
 
 
 @pytest.mark.slow

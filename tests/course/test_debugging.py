@@ -15,6 +15,7 @@ from course import check
 from course.simulation import watchdog
 from tests.course.programs import changed, program
 from tests.support.harness import wait
+from tests.support.missing_packages import needs
 from tests.support.processes import REPOSITORY, ps
 
 VOTE = "            may_vote = "
@@ -80,6 +81,7 @@ def test_ctrl_c_at_the_prompt_leaves_no_process(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("line", ["breakpoint()", "import pdb; pdb.set_trace()"])
 @pytest.mark.parametrize("typed", ["", "!self.term = 99\n" + "c\n" * 20])
 def test_nothing_at_the_prompt_changes_the_verdict(tmp_path, line, typed):
@@ -87,7 +89,7 @@ def test_nothing_at_the_prompt_changes_the_verdict(tmp_path, line, typed):
     assert (ran.returncode, ran.stderr) == (0, "") and re.search(PROMPT, ran.stdout)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_pdb_stops_in_the_shrunk_schedule_that_the_story_tells(tmp_path):
     plain, stopping = (
         run(with_line(line, tmp_path, VOTES_TWICE), "--only", "survives_random_schedules", typed="c\n" * 500).stdout
@@ -99,7 +101,7 @@ def test_pdb_stops_in_the_shrunk_schedule_that_the_story_tells(tmp_path):
     assert f"{name} voted for both" in story and f"{moment} s, its reply" in story
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_pdb_opens_before_an_endless_computation(tmp_path):
     ran = run(with_line("breakpoint()\n            sum(iter(int, 1))", tmp_path), "--only", "votes_once")
     assert ran.returncode == 3 and re.search(PROMPT, ran.stdout)
@@ -112,7 +114,7 @@ def test_a_breakpoint_that_is_not_reached_is_mentioned(tmp_path, capsys, line, i
     assert ("did not reach" in capsys.readouterr().out) == is_said
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_other_runs_skip_a_breakpoint_and_say_so_once(tmp_path):
     copy = with_line("breakpoint()", tmp_path)
     with in_terminal(copy, "voting") as terminal:
@@ -134,7 +136,7 @@ def test_real_processes_skip_a_breakpoint(tmp_path):
     assert ran.returncode == 0 and "can't stop time for real processes" in ran.stdout
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_only_a_terminal_shows_progress():
     arguments = (str(program("3.2")), "committing", "--seeds", "2")
     with in_terminal(*arguments) as terminal:
@@ -145,6 +147,8 @@ def test_only_a_terminal_shows_progress():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
+@needs("debugpy")
 @pytest.mark.parametrize(("changes", "code"), [([], 0), ([VOTES_TWICE], 1)])
 def test_the_verdict_is_right_under_debugpy(tmp_path, changes, code):
     debugpy = ["-m", "debugpy", "--listen", "127.0.0.1:0"]
@@ -159,7 +163,7 @@ def test_a_print_is_shown_with_the_name_of_its_node(tmp_path, capsys, arguments)
     assert '\n  n3: "🚢\\ 10\n' in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_pass_does_not_show_what_a_node_says_about_its_broken_disk(tmp_path, capsys):
     assert check.main(["raft", changed(program("3.2"), [], tmp_path), "--seeds", "1"]) == 0
     assert capsys.readouterr().out.endswith(" passed\n\nAll of this holds.\n")

@@ -18,12 +18,13 @@ def collisions(file, has_jitter, seeds):
         return [simulator.run(partial(collide, has_jitter), seed) for seed in seeds]
 
 
+@pytest.mark.slow
 def test_fixed_timeouts_collide_forever_on_exact_timers(tmp_path):
     [(wrong, term)] = collisions(changed(program("3.2"), FIXED_TIMEOUTS, tmp_path), False, [0])
     assert "did not agree on a live leader" in wrong and term > 20
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.proof
 def test_jitter_separates_fixed_timeouts_within_a_few_rounds(tmp_path):
     results = collisions(changed(program("3.2"), FIXED_TIMEOUTS, tmp_path), True, range(size(5, 200)))
@@ -31,6 +32,7 @@ def test_jitter_separates_fixed_timeouts_within_a_few_rounds(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("version", few(["3.2", "3.1", "3.3", "3.4", "3.5"]))
 def test_random_timeouts_need_no_jitter(version):
     assert [wrong for wrong, _ in collisions(program(version), False, range(3))] == [None] * 3

@@ -80,7 +80,7 @@ def test_the_skeleton_and_the_check_run_in_it(run, tmp_path):
     assert [run("bug", version, tmp_path / f"{version}.py")[0] for version in ("3.0", "3.2")] == [0, 2]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_its_puzzles_compare_with_the_students_own_program(tmp_path):
     assert handout.main([str(tmp_path / "class")]) == 0 and (tmp_path / "class" / handout.PICTURE).exists()
     request = {"moves": [{"at": 0.6, "do": "isolate", "node": "n1"}], "until": 3}

@@ -44,6 +44,7 @@ def test_a_python_that_claims_to_be_3_10_gets_a_sentence() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("python", OLD_PYTHONS)
 def test_an_old_python_gets_a_sentence_from_each_program_and_tool(python: Path) -> None:
     version = outcome_of(python, "--version")[1].split()[1]

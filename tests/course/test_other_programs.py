@@ -24,7 +24,7 @@ OTHER_CHOICES = [
 
 
 @pytest.mark.proof
-@pytest.mark.slow
+@pytest.mark.release
 def test_raft_with_other_choices_passes(tmp_path: Path) -> None:
     copy = changed(program("3.1"), OTHER_CHOICES, tmp_path)
     assert check.check(copy, "3.1", check.groups_of("3.1"), SEEDS).failure is None
@@ -32,6 +32,7 @@ def test_raft_with_other_choices_passes(tmp_path: Path) -> None:
 
 @pytest.mark.proof
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("file", sorted(VARIANTS.glob("[a-z]*.py")), ids=lambda file: file.stem)
 def test_raft_that_is_written_differently_passes(file: Path) -> None:
     everything = check.groups_of("3.3") | {"Reading": check.STAGES["reading"]}
@@ -40,6 +41,7 @@ def test_raft_that_is_written_differently_passes(file: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("release", releases.since("5.3.0"))
 def test_a_completed_skeleton_of_an_earlier_release_passes(tmp_path: Path, release: str) -> None:
     """Version 3.2 is the skeleton with its solution."""
@@ -54,7 +56,7 @@ LATER_CHOICES = {
 
 
 @pytest.mark.proof
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("name", LATER_CHOICES)
 def test_snapshots_and_members_with_other_choices_pass_all_stages(tmp_path: Path, name: str) -> None:
     copy = changed(program("3.5"), LATER_CHOICES[name], tmp_path)

@@ -68,6 +68,7 @@ def test_each_line_is_shown_also_after_a_restart(tmp_path, way):
         assert "n1: n1" not in terminal.text()
 
 
+@pytest.mark.slow
 @WAYS
 def test_the_last_words_of_a_node_that_can_not_start_are_shown(tmp_path, way):
     with running(way, tmp_path, "print('early'); {}['oops']") as terminal:

@@ -62,6 +62,7 @@ def test_a_killed_server_has_lost_everything_and_names_no_other(tmp_path: Path) 
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("versions", groups(LINES, "1.0", "2.2", "3.3"))
 def test_each_version_lacks_its_extension_and_breaks_as_told(versions: list[str]) -> None:
     def try_out(version: str) -> None:
@@ -111,7 +112,7 @@ def test_an_incomplete_snapshot_is_refused(version, snapshot) -> None:
     assert node.answer({"op": "install", "term": 1, "leader": "n3", "snapshot": snapshot})["error"] == "bad_request"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_each_version_opens_the_data_of_the_one_before(tmp_path: Path) -> None:
     for count, version in enumerate(("3.2", "3.3", "3.4", "3.5"), 1):
         (tmp_path / version).mkdir()
@@ -139,7 +140,7 @@ def test_the_check_finds_each_bug(tmp_path: Path, versions: list[str]) -> None:
     in_parallel(try_out, versions, at_once=6)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("versions", groups(SOLUTIONS, "1.0", "3.0"))
 def test_each_extension_can_be_built(tmp_path: Path, versions: list[str]) -> None:
     def try_out(version: str) -> None:
@@ -150,7 +151,7 @@ def test_each_extension_can_be_built(tmp_path: Path, versions: list[str]) -> Non
     in_parallel(try_out, versions, at_once=6)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_ddb_keeps_all_promises_and_has_all_extensions(tmp_path: Path) -> None:
     scenarios = [scenario for group in (*check.PROMISES.values(), *EXTENSIONS.values()) for scenario in group]
     with Cluster("ddb.node", tmp_path, "ddb") as processes:  # one for all, because ddb takes longer to start

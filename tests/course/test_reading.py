@@ -8,7 +8,7 @@ from course.runners.runner import Runner
 from course.runners.stages import WITH_READING, stages_up_to
 from tests.course.programs import changed, program
 from tests.course.solutions import READ_INDEX, SOLUTIONS
-from tests.support.proving import few, size
+from tests.support.proving import few
 
 
 def chosen(*words):
@@ -58,18 +58,22 @@ def test_a_node_that_reads_too_early_is_refused(tmp_path, trusted):
     assert failure.blames_its_rule() and "stale read" in failure.wrong
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_read_of_the_skeleton_still_passes_the_stage_snapshots(tmp_path):
     copy = changed(program("3.4"), [OLD_READ], tmp_path)
     assert check.check(copy, "3.2", {"Snapshots": check.STAGES["snapshots"]}, [1, 2]).failure is None
 
 
-@pytest.mark.proof
 @pytest.mark.slow
-@pytest.mark.parametrize("changes", [SOLUTIONS["3.1"], READ_INDEX], ids=["log", "heartbeats"])
-def test_linearizable_reads_pass_together_with_all_stages(tmp_path, changes):
+@pytest.mark.ci_cases(1)
+@pytest.mark.parametrize(
+    ("changes", "seeds"),
+    [(SOLUTIONS["3.1"], 10), (SOLUTIONS["3.1"], 50), (READ_INDEX, 50)],
+    ids=["log-10", "log-50", "heartbeats-50"],
+)
+def test_linearizable_reads_pass_together_with_all_stages(tmp_path, changes, seeds):
     copy = changed(program("3.5"), changes, tmp_path)
-    assert check.main(["raft", copy, "members", "reading", "--strict", "--seeds", str(size(3, 50))]) == 0
+    assert check.main(["raft", copy, "members", "reading", "--strict", "--seeds", str(seeds)]) == 0
 
 
 def reads_alone_if(condition):
@@ -91,13 +95,14 @@ MISTAKES = {
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("scenario", few(MISTAKES))
 def test_the_combination_refuses_each_mistake(tmp_path, scenario):
     failure = Runner(changed(program("3.5"), [*READ_INDEX, MISTAKES[scenario]], tmp_path), "3.2").run(scenario)
     assert failure.blames_its_rule() and '"get"' in str(failure), str(failure)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_stages_alone_miss_a_majority_of_the_first_members(tmp_path):
     copy = changed(program("3.5"), [*READ_INDEX, MISTAKES[later_reading.reads_with_most_members]], tmp_path)
     assert (

@@ -21,7 +21,7 @@ VOTES_TWICE = (' and self.vote in (None, request["candidate"])', "")
 PATIENT = ("ELECTION_TIMEOUT_S = 1.0", "ELECTION_TIMEOUT_S = 1000.0")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_correct_program_passes_and_is_told_why_it_runs_for_real(tmp_path, capsys):
     copy = changed(program("3.2"), [UNSIMULATED], tmp_path)
     scenarios = [
@@ -45,6 +45,7 @@ def test_a_program_that_starts_only_outside_the_simulation_runs_for_real(tmp_pat
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(
     ("keeps_up", "code", "wrong"), [(True, 1, "n3 voted for both"), (False, 3, "The machine was too")]
 )
@@ -73,6 +74,7 @@ def test_a_check_that_was_stopped_for_a_while_knows_it():
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL])
 @pytest.mark.parametrize("is_real", [False, True])
 def test_a_check_that_is_ended_leaves_no_process(tmp_path, number, is_real):

@@ -26,13 +26,11 @@ from course.rules import (
 from course.runners.runner import Runner
 from course.schedules.search import is_random
 from tests.course.mutants import MUTANTS, Mutant
-from tests.support.parallel import groups, in_parallel
 from tests.support.processes import REPOSITORY, ps
 from tests.support.proving import size
 
 DIFFERENT = size(list({(mutant.name, mutant.refused_by): mutant for mutant in MUTANTS}.values()), MUTANTS)
 """Most mutants exist for several versions. The long form tries all of them, and the others take the latest."""
-THIRDS = [DIFFERENT[start::3] for start in range(3)]  # all at once would take longer than one test may
 SAMPLED = (
     majorities.commits_nothing_alone,
     voting.votes_once,
@@ -49,17 +47,18 @@ SAMPLED = (
 @pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize(
-    "mutants", [group for part in THIRDS for group in groups(part, *(one for one in part if one.refused_by in SAMPLED))]
+    "mutant",
+    [
+        pytest.param(one, id=str(one), marks=[] if one.refused_by in SAMPLED else pytest.mark.release)
+        for one in DIFFERENT
+    ],
 )
-def test_each_mutant_is_refused(tmp_path: Path, mutants: list[Mutant]) -> None:
-    def refuse(mutant: Mutant) -> None:
-        failure = Runner(mutant.write(tmp_path), mutant.version).run(mutant.refused_by)
-        assert failure is not None
-        assert not re.search("SyntaxError|IndentationError|NameError", str(failure)), str(failure)
-        assert str(failure).split()[-3:] == rule_of(mutant.refused_by).split()[-3:]
-        assert failure.blames_its_rule() or failure.crash, str(failure)
-
-    in_parallel(refuse, mutants, at_once=2)
+def test_each_mutant_is_refused(tmp_path: Path, mutant: Mutant) -> None:
+    failure = Runner(mutant.write(tmp_path), mutant.version).run(mutant.refused_by)
+    assert failure is not None
+    assert not re.search("SyntaxError|IndentationError|NameError", str(failure)), str(failure)
+    assert str(failure).split()[-3:] == rule_of(mutant.refused_by).split()[-3:]
+    assert failure.blames_its_rule() or failure.crash, str(failure)
 
 
 @pytest.mark.slow

@@ -21,6 +21,7 @@ NO_LOCK = (f"with self.lock:{VOTE_BODY}", f"if True:{VOTE_BODY}")
 USES_A_PIPE = ("        self.load()\n", "        self.load()\n        os.pipe()\n")
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("changes", "order"),
     [
@@ -37,6 +38,7 @@ def test_the_newest_stage_comes_early_unless_the_cause_may_be_older(tmp_path, ch
     assert tally.results[-1].failure and not any(is_random(result.scenario) for result in tally.results)
 
 
+@pytest.mark.release
 def test_a_stage_that_was_not_run_is_not_called_passed(tmp_path, capsys):
     copy = changed(program("3.2"), [FORGETS_ENTRIES], tmp_path)
     assert check.main(["raft", copy]) == 1
@@ -45,12 +47,14 @@ def test_a_stage_that_was_not_run_is_not_called_passed(tmp_path, capsys):
     assert f"{copy} committing\nPassed so far: voting, appending. " in said
 
 
+@pytest.mark.release
 def test_an_unused_import_hides_no_race(tmp_path):
     imports = ("import atexit\n", "import atexit, multiprocessing, pytest\n")
     copy = changed(program("3.2"), [NO_LOCK, imports], tmp_path)
     assert check.main(["raft", copy, "--only", "survives_random_schedules"]) == 1
 
 
+@pytest.mark.release
 def test_a_schedule_runs_if_it_never_reaches_the_unsimulated_line(tmp_path):
     copy = changed(program("3.2"), [NO_LOCK, ("    os._exit(1)", "    os.kill(os.getpid(), 15)")], tmp_path)
     named = {one.__name__: one for group in stages_up_to("saving").values() for one in group}

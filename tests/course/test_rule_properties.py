@@ -22,6 +22,7 @@ CLAIMS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CLAIMS)
 def test_a_verdict_names_the_properties_at_risk(tmp_path: Path, name: str) -> None:
     [mutant] = [mutant for mutant in MUTANTS if str(mutant) == name]

@@ -36,6 +36,7 @@ PYTHONS = [sys.executable, *sorted(Path.home().glob(".pyenv/versions/3.1[2-9].*/
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(2)
 @pytest.mark.parametrize("name", few(RACES | RACES_WITH_CRASHES))
 def test_the_default_seeds_find_each_race_and_tell_it_briefly(tmp_path, name):
     copy = changed(program("3.2"), (RACES | RACES_WITH_CRASHES)[name], tmp_path)
@@ -45,6 +46,7 @@ def test_the_default_seeds_find_each_race_and_tell_it_briefly(tmp_path, name):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("name", RACES_WITH_SNAPSHOTS | RACES_WITH_CHANGES)
 def test_the_default_seeds_find_mistakes_with_snapshots_and_members(tmp_path, name):
     has_changes = name in RACES_WITH_CHANGES
@@ -54,7 +56,7 @@ def test_the_default_seeds_find_mistakes_with_snapshots_and_members(tmp_path, na
     assert failure.is_judged and 3 < len(failure.steps) <= 25, str(failure)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_story_of_the_manual_is_told_by_its_seed_alone_on_each_python(tmp_path, capsys):
     copy = changed(program("3.1"), RACES["give_vote has no lock"], tmp_path)
     assert check.main(["3.1", copy, "--only", "survives_random_schedules"]) == 1
@@ -69,6 +71,7 @@ def test_the_story_of_the_manual_is_told_by_its_seed_alone_on_each_python(tmp_pa
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("file", few([program("3.3"), *sorted(VARIANTS.glob("*.py"))]), ids=lambda file: file.stem)
 def test_a_replay_of_its_actions_is_the_same_run(file):
     with closing(Simulator(str(file), ["course.check"])) as simulator:
@@ -102,7 +105,7 @@ def test_actions_can_be_written_by_hand(tmp_path, changes, broken):
     assert (report.broken, report.actions) == (broken, actions)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_only_a_program_that_reads_the_variable_gets_five_nodes(tmp_path, monkeypatch):
     monkeypatch.setenv("COURSE_NODES", "2")
     of_three = [('int(os.environ.get("COURSE_NODES", 3))', "3"), *RACES["two votes of five win"]]
@@ -114,7 +117,7 @@ def test_only_a_program_that_reads_the_variable_gets_five_nodes(tmp_path, monkey
         assert check.main(["raft", copy, "--only", "gives_its_vote"]) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_stale_read_is_found_and_json_has_its_seed(capsys):
     only = ["--only", reads_under_random_schedules.__name__, "--seed", "100", "--seeds", "9"]
     assert check.main(["raft", str(program("3.2")), "--json", *only]) == 1

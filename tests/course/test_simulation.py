@@ -199,14 +199,14 @@ def test_a_deadlock_and_an_endless_loop_are_named_with_their_lines(simulate):
     ]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("code", ["any(x for x in iter(int, 1))", "sum(iter(int, 1))"])
 def test_an_endless_computation_without_a_loop_is_named(simulate, code):
     with pytest.raises(Died, match=r"without waiting: .*line 2 in <module>"):
         simulate(code)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_slow_loop_that_ends_is_left_alone(simulate):
     assert simulate("while time.process_time() < 4: sum(range(10**7))\nprint('done')") == "done\n"
 
@@ -223,7 +223,7 @@ def test_a_timer_that_fires_too_early_ends_no_run(simulate, has_proc):
     assert simulate(code, modules=[] if has_proc else ["tests.course.without_proc"]) == "done\n"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_endless_computation_is_ended_without_proc_too(simulate):
     with pytest.raises(Died, match=r"without waiting: line 2 in <module>"):
         simulate("sum(iter(int, 1))", modules=["tests.course.without_proc"])
@@ -261,6 +261,7 @@ def test_a_kill_releases_the_lock_on_a_file_however_that_was_opened(simulate):
     assert simulate(code, "start a, sleep 1, kill a, start a, sleep 1") == "1\n1\n"
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(
     ("code", "thing"),
     few([

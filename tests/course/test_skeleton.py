@@ -67,7 +67,6 @@ def test_the_skeleton_keeps_signatures_and_docstrings_and_at_most_one_harmless_l
         assert ast.dump(method) == ast.dump(real[name])
 
 
-@pytest.mark.slow
 def test_no_comment_of_a_left_out_body_stays_and_each_todo_names_its_stage() -> None:
     text = skeleton.skeleton()
     lines = text.splitlines()
@@ -111,6 +110,7 @@ def test_the_command_overwrites_nothing_and_explains_each_failure(
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("count", few(range(len(STAGES)), 2))
 def test_the_stages_pass_one_after_the_other(tmp_path: Path, count: int, capsys: pytest.CaptureFixture[str]) -> None:
     """The check passes the first `count` stages, because it stops at the first that fails."""
@@ -120,7 +120,7 @@ def test_the_stages_pass_one_after_the_other(tmp_path: Path, count: int, capsys:
     assert f"python3 -m course.hint {list(STAGES)[count]}\n" in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_code_of_the_last_hints_passes_though_it_has_parts_of_later_stages(tmp_path: Path) -> None:
     mine = tmp_path / "mine.py"
     mine.write_text(real_methods(2), encoding="utf-8")
@@ -135,7 +135,7 @@ def test_a_later_stage_is_asked_for_only_by_name(named: list[str], later: list[s
     assert [heading.split()[-1] for heading in groups] == ["voting", "appending", "committing", "saving", *later]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("stage", hint.VERSIONS)
 def test_a_later_stage_is_the_step_from_one_version_to_the_next(stage: str) -> None:
     files = [str(skeleton.PROGRAM.with_name(file)) for file in hint.VERSIONS[stage]]

@@ -42,7 +42,7 @@ def failures_in(results):
 # --- the solution and the page --------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_solution_passes_all_stages_with_the_best_figures(tmp_path):
     (file := tmp_path / "mine.py").write_text(fast_program(), encoding="utf-8")
     results = list(check.run(str(file), "3.2", stages_up_to("speed"), range(1, 9)))
@@ -117,13 +117,13 @@ def with_later_stages(tmp_path):
     return changed(program("3.5"), changes + DUPLICATE, tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("design", DESIGNS)
 def test_the_budgets_leave_room_for_other_designs(tmp_path, design):
     assert failures_in(results_of(fast(tmp_path, *DESIGNS[design]), STAGES["speed"])) == {}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_page_works_for_a_file_with_later_stages(tmp_path):
     groups = {"speed": STAGES["speed"], "members": STAGES["members"][-1:]}
     assert failures_in(check.run(with_later_stages(tmp_path), "3.2", groups, range(1, 5))) == {}
@@ -177,6 +177,7 @@ WASTE = {
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(3)
 @pytest.mark.parametrize("bug", WASTE)
 def test_waste_misses_a_budget_and_is_explained(tmp_path, bug):
     name, said, *changes = WASTE[bug]
@@ -201,6 +202,7 @@ EARLY = [
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("name", "changes"), EARLY)
 def test_an_early_acknowledgement_is_refused(tmp_path, name, changes):
     failure = Runner(fast(tmp_path, *changes), "3.2").run(NAMED[name])
@@ -208,6 +210,7 @@ def test_an_early_acknowledgement_is_refused(tmp_path, name, changes):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(
     ("change", "said"),
     [
@@ -245,6 +248,7 @@ def test_an_fsync_covers_no_later_write_and_undoes_no_later_fsync(tmp_path):
 # --- the report -----------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_table_is_complete_after_a_miss(tmp_path, capsys):
     file = fast(tmp_path, WASTE["many heartbeats"][2])
     budgets = [NAMED[name] for name in ("idle_messages", "idle_fsyncs", "repair_time")]
@@ -254,7 +258,6 @@ def test_the_table_is_complete_after_a_miss(tmp_path, capsys):
     assert "2 of 3 passed" in said and "not measured" not in said
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "code", "said"),
     [
@@ -268,7 +271,7 @@ def test_the_check_names_the_command_to_run_next(tmp_path, capsys, arguments, co
     assert said in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_json_has_the_figure_and_html_the_run(tmp_path, capsys):
     page = tmp_path / "story.html"
     assert check.main(["raft", str(program("3.2")), "--only", "idle_time", "--json", "--html", str(page)]) == 0

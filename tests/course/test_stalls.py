@@ -20,7 +20,7 @@ from tests.support.processes import REPOSITORY
 BY_NAME = {str(mutant): mutant for mutant in MUTANTS}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_manual_has_the_story_of_a_commit_that_stands_still(tmp_path):
     mutant = BY_NAME["3.2: only the newest entry is committed"]
     story = str(Runner(mutant.write(tmp_path), "3.2").run(mutant.refused_by))
@@ -29,6 +29,7 @@ def test_the_manual_has_the_story_of_a_commit_that_stands_still(tmp_path):
     assert verdict in (REPOSITORY / "docs/course/checker.md").read_text(encoding="utf-8")
 
 
+@pytest.mark.slow
 def test_json_has_the_request_that_keeps_failing(tmp_path, capsys):
     mutant = BY_NAME["3.5: the flag of a pending change outlives its entry"]
     assert check.main(["raft", mutant.write(tmp_path), "--json", "--only", mutant.refused_by.__name__]) == 1
@@ -37,6 +38,7 @@ def test_json_has_the_request_that_keeps_failing(tmp_path, capsys):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(
     ("op", "scenario"),
     [
@@ -54,7 +56,7 @@ def test_each_kind_of_request_must_work_after_random_faults(tmp_path, op, scenar
     assert any(f"`{op}`: error `busy`" in line for line in failure.repetitions)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_load_waits_for_a_slow_program(tmp_path):
     """It sends one entry with each heartbeat, goes back by one entry, and puts each read into its log."""
     changes = [

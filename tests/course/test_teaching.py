@@ -54,7 +54,7 @@ def graded(tmp_path, monkeypatch):
     return tests_of
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_loop_passes_only_the_correct_program(place):
     directory, environment = place
     write(directory / "handed-in" / "all correct", {"mine.py": CORRECT, **IMPOSTORS})
@@ -88,6 +88,7 @@ def test_the_program_is_found(tmp_path, names):
     assert grade.find_program(tmp_path) == tmp_path / names[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("files", "said"),
     [

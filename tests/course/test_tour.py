@@ -42,7 +42,7 @@ def test_the_tour_ends_in_three_exercises() -> None:
     assert [number for number, *_ in EXERCISES] == ["1", "2", "3"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(("number", "file", "old", "new"), EXERCISES, ids=[number for number, *_ in EXERCISES])
 def test_the_simulator_finds_and_replays_what_an_exercise_takes_out(
     tmp_path: Path, number: str, file: str, old: str, new: str

@@ -71,6 +71,7 @@ def installed(request, tmp_path, built):
 
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/stat").exists(), reason="there is no /proc that shows processes")
+@pytest.mark.ci_cases(1)
 def test_the_job_of_a_standby_ends_if_ddb_is_killed(installed, client):
     leader = client.election(installed.how, HANG_S)
     leader.acquire()
@@ -94,7 +95,7 @@ def test_a_shell_runs_commands_that_it_has_not_imported_yet(installed, client):
     assert shell.returncode == 0 and '"Oslo"' in printed and printed.endswith("sent\n")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("installed", ["file overwritten", "package upgraded"], indirect=True)
 def test_a_local_cluster_keeps_its_pages_and_restarts_its_nodes(installed):
     def serves_page(address):
@@ -112,6 +113,7 @@ def test_a_local_cluster_keeps_its_pages_and_restarts_its_nodes(installed):
     assert up.returncode == 0 and not copy.exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("installed", ["file overwritten"], indirect=True)
 def test_a_traceback_has_the_lines_of_the_old_file(installed):
     code = (

@@ -136,6 +136,7 @@ def test_a_unit_uses_no_unset_variable(name, tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("systemd-notify") is None, reason="there is no systemd-notify")
+@pytest.mark.ci_cases(2)
 @pytest.mark.parametrize(
     ("name", "release"),
     [

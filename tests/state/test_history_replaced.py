@@ -66,6 +66,7 @@ def db(tmp_path):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("seed", few(range(8), 2))
 def test_every_key_can_be_read_at_every_revision_that_the_history_covers(db, seed):
     """Puts that see only a header come at every moment of a checkpoint, also the one that changes the file's format."""

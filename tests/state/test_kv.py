@@ -237,7 +237,7 @@ def test_a_write_over_the_limit_is_refused(monkeypatch: pytest.MonkeyPatch) -> N
     error_of({"op": "batch", "ops": [{"op": "delete", "key": "a"}] * 4}, TooLarge)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @given(st.text(max_size=4), st.text(max_size=5))
 def test_a_prefix_range_holds_exactly_the_keys_with_the_prefix(prefix: str, key: str) -> None:
     end = prefix_end(prefix)

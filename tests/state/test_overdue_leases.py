@@ -81,6 +81,7 @@ def test_a_late_keepalive_is_in_the_log_when_it_is_answered() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("change", [transfer, crash_leader, crash_all])
 @pytest.mark.parametrize(("ttl_s", "every_s"), few([(1, 0.6), (15, 8), (15, 14), (15, 5.5), (15, 1)], 2))
 def test_a_lease_ends_within_twice_its_ttl_while_the_leader_keeps_changing(

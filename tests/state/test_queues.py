@@ -97,6 +97,7 @@ def test_a_transaction_whose_claim_is_gone_changes_nothing(harm):
     assert (reply["error"], reply["number"], db.table.digest) == ("bad_request", 1, digest)
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("seed", few(range(8)))
 def test_a_take_gets_the_first_free_item_whatever_happens_to_the_keys(seed, monkeypatch):
     monkeypatch.setattr(queue_fronts, "READ_ROWS", 3)
@@ -141,6 +142,7 @@ def test_a_take_does_not_pass_the_running_items_again(monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("op", ["complete", "give_back", "retry", "drop"])
 def test_an_item_is_found_by_its_number_without_trying_each_priority_or_claim(op, monkeypatch):
     db = Db()

@@ -1,15 +1,15 @@
-"""What the tests that are proofs share: how large they are, and the figures that they state.
+"""Which tests run when, and how large they are. docs/testing.md explains how to choose.
 
-A proof is a test marked `proof`. It is small in the default run, and of the size that docs/testing.md tells where
-DDB_TEST_PROOFS=long; then what it did is printed at the end. DDB_TEST_PROOFS_SEED draws other lots.
+An unmarked test runs in `bin/test`. `.ci/run` adds those marked `slow`, and `bin/test -e release` runs the rest.
 
-A test marked `slow` is left out of the default run, which has another test of its kind. `.ci/run` and the long form
-run it.
+A test marked `proof` also has a long form, which runs with DDB_TEST_PROOFS=long and prints what it did.
+DDB_TEST_PROOFS_SEED changes its random choices.
 """
 
 from __future__ import annotations
 
 import os
+from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
@@ -48,6 +48,16 @@ def few(cases: Iterable[Any], brief: int = 1) -> list[Any]:
         )
         for number, case in enumerate(cases)
     ]
+
+
+def mark_release_cases(items: Iterable[pytest.Item]) -> None:
+    """If a test is marked `ci_cases(N)`, mark all but its first N cases as `release`."""
+    seen: Counter[object] = Counter()
+    for item in items:
+        if mark := item.get_closest_marker("ci_cases"):
+            seen[item.function] += 1
+            if seen[item.function] > mark.args[0]:
+                item.add_marker("release")
 
 
 def examples(long: int) -> Callable[[Test], Test]:

@@ -35,6 +35,7 @@ def pytest_runtest_protocol(item):
     before_s, started_at = processor_s(os.getpid()), time.monotonic()
     result = yield
     used_s, elapsed_s = processor_s(os.getpid()) - before_s, time.monotonic() - started_at
+    used_s = max(used_s, 0)  # an orphan, such as a process of a closed browser, takes its time with it
     with open(item.config.option.costs, "a", encoding="utf-8") as file:
         file.write(f"{used_s:.2f}\t{elapsed_s:.2f}\t{item.nodeid}\n")
     return result

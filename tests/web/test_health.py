@@ -53,7 +53,7 @@ def each(page: Page, selector: str, script: str = "one.textContent") -> list[lis
     return found
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_each_plot_has_round_ticks_a_unit_times_and_a_legend(five: tuple[Cluster, Page]) -> None:
     _, page = five
     page.run("window.made = true, location.hash = 'health'")

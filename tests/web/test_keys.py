@@ -144,7 +144,7 @@ def write(db: Client, key: str, value: object, **fields: object) -> int:
     return rev
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_every_odd_key_is_reached_through_its_folders_and_back_leads_out_again(db: Client, page: Page) -> None:
     put(db, ODD)
     opened = []
@@ -170,7 +170,7 @@ def test_every_odd_key_is_reached_through_its_folders_and_back_leads_out_again(d
     assert not page.run("!!document.querySelector('#keys img, #list b')")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.proof
 def test_a_huge_folder_is_not_read_to_list_its_siblings(db: Client, page: Page) -> None:
     many = size(5000, 100_000)
@@ -191,7 +191,7 @@ def test_a_huge_folder_is_not_read_to_list_its_siblings(db: Client, page: Page) 
     assert page.run("location.hash") == "#keys/many/00499"
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.proof
 def test_folders_appear_and_vanish_while_others_write(db: Client, page: Page) -> None:
     put(db, ["a/1", "a/2", "b/1", "c/1", "c", "d/1"])
@@ -241,7 +241,7 @@ def test_the_list_survives_failed_reads_and_the_death_of_its_node(cluster: Clust
     lists(page, ["b/", "c/"])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_list_does_not_grow_without_limit(db: Client, page: Page) -> None:
     keys = [f"k{n:04}" for n in range(5050)]
     put(db, keys)
@@ -415,7 +415,7 @@ def test_the_list_shows_the_beginning_of_each_value_and_follows_changes(db: Clie
     assert not page.run("!!document.querySelector('#list b')")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_list_reads_only_the_start_of_the_values_in_view_and_only_once(db: Client, page: Page) -> None:
     page.type("#find", "elsewhere")
     db.put("big", "x" * 12_000_000)
@@ -431,7 +431,7 @@ def test_the_list_reads_only_the_start_of_the_values_in_view_and_only_once(db: C
     assert page.run("net.bytes") < 20_000
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_writes_bring_no_values_and_a_busy_key_is_read_once_a_second(db: Client, page: Page) -> None:
     began_ms = page.run("performance.now()")
     for n in range(100):
@@ -554,7 +554,7 @@ def test_any_text_is_read_quickly_and_numbers_stay_as_they_are(page: Page) -> No
     assert kept == [True] * 6
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_keys_of_a_replaced_cluster_are_forgotten(
     cluster: Cluster, browser: Browser, db: Client, page: Page
 ) -> None:

@@ -39,7 +39,7 @@ def do(page: Page, action: str, name: str) -> None:
     page.wait("!document.querySelector('#member').open")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @needs_chromium
 def test_a_visitor_breaks_members_by_hand_and_the_end_of_the_tour_heals_them(page: Page) -> None:
     do(page, "snapshot", "n2")

@@ -72,7 +72,7 @@ def test_a_write_is_followed_from_the_click_until_all_have_applied_it(cluster: C
     assert f"write {rev}" in page.text("#diagram")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_expiry_clock_is_folded_like_heartbeats(cluster: Cluster, page: Page) -> None:
     db = cluster.client()
     db.put("expiring", 1, ttl_s=3600)
@@ -173,7 +173,7 @@ def test_the_election_after_the_leaders_death_is_seen_also_on_its_own_page(
     its_own.close()
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_write_is_seen_among_thousands(cluster: Cluster, page: Page) -> None:
     many = b"".join(b'{"op":"put","key":"load","value":%d}\n' % n for n in range(64))
     stop = threading.Event()
@@ -222,7 +222,7 @@ def test_the_tour_goes_on_where_nothing_can_be_killed(cluster: Cluster, page: Pa
     assert page.run("document.querySelector('#tour').hidden")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_log_of_a_node_of_5_0_is_shown_without_its_terms(tmp_path: Path, browser: Browser) -> None:
     cluster = Cluster(tmp_path, 3)
     install("5.0.0", *cluster.servers)

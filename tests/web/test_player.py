@@ -44,7 +44,7 @@ def history(page: Page) -> list[dict[str, dict[int, str]]]:
     return [logs(page) for _ in rows(page)]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_no_row_has_overlapping_labels_or_a_headline_of_another_moment(recorded: SimulatedPage) -> None:
     page = recorded.page
     page.resize(*PHONE)
@@ -55,7 +55,7 @@ def test_no_row_has_overlapping_labels_or_a_headline_of_another_moment(recorded:
     page.resize(*LAPTOP)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_the_logs_belong_to_the_row_also_in_a_saved_recording(browser: Browser, recorded: SimulatedPage) -> None:
     seen = history(recorded.page)
     for name in seen[0]:
@@ -99,6 +99,7 @@ def test_a_new_leaders_first_entry_is_not_called_a_write(recorded: SimulatedPage
     assert f"appends revision {index} to its log (a new leader's no-op)" in page.text("#story")
 
 
+@pytest.mark.slow
 def test_the_keyboard_sets_the_speed_of_a_replay(recorded: SimulatedPage) -> None:
     page = recorded.page
     second = """Promise.all([import('/web/player.js'), import('/web/recording.js')]).then(([{ Player }, { Recording }]) => {
@@ -113,7 +114,7 @@ def test_the_keyboard_sets_the_speed_of_a_replay(recorded: SimulatedPage) -> Non
     assert page.run(second) == 12
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_writes_that_are_not_drawn_are_counted_and_not_called_heartbeats(browser: Browser, tmp_path: Path) -> None:
     with simulated_page(browser, tmp_path, 1, prefers_reduced_motion="reduce") as simulated:
         page, sim = simulated.page, simulated.sim

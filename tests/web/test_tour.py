@@ -65,7 +65,7 @@ def assert_times_ascend(page: Page) -> None:
         assert times == sorted(times)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", range(1, size(2, 7)))
 def test_the_picture_of_each_step_shows_what_its_text_says(browser: Browser, tmp_path: Path, seed: int) -> None:

@@ -106,6 +106,7 @@ def hold(page, condition):
     )
 
 
+@pytest.mark.slow
 def test_free_asks_and_the_holder_learns_of_it(db, page):
     lock = db.lock(HOSTILE, ttl_s=3, value="<i>hung")
     lock.acquire()
@@ -188,7 +189,7 @@ def test_jobs_show_whether_they_run_have_died_or_are_overdue(db, page):
     shows(page, "jobs", "", ["Free", "", "", ""])
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_long_lists_come_in_pages_and_cost_few_reads(db, page):
     page.run("location.hash = 'live'")
     names = [f"q{index:03}" for index in range(1000)]
@@ -281,6 +282,7 @@ def test_an_item_that_leaves_its_state_after_the_scan_is_not_shown(db, page):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("state", ["failed", "waiting", "running"])
 def test_drop_spares_an_item_that_has_left_the_state_that_was_shown(db, page, state):
     [number] = fail(db, "q", ["precious"])

@@ -41,6 +41,7 @@ def counting(method):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("size", [2000, 16_000, 100_000])
 @pytest.mark.parametrize(
     "use",

@@ -3,7 +3,10 @@
 import pytest
 
 import ddb
+from tests.support.missing_packages import needs
 from tests.support.proving import few
+
+pytestmark = needs("pydantic")
 
 SOURCE = """
 import dataclasses, ddb, pydantic

@@ -138,7 +138,7 @@ def programs(alone):
 NAMES = map(str, itertools.count())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @examples(32)
 @given(st.lists(st.tuples(st.integers(0, 2), CALLS), min_size=25, max_size=40))
 def test_random_calls_in_three_processes_do_what_they_do_to_a_local_object(programs, calls):

@@ -52,6 +52,7 @@ def play_at_random(source, seed, nodes, count=60):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(
     "file", [*map(program, ("2.2", "3.2", "3.5")), *sorted(VARIANTS.glob("*.py"))], ids=lambda file: file.stem
 )
@@ -64,6 +65,7 @@ def test_no_moves_break_a_correct_program_and_a_replay_is_the_same_run(file):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("file", [*map(program, CHAPTERS), VARIANTS / "actor.py"], ids=lambda file: file.stem)
 def test_each_program_shows_its_leader_and_only_what_it_has(file):
     events = events_of(file, [Move(3, "write", "n1"), Move(4, "read", "n1")], until=5)
@@ -108,6 +110,7 @@ def test_only_a_power_cut_shows_a_missing_fsync(tmp_path, move, is_broken):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(
     ("mistake", "said"),
     [
@@ -134,7 +137,7 @@ def test_an_edit_of_an_imported_file_is_noticed(tmp_path):
             assert of_kind(source.run(Order((), 0.1))["events"], "output")[0]["text"].startswith(word)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_move_in_the_past_takes_a_spare_run_and_gives_the_same_events(monkeypatch):
     monkeypatch.setattr(games, "SPARE_EVERY_S", 2)
     old, new = ((Move(1.5, "write", "n1"), Move(2.5, kind, "n3")) for kind in ("kill", "freeze"))

@@ -67,7 +67,7 @@ def test_the_file_is_a_recording_of_todays_programs():
     assert INTRO.stat().st_size < 500_000
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     "fact", [State("n1", town="Lima"), Message("n1", "ok", "client", "lost"), Message("n1", "ok", "client n2")]
 )
@@ -76,14 +76,14 @@ def test_a_false_caption_stops_the_build(fact):
         build({"": [replace(CAPTIONS[1], facts=[fact])]}, intro_sources())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_caption_can_not_claim_an_earlier_message():
     again = Caption("Again.", [Message("n1", "ok", "client")], scene=CAPTIONS[1].scene)
     with pytest.raises(FalseCaption, match="Again"):
         build({"": [CAPTIONS[1], again]}, intro_sources())
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_program_that_contradicts_a_caption_stops_the_build(tmp_path):
     wrong = changed(program("3.2"), [("self.patience_s\n", "self.patience_s and self.name != 'n2'\n")], tmp_path)
     with pytest.raises(FalseCaption, match="candidate in term 2"):
@@ -108,7 +108,7 @@ def test_it_has_no_code_so_the_handout_includes_it():
 
 @needs_chromium
 @pytest.mark.parametrize(("width", "height"), [(1280, 720), (390, 844), (360, 640)])
-@pytest.mark.slow
+@pytest.mark.release
 def test_each_caption_fits_the_screen_and_shows_no_term_before_its_explanation(browser, tmp_path, width, height):
     unexplained = {term for caption in CAPTIONS for term in re.findall(r"\*(?:election )?(.*?)s?\*", caption.text)}
     assert unexplained > {"leader", "term", "log", "committed", "timer"}
@@ -153,6 +153,7 @@ def test_each_key_turns_one_page_even_during_an_animation(browser):
         player.page.wait_text("#caption", "Start with one server")
 
 
+@pytest.mark.slow
 @needs_chromium
 def test_a_prediction_gets_its_answer(browser):
     with Player(browser, f"{INTRO.as_uri()}#{number_of('Should n1 vote')}") as player:
@@ -164,7 +165,7 @@ def test_a_prediction_gets_its_answer(browser):
 
 
 @needs_chromium
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_reader_takes_over_where_the_caption_ends(browser):
     with serving("--seed", 7) as url:
         with Player(browser, f"{url}#{number_of('It writes Lima')}") as player:

@@ -34,6 +34,7 @@ def command_of_failure(capsys, *arguments):
     return shlex.split(re.search(r"python3 -m course\.play (.*)", capsys.readouterr().out)[1])
 
 
+@pytest.mark.release
 def test_going_back_keeps_the_future_until_another_move(browser, url):
     with Player(browser, url) as player:
         player.step_until("n3 has committed")
@@ -60,6 +61,7 @@ def test_going_back_keeps_the_future_until_another_move(browser, url):
         assert player.node("n3") == "n3 ✕ dead"
 
 
+@pytest.mark.release
 def test_the_lines_of_a_branch_stand_under_their_else(browser, url):
     with Player(browser, url) as player:
         player.at_node("n1", "isolate")
@@ -81,6 +83,7 @@ def test_the_keyboard_does_it_all(browser, url):
         assert player.node("n3") == "n3 follower term 0 has not voted"
 
 
+@pytest.mark.release
 @pytest.mark.parametrize(("scheme", "ink"), [("light", "rgb(22, 27, 34)"), ("dark", "rgb(238, 242, 247)")])
 def test_five_nodes_fit_and_each_message_can_be_clicked(browser, url, scheme, ink):
     with Player(browser, url, prefers_color_scheme=scheme) as player:
@@ -132,6 +135,7 @@ def test_output_stays_text_and_a_saved_file_needs_no_server(browser, tmp_path):
         assert "voted for n3" in player.text("#diagram")
 
 
+@pytest.mark.release
 def test_the_moves_outlast_a_syntax_error(browser, tmp_path):
     copy = changed(program("3.2"), [], tmp_path)
     with serving(copy) as url, Player(browser, url) as player:
@@ -163,6 +167,7 @@ def test_a_race_is_made_by_hand(browser, tmp_path):
         assert "A node votes for at most one candidate per term" in player.text("#details")
 
 
+@pytest.mark.release
 def test_a_race_of_the_check_opens_before_it_and_follows_each_edit(browser, tmp_path, capsys):
     (tmp_path / "it's 🚢").mkdir()
     copy = changed(program("3.2"), RACE, tmp_path / "it's 🚢")
@@ -185,6 +190,7 @@ def test_a_race_of_the_check_opens_before_it_and_follows_each_edit(browser, tmp_
         assert "No rule was broken" in player.text("#banner")
 
 
+@pytest.mark.release
 def test_a_staged_failure_looks_the_same_in_the_file_and_from_the_server(browser, tmp_path, capsys):
     change, file = ('if request["term"] < self.term:', "if False:"), tmp_path / "story.html"
     copy = changed(program("3.2"), [change], tmp_path)
@@ -203,6 +209,7 @@ def test_a_staged_failure_looks_the_same_in_the_file_and_from_the_server(browser
             assert "This rule holds" in player.text("#banner")
 
 
+@pytest.mark.release
 def test_a_crash_stays_text_in_the_file_of_the_check(browser, tmp_path):
     copy = changed(
         program("3.1"), [("may_vote = ", f"raise ValueError({HOSTILE!r})\n            may_vote = ")], tmp_path

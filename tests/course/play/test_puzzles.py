@@ -71,6 +71,7 @@ def figure_8(player):
 
 @needs_chromium
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("name", PUZZLES)
 def test_clicks_solve_it_and_leave_the_correct_program_whole(browser, name):
     with serving(name) as url, Player(browser, url) as player:
@@ -86,7 +87,7 @@ def test_clicks_solve_it_and_leave_the_correct_program_whole(browser, name):
 
 
 @needs_chromium
-@pytest.mark.slow
+@pytest.mark.release
 def test_hints_come_one_by_one_and_a_solution_plays(browser):
     first, second = PUZZLES["two-leaders"].hints
     with serving("two-leaders") as url, Player(browser, url) as player:
@@ -104,7 +105,7 @@ def tones_of(key, moves, directory):
         return {event.get("tone") for event in source.run(Order(tuple(moves), 6))["events"]} - {None, "plain", "move"}
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize("name", PUZZLES)
 def test_its_solution_needs_the_moves_and_the_missing_rule(tmp_path, name):
     assert tones_of(name, PUZZLES[name].solution, tmp_path) - {"warning"} == {"solved"}
@@ -113,6 +114,7 @@ def test_its_solution_needs_the_moves_and_the_missing_rule(tmp_path, name):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(
     ("name", "moves"),
     [

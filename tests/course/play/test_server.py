@@ -88,7 +88,7 @@ def test_a_wrong_command_gets_a_sentence(capsys, arguments, said):
     assert play.main(list(map(str, arguments))) == 2 and said in capsys.readouterr().out
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(("line", "said"), [("os.pipe()", "os.pipe (line "), ("any(iter(bool, 1))", "waiting: line ")])
 def test_a_program_that_can_not_be_simulated_gets_its_line(tmp_path, line, said):
     with serving(changed(program("3.2"), [("self.load()", line)], tmp_path)) as url:

@@ -22,7 +22,7 @@ def recorded(file, version, scenario, **changes):
     return record, record_story(str(file), version, scenario, record, None)["events"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.parametrize(
     ("version", "scenario"),
     [
@@ -59,7 +59,7 @@ def test_a_run_on_real_time_has_the_messages_roles_and_votes_of_its_story():
     assert ("n2", "candidate") in [(name, state.get("role")) for name, state in states]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_client_that_asks_again_and_again_makes_one_step(tmp_path):
     copy = changed(program("2.2"), [BUGS["2.2"]], tmp_path)
     runner = Runner(copy, "2.2")

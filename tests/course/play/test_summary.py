@@ -13,6 +13,7 @@ from course.recording.objects import plain
 from tests.course.programs import changed, program
 
 
+@pytest.mark.slow
 def test_a_node_shows_deeply_nested_data(tmp_path):
     data = '{"a":[[{"b":[[[{"c":[1]}]]]}]]}'
     copy = changed(program("3.2"), [("self.load()", f"self.load(); self.data = {data}")], tmp_path)

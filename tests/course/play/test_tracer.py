@@ -23,6 +23,7 @@ def turns_in(values):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("file", [program("3.5"), *sorted(VARIANTS.glob("*.py"))], ids=lambda file: file.stem)
 def test_the_replay_is_the_same_run_each_time_and_each_change_has_its_line(file):
     with closing(Source(file, Setup())) as source:
@@ -38,6 +39,7 @@ def test_the_replay_is_the_same_run_each_time_and_each_change_has_its_line(file)
     assert {label for _, _, parts in unexplained for label in parts} <= {"._threads"}  # `socketserver` sets this
 
 
+@pytest.mark.slow
 def test_an_edited_file_gives_no_values_for_the_old_run(tmp_path):
     copy = changed(program("3.2"), [], tmp_path)
     with closing(Source(copy, Setup())) as source:

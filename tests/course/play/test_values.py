@@ -39,6 +39,7 @@ def test_a_wrong_median_is_traced_back_to_its_inputs(browser, tmp_path):
         assert player.text("#clock") == clock and player.page.run("document.activeElement.textContent") == "4"
 
 
+@pytest.mark.release
 def test_a_snapshot_that_shares_the_data_is_pointed_out(browser, tmp_path):
     change = 'dict(snapshot["data"])', 'snapshot["data"]'
     with Player(browser, page_of_failure(tmp_path, "3.4", "sends_the_state_at_the_base", change)) as player:
@@ -52,6 +53,7 @@ def test_a_snapshot_that_shares_the_data_is_pointed_out(browser, tmp_path):
         assert 'self.data = snapshot["data"]' in player.text(".marked")
 
 
+@pytest.mark.release
 def test_a_restart_shows_the_last_round_of_its_loop(browser, tmp_path):
     change = 'record["term"], record["vote"]', 'record["term"], self.vote or record["vote"]'
     with Player(browser, page_of_failure(tmp_path, "3.2", "remembers_its_vote", change)) as player:
@@ -61,6 +63,7 @@ def test_a_restart_shows_the_last_round_of_its_loop(browser, tmp_path):
         assert "record['vote']: 'n2'" in player.text("#details")
 
 
+@pytest.mark.release
 def test_the_story_leads_to_variables_and_an_argument_of_a_thread_to_its_origin(browser):
     with serving("3.2") as url, Player(browser, url) as player:
         player.click("step")
@@ -74,6 +77,7 @@ def test_the_story_leads_to_variables_and_an_argument_of_a_thread_to_its_origin(
         assert "request = {" in player.text(".marked code")
 
 
+@pytest.mark.release
 def test_values_follow_a_restart_and_a_move_in_the_past_and_are_saved(browser):
     with serving("3.2") as url, Player(browser, url) as player:
         player.click("step", "node n3")
@@ -98,6 +102,7 @@ def test_values_follow_a_restart_and_a_move_in_the_past_and_are_saved(browser):
         assert 'record["vote"]' in player.text(".marked") and "self.vote = 'n3' was None" in player.text(".marked")
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("file", sorted(VARIANTS.glob("*.py")), ids=lambda file: file.stem)
 def test_a_program_of_any_structure_shows_its_state(browser, file):
     with serving(file) as url, Player(browser, url) as player:
@@ -108,6 +113,7 @@ def test_a_program_of_any_structure_shows_its_state(browser, file):
         assert "→" in player.text(".marked") and "unknown" not in player.text("#details h2")
 
 
+@pytest.mark.release
 def test_a_program_that_differs_in_the_replay_gets_no_wrong_values(browser, tmp_path):
     change = "self.load()", 'self.load(); self.patience_s += hasattr(__builtins__, "__tracer__")'
     copy = changed(program("3.2"), [change, (MAIN, f"import builtins as __builtins__\n{MAIN}")], tmp_path)
@@ -127,6 +133,7 @@ def lab(browser, tmp_path_factory):
         yield player
 
 
+@pytest.mark.release
 def test_a_dictionary_keeps_its_order(lab):
     lab.press("r")
     assert "{'b': 2, 'a': 1}" in lab.variable("recent") and "{'b': 2, 'a': 3}" in lab.variable("order")

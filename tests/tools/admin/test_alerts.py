@@ -53,6 +53,7 @@ def expect(tmp_path, series, firing, *summaries):
         assert done.returncode == 0, done.stdout + done.stderr
 
 
+@pytest.mark.slow
 def test_a_healthy_cluster_hides_no_other_one(tmp_path: Path) -> None:
     series = []
 

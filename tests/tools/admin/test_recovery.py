@@ -83,6 +83,7 @@ def killed_at_every_step(original: SimDisk, act: Callable[[SimDisk], object]) ->
             return
 
 
+@pytest.mark.slow
 def test_a_backup_under_load_restores_to_the_state_of_its_revision(busy: Simulated) -> None:
     disk, made = saved(busy)
     busy.run(1.0)

@@ -152,6 +152,7 @@ def scene(tmp_path_factory):
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(8)
 @pytest.mark.parametrize("name", few([*COMMANDS, "node", "registry"]))
 def test_no_control_character_in_a_name_reaches_the_terminal(scene, name):
     assert LINES.get(name), f"Add lines to LINES in which `ddb {name}` prints each kind of name that it knows."
@@ -173,6 +174,7 @@ def test_the_warnings_of_the_client_and_the_progress_line_are_escaped_too(capsys
     assert capsys.readouterr().err.count(r"Q\u001b[31m") == 2
 
 
+@pytest.mark.slow
 def test_a_pipe_gets_names_unchanged(scene):
     assert scene.piped("scan % --keys-only --limit 1 -o raw").stdout == f"{NAME}\n"
     assert NAME in scene.piped("get % -o csv").stdout

@@ -45,6 +45,7 @@ def at_terminal(client: Client, folder: Path, ps: str | None, line: str) -> Term
     return Terminal(["sh", "-mc", script, "sh", *argv], folder, {**environment(), "PYTHONPATH": str(folder)}, False)
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("end", ["killed", "lost", "interrupted"])
 @pytest.mark.parametrize(("ps", "line"), [(POSIX_PS, '"$@"'), (APPLE_PS, 'set +m; "$@"')], ids=["prompt", "script"])
 def test_an_orphan_ends_with_its_job(client: Client, tmp_path: Path, ps: str, line: str, end: str) -> None:
@@ -60,6 +61,7 @@ def test_an_orphan_ends_with_its_job(client: Client, tmp_path: Path, ps: str, li
         wait(lambda: not runs(pids[3]), 30, "the orphan has ended")
 
 
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("ps", [POSIX_PS, APPLE_PS, None], ids=["posix", "apple", "no-ps"])
 def test_the_orphan_of_another_program_in_the_pipeline_stays(client: Client, tmp_path: Path, ps: str | None) -> None:
     with (

@@ -184,7 +184,6 @@ def test_a_period_has_a_unit_or_is_seconds() -> None:
     assert list(map(duration, ["90", "90s", "5m", "1.5h", "1d", "2w"])) == [90, 90, 300, 5400, 86400, 1209600]
 
 
-@pytest.mark.slow
 def test_an_unreachable_cluster_is_an_error(once, client: Client, tmp_path: Path) -> None:
     nowhere = f"127.0.0.1:{hold_port(client, '127.0.0.1')}"
     code, _, said = once("--server", nowhere, "--timeout", "1", "--every", "1h", "--", "touch", str(tmp_path / "ran"))

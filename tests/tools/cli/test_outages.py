@@ -88,7 +88,7 @@ def test_the_table_has_every_command_that_asks_a_cluster():
     assert {line.split()[0] for line in LINES} == online - {"consul"}  # a server, which starts without its cluster
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_with_a_timeout_every_command_outlasts_a_boot(cluster, tmp_path):
     three = cluster(3)
     rev = three.client().put("old", 1).rev
@@ -162,7 +162,7 @@ def test_a_command_goes_on_once_the_name_resolves(client, monkeypatch):
     assert exit_code_of(words_of(f"count --timeout {HANG_S}", f"late.example:{port}")) == 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_wrong_credentials_are_no_reason_to_wait(client, tmp_path, capsys):
     with ddb.testing.Cluster(secure=True) as ours, ddb.testing.Cluster(secure=True) as other:
         dataclasses.replace(Credentials.load(ours.credentials), token=new_token()).save(tmp_path / "wrong.ddb")

@@ -104,6 +104,7 @@ def test_a_signal_for_a_terminals_whole_job_does_not_complete_the_item(client, t
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(2)
 @pytest.mark.parametrize("ends", few([True, False]))
 @pytest.mark.parametrize("how", few(["stopped", "lock", "failed"]))
 def test_nothing_is_released_while_the_child_of_a_wrapper_lives(client, start, tmp_path, how, ends):

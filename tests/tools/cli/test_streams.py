@@ -42,8 +42,6 @@ def server() -> Iterator[FakeServer]:
         yield one
 
 
-pytestmark = pytest.mark.proof
-
 both_bufferings = pytest.mark.parametrize("unbuffered", ["", "1"], ids=["buffered", "unbuffered"])
 
 
@@ -80,6 +78,7 @@ needs_full = pytest.mark.skipif(not FULL.exists(), reason="no /dev/full")
 @needs_full
 @both_bufferings
 @lines("get a", "scan", "scan --json", "scan -o csv", "put a b", "incr a", "count")
+@pytest.mark.proof
 def test_what_a_full_disk_does_not_take_is_told_in_a_sentence(ran: Any, line: str) -> None:
     assert ran(line, ">/dev/full") == (1, "", "ddb: No space left on device.\n")
 
@@ -87,12 +86,14 @@ def test_what_a_full_disk_does_not_take_is_told_in_a_sentence(ran: Any, line: st
 @pytest.mark.slow
 @both_bufferings
 @lines("scan", "get a", "scan --json")
+@pytest.mark.proof
 def test_a_disk_that_takes_only_a_part_is_told(ran: Any, tmp_path: Path, line: str) -> None:
     limit = partial(resource.setrlimit, resource.RLIMIT_FSIZE, (50, 50))
     assert ran(line, f"> {tmp_path}/out", preexec_fn=limit) == (1, "", "ddb: File too large.\n")
 
 
 @needs_full
+@pytest.mark.proof
 def test_a_script_on_a_full_disk_fails(ran: Any) -> None:
     code, _, said = ran("shell", ">/dev/full", input="get a\n", stdin=None)
     assert (code, said) == (1, "ddb: No space left on device.\n")
@@ -100,6 +101,7 @@ def test_a_script_on_a_full_disk_fails(ran: Any) -> None:
 
 @pytest.mark.slow
 @needs_full
+@pytest.mark.proof
 @pytest.mark.parametrize(("line", "code"), [("get nothing", 3), *size([], [("put", 2), ("get a", 0)])])
 @pytest.mark.parametrize("redirection", ["2>/dev/full", "2>&-"])
 def test_where_nobody_can_be_told_why_the_exit_code_tells_it(ran: Any, line: str, code: int, redirection: str) -> None:
@@ -107,20 +109,24 @@ def test_where_nobody_can_be_told_why_the_exit_code_tells_it(ran: Any, line: str
 
 
 @lines("get a", "scan", "put a b")
+@pytest.mark.proof
 def test_a_closed_output_is_a_sentence(ran: Any, line: str) -> None:
     assert ran(line, ">&-") == (1, "", CLOSED)
 
 
 @lines("put a -", "get -", "txn -", "import -", "shell")
+@pytest.mark.proof
 def test_a_closed_input_is_no_empty_one(ran: Any, server: FakeServer, line: str) -> None:
     assert ran(line, "<&-") == (1, "", CLOSED)
     assert not {request["op"] for request in server.requests} - {"session_open", "session_close", "status"}
 
 
+@pytest.mark.proof
 def test_a_closed_input_that_nobody_wants_does_no_harm(ran: Any) -> None:
     assert ran("get a", "<&-") == (0, "x" * 100 + "\n", "")
 
 
+@pytest.mark.proof
 def test_no_connection_gets_the_number_of_a_closed_stream(ran: Any, server: FakeServer) -> None:
     """Or what is said to a closed stream would be said to the server."""
     assert ran("get nothing", "<&- >&- 2>&-")[0] == 3
@@ -141,6 +147,7 @@ def test_a_reader_that_went_away_before_anything_was_said_is_no_error_of_the_com
 
 
 @pytest.mark.slow
+@pytest.mark.proof
 @pytest.mark.parametrize("encoding", ["utf-16", *size([], ["ascii", "latin-1:strict"])])
 def test_a_script_is_utf_8_whatever_the_locale_says(server: FakeServer, encoding: str) -> None:
     argv = [sys.executable, "-m", "ddb", "--server", server.address, "shell"]

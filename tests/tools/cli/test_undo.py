@@ -364,6 +364,7 @@ def test_a_value_that_fits_into_no_transaction_is_put_back_alone(client: Client,
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("keys", "size"), [(15_000, 1), pytest.param(7, 3 << 20, marks=pytest.mark.slow)])
 def test_the_hint_undoes_a_large_deletion(client: Client, run: Run, run_as_person: Run, keys: int, size: int) -> None:
     values = {f"k/{n:05}": "x" * size for n in range(keys)}

@@ -248,7 +248,6 @@ def test_a_cluster_that_other_machines_reach_is_secured(tmp_path: Path) -> None:
     assert Settings(tmp_path).credentials == ""
 
 
-@pytest.mark.slow
 def test_a_server_that_does_not_start_is_named_with_its_last_words(tmp_path: Path) -> None:
     (tmp_path / "ddb-data").mkdir()
     (tmp_path / "ddb-data" / "n1").write_text("not a directory")

@@ -115,7 +115,7 @@ def test_a_tree_is_deleted_in_one_revision_and_nothing_else(consul, client):
     assert list(client.keys()) == ["mine"]
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_prefix_of_many_pages_is_read_at_one_revision_and_can_be_deleted(consul, client):
     for first in range(0, 25_000, 5000):
         client.update({f"consul/kv/n/{n:05}": "0" for n in range(first, first + 5000)})
@@ -146,7 +146,7 @@ def test_a_prefix_of_many_pages_is_read_at_one_revision_and_can_be_deleted(consu
     assert client.count() == 0
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_many_writers_of_one_key_all_succeed(alone, front, tmp_path):
     with (
         Front(tmp_path, alone.addresses, "--timeout", 60) as one,

@@ -21,7 +21,6 @@ from tests.support.proving import SEED, few, size
 PAUSE_S = 0.03  # between two turns of a worker, which would otherwise take all the processor time there is
 TROUBLE = (ConsulException, RequestException)
 ROUNDS = size(1, 20)
-pytestmark = pytest.mark.proof
 
 
 @pytest.fixture
@@ -72,6 +71,7 @@ def under_faults(three, fronts, work, progress):
 
 
 @pytest.mark.slow
+@pytest.mark.proof
 def test_a_cas_counter_stays_exact(three, fronts, record_property):
     """Each increment signs the value, so the history of the key tells which ones were applied."""
     outcomes = {True: [], False: [], None: []}
@@ -103,7 +103,8 @@ def test_a_cas_counter_stays_exact(three, fronts, record_property):
     record_property("unknown outcomes", len(outcomes[None]))
 
 
-@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.proof
 def test_a_lock_has_one_holder(three, fronts, record_property):
     inside = threading.Lock()
     turns = []

@@ -114,6 +114,7 @@ def test_a_deletion_that_the_history_has_forgotten_counts_as_a_change(cluster, t
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("fault", ["kill", "freeze", "isolate"])
 def test_a_query_wakes_whichever_node_fails(tmp_path, pool, fault):
     with forked_servers(), ddb.testing.Cluster(3) as three, Front(tmp_path, three.address, "--timeout", 30) as front:

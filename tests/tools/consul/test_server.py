@@ -92,6 +92,7 @@ def test_a_front_with_rights_does_not_start_without_a_token(secured):
         assert done.returncode == 2 and b"--token-file" in done.stderr
 
 
+@pytest.mark.slow
 def test_a_front_that_the_cluster_refuses_does_not_start(secured, tmp_path):
     reader = ("--credentials", secured.directory / "reader.ddb", "--token-file", tmp_path / "token")
     for flags, words in ((reader, b"You may not write"), ((), b"credentials")):
@@ -228,7 +229,7 @@ def test_a_blocking_query_is_answered_after_a_half_close(front):
 
 
 @pytest.mark.parametrize(("method", "status"), [("GET", 429), ("PUT", 500)])
-@pytest.mark.slow
+@pytest.mark.release
 def test_unread_responses_are_limited(front, method, status):
     for n in range(30):
         front.send("PUT", f"/v1/kv/t/{n}", b"x" * 500_000)

@@ -135,7 +135,7 @@ def test_the_end_of_a_session_frees_only_the_keys_that_it_still_holds(front, con
 
 
 @pytest.mark.parametrize(("count", "value"), [(700, b""), (12, b'"' * (512 << 10))], ids=["many", "large"])
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_session_may_hold_more_than_one_transaction_can_release(front, consul, client, count, value):
     session = create(front, LockDelay="60s")
     for n in range(count):
@@ -178,7 +178,7 @@ def test_patronis_tiny_delay_is_none(front, delay):
         front.send("PUT", f"/v1/session/destroy/{session}")
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_delay_that_is_over_before_its_commit_does_not_keep_the_lock(front):
     for n in range(10):
         session = create(front, LockDelay="1.1ms")
@@ -224,7 +224,7 @@ def test_a_copy_has_the_keys_but_no_lock_and_no_delay(front, alone, cluster, tmp
         wait(lambda: acquire(copy, "held", session), 30)
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_many_sessions_that_expire_together_all_end(front, client):
     sessions = [create(front, Behavior="delete") for _ in range(300)]
     assert all(acquire(front, session, session) for session in sessions)

@@ -97,13 +97,14 @@ def assert_no_violation(results: list[Result]) -> None:
     assert not broken, "\n".join(line for result in broken[:3] for line in describe(result))
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.proof
 def test_no_seed_finds_a_violation(eventful: list[Result]) -> None:
     assert_no_violation(eventful)
 
 
-@pytest.mark.slow
+@pytest.mark.release
+@pytest.mark.proof
 def test_many_seeds_cover_what_is_rare(results: list[Result]) -> None:
     """It runs more seeds as long as something rare has not happened."""
     results = list(results)
@@ -119,7 +120,7 @@ def test_many_seeds_cover_what_is_rare(results: list[Result]) -> None:
     assert tally.operations > 10 * len(results)
 
 
-@pytest.mark.slow
+@pytest.mark.proof
 def test_most_histories_can_be_judged(results: list[Result]) -> None:
     undecided = sum(result.events["history too hard to judge"] for result in results)
     assert undecided <= 1 + len(results) / 20
@@ -133,7 +134,7 @@ def trace(seed: int, hash_seed: str) -> str:
     ).stdout
 
 
-@pytest.mark.slow
+@pytest.mark.release
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", size([19], [6, 19, 33]))
 def test_the_same_seed_gives_the_same_trace_in_every_process(seed: int) -> None:
@@ -142,7 +143,7 @@ def test_the_same_seed_gives_the_same_trace_in_every_process(seed: int) -> None:
     assert trace(seed, "1") == first
 
 
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_seed_decides_everything() -> None:
     one, two = run(Options(6)), run(Options(6))
     assert (one.plan, one.faults, one.events, one.steps, one.state) == (
@@ -164,6 +165,8 @@ def test_a_seed_uses_some_kinds_of_faults_and_only_chosen_ones() -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.ci_cases(1)
+@pytest.mark.proof
 @pytest.mark.parametrize(("nodes", "election"), few([(3, "bully"), (5, "raft"), (7, "bully")]))
 def test_a_cluster_without_faults_works(nodes: int, election: str) -> None:
     result = run(Options(1, nodes=nodes, election=election, faults=(), steps=size(8000, None)))

@@ -276,7 +276,6 @@ def test_an_order_that_breaks_the_times_or_a_reply_explains_nothing(swapped: boo
 # ------------------------------------------------------------- the prefix
 
 
-@pytest.mark.slow
 def test_the_culprit_ends_the_smallest_prefix_that_cannot_be_explained() -> None:
     history = simulate(3, Load(400, 8, keys=2, unknown=0.03))
     gets = [

@@ -140,7 +140,7 @@ def test_an_import_that_was_killed_goes_on_where_it_was(target: Client, tmp_path
 
 
 @pytest.mark.proof
-@pytest.mark.slow
+@pytest.mark.release
 def test_a_pipe_whose_two_ends_were_killed_half_way_leaves_an_identical_digest_when_it_is_gone_on_with(
     source: Client, target: Client, tmp_path: Path, record_property: State
 ) -> None:
@@ -453,7 +453,7 @@ def test_a_line_tells_a_value_or_a_deletion() -> None:
 
 
 @pytest.mark.proof
-@pytest.mark.slow
+@pytest.mark.release
 def test_an_import_and_an_export_outlive_the_leader(tmp_path: Path) -> None:
     lines = write_lines(tmp_path / "in", LINES, KEYS)
     with Cluster(tmp_path, 3) as cluster, connect(cluster.addresses) as client:
