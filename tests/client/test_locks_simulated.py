@@ -2,6 +2,7 @@
 
 import asyncio
 import string
+from unittest import mock
 
 import pytest
 
@@ -271,3 +272,14 @@ async def test_shares_are_the_same_in_every_process_and_release(sim):
     async with db.party(NAME) as a, db.party(NAME) as b, db.party(NAME) as c:
         shares = ["".join(await party.share(string.ascii_lowercase)) for party in (a, b, c)]
     assert shares == ["ceflmqst", "bgkruvwxy", "adhijnopz"]
+
+
+@simulated()
+async def test_an_observer_reads_again_if_the_history_was_compacted(sim, monkeypatch):
+    db = sim.connect()
+    watch = mock.Mock(wraps=db.watch, side_effect=[errors.Compacted("Too old."), mock.DEFAULT])
+    monkeypatch.setattr(aio.Client, "watch", watch)
+    seen, _ = await collect(db.election(NAME).observe())
+    async with db.election(NAME, value="next"):
+        await asyncio.sleep(0.1)
+        assert seen[-1].value == "next"
