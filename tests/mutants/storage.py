@@ -200,8 +200,8 @@ STORAGE: list[Mutant] = [
         "writes never wait for a checkpoint",
         "what has changed since it began grows in memory without end",
         "ddb.engine.checkpoints:Checkpoints.holds_writes",
-        "excess > 0 and",
-        "False and",
+        "return now %",
+        "return False and now %",
         claim="engine/test_checkpoints.py::test_writes_slow_down_and_then_wait_for_a_checkpoint_that_does_not_keep_up_with_them",
     ),
     mutant(
