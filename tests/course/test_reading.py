@@ -68,8 +68,8 @@ def test_the_read_of_the_skeleton_still_passes_the_stage_snapshots(tmp_path):
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(
     ("changes", "seeds"),
-    [(SOLUTIONS["3.1"], 10), (SOLUTIONS["3.1"], 50), (READ_INDEX, 50)],
-    ids=["log-10", "log-50", "heartbeats-50"],
+    [(READ_INDEX, 10), (SOLUTIONS["3.1"], 50), (READ_INDEX, 50)],
+    ids=["heartbeats-10", "log-50", "heartbeats-50"],
 )
 def test_linearizable_reads_pass_together_with_all_stages(tmp_path, changes, seeds):
     copy = changed(program("3.5"), changes, tmp_path)
