@@ -44,10 +44,18 @@ def pytest_configure(config: pytest.Config) -> None:
         config.option.markexpr = proving.QUICK
 
 
-@pytest.hookimpl(tryfirst=True)  # before pytest selects tests by their marks
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem():
+    """If a test is marked `ci_cases(N)`, mark all but its first N cases as `release`."""
+    cases = yield
+    if isinstance(cases, list) and cases and (mark := cases[0].get_closest_marker("ci_cases")):
+        for case in cases[mark.args[0] :]:
+            case.add_marker("release")
+    return cases
+
+
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Begin with the files that take longest, so that no worker has nothing to do in the end."""
-    proving.mark_release_cases(items)
     items.sort(key=lambda item: LONGEST.isdisjoint(item.path.parts))
 
 
@@ -76,8 +84,10 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 failed_key = pytest.StashKey[bool]()
 
 
-def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
-    """Print what the proofs did, in their long form."""
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter, exitstatus: int, config: pytest.Config) -> None:
+    """Explain an empty run, and print what the proofs did in their long form."""
+    if exitstatus == pytest.ExitCode.NO_TESTS_COLLECTED and config.option.markexpr:
+        terminalreporter.write_line(f"None of the selected tests has the marks {config.option.markexpr!r}.")
     for outcome in ("passed", "failed") if proving.LONG else ():
         for report in terminalreporter.getreports(outcome):
             if report.when == "call" and report.user_properties:

@@ -26,6 +26,10 @@ from tests.support.proving import examples
 @examples(8)
 @given(st.integers() | st.none())
 def test_property(value): pass
+def test_inner_property():
+    @given(st.none())
+    def check(value): pass
+    check()
 def test_plain(): pass
 """
 
@@ -53,6 +57,7 @@ def run(tmp_path):
         ([], "quick"),
         (["-m", "not release"], "quick slow[a]"),
         (["-m", "release"], "slow[b] release"),
+        (["-m", "release", "tests/test_tiers.py::test_slow[b]"], "slow[b]"),
         (["tests"], "quick slow[a] slow[b] release"),
     ],
 )
@@ -62,7 +67,7 @@ def test_the_arguments_select_the_tiers(run, arguments, expected):
 
 def test_only_the_tests_that_need_a_missing_package_are_skipped(run):
     output = run(hidden=["hypothesis", "requests"], mixed=PROPERTY, http="import requests", typo="import reqests")
-    assert "1 passed, 2 skipped, 1 error" in output and "ERROR tests/test_typo.py" in output
+    assert "1 passed, 3 skipped, 1 error" in output and "ERROR tests/test_typo.py" in output
     assert output.count("bin/test") == 1 and "SKIPPED" not in output
 
 

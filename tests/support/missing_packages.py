@@ -1,5 +1,6 @@
 """A pytest plugin that skips the tests whose packages aren't installed, so that pytest alone can run the others."""
 
+import functools
 import importlib.util
 import sys
 import unittest
@@ -27,8 +28,16 @@ def _replace_hypothesis():
             def runTest(self):
                 raise NotImplementedError
 
+    def skipped(test):
+        @skip
+        @functools.wraps(test)
+        def replacement(*_, **__):  # a mark doesn't skip a property that another test calls
+            pytest.skip(skip.kwargs["reason"])
+
+        return replacement
+
     hypothesis = mock.MagicMock()
-    hypothesis.given.return_value = skip
+    hypothesis.given.return_value = skipped
     hypothesis.settings.return_value = hypothesis.example.return_value = lambda test: test
     hypothesis.stateful.RuleBasedStateMachine = StateMachine
     sys.modules.update({"hypothesis": hypothesis, "hypothesis.stateful": hypothesis.stateful})

@@ -9,7 +9,6 @@ DDB_TEST_PROOFS_SEED changes its random choices.
 from __future__ import annotations
 
 import os
-from collections import Counter
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
@@ -48,16 +47,6 @@ def few(cases: Iterable[Any], brief: int = 1) -> list[Any]:
         )
         for number, case in enumerate(cases)
     ]
-
-
-def mark_release_cases(items: Iterable[pytest.Item]) -> None:
-    """If a test is marked `ci_cases(N)`, mark all but its first N cases as `release`."""
-    seen: Counter[object] = Counter()
-    for item in items:
-        if mark := item.get_closest_marker("ci_cases"):
-            seen[item.function] += 1
-            if seen[item.function] > mark.args[0]:
-                item.add_marker("release")
 
 
 def examples(long: int) -> Callable[[Test], Test]:
