@@ -86,9 +86,16 @@ def python_files(paths):
         {
             file
             for path in map(Path, map(os.path.relpath, paths))
-            for file in ([path] if path.is_file() else path.rglob("*.py"))
+            for file in ([path] if path.suffix == ".py" else path.rglob("*.py"))
         }
     )
+
+
+def regex(text):
+    try:
+        return re.compile(text)
+    except re.error as error:
+        raise argparse.ArgumentTypeError(str(error)) from None
 
 
 def main(arguments=None):
@@ -97,7 +104,7 @@ def main(arguments=None):
     parser.add_argument(
         "--match",
         default="",
-        type=re.compile,
+        type=regex,
         metavar="REGEX",
         help="only mutants whose description matches, such as 'delete .*sync'",
     )
@@ -109,7 +116,13 @@ def main(arguments=None):
     parser.add_argument(
         "--budget", type=float, default=math.inf, metavar="SECONDS", help="give up on a mutant after this much testing"
     )
-    parser.add_argument("--tests", nargs="+", default=["tests"], metavar="PATH", help="use only these tests")
+    parser.add_argument(
+        "--tests",
+        nargs="+",
+        default=["tests"],
+        metavar="PATH",
+        help="use only the quick tests in these files or folders",
+    )
     parser.add_argument("--jobs", type=int, default=2, help="mutants to try at a time (default: 2)")
     options = parser.parse_args(arguments)
 
