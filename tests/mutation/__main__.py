@@ -82,13 +82,9 @@ class Campaign:
 
 
 def python_files(paths):
-    return sorted(
-        {
-            file
-            for path in map(Path, map(os.path.relpath, paths))
-            for file in ([path] if path.suffix == ".py" else path.rglob("*.py"))
-        }
-    )
+    paths = [Path(os.path.relpath(path)) for path in paths]
+    found = {file for path in paths for file in (path, *path.rglob("*.py"))}
+    return sorted(file for file in found if file.suffix == ".py" and file.is_file())
 
 
 def regex(text):
