@@ -78,7 +78,7 @@ class CallState:
         self.tried: set[str] = set()  # the servers that have failed since the call's last backoff pause
         self.failures: dict[str, DdbError] = {}  # the most telling error of each server, by address
         self.refused_at = 0.0  # when a server last answered with an error
-        self.registry_failure: DdbError | None = None
+        self.registry_failures: dict[str, DdbError] = {}  # why the registry did not answer, by address
         # The error of the first attempt at a repeatable write that may have been applied.
         self.first_unknown_outcome: DdbError | None = None
         self.served_by: str | None = None  # the address of the server that has served the call

@@ -43,12 +43,13 @@ def final_error(call: CallState) -> DdbError:
         if not isinstance(error, Unreachable):
             return error
     if failures:
-        failures += [call.registry_failure] if call.registry_failure else []
+        failures += call.registry_failures.values()
         return Unreachable(f"No server answered: {'; '.join(error.message for error in failures)}.")
-    if call.registry_failure is not None:
-        return Unreachable(f"No node is known: {call.registry_failure.message}.")
-    if call.at is None and not call.cluster.servers:
-        return Unreachable(f"The registry at {call.cluster.registry} names no node; are the nodes running?")
+    if call.registry_failures:
+        reasons = "; ".join(error.message for error in call.registry_failures.values())
+        return Unreachable(f"No node is known: {reasons}.")
+    if call.at is None and call.cluster.registry and not call.cluster.servers:
+        return Unreachable(f"The registry at {call.cluster.registries[0]} names no node; are the nodes running?")
     return Unreachable("Time ran out before any server was asked; allow more of it.")
 
 
@@ -80,7 +81,7 @@ def unreachable(address: str, failure: Failed) -> Unreachable:
 def trusts_nobody(call: CallState) -> bool:
     """Whether all servers of this round and the registry are there, but none fits the client's credentials."""
     failures: list[DdbError | None] = [call.failures[address] for address in call.tried]
-    failures += [call.registry_failure] if call.cluster.registry else []
+    failures += map(call.registry_failures.get, call.cluster.registries)
     return all(error is not None and "untrusted" in error.fields for error in failures)
 
 

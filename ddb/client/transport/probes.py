@@ -6,7 +6,7 @@ would be lost when that node fails.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Final
 
 from ddb import wire
 from ddb.client.transport import timeouts
@@ -26,6 +26,8 @@ from ddb.errors import (
     Unauthorized,
     Unreachable,
 )
+
+REGISTRY_ROUND: Final = 1.5  # all addresses of a registry together get this many times the timeout of one probe
 
 
 def greet(call: CallState, address: str, timeout_s: float) -> Steps[None]:
@@ -74,24 +76,30 @@ def ask_registry(call: CallState) -> Steps[None]:
     if cluster.registry is None or call.at is not None:
         return
     cluster.registry_due = False
-    name = f"the registry at {cluster.registry}"
-    try:
-        reply = decoded(
-            (yield from _ask(call, cluster.registry, "nodes", max(timeouts.PROBE_TIMEOUT_S, call.attempt_s)))
-        )
-    except Failed as failure:
-        call.registry_failure = clearer(call, call.registry_failure, unreachable(name, failure))
-        return
-    if isinstance(reply, dict) and reply.get("ok") is True:
-        call.registry_failure = None
-        cluster.learn(reply.get("cluster"), reply.get("nodes"))
-        return
-    error = error_of(cluster.registry, reply)
-    if isinstance(error, BadRequest):
-        raise BadRequest(f"{cluster.registry} is no registry. If it is a node, give it as a server.")
-    if isinstance(error, Unauthorized) and not cluster.servers:
-        raise error
-    call.registry_failure = Unreachable(f"{name} did not list the nodes ({error.message.rstrip('.')})")
+    # Several addresses share the time, so that the silent ones don't use up the call.
+    share = min(1.0, REGISTRY_ROUND / len(cluster.registries))
+    timeout_s = max(share * max(timeouts.PROBE_TIMEOUT_S, call.attempt_s), timeouts.UNVERIFIED_TIMEOUT_S)
+    failures = call.registry_failures
+    for address in cluster.registries:
+        name = f"the registry at {address}"
+        try:
+            reply = decoded((yield from _ask(call, address, "nodes", timeout_s)))
+        except Failed as failure:
+            failures[address] = clearer(call, failures.get(address), unreachable(name, failure))
+            if call.now() >= call.deadline_at:
+                return
+            continue
+        if isinstance(reply, dict) and reply.get("ok") is True:
+            failures.clear()
+            cluster.failed_at.pop(address, None)
+            cluster.learn(reply.get("cluster"), reply.get("nodes"))
+            return
+        error = error_of(address, reply)
+        if isinstance(error, BadRequest):
+            raise BadRequest(f"{address} is no registry. If it is a node, give it as a server.")
+        if isinstance(error, Unauthorized) and not cluster.servers:
+            raise error
+        failures[address] = Unreachable(f"{name} did not list the nodes ({error.message.rstrip('.')})")
 
 
 def _ask(call: CallState, address: str, op: str, timeout_s: float) -> Steps[Answer]:

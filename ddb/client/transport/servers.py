@@ -63,6 +63,7 @@ class ClusterView:
     unreachable_s: float = 5.0
     credentials: Credentials | None = field(default=None, repr=False)
     learnt: Sequence[str] = ()
+    registry_fallbacks: Sequence[str] = ()  # other addresses of the same registry
     ids: Sequence[Any] = field(default=(), repr=False)  # the cluster's id, followed by the ids of its nodes
     leader: str | None = None  # where writes and linearizable reads go
     # The node for requests that need no leader, such as `status` and stale reads. It stays the same until it fails.
@@ -112,6 +113,13 @@ class ClusterView:
         """The known addresses: those given, then those learnt."""
         return tuple(dict.fromkeys([*self.given, *self.learnt]))
 
+    @property
+    def registries(self) -> list[str]:
+        """All addresses of the registry, in the order in which to try them. Those that failed recently come last."""
+        if self.registry is None:
+            return []
+        return sorted([self.registry, *self.registry_fallbacks], key=lambda address: self.failed_at.get(address, 0.0))
+
     def is_known(self, address: str) -> bool:
         """Whether `address` is still one of the cluster's, so that a connection to it is worth keeping."""
         return address in (self.leader, self.sticky_node) or address in self.servers
@@ -123,7 +131,7 @@ class ClusterView:
 
     def is_learnt(self, address: str) -> bool:
         """Whether the user did not give `address`, so that another cluster may answer there."""
-        return address not in self.given and address != self.registry
+        return address not in self.given and address != self.registry and address not in self.registry_fallbacks
 
     def learn(self, cluster_id: Any, nodes: Any) -> None:
         """Record the cluster's id and its `nodes`, as a member or the registry has listed them. Ignores malformed
@@ -241,7 +249,7 @@ class ClusterView:
         gets no token."""
         if self.credentials is None or is_local(address):
             return None
-        return replace(self.credentials, token="") if address == self.registry else self.credentials
+        return replace(self.credentials, token="") if address in self.registries else self.credentials
 
 
 def is_local(address: str) -> bool:
@@ -307,4 +315,12 @@ def new_cluster_view(
         registry = wire.format_address(*wire.parse_address(registry))
     if not addresses and registry is None:
         raise BadRequest("No server is named; give HOST:PORT of a node, or registry=HOST:PORT, or set DDB_SERVER.")
-    return ClusterView(tuple(addresses), registry, discover, unreachable_s, credentials)
+    fallbacks = _fallbacks(registry, credentials.servers if credentials else ())
+    return ClusterView(tuple(addresses), registry, discover, unreachable_s, credentials, registry_fallbacks=fallbacks)
+
+
+def _fallbacks(registry: str | None, servers: Sequence[str]) -> list[str]:
+    """If `registry` is the last registry among the `servers` of a credentials file, return the earlier ones, from last
+    to first. So a client that is created from another one's `given` has the same fallbacks."""
+    listed = _addresses(one.removeprefix(OF_REGISTRY) for one in reversed(servers) if one.startswith(OF_REGISTRY))
+    return listed[1:] if listed[:1] == [registry] else []
