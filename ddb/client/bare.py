@@ -29,6 +29,12 @@ class Sender(Protocol):
         """Send `request` to the leader, or only to the address `at`, and return the reply. Raises a DdbError."""
 
 
+def follow_registry(client: Any, follows: bool = True) -> None:
+    """Let a client of any kind continue with the nodes if its only address turns out to be their registry's. The
+    handshake shows that, so it costs no request. Only commands do this: a program may want to ask the registry."""
+    client._cluster.follows_registry = follows
+
+
 class BareClient(Sender):
     """A client with only the method `call`. The arguments are those of `connect`."""
 

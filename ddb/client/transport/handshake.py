@@ -26,6 +26,7 @@ from ddb.protocol.grammar import EXPIRY_LEVEL, KEEP_TTL_LEVEL, QUEUE_REPAIR_LEVE
 
 PING: Final = wire.encode({"op": "ping", "heartbeats": True})
 WHICH_CLUSTER: Final = wire.encode({"op": "status"})  # nodes of every version answer this, to every user
+REFUSED_BY_REGISTRY: Final = "because this is the registry"  # in its error for an operation that only nodes have
 UNKNOWN: Final = object()
 READING_FRESH_S: Final = 30.0  # after this long the node's clock is read again, because clocks drift apart
 SLOWEST_MS_PER_S: Final = 999  # the client assumes that a node's clock runs at most 0.1% slower than its own
@@ -37,6 +38,13 @@ FEATURES: Final = {
 """For each feature level that a write may need: what an older node lacks, and the release that has it."""
 
 
+def _is_from_registry(reply: Any) -> bool:
+    """Whether `reply` is a registry's answer to `ping` or `auth`. A node may be called "registry", too."""
+    if not isinstance(reply, dict) or "heartbeats" in reply or "id" in reply:
+        return False
+    return reply.get("node") == "registry" or REFUSED_BY_REGISTRY in str(reply.get("message"))
+
+
 class Handshake:
     """The handshake of one connection to `address`, and the answers that the client keeps from it."""
 
@@ -46,6 +54,7 @@ class Handshake:
         self._address = address
         self._cluster_id: object = UNKNOWN
         self._newest_level = 1
+        self._is_registry = False
         self._clock_ms: int | None = None
         self._read_at = 0.0  # when the node's time `_clock_ms` arrived, on the client's clock
         self._unanswered = [PING]
@@ -64,6 +73,8 @@ class Handshake:
         has_clock = writes and self._clock_ms is not None
         if has_clock and (self._read_at < now - READING_FRESH_S or self._read_at < self._cluster.refused_late_at):
             questions = [PING]
+        if self._is_registry and self._cluster.may_follow(self._address):  # it was not to be followed at first
+            questions = [PING]
         if check_cluster and self._cluster_id not in self._cluster.ids:
             questions = [*questions, WHICH_CLUSTER]
         return questions
@@ -75,6 +86,10 @@ class Handshake:
                 reply = decoded(answer)
             except Failed as failure:
                 raise Failed(failure.reason, sent=False) from None  # the real request has not been sent yet
+            self._is_registry = _is_from_registry(reply)
+            if self._is_registry and self._cluster.may_follow(self._address):
+                self._cluster.use_as_registry(self._address)
+                raise Failed("it is a registry", sent=False)
             is_ok = isinstance(reply, dict) and reply.get("ok") is True
             if question is PING:
                 self._read_pong(reply if isinstance(reply, dict) else {}, now)

@@ -64,6 +64,7 @@ class ClusterView:
     credentials: Credentials | None = field(default=None, repr=False)
     learnt: Sequence[str] = ()
     registry_fallbacks: Sequence[str] = ()  # other addresses of the same registry
+    follows_registry: bool = False  # whether the only given address may turn out to be the registry's
     ids: Sequence[Any] = field(default=(), repr=False)  # the cluster's id, followed by the ids of its nodes
     leader: str | None = None  # where writes and linearizable reads go
     # The node for requests that need no leader, such as `status` and stale reads. It stays the same until it fails.
@@ -119,6 +120,17 @@ class ClusterView:
         if self.registry is None:
             return []
         return sorted([self.registry, *self.registry_fallbacks], key=lambda address: self.failed_at.get(address, 0.0))
+
+    def may_follow(self, address: str) -> bool:
+        """Whether the client should use `address` as its registry if one answers there."""
+        is_only = self.registry is None and list(self.given) == [address]
+        return self.follows_registry and is_only and not is_local(address)
+
+    def use_as_registry(self, address: str) -> None:
+        """Continue as if the user had given `registry=` before `address`."""
+        self.registry = address
+        self.given = ()
+        self.unreachable_s = math.inf  # the address is right, and the nodes may still be starting
 
     def is_known(self, address: str) -> bool:
         """Whether `address` is still one of the cluster's, so that a connection to it is worth keeping."""

@@ -12,6 +12,7 @@ from typing import Any, Final
 from ddb.client.bare import BareClient
 from ddb.client.generated.client import Client, connect
 from ddb.client.generated.core import known_ids
+from ddb.client.transport.handshake import REFUSED_BY_REGISTRY
 from ddb.errors import DdbError, Unauthorized, Unreachable, WrongCluster
 from ddb.util.plural import plural
 from ddb.util.terminal import aligned, paint
@@ -38,6 +39,11 @@ class View:
     def leads(self) -> bool:
         """Whether this member reports that it is the leader."""
         return self.status is not None and self.status.get("role") == "leader"
+
+    @property
+    def is_registry(self) -> bool:
+        """Whether a registry has answered instead of a node."""
+        return (self.status or {}).get("role") == "registry" or REFUSED_BY_REGISTRY in str(self.error)
 
     @property
     def lacks_leader(self) -> bool:

@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from ddb.client.transport.servers import VARIABLE
+from ddb.client.transport.dns import looking_up
+from ddb.client.transport.servers import OF_REGISTRY, VARIABLE
 from ddb.errors import DdbError
 from ddb.security.credentials import Credentials
 from ddb.tools.cli.console import UsageError, is_utf8
@@ -28,7 +29,9 @@ from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
 TIMEOUT_S: Final = 5.0
 UNREACHABLE_S: Final = 1.0  # without --timeout, a command gives up after this long if it reaches no node
-DEFAULT_SERVER: Final = "127.0.0.1:8050"
+NODE_PORT: Final = 8050
+REGISTRY_PORT: Final = 8080
+DEFAULT_SERVER: Final = f"127.0.0.1:{NODE_PORT}"
 NO_DISCOVER_VARIABLE: Final = "DDB_NO_DISCOVER"
 
 
@@ -79,6 +82,7 @@ class Argument:
             raise UsageError(f"{named}: {error}.".removeprefix(": ")) from None
 
 
+REGISTRY: Final = Argument("-ra, --registry ADDR", "ask the registry at HOST[:PORT] for the nodes")
 NO_DISCOVER: Final = Argument("--no-discover", f"connect only to the given addresses (${NO_DISCOVER_VARIABLE}=1)")
 CREDENTIALS: Final = Argument("--credentials FILE", "credentials for a secured cluster (default: $DDB_CREDENTIALS)")
 
@@ -131,6 +135,7 @@ class Command:
             Argument(
                 "--server HOST:PORT", f"nodes, comma-separated (default: $DDB_SERVER or {DEFAULT_SERVER})", non_empty
             ),
+            REGISTRY,
             NO_DISCOVER,
             CREDENTIALS,
             Argument("--timeout TIME", timeout, seconds(0.001, 1e6)),
@@ -240,6 +245,26 @@ def servers_in(credentials: str | None) -> str:
     return ",".join(Credentials.load(credentials).servers) if credentials else ""
 
 
+def with_ports(servers: str, look_up_s: float = 0.0) -> str:
+    """Add the default port to each host without one in the comma-separated `servers`. Any typo looks like such a host,
+    so with `look_up_s`, this raises UsageError unless its name resolves in that time."""
+    completed = []
+    for server in servers.split(","):
+        # A host is a name, an IPv4 address, or an IPv6 address in brackets. A number alone is probably a port.
+        if bare := re.fullmatch(rf"({OF_REGISTRY})?(?!\d+$)([\w.-]+|\[.*:.*\])", server.strip()):
+            server = f"{bare[0]}:{REGISTRY_PORT if bare[1] else NODE_PORT}"
+            try:
+                if look_up_s:
+                    with looking_up(server.removeprefix(OF_REGISTRY)) as found:
+                        found.result(look_up_s)
+            except (OSError, UnicodeError):
+                raise UsageError(
+                    f"The host name {bare[2]!r} does not resolve. Check it, or use an IP address."
+                ) from None
+        completed.append(server)
+    return ",".join(completed)
+
+
 # ------------------------------------------------------------------- kinds
 
 
@@ -292,7 +317,7 @@ def split(argv: Sequence[str]) -> tuple[str, list[str]]:
     skip = False
     for place, word in enumerate(argv):
         if skip or word.startswith("-"):
-            skip = not skip and word in ("--server", "--timeout", "--credentials", "-o", "--output")
+            skip = not skip and word in ("--server", *REGISTRY.flags, "--timeout", "--credentials", "-o", "--output")
         else:
             before = _without_server(argv[:place]) if word in ("up", "sim") else argv[:place]
             return word, [*before, *argv[place + 1 :]]
@@ -300,7 +325,7 @@ def split(argv: Sequence[str]) -> tuple[str, list[str]]:
 
 
 def _without_server(options: Sequence[str]) -> list[str]:
-    """Remove --server, --timeout and --no-discover from `options`. `ddb up` and `ddb sim` start their own cluster and
+    """Remove --server, -ra, --timeout and --no-discover. `ddb up` and `ddb sim` start their own cluster and
     lack these options, but should still work for a user whose shell has `alias ddb='ddb --server HOST:PORT'`."""
     kept, left = [], deque(options)
     while left:
@@ -308,7 +333,7 @@ def _without_server(options: Sequence[str]) -> list[str]:
         flag, equals, _ = word.partition("=")
         if word in NO_DISCOVER.flags:
             continue
-        if flag not in ("--server", "--timeout"):
+        if flag not in ("--server", *REGISTRY.flags, "--timeout"):
             kept.append(word)
         elif left and not equals:
             left.popleft()  # drop the option's value, too
@@ -356,6 +381,8 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
             if flag.startswith("--if-") and getattr(args, option.name) not in (None, value):
                 raise UsageError(f"{flag} is given twice with different values, which can't both hold.")
             setattr(args, option.name, [*getattr(args, option.name), value] if option.is_many else value)
+            if option is REGISTRY:
+                args.server = OF_REGISTRY + value
         elif option.is_optional and option.flags:
             setattr(args, option.name, ())
         else:

@@ -69,17 +69,21 @@ def status(client: Client, args: argparse.Namespace) -> int:
 
 
 def ask_members(client: Client, args: argparse.Namespace) -> list[View]:
-    """Ask all members for their status. Raises UsageError if --server names a registry without `registry=` before its
-    address. With --timeout, it waits that long for a leader, and then returns whatever the members say."""
+    """Ask all members for their status. Raises UsageError if --server lists a registry among the nodes.
+    With --timeout, it waits that long for a leader, and then returns whatever the members say."""
     end_at = time.monotonic() + args.timeout
     timeout_s = min(args.timeout / 2, cluster_status.TIMEOUT_S)
     views = cluster_status.ask_all_of(client, timeout_s, args.discover)
     has_registry = any(address.startswith(OF_REGISTRY) for address in client.given)
-    if has_registry and not any(view.status or view.lacks_leader for view in views):
-        # No node has answered. They may have new addresses, and this call makes the client get those from the registry.
-        with contextlib.suppress(DdbError):
+    has_no_node = has_registry and not any(view.status or view.lacks_leader for view in views)
+    if has_no_node or all(view.is_registry for view in views):
+        # No node has answered. This call makes the client get their current addresses from the registry.
+        try:
             client.status(timeout_s=max(args.timeout - 2 * timeout_s, timeout_s))
             views = cluster_status.ask_all_of(client, timeout_s, args.discover)
+        except DdbError:
+            if all(view.is_registry for view in views):  # there is nothing to show
+                raise
     for view in views:
         if view.status and view.status["role"] == "registry":
             raise UsageError(f"{view.address} is a registry. Use --server registry={view.address}.")

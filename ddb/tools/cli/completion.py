@@ -17,6 +17,7 @@ from collections.abc import Iterator, Sequence
 from typing import Final
 from urllib.parse import unquote
 
+from ddb.client.bare import follow_registry
 from ddb.client.generated.client import Client, connect
 from ddb.client.recipe_keys import ROOT
 from ddb.errors import DdbError
@@ -35,6 +36,7 @@ from ddb.tools.cli.arguments import (
     non_empty,
     servers_in,
     split,
+    with_ports,
 )
 from ddb.tools.cli.console import OK, say, say_verbatim
 from ddb.util.ranges import seconds
@@ -113,7 +115,10 @@ def _say_keys(args: argparse.Namespace) -> None:
 
 
 def _connected(server: str | None, credentials: str | None) -> Client:
-    return connect(server or servers_in(credentials) or default_server(), credentials=credentials, discover=False)
+    servers = with_ports(server or servers_in(credentials) or default_server())
+    client = connect(servers, credentials=credentials, discover=False)
+    follow_registry(client)
+    return client
 
 
 def _for_shell(args: argparse.Namespace) -> Iterator[str]:
@@ -125,7 +130,9 @@ def _for_shell(args: argparse.Namespace) -> Iterator[str]:
     # bash starts a new word after each : or =, and replaces only that last part. So print only the part from there on.
     parted = max(typed.rfind(":"), typed.rfind("=")) + 1 if is_bash else 0
     values = dict(itertools.pairwise(given))
-    with _connected(values.get("--server", args.server), values.get("--credentials", args.credentials)) as client:
+    registry = values.get("-ra") or values.get("--registry")
+    server = f"registry={registry}" if registry else values.get("--server", args.server)
+    with _connected(server, values.get("--credentials", args.credentials)) as client:
         for text, is_whole in offers(client, given, begun, args.timeout):
             # Skip candidates that are unsafe to insert. For example, the shell would run a $(…) within double quotes.
             if not re.search(r"""[\n'"$`\\!]""" if is_quoted else r"\n", text):

@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from typing import Final
 
+from ddb.client.bare import follow_registry
 from ddb.client.generated.client import Client
 from ddb.client.transport.servers import VARIABLE, is_local
 from ddb.config import host_names
@@ -70,6 +71,7 @@ def consul(client: Client, args: argparse.Namespace) -> int:
         sys.stdout.flush()
 
     db = aio.connect(client.given, timeout_s=args.timeout, discover=args.discover, exactly_once=True)
+    follow_registry(db)
     asyncio.run(front.serve(db, listeners, agent, guard, announce, Notifier().report))
     return OK
 

@@ -21,14 +21,15 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from ddb.client.bare import BareClient
-from ddb.client.transport.servers import using
+from ddb.client.bare import BareClient, follow_registry
+from ddb.client.transport.servers import VARIABLE, using
 from ddb.errors import BadRequest, DdbError, NoLeader, StartupError, Timeout, Unreachable
 from ddb.tools.cli.arguments import (
     COMMANDS,
     DEFAULT_SERVER,
     GROUPS,
     NO_DISCOVER_VARIABLE,
+    NODE_PORT,
     UNREACHABLE_S,
     Command,
     default_server,
@@ -40,6 +41,7 @@ from ddb.tools.cli.arguments import (
     split,
     suggestion,
     switched_on,
+    with_ports,
 )
 from ddb.tools.cli.console import (
     BROKEN_PIPE,
@@ -208,11 +210,12 @@ def _connect(one: Command, args: argparse.Namespace) -> Client | BareClient:
     timeout_s = args.timeout - _diagnosis_s(args)
     unreachable_s = timeout_s if args.waits or args.server.startswith("registry=") else UNREACHABLE_S
     discover = one.discover and args.discover
+    servers = with_ports(args.server, 0.0 if args.waits else timeout_s)
     if one.bare:
-        return BareClient(args.server, timeout_s=timeout_s, discover=discover, unreachable_s=unreachable_s)
+        return BareClient(servers, timeout_s=timeout_s, discover=discover, unreachable_s=unreachable_s)
     from ddb.client.generated.client import connect
 
-    return connect(args.server, timeout_s=timeout_s, discover=discover, unreachable_s=unreachable_s)
+    return connect(servers, timeout_s=timeout_s, discover=discover, unreachable_s=unreachable_s)
 
 
 def _diagnosis_s(args: argparse.Namespace) -> float:
@@ -222,6 +225,8 @@ def _diagnosis_s(args: argparse.Namespace) -> float:
 def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace) -> int:
     """Run a command. If it times out or finds no leader, ask all members for their status, and put the cause into the
     error."""
+    # A registry answers `ping` itself, but not to a client with credentials.
+    follow_registry(client, one.name != "ping" or bool(os.environ.get(VARIABLE)))
     try:
         return one.run(client, args)
     except DdbError as error:
@@ -240,6 +245,8 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace) ->
         if isinstance(error, BadRequest) and "lease_grant" in error.message:
             raise NotFound(error.message.replace("lease_grant", "`ddb lease grant`")) from None
         if isinstance(error, Unreachable) and any(server in error.message for server in client.servers):
+            if client.given == (f"{args.server}:{NODE_PORT}",):
+                raise Unreachable(f"{error.message} If that host runs the registry, use -ra {args.server}.") from None
             if args.server == DEFAULT_SERVER:
                 raise Unreachable(
                     f"{error.message} If other nodes are running, name them in DDB_SERVER or --server, as in "

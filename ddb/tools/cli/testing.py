@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
 import secrets
 import sys
 from pathlib import Path
 
 from ddb.client.generated.client import Client
+from ddb.client.transport.servers import OF_REGISTRY
+from ddb.errors import DdbError
 from ddb.tools.admin import cluster_status
 from ddb.tools.cli import calls
 from ddb.tools.cli.arguments import Argument, command, revision, switched_on
@@ -52,7 +55,13 @@ def verify(client: Client, args: argparse.Namespace) -> int:
     # Here --timeout also limits each operation of the check, so it may be too short for a first contact.
     if args.waits and args.timeout > run.UNREACHABLE_S and args.faults is None:
         calls.wait_for_leader(client)
-    servers = client.given or tuple(view.address for view in cluster_status.ask_all_of(client) if view.status)
+    if args.faults is None and len(client.servers) == 1:
+        with contextlib.suppress(DdbError):  # if a registry answers, `client.given` says so afterwards
+            client.call({"op": "ping"}, at=client.servers[0], timeout_s=cluster_status.TIMEOUT_S)
+    servers = tuple(address for address in client.given if not address.startswith(OF_REGISTRY))
+    if args.faults is None and not servers:
+        calls.wait_for_leader(client)
+        servers = tuple(view.address for view in cluster_status.ask_all_of(client, discover=False) if view.status)
     settings = run.Settings(
         servers=servers,
         seconds=args.seconds,

@@ -28,6 +28,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from ddb import wire
+from ddb.client.bare import follow_registry
 from ddb.client.generated.client import Client, connect, next_page
 from ddb.client.recipe_keys import is_held, value_to_copy
 from ddb.errors import Compacted, DdbError, Timeout, Unauthorized
@@ -104,6 +105,7 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
         ) as target,
         Progress(sys.stderr) as progress,
     ):
+        follow_registry(target)
 
         def say(sentence: str) -> None:
             if not args.quiet:
