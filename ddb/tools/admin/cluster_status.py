@@ -14,6 +14,7 @@ from ddb.client.generated.client import Client, connect
 from ddb.client.generated.core import known_ids
 from ddb.client.transport.handshake import REFUSED_BY_REGISTRY
 from ddb.errors import DdbError, Unauthorized, Unreachable, WrongCluster
+from ddb.tools.admin import links
 from ddb.util.plural import plural
 from ddb.util.terminal import aligned, paint
 
@@ -163,6 +164,20 @@ def survives(leader: View | None) -> int | None:
     """How many more voters may fail without stopping writes, as the `leader` reports it. None if that is unknown."""
     found = (leader.status or {}).get("survives") if leader else None
     return found if type(found) is int else None
+
+
+def cuts(views: Sequence[View]) -> list[links.Cut]:
+    """The missing connections between running members."""
+    return links.cuts([view.status for view in views if view.status])
+
+
+def allowing_for_cuts(views: list[View]) -> list[View]:
+    """Return `views` with the leader's `survives` lowered for the missing connections that it doesn't know of."""
+    leader, found = leader_of(views), cuts(views)
+    if not (found and leader and leader.status and survives(leader)):
+        return views
+    corrected = replace(leader, status={**leader.status, "survives": links.survives(leader.status, found)})
+    return [corrected if view is leader else view for view in views]
 
 
 def trouble(views: Sequence[View]) -> str:

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from ddb.client.generated.client import connect
 from ddb.errors import DdbError, Forbidden, WrongCluster
-from ddb.tools.admin import cluster_status
+from ddb.tools.admin import cluster_status, links
 from ddb.tools.admin.cluster_status import View
 
 CLOCKS_S: Final = 1.0  # two members are reported if their clocks differ by more than this
@@ -109,7 +109,10 @@ def _quorum(views: Sequence[View]) -> Iterator[str]:
                 "`ddb remove --help`."
             )
     if cluster_status.survives(cluster_status.leader_of(views)) == 0:
-        yield "The cluster cannot survive another failure. Run three nodes to survive one, or five to survive two."
+        if cluster_status.cuts(views):
+            yield "The cluster cannot survive another failure. Let all members reach each other."
+        else:
+            yield "The cluster cannot survive another failure. Run three nodes to survive one, or five to survive two."
 
 
 def _metrics(members: Sequence[Member]) -> Iterator[str]:
@@ -217,14 +220,7 @@ def _ports(members: Sequence[Member]) -> Iterator[str]:
 
 
 def _connections(members: Sequence[Member]) -> Iterator[str]:
-    answering = {member.status["id"] for member in members}
-    for member in members:
-        for other in member.status["members"]:
-            if other["id"] in answering and other.get("reached") is False:
-                yield (
-                    f"{member.name} can't reach {other['name']} at {other['address']}. Check the firewalls and "
-                    "routes between them."
-                )
+    return map(str, links.cuts([member.status for member in members]))
 
 
 CHECKS: Final[dict[str, Callable[[Sequence[Member]], Iterator[str]]]] = {

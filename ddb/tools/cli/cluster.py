@@ -36,6 +36,7 @@ from ddb.tools.cli.formats import ALL_FORMATS, Sheet, sheet_for, show_row
 from ddb.util.ranges import seconds, whole
 from ddb.util.terminal import safe_for, wants_colour
 
+CONNECTING_S: Final = 2.0  # enough for a member to give up one attempt to connect, and to succeed with the next
 _TABLES: Final = ("table", "json", "csv")
 _NAME: Final = Argument("NAME", "the member's name or id")
 
@@ -45,8 +46,9 @@ _NAME: Final = Argument("NAME", "the member's name or id")
 )
 def status(client: Client, args: argparse.Namespace) -> int:
     """Show the state of every member, and any warnings."""
-    views = ask_members(client, args)
+    views = assess_members(client, args)
     trouble, warnings = cluster_status.trouble(views), cluster_status.warnings(views)
+    warnings += map(str, cluster_status.cuts(views))
     answered = [view for view in views if view.status is not None or view.lacks_leader]
     if args.output == "json":
         for view in views:
@@ -66,6 +68,19 @@ def status(client: Client, args: argparse.Namespace) -> int:
     for warning in [*warnings, *filter(None, [trouble])]:
         complain(warning)
     return UNREACHABLE if trouble else OK
+
+
+def assess_members(client: Client, args: argparse.Namespace) -> list[View]:
+    """Like `ask_members`, but the leader's `survives` allows for members that can't reach each other. Those get a
+    moment to connect first, because one of them may have just started."""
+    began_at = time.monotonic()
+    views = ask_members(client, args)
+    timeout_s = min(args.timeout / 2, cluster_status.TIMEOUT_S)
+    end_at = min(time.monotonic() + CONNECTING_S, began_at + args.timeout - timeout_s)
+    while cluster_status.cuts(views) and time.monotonic() < end_at:
+        time.sleep(timeout_s / 10)
+        views = cluster_status.ask_all_of(client, timeout_s, args.discover)
+    return cluster_status.allowing_for_cuts(views)
 
 
 def ask_members(client: Client, args: argparse.Namespace) -> list[View]:

@@ -10,7 +10,7 @@ from ddb.errors import DdbError
 from ddb.tools.admin import cluster_status
 from ddb.tools.cli import advice
 from ddb.tools.cli.arguments import UNREACHABLE_S, command
-from ddb.tools.cli.cluster import ask_members
+from ddb.tools.cli.cluster import assess_members
 from ddb.tools.cli.console import ERROR, OK, say, say_json
 from ddb.tools.cli.hidden_names import hidden, partial
 from ddb.util.terminal import safe_command
@@ -26,8 +26,8 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
     """
     from ddb.tools.admin.doctor import examine  # imported here because only this command needs it
 
-    views = ask_members(client, args)
-    # This call only raises the usual error if no node answers. `ask_members` has done the waiting.
+    views = assess_members(client, args)
+    # This call only raises the usual error if no node answers. `assess_members` has done the waiting.
     timeout_s = None if any(view.status for view in views) else min(args.timeout, UNREACHABLE_S)
     client.call({"op": "members", "forward": False}, timeout_s=timeout_s)
     found = examine(views)
