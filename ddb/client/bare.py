@@ -35,6 +35,12 @@ def follow_registry(client: Any, follows: bool = True) -> None:
     client._cluster.follows_registry = follows
 
 
+def answering_registry(client: Any) -> str | None:
+    """The address at which the client's registry last answered, or None if it never has."""
+    address: str | None = client._cluster.listed_by
+    return address
+
+
 class BareClient(Sender):
     """A client with only the method `call`. The arguments are those of `connect`."""
 

@@ -91,6 +91,7 @@ def ask_registry(call: CallState) -> Steps[None]:
             continue
         if isinstance(reply, dict) and reply.get("ok") is True:
             failures.clear()
+            cluster.listed_by = address
             cluster.failed_at.pop(address, None)
             cluster.learn(reply.get("cluster"), reply.get("nodes"))
             return

@@ -64,6 +64,7 @@ class ClusterView:
     credentials: Credentials | None = field(default=None, repr=False)
     learnt: Sequence[str] = ()
     registry_fallbacks: Sequence[str] = ()  # other addresses of the same registry
+    listed_by: str | None = None  # the address at which the registry last answered
     follows_registry: bool = False  # whether the only given address may turn out to be the registry's
     ids: Sequence[Any] = field(default=(), repr=False)  # the cluster's id, followed by the ids of its nodes
     leader: str | None = None  # where writes and linearizable reads go

@@ -5,6 +5,7 @@ Each member is asked in its own thread with a short timeout, so a dead or frozen
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -204,6 +205,8 @@ def _why_no_leader(views: Sequence[View]) -> str:
     answers = [view.status for view in views if view.status is not None]
     running = [view.address for view in views if view.lacks_leader]
     if running and not answers:
+        if all("waits to join" in str(view.error) for view in views if view.lacks_leader):
+            return _not_joined(views)
         return (
             f"There is no leader, so the running nodes can't check credentials: {', '.join(running)}. Start the other "
             "nodes. For details, run `ddb --server DATA-DIR/ddb.sock status` on a node's host."
@@ -215,9 +218,8 @@ def _why_no_leader(views: Sequence[View]) -> str:
     voters = [m for m in newest.get("members") or () if m.get("role") == "voter"]
     if newest.get("cluster", "") is None:
         return (
-            "These nodes are new and are waiting to join a cluster. Start their registry and the nodes that have the "
-            "data. If those nodes are gone, create a new cluster: stop the registry, empty its data directory and "
-            "start it again. A secured node then needs a new join code."
+            f"{_not_joined(views)} If the nodes that have the data are gone, create a new cluster: stop the registry, "
+            "empty its data directory and start it again. A secured node then needs a new join code."
         )
     answering_ids = {status.get("id") for status in answers}
     missing = [m for m in voters if m["id"] not in answering_ids and m["address"] not in {*hidden, *running}]
@@ -233,6 +235,39 @@ def _why_no_leader(views: Sequence[View]) -> str:
     if emptied:
         found.append(f"Start {' and '.join(emptied)} with the old data: only new nodes answer there.")
     return " ".join(found)
+
+
+def _not_joined(views: Sequence[View]) -> str:
+    """The explanation if all nodes that answer have yet to join a cluster."""
+    new = [view.address for view in views if view.status or view.lacks_leader]
+    silent = ", ".join(view.address for view in views if view.address not in new)
+    return (
+        f"These nodes are new and are waiting to join a cluster: {', '.join(new)}. "
+        + (f"No answer came from {silent}. " if silent else "")
+        + "Start their registry and the nodes that have the data. If those are running, open each node's port to all "
+        "other nodes. A new node's log says what it is waiting for."
+    )
+
+
+def why_no_node(registry: str, nodes: Sequence[str], failure: str) -> str:
+    """What to do if the `registry` answers, but none of the `nodes` that it lists does. `failure` is the error."""
+    if not nodes:
+        return (
+            f"Start one with `ddb node -ra {registry}`, or with the command that the registry printed. If a node is "
+            "running, its log says why it can't register."
+        )
+    if all(map(_is_loopback, nodes)) and not _is_loopback(registry):
+        fix = "They listen on loopback, so run this command on their host, or restart them with --host 0.0.0.0."
+    elif re.search(r"\([^)]*(name|getaddrinfo)", failure):  # each system has its own words for a failed look-up
+        fix = "Add their host names to DNS or /etc/hosts, or restart them with an IP address in --advertise."
+    else:
+        ports = ", ".join(sorted({address.rpartition(":")[2] for address in nodes}))
+        fix = f"Check that they are running, and that their firewalls let this host connect to TCP port {ports}."
+    return f"The registry at {registry} lists {', '.join(nodes)}, but no node can be reached from here. {fix}"
+
+
+def _is_loopback(address: str) -> bool:
+    return address.startswith(("127.", "localhost:", "[::1]:"))
 
 
 def warnings(views: Sequence[View]) -> list[str]:

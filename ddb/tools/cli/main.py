@@ -21,7 +21,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
-from ddb.client.bare import BareClient, follow_registry
+from ddb.client.bare import BareClient, answering_registry, follow_registry
 from ddb.client.transport.servers import VARIABLE, using
 from ddb.errors import BadRequest, DdbError, NoLeader, StartupError, Timeout, Unreachable
 from ddb.tools.cli.arguments import (
@@ -64,6 +64,10 @@ if TYPE_CHECKING:
     from ddb.client.generated.client import Client
 
 DIAGNOSIS_S: Final = 0.5  # this part of --timeout is reserved for finding out why a request failed
+
+WHERE_CREDENTIALS_ARE: Final = (
+    "The administrator's credentials are in the registry's data directory (ddb-data-registry/admin.ddb by default)."
+)
 
 SHORT: Final = ("status", "members", "ping", "history", "diff", "user", "invite", "completion")
 """These commands and the `bare` ones end soon, so they save the time that it takes to keep a copy of ddb's code."""
@@ -199,9 +203,7 @@ def _run_online(one: Command, args: argparse.Namespace, client: Client | None, t
             return _ask(one, client, args)
     args.server = args.server or servers_in(args.credentials) or default_server()
     with contextlib.closing(_connect(one, args)) as own:
-        if args.server.startswith("registry="):
-            own.call({"op": "status"})  # so that `own.servers` has the nodes
-        return _ask(one, own, args)
+        return _ask(one, own, args, needs_nodes=args.server.startswith("registry="))
 
 
 def _connect(one: Command, args: argparse.Namespace) -> Client | BareClient:
@@ -222,22 +224,31 @@ def _diagnosis_s(args: argparse.Namespace) -> float:
     return float(min(DIAGNOSIS_S, args.timeout / 4))
 
 
-def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace) -> int:
+def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace, needs_nodes: bool = False) -> int:
     """Run a command. If it times out or finds no leader, ask all members for their status, and put the cause into the
     error."""
     # A registry answers `ping` itself, but not to a client with credentials.
     follow_registry(client, one.name != "ping" or bool(os.environ.get(VARIABLE)))
     try:
+        if needs_nodes:
+            client.call({"op": "status"})  # so that `client.servers` has the nodes
         return one.run(client, args)
     except DdbError as error:
+        if "takes only encrypted connections" in error.message:
+            raise type(error)(f"{error.message} {WHERE_CREDENTIALS_ARE}") from None
         if error.exit_code == UNREACHABLE or isinstance(error, Timeout):
             from ddb.tools.admin import cluster_status
 
-            reason = cluster_status.trouble(cluster_status.ask_all_of(client, _diagnosis_s(args) / 2, args.discover))
+            views = cluster_status.ask_all_of(client, _diagnosis_s(args) / 2, args.discover)
+            reason = cluster_status.trouble(views)
             if reason and isinstance(error, Timeout):
                 raise type(error)(f"The outcome is unknown. {reason}") from None
             if reason:
                 raise NoLeader(reason) from None
+            registry = answering_registry(client)
+            if registry and isinstance(error, Unreachable) and not any(view.status or view.is_hidden for view in views):
+                advice = cluster_status.why_no_node(registry, client.servers, error.message)
+                raise Unreachable(f"{error.message} {advice}") from None
         if isinstance(error, BadRequest) and error.message.startswith("`op` must be"):
             raise BadRequest(
                 f"{args.server} does not know this command. If it is a registry, use --server registry={args.server}."
