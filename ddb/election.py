@@ -28,7 +28,9 @@ class Vote(enum.Enum):
     """A member's decision on a request for its vote."""
 
     GRANT = "grant"
-    REFUSE = "refuse"
+    REFUSE_TERM = "term"  # the candidate's term is over
+    REFUSE_VOTED = "voted"  # another candidate has this member's vote
+    REFUSE_LOG = "log"  # the candidate's log is less up to date
     IGNORE = "ignore"  # send no reply, and do not adopt the candidate's term
 
 
@@ -48,15 +50,15 @@ def decide_vote(
         return Vote.IGNORE
     if request.term < term:
         # The candidate's term is over (§5.1). This member no longer knows whom it voted for in that term.
-        return Vote.REFUSE
+        return Vote.REFUSE_TERM
     if request.term == term and voted_for not in (None, request.src):
         # One vote in each term (§5.2). If B voted for both A and C, each would have two of the three votes and lead.
-        return Vote.REFUSE
+        return Vote.REFUSE_VOTED
     if (request.last_term, request.last_index) < last_entry:
         # The candidate's log is less up to date, so it may lack committed entries (§5.4.1). Say A and B have committed
         # entry 5, C lacks it, and A crashes. If B voted for C, C would lead and overwrite entry 5. The term counts
         # before the length, because a long log may just hold entries that a deposed leader never committed.
-        return Vote.REFUSE
+        return Vote.REFUSE_LOG
     return Vote.GRANT
 
 

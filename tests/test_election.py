@@ -41,15 +41,15 @@ VOTES = [
     # and the expected decision.
     ((3, (2, 5), False), None, False, Vote.GRANT),
     ((3, (2, 5), False), "b", False, Vote.GRANT),
-    ((3, (2, 5), False), "c", False, Vote.REFUSE),
-    ((2, (2, 5), False), None, False, Vote.REFUSE),
+    ((3, (2, 5), False), "c", False, Vote.REFUSE_VOTED),
+    ((2, (2, 5), False), None, False, Vote.REFUSE_TERM),
     ((4, (2, 5), False), "c", False, Vote.GRANT),
-    ((4, (2, 4), False), None, False, Vote.REFUSE),
-    ((4, (1, 9), False), None, False, Vote.REFUSE),
+    ((4, (2, 4), False), None, False, Vote.REFUSE_LOG),
+    ((4, (1, 9), False), None, False, Vote.REFUSE_LOG),
     ((4, (3, 1), False), None, False, Vote.GRANT),
     ((4, (3, 1), False), None, True, Vote.IGNORE),
     ((4, (3, 1), True), None, True, Vote.GRANT),
-    ((2, (3, 1), False), None, True, Vote.REFUSE),
+    ((2, (3, 1), False), None, True, Vote.REFUSE_TERM),
 ]
 
 

@@ -263,11 +263,9 @@ class Recorder(Observer):
             return {"decision": decision.value}
         if decision is Vote.IGNORE:
             return {"decision": decision.value, "why": "leader", "leader": self._name(raft.leader or "")}
-        if m.term < raft.term:
-            return {"decision": decision.value, "why": "term"}
-        if m.term == raft.term and raft.vote not in (None, m.src):
-            return {"decision": decision.value, "why": "voted", "vote": self._name(raft.vote or "")}
-        return {"decision": decision.value, "why": "log"}
+        if decision is Vote.REFUSE_VOTED:
+            return {"decision": "refuse", "why": decision.value, "vote": self._name(raft.vote or "")}
+        return {"decision": "refuse", "why": decision.value}
 
     def _replicated(self, event: str, m: Append, peer: str, log: dict[str, Any] | None = None) -> None:
         """Record a sent or received `Append`: one step for its entries, and one for its commit index if that has
