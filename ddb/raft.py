@@ -49,7 +49,7 @@ from ddb.protocol.messages import (
     VoteRequest,
 )
 from ddb.raft_losses import LossDetector
-from ddb.raft_state import RaftState, Ready
+from ddb.raft_state import RaftEvents, RaftState, Ready
 from ddb.raftlog import RaftLog
 from ddb.replication import Leadership, Progress
 
@@ -92,6 +92,7 @@ class Raft(RaftState):
         super().__init__(id, log, hard_state, config, applied, timing or Timing(), bounds or Bounds())
         self.name = name
         self.election = election
+        self.events = RaftEvents()
         self.vote = hard_state.vote  # votedFor in Figure 2 of the paper
         self._last_applied = self.commit  # lastApplied in Figure 2; an entry counts as soon as `ready` hands it out
         self._last_hard_state = hard_state  # the term and vote that `ready` last handed out for saving
@@ -263,6 +264,7 @@ class Raft(RaftState):
         self._step_down()
         if was_leader:
             self.election.heard_leader(now)  # a leader runs no election timer, so start one
+            self.events.deposed()
 
     def _step_down(self) -> None:
         self.role = Role.FOLLOWER
@@ -341,6 +343,7 @@ class Raft(RaftState):
             # alarm does no harm, because the members that still hear the leader refuse the pre-vote.
             self.leader = None
             self.election.suspect_leader(now)
+            self.events.lost_leader(peer)
 
     def forget_leader(self) -> None:
         """The leader has said that it no longer leads. No leader is known until the next one sends a message."""
@@ -373,6 +376,7 @@ class Raft(RaftState):
             if move is Move.PRE_VOTE:
                 self._pre_vote_id += 1
             self._send_pre_votes()
+            self.events.asking(move, self._view(now), now)
 
     def _send_pre_votes(self) -> None:
         """Ask the other voters whether this member may campaign (diss. §9.6).
@@ -386,11 +390,15 @@ class Raft(RaftState):
                 self.send(request)
 
     def _on_election_request(self, m: ElectionRequest, now: float) -> None:
-        answer = self.election.on_pre_vote(now, self._view(now), (m.last_term, m.last_index, m.name, m.src))
+        view = self._view(now)
+        rank = (m.last_term, m.last_index, m.name, m.src)
+        answer = self.election.on_pre_vote(now, view, rank)
+        self.events.answering(rank, answer, view)
         self.send(ElectionReply(self.id, m.src, self.term, answer.value, m.ask))
 
     def _on_election_reply(self, m: ElectionReply, now: float) -> None:
         if m.ask == self._pre_vote_id and self.role is not Role.LEADER and m.src in self.config.voters:
+            self.events.answered(m.src, Answer(m.answer))
             self._make_move(self.election.on_pre_vote_reply(now, self._view(now), m.src, Answer(m.answer)), now)
 
     def _campaign(self, transfer: bool) -> None:
@@ -407,6 +415,7 @@ class Raft(RaftState):
         self.leader = None
         self._votes = set()
         self._refusals = set()
+        self.events.campaigning(transfer)
         for voter in self.config.voters:
             if voter != self.id:
                 self.send(VoteRequest(self.id, voter, self.term, *self.log.last_entry, transfer), durable=True)
@@ -414,6 +423,7 @@ class Raft(RaftState):
     def _on_vote_request(self, m: VoteRequest, now: float) -> None:
         """Answer RequestVote (Figure 2). The rules are in `decide_vote`."""
         decision = decide_vote(m, self.term, self.vote, self.log.last_entry, self.hears_leader(now))
+        self.events.voting(m, decision)
         if decision is Vote.IGNORE:
             return
         if m.term > self.term:
@@ -432,6 +442,7 @@ class Raft(RaftState):
             self._count_vote(m.src, now)
         else:
             self._refusals.add(m.src)
+            self.events.refused(m)
         if self.role is Role.CANDIDATE and not self._may_still_win():
             self.election.lost(now)  # beyond the paper, where a candidate waits for its timeout
 
@@ -443,6 +454,7 @@ class Raft(RaftState):
         # would not do: of four voters, A and B could elect A while C and D elect C.
         if 2 * len(self._votes.intersection(voters)) > len(voters):
             self._lead(now)
+            self.events.elected(self._votes.intersection(voters))
 
     def _may_still_win(self) -> bool:
         """Whether more votes are worth waiting for: a connected voter has yet to answer, and fewer than half of the
@@ -479,6 +491,7 @@ class Raft(RaftState):
         if not leadership.is_followed(oldest) and not leadership.may_be_followed(oldest):
             self._step_down()
             self.election.heard_leader(now)  # starts the election timer
+            self.events.lost_majority(was_paused=oldest == now)
 
     def transfer(self, to: str, now: float) -> None:
         """Transfer the leadership to the voter `to` (diss. §3.10). Raises NoLeader or BadRequest.
@@ -490,6 +503,7 @@ class Raft(RaftState):
         if to == self.id or to not in self.config.voters:
             raise BadRequest("Leadership can only go to another voter.")
         self._leadership.transfer(to, now)
+        self.events.handing_over(to)
 
     def _on_timeout_now(self, now: float) -> None:
         """The leader transfers the leadership to this member, so campaign at once, without a pre-vote (diss. §3.10)."""
@@ -517,6 +531,7 @@ class Raft(RaftState):
         best = leadership.most_advanced()
         if best is not None:
             self.send(TimeoutNow(self.id, best, self.term))
+            self.events.handing_over(best)
         self._step_down()
 
     # --- replication: the follower's half (§5.3) ----------------------------------------------------------------

@@ -8,10 +8,22 @@ Invariant: no message leaves before the term that it carries is on disk.
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 
 from ddb.config import Bounds, Timing
-from ddb.protocol.messages import Batch, Configuration, Digest, HardState, InstallSnapshot, RaftMessage, SnapshotReply
+from ddb.election import Answer, Move, Rank, View, Vote
+from ddb.protocol.messages import (
+    Batch,
+    Configuration,
+    Digest,
+    HardState,
+    InstallSnapshot,
+    RaftMessage,
+    SnapshotReply,
+    VoteReply,
+    VoteRequest,
+)
 from ddb.raftlog import RaftLog
 
 
@@ -29,6 +41,43 @@ class Ready:
     committed: list[Batch] = field(default_factory=list)  # apply
     needs_snapshot: list[str] = field(default_factory=list)  # ids of the members that must be sent a snapshot
     chunks: list[InstallSnapshot | SnapshotReply] = field(default_factory=list)  # received, for the snapshot transfer
+
+
+class RaftEvents:
+    """Raft reports the steps of an election here, so that replica/narrator.py can log them. They change nothing."""
+
+    def lost_leader(self, leader: str) -> None:
+        """The connection to `leader` broke."""
+
+    def asking(self, move: Move, view: View, now: float) -> None:
+        """This member starts or repeats a pre-vote."""
+
+    def answering(self, asker: Rank, answer: Answer, view: View) -> None:
+        """This member answers another's pre-vote."""
+
+    def answered(self, voter: str, answer: Answer) -> None:
+        """`voter` has answered this member's latest pre-vote."""
+
+    def campaigning(self, transfer: bool) -> None:
+        """This member has become a candidate, at the leader's request if `transfer`."""
+
+    def voting(self, request: VoteRequest, vote: Vote) -> None:
+        """This member has decided on a request for its vote."""
+
+    def refused(self, reply: VoteReply) -> None:
+        """A voter has refused this candidate."""
+
+    def elected(self, votes: Collection[str]) -> None:
+        """This member has won with the votes of these members."""
+
+    def handing_over(self, successor: str) -> None:
+        """This leader wants `successor` to lead."""
+
+    def deposed(self) -> None:
+        """This leader has stepped down, because it learned of a higher term."""
+
+    def lost_majority(self, was_paused: bool) -> None:
+        """This leader steps down, because no majority has answered in time."""
 
 
 class RaftState:

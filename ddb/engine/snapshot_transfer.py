@@ -187,6 +187,7 @@ class SnapshotTransfer:
         if self._copy is not None:
             for peer in sorted(self._wanted_by - self._sendings.keys()):
                 log.info("%r: sending the snapshot of %d to %s", self._replica, self._copy.meta.applied, peer)
+                self._replica.narrator.sending_snapshot(peer)
                 self._sendings[peer] = _Sending(0, 0, now + SEND_TIMEOUT_S, now + PROBE_AFTER_S)
             self._wanted_by.clear()
         elif not (self._copying or self._store.checkpointing or self._state.corrupt or now < self._copy_retry_at):
@@ -367,6 +368,7 @@ class SnapshotTransfer:
             if not self._checkpoints.install(self._incoming_path, meta):
                 return  # the next tick tries again
             log.info("%r: installed the snapshot of %d", self._replica, meta.applied)
+            self._replica.narrator.installed_snapshot()
         self._stop_receiving()
         self._acknowledge(file.chunk, file.chunk.size, installed=True)
 

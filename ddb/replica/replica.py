@@ -40,6 +40,7 @@ from ddb.protocol.messages import (
 from ddb.raft import NOTHING
 from ddb.raft_state import Ready
 from ddb.replica.digests import Digests
+from ddb.replica.narrator import Narrator
 from ddb.replica.reads import LookUp, Reads
 from ddb.replica.replica_state import ReplicaState
 from ddb.replica.running_clock import RunningClock
@@ -144,6 +145,7 @@ class Replica:
         self.reads = Reads(
             state, machine, callbacks.look_up, callbacks.holds_read, self.mark_corrupt, clock, first_request_id
         )
+        self.narrator = raft.events = Narrator(raft)
         self.digests = Digests()
         self.digests.applied(machine.applied, machine.table.digest)
         self._log_writer = log_writer
@@ -355,6 +357,7 @@ class Replica:
 
     def tick(self, now: float) -> None:
         """Do the work that depends on time: elections and heartbeats, digests, deadlines and checks of the disks."""
+        self.narrator.tick(now, self.reads.lag_s(now))
         has_led = self.raft.leader == self.raft.id
         self.raft.tick(now)
         if has_led and self.raft.leader is None:

@@ -1,0 +1,318 @@
+"""Logs elections, changes of membership and catching up in plain sentences, for a reader who doesn't know Raft.
+
+Raft reports each step of an election as it happens (`RaftEvents`). `tick` finds the rest by comparing the member's
+state with the previous one, so writes cause no work here.
+
+Invariants:
+- The narrator changes nothing and decides nothing. It says only what its own member knows.
+- Old entries are not news: a member reports changes of membership only while it is up to date.
+- A lasting fault is reported once, and a recurring one at most REPEATS_MAX times in REPEAT_PERIOD_S.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections import Counter
+from collections.abc import Collection
+from typing import Final
+
+from ddb.election import Answer, Bully, Move, Rank, View, Vote
+from ddb.protocol.messages import Configuration, Member, VoteReply, VoteRequest
+from ddb.raft import Raft
+from ddb.raft_state import RaftEvents
+
+log = logging.getLogger(__name__)
+
+ABSENT_TIMEOUTS: Final = 4  # a member is out of date, or silent, after this many election timeouts
+RETRY_TIMEOUTS: Final = 8  # a step that recurs in the same term within this many election timeouts is only a retry
+REPEATS_MAX: Final = 5
+REPEAT_PERIOD_S: Final = 600.0
+_NUMBER: Final = re.compile(r" \d+\b")
+
+
+class Narrator(RaftEvents):
+    """Logs what the member `raft` does, and why."""
+
+    def __init__(self, raft: Raft) -> None:
+        self._raft = raft
+        self._absent_s = ABSENT_TIMEOUTS * raft.timing.election_timeout_s
+        self._now = 0.0  # the time of the last tick
+        self._repeats = _Repeats(RETRY_TIMEOUTS * raft.timing.election_timeout_s)
+        self._followed: tuple[int, str | None] | None = None  # the term and leader that were last reported
+        self._asked_at = 0.0  # when the latest pre-vote began
+        self._answers: dict[str, Answer] = {}  # the answers to it, by member id
+        self._outranked: dict[str, str] = {}  # whom this member told to wait since it last had a leader, and why
+        self._why_first = ""  # why this member, and no other, became a candidate
+        self._config: Configuration | None = None  # the last one reported; None while this member is out of date
+        self._was_voter = raft.id in raft.config.voters
+        self._had_index = raft.log.last_index  # the end of the log when this member was last up to date
+        self._got_snapshot = False  # whether it has installed a snapshot since then
+        self._silent: set[str] = set()  # the members that this leader has reported as silent
+
+    # --- who notices, and who goes first ------------------------------------------------------------------------
+
+    def lost_leader(self, leader: str) -> None:
+        self._followed = None
+        self._say(f"lost its connection to the leader {self._name(leader)}.")
+
+    def _notice_silence(self, view: View) -> None:
+        raft = self._raft
+        if raft.leader is not None and not view.hears_leader:
+            self._followed = None
+            timeout_s = raft.timing.election_timeout_s
+            self._say(f"has heard nothing from the leader {self._name(raft.leader)} for {timeout_s:g} s.")
+
+    def asking(self, move: Move, view: View, now: float) -> None:
+        if move is Move.PRE_VOTE:
+            self._asked_at = now
+            self._answers = {}
+            self._notice_silence(view)
+            self._say(f"asks {self._names(set(view.voters) - {view.id})} whether it may run for leader.")
+            return
+        present = {view.id, *self._answers}
+        if now - self._asked_at > self._raft.timing.election_timeout_s and not view.is_quorum(present):
+            missing = self._names(set(view.voters) - present)
+            self._say(f"gets no answer from {missing}. An election needs a majority of the voters, so it keeps asking.")
+
+    def answering(self, asker: Rank, answer: Answer, view: View) -> None:
+        *_, name, id = asker
+        self._notice_silence(view)
+        if answer is Answer.LEADER:
+            leader = self._raft.leader
+            why = "it thinks it still leads" if leader == view.id else f"it still hears the leader {self._name(leader)}"
+            self._say(f"tells {name} that no election is needed: {why}.")
+        elif answer is Answer.ALIVE:
+            self._outranked[id] = _difference(view.rank, asker)
+            self._say(f"tells {name} to wait: {self._outranked[id]}.")
+        elif not isinstance(self._raft.election, Bully):
+            self._say(f"lets {name} run for leader: {name}'s log is at least as up to date as its own.")
+        elif asker > view.rank:
+            self._say(f"lets {name} go first: {_difference(asker, view.rank)}.")
+        else:
+            why = "has just lost an election" if view.may_campaign else "can't lead now"
+            self._say(f"ranks higher than {name}, but {why}, so it lets {name} go first.")
+
+    def answered(self, voter: str, answer: Answer) -> None:
+        self._answers[voter] = answer
+        if self._raft.hears_leader(self._now):
+            return  # the answer is late, and the election is over
+        name = self._name(voter)
+        if answer is Answer.LEADER:
+            self._say(f"is told by {name} that the leader is alive.")
+        elif answer is Answer.ALIVE:
+            why = "ranks higher" if isinstance(self._raft.election, Bully) else "has a newer log"
+            self._say(f"is told to wait by {name}, which {why}.")
+
+    # --- who votes, and who wins --------------------------------------------------------------------------------
+
+    def campaigning(self, transfer: bool) -> None:
+        raft = self._raft
+        if transfer:
+            self._why_first = "The previous leader chose it as its successor."
+        elif not isinstance(raft.election, Bully):
+            self._why_first = "It ran because its random timeout expired; names don't count."
+        elif higher := [id for id, answer in self._answers.items() if answer is Answer.ALIVE]:
+            self._why_first = f"It had deferred to {self._names(higher)}, which didn't win in time."
+        else:
+            # An answer carries no rank, so this member knows only the ranks of those that asked it.
+            known = [f"It outranks {self._name(id)}: {why}." for id, why in self._outranked.items()]
+            self._why_first = " ".join(known) or "No voter claimed a higher rank (a newer log, or else a later name)."
+        if raft.config.voters != (raft.id,):
+            asked = " at the leader's request" if transfer else ""
+            self._say(f"runs for leader of term {raft.term}{asked}, and asks for votes.")
+
+    def voting(self, request: VoteRequest, vote: Vote) -> None:
+        raft = self._raft
+        why = {
+            Vote.GRANT: "the leader chose it as its successor"
+            if request.transfer
+            else "that candidate's log is up to date, and nobody else has this vote",
+            Vote.IGNORE: f"the leader {self._name(raft.leader)} is alive",
+            Vote.REFUSE_TERM: "that term is over",
+            Vote.REFUSE_VOTED: f"it has already voted for {self._name(raft.vote)}",
+            Vote.REFUSE_LOG: "its own log is newer, so that candidate may lack some writes",
+        }[vote]
+        verb = "votes" if vote is Vote.GRANT else "refuses to vote"
+        self._say(f"{verb} for {self._name(request.src)} in term {request.term}: {why}.")
+
+    def refused(self, reply: VoteReply) -> None:
+        self._say(f"doesn't get the vote of {self._name(reply.src)} in term {reply.term}.")
+
+    def elected(self, votes: Collection[str]) -> None:
+        raft = self._raft
+        self._silent.clear()
+        if raft.config.voters == (raft.id,):
+            self._say(f"leads term {raft.term}, because it is the only voter.")
+        else:
+            count = f"{len(votes)} of {len(raft.config.voters)} votes ({self._names(votes)})"
+            self._say(f"wins with {count}, and leads term {raft.term}. {self._why_first}")
+
+    def handing_over(self, successor: str) -> None:
+        self._say(f"asks {self._name(successor)} to take over as leader.")
+
+    def deposed(self) -> None:
+        self._say(f"stops leading, because an election has begun term {self._raft.term}.")
+
+    def lost_majority(self, was_paused: bool) -> None:
+        why = "its process was paused" if was_paused else "it no longer hears a majority of the voters"
+        self._say(f"stops leading, because {why}. The others may elect a new leader.")
+
+    # --- who follows, and who catches up ------------------------------------------------------------------------
+
+    def tick(self, now: float, lag_s: float) -> None:
+        """Report what has changed since the last tick. This member has all writes that are older than `lag_s`."""
+        raft = self._raft
+        was_paused = now - self._now >= raft.timing.election_timeout_s  # if so, everybody seems silent
+        self._now = now
+        if self._followed != (raft.term, raft.leader) and raft.hears_leader(now):
+            self._notice_leader()
+        if raft.leader == raft.id and not was_paused:
+            self._notice_followers(now)
+        if lag_s > self._absent_s and (was_paused or not raft.has_committed_in_term):
+            self._config = None
+            return
+        if self._config is None:
+            self._notice_caught_up()
+        elif self._config is not raft.config:
+            self._notice_members(self._config)
+        self._had_index = raft.log.last_index
+        self._got_snapshot = False
+
+    def _notice_leader(self) -> None:
+        raft = self._raft
+        self._outranked.clear()
+        if leader := raft.config.member(raft.leader or ""):  # a new member must first learn the name from the log
+            self._followed = (raft.term, leader.id)
+            if leader.id != raft.id:
+                self._say(f"follows {leader.name}, the leader of term {raft.term}.")
+
+    def _notice_followers(self, now: float) -> None:
+        for id, progress in self._raft.progress.items():
+            is_silent = now - progress.heard_at > self._absent_s
+            if is_silent and id not in self._silent:
+                self._silent.add(id)
+                self._say(
+                    f"has had no answer from {self._name(id)} for {self._absent_s:g} s, and continues without it."
+                )
+            elif not is_silent and id in self._silent:
+                self._silent.remove(id)
+                self._say(f"hears {self._name(id)} again, and sends it any writes that it missed.")
+
+    def sending_snapshot(self, peer: str) -> None:
+        """This leader begins to send its snapshot to `peer`."""
+        self._say(f"sends {self._name(peer)} a snapshot of all data, because the log alone can't bring it up to date.")
+
+    def installed_snapshot(self) -> None:
+        """The leader's snapshot has replaced this member's state."""
+        self._got_snapshot = True
+        self._config = None
+
+    def _notice_caught_up(self) -> None:
+        raft = self._raft
+        config = self._config = raft.config_at(raft.commit)
+        if raft.leader != raft.id and raft.commit > self._had_index:
+            source = "snapshot" if self._got_snapshot else "log"
+            self._say(f"has caught up from revision {self._had_index} to {raft.commit}, using the leader's {source}.")
+        if member := config.member(raft.id):
+            if not member.voter:
+                self._say(f"is a learner. {_why_no_vote(config)}")
+            elif not self._was_voter and raft.leader != raft.id:
+                self._say(f"is a voter. {_voters(config)}")
+            self._was_voter = member.voter
+
+    # --- who joins, and who is forgotten ------------------------------------------------------------------------
+
+    def _notice_members(self, before: Configuration) -> None:
+        raft = self._raft
+        config = self._config = raft.config_at(raft.commit)  # a newer one may still be undone
+        self._was_voter = raft.id in config.voters
+        for member in config.members:
+            old = before.member(member.id)
+            if member.voter and not (old and old.voter):
+                self._say(f"is up to date, and becomes a voter. {_voters(config)}", member)
+            elif old is None:
+                self._say(f"joins as a learner. {_why_no_vote(config)}", member)
+            elif old.voter and not member.voter:
+                self._say(f"no longer votes, but remains a member. {_voters(config)}", member)
+        for member in before.members:
+            if config.member(member.id) is None:
+                self._silent.discard(member.id)
+                if member.id in config.removed:
+                    self._say(f"was removed on request. {_voters(config)}", member)
+                else:
+                    self._say(f"is forgotten, because it stopped answering. It may rejoin. {_voters(config)}", member)
+
+    # --- words --------------------------------------------------------------------------------------------------
+
+    def _name(self, id: str | None) -> str:
+        member = self._raft.config.member(id or "")
+        return member.name if member else "(not a known member)"
+
+    def _names(self, ids: Collection[str]) -> str:
+        return _listed([self._name(id) for id in ids])
+
+    def _say(self, predicate: str, subject: Member | None = None) -> None:
+        """Log a sentence about `subject`, or else about this member."""
+        sentence = f"{(subject or self._raft).name} {predicate}"
+        if line := self._repeats.filter(sentence, self._raft.term, self._now):
+            log.info("%s", line)
+
+
+class _Repeats:
+    """Keeps repeated sentences out of the log. Each has its own limit, so a flapping link can't hide other news."""
+
+    def __init__(self, retry_s: float) -> None:
+        self._retry_s = retry_s
+        self._recent: dict[tuple[str, int], float] = {}  # when each sentence last came up, logged or not, in a term
+        self._counts = Counter[str]()  # how often each was logged in this period, whatever its numbers
+        self._period_ends_at = float("-inf")
+
+    def filter(self, sentence: str, term: int, now: float) -> str | None:
+        """The line to log for `sentence`, if any."""
+        self._recent = {key: at for key, at in self._recent.items() if now - at < self._retry_s}
+        is_retry = (sentence, term) in self._recent
+        self._recent[sentence, term] = now
+        if is_retry:
+            return None
+        if now >= self._period_ends_at:
+            self._period_ends_at = now + REPEAT_PERIOD_S
+            self._counts.clear()
+        kind = _NUMBER.sub("", sentence)
+        self._counts[kind] += 1
+        if self._counts[kind] == REPEATS_MAX:
+            return f"{sentence} (Repeats of this line are omitted for {self._period_ends_at - now:.0f} s.)"
+        return sentence if self._counts[kind] < REPEATS_MAX else None
+
+
+def _difference(higher: Rank, lower: Rank) -> str:
+    """The first field in which two ranks differ, in words."""
+    term, index, name, _ = higher
+    other_term, other_index, other_name, _ = lower
+    if term != other_term:
+        return f"{name}'s log is newer (it ends in term {term}, and {other_name}'s in term {other_term})"
+    if index != other_index:
+        return f"{name}'s log is newer (it ends at revision {index}, and {other_name}'s at {other_index})"
+    if name != other_name:
+        return f"their logs are equal, and the name {name} sorts after {other_name}"
+    return "their logs and names are equal, so their ids decide"
+
+
+def _why_no_vote(config: Configuration) -> str:
+    """What a learner of `config` waits for. cluster/voters.py decides when it votes."""
+    if len(config.members) == 2:
+        why = "two voters can't survive a failure, so the cluster waits briefly for a third node"
+    elif len(config.voters) % 2 == 1 and len(config.members) == len(config.voters) + 1:
+        why = "an even number of voters survives no more failures, so it is a spare until a node joins or fails"
+    else:
+        why = "the leader adds voters one at a time, once they are up to date"
+    return f"It copies the data, but doesn't vote yet: {why}."
+
+
+def _voters(config: Configuration) -> str:
+    return f"Voters: {_listed([member.name for member in config.members if member.voter])}."
+
+
+def _listed(names: list[str]) -> str:
+    names = sorted(names)
+    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
