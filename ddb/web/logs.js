@@ -1,5 +1,6 @@
 // The logs side by side, as in figure 6 of the Raft paper: a row for each member, and a column for each index.
 
+import { shortNames } from "./names.js";
 import { $, element } from "./page.js";
 import { isThere } from "./states.js";
 
@@ -47,12 +48,15 @@ export function showLogs(members) {
     return element("th", attributes, seen({ title: index }, short), spoken(`${index}`));
   });
   $("#logs thead tr").replaceChildren(element("th", { scope: "col" }, "index"), ...heads);
+  const labels = shortNames(members.map((member) => member.name));
+  $("#logs").style.setProperty("--characters", Math.max(0, ...[...labels.values()].map((label) => label.length)));
   const rows = members.map((member) => {
     const { name, log } = member;
     const behind = log?.last < first && element("td", { colspan: COLUMNS }, `last seen at ${log.last}`);
     const cells = behind ? [behind] : indexes.map((index) => cell(log, index));
     const sign = isThere(member) ? [] : [seen({}, " ✕"), spoken(member.answers ? ", cut off" : ", as last seen")];
-    return element("tr", {}, element("th", { scope: "row" }, name, ...sign), ...cells);
+    const label = labels.get(name) === name ? [name] : [spoken(name), seen({ title: name }, labels.get(name))];
+    return element("tr", {}, element("th", { scope: "row" }, ...label, ...sign), ...cells);
   });
   $("#logs tbody").replaceChildren(...rows);
 }

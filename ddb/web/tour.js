@@ -5,6 +5,7 @@
 
 import { ask } from "./connection.js";
 import { act } from "./members.js";
+import { shortNames } from "./names.js";
 import { $, say } from "./page.js";
 import { isThere } from "./states.js";
 import { steps } from "./steps.js";
@@ -165,7 +166,9 @@ export class Tour {
     const isPlaying = scene && !this.#isWaiting && head < (scene.last ?? this.#recording.end);
     const isBusy = isPlaying || Date.now() < this.#busyUntil;
     const isBarred = FAULTS.includes(action) && !this.#state?.faults;
-    let label = isBusy ? "Watch …" : (LABELS[action]?.replace("#", () => names.join(", ")) ?? "Wait …");
+    const short = shortNames((this.#state?.members ?? []).map((member) => member.name));
+    const listed = () => names.map((name) => short.get(name) ?? name).join(", ");
+    let label = isBusy ? "Watch …" : (LABELS[action]?.replace("#", listed) ?? "Wait …");
     if (this.#isDone) label = this.#at + 1 < steps.length ? "Next" : "Finish";
     say($("#next"), label);
     $("#next").ariaDisabled = String(!this.#isDone && (!action || isBusy || isBarred));
