@@ -9,8 +9,10 @@ through that frame (connection.js).
 from __future__ import annotations
 
 import re
+from base64 import b64encode
 from collections.abc import Callable, Collection, Iterable
 from functools import cache
+from hashlib import sha256
 from importlib.resources import files
 from typing import Final
 
@@ -24,9 +26,15 @@ TYPES: Final = {
     "css": "text/css; charset=utf-8",
     "js": "text/javascript; charset=utf-8",
 }
+REDIRECT: Final = (
+    rb'{ const path = location.pathname.replace(/\/web\/\w+\.html$|\/?$/, "/");'
+    rb" if (path !== location.pathname) location.replace(location.origin + path + location.search + location.hash); }"
+)
+"""A script that takes the browser from /ddb to /ddb/, where the page's relative URLs work. Only the browser knows the
+path that a proxy has removed. The script is inline, because the URL of a file would be wrong too."""
 POLICY: Final = (
-    "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; connect-src 'self' {members}; "
-    "frame-src {host}/web/; base-uri 'none'; form-action 'none'; frame-ancestors 'self'"
+    "default-src 'none'; script-src 'self' 'sha256-{redirect}'; style-src 'self'; img-src data:; "
+    "connect-src 'self' {members}; frame-src {host}/web/; base-uri 'none'; form-action 'none'; frame-ancestors 'self'"
 )
 
 
@@ -34,14 +42,17 @@ def routes(page: str, servers: Callable[[], Collection[str]] = tuple) -> Routes:
     """The routes that serve the file `page` at `/`, and the other files under `/web/`. `servers()` returns the
     HOST:PORT of each server to which the page may connect."""
     contents = _files()  # read now, because an upgrade may replace the files while the server runs
+    redirect = b64encode(sha256(REDIRECT).digest()).decode()
 
     def show(request: Request) -> Response:
         name = request.path.removeprefix("/web/") if request.path != "/" else page
         body = contents.get(name)
         if body is None:
             raise NotFound(404, f"Nothing is at {request.path[:200]}.")
+        if name.endswith(".html"):
+            body = body.replace(b"</title>", b"</title><script>%b</script>" % REDIRECT, 1)
         members = " ".join(sorted(filter(_ADDRESS.fullmatch, servers())))
-        policy = POLICY.format(members=members, host=request.headers.get("host", ""))
+        policy = POLICY.format(redirect=redirect, members=members, host=request.headers.get("host", ""))
         headers = (
             ("Content-Security-Policy", policy),
             ("Referrer-Policy", "no-referrer"),

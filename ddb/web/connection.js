@@ -7,6 +7,9 @@ const TIMEOUT_MS = 7000; // the timeout of a request; a live node answers within
 const ALONE_MS = 10000; // while a node sees no majority, the page tries another member at most this often
 
 const pageHost = location.host;
+const prefix = location.pathname.replace(/\/[^/]*$/, ""); // "/ddb" if a proxy serves the page at /ddb/
+// Members let only each other's pages read their replies. So a page under a proxy's path talks to the proxy alone.
+export const isProxied = prefix !== "";
 export let servers = [pageHost];
 export let server = pageHost; // the node that gets the page's requests: the last one that sent a trace event
 export let serving = ""; // the name of the member that gets the requests
@@ -16,7 +19,7 @@ let detour = ""; // the address that gets the requests instead of `server`, whil
 let token = ""; // the visitor's token; it is never saved in the browser's storage
 let [send, admitted] = [fetch, ""];
 
-const url = (host, path) => `${location.protocol}//${host}${path}`;
+const url = (host, path) => `${location.protocol}//${host}${prefix}${path}`;
 const headers = () => (token ? { Authorization: `Bearer ${token}` } : {});
 
 // JavaScript would change some JSON numbers, such as 1.0 or an integer above 2^53. To keep them exact, `parse` turns
@@ -71,9 +74,10 @@ async function signIn(refused) {
 }
 
 function setMembers(members) {
-  servers = [...new Set([...members.map((member) => member.address), pageHost])];
   names = members.map((member) => member.name);
   cluster = members.find((member) => member.answers)?.status.cluster ?? cluster;
+  if (isProxied) return;
+  servers = [...new Set([...members.map((member) => member.address), pageHost])];
   if (server === pageHost && admitted !== String(servers)) admit();
 }
 
@@ -84,7 +88,7 @@ function setMembers(members) {
 function admit() {
   admitted = String(servers);
   const load = () => frame.contentDocument && (send = frame.contentWindow.fetch);
-  const frame = element("iframe", { src: "/web/page.js", hidden: true, load });
+  const frame = element("iframe", { src: "web/page.js", hidden: true, load });
   document.body.append(frame);
 }
 
@@ -116,7 +120,7 @@ export async function follow(take, lost) {
         if (event.event === "state") {
           setMembers(event.members);
           const isCutOff = event.members.some((member) => member.name === event.node && member.isolated);
-          const other = isCutOff && event.members.find((member) => member.answers && !member.isolated);
+          const other = !isProxied && isCutOff && event.members.find((member) => member.answers && !member.isolated);
           [serving, detour] = other ? [other.name, other.address] : [event.node, ""];
           const voters = event.members.filter((member) => member.voter);
           const isAlone = 2 * voters.filter((member) => member.answers).length <= voters.length;

@@ -3,7 +3,7 @@
 import { $, element, say } from "./page.js";
 
 async function poll() {
-  const reply = await fetch("/nodes").then((response) => response.json()).catch(() => null);
+  const reply = await fetch("nodes").then((response) => response.json()).catch(() => null);
   const nodes = reply?.nodes ?? [];
   $("#top").dataset.mood = nodes.length ? "good" : "bad";
   say($("#headline"), reply ? `${nodes.length} registered` : "The registry does not answer.");

@@ -5,19 +5,20 @@ import { Recording } from "./recording.js";
 
 const read = (path) => fetch(path).then((response) => response.text());
 const escape = (value) => JSON.stringify(value).replaceAll("<", "\\u003c");
+const REDIRECT = /<script>.*?<\/script>/; // the server adds this script (__init__.py); a file must not run it
 const IMPORT = /from "\.\/(\w+)\.js"/g;
 
 /** Add the module `name` and all that it imports to `sources`. */
 async function gather(name, sources) {
   if (sources.has(name)) return sources;
   sources.set(name, "");
-  sources.set(name, await read(`/web/${name}.js`));
+  sources.set(name, await read(`web/${name}.js`));
   await Promise.all([...sources.get(name).matchAll(IMPORT)].map(([, other]) => gather(other, sources)));
   return sources;
 }
 
 /** Fetch the page's HTML, CSS and scripts. Call this early: the cluster may be down when the visitor saves. */
-export const parts = () => Promise.all([read("/"), read("/web/style.css"), gather("main", new Map())]);
+export const parts = () => Promise.all([read("./"), read("web/style.css"), gather("main", new Map())]);
 
 /** Offer the recording as a download. */
 export async function save(recording, loaded) {
@@ -31,7 +32,7 @@ export async function save(recording, loaded) {
     `<script type="application/json" id="recording">${escape(recording)}</script>`,
     `<script type="module">import "main"</script>`,
   ];
-  const text = page.replace(/<link rel="stylesheet".*\n<script.*/, () => scripts.join("\n"));
+  const text = page.replace(REDIRECT, "").replace(/<link rel="stylesheet".*\n<script.*/, () => scripts.join("\n"));
   const url = URL.createObjectURL(new Blob([text], { type: "text/html" }));
   const time = new Date().toISOString().slice(0, 19).replaceAll(":", "-");
   element("a", { href: url, download: `ddb ${time}.html` }).click();

@@ -41,10 +41,13 @@ window.fetch = top !== window ? top.fetch : async (address, { body } = {}) => {
 
 
 @pytest.fixture(scope="module")
-def files() -> Iterator[str]:
-    """The URL of the page's files."""
-    with served(REPOSITORY / "ddb") as url:
-        yield f"{url}/web"
+def files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    """The URL of the page's files, laid out as a node serves them."""
+    root = tmp_path_factory.mktemp("files")
+    for path in ("web", "web/index.html", "web/registry.html"):
+        (root / path.removeprefix("web/")).symlink_to(REPOSITORY / "ddb" / path)
+    with served(root) as url:
+        yield url
 
 
 @pytest.fixture(scope="module")

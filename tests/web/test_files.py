@@ -49,6 +49,6 @@ def test_the_policy_admits_the_members_alone_whatever_they_are_called() -> None:
     response = translate(routes("index.html", lambda: servers), request)
     assert isinstance(response, Response)
     policy = dict(response.headers)["Content-Security-Policy"]
-    assert policy.startswith("default-src 'none'; script-src 'self'; ")
+    assert re.match(r"default-src 'none'; script-src 'self' 'sha256-\S+'; ", policy)
     assert "connect-src 'self' 127.0.0.1:1 db.example:2 localhost:1; frame-src localhost/web/;" in policy
     assert "[::1]:3" in servers
