@@ -12,8 +12,9 @@ import argparse
 import os
 import re
 import signal
-from collections.abc import Callable
-from dataclasses import dataclass
+import sys
+from collections.abc import Callable, Collection
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, NoReturn
 
@@ -116,6 +117,7 @@ class NodeSettings:
     accept_outdated: bool = False
     insecure: bool = False  # anyone who can reach the node has full access
     join: str | Path | None = None  # a join code, or a file that contains one; it gets the node its certificate
+    arguments: tuple[str, ...] = field(default=(), compare=False, repr=False)  # the command line, for printed commands
 
 
 def node_parser() -> ServerParser:
@@ -132,7 +134,11 @@ def node_parser() -> ServerParser:
     )
     add = parser.setting
     add(
-        "-ra", "--registry", type=_address, metavar="ADDR", help="the registry's address: HOST:PORT or http://HOST:PORT"
+        "-ra",
+        "--registry",
+        type=_registry,
+        metavar="ADDR",
+        help="the registry's address: HOST:PORT, or HOST for port 8080",
     )
     add(
         "--advertise", type=_advertised, metavar="HOST:PORT", help="the address that other nodes and clients connect to"
@@ -222,6 +228,7 @@ def node_settings(arguments: list[str] | None) -> NodeSettings:
     if (file := found.pop("join_file", None)) and found.get("join") in (None, os.environ.get("DDB_JOIN")):
         found["join"] = file  # --join-file wins over DDB_JOIN, but not over --join on the command line
     found.setdefault("data_dir", Path(f"ddb-data-{found['port']}"))
+    found["arguments"] = tuple(sys.argv[1:] if arguments is None else arguments)
     return NodeSettings(policy=CheckpointPolicy(**policy), **found)
 
 
@@ -283,7 +290,9 @@ class ServerParser(argparse.ArgumentParser):
         super().__init__(formatter_class=argparse.RawDescriptionHelpFormatter, allow_abbrev=False, **settings)
         self._prefix = prefix
         self._variables: dict[str, argparse.Action] = {}
-        self.setting("--host", default="127.0.0.1", help="the address to listen on (default: 127.0.0.1)")
+        self.setting(
+            "--host", default="127.0.0.1", help="the address to listen on; 0.0.0.0 means all (default: 127.0.0.1)"
+        )
         self.setting(
             "--port",
             type=whole(0, 65535),
@@ -321,9 +330,9 @@ class ServerParser(argparse.ArgumentParser):
                 setattr(found, option.dest, self._from_environment(variable, option))
         return argparse.Namespace(**{name: one for name, one in vars(found).items() if one is not argparse.SUPPRESS})
 
-    def variables(self) -> list[str]:
-        """The names of the environment variables that set options."""
-        return list(self._variables)
+    def variables(self, but: Collection[str] = ()) -> list[str]:
+        """The names of the environment variables that set options, except for the options in `but`."""
+        return [name for name, option in self._variables.items() if option.option_strings[-1] not in but]
 
     def _from_environment(self, variable: str, option: argparse.Action) -> Any:
         text = os.environ.get(variable)
@@ -376,6 +385,11 @@ def _address(text: str) -> tuple[str, int]:
         return wire.parse_address(text)
     except BadRequest as error:
         raise argparse.ArgumentTypeError(error.message) from None
+
+
+def _registry(text: str) -> tuple[str, int]:
+    lacks_port = re.fullmatch(r"(?!\d+$)[\w.-]+|\[.+\]", text)
+    return _address(f"{text}:8080" if lacks_port else text)
 
 
 def _advertised(text: str) -> str:

@@ -19,12 +19,15 @@ import math
 import sys
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any
 
 import ddb.process.unix_only  # noqa: F401
 from ddb import web, wire
+from ddb.cluster import advice
+from ddb.cluster.advertising import Advertising
 from ddb.cluster.cluster import Application, Cluster
-from ddb.cluster.identity import NodeIdentity, default_address, default_name, load_certificate
+from ddb.cluster.identity import NodeIdentity, default_name
+from ddb.cluster.leftovers import Unused, check_leftovers
 from ddb.cluster.readiness import Readiness
 from ddb.cluster.repair import member_after_repair, set_data_aside
 from ddb.config import NodeSettings, end_on_signals, node_settings
@@ -34,24 +37,19 @@ from ddb.engine.missing_files import MissingFiles
 from ddb.engine.outdated_copy import refuse_outdated_copy
 from ddb.errors import CorruptLog, CorruptStore, DdbError, Fatal, InvariantError, Removed, StartupError, Superseded
 from ddb.net.access import Access
-from ddb.net.addresses import ALL_ADDRESSES
+from ddb.net.addresses import ALL_ADDRESSES, addresses_at
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.server import SOCKET, Server
 from ddb.net.ticker import Ticker
 from ddb.process import own_code, parent, standard_error, systemd
+from ddb.process.commands import own_command
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.messages import Call, CallReply, Configuration, Message
-from ddb.security.joining import CERTIFICATE, is_exposed, own_command, unsecured
 from ddb.service.handlers import NodeService
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.disk import Disk
 
 log = logging.getLogger("ddb.node")
-
-NOT_SECURED: Final = (
-    "Other machines reach {}, so this node must be secured. Its registry shows a join code when it starts, and "
-    "`ddb invite` makes another one there:"
-)
 
 
 class Node:
@@ -63,16 +61,13 @@ class Node:
         self._logged_role: object = None
         with ExitStack() as opened:
             opened.callback(self.loop.close)
-            # Open the port before the engine, because the node's default name and address contain the port number.
-            self.identity, self.server = _open_directory_and_port(settings, self.system, opened)
-            first_call_id = self.system.rng.getrandbits(48)
-            self.engine = self._open_engine(settings, opened)
+            self.identity, self.server, self.engine = self._open(settings, opened)
             # Parts close in reverse order. The port closes before the engine, which may take long, so that clients turn
             # to another node at once.
             opened.callback(self.server.close)
             self.cluster = self._build_cluster(settings, opened)
             self.service = NodeService(
-                self.identity, self.engine, self.cluster, self.server, self.system, first_call_id
+                self.identity, self.engine, self.cluster, self.server, self.system, self._first_call_id
             )
             self._start(settings)
             self._opened = opened.pop_all()
@@ -82,11 +77,28 @@ class Node:
 
     # --- build the parts ----------------------------------------------------------------------------------------
 
-    def _open_engine(self, settings: NodeSettings, opened: ExitStack) -> Engine:
-        identity = self.identity
-        engine = Engine(identity.name, identity.data, settings, self.system, self._send, self._transfer_leadership)
+    def _open(self, settings: NodeSettings, opened: ExitStack) -> tuple[NodeIdentity, Server, Engine]:
+        """Open the data directory, the port and the engine. Clients that connect wait until `_start`."""
+        system = self.system
+        started_at = self.loop.now()
+        data = DataDirectory(settings.data_dir, system.disk, system.new_id, settings.ballast_bytes)
+        opened.callback(data.close)
+        advertising = Advertising(settings, data, system.disk)
+        if advertising.needs_certificate and not data.identity.born:
+            # A failed join must leave no log behind, and a wrong --host or --port must not use up the code.
+            advertising.certificate(addresses_at(settings.host, settings.port))
+        server = _listen(settings, system)
+        opened.callback(server.close)
+        _, port = server.address
+        name = settings.name or default_name(data.identity.id, port)
+        self._first_call_id = system.rng.getrandbits(48)
+        engine = Engine(name, data, settings, system, self._send, self._transfer_leadership)
         opened.callback(engine.close)
-        return engine
+        raft = engine.replica.raft
+        check_leftovers(settings, data, system.disk, raft, advertising, server.addresses)
+        identity = advertising.identity(name, server.addresses, port, raft.config, started_at)
+        log.info("listening on %s", wire.format_address(settings.host, port))
+        return identity, server, engine
 
     def _build_cluster(self, settings: NodeSettings, opened: ExitStack) -> Cluster:
         replica = self.engine.replica
@@ -261,35 +273,23 @@ class Node:
         self._opened.close()
 
 
-def _open_directory_and_port(
-    settings: NodeSettings, system: OperatingSystem, opened: ExitStack
-) -> tuple[NodeIdentity, Server]:
-    """Lock the data directory, load the certificate, and listen. Clients that connect wait until `Server.serve` is
-    called."""
-    started_at = system.loop.now()
-    data = DataDirectory(settings.data_dir, system.disk, system.new_id, settings.ballast_bytes)
-    opened.callback(data.close)
-    certificate, warnings = load_certificate(settings, data, system.disk)
+def _listen(settings: NodeSettings, system: OperatingSystem) -> Server:
     advertised = () if settings.advertise is None else (wire.parse_address(settings.advertise)[0],)
     limits = Limits(frame_bytes_max=settings.frame_bytes_max, host_names=advertised, allow_hosts=settings.allow_hosts)
-    server = system.listen(settings.host, settings.port, limits, data.path / SOCKET)
-    opened.callback(server.close)
-    _, port = server.address
-    name = settings.name or default_name(data.identity.id, port)
-    address = settings.advertise or default_address(settings.host, port)
-    log.info("listening on %s", wire.format_address(settings.host, port))
-    return NodeIdentity(data, name, address, started_at, certificate, warnings), server
+    return system.listen(settings.host, settings.port, limits, settings.data_dir / SOCKET)
 
 
-def _set_aside_to_rejoin(settings: NodeSettings, node: Node | None, why: str, is_damaged: bool) -> NodeSettings:
-    """Close `node`, if it has started, and move its outdated or damaged data aside. Returns the settings with which
-    this process starts a new, empty node."""
+def _set_aside_to_rejoin(settings: NodeSettings, node: Node | None, error: Exception) -> NodeSettings:
+    """Close `node`, if it has started, and move its outdated, unused or damaged data aside. Returns the settings with
+    which this process starts a new, empty node."""
     system = OperatingSystem() if node is None else node.system
     if node is not None:
         node.close()
         settings = replace(settings, port=node.server.address[1])
+    why = error.message if isinstance(error, DdbError) else str(error)
+    is_damaged = not isinstance(error, Superseded)
     id = member_after_repair(settings.data_dir, settings.registry, why, system) if is_damaged else None
-    set_data_aside(settings.data_dir, why, system, id)
+    set_data_aside(settings.data_dir, why, system, id, leaves_cluster=isinstance(error, Unused))
     return replace(settings, accept_outdated=False, repair=False)
 
 
@@ -322,11 +322,7 @@ def main(arguments: list[str] | None = None) -> int:
     notifier = systemd.Notifier()
     notifier.report("opens its data and its certificate", is_ready=False)
     try:
-        is_secured = settings.join or (settings.data_dir / CERTIFICATE).exists()
-        if not is_secured and not settings.insecure and is_exposed(settings.host):
-            raise unsecured("node", arguments, NOT_SECURED.format(settings.host), "--join CODE")
-        if settings.registry and is_exposed(settings.registry[0]) and not is_exposed(settings.host):
-            log.warning("nodes on other hosts can't reach this one at %s; --host gives it an address", settings.host)
+        advice.check_options(settings)
         migrate(settings.data_dir)
         if not settings.accept_outdated:
             refuse_outdated_copy(settings.data_dir, Disk())
@@ -352,18 +348,18 @@ def main(arguments: list[str] | None = None) -> int:
                     return 1 if missing.has_failed else 0
                 settings = replace(settings, port=node.server.address[1], accept_outdated=False, repair=False)
             except Superseded as error:
-                settings = _set_aside_to_rejoin(settings, node, str(error), is_damaged=False)
+                settings = _set_aside_to_rejoin(settings, node, error)
                 missing = None
             except (CorruptLog, CorruptStore) as error:
                 if not settings.repair:
                     raise
-                settings = _set_aside_to_rejoin(settings, node, error.message, is_damaged=True)
+                settings = _set_aside_to_rejoin(settings, node, error)
             gc.unfreeze()  # lets the garbage collector free the old node
     except (CorruptLog, CorruptStore) as error:
-        command = f" Run as the same user: {own_command('node', arguments).replace(' --repair', '')} --repair"
+        command = f" Run as the same user: {own_command('node', arguments, '--repair')}"
         log.error("%s%s", error.message, command if "--repair" in error.message else "")
     except StartupError as error:
-        log.error("%s", error.message)
+        log.error("%s%s", error.message, advice.for_error(settings, error))
     except Removed as error:
         log.error("%s", error)
         return 3

@@ -10,9 +10,9 @@ the registry heard only A, then A could commit alone while B and C elected anoth
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import logging
-import socket
 import sys
 import time
 from collections.abc import Callable, Iterable
@@ -24,22 +24,23 @@ from ddb import web, wire
 from ddb.config import end_on_signals, registry_settings
 from ddb.discovery.clones import Clones
 from ddb.discovery.founder_grant import Bootstrap, GrantFile
+from ddb.discovery.host_names import HostNames, source_of
 from ddb.discovery.missing_files import MissingFiles
 from ddb.discovery.secured_registry import SecuredRegistry
 from ddb.errors import BadRequest, DdbError, Outdated, Overloaded, StartupError, WrongCluster
 from ddb.net.access import Access
-from ddb.net.addresses import ALL_ADDRESSES
 from ddb.net.client_connection import ClientConnection, Responder
 from ddb.net.http_api import Routes, registry_routes
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.loop import Loop
 from ddb.net.server import SOCKET, Server
+from ddb.net.this_host import is_loopback
 from ddb.process import own_code, parent, standard_error, systemd
 from ddb.protocol.help import Help
 from ddb.protocol.messages import Contact
 from ddb.protocol.operations import REGISTRY_OPERATIONS, REGISTRY_TOPICS
 from ddb.protocol.unknown_fields import check_unknown
-from ddb.security.joining import AUTHORITY, hosts_of, is_exposed, unsecured
+from ddb.security.joining import AUTHORITY, hosts_of, is_exposed
 from ddb.storage.rescue import CHECK_EVERY_S
 from ddb.tracing import prometheus
 from ddb.util.plural import plural
@@ -47,9 +48,6 @@ from ddb.util.version import __version__
 
 log = logging.getLogger("ddb.registry")
 
-NOT_SECURED: Final = (
-    "Other machines reach {}, and the cluster here is not secured. To secure it without a break, begin with:"
-)
 NODES_MAX: Final = 1000
 NAME_CHARACTERS_MAX: Final = 128
 # A node that has been silent for this many times --ttl counts as stopped, and not just paused. Only then may a restored
@@ -66,6 +64,7 @@ class RegisteredNode(Contact):
     """A node that has registered, and its cluster, if it has one."""
 
     cluster: str | None = None
+    source: str = ""  # the IP address from which it connects
 
 
 class Registry:
@@ -82,12 +81,14 @@ class Registry:
         self._bootstrap = Bootstrap(file, now())
         self.security = SecuredRegistry(self._bootstrap, file.path.parent, now)
         self._clones = Clones()
+        self._host_names = HostNames()
         self._file = file
         self._ttl_s = ttl_s
         self._now = now
         self._started_at = now()
         self._founder_warned_at = float("-inf")
         self._second_cluster_warning = ""  # the latest warning about a node of another cluster, or a clone
+        self._refused_from = ("", "")  # the address and source of that node
         self._warned_of: set[str] = set()  # the refused nodes about which a warning was logged
         self._second_cluster_seen_at = float("-inf")
         self._operations: dict[str, Callable[[Request], Request]] = {
@@ -114,7 +115,7 @@ class Registry:
         return self._bootstrap.grant.cluster
 
     def request(self, request: Request, responder: Responder) -> None:
-        """Answer a request. No operation of the registry waits for another server, so the reply is sent at once."""
+        """Answer a request. Only `resolve` waits for another server, so all other replies are sent immediately."""
         op = request.get("op")
         if type(op) is not str or op not in self.operations:
             raise BadRequest(
@@ -126,7 +127,11 @@ class Registry:
         if ignored := check_unknown(request, operation):
             responder.report_ignored(ignored, operation)
         self.security.check(request, responder.connection)
+        if op == "resolve":
+            self._host_names.resolve(_short_string(request, "host"), responder)
+            return
         if op == "register":
+            request = {**request, "source": source_of(responder.connection)}
             self._expect_no_clone(self._node_of(request), responder.connection)
         # A clone that leaves must not take its original off the list.
         is_ignored = op == "unregister" and self._clones.is_refused(responder.connection)
@@ -177,6 +182,8 @@ class Registry:
                 self.security.expect_consent(node)
             if replaces:
                 self._expect_end_of_cluster(node)
+            if self.cluster is None and self.security.requires_tls and not self.security.is_lost:
+                self.security.instructions.adopted(node.name, request.get("secured") is True)
             try:
                 self._bootstrap.has_registered(cluster, replaces)
             except WrongCluster as error:
@@ -186,21 +193,27 @@ class Registry:
                 way_back = f"To serve {cluster}, run `{self.security.consent_command(id)}` on the registry's host."
                 raise WrongCluster(f"{error.message} {way_back}", **error.fields) from None
             self._has_met_members = True
-            self.security.has_registered(request)
-        for id in [n.id for n in self.nodes.values() if n.address == node.address]:
+            self.security.has_registered(request, was_waiting=known is not None and known.cluster is None)
+        # Every host has its own 127.0.0.1, so nodes on other hosts neither share such an address nor reach it.
+        is_private = is_loopback(wire.parse_address(node.address)[0])
+        apart = [n for n in self.nodes.values() if is_private and n.source != node.source]
+        for id in [n.id for n in self.nodes.values() if n.address == node.address and n not in apart]:
             if self.security.may_replace(node.id, id):
                 del self.nodes[id]  # only one process can listen at an address, so the earlier node has ended
         self.nodes[node.id] = node
+        if cluster is None and self._refused_from == (node.address, node.source):  # it has returned as a new node
+            self._second_cluster_seen_at = float("-inf")
         if known is None or known.address != node.address:
             log.info("Registered node %s at IP %s", node.id, node.address)
         removed = {"removed": self._bootstrap.grant.removed} if self._bootstrap.grant.removed else {}
-        return {"ttl": self._ttl_s, **self._list(request), **self._warning(), **removed}
+        other_hosts = {"other_hosts": True} if any(n.cluster for n in apart) else {}
+        return {"ttl": self._ttl_s, **self._list(request), **self._warning(), **removed, **other_hosts}
 
     def _node_of(self, request: Request) -> RegisteredNode:
         cluster = None if request.get("cluster") is None else _short_string(request, "cluster")
         id = _short_string(request, "id")
         name = _short_string(request, "name")
-        return RegisteredNode(id, name, _address(request), self._now(), cluster)
+        return RegisteredNode(id, name, _address(request), self._now(), cluster, request["source"])
 
     def _expect_no_clone(self, node: RegisteredNode, connection: ClientConnection) -> None:
         """Raise an error if the only listed member has the id of `node`, but is another process."""
@@ -247,6 +260,7 @@ class Registry:
             self._warned_of.add(node.id)
             log.warning("%s", warning)
         self._second_cluster_warning = warning
+        self._refused_from = node.address, node.source
         self._second_cluster_seen_at = self._now()
 
     def _warning(self) -> Request:
@@ -310,11 +324,6 @@ class Registry:
         }
 
 
-def _advertised_address(host: str, port: int) -> str:
-    """The registry's address for nodes and clients. The host's name stands in for a wildcard such as 0.0.0.0."""
-    return wire.format_address(socket.gethostname() if host in ALL_ADDRESSES else host, port)
-
-
 def _short_string(request: Request, field: str) -> str:
     value = request.get(field)
     if type(value) is not str or not 1 <= len(value) <= NAME_CHARACTERS_MAX or not value.isprintable():
@@ -330,6 +339,18 @@ def _address(request: Request) -> str:
     except DdbError:
         raise BadRequest("`address` must be the HOST:PORT at which the node can be reached.") from None
     return address
+
+
+def _secure(registry: Registry, settings: argparse.Namespace, server: Server) -> Access:
+    """Secure the registry if it was secured before, is told to be, or listens beyond loopback without --insecure."""
+    security = registry.security
+    if not settings.secure and not (settings.data_dir / AUTHORITY).exists():
+        if settings.insecure or not is_exposed(settings.host):
+            return Access()
+        if registry.cluster is not None:
+            raise StartupError(security.instructions.not_secured())
+    issuer = security.begin(hosts_of(*security.instructions.hosts, *server.addresses, *settings.allow_hosts))
+    return Access(encrypt=issuer.certificate.accept, requires_tls=lambda: security.requires_tls, admits=security.admits)
 
 
 def main(arguments: list[str] | None = None) -> int:
@@ -351,20 +372,11 @@ def main(arguments: list[str] | None = None) -> int:
             limits = Limits(frame_bytes_max=settings.frame_bytes_max, allow_hosts=settings.allow_hosts)
             server = Server(loop, settings.host, settings.port, limits, settings.data_dir / SOCKET)
             stack.callback(server.close)
-            registry.security.address = _advertised_address(settings.host, server.address[1])
-            is_secured = settings.secure or (settings.data_dir / AUTHORITY).exists()
-            if not is_secured and not settings.insecure and is_exposed(settings.host):
-                if registry.cluster is not None:
-                    raise unsecured("registry", arguments, NOT_SECURED.format(settings.host), "--secure")
-                is_secured = True
-            access = Access()
-            if is_secured:
-                issuer = registry.security.begin(hosts_of(settings.host, *server.addresses, *settings.allow_hosts))
-                access = Access(
-                    encrypt=issuer.certificate.accept,
-                    requires_tls=lambda: registry.security.requires_tls,
-                    admits=registry.security.admits,
-                )
+            instructions = registry.security.instructions
+            instructions.listens_on(settings.host, server.address[1], arguments)
+            access = _secure(registry, settings, server)
+            if not parent.exists():
+                instructions.started(access.encrypt is not None, settings.insecure)
             files = registry.watch_files()
             server.serve(registry, access)
             where = wire.format_address(settings.host or server.address[0], server.address[1])
@@ -372,7 +384,7 @@ def main(arguments: list[str] | None = None) -> int:
             if registry.cluster is not None:
                 log.info("serves the cluster %s", registry.cluster)
             if parent.exists():
-                log.info("%s", parent.started_message(registry.security.address, "serves nodes"))
+                log.info("%s", parent.started_message(instructions.address, "serves nodes"))
             loop.every(min(0.1, settings.ttl / 10), registry.tick)
             loop.every(CHECK_EVERY_S, files.check)
             systemd.Notifier().follow(loop, lambda: f"lists {plural(len(registry.nodes), 'node')}")

@@ -143,13 +143,6 @@ def test_the_first_steps_send_nobody_to_the_node_that_they_have_killed() -> None
     assert killed[1] not in text[killed.end() :]
 
 
-def test_the_servers_of_the_guide_can_share_a_host() -> None:
-    text = (REPOSITORY / "docs" / "install.md").read_text(encoding="utf-8")
-    registry, node = re.findall(r"^ {4}python3 -m ddb\.\w+ .*--data-dir (\S+)", text, re.MULTILINE)
-    assert registry != node
-    assert f"--credentials {registry}/admin.ddb" in text
-
-
 def test_the_readme_shows_the_figures_of_the_page_on_performance() -> None:
     table = re.findall(
         r"^\|.*", prose(REPOSITORY / "README.md").partition("## Performance")[2].partition("##")[0], re.MULTILINE

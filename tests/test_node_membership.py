@@ -231,6 +231,7 @@ def test_a_newcomer_that_says_a_wrong_address_is_named_in_a_warning(monkeypatch:
     sim.wait(lambda: sim.node("n1").service.status.warnings())
     assert sim.node("n1").service.status.warnings() == [
         "Node n2 can't join: it can't be reached at operator:1 (Connection refused). Start it with another --advertise."
+        " If that address is right, open TCP port 1 in its host's firewall."
     ]
 
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from ddb.security.joining import join_command, own_command
+from ddb.process.commands import join_command, own_command
 from tests.support.manual import blocks
 from tests.support.processes import REPOSITORY
 

@@ -3,12 +3,15 @@
 | file | question |
 |---|---|
 | identity.py | Who is this node? |
+| advertising.py | Which address does it give to others? |
+| leftovers.py | Is its data from an earlier try safe to serve? |
 | removals.py | Who was removed? |
 | contacts.py | Whom should it connect to? |
 | autopilot.py | How are the members, and who should vote or lead? |
 | incarnations.py | Does a member still have the data that it acknowledged? |
 | admission.py | May a node that introduces itself be heard? |
 | founding.py | Should this node found a cluster? |
+| mistakes.py | Do its options keep it, or others, from joining? |
 | waiting.py | What does it wait for, if it can't serve? |
 | departure.py | How does it leave? |
 
@@ -24,6 +27,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, Final
 
+from ddb import wire
 from ddb.cluster import upgrades
 from ddb.cluster.admission import Admission
 from ddb.cluster.autopilot import Autopilot, timeouts_for
@@ -32,12 +36,14 @@ from ddb.cluster.departure import Departure
 from ddb.cluster.founding import Founder
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.incarnations import Incarnations
+from ddb.cluster.mistakes import Mistakes
 from ddb.cluster.removals import Removals
 from ddb.cluster.waiting import Waiting
 from ddb.config import NodeSettings
 from ddb.errors import Timeout
 from ddb.net.addresses import Encrypt
 from ddb.net.peers import Peers
+from ddb.net.this_host import is_loopback
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.grammar import LEVELS
 from ddb.protocol.messages import Configuration, Contact, Leaving, Message, Newcomer
@@ -128,6 +134,7 @@ class Cluster:
             application.ensure_administrator,
             application.propose_config,
         )
+        self._mistakes = Mistakes(identity, state.raft, self.contacts, settings, is_loopback(bind_host or ""))
         self.waiting = Waiting(
             state,
             self.peers,
@@ -136,6 +143,7 @@ class Cluster:
             self._incarnations,
             settings.expect,
             application.can_answer,
+            self._mistakes.reachability,
             loop.now,
         )
         self.departure = Departure(
@@ -277,6 +285,7 @@ class Cluster:
         """A sentence for each problem that keeps a node from taking part, with its remedy."""
         state = self._state
         yield from self.contacts.warnings()
+        yield from self._mistakes.warnings()
         yield from self._identity.certificate_warnings
         for member in state.raft.config.members:
             if member.id in state.stalled_members:
@@ -295,9 +304,11 @@ class Cluster:
                 why = refusals[id].get("message")
                 yield f"Node {contact.name} at {contact.address} refuses this node's connections: {why}"
             else:
+                problem = "" if state.raft.config.member(id) else " can't join: it"
                 yield (
-                    f"Node {contact.name} can't join: it can't be reached at {contact.address} "
-                    f"({self.peers.failure(id) or 'no answer yet'}). Start it with another --advertise."
+                    f"Node {contact.name}{problem} can't be reached at {contact.address} "
+                    f"({self.peers.failure(id) or 'no answer yet'}). Start it with another --advertise. If that "
+                    f"address is right, open TCP port {wire.parse_address(contact.address)[1]} in its host's firewall."
                 )
 
 

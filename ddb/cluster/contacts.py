@@ -56,6 +56,7 @@ class Contacts:
         if registry is not None:
             encrypt = partial(identity.certificate.dial, machine=REGISTRY) if identity.certificate else None
             self.discovery = Discovery(loop, registry, self.describe, self._on_listed, self._end_replaced, encrypt)
+            self.discovery.settle_address = identity.settle_address
 
     def start(self) -> None:
         """Recall where the members were before the restart, and register."""
@@ -151,6 +152,13 @@ class Contacts:
         """The other nodes that the registry lists. Without a registry, those that this node has ever heard of."""
         known = self._peers.contacts if self.discovery is None else self._listed
         return [contact for id, contact in known.items() if id != self._identity.id]
+
+    def strangers(self) -> list[Contact]:
+        """The nodes that the registry lists now, and that this node has not met and would not refuse."""
+        if self.discovery is None or not self.discovery.registered:
+            return []
+        met = {*self._identity.data.identity.seen, *self._peers.introduced(), *self._recently_too_old()}
+        return [node for node in self.others() if node.id not in met and not self._removals.is_removed(node.id)]
 
     def _on_listed(self, contacts: dict[str, Contact], cluster: str | None) -> None:
         """Record the registry's latest list of nodes, and connect to those that this node needs."""

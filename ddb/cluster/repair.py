@@ -20,16 +20,19 @@ log = logging.getLogger(__name__)
 TIMEOUT_S: Final = 10.0
 
 
-def set_data_aside(data_dir: Path, why: str, system: OperatingSystem, id: str | None = None) -> None:
+def set_data_aside(
+    data_dir: Path, why: str, system: OperatingSystem, id: str | None = None, leaves_cluster: bool = False
+) -> None:
     """Move the data of a stopped node into a `set-aside-…` folder in its data directory. Nothing is deleted. At its
-    next start, the node joins its cluster as the member `id`, or as a new member if `id` is None."""
+    next start, the node joins its cluster as the member `id`, or as a new member if `id` is None. If it
+    `leaves_cluster`, it joins whichever cluster its registry serves."""
     data = DataDirectory(data_dir, disk=system.disk, new_id=system.new_id)
     try:
         if id is None:  # a new id; in a secured cluster it keeps the part before `+`, which the certificate names
             id = system.new_id()
             if system.disk.exists(data.path / CERTIFICATE):
                 id = f"{data.identity.id.partition('+')[0]}+{id[:8]}"
-        folder = data.set_aside(why, system.wall_ms(), id)
+        folder = data.set_aside(why, system.wall_ms(), id, leaves_cluster)
     except OSError as error:
         raise StartupError(f"The data in {data_dir} can't be moved aside: {error.strerror}.") from error
     finally:

@@ -36,7 +36,8 @@ class Wait(NamedTuple):
 
 
 class Waiting:
-    """Says what this node waits for. `expect` is the option --expect, and `can_answer` is that of `Application`."""
+    """Says what this node waits for. `expect` is the option --expect, and `can_answer` is that of `Application`.
+    `reachability()` says what to do if others can't connect to this node."""
 
     def __init__(
         self,
@@ -47,6 +48,7 @@ class Waiting:
         incarnations: Incarnations,
         expect: int,
         can_answer: Callable[[], bool],
+        reachability: Callable[[], str],
         now: Callable[[], float],
     ) -> None:
         self._state = state
@@ -56,6 +58,7 @@ class Waiting:
         self._incarnations = incarnations
         self._expect = expect
         self._can_answer = can_answer
+        self._reachability = reachability
         self._now = now
         self._check_at = 0.0
         self._what = ""  # the reason at the last check
@@ -141,12 +144,18 @@ class Waiting:
                 "start over with an empty database instead, stop the registry, move its data directory away "
                 f"({REGISTRY_DATA_DIR} by default), and start it again. A secured node then needs a new join code.",
             )
-        return Wait(
-            "waits for a leader to add it to the cluster",
-            f"It knows of {self._listed(others) or 'no other node'}. A majority of the members must run with their "
-            "data, and they and this node must reach each other. `ddb status` at a member says what is missing. Only "
-            "if no member is left, start over: stop the registry and all nodes, and move their data directories away.",
+        remedy = (
+            "A majority of the members must run with their data, and they and this node must reach each other. "
+            "`ddb status` at a member says what is missing. Only if no member is left, start over: stop the registry "
+            "and all nodes, and move their data directories away."
         )
+        if others and not self._peers.introduced_count:
+            if any(self._state.reaches(node.id) and node.id not in self._peers.refusals() for node in others):
+                remedy = f"No member has connected back, so they are frozen or can't reach it. {self._reachability()}"
+            else:
+                remedy = f"Open their ports in the firewall, and follow the advice in their logs. {remedy}"
+        known = self._listed(others) or "no other node"
+        return Wait("waits for a leader to add it to the cluster", f"It knows of {known}. {remedy}")
 
     def _listed(self, nodes: Iterable[Member | Contact]) -> str:
         """The names and addresses of `nodes`, each with the reason if this node has no connection to it."""

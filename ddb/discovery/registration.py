@@ -8,16 +8,19 @@ begin a new one.
 from __future__ import annotations
 
 import logging
+import socket
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final
 
 from ddb import wire
-from ddb.errors import BadRequest, DdbError, Fatal, IdentityInUse, Unauthorized, WrongCluster
+from ddb.errors import BadRequest, DdbError, IdentityInUse, WrongCluster
 from ddb.net.addresses import Encrypt
 from ddb.net.connection import Connection
 from ddb.net.loop import Loop, Timer
+from ddb.net.this_host import LOOKUP_TIMEOUT_S
 from ddb.protocol.messages import Contact
+from ddb.security.joining import REACH_REGISTRY
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +30,7 @@ REGISTER_EVERY_S_MAX: Final = 60.0
 CHECK_ADDRESS: Final = "-ra takes the address that the registry logs at its start (port 8080 by default)."
 NOT_A_REGISTRY: Final = f"it does not answer like one. {CHECK_ADDRESS}"
 IS_A_NODE: Final = f"it is a node. {CHECK_ADDRESS}"
-UNREACHED: Final = f"Start the registry if it is down. {CHECK_ADDRESS}"
+UNREACHED: Final = f"Start the registry if it is down. {CHECK_ADDRESS} {REACH_REGISTRY}"
 
 
 class Discovery:
@@ -54,6 +57,11 @@ class Discovery:
         self.refusal: str | None = None  # the error code of the latest registration on the present connection
         self.remedy = UNREACHED  # what to do while the node is not registered
         self.removed: tuple[str, ...] = ()  # the nodes and machines that the registry lists as removed
+        # If set, the node sends `resolve` before it first registers, and this gets the reply (cluster/advertising.py).
+        self.settle_address: Callable[[dict[str, Any]], None] | None = None
+        # These two are set by cluster/mistakes.py, which explains them.
+        self.advise: Callable[[str], str] = lambda cause: ""
+        self.on_registered: Callable[[str | None, bool], None] = lambda cluster, has_other_hosts: None
         self._loop = loop
         self._address = address
         self._introduce = introduce
@@ -80,9 +88,23 @@ class Discovery:
 
     def register(self) -> None:
         """Send this node's address and cluster to the registry. Call it again when either changes."""
-        if self._channel is not None:
+        if self._channel is None:
+            return
+        timeout_s = REPLY_TIMEOUT_S
+        if self.settle_address is None:
             self.ask({"op": "register", **self._introduce()}, self._registered)
-            self._schedule(REPLY_TIMEOUT_S, partial(self._channel.end, f"no answer within {REPLY_TIMEOUT_S:g} s"))
+        else:
+            timeout_s += LOOKUP_TIMEOUT_S
+            self.ask({"op": "resolve", "id": self._introduce()["id"], "host": socket.gethostname()}, self._resolved)
+        self._schedule(timeout_s, partial(self._channel.end, f"no answer within {timeout_s:g} s"))
+
+    def _resolved(self, reply: dict[str, Any]) -> None:
+        if reply.get("error") not in (None, BadRequest.code):  # before 5.6.0, `resolve` is a bad request
+            self._registered(reply)
+        elif self.settle_address is not None and not self._closed:
+            self.settle_address(reply)
+            self.settle_address = None
+            self.register()
 
     def close(self) -> None:
         """Tell the registry that the node leaves, and close the connection. May be called twice."""
@@ -115,12 +137,13 @@ class Discovery:
             return
         if not was_refused:  # after a refusal, keep the registry's own explanation as the warning
             self.remedy = UNREACHED
+            advice = self.advise(channel.reason)
             if self._logged_reasons and channel.reason not in self._logged_reasons:
                 log.info("The registry at %s still can't be reached (%s).", self.where, channel.reason)
             self._warn(
                 f"The registry at {self.where} can't be reached ({channel.reason}). New nodes can't join until it is "
-                "back; if they are given another registry, they begin a second cluster.",
-                is_new=not self._logged_reasons,
+                f"back; if they are given another registry, they begin a second cluster.{advice}",
+                is_new=bool(advice) or not self._logged_reasons,
             )
             self._logged_reasons.add(channel.reason)
         self._schedule(RETRY_S, self._connect)
@@ -142,17 +165,13 @@ class Discovery:
 
     def _registered(self, reply: dict[str, Any]) -> None:
         self.refusal = reply.get("error")
-        if self.refusal == Unauthorized.code and self._encrypt is None and self._introduce()["cluster"] is None:
-            raise Fatal(
-                f"The registry is secured; start this node with --join and a code from `ddb invite`. Or is "
-                f"{self.where} a secured node? {CHECK_ADDRESS}"
-            )
         if str(reply.get("message")).startswith("There is no operation 'register'"):  # as a node answers
             self._refused(IS_A_NODE)
             return
         if reply.get("ok") is not True:
             is_our_registry = reply.get("error") not in (None, BadRequest.code, WrongCluster.code)
-            self._refused(str(reply.get("message", NOT_A_REGISTRY)), is_our_registry)
+            advice = "" if reply.get("replaced") or self._closed else self.advise(str(self.refusal))
+            self._refused(f"{reply.get('message', NOT_A_REGISTRY)}{advice}", is_our_registry)
             if reply.get("replaced") is True and self._on_replaced is not None:
                 self._on_replaced(str(reply["message"]))
             return
@@ -187,6 +206,7 @@ class Discovery:
         if not self._closed:
             self._schedule(min(max(ttl_s / 3, RETRY_S), REGISTER_EVERY_S_MAX), self.register)
             self._on_nodes(contacts, cluster)
+            self.on_registered(cluster, reply.get("other_hosts") is True)
 
     def _refused(self, why: str, is_our_registry: bool = False) -> None:
         """Warn that the registration was refused, and retry soon. `is_our_registry` is false if the server at

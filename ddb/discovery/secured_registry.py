@@ -8,25 +8,21 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
 import logging
-import os
-import shlex
-import sys
 from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 from ddb import wire
-from ddb.config import REGISTRY_DATA_DIR
 from ddb.discovery.founder_grant import Bootstrap
+from ddb.discovery.instructions import Instructions, say
 from ddb.errors import BadRequest, Forbidden, ReadOnly, Unauthorized, WrongCluster
 from ddb.net.client_connection import ClientConnection
 from ddb.protocol.messages import Contact
 from ddb.security.certificates import Authority
 from ddb.security.credentials import ADMIN, USES_MAX, Credentials, hash_token, new_token
-from ddb.security.joining import AUTHORITY, Issuer, join_command
+from ddb.security.joining import AUTHORITY, Issuer
 from ddb.security.tls import TlsSocket, machine_of
 
 log = logging.getLogger("ddb.security.secured_registry")  # the registry prints this name
@@ -34,7 +30,7 @@ log = logging.getLogger("ddb.security.secured_registry")  # the registry prints 
 # After `ddb invite --cluster-of NODE`, that node has this long to register and make the registry serve its cluster.
 CONSENT_S: Final = 600.0
 ID_CHARACTERS_MIN: Final = 36  # the length of a UUID; a shorter string is probably a node's name, given by mistake
-FOR_MACHINES: Final = frozenset({"register", "unregister", "bootstrap"})
+FOR_MACHINES: Final = frozenset({"register", "resolve", "unregister", "bootstrap"})
 
 Request = dict[str, Any]
 
@@ -44,7 +40,8 @@ class SecuredRegistry:
     registry's saved state, and `directory` is its data directory."""
 
     def __init__(self, bootstrap: Bootstrap, directory: Path, now: Callable[[], float]) -> None:
-        self.address = ""  # the registry's own address, as it is shown to nodes and clients
+        self.instructions = Instructions(directory)
+        self._newly_certified: set[str] = set()  # the nodes that have used a code, and have not joined yet
         self._now = now
         self._bootstrap = bootstrap
         self._directory = directory
@@ -65,37 +62,25 @@ class SecuredRegistry:
             else:
                 token = new_token()
                 (directory / ADMIN).unlink(missing_ok=True)  # an interrupted start may have left this file
-                Credentials((f"registry={self.address}",), authority.certificate, token).save(directory / ADMIN)
+                # Clients try the last address first, and those before 5.6.0 try no other.
+                servers = [f"registry={address}" for address in reversed(self.instructions.addresses)]
+                Credentials(servers, authority.certificate, token).save(directory / ADMIN)
                 self._bootstrap.change(admin=hash_token(token))
         self._issuer = issuer = Issuer(directory, hosts, authority)
         try:
-            self._show_code("Secured. To add a node, run this on its host")
+            self.instructions.show_code(issuer, "Secured.", "a node", self._bootstrap.grant.cluster is None)
         except ReadOnly as error:
             say(error.message)
         if self._bootstrap.grant.open:
             say("Restart each existing node with a join code. Then run `ddb secure` to refuse plain connections.")
-        elif (directory / ADMIN).exists():
-            say(f"The administrator's credentials are in {directory / ADMIN}.")
-            self._check_credentials(directory / ADMIN)
+        else:
+            self.instructions.show_credentials()
         return issuer
-
-    def _check_credentials(self, path: Path) -> None:
-        """Tell the operator if the credentials in `path` name another address than the registry's present one."""
-        with contextlib.suppress(BadRequest):  # a damaged file is reported when a client tries to use it
-            servers = Credentials.load(path).servers
-            if len(servers) == 1 and servers[0] != f"registry={self.address}":
-                say(f'They name "{servers[0]}". If that does not work, write "registry={self.address}" there.')
 
     @property
     def requires_tls(self) -> bool:
         """Whether plain connections are refused."""
         return self._issuer is not None and not self._bootstrap.grant.open
-
-    @property
-    def _invite_command(self) -> str:
-        if self._directory == Path(REGISTRY_DATA_DIR):
-            return "ddb invite"
-        return f"ddb invite --data-dir {shlex.quote(str(self._directory))}"
 
     # --- who is served ------------------------------------------------------------------------------------------
 
@@ -151,7 +136,7 @@ class SecuredRegistry:
 
     def consent_command(self, id: str) -> str:
         """The command with which the operator lets the cluster of the node `id` replace the present one."""
-        return f"{self._invite_command} --cluster-of {id}"
+        return f"{self.instructions.invite_command} --cluster-of {id}"
 
     def expect_consent(self, node: Contact) -> None:
         """Raise WrongCluster unless the operator of a secured registry wants to serve the cluster of `node`."""
@@ -163,8 +148,12 @@ class SecuredRegistry:
                 f"{self.consent_command(node.id)}"
             )
 
-    def has_registered(self, request: Request) -> None:
-        """Learn from a member's `register` request whether its cluster is secured, and who was removed from it."""
+    def has_registered(self, request: Request, was_waiting: bool) -> None:
+        """Learn from a member's `register` request whether its cluster is secured, and who was removed from it.
+        `was_waiting` says that the node had no cluster when it last registered."""
+        if was_waiting or request["id"] in self._newly_certified:
+            self._newly_certified.discard(request["id"])
+            self.instructions.joined(request["id"], self.requires_tls)
         grant = self._bootstrap.grant
         if request.get("secured") is True and grant.open:
             grant = replace(grant, open=False)
@@ -188,18 +177,6 @@ class SecuredRegistry:
             raise BadRequest("This registry is not secured, so it needs no join codes.")
         return self._issuer
 
-    def _show_code(self, why: str) -> None:
-        """Print the command with which the next node can join. If standard error goes to systemd's journal, which
-        others may read, print only how to get a join code."""
-        stderr = os.fstat(2)
-        # Every descendant of a service inherits this variable, even if its standard error goes elsewhere.
-        journal = os.environ.get("JOURNAL_STREAM")
-        if journal == f"{stderr.st_dev}:{stderr.st_ino}":
-            say(f"{why.partition('To add')[0]}`{self._invite_command}` creates codes for new nodes.")
-        else:
-            say(f"{why} (the code is valid for one hour; `{self._invite_command}` creates another):")
-            say(f"  {join_command(self.address, self._secured().invite())}")
-
     def authority(self, request: Request) -> Request:
         """The operation `authority`: return the certificate of the cluster's certificate authority."""
         return {"authority": self._secured().authority.certificate}
@@ -212,7 +189,8 @@ class SecuredRegistry:
         if is_new:
             log.info("Node %s has a new certificate, for %.3000a", request["id"], request["hosts"])
         if is_new and not had_joined:
-            self._show_code(f"Node {request['id']} has joined. To add another one, run this on its host")
+            self._newly_certified.add(request["id"])
+            self.instructions.show_code(issuer, f"Node {request['id']} has its certificate.", "another one")
         return {"certificate": certificate}
 
     def invite(self, request: Request) -> Request:
@@ -229,10 +207,4 @@ class SecuredRegistry:
         uses = wire.optional(request, "uses", 1)
         if type(uses) is not int or not 1 <= uses <= USES_MAX:
             raise BadRequest(f"`uses` must be a whole number from 1 to {USES_MAX}.")
-        return {"code": self._secured().invite(uses), "address": self.address, "uses": uses}
-
-
-def say(text: str) -> None:
-    """Show `text` to the person who has started the registry."""
-    sys.stderr.write(f"{text}\n")
-    sys.stderr.flush()
+        return {"code": self._secured().invite(uses), "address": self.instructions.address, "uses": uses}

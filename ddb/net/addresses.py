@@ -84,7 +84,7 @@ def listen_at(host: str, port: int) -> list[socket.socket]:
             ", ".join(left_out),
             ", ".join(own),
         )
-    elif ip_address(own[0]).is_loopback and not _is_numeric(host) and "localhost" not in host.lower():
+    elif ip_address(own[0]).is_loopback and not is_numeric(host) and "localhost" not in host.lower():
         log.warning(
             "On this machine, %s stands for %s, so other machines can't reach this server. If they should, correct "
             "/etc/hosts, or give --host an address that they reach.",
@@ -118,13 +118,16 @@ def _listeners(host: str, port: int, also: Sequence[SocketAddress] = ()) -> tupl
                 return _bind(places, port)
         return _bind(places, port)
     except (OSError, OverflowError) as error:
+        fields = {}
         if getattr(error, "errno", None) == errno.EADDRINUSE:
             advice = "Stop the program that listens there, or choose another host or port (0: any free one)."
         elif isinstance(error, OverflowError | PermissionError):
             advice = "Choose another port (0: any free one)."
         else:
             advice = "That is no address of this machine, so choose another host."
-        raise StartupError(f"Nothing can listen at {format_address(host, port)}: {why(error)}. {advice}") from None
+            fields["wrong_host"] = True
+        message = f"Nothing can listen at {format_address(host, port)}: {why(error)}. {advice}"
+        raise StartupError(message, **fields) from None
 
 
 def _bind(places: list[SocketAddress], port: int) -> tuple[list[socket.socket], list[str]]:
@@ -152,7 +155,7 @@ def _bind(places: list[SocketAddress], port: int) -> tuple[list[socket.socket], 
     return listeners, [place.ip for place in left_out if not _is_loopback(place)]
 
 
-def _is_numeric(host: str) -> bool:
+def is_numeric(host: str) -> bool:
     """Whether `host` is an address and not a name."""
     return ":" in host or host.replace(".", "").isdigit()
 

@@ -71,6 +71,7 @@ _JSON: Final = {
     "secured": "true: the cluster refuses unencrypted connections",
     "expect": "how many nodes must register first",
     "uses": "how many nodes may join with the code; 1 by default",
+    "host": "the name of the node's host",
     "hosts": "the names and addresses for the certificate",
     "values": "a list of items, in the place of `value`",
     "priority": "0 to 255, and lower ones come first; 100 by default",

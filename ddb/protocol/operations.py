@@ -323,6 +323,9 @@ REGISTRY_TOPICS: Final[Topics] = {
             "ID NAME ADDRESS cluster? former? removed? secured?",
             "example n9 127.0.0.1:8059",
         ),
+        "resolve": _at_registry().described(
+            "Ask whether a node's host name resolves at the registry.", "ID HOST", "example localhost"
+        ),
         "unregister": _at_registry().described("Take a node off the list.", "ID", "example"),
         "bootstrap": _at_registry().described(
             "Ask whether a node may found the cluster.", "ID CLUSTER expect?", "example proposed"

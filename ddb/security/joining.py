@@ -27,7 +27,6 @@ import secrets
 import shlex
 import socket
 import ssl
-import sys
 import time
 from base64 import b32decode, b32encode
 from collections.abc import Callable, Iterable, Sequence
@@ -37,11 +36,10 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb import wire
-from ddb.config import node_parser, registry_parser
 from ddb.errors import BadRequest, Forbidden, ReadOnly, StartupError
 from ddb.net.addresses import ALL_ADDRESSES, dial, why
 from ddb.security.certificates import Authority, Key, fingerprint, is_for, is_host, is_of
-from ddb.security.tls import BEGIN, Certificate, machine_of, name_in, reason_of
+from ddb.security.tls import BEGIN, NO_TLS, Certificate, machine_of, name_in, reason_of
 from ddb.storage.disk import Disk, replace_durably
 from ddb.util import text
 
@@ -59,6 +57,10 @@ CERTIFICATE: Final = "certificate.pem"
 CODE: Final = re.compile(r"(?<![\w-])(?:[A-Z2-7]{4}-?){10}(?![\w-])", re.ASCII | re.IGNORECASE)
 END: Final = "-----END CERTIFICATE-----"
 EXPIRED: Final = "This join code is not from this registry, or has expired; `ddb invite` makes a new one."
+REACH_REGISTRY: Final = (
+    "A registry on another host must run with --host 0.0.0.0, and its firewall must allow the port. Without DNS, give "
+    "-ra an IP address."
+)
 USED: Final = "This join code was used by another node; `ddb invite` makes a new one."
 
 
@@ -66,38 +68,6 @@ def hosts_of(host: str, *others: str) -> list[str]:
     """The names and addresses at which clients may reach a server that listens on `host`."""
     own = [socket.gethostname(), "localhost", "127.0.0.1", "::1"]
     return sorted({name for name in (host, *others, *own) if name not in ALL_ADDRESSES and is_host(name)})
-
-
-def command_of(server: str) -> str:
-    """The shell command that starts a "node" or a "registry", for use in messages. It assumes that ddb is installed in
-    the same way as for this process: as a package, or as a single zip file."""
-    root = Path(__file__).parents[2]
-    if root.is_dir():
-        return f"python3 -m ddb.{server}"
-    return f"{'python3 ' if root.suffix else ''}{root.name} {server}"  # the zip file ddb.pyz, perhaps renamed to ddb
-
-
-def own_command(server: str, arguments: Sequence[str] | None) -> str:
-    """The shell command that starts this "node" or "registry" again with the same options, including those from its
-    environment. It leaves out the join code, because others may read the log."""
-    parser = node_parser() if server == "node" else registry_parser()
-    names = [name for name in parser.variables() if os.environ.get(name) and name != "DDB_JOIN"]
-    words = [f"{name}={shlex.quote(os.environ[name])}" for name in names]
-    called = sys.argv[0]  # a program in bin/ also works where `python3 -m` can't find ddb
-    launchers = {"ddb": [called, server], f"ddb-{server}": [called]}
-    words.append(shlex.join(launchers.get(Path(called).name, ())) or command_of(server))
-    given = iter(sys.argv[1:] if arguments is None else arguments)
-    for word in given:
-        if word == "--join":
-            next(given, None)
-        elif not word.startswith("--join="):
-            words.append(shlex.quote(word))
-    return " ".join(words)
-
-
-def join_command(registry: str, code: str) -> str:
-    """The command that an operator runs on a new node's host to join it with `code`."""
-    return f"{command_of('node')} -ra {shlex.quote(registry)} --host ITS-ADDRESS --join {code}"
 
 
 def is_exposed(host: str) -> bool:
@@ -161,6 +131,11 @@ class Issuer:
         self._keep({**codes, sha256(secret).hexdigest(): {"until": issued_at + VALID_S, "uses": uses}})
         letters = b32encode(fingerprint(self.authority.certificate)[:FINGERPRINT_BYTES] + secret).decode()
         return "-".join(letters[at : at + 4] for at in range(0, len(letters), 4))
+
+    def uses_left(self, code: str) -> int:
+        """How many more nodes can join with `code`."""
+        found = self._codes.get(sha256(_parts(code)[1]).hexdigest())
+        return int(found["uses"]) if found and "certificate" not in found and self._now() < found["until"] else 0
 
     def _keep(self, codes: dict[str, dict[str, Any]]) -> None:
         try:
@@ -238,16 +213,6 @@ def _bytes(request: dict[str, Any], field: str) -> bytes:
 # --- the newcomer's side ------------------------------------------------------------------------------------------
 
 
-def unsecured(server: str, arguments: Sequence[str] | None, cause: str, secure: str) -> StartupError:
-    """The error for a server that would be open to other machines without security. Its message gives the `cause`, and
-    two ways to start the server: with the option `secure`, or with --insecure."""
-    command = own_command(server, arguments)
-    return StartupError(
-        f"{cause}\n  {command} {secure}\n"
-        f"If everybody who reaches it may read and change everything:\n  {command} --insecure"
-    )
-
-
 def own_certificate(
     directory: Path,
     registry: tuple[str, int] | None,
@@ -279,12 +244,13 @@ def own_certificate(
     try:
         if registry is None:
             raise StartupError("A join code is for a registry; give its address with -ra.")
-        key = _own_key(path)
+        addresses = addresses[: max(0, HOSTS_MAX - len(hosts_of("", *hosts)))]
         request = {"op": "join", "secret": secret.hex(), "id": id, "hosts": hosts_of("", *hosts, *addresses)}
-        issued, authority = _join(registry, prefix, {**request, "key": key.public.hex()})
+        # The key's file marks the node as secured, so create it only once the right registry has answered.
+        issued, authority = _join(registry, prefix, lambda: {**request, "key": _own_key(path).public.hex()})
         if known is not None and not all(is_for(issued, host) for host in hosts):
             raise StartupError("This join code was used already, and can't give a certificate for other names.")
-        _save_own(path, key.pem + issued + authority)
+        _save_own(path, _own_key(path).pem + issued + authority)
     except StartupError as error:
         if known is None:
             raise
@@ -292,6 +258,11 @@ def own_certificate(
         # whether the old certificate is good enough.
         log.warning("The certificate stays as it is. %s", error.message)
     return Certificate(path)
+
+
+def covers(directory: Path, host: str) -> bool:
+    """Whether the certificate in `directory` is valid for `host`."""
+    return is_for(_issued(directory / CERTIFICATE), host)
 
 
 def check_certificate(directory: Path, advertised: str, others: Iterable[str]) -> list[str]:
@@ -351,11 +322,11 @@ def _parts(code: str) -> tuple[bytes, bytes]:
     raise StartupError("This is not a join code; copy all of what the registry shows. For a file, write --join-file.")
 
 
-def _join(registry: tuple[str, int], prefix: bytes, request: dict[str, Any]) -> tuple[str, str]:
+def _join(registry: tuple[str, int], prefix: bytes, request: Callable[[], dict[str, Any]]) -> tuple[str, str]:
     """Ask the registry for a certificate. Returns it, and the certificate of the authority. Raises StartupError.
 
     The first connection is unverified, and only fetches the authority's certificate, whose fingerprint must begin with
-    `prefix`. The second verifies the registry against that authority, and sends `request` with its secret.
+    `prefix`. The second verifies the registry against that authority, and sends `request()` with its secret.
     """
     where = wire.format_address(*registry)
     give_up_at = time.monotonic() + PATIENCE_S
@@ -376,11 +347,14 @@ def _join(registry: tuple[str, int], prefix: bytes, request: dict[str, Any]) -> 
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname = False
             context.load_verify_locations(cadata=authority)
-            return str(ask(registry, context, request, REGISTRY)["certificate"]), authority
+            return str(ask(registry, context, request(), REGISTRY)["certificate"]), authority
         except (OSError, ValueError, LookupError) as error:
             cause = reason_of(error) if isinstance(error, ssl.SSLError) else why(error)
             if isinstance(error, ssl.SSLError | ConnectionAbortedError) or time.monotonic() > give_up_at:
-                raise StartupError(f"The registry at {where} can't be asked for a certificate: {cause}.") from None
+                message = f"The registry at {where} can't be asked for a certificate: {cause}."
+                if NO_TLS in cause:
+                    raise StartupError(message, open_registry=True) from None
+                raise StartupError(f"{message} {REACH_REGISTRY}") from None
             if cause != logged:
                 log.warning("waiting for the registry at %s: %s", where, cause)
                 logged = cause

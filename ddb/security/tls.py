@@ -34,10 +34,11 @@ SEND_BYTES: Final = 1 << 16  # how much data is encrypted for one `send` system 
 # A connection is closed once it has sent more than this many TLS records without data. The handshake needs a few.
 EMPTY_RECORDS_MAX: Final = 100
 NO_TLS: Final = "it does not speak TLS"
+OTHER_AUTHORITY: Final = "its certificate is not from the authority of this cluster"
 CLOSED_EARLY: Final = "it closed the connection during the TLS handshake"
 BEGIN: Final = "-----BEGIN CERTIFICATE-----"
 _REASONS: Final = {
-    "CERTIFICATE_VERIFY_FAILED": "its certificate is not from the authority of this cluster",
+    "CERTIFICATE_VERIFY_FAILED": OTHER_AUTHORITY,
     "TLSV1_ALERT_UNKNOWN_CA": "it refuses this machine's certificate, which is from another authority",
     "WRONG_VERSION_NUMBER": NO_TLS,
     "UNEXPECTED_EOF_WHILE_READING": CLOSED_EARLY,
@@ -215,7 +216,8 @@ class Certificate:
         except (OSError, TypeError, ValueError) as error:
             raise StartupError(
                 f"The certificate in {path} can't be used ({error}). Restore that file, or start the node with --join "
-                "and a new code from `ddb invite`."
+                "and a new code from `ddb invite`.",
+                bad_certificate=True,
             ) from None
 
     def _context(self, protocol: int, path: Path) -> ssl.SSLContext:

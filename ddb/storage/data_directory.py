@@ -7,6 +7,7 @@
     ddb.sock        takes the connections of local programs
     ddb.log         the output of a node that a program has started (tools/local/embedded.py)
     ddb.address     where such a node last listened
+    private         marks a node that listened only on loopback (cluster/leftovers.py)
     ballast         space kept for when the disk is full (ballast.py)
     backup.json     which revision was last backed up from here, and when (engine/backup_copy.py)
     set-aside-…/    old data that the node no longer uses, with the reason in why.txt
@@ -190,9 +191,9 @@ class DataDirectory:
         *before, present = self.identity.starts
         self.change(starts=(*before, start, present), missing=None)
 
-    def set_aside(self, why: str, at_ms: int, id: str) -> Path:
+    def set_aside(self, why: str, at_ms: int, id: str, leaves_cluster: bool = False) -> Path:
         """Move all data into a new `set-aside-…` folder, and return that folder. The directory then belongs to an empty
-        node with the given `id`, in the same cluster.
+        node with the given `id`, in the same cluster unless it `leaves_cluster`.
 
         If this is interrupted, either nothing has happened, or the next start finishes it. Raises OSError and
         StartupError.
@@ -203,7 +204,9 @@ class DataDirectory:
         replace_durably(self._disk, folder / "why.txt", f"{why}\n".encode(errors="backslashreplace"))
         replace_durably(self._disk, folder / "identity.json", encode_identity(old))
         starts = old.starts if id == old.id else ()
-        self.save(Identity(id, old.cluster, starts=starts, seen=old.seen, aside=folder.name))
+        self.save(
+            Identity(id, None if leaves_cluster else old.cluster, starts=starts, seen=old.seen, aside=folder.name)
+        )
         self._move_aside(folder.name)
         self.change(aside=None)
         return folder

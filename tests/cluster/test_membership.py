@@ -248,6 +248,7 @@ def test_nodes_of_two_clusters_keep_apart(three: Cluster, cluster: Clusters) -> 
     ours, theirs = three, cluster(1, registry=False)
     stranger = theirs.nodes[0]
     their_id = stranger.status()["cluster"]
+    assert stranger.ask(op="put", key="k", value="in use")["ok"]
     stranger.kill()
     stranger.registry = ours.registry  # somebody has given it the wrong one
     stranger.start()

@@ -325,6 +325,7 @@ def registry_table(node: Reply) -> list[Row]:
     return [
         Row("register", who, {"ttl": 3.0, **known}),
         Row("register", {"id": 1}, {"error": "bad_request"}, 400),
+        Row("resolve", {"id": "nobody", "host": "localhost"}, {"resolves": False, "from": "", "to": ""}),
         Row("unregister", {"id": "nobody"}, {"ok": True}),
         Row("nodes", {}, known, place=Place("GET", "/nodes")),
         Row("bootstrap", {"id": node["id"], "cluster": "another"}, {"granted": False, "cluster": node["cluster"]}),
@@ -357,7 +358,7 @@ def test_a_node_and_the_registry_refuse_a_host_that_is_not_theirs(stages: Stages
 def test_the_tables_have_every_operation_of_the_services() -> None:
     status = dict.fromkeys(("id", "address", "cluster", "node"), "")
     assert {row.op for row in table(Given())} == OPERATIONS.keys()
-    assert {row.op for row in registry_table(status)} == Registry(Mock(), Mock())._operations.keys()
+    assert {row.op for row in registry_table(status)} == Registry(Mock(), Mock()).operations.keys()
 
 
 def test_a_member_is_removed_through_a_follower(stages: Stages) -> None:

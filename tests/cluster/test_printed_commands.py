@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from ddb.config import NodeSettings, node_settings
-from ddb.security import joining
+from ddb.process.commands import own_command
 from tests.support.alone import node_alone
 from tests.support.harness import NodeServer
 from tests.support.processes import REPOSITORY, environment
@@ -53,7 +53,7 @@ def test_the_command_for_an_unsecured_node_has_all_options(tmp_path: Path, monke
 
 def test_no_join_code_is_printed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DDB_JOIN", "secret")
-    command = joining.own_command("node", ["--join", "secret", "--join=secret", "--join-file", "code.txt"])
+    command = own_command("node", ["--join", "secret", "--join=secret", "--join-file", "code.txt"])
     assert command == "python3 -m ddb.node --join-file code.txt"
 
 

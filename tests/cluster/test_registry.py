@@ -45,7 +45,7 @@ def founding(number: int, **more: Any) -> dict[str, Any]:
 class FakeResponder:
     """Keeps the reply."""
 
-    connection = SimpleNamespace(is_local=True, is_encrypted=True, sock=None)
+    connection = SimpleNamespace(is_local=True, is_encrypted=True, sock=None, peer="this machine")
 
     def __init__(self) -> None:
         self.reply_json: dict[str, Any] = {}

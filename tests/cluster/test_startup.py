@@ -112,7 +112,7 @@ class Started(NodeServer):
 
 BAD = [
     ("--port", "DDB_PORT", ["-1", "65536", "http", "80.5", "", "٣"]),
-    ("--registry", "DDB_REGISTRY", ["nowhere", "127.0.0.1", "127.0.0.1:", "127.0.0.1:99999", "ftp://h:1", "a b:1"]),
+    ("--registry", "DDB_REGISTRY", ["8080", "::1", "127.0.0.1:", "127.0.0.1:99999", "ftp://h:1", "a b:1"]),
     ("--advertise", "DDB_ADVERTISE", ["nowhere", ":8050", "h:x"]),
     ("--allow-host", "DDB_ALLOW_HOST", ["http://db.example", "db.example:8050", "a b", "a,,b", ""]),
     ("--election", "DDB_ELECTION", ["paxos", "Bully", ""]),

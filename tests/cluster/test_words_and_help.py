@@ -35,11 +35,12 @@ def text_until(talk: Talk, last: bytes) -> str:
 
 @pytest.mark.skipif(shutil.which("nc") is None, reason="needs nc")
 @pytest.mark.slow
-def test_the_session_in_the_guide_goes_as_shown_with_the_real_nc(cluster: Callable[..., Cluster]) -> None:
+@pytest.mark.parametrize("page", ["docs/start.md", "README.md"])
+def test_the_session_in_the_guide_goes_as_shown_with_the_real_nc(cluster: Callable[..., Cluster], page: str) -> None:
     three = cluster(3)
     three.wait_ready(30)
     node = three.followers()[0]
-    ((_, session),) = blocks((REPOSITORY / "docs" / "start.md").read_text(encoding="utf-8"), "netcat")
+    ((_, session),) = blocks((REPOSITORY / page).read_text(encoding="utf-8"), "netcat")
     command, *steps = re.split(r"^» ", session, flags=re.MULTILINE)
     assert re.fullmatch(r"\$ nc 127.0.0.1 \d+\n", command)
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

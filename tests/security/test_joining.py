@@ -18,6 +18,7 @@ import pytest
 from ddb.discovery.founder_grant import Bootstrap, GrantFile
 from ddb.discovery.secured_registry import SecuredRegistry
 from ddb.errors import BadRequest, Forbidden, ReadOnly, StartupError
+from ddb.process.commands import join_command
 from ddb.security import joining
 from ddb.security.certificates import Authority, Key, fingerprint, is_for
 from ddb.security.credentials import Credentials
@@ -164,7 +165,7 @@ def test_files_are_read_as_people_save_them(
     monkeypatch.setattr(joining, "ask", ask)
     node, file = tmp_path / "n1", tmp_path / "join.txt"
     node.mkdir()
-    contents = code.lower(), joining.join_command(f"{'a' * 40}:1", code), json.dumps({"code": code})
+    contents = code.lower(), join_command(f"{'a' * 40}:1", code), json.dumps({"code": code})
     for number, content in enumerate(contents):  # each time, the node has a new name
         file.write_bytes(saved_forms(content + "\n")[form])
         joining.own_certificate(node, ("registry", 1), file, "n-1", [f"name-{number}"])

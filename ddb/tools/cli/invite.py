@@ -35,7 +35,7 @@ def invite(_: None, args: argparse.Namespace) -> int:
     certificate.
     """
     from ddb.net.server import SOCKET  # imported here because they are slow to load
-    from ddb.security.joining import join_command
+    from ddb.process.commands import join_command
 
     if args.uses > 1 and args.cluster_of is not None:
         raise UsageError("--cluster-of does not create a code, so it can't be combined with --uses.")

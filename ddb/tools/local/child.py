@@ -37,7 +37,9 @@ POLL_S: Final = 0.01
 STOP_TIMEOUT_S: Final = parent.LEAVE_S
 SIGNAL_TIMEOUT_S: Final = 10.0  # even SIGKILL and SIGSTOP take long if the process is waiting for its disk
 
-_MESSAGE: Final = re.compile(r"^(?:[\d-]{10} [\d:,]{12} ([A-Z]+) )?(\S.*(?:\n[ \t].*)*)", re.MULTILINE)
+_MESSAGE: Final = re.compile(
+    r"^(?:[\d-]{10} [\d:,]{12} ([A-Z]+) )?(\S.*(?:\n[ \t].*|\n(?!Traceback)[A-Z].*:$)*)", re.MULTILINE
+)
 
 
 def server_command(module: str, *flags: str) -> list[str]:
@@ -152,8 +154,8 @@ class Child:
         return b""
 
     def last_message(self) -> str:
-        """The last message in the log that is not at level INFO, or else the last one of all, with its indented
-        continuation lines."""
+        """The last message in the log that is not at level INFO, or else the last one of all, with its continuation
+        lines. Those are indented, or end with a colon because a command follows."""
         found = _MESSAGE.findall(self.output().decode(errors="replace"))
         messages = [text for level, text in found if level != "INFO"] or [text for _, text in found]
         return str(messages[-1]) if messages else "it logged nothing"

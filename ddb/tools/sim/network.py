@@ -452,6 +452,8 @@ class ServedConnection(Connection):
         "user",
     )
 
+    peer = ""  # the simulated network has no IP addresses
+
     def __init__(self, network: Network, host: Endpoint, service: Service) -> None:
         super().__init__(network, host, dialled=False)
         self.service = service
@@ -561,6 +563,7 @@ class Listener:
 
     def __init__(self, host: Endpoint, address: tuple[str, int]) -> None:
         self.address = address
+        self.addresses = [address[0]]
         self.pages: Collection[str] = ()
         self._host = host
 

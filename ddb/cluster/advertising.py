@@ -1,0 +1,118 @@
+"""The address that a node gives to others, and the certificate that covers it.
+
+Nobody can connect to 0.0.0.0, so a node that listens there advertises its host name or an IP address. A name survives
+a change of IP address, which containers rely on, but it may resolve only on its own host. So a new node asks the
+registry whether it can resolve the name, and otherwise advertises the address from which it reaches the registry.
+
+Invariants:
+- A member keeps its kind of address when it restarts, even if DNS or the registry is down.
+- A node never advertises a host that its certificate does not cover.
+"""
+
+from __future__ import annotations
+
+import logging
+import socket
+from typing import Any
+
+from ddb import wire
+from ddb.cluster.identity import NodeIdentity
+from ddb.config import NodeSettings
+from ddb.net.addresses import ALL_ADDRESSES, is_numeric
+from ddb.net.this_host import is_loopback, name_or_ip, own_ips, resolve
+from ddb.protocol.messages import Configuration
+from ddb.security.joining import CERTIFICATE, check_certificate, covers, own_certificate
+from ddb.security.tls import Certificate
+from ddb.storage.data_directory import DataDirectory
+from ddb.storage.disk import Disk
+
+log = logging.getLogger("ddb.node")
+
+
+class Advertising:
+    """Chooses the address of the node whose data directory is `data`."""
+
+    def __init__(self, settings: NodeSettings, data: DataDirectory, disk: Disk) -> None:
+        self._settings = settings
+        self._data = data
+        self.needs_certificate = bool(settings.join) or disk.exists(data.path / CERTIFICATE)
+        self._is_automatic = settings.advertise is None and settings.host in ALL_ADDRESSES
+        registry = settings.registry[0] if settings.registry else None
+        # A node on loopback may have forgotten --host. Its certificate covers the host's addresses too, so that the
+        # correction needs no second join code.
+        may_move = settings.join and is_loopback(settings.host)
+        self._ips = own_ips(settings.host, registry) if settings.host in ALL_ADDRESSES or may_move else []
+
+    def certificate(self, listening_at: list[str], host: str = "") -> Certificate:
+        """Load the node's certificate, or exchange the join code for one that also covers `host` and the IP addresses
+        `listening_at`. Raises StartupError."""
+        settings = self._settings
+        hosts = [host, self._given_host(), settings.host, *settings.allow_hosts]
+        ips = [*listening_at, *self._ips]
+        return own_certificate(self._data.path, settings.registry, settings.join, self._data.identity.id, hosts, ips)
+
+    def identity(self, name: str, listening_at: list[str], port: int, config: Configuration, at: float) -> NodeIdentity:
+        """The identity of the node, which started `at` that time with `config` in its log. Raises StartupError if it
+        needs a certificate, and can't get one for its address."""
+        settings = self._settings
+        kept = self._kept_host(config) if self._is_automatic else self._given_host()
+        host = kept or name_or_ip(self._ips)
+        identity = NodeIdentity(self._data, name, "", at)
+        if self.needs_certificate:
+            identity.certificate = self.certificate(listening_at, host)
+            if self._is_automatic and not self._is_covered(host) and resolve(socket.gethostname()):
+                host = socket.gethostname()
+            identity.certificate_warnings = check_certificate(self._data.path, host, settings.allow_hosts)
+        identity.address = settings.advertise or wire.format_address(host, port)
+        # A node that knows other members connects to them without waiting for the registry.
+        if not kept and settings.registry and not self._data.identity.seen:
+            identity.settle_address = lambda reply: self._settle(identity, port, reply)
+        elif self._is_automatic:
+            _log_choice(host)
+        return identity
+
+    def _given_host(self) -> str:
+        if self._settings.advertise is not None:
+            return wire.parse_address(self._settings.advertise)[0]
+        return socket.gethostname() if self._is_automatic else self._settings.host
+
+    def _kept_host(self, config: Configuration) -> str | None:
+        """The host name or an IP address, whichever this node advertised before. None if it is free to choose."""
+        saved = self._data.identity
+        member = config.member(saved.id)
+        if member is None:  # it is new, or has set its data aside and follows the example of the other members
+            others = [wire.parse_address(address)[0] for _, address in saved.seen.values()]
+            uses_ips = others and all(is_numeric(host) and not is_loopback(host) for host in others)
+            return self._ips[0] if uses_ips and self._ips else None
+        host, _ = wire.parse_address(member.address)
+        if is_loopback(host):
+            return None
+        if not is_numeric(host):
+            return socket.gethostname()
+        return host if host in self._ips or not self._ips else self._ips[0]
+
+    def _settle(self, identity: NodeIdentity, port: int, reply: dict[str, Any]) -> None:
+        """Choose the address, given the registry's `reply` to `resolve`."""
+        assert self._settings.registry is not None
+        registry, _ = self._settings.registry
+        host, _ = wire.parse_address(identity.address)
+        source = reply.get("from")
+        # A registry on this host can't tell whether the name resolves elsewhere. Follow the user's choice for -ra.
+        is_named_here = source == reply.get("to") and not is_numeric(registry)
+        if reply.get("resolves") is True:
+            host = socket.gethostname()
+        # Behind NAT or a tunnel, the registry sees an address that is not ours. Before 5.6.0, it reports none.
+        elif source in self._ips and not is_named_here and self._is_covered(source):
+            host = source
+        identity.address = wire.format_address(host, port)
+        _log_choice(host)
+
+    def _is_covered(self, host: str) -> bool:
+        if not self.needs_certificate or covers(self._data.path, host):
+            return True
+        log.warning("The certificate does not cover %s. Renewing it takes a new join code.", host)
+        return False
+
+
+def _log_choice(host: str) -> None:
+    log.warning("listening on all addresses; the others are told %s (--advertise says otherwise)", host)

@@ -1,0 +1,90 @@
+"""The commands that fix a node's setup. A message ends with its command, which makes that easy to copy."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+from typing import Final
+
+from ddb import wire
+from ddb.config import NodeSettings
+from ddb.errors import StartupError
+from ddb.net.addresses import ALL_ADDRESSES, is_numeric
+from ddb.net.this_host import is_loopback, own_ips, resolve
+from ddb.process.commands import at_terminal, own_command, secure_or_not, starting_over
+from ddb.security.joining import CERTIFICATE, is_exposed
+
+log = logging.getLogger("ddb.node")
+
+JOIN_OPTIONS: Final = ("--join", "--join-file")
+ALL_HOSTS: Final = ("--host", "0.0.0.0")
+
+
+def check_options(settings: NodeSettings) -> None:
+    """Raise StartupError if the node would be open to the network without --insecure. Warn if it probably needs
+    --host."""
+    is_secured = bool(settings.join) or (settings.data_dir / CERTIFICATE).exists()
+    if is_exposed(settings.host):
+        if not is_secured and not settings.insecure:
+            raise StartupError(
+                f"Other machines reach {settings.host}, so this node must be secured. Its registry shows a join code "
+                "when it starts, and `ddb invite` makes another one there:"
+                + secure_or_not("node", settings.arguments, "--join", "CODE")
+            )
+    elif settings.registry and is_exposed(settings.registry[0]) and resolve(settings.host):
+        log.warning("nodes on other hosts can't reach this one at %s; --host gives it an address", settings.host)
+
+
+def for_error(settings: NodeSettings, error: StartupError) -> str:
+    """The fix for `error`, to follow its message, or "" if the message has to suffice."""
+    if error.fields.get("wrong_host"):
+        return f" To listen on all of this machine's addresses:\n  {restart(settings, *ALL_HOSTS)}"
+    if error.fields.get("open_registry"):
+        command = as_new_node(settings, is_secured=False, moves_data=(settings.data_dir / CERTIFICATE).exists())
+        return f" A registry that is not secured needs no code. To join its open cluster:\n  {command}"
+    if error.fields.get("bad_certificate") and not (settings.data_dir / "log").exists():  # after a refused join code
+        return f" To join an open cluster instead:\n  {as_new_node(settings, is_secured=False, moves_data=True)}"
+    return ""
+
+
+def restart(settings: NodeSettings, *more: str, without: Collection[str] = ()) -> str:
+    """This node's command with other options, for an error at startup. Only a terminal is shown the join code."""
+    if isinstance(settings.join, str) and "--join" not in (*more, *without):
+        more += "--join", settings.join if at_terminal() else "CODE"
+    return own_command("node", settings.arguments, *more, without=without)
+
+
+def start_over(settings: NodeSettings) -> str:
+    """Like `restart`, but with an empty data directory, for which a secured node needs a join code."""
+    return starting_over(settings.data_dir, restart(settings, *([] if settings.join else ["--join", "CODE"])))
+
+
+def as_new_node(settings: NodeSettings, is_secured: bool, moves_data: bool) -> str:
+    """The command with which this node joins the cluster of its registry, which may be secured or open."""
+    is_remote = settings.registry is not None and not is_loopback(settings.registry[0])
+    host = ALL_HOSTS if is_remote and is_loopback(settings.host) else ()
+    if is_secured:
+        security = ["--join", "CODE"]
+    else:
+        security = ["--insecure"] if host or not is_loopback(settings.host) else []
+    command = own_command("node", settings.arguments, *host, *security, without=(*JOIN_OPTIONS, "--insecure"))
+    return starting_over(settings.data_dir, command) if moves_data else command
+
+
+def listen_on_network(settings: NodeSettings, is_secured: bool) -> str:
+    """How to let other hosts reach a node that listens on loopback."""
+    command = own_command("node", settings.arguments, *ALL_HOSTS, *([] if is_secured else ["--insecure"]))
+    risk = "" if is_secured else ", with full access for anyone on the network"
+    return f"To accept other hosts{risk}, restart it with: {command}"
+
+
+def become_reachable(settings: NodeSettings, address: str) -> str:
+    """What to do if other hosts can't connect to a node that listens on the network, and advertises `address`."""
+    host, port = wire.parse_address(address)
+    advice = f"Open TCP port {port} in the firewall of {host}."
+    if settings.advertise:
+        return f"{advice} Also check --advertise."
+    if settings.host in ALL_ADDRESSES and not is_numeric(host) and (ips := own_ips(settings.host)):
+        command = own_command("node", settings.arguments, "--advertise", wire.format_address(ips[0], port))
+        return f"{advice} If other hosts can't resolve that name, restart its node with: {command}"
+    return advice

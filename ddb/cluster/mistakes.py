@@ -1,0 +1,122 @@
+"""Mistakes in a node's setup that only show once it talks to the registry.
+
+A node that has no data to serve and can never join exits with the command that fixes it. Any other node keeps running
+and warns, because a registry must never be able to stop a cluster.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from typing import Final
+
+from ddb import wire
+from ddb.cluster import advice
+from ddb.cluster.contacts import Contacts
+from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.leftovers import Unused, is_unused
+from ddb.config import NodeSettings
+from ddb.discovery.registration import CHECK_ADDRESS
+from ddb.errors import Fatal, Unauthorized, WrongCluster
+from ddb.protocol.messages import Contact
+from ddb.raft import Raft
+from ddb.security.tls import NO_TLS, OTHER_AUTHORITY
+
+log = logging.getLogger("ddb.node")
+
+CONNECT_S: Final = 3.0  # a registered node has this long to connect to a member
+
+
+class Mistakes:
+    """Follows the registry's replies. `is_private` says that this node listens only on loopback."""
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        raft: Raft,
+        contacts: Contacts,
+        settings: NodeSettings,
+        is_private: bool,
+    ) -> None:
+        self._identity = identity
+        self._raft = raft
+        self._contacts = contacts
+        self._settings = settings
+        self._is_private = is_private
+        self._has_registered = False
+        self._unmet_since: dict[str, float] = {}  # by id: the registered nodes that have not connected to this one
+        self._logged: set[str] = set()
+        if contacts.discovery is not None:
+            contacts.discovery.advise = self._on_failure
+            contacts.discovery.on_registered = self._on_registered
+
+    def reachability(self) -> str:
+        """What to do if others can't connect to this node."""
+        if not self._is_private:
+            return advice.become_reachable(self._settings, self._identity.address)
+        fix = advice.listen_on_network(self._settings, self._identity.has_certificate)
+        return f"{self._identity.name} listens only on its own host. {fix}"
+
+    # --- the registry does not accept this node ---------------------------------------------------------------------
+
+    def _on_failure(self, cause: str) -> str:
+        """Return advice for `cause`, which is the registry's error code or the reason why no connection opened. Raises
+        Fatal or Unused instead if this node has nothing to serve."""
+        identity = self._identity
+        if cause == WrongCluster.code:
+            is_secured = identity.has_certificate
+            what = "The registry serves another cluster."
+        elif cause == Unauthorized.code and not identity.has_certificate:
+            is_secured = True
+            assert self._contacts.discovery is not None
+            what = (
+                "The registry is secured; start this node with --join and a code from `ddb invite`. Or is "
+                f"{self._contacts.discovery.where} a secured node? {CHECK_ADDRESS}"
+            )
+        elif NO_TLS in cause or OTHER_AUTHORITY in cause:
+            is_secured = NO_TLS not in cause
+            what = f"{identity.data.path} holds a certificate from another registry."
+        else:
+            return ""
+        is_new = identity.cluster_id is None
+        if is_new or (not self._has_registered and is_unused(self._raft, identity.data)):
+            if cause == WrongCluster.code:
+                raise Unused
+            command = advice.as_new_node(self._settings, is_secured, moves_data=identity.has_certificate)
+            raise Fatal(f"{what} To join:\n  {command}")
+        saved = identity.data.identity
+        if cause == WrongCluster.code and (saved.seen or "former" in (saved.founding or ())):
+            return ""  # the registry's data may be outdated, and its message says how to correct that
+        return (
+            f" This node stays with its own database in {identity.data.path}. Only if you no longer need that, stop "
+            f"the node, and join as a new one: {advice.as_new_node(self._settings, is_secured, moves_data=True)}"
+        )
+
+    # --- nodes register, but don't connect --------------------------------------------------------------------------
+
+    def _on_registered(self, cluster: str | None, has_other_hosts: bool) -> None:
+        """Notice the listed nodes that don't connect. Raises Fatal if this node is new, and no member can reach it."""
+        self._has_registered = True
+        strangers = self._contacts.strangers() if cluster is not None else []
+        self._unmet_since = {node.id: self._unmet_since.get(node.id, node.given_at) for node in strangers}
+        if self._identity.cluster_id is None:  # a member that had connected would have named its cluster
+            if has_other_hosts and self._is_private and not self._settings.advertise and self._unmet():
+                raise Fatal(f"This node can't join, because the cluster is on another host. {self.reachability()}")
+            return
+        warnings = set(self.warnings())
+        for warning in sorted(warnings - self._logged):
+            log.warning("%s", wire.printable(warning))
+        self._logged = warnings
+
+    def _unmet(self) -> list[Contact]:
+        """The nodes that have kept registering for CONNECT_S, and have not connected to this one."""
+        since = self._unmet_since
+        return [n for n in self._contacts.strangers() if n.given_at - since.get(n.id, n.given_at) >= CONNECT_S]
+
+    def warnings(self) -> Iterator[str]:
+        """As a member, one warning about the registered nodes that can't connect to this one."""
+        identity = self._identity
+        if self._raft.config.members and (unmet := self._unmet()):
+            nodes = ", ".join(sorted(f"{node.name} at {node.address}" for node in unmet))
+            own = f"{identity.name} at {identity.address}"
+            yield f"{nodes} registered, but did not connect to {own}. {self.reachability()}"

@@ -1,0 +1,162 @@
+"""The registry tells the person who started it what to type next.
+
+A person at a terminal gets one line to paste on three hosts. A script gets a new code for each node, and the journal
+gets no code at all, because others may read it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import socket
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Final
+
+from ddb import wire
+from ddb.config import REGISTRY_DATA_DIR
+from ddb.errors import BadRequest
+from ddb.net.addresses import ALL_ADDRESSES
+from ddb.net.this_host import name_or_ip, own_ips
+from ddb.process.commands import (
+    ITS_ADDRESS,
+    at_terminal,
+    command_of,
+    join_command,
+    own_command,
+    secure_or_not,
+    starting_over,
+)
+from ddb.security.credentials import ADMIN, Credentials
+from ddb.security.joining import Issuer, is_exposed
+from ddb.util.plural import plural
+
+FIRST_USES: Final = 3
+OLD_NODES: Final = (
+    "Stop its nodes, and move their data aside too (mv ddb-data-8050 ddb-data-8050.old, with the default --data-dir)"
+)
+
+
+class Instructions:
+    """The messages of the registry whose data is in `directory`."""
+
+    def __init__(self, directory: Path) -> None:
+        self.address = ""  # the registry's address, as `ddb invite` shows it
+        self.hosts: list[str] = []  # its name and its IP addresses
+        self.addresses: list[str] = []  # the same, with the port
+        self._directory = directory
+        self._arguments: Sequence[str] | None = ()
+        self._host = ""
+        self._is_exposed = False
+        self._shown = ""  # the address in the printed commands
+        self._code = ""  # the join code that was printed last
+
+    def listens_on(self, host: str, port: int, arguments: Sequence[str] | None) -> None:
+        """Find the addresses of this registry, which was started with `arguments`."""
+        self._host = host
+        self._arguments = arguments
+        self._is_exposed = is_exposed(host)
+        ips = own_ips(host) if host in ALL_ADDRESSES else []
+        self.hosts = [name_or_ip(ips), *ips, socket.gethostname()] if host in ALL_ADDRESSES else [host]
+        self.addresses = [wire.format_address(one, port) for one in dict.fromkeys(self.hosts)]
+        self.address = self.addresses[0]
+        # The name may resolve only on this host, and a pasted line must work the first time.
+        self._shown = wire.format_address(ips[0], port) if ips and at_terminal() else self.address
+
+    @property
+    def invite_command(self) -> str:
+        """The command that creates a join code."""
+        if self._directory == Path(REGISTRY_DATA_DIR):
+            return "ddb invite"
+        return f"ddb invite --data-dir {shlex.quote(str(self._directory))}"
+
+    def _start_over(self, *without: str) -> str:
+        """How to replace this registry's cluster with an empty one, leaving out the options `without`."""
+        command = starting_over(self._directory, own_command("registry", self._arguments, without=without))
+        return f"{OLD_NODES}. Then, with the registry stopped:\n  {command}"
+
+    def not_secured(self) -> str:
+        """The error for a registry that would expose an existing cluster, which is not secured."""
+        return (
+            f"Other machines reach {self._host}, and the cluster here is not secured.\n"
+            f"If you don't need its data, start over with a secured cluster. {self._start_over()}\n"
+            f"To secure it without a break, begin with:{secure_or_not('registry', self._arguments, '--secure')}"
+        )
+
+    def started(self, is_secured: bool, wants_insecure: bool) -> None:
+        """Say who can reach the registry, and how to add a node if that takes no join code."""
+        if is_secured and wants_insecure:
+            say(
+                f"--insecure has no effect, because {self._directory} belongs to a secured cluster. You can start over "
+                f"with an empty, open one. {self._start_over('--secure')}"
+            )
+        if not self._is_exposed:
+            say("Only this host can reach this registry. For a cluster on several hosts, restart it with:")
+            say(f"  {own_command('registry', self._arguments, '--host', '0.0.0.0')}")
+        elif not is_secured:
+            # An open node must not listen on more networks than the user chose for the registry.
+            host = (self._host or "0.0.0.0") if self._host in ALL_ADDRESSES else ITS_ADDRESS
+            say("Not secured: anyone on the network has full access. To add a node, run this on its host:")
+            say(f"  {join_command(self._shown, None, host)}")
+        if others := [address for address in self.addresses if address != self._shown]:
+            say(f"If a node can't reach {self._shown}, or that address may change, use {' or '.join(others)}.")
+
+    def show_code(self, issuer: Issuer, news: str, whom: str, is_new_cluster: bool = False) -> None:
+        """Print the `news`, and the command with which the next node can join. Raises ReadOnly."""
+        stderr = os.fstat(2)
+        # Every descendant of a service inherits this variable, even if its standard error goes elsewhere.
+        if os.environ.get("JOURNAL_STREAM") == f"{stderr.st_dev}:{stderr.st_ino}":
+            say(f"{news} `{self.invite_command}` creates codes for new nodes.")
+        elif at_terminal() and self._code and (left := issuer.uses_left(self._code)):
+            say(f"{news} The code above works {plural(left, 'more time')}.")
+        else:
+            uses = FIRST_USES if is_new_cluster and at_terminal() else 1
+            self._code = issuer.invite(uses)
+            wildcard = "::" if ":" in self._host else "0.0.0.0"
+            host = wildcard if self._is_exposed and at_terminal() else ITS_ADDRESS
+            invite = self.invite_command.replace("ddb", command_of(), 1) if at_terminal() else self.invite_command
+            say(
+                f"{news} To add {whom}, run this on its host (the code is valid for one hour and works "
+                f"{'once' if uses == 1 else f'{uses} times'}; `{invite}` creates another):\n"
+                f"  {join_command(self._shown, self._code, host)}"
+            )
+
+    def show_credentials(self) -> None:
+        """Say where the administrator's credentials are, and whether they name an outdated address."""
+        path = self._directory / ADMIN
+        if not path.exists():
+            return
+        say(f"The administrator's credentials are in {path}. Copy that file to use them on another host.")
+        with contextlib.suppress(BadRequest):  # a damaged file is reported when a client tries to use it
+            servers = Credentials.load(path).servers
+            is_current = any(f"registry={address}" in servers for address in self.addresses)
+            if not is_current and (len(servers) == 1 or servers[-1].startswith("registry=")):
+                say(f'They name "{servers[-1]}". If that does not work, write "registry={self._shown}" there.')
+
+    def joined(self, id: str, is_secured: bool) -> None:
+        """Say that the node `id` has found its cluster, and how to check on that."""
+        if not self.address:  # a simulated registry
+            return
+        if is_secured:
+            path = self._directory / ADMIN
+            check = f"--credentials {shlex.quote(str(path)) if path.exists() else 'FILE'} status"
+        else:
+            check = f"status -ra {shlex.quote(self._shown)}"
+        say(f"Node {id} has joined. To check the cluster, run:\n  {command_of()} {check}")
+
+    def adopted(self, name: str, is_secured: bool) -> None:
+        """Warn that the first node of a new secured registry has brought a cluster of its own."""
+        risk = "" if is_secured else " That cluster is NOT SECURED until you run `ddb secure`."
+        say(
+            f"Node {wire.printable(name)} has brought an existing cluster, for which {ADMIN} is not valid.{risk} To "
+            f"keep it, create credentials on that node's host: {command_of()} --server DATA-DIR/ddb.sock user add NAME "
+            f"--admin\nYou can also start over with an empty cluster. {self._start_over()}"
+        )
+
+
+def say(text: str) -> None:
+    """Show `text` to the person who has started the registry."""
+    sys.stderr.write(f"{text}\n")
+    sys.stderr.flush()

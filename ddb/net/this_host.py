@@ -1,0 +1,76 @@
+"""The name and the IP addresses under which other hosts may reach this one."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import struct
+import sys
+import threading
+from ipaddress import ip_address
+from typing import Final
+
+LOOKUP_TIMEOUT_S: Final = 3.0
+IPS_MAX: Final = 8
+# Addresses reserved for documentation (RFC 5737, RFC 3849). The way to them is the default route.
+FAR_AWAY: Final = ("203.0.113.1", "2001:db8::1")
+# From Linux's netdevice(7).
+SIOCGIFFLAGS: Final = 0x8913
+SIOCGIFADDR: Final = 0x8915
+IFF_RUNNING: Final = 0x40
+
+
+def is_loopback(host: str) -> bool:
+    """Whether `host` is "localhost" or a loopback address. Looks nothing up."""
+    try:
+        return ip_address(host.removeprefix("::ffff:")).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
+
+
+def resolve(name: str) -> list[str]:
+    """The IP addresses of `name`. Empty if it is unknown, or if DNS takes longer than LOOKUP_TIMEOUT_S."""
+    found: list[str] = []
+
+    def look_up() -> None:
+        with contextlib.suppress(OSError, ValueError):
+            found.extend([str(info[4][0]) for info in socket.getaddrinfo(name, 0, type=socket.SOCK_STREAM)])
+
+    thread = threading.Thread(target=look_up, name="lookup", daemon=True)
+    thread.start()
+    thread.join(LOOKUP_TIMEOUT_S)
+    return list(found)
+
+
+def own_ips(wildcard: str, toward: str | None = None) -> list[str]:
+    """The IP addresses, except loopback, of a server that listens on `wildcard` (0.0.0.0 or ::). The best comes first:
+    the one on the route to the host `toward`, or else on the default route."""
+    found = []
+    for target in (*(resolve(toward) if toward else ()), *FAR_AWAY):
+        family = socket.AF_INET6 if ":" in target else socket.AF_INET
+        with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
+            sock.connect((target, 9))  # with UDP, this only chooses a route, and sends nothing
+            found.append(sock.getsockname()[0])
+    unique = dict.fromkeys([*found, *_interface_ips()])
+    return [ip for ip in unique if not is_loopback(ip) and (wildcard == "::" or ":" not in ip)][:IPS_MAX]
+
+
+def _interface_ips() -> list[str]:
+    """The IPv4 address of each network interface that is up. Only Linux is asked."""
+    found: list[str] = []
+    if sys.platform == "linux":
+        from fcntl import ioctl
+
+        with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
+            for _, name in socket.if_nameindex():
+                request = struct.pack("40s", name.encode(errors="replace"))
+                with contextlib.suppress(OSError):  # it has no address
+                    if struct.unpack_from("H", ioctl(sock, SIOCGIFFLAGS, request), 16)[0] & IFF_RUNNING:
+                        found.append(socket.inet_ntoa(ioctl(sock, SIOCGIFADDR, request)[20:24]))
+    return found
+
+
+def name_or_ip(ips: list[str]) -> str:
+    """This host's name, unless even this host can't resolve it. In that case, the first of its `ips`."""
+    name = socket.gethostname()
+    return ips[0] if ips and not resolve(name) else name

@@ -1,0 +1,73 @@
+"""The shell commands that servers print, ready to paste."""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import Collection, Sequence
+from itertools import count
+from pathlib import Path
+from typing import Final
+
+from ddb.config import node_parser, registry_parser
+
+SWITCHES: Final = ("--insecure", "--secure", "--repair", "--accept-outdated")  # the options that take no value
+ITS_ADDRESS: Final = "ITS-ADDRESS"
+
+
+def at_terminal() -> bool:
+    """Whether a person is watching standard error."""
+    return os.isatty(2)
+
+
+def command_of(server: str = "") -> str:
+    """The command that starts a "node", a "registry", or by default the command line. It assumes that ddb is installed
+    in the same way as for this process: as a package, or as a single zip file."""
+    root = Path(__file__).parents[2]
+    if root.is_dir():
+        return f"python3 -m ddb.{server}".rstrip(".")
+    return f"{'python3 ' if root.suffix else ''}{root.name} {server}".rstrip()  # ddb.pyz, perhaps renamed to ddb
+
+
+def own_command(server: str, arguments: Sequence[str] | None, *more: str, without: Collection[str] = ()) -> str:
+    """The command that starts this "node" or "registry" again with the same options, including those from its
+    environment. The options in `more` are added or replaced, and those in `without` are left out. So is the join code,
+    because others may read the log."""
+    dropped = {"--join", *without, *(word for word in more if word.startswith("--"))}
+    parser = node_parser() if server == "node" else registry_parser()
+    names = [name for name in parser.variables(but=dropped) if os.environ.get(name)]
+    words = [f"{name}={shlex.quote(os.environ[name])}" for name in names]
+    called = sys.argv[0]  # a program in bin/ also works where `python3 -m` can't find ddb
+    launchers = {"ddb": [called, server], f"ddb-{server}": [called]}
+    words.append(shlex.join(launchers.get(Path(called).name, ())) or command_of(server))
+    given = iter(sys.argv[1:] if arguments is None else arguments)
+    for word in given:
+        if word.partition("=")[0] not in dropped:
+            words.append(shlex.quote(word))
+        elif word in dropped and word not in SWITCHES:
+            next(given, None)  # its value
+    return " ".join([*words, *map(shlex.quote, more)])
+
+
+def join_command(registry: str, code: str | None, host: str = ITS_ADDRESS) -> str:
+    """The command that starts a new node on another host. `code` is None if the cluster is not secured."""
+    security = "--insecure" if code is None else f"--join {code}"
+    return f"{command_of('node')} -ra {shlex.quote(registry)} --host {host} {security}"
+
+
+def starting_over(directory: Path, command: str) -> str:
+    """`command`, preceded by one that moves the data `directory` out of its way. Nothing is deleted."""
+    if directory.name in ("", ".."):
+        directory = directory.resolve()
+    names = (f"{directory}.old{number or ''}" for number in count())
+    unused = next(name for name in names if not os.path.lexists(name))
+    return f"{shlex.join(['mv', str(directory), unused])} && {command}"
+
+
+def secure_or_not(server: str, arguments: Sequence[str] | None, *secure: str) -> str:
+    """The two ways to start a server that other machines reach: with the options `secure`, or with --insecure."""
+    return (
+        f"\n  {own_command(server, arguments, *secure)}\n"
+        f"If everybody who reaches it may read and change everything:\n  {own_command(server, arguments, '--insecure')}"
+    )

@@ -1,0 +1,178 @@
+"""Three bare hosts form a cluster from the line that the registry prints, and keep their addresses afterwards."""
+
+from __future__ import annotations
+
+import re
+import shutil
+
+import pytest
+
+from tests.support import releases
+from tests.support.harness import wait
+from tests.support.hosts import bridged
+from tests.support.processes import REPOSITORY
+
+pytestmark = pytest.mark.slow
+
+REGISTRY = "python3 -m ddb.registry --host 0.0.0.0"
+ADMIN = "ddb-data-registry/admin.ddb"
+IPS = ["10.0.0.1", "10.0.0.2", "10.0.0.3"]
+NAMES = ["h1", "h2", "h3"]
+ETC_HOSTS = {
+    "no names": lambda host, hosts: {},
+    "as on Docker's default bridge": lambda host, hosts: {host.name: host.ip},
+    "as on Debian": lambda host, hosts: {host.name: "127.0.1.1"},
+    "all names": lambda host, hosts: {other.name: other.ip for other in hosts},
+}
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with bridged(tmp_path) as hosts:
+        yield hosts
+
+
+def name(hosts, kind):
+    for host in hosts:
+        host.knows(**ETC_HOSTS[kind](host, hosts))
+
+
+def expect_cluster(host, check, addresses):
+    def is_healthy():
+        said = host.run(check, check=False)
+        print(said)
+        listed = re.findall(r"(?:leader|follower) +\d+ +(\S+):8050", said)
+        return "survives 1 more failure" in said and sorted(listed) == addresses
+
+    wait(is_healthy, 30, f"a healthy cluster at {addresses}")
+
+
+def form(hosts, options="", registry_at="10.0.0.1"):
+    """Paste the registry's line on each host. Returns all servers, and the command that checks the cluster."""
+    registry = hosts[0].start(f"{REGISTRY} {options}")
+    line = registry.advice("To add a node").replace("10.0.0.1", registry_at)
+    nodes = [host.start(line) for host in hosts]
+    check = registry.says("has joined", 3).advice("To check the cluster")
+    for host in hosts[1:] if ADMIN in check else ():
+        (host.home / ADMIN).parent.mkdir()
+        shutil.copy(hosts[0].home / ADMIN, host.home / ADMIN)
+    return [registry, *nodes], check
+
+
+def restart(servers, meanwhile):
+    for server in servers:
+        server.stop(9)
+    meanwhile()
+    return [server.host.start(server.command) for server in servers]
+
+
+@pytest.mark.parametrize(
+    ("kind", "options", "addresses"),
+    [
+        ("no names", "", IPS),
+        ("no names", "--insecure", IPS),
+        ("as on Docker's default bridge", "", IPS),
+        ("as on Debian", "", IPS),
+        ("all names", "", ["10.0.0.1", "h2", "h3"]),
+    ],
+)
+def test_one_pasted_line_forms_a_cluster(hosts, kind, options, addresses):
+    name(hosts, kind)
+    (registry, *_), check = form(hosts, options)
+    for host in hosts:
+        expect_cluster(host, check, addresses)
+    anonymous = hosts[1].run("python3 -m ddb --server 10.0.0.3:8050 put k v", check=False)
+    assert ("revision" if options else "credentials") in anonymous
+    if not options:
+        uses = re.findall(r"works (once|\d (?:more )?times?)", registry.output)
+        assert uses == ["3 times", "2 more times", "1 more time", "once"]
+        line = registry.advice("To add a node").rpartition(" ")[0]
+        for command in (REGISTRY, f"{line} CODE", check):
+            assert f"    {command}\n" in (REPOSITORY / "README.md").read_text(encoding="utf-8")
+
+
+def test_hosts_that_share_a_name_and_have_a_second_network(hosts):
+    for host in hosts:
+        host.run("hostname clone")
+        host.knows(clone=host.ip)
+    for host in hosts[1:]:
+        host.run("ip link add name nat up type veth peer name out && ip link set out up")
+        host.run("ip addr add 10.0.2.15/24 dev nat && ip route add default dev nat")
+    expect_cluster(hosts[2], form(hosts)[1], IPS)
+
+
+def test_containers_keep_their_names_when_their_addresses_change(hosts):
+    def renumber():
+        for number, host in enumerate(hosts, 11):
+            host.move_to(f"10.0.0.{number}")
+        name(hosts, "all names")
+
+    name(hosts, "all names")
+    servers, check = form(hosts, registry_at="h1")
+    expect_cluster(hosts[1], check, NAMES)
+    restart(servers, renumber)
+    expect_cluster(hosts[1], check, NAMES)
+
+
+def test_a_new_ip_address_takes_a_new_code(hosts):
+    (registry, *_, node), check = form(hosts)
+    expect_cluster(hosts[0], check, IPS)
+    node.stop()
+    hosts[2].move_to("10.0.0.9")
+    assert hosts[2].start(node.command).says("a new code from `ddb invite`").exit_code() == 1
+    hosts[2].start(registry.advice("To add another one"))
+    expect_cluster(hosts[0], check, [*IPS[:2], "10.0.0.9"])
+
+
+def test_nodes_start_before_the_registry_and_restart_without_it(hosts):
+    name(hosts, "as on Docker's default bridge")
+    nodes = [host.start("python3 -m ddb.node -ra 10.0.0.1 --host 0.0.0.0 --insecure --expect 3") for host in hosts]
+    for node in nodes:
+        node.says("can't be reached")
+    registry = hosts[0].start(f"{REGISTRY} --insecure")
+    expect_cluster(hosts[0], "python3 -m ddb --server 10.0.0.1 status", IPS)
+    restart(nodes, registry.stop)
+    expect_cluster(hosts[0], "python3 -m ddb --server 10.0.0.1 status", IPS)
+
+
+def test_a_script_gets_a_code_for_one_node(hosts):
+    name(hosts, "all names")
+    registry = hosts[0].start(REGISTRY, at_terminal=False).says("listening on")
+    line = registry.advice("works once")
+    for said in (line, hosts[0].run("python3 -m ddb invite").strip()):
+        assert re.fullmatch(r"python3 -m ddb.node -ra h1:8080 --host ITS-ADDRESS --join [\w-]+", said)
+    hosts[1].start(line.replace("ITS-ADDRESS", "h2")).says("listening on")
+    assert hosts[2].start(line.replace("ITS-ADDRESS", "h3")).says("used by another node").exit_code() == 1
+
+
+@pytest.mark.parametrize("is_secured", [False, True])
+def test_a_cluster_of_5_5_restarts_with_the_same_commands_and_addresses(hosts, is_secured):
+    def install(variables):
+        for host in hosts:
+            host.variables = variables
+
+    today = hosts[0].variables
+    old = releases.environment("5.5.0", PATH=today["PATH"])
+    install(old)
+    name(hosts, "all names")
+    first = hosts[0]
+    servers = [first.start(REGISTRY if is_secured else f"{REGISTRY} --insecure").says("listening on")]
+    option = f"--join {first.run('python3 -m ddb invite --uses 9').split()[-1]}" if is_secured else "--insecure"
+    servers += [host.start(f"python3 -m ddb.node -ra 10.0.0.1:8080 --host 0.0.0.0 {option}") for host in hosts]
+    ddb = f"python3 -m ddb --credentials {ADMIN}" if is_secured else "python3 -m ddb --server h1:8050"
+    expect_cluster(first, f"{ddb} status", NAMES)
+    first.run(f"{ddb} put city Tromsø")
+    for variables in (today, old):
+        install(variables)
+        servers = restart(servers, lambda: None)
+        expect_cluster(first, f"{ddb} status", NAMES)
+        assert first.run(f"{ddb} get city").strip() == "Tromsø"
+        assert "new certificate" not in servers[0].output
+
+
+def test_new_nodes_work_with_a_registry_of_5_5(hosts):
+    old = releases.checkout("5.5.0")
+    hosts[0].start(f"PYTHONPATH={old} {REGISTRY} --insecure")
+    for host in hosts:
+        host.start("python3 -m ddb.node -ra 10.0.0.1:8080 --host 0.0.0.0 --insecure")
+    expect_cluster(hosts[0], "python3 -m ddb --server 10.0.0.1 status", IPS)

@@ -1,0 +1,252 @@
+"""Each mistake in setting up several hosts prints a command, and running that command fixes it."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.support import releases
+from tests.support.harness import wait
+from tests.support.hosts import bridged
+
+pytestmark = pytest.mark.slow
+
+REGISTRY = "python3 -m ddb.registry --host 0.0.0.0"
+NODE = "python3 -m ddb.node"
+JOINING = f"{NODE} -ra 10.0.0.1:8080"
+LOCAL = "python3 -m ddb --server ddb-data-8050/ddb.sock"
+SECURED, OPEN = "", "--insecure"
+SOME_CODE = "-".join(["AAAA"] * 10)
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with bridged(tmp_path) as hosts:
+        yield hosts
+
+
+def run_alone(host, options="", writes=False, node=NODE):
+    program = host.start(f"{node} {options}").says("leader")
+    if writes:
+        host.run(f"{LOCAL} put city Tromsø")
+    program.stop()
+
+
+def join_another_registry(host):
+    registry = host.start(REGISTRY)
+    host.start(f"{registry.advice('To add a node')} --expect 2").says("registered at").stop()
+    registry.stop()
+
+
+def try_a_wrong_code(host):
+    registry = host.start(REGISTRY)
+    host.start(f"{registry.advice('To add a node')[:-9]}AAAA-AAAA").says("or has expired").stop()
+    registry.stop()
+
+
+def follow(program, after, code=""):
+    """Stop `program`, and run the command that it printed."""
+    command = program.advice(after)
+    program.stop()
+    return program.host.start(command.replace("CODE", code))
+
+
+def members_of(host):
+    """The addresses of the members, as the node on `host` knows them."""
+    said = host.run("echo members | nc -NU ddb-data-8050/ddb.sock", check=False)
+    return sorted(member["address"] for member in json.loads(said).get("members", ())) if said[:1] == "{" else []
+
+
+def expect_pair(hosts):
+    for host in hosts[:2]:
+        wait(lambda host=host: members_of(host) == ["10.0.0.1:8050", "10.0.0.2:8050"], 30, "both are members")
+
+
+def is_open(hosts):
+    said = hosts[2].run("python3 -m ddb --server 10.0.0.2:8050 put intruder 1", check=False)
+    assert "revision" in said or "credentials" in said, said
+    return "revision" in said
+
+
+LEFTOVERS = {
+    None: lambda host: None,
+    "unused": run_alone,
+    "written": lambda host: run_alone(host, writes=True),
+    "certificate": join_another_registry,
+    "key": try_a_wrong_code,
+}
+
+
+@pytest.mark.parametrize(
+    ("registry_options", "leftover", "options", "message", "exits"),
+    [
+        (SECURED, None, "", "The registry is secured", True),
+        (SECURED, None, "--host 0.0.0.0", "must be secured", True),
+        (SECURED, None, "--host 0.0.0.0 --insecure", "The registry is secured", True),
+        (SECURED, None, "--join CODE", "the cluster is on another host", True),
+        (SECURED, None, "--host ITS-ADDRESS --join CODE", "no address of this machine", True),
+        (SECURED, "unused", "", "The registry is secured", True),
+        (SECURED, "unused", "--host 10.0.0.2 --join CODE", None, False),
+        (SECURED, "written", "--host 10.0.0.2 --join CODE", "only this host could reach", True),
+        (SECURED, "written", "--host 0.0.0.0 --insecure", "stays with its own database", False),
+        (SECURED, "certificate", "--host 0.0.0.0", "from another registry", True),
+        (SECURED, "certificate", "--host 0.0.0.0 --join CODE", None, False),
+        (OPEN, None, "", "the cluster is on another host", True),
+        (OPEN, None, "--host 0.0.0.0", "If everybody who reaches it", True),
+        (OPEN, None, "--host 0.0.0.0 --join CODE", "needs no code", True),
+        (OPEN, None, "--host 10.0.0.1 --insecure", "no address of this machine", True),
+        (OPEN, "unused", "--host 0.0.0.0 --insecure", None, False),
+        (OPEN, "written", "--host 0.0.0.0 --insecure", "stays with its own database", False),
+        (OPEN, "key", "--host 0.0.0.0 --insecure", "open cluster instead", True),
+        (OPEN, "certificate", "--host 0.0.0.0 --insecure", "from another registry", True),
+    ],
+)
+def test_a_second_node_joins_after_one_correction(hosts, registry_options, leftover, options, message, exits):
+    first, second, _ = hosts
+    registry = first.start(f"{REGISTRY} {registry_options}")
+    line = registry.advice("To add a node")
+    code = line.split()[-1] if registry_options == SECURED else SOME_CODE
+    first.start(line)
+    LEFTOVERS[leftover](second)
+    registry.says("has joined")
+    node = second.start(f"{JOINING} {options.replace('CODE', code)}")
+    if exits:
+        assert node.exit_code() == 1
+    elif message:
+        node.says(message)
+        assert "Tromsø" in second.run(f"{LOCAL} get city")
+    if message:
+        follow(node, message, code)
+    expect_pair(hosts)
+    assert is_open(hosts) == (registry_options == OPEN)
+    wait(lambda: "second cluster" not in first.run(f"{LOCAL} status", check=False))
+    if leftover == "written":
+        second.start(f"{NODE} --data-dir ddb-data-8050.old --port 9000").says("leader")
+        assert "Tromsø" in second.run("python3 -m ddb --server 127.0.0.1:9000 get city")
+
+
+@pytest.mark.parametrize("options", ["", "--host 0.0.0.0 --insecure"])
+def test_a_first_node_with_unused_data_founds_a_secured_cluster(hosts, options):
+    registry = hosts[0].start(REGISTRY)
+    run_alone(hosts[1], options)
+    hosts[1].start(registry.advice("To add a node"))
+    check = registry.advice("To check the cluster")
+    assert not is_open(hosts)
+    assert "revision" in hosts[0].run(check.replace("status", "put k v"))
+
+
+@pytest.mark.parametrize(
+    ("release", "before", "after"),
+    [
+        ("5.5.0", "", "0.0.0.0"),
+        ("5.5.0", "--host h2", "10.0.0.2"),
+        (None, "--host h2", "0.0.0.0"),
+        (None, "--advertise 10.0.0.2:8050", "10.0.0.2"),
+    ],
+)
+def test_a_join_code_does_not_expose_private_data(hosts, release, before, after):
+    hosts[1].knows(h2="127.0.1.1")
+    run_alone(hosts[1], before, True, f"PYTHONPATH={releases.checkout(release)} {NODE}" if release else NODE)
+    node = hosts[1].start(f"{JOINING} --host {after} --join {SOME_CODE}", at_terminal=False)
+    assert node.says("only this host could reach").exit_code() == 1
+    assert SOME_CODE not in node.output
+
+
+def test_private_data_is_secured_and_becomes_the_clusters(hosts):
+    registry = hosts[0].start(REGISTRY)
+    line = registry.advice("To add a node")
+    run_alone(hosts[1], writes=True)
+    refused = hosts[1].start(line)
+    local = follow(refused, "secure it first")
+    registry.says("NOT SECURED")
+    local.stop()
+    assert hosts[1].start(f"{JOINING} --host 0.0.0.0").says("only this host could reach").exit_code() == 1
+    local = hosts[1].start(local.command).says("leader")
+    hosts[1].run(refused.advice("in another terminal"))
+    local.stop()
+    for host in hosts[:2]:
+        host.start(line)
+    expect_pair(hosts)
+    assert not is_open(hosts)
+    assert "Tromsø" in hosts[1].run("python3 -m ddb --credentials admin.ddb get city")
+
+
+def test_a_running_open_cluster_is_secured(hosts):
+    registry = hosts[0].start(f"{REGISTRY} --insecure")
+    nodes = [host.start(registry.advice("To add a node")) for host in hosts[:2]]
+    expect_pair(hosts)
+    registry.stop()
+    registry = hosts[0].start(f"{REGISTRY} --secure")
+    for node, prompt in zip(nodes, ["To add a node", "To add another one"]):
+        node.stop()
+        node.host.start(registry.advice(prompt)).says("listening on")
+        assert is_open(hosts)
+    hosts[0].run(f"{LOCAL} user add admin --admin && {LOCAL} secure")
+    wait(lambda: not is_open(hosts))
+
+
+@pytest.mark.parametrize("options", ["", "--expect 2"])
+def test_nodes_that_all_listen_on_loopback(hosts, options):
+    registry = hosts[0].start(f"{REGISTRY} --insecure")
+    nodes = [host.start(f"{JOINING} {options}") for host in hosts[:2]]
+    (ended,) = wait(lambda: [node for node in nodes if node.process.poll() == 1], 30)
+    assert registry.output.count("Registered node") == 2
+    (founder,) = (node for node in nodes if node is not ended)
+    follow(ended, "listens only on its own host")
+    follow(founder, "listens only on its own host")
+    expect_pair(hosts)
+
+
+def test_a_cluster_on_one_host_keeps_its_remote_registry(hosts):
+    registry = hosts[0].start(f"{REGISTRY} --insecure")
+    hosts[1].start(JOINING)
+    registry.says("has joined")
+    stray = hosts[2].start(JOINING)
+    for port in (8051, 8052):
+        hosts[1].start(f"{JOINING} --port {port}")
+    assert stray.exit_code() == 1
+    wait(lambda: "survives 1 more" in hosts[1].run("python3 -m ddb status", check=False))
+
+
+def test_a_trial_on_one_host_becomes_a_secured_cluster(hosts):
+    registry = hosts[0].start("python3 -m ddb.registry")
+    hosts[0].start(f"{NODE} -ra 127.0.0.1:8080").says("leader").stop()
+    assert "8080" not in hosts[0].run("ss -ltn").replace("127.0.0.1:8080", "")
+    registry = follow(follow(registry, "Only this host can reach"), "start over")
+    for host in hosts[:2]:
+        host.start(registry.advice("To add a node"))
+    expect_pair(hosts)
+    assert not is_open(hosts)
+
+
+def test_a_registry_that_was_secured_explains_why_it_stays_so(hosts):
+    hosts[0].start(REGISTRY).says("listening on").stop()
+    registry = hosts[0].start(f"{REGISTRY} --insecure").says("Secured.")
+    assert follow(registry, "--insecure has no effect").advice("To add a node").endswith("--insecure")
+
+
+@pytest.mark.parametrize("blocked", [0, 1])
+def test_a_firewalled_port_is_named(hosts, blocked):
+    hosts[blocked].block(8050)
+    registry = hosts[0].start(REGISTRY)
+    hosts[0].start(registry.advice("To add a node"))
+    check = registry.advice("To check the cluster")
+    hosts[1].start(registry.advice("To add a node")).says("firewall")
+    for command in (check, check.replace("status", "doctor")):
+        wait(lambda command=command: "TCP port 8050" in " ".join(hosts[0].run(command, check=False).split()), 30)
+    assert registry.output.count("has joined") == 1
+    hosts[blocked].unblock()
+    registry.says("has joined", 2)
+    wait(lambda: "firewall" not in hosts[0].run(check, check=False))
+
+
+def test_a_name_that_only_its_own_host_resolves(hosts):
+    hosts[0].knows(h1="127.0.1.1")
+    registry = hosts[0].start(REGISTRY)
+    line = registry.advice("To add a node")
+    founder = hosts[0].start(line.replace("10.0.0.1", "localhost"))
+    registry.says("has joined")
+    hosts[1].start(line)
+    follow(founder, "can't resolve that name")
+    expect_pair(hosts)

@@ -1,0 +1,141 @@
+"""Bare hosts on a bridge. Each has its own network, host name and /etc/hosts, but no DNS and no default route.
+
+Every namespace belongs to a process that waits for its standard input to close, so none outlives the tests.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pty
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import pytest
+
+from tests.support.harness import wait
+from tests.support.processes import environment
+
+COMMAND = re.compile(r"(?:^  |: )((?:mv \S+ \S+ && )?(?:DDB_\w+=\S+ )*python3 -m ddb.*)$", re.MULTILINE)
+
+
+class Program:
+    """A shell command on a host. `output` grows while it runs."""
+
+    def __init__(self, host, command, at_terminal):
+        self.host = host
+        self.command = command
+        self.output = ""
+        ours, theirs = pty.openpty() if at_terminal else os.pipe()
+        self.process = subprocess.Popen(
+            host.entering(command),
+            env=host.variables,
+            stdin=subprocess.DEVNULL,
+            stdout=theirs,
+            stderr=theirs,
+            start_new_session=True,
+        )
+        os.close(theirs)
+        self._reader = threading.Thread(target=self._read, args=[ours], daemon=True)
+        self._reader.start()
+
+    def _read(self, descriptor):
+        with open(descriptor, errors="replace") as lines, contextlib.suppress(OSError):
+            for line in lines:
+                self.output += line
+
+    def says(self, text, times=1):
+        wait(lambda: self.output.count(text) >= times, 30, f"`{self.command}` says {text!r}")
+        return self
+
+    def advice(self, after):
+        """The first command that it prints after the text `after`."""
+        self.says(after)
+        return wait(lambda: COMMAND.search(self.output.rpartition(after)[2]), what=f"a command after {after!r}")[1]
+
+    def exit_code(self):
+        self._reader.join(30)
+        assert not self._reader.is_alive(), f"`{self.command}` still runs"
+        return self.process.wait()
+
+    def stop(self, number=signal.SIGTERM):
+        if self.process.poll() is None:
+            os.killpg(self.process.pid, number)
+        self.exit_code()
+
+
+class Host:
+    def __init__(self, stack, root, name):
+        self.name = name
+        self.ip = ""
+        self.home = root / name
+        self.home.mkdir()
+        self.variables = environment(PATH=f"{root}:{os.environ['PATH']}")
+        self.programs = []
+        files = {"hosts": "127.0.0.1 localhost\n", "nsswitch.conf": "hosts: files\n"}
+        for file, content in files.items():
+            (self.home / file).write_text(content)
+        steps = [f"mount --bind {file} /etc/{file}" for file in files]
+        script = " && ".join([*steps, f"hostname {name}", "ip link set lo up", "echo ready", "exec cat"])
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.STDOUT}
+        command = ["unshare", "--net", "--uts", "--mount", "sh", "-c", script]
+        holder = stack.enter_context(subprocess.Popen(command, cwd=self.home, text=True, **pipes))
+        if (said := holder.stdout.readline()) != "ready\n":
+            pytest.skip(f"a host can't be simulated here, which takes root: {said}")
+        self.pid = holder.pid
+        stack.callback(self._close)
+
+    def _close(self):
+        for program in self.programs:
+            program.stop(signal.SIGKILL)
+            print(f"{self.name}$ {program.command}\n{program.output}")
+
+    def entering(self, command):
+        return ["nsenter", "-t", str(self.pid), "--net", "--uts", "--mount", "--wd", "sh", "-c", command]
+
+    def start(self, command, at_terminal=True):
+        self.programs.append(Program(self, command, at_terminal))
+        return self.programs[-1]
+
+    def run(self, command, check=True):
+        """Run `command` to its end, and return what it printed."""
+        done = subprocess.run(self.entering(command), env=self.variables, capture_output=True, text=True, timeout=60)
+        assert done.returncode == 0 or not check, f"{command}: {done.stdout}{done.stderr}"
+        return done.stdout + done.stderr
+
+    def move_to(self, ip):
+        self.ip = ip
+        self.run(f"ip addr flush dev eth0 && ip addr add {ip}/24 dev eth0 && ip link set eth0 up")
+
+    def knows(self, **ips):
+        """Replace the entries of /etc/hosts."""
+        (self.home / "hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{ips[name]} {name}\n" for name in ips))
+
+    def block(self, port):
+        chain = f'type filter hook input priority 0; iifname "eth0" tcp dport {port} drop;'
+        self.run(f"nft 'table ip wall {{ chain input {{ {chain} }}; }}'")
+
+    def unblock(self):
+        self.run("nft flush ruleset")
+
+
+@contextlib.contextmanager
+def bridged(root: Path, count=3):
+    """The hosts h1, h2, … at 10.0.0.1, 10.0.0.2, …"""
+    for tool in ("unshare", "nsenter", "ip", "nft", "nc"):
+        if shutil.which(tool) is None:
+            pytest.skip(f"{tool} is not installed")
+    (root / "python3").symlink_to(Path(sys.executable).resolve())
+    with contextlib.ExitStack() as stack:
+        switch = Host(stack, root, "switch")
+        switch.run("ip link add name br0 up type bridge")
+        hosts = [Host(stack, root, f"h{number}") for number in range(1, count + 1)]
+        for number, host in enumerate(hosts, 1):
+            switch.run(f"ip link add name to-{host.name} up master br0 type veth peer name eth0 netns {host.pid}")
+            host.move_to(f"10.0.0.{number}")
+        yield hosts
