@@ -97,6 +97,8 @@ class Node:
         raft = engine.replica.raft
         check_leftovers(settings, data, system.disk, raft, advertising, server.addresses)
         identity = advertising.identity(name, server.addresses, port, raft.config, started_at)
+        if settings.insecure and identity.requires_tls(raft.config):
+            log.warning("--insecure has no effect, because %s belongs to a secured cluster.", data.path)
         log.info("listening on %s", wire.format_address(settings.host, port))
         return identity, server, engine
 

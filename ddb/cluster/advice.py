@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 import logging
+import shlex
 from collections.abc import Collection
+from pathlib import Path
 from typing import Final
 
 from ddb import wire
 from ddb.config import NodeSettings
 from ddb.errors import StartupError
 from ddb.net.addresses import ALL_ADDRESSES, is_numeric
+from ddb.net.server import SOCKET
 from ddb.net.this_host import is_loopback, own_ips, resolve
-from ddb.process.commands import at_terminal, own_command, secure_or_not, starting_over
+from ddb.process.commands import at_terminal, command_of, own_command, secure_or_not, starting_over
 from ddb.security.joining import CERTIFICATE, is_exposed
 
 log = logging.getLogger("ddb.node")
@@ -26,9 +29,10 @@ def check_options(settings: NodeSettings) -> None:
     is_secured = bool(settings.join) or (settings.data_dir / CERTIFICATE).exists()
     if is_exposed(settings.host):
         if not is_secured and not settings.insecure:
+            needs_registry = "" if settings.registry else " To use a code, also give -ra the registry's address."
             raise StartupError(
-                f"Other machines reach {settings.host}, so this node must be secured. Its registry shows a join code "
-                "when it starts, and `ddb invite` makes another one there:"
+                f"Other machines reach {settings.host}, so this node must be secured.{needs_registry} Its registry "
+                "shows a join code when it starts, and `ddb invite` makes another one there:"
                 + secure_or_not("node", settings.arguments, "--join", "CODE")
             )
     elif settings.registry and is_exposed(settings.registry[0]) and resolve(settings.host):
@@ -69,6 +73,12 @@ def as_new_node(settings: NodeSettings, is_secured: bool, moves_data: bool) -> s
         security = ["--insecure"] if host or not is_loopback(settings.host) else []
     command = own_command("node", settings.arguments, *host, *security, without=(*JOIN_OPTIONS, "--insecure"))
     return starting_over(settings.data_dir, command) if moves_data else command
+
+
+def secure(directory: Path) -> str:
+    """The commands that secure a cluster whose nodes have certificates, through the node in `directory`."""
+    local = f"{command_of()} --server {shlex.quote(str(directory / SOCKET))}"
+    return f"{local} user add admin --admin && {local} secure"
 
 
 def listen_on_network(settings: NodeSettings, is_secured: bool) -> str:

@@ -244,6 +244,7 @@ class Cluster:
             "levels": LEVELS,
             "certified": self._identity.has_certificate,
             **self.contacts.describe(),
+            **self._mistakes.introduction(),
             **self._incarnations.introduction(to),
         }
 
@@ -267,6 +268,7 @@ class Cluster:
         self.contacts.connect()
 
     def greeted(self, peer: str) -> None:
+        self._mistakes.greeted(self.peers.introductions()[peer])
         self.autopilot.on_return(peer)
         self._incarnations.remember_members()
         self.contacts.connect()

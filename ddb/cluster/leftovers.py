@@ -7,7 +7,6 @@ Invariants:
 
 from __future__ import annotations
 
-import shlex
 from typing import Final
 
 from ddb import wire
@@ -17,9 +16,7 @@ from ddb.cluster.repair import ask
 from ddb.config import NodeSettings
 from ddb.errors import StartupError, Superseded
 from ddb.net.addresses import ALL_ADDRESSES
-from ddb.net.server import SOCKET
 from ddb.net.this_host import is_loopback, resolve
-from ddb.process.commands import command_of
 from ddb.protocol.messages import NOOP, Configuration
 from ddb.raft import Raft
 from ddb.storage.data_directory import DataDirectory
@@ -95,15 +92,15 @@ def _refuse_if_private(settings: NodeSettings, data: DataDirectory, disk: Disk, 
     cluster is not secured. A node that was open before may continue, because its cluster is being secured."""
     if not disk.exists(data.path / PRIVATE) and not _had_private_address(settings, data.identity.id, config):
         return
-    local = f"{command_of()} --server {shlex.quote(str(data.path / SOCKET))}"
     raise StartupError(
         f"{data.path} holds a database that only this host could reach. A join code alone does not secure it, so "
         "anyone on the network could read and change it.\n"
         f"To move that database aside and join as a new node:\n  {advice.start_over(settings)}\n"
-        "To make it the cluster's database instead, secure it first. Start each of its nodes on loopback:\n"
+        "Two databases never merge. But if the registry has no other one yet, you can keep this one if you "
+        "secure it first. Start each of its nodes on loopback:\n"
         f"  {advice.restart(settings, '--host', '127.0.0.1', without=['--advertise'])}\n"
         f"Then run this in another terminal, and restart the node with the command that just failed:\n"
-        f"  {local} user add admin --admin && {local} secure"
+        f"  {advice.secure(data.path)}"
     )
 
 

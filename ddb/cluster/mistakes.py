@@ -1,4 +1,4 @@
-"""Mistakes in a node's setup that only show once it talks to the registry.
+"""Mistakes in a node's setup that only show once it talks to the registry or to other nodes.
 
 A node that has no data to serve and can never join exits with the command that fixes it. Any other node keeps running
 and warns, because a registry must never be able to stop a cluster.
@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterator
-from typing import Final
+from pathlib import Path
+from typing import Any, Final
 
 from ddb import wire
 from ddb.cluster import advice
@@ -18,6 +19,7 @@ from ddb.cluster.leftovers import Unused, is_unused
 from ddb.config import NodeSettings
 from ddb.discovery.registration import CHECK_ADDRESS
 from ddb.errors import Fatal, Unauthorized, WrongCluster
+from ddb.net.this_host import is_loopback
 from ddb.protocol.messages import Contact
 from ddb.raft import Raft
 from ddb.security.tls import NO_TLS, OTHER_AUTHORITY
@@ -25,6 +27,9 @@ from ddb.security.tls import NO_TLS, OTHER_AUTHORITY
 log = logging.getLogger("ddb.node")
 
 CONNECT_S: Final = 3.0  # a registered node has this long to connect to a member
+KEEP_WITH_NEW_CODE: Final = (
+    " If the registry has lost its files, restore them, or restart every node with a new join code to keep the data."
+)
 
 
 class Mistakes:
@@ -55,7 +60,29 @@ class Mistakes:
         if not self._is_private:
             return advice.become_reachable(self._settings, self._identity.address)
         fix = advice.listen_on_network(self._settings, self._identity.has_certificate)
+        if self._identity.has_certificate and not self._identity.requires_tls(self._raft.config):
+            fix = f"First secure its cluster with `{advice.secure(self._settings.data_dir)}`. {fix}"
         return f"{self._identity.name} listens only on its own host. {fix}"
+
+    # --- a new node would expose a private cluster ------------------------------------------------------------------
+
+    def introduction(self) -> dict[str, bool]:
+        """The field of this node's introduction that `greeted` reads. Only a node with a certificate needs it."""
+        return {"private": self._is_private} if self._identity.has_certificate else {}
+
+    def greeted(self, theirs: dict[str, Any]) -> None:
+        """Raise Fatal if this new node listens on the network, and would join a cluster that relies on loopback for its
+        security. `theirs` is a peer's introduction, which arrives before any of its data."""
+        if self._raft.config.members or self._is_private or self._settings.insecure:
+            return
+        if not self._identity.has_certificate or theirs.get("cluster") is None or theirs.get("secured"):
+            return
+        if theirs.get("private", is_loopback(wire.parse_address(theirs["address"])[0])):
+            raise Fatal(
+                "The cluster listens only on loopback, and is not secured yet. This node would let anyone on the "
+                "network read and change its data. Run this with a member's data directory, and then start this node "
+                f"again:\n  {advice.secure(Path('DATA-DIR'))}"
+            )
 
     # --- the registry does not accept this node ---------------------------------------------------------------------
 
@@ -87,9 +114,11 @@ class Mistakes:
         saved = identity.data.identity
         if cause == WrongCluster.code and (saved.seen or "former" in (saved.founding or ())):
             return ""  # the registry's data may be outdated, and its message says how to correct that
+        keep = KEEP_WITH_NEW_CODE if OTHER_AUTHORITY in cause else ""
         return (
-            f" This node stays with its own database in {identity.data.path}. Only if you no longer need that, stop "
-            f"the node, and join as a new one: {advice.as_new_node(self._settings, is_secured, moves_data=True)}"
+            f" This node stays with its own database in {identity.data.path}.{keep} Only if you no longer need that "
+            "database, stop the node, "
+            f"and join as a new one: {advice.as_new_node(self._settings, is_secured, moves_data=True)}"
         )
 
     # --- nodes register, but don't connect --------------------------------------------------------------------------

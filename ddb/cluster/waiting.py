@@ -153,7 +153,7 @@ class Waiting:
             if any(self._state.reaches(node.id) and node.id not in self._peers.refusals() for node in others):
                 remedy = f"No member has connected back, so they are frozen or can't reach it. {self._reachability()}"
             else:
-                remedy = f"Open their ports in the firewall, and follow the advice in their logs. {remedy}"
+                remedy = f"They may listen on loopback or be behind a firewall; their logs have the fix. {remedy}"
         known = self._listed(others) or "no other node"
         return Wait("waits for a leader to add it to the cluster", f"It knows of {known}. {remedy}")
 

@@ -52,6 +52,7 @@ class Instructions:
         self._is_exposed = False
         self._shown = ""  # the address in the printed commands
         self._code = ""  # the join code that was printed last
+        self._has_adopted = False  # whether the cluster is older than admin.ddb
 
     def listens_on(self, host: str, port: int, arguments: Sequence[str] | None) -> None:
         """Find the addresses of this registry, which was started with `arguments`."""
@@ -141,13 +142,15 @@ class Instructions:
             return
         if is_secured:
             path = self._directory / ADMIN
-            check = f"--credentials {shlex.quote(str(path)) if path.exists() else 'FILE'} status"
+            file = shlex.quote(str(path)) if path.exists() and not self._has_adopted else "NAME.ddb"
+            check = f"--credentials {file} status"
         else:
             check = f"status -ra {shlex.quote(self._shown)}"
         say(f"Node {id} has joined. To check the cluster, run:\n  {command_of()} {check}")
 
     def adopted(self, name: str, is_secured: bool) -> None:
         """Warn that the first node of a new secured registry has brought a cluster of its own."""
+        self._has_adopted = True
         risk = "" if is_secured else " That cluster is NOT SECURED until you run `ddb secure`."
         say(
             f"Node {wire.printable(name)} has brought an existing cluster, for which {ADMIN} is not valid.{risk} To "

@@ -73,6 +73,7 @@ class SecuredRegistry:
             say(error.message)
         if self._bootstrap.grant.open:
             say("Restart each existing node with a join code. Then run `ddb secure` to refuse plain connections.")
+            say("Until then, the cluster stays open. That command needs an administrator: `ddb user add NAME --admin`.")
         else:
             self.instructions.show_credentials()
         return issuer

@@ -299,7 +299,7 @@ def _difference(higher: Rank, lower: Rank) -> str:
 
 
 def _why_no_vote(config: Configuration) -> str:
-    """What a learner of `config` waits for. cluster/voters.py decides when it votes."""
+    """Explain why a learner of `config` has no vote yet. cluster/voters.py decides when it gets one."""
     if len(config.members) == 2:
         why = "two voters can't survive a failure, so the cluster waits briefly for a third node"
     elif len(config.voters) % 2 == 1 and len(config.members) == len(config.voters) + 1:

@@ -356,7 +356,7 @@ def _join(registry: tuple[str, int], prefix: bytes, request: Callable[[], dict[s
                     raise StartupError(message, open_registry=True) from None
                 raise StartupError(f"{message} {REACH_REGISTRY}") from None
             if cause != logged:
-                log.warning("waiting for the registry at %s: %s", where, cause)
+                log.warning("waiting for the registry at %s: %s. %s", where, cause, REACH_REGISTRY)
                 logged = cause
             time.sleep(0.2)
 

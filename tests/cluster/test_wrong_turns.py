@@ -172,6 +172,32 @@ def test_private_data_is_secured_and_becomes_the_clusters(hosts):
     assert "Tromsø" in hosts[1].run("python3 -m ddb --credentials admin.ddb get city")
 
 
+@pytest.mark.parametrize("host", ["127.0.0.1", "h2"])
+def test_a_new_node_does_not_expose_a_private_cluster(hosts, host):
+    hosts[1].knows(h2="127.0.1.1")
+    registry = hosts[0].start(REGISTRY)
+    line = registry.advice("To add a node")
+    run_alone(hosts[1], writes=True)
+    hosts[1].start(f"{line} --host {host} --port 8051 --data-dir ddb-data-8050").says("leads term")
+    new = hosts[1].start(f"{line} --data-dir new")
+    assert new.exit_code() == 1
+    hosts[1].run(new.advice("not secured yet").replace("DATA-DIR", "ddb-data-8050"))
+    hosts[1].start(new.command).says("has caught up")
+    assert not is_open(hosts)
+
+
+def test_a_cluster_keeps_its_data_when_the_registry_loses_its_own(hosts):
+    registry = hosts[0].start(REGISTRY)
+    node = hosts[1].start(registry.advice("To add a node"))
+    hosts[0].run(registry.advice("To check the cluster").replace("status", "put city Tromsø"))
+    registry.stop()
+    registry = hosts[0].start(f"rm -r ddb-data-registry && {REGISTRY}")
+    node.says("with a new join code to keep the data").stop()
+    hosts[1].start(registry.advice("To add a node"))
+    hosts[1].run(registry.advice("admin.ddb is not valid").replace("DATA-DIR", "ddb-data-8050"))
+    assert "Tromsø" in hosts[1].run(registry.advice("To check the cluster").replace("status", "get city"))
+
+
 def test_a_running_open_cluster_is_secured(hosts):
     registry = hosts[0].start(f"{REGISTRY} --insecure")
     nodes = [host.start(registry.advice("To add a node")) for host in hosts[:2]]
