@@ -237,12 +237,14 @@ class Cluster:
         return partial(certificate.dial, machine=machine_of(peer))
 
     def introduction(self, to: str) -> dict[str, Any]:
+        raft = self._state.raft
         return {
             "op": "peer",
             "to": to,
             "version": 1,
             "levels": LEVELS,
             "certified": self._identity.has_certificate,
+            **({"closed": True} if raft.config_at(raft.commit).secured else {}),
             **self.contacts.describe(),
             **self._mistakes.introduction(),
             **self._incarnations.introduction(to),
@@ -268,7 +270,9 @@ class Cluster:
         self.contacts.connect()
 
     def greeted(self, peer: str) -> None:
-        self._mistakes.greeted(self.peers.introductions()[peer])
+        introduction = self.peers.introductions()[peer]
+        self._identity.heard_secured |= introduction.get("closed") is True
+        self._mistakes.greeted(introduction)
         self.autopilot.on_return(peer)
         self._incarnations.remember_members()
         self.contacts.connect()

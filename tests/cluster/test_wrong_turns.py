@@ -186,6 +186,33 @@ def test_a_new_node_does_not_expose_a_private_cluster(hosts, host):
     assert not is_open(hosts)
 
 
+FILL = """
+import ddb
+with ddb.connect("ddb-data-8050/ddb.sock") as db:
+    for number in range(60):
+        db.put(str(number), "x" * 500_000)
+"""
+KEEP_ASKING = """
+import contextlib, socket, time
+for _ in range(5000):
+    with contextlib.suppress(OSError), socket.create_connection(("10.0.0.2", 8051), 5) as plain:
+        plain.sendall(b"members\\n")
+        print(plain.recv(35))
+    time.sleep(0.005)
+"""
+
+
+def test_a_new_node_stays_closed_while_it_copies_entries_from_before_the_cluster_was_secured(hosts):
+    line = hosts[0].start(REGISTRY).advice("To add a node")
+    run_alone(hosts[1], writes=True)
+    hosts[1].start(f"{line} --host 127.0.0.1").says("leads term")
+    hosts[1].run(f"python3 -c '{FILL}' && {LOCAL} user add admin --admin && {LOCAL} secure")
+    anonymous = hosts[2].start(f"python3 -c '{KEEP_ASKING}'")
+    hosts[1].start(f"{line} --port 8051").says("has caught up")
+    anonymous.says("unauthorized").stop()
+    assert anonymous.output.count('"ok":true') == 0
+
+
 def test_a_cluster_keeps_its_data_when_the_registry_loses_its_own(hosts):
     registry = hosts[0].start(REGISTRY)
     node = hosts[1].start(registry.advice("To add a node"))
