@@ -101,6 +101,13 @@ def test_hosts_that_share_a_name_and_have_a_second_network(hosts):
     expect_cluster(hosts[2], form(hosts)[1], IPS)
 
 
+def test_a_dns_server_that_never_answers_only_delays_the_start(hosts):
+    for host in hosts:
+        host.run("echo 'hosts: files dns' > nsswitch.conf && echo nameserver 10.0.0.53 > resolv.conf")
+        host.run("ip neighbour add 10.0.0.53 lladdr 02:00:00:00:00:53 dev eth0")
+    expect_cluster(hosts[2], form(hosts)[1], IPS)
+
+
 def test_containers_keep_their_names_when_their_addresses_change(hosts):
     def renumber():
         for number, host in enumerate(hosts, 11):

@@ -77,7 +77,7 @@ class Host:
         self.home.mkdir()
         self.variables = environment(PATH=f"{root}:{os.environ['PATH']}")
         self.programs = []
-        files = {"hosts": "127.0.0.1 localhost\n", "nsswitch.conf": "hosts: files\n"}
+        files = {"hosts": "127.0.0.1 localhost\n", "nsswitch.conf": "hosts: files\n", "resolv.conf": ""}
         for file, content in files.items():
             (self.home / file).write_text(content)
         steps = [f"mount --bind {file} /etc/{file}" for file in files]
