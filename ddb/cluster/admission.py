@@ -4,6 +4,7 @@ The other node is admitted only if it:
 - holds the certificate of the machine that it claims to be,
 - wanted to reach this node, and not one that had this address before,
 - belongs to this cluster or to none, and was not removed,
+- would not open a private cluster to the network (mistakes.py),
 - runs a compatible version (upgrades.py), and does not run on a copy or an old backup of a member's data
   (incarnations.py).
 
@@ -47,6 +48,7 @@ class Admission:
         contacts: Contacts,
         removals: Removals,
         incarnations: Incarnations,
+        check_exposure: Callable[[Introduction], None],
         disconnect: Callable[[str], None],
         now: Callable[[], float],
     ) -> None:
@@ -56,6 +58,7 @@ class Admission:
         self._contacts = contacts
         self._removals = removals
         self._incarnations = incarnations
+        self._check_exposure = check_exposure
         self._disconnect = disconnect
         self._now = now
         self._removed_by_voter: dict[str, Sequence[str]] = {}  # by voter: the removed nodes that it has reported
@@ -75,6 +78,7 @@ class Admission:
             self._check_not_removed(introduction)
             wire.parse_address(introduction["address"])
             self._check_version(introduction)
+            self._check_exposure(introduction)
             self._incarnations.check(introduction)
         except DdbError as error:
             responder.fail(error)

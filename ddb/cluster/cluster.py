@@ -115,6 +115,7 @@ class Cluster:
             application.stop_serving,
             loop.now,
         )
+        self._mistakes = Mistakes(identity, state.raft, self.contacts, settings, is_loopback(bind_host or ""))
         self.admission = Admission(
             identity,
             state.raft,
@@ -122,6 +123,7 @@ class Cluster:
             self.contacts,
             self.removals,
             self._incarnations,
+            self._mistakes.check_peer,
             self.disconnected,
             loop.now,
         )
@@ -134,7 +136,6 @@ class Cluster:
             application.ensure_administrator,
             application.propose_config,
         )
-        self._mistakes = Mistakes(identity, state.raft, self.contacts, settings, is_loopback(bind_host or ""))
         self.waiting = Waiting(
             state,
             self.peers,
@@ -237,14 +238,12 @@ class Cluster:
         return partial(certificate.dial, machine=machine_of(peer))
 
     def introduction(self, to: str) -> dict[str, Any]:
-        raft = self._state.raft
         return {
             "op": "peer",
             "to": to,
             "version": 1,
             "levels": LEVELS,
             "certified": self._identity.has_certificate,
-            **({"closed": True} if raft.config_at(raft.commit).secured else {}),
             **self.contacts.describe(),
             **self._mistakes.introduction(),
             **self._incarnations.introduction(to),
@@ -270,9 +269,7 @@ class Cluster:
         self.contacts.connect()
 
     def greeted(self, peer: str) -> None:
-        introduction = self.peers.introductions()[peer]
-        self._identity.heard_secured |= introduction.get("closed") is True
-        self._mistakes.greeted(introduction)
+        self._identity.heard_secured |= self.peers.introductions()[peer].get("closed") is True
         self.autopilot.on_return(peer)
         self._incarnations.remember_members()
         self.contacts.connect()

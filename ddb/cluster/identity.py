@@ -23,7 +23,7 @@ class NodeIdentity:
     started_at: float  # on the event loop's monotonic clock
     certificate: Certificate | None = None
     certificate_warnings: Sequence[str] = ()
-    # Whether a member has reported that `ddb secure` is committed. A node that is still copying the log has an older
+    # Whether a member has reported that the cluster is secured. A node that is still copying the log has an older
     # configuration, and must not open up because of that.
     heard_secured: bool = False
     # Set if `address` starts as a guess. It takes the registry's reply to `resolve` (advertising.py).

@@ -18,8 +18,7 @@ from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.leftovers import Unused, is_unused
 from ddb.config import NodeSettings
 from ddb.discovery.registration import CHECK_ADDRESS
-from ddb.errors import Fatal, Unauthorized, WrongCluster
-from ddb.net.this_host import is_loopback
+from ddb.errors import BadRequest, Fatal, Unauthorized, WrongCluster
 from ddb.protocol.messages import Contact
 from ddb.raft import Raft
 from ddb.security.tls import NO_TLS, OTHER_AUTHORITY
@@ -67,21 +66,25 @@ class Mistakes:
     # --- a new node would expose a private cluster ------------------------------------------------------------------
 
     def introduction(self) -> dict[str, bool]:
-        """The field of this node's introduction that `greeted` reads. Only a node with a certificate needs it."""
-        return {"private": self._is_private} if self._identity.has_certificate else {}
+        """The field of this node's introduction that tells how its cluster is protected, if it has a certificate."""
+        raft = self._raft
+        if not self._identity.has_certificate:
+            return {}
+        if raft.config.secured:
+            return {"closed": True}
+        if raft.config.members:
+            return {"private": self._is_private and not self._identity.heard_secured}
+        return {"exposed": not self._is_private and not self._settings.insecure}
 
-    def greeted(self, theirs: dict[str, Any]) -> None:
-        """Raise Fatal if this new node listens on the network, and would join a cluster that relies on loopback for its
-        security. `theirs` is a peer's introduction, which arrives before any of its data."""
-        if self._raft.config.members or self._is_private or self._settings.insecure:
-            return
-        if not self._identity.has_certificate or theirs.get("cluster") is None or theirs.get("secured"):
-            return
-        if theirs.get("private", is_loopback(wire.parse_address(theirs["address"])[0])):
-            raise Fatal(
-                "The cluster listens only on loopback, and is not secured yet. This node would let anyone on the "
-                "network read and change its data. Run this with a member's data directory, and then start this node "
-                f"again:\n  {advice.secure(Path('DATA-DIR'))}"
+    def check_peer(self, theirs: dict[str, Any]) -> None:
+        """Raise BadRequest if one of the two nodes is new and listens on the network, and the other is a member of a
+        cluster that only loopback protects. The new node keeps trying, and joins once that cluster is secured."""
+        ours = self.introduction()
+        if (ours.get("private") and theirs.get("exposed")) or (ours.get("exposed") and theirs.get("private")):
+            directory = self._settings.data_dir if self._is_private else Path("DATA-DIR")
+            raise BadRequest(
+                "The cluster listens only on loopback, and is not secured yet. A new node on the network would let "
+                f"anyone read and change its data. Secure it first: {advice.secure(directory)}"
             )
 
     # --- the registry does not accept this node ---------------------------------------------------------------------
@@ -114,11 +117,11 @@ class Mistakes:
         saved = identity.data.identity
         if cause == WrongCluster.code and (saved.seen or "former" in (saved.founding or ())):
             return ""  # the registry's data may be outdated, and its message says how to correct that
+        command = advice.as_new_node(self._settings, is_secured, moves_data=True)
         keep = KEEP_WITH_NEW_CODE if OTHER_AUTHORITY in cause else ""
         return (
             f" This node stays with its own database in {identity.data.path}.{keep} Only if you no longer need that "
-            "database, stop the node, "
-            f"and join as a new one: {advice.as_new_node(self._settings, is_secured, moves_data=True)}"
+            f"database, stop the node, and join as a new one: {command}"
         )
 
     # --- nodes register, but don't connect --------------------------------------------------------------------------

@@ -390,6 +390,7 @@ def test_a_node_of_another_cluster_is_told_so_and_goes_on_with_its_own(tmp_path:
     try:
         theirs.start()
         wait(lambda: theirs.status()["role"] == "leader")
+        assert theirs.ask(op="put", key="k", value="in use")["ok"]
         theirs.kill()
         registry.remember_no_cluster()
         registry.start()

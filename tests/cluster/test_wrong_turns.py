@@ -8,7 +8,7 @@ import pytest
 
 from tests.support import releases
 from tests.support.harness import wait
-from tests.support.hosts import bridged
+from tests.support.hosts import COMMAND, bridged
 
 pytestmark = pytest.mark.slow
 
@@ -180,9 +180,10 @@ def test_a_new_node_does_not_expose_a_private_cluster(hosts, host):
     run_alone(hosts[1], writes=True)
     hosts[1].start(f"{line} --host {host} --port 8051 --data-dir ddb-data-8050").says("leads term")
     new = hosts[1].start(f"{line} --data-dir new")
-    assert new.exit_code() == 1
-    hosts[1].run(new.advice("not secured yet").replace("DATA-DIR", "ddb-data-8050"))
-    hosts[1].start(new.command).says("has caught up")
+    command = COMMAND.search(new.says("This node waits").output.partition("not secured yet")[2])[1]
+    assert not is_open(hosts)
+    hosts[1].run(command)
+    new.says("has caught up")
     assert not is_open(hosts)
 
 
