@@ -167,7 +167,8 @@ def test_the_election_after_the_leaders_death_is_seen_also_on_its_own_page(
     other.kill()
     page.wait_text("#headline", "No member answers this page.")
     page.wait_text("#moment", "waiting")
-    assert page.text("#members").count("✕ silent") == 3
+    # The headline and the player react immediately, but the picture follows only after SETTLE_MS (recording.js).
+    wait(lambda: page.text("#members").count("✕ silent") == 3, what="all three members are shown as silent")
     cluster.start_nodes()
     page.wait_text("#headline", "survives 1 more failure")
     its_own.close()
