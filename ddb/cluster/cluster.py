@@ -269,7 +269,9 @@ class Cluster:
         self.contacts.connect()
 
     def greeted(self, peer: str) -> None:
-        self._identity.heard_secured |= self.peers.introductions()[peer].get("closed") is True
+        is_closed = self.peers.introductions()[peer].get("closed") is True
+        if is_closed and self._identity.has_certificate and not self._state.raft.config.secured:
+            self._identity.data.mark_secured()
         self.autopilot.on_return(peer)
         self._incarnations.remember_members()
         self.contacts.connect()

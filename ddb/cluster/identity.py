@@ -23,9 +23,6 @@ class NodeIdentity:
     started_at: float  # on the event loop's monotonic clock
     certificate: Certificate | None = None
     certificate_warnings: Sequence[str] = ()
-    # Whether a member has reported that the cluster is secured. A node that is still copying the log has an older
-    # configuration, and must not open up because of that.
-    heard_secured: bool = False
     # Set if `address` starts as a guess. It takes the registry's reply to `resolve` (advertising.py).
     settle_address: Callable[[dict[str, Any]], None] | None = None
 
@@ -46,7 +43,8 @@ class NodeIdentity:
 
     def requires_tls(self, config: Configuration) -> bool:
         """Whether this node refuses plain connections. While a running cluster is being secured, it takes both."""
-        return self.has_certificate and (config.secured or not config.members or self.heard_secured)
+        # A node that is still copying the log may have a configuration from before `ddb secure`, hence the mark.
+        return self.has_certificate and (config.secured or not config.members or self.data.is_marked_secured)
 
     def as_voter(self) -> Member:
         """This node as a voting `Member`, for the first configuration of a cluster that it founds."""

@@ -66,7 +66,7 @@ def _unsecured_config(raft: Raft, data: DataDirectory) -> Configuration | None:
     if "former" in founding and raft.config.cluster != data.identity.cluster:
         return None  # a restored node with a certificate founds a secured cluster
     config = Configuration.from_json(founding) if founding and not raft.log.last_index else raft.config
-    return config if config.members and not config.secured else None
+    return config if config.members and not config.secured and not data.is_marked_secured else None
 
 
 def _expect_own_registry(settings: NodeSettings, data: DataDirectory) -> None:

@@ -73,7 +73,7 @@ class Mistakes:
         if raft.config.secured:
             return {"closed": True}
         if raft.config.members:
-            return {"private": self._is_private and not self._identity.heard_secured}
+            return {"private": self._is_private and not self._identity.data.is_marked_secured}
         return {"exposed": not self._is_private and not self._settings.insecure}
 
     def check_peer(self, theirs: dict[str, Any]) -> None:

@@ -8,6 +8,7 @@
     ddb.log         the output of a node that a program has started (tools/local/embedded.py)
     ddb.address     where such a node last listened
     private         marks a node that listened only on loopback (cluster/leftovers.py)
+    secured         marks a node that learnt from a peer that its cluster is secured
     ballast         space kept for when the disk is full (ballast.py)
     backup.json     which revision was last backed up from here, and when (engine/backup_copy.py)
     set-aside-…/    old data that the node no longer uses, with the reason in why.txt
@@ -133,6 +134,7 @@ class DataDirectory:
                 self._move_aside(self.identity.aside)
             if self.identity.founding == RESTORING:
                 self.undo_restore()
+            self.is_marked_secured = disk.exists(path / "secured")
             starts = self.identity.starts
             start = f"{max(map(_number, starts), default=0) + 1}-{new_id()[:8]}"
             self.save(replace(self.identity, starts=(*starts, start)[-STARTS_MAX:], aside=None))
@@ -184,6 +186,18 @@ class DataDirectory:
         except StartupError as error:
             log.warning("%s", error.message)
             self.identity = replace(self.identity, seen=seen)
+
+    def mark_secured(self) -> None:
+        """Record that the cluster is secured, before the log says so. This takes a file of its own, because older
+        versions refuse an identity.json with unknown fields."""
+        if self.is_marked_secured:
+            return
+        self.is_marked_secured = True
+        try:
+            self._disk.close(self._disk.open(self.path / "secured"))
+            fsync_directory(self._disk, self.path)
+        except OSError as error:
+            log.warning("%s can't be written: %s.", self.path / "secured", error.strerror)
 
     def accept(self, start: str) -> None:
         """Add `start`, the id of a run of this node that its data knows nothing of, to `Identity.starts`. The data then

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 
 import pytest
 
@@ -203,13 +204,24 @@ for _ in range(5000):
 """
 
 
-def test_a_new_node_stays_closed_while_it_copies_entries_from_before_the_cluster_was_secured(hosts):
+@pytest.mark.parametrize("host", ["127.0.0.1", "10.0.0.2"])
+def test_a_new_node_stays_closed_while_it_copies_entries_from_before_the_cluster_was_secured(hosts, host):
     line = hosts[0].start(REGISTRY).advice("To add a node")
-    run_alone(hosts[1], writes=True)
-    hosts[1].start(f"{line} --host 127.0.0.1").says("leads term")
+    run_alone(hosts[1], f"--host {host} --insecure", writes=True)
+    hosts[1].start(f"{line} --host {host}").says("leads term")
     hosts[1].run(f"python3 -c '{FILL}' && {LOCAL} user add admin --admin && {LOCAL} secure")
     anonymous = hosts[2].start(f"python3 -c '{KEEP_ASKING}'")
-    hosts[1].start(f"{line} --port 8051").says("has caught up")
+    hosts[1].drop('iifname "lo" tcp dport 8051 quota over 15 mbytes')  # cuts the leader off halfway
+    node = hosts[1].start(f"{line} --port 8051")
+    log = hosts[1].home / "ddb-data-8051" / "log"
+    wait(lambda: sum(file.read_bytes().count(b"x") for file in log.glob("*.log")) > 5_000_000, 30, "a partial copy")
+    node.stop(signal.SIGKILL)
+    hosts[1].drop('iifname "lo" tcp dport 8051')
+
+    node = hosts[1].start(node.command).says("registered at")
+    assert "unauthorized" in hosts[2].run("echo members | nc -N 10.0.0.2 8051")
+    hosts[1].unblock()
+    node.says("has caught up")
     anonymous.says("unauthorized").stop()
     assert anonymous.output.count('"ok":true') == 0
 

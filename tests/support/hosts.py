@@ -117,7 +117,11 @@ class Host:
         (self.home / "hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{ips[name]} {name}\n" for name in ips))
 
     def block(self, port):
-        chain = f'type filter hook input priority 0; iifname "eth0" tcp dport {port} drop;'
+        self.drop(f'iifname "eth0" tcp dport {port}')
+
+    def drop(self, packets):
+        """Drop the incoming `packets`, which are described in nft's syntax."""
+        chain = f"type filter hook input priority 0; {packets} drop;"
         self.run(f"nft 'table ip wall {{ chain input {{ {chain} }}; }}'")
 
     def unblock(self):
