@@ -10,6 +10,7 @@ may turn the connection into a stream (`Responder.open`), or take it over becaus
 
 Invariants:
 - Only the first reply to a request counts. If the client has gone, the reply takes no memory.
+- A connection that has ended schedules no more work.
 - A connection is paused while its queue is full or its client doesn't read. TCP then slows the client (backpressure).
 - A request that waits for its reply, for example while there is no leader, counts towards the server's memory limit.
 - A client that asked for heartbeats (heartbeats.py) may give up on this node before its request times out. Once it has
@@ -462,6 +463,8 @@ class ClientConnection(Connection):
             self.closed = True
         before = self.output_bytes
         Connection.flush(self)  # quicker than `super()`
+        if self.sock is None:  # it has ended, so nothing can resume it
+            return
         if self.output_bytes < before or not before:
             self.idle_sweeps = 0
         if (self._paused and not self._finishing and self._can_resume()) or (self.stream and self.stream.is_ready):
