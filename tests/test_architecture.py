@@ -322,7 +322,7 @@ def test_a_put_passes_the_functions_that_the_documentation_names_in_their_order(
     for file, *names in (re.findall("`(.+?)`", row) for row in rows):
         for name in names:
             function = pkgutil.resolve_name(f"ddb.{file.removesuffix('.py').replace('/', '.')}:{name}")
-            is_simulated = name.startswith(("ClientConnection.", "Disk."))
+            is_simulated = name.startswith("Disk.")
             assert is_simulated or function.__code__ in later, name
 
 

@@ -12,6 +12,20 @@ IN_WATCHERS = "service/test_watchers.py::"
 
 WATCHES: list[Mutant] = [
     mutant(
+        "an abandoned watch spins",
+        "a connection that ended before its first reply is resumed forever",
+        "ddb.net.client_connection:ClientConnection.flush",
+        "if self.sock is None:",
+        "if False:",
+    ),
+    mutant(
+        "an abandoned watch is kept",
+        "a watcher outlives its connection",
+        WATCHERS + "_begin",
+        "responder.connection.on_close = lambda: self._forget(watcher)",
+        "pass",
+    ),
+    mutant(
         "only a leader has watches",
         "a follower does not send changes to its watchers",
         WATCHERS + "turn",

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from ddb.tools.sim.network import ServedConnection
-from tests.support.secured import Reply, Talk, add_user
+from ddb.tools.sim.server import ServedConnection
+from tests.support.secured import Reply, Talk, add_user, always
 from tests.support.simulated import Simulated
 
 ID = "12345678-1234-1234-1234-123456789abc"
@@ -57,7 +57,7 @@ def test_the_connection_of_a_removed_user_is_unauthenticated(secured_nodes: None
     simulated.settle()
     add_user(simulated, "bob", {"": "rw"})
     bob, local = (Talk(simulated, simulated.leader, token) for token in ("bob", None))
-    served = bob._channel.far
+    served = bob._channel.far.served
     assert served.user is not None
     assert bob.ask(op="get", key="a")["ok"]
     assert local.ask(op="user_remove", name="bob")["ok"]
@@ -75,7 +75,7 @@ def test_a_user_who_goes_on_with_the_same_request_is_checked_each_time(secured_n
     bob, local = (Talk(simulated, simulated.leader, token) for token in ("bob", None))
     assert bob.ask(**asked)["ok"] and bob.ask(**asked)["ok"]
     assert bob.ask(**{**asked, "key": "b"})["error"] == "forbidden"
-    with mock.patch.object(ServedConnection, "is_encrypted", False):
+    with mock.patch.object(ServedConnection, "is_encrypted", always(False)):
         assert bob.ask(**asked)["error"] == "unauthorized"
     assert local.ask(op="user_allow", name="bob", allow={"a": ""})["ok"]
     assert bob.ask(**asked)["error"] == "forbidden"

@@ -12,10 +12,15 @@ from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.security.credentials import hash_token
 from ddb.tools.sim.host import PORT, SimLoop
-from ddb.tools.sim.network import ServedConnection
+from ddb.tools.sim.server import ServedConnection
 from tests.support.simulated import Simulated
 
 Reply = dict[str, Any]
+
+
+def always(value: object) -> property:
+    """An attribute that ignores assignments."""
+    return property(lambda self: value, lambda self, other: None)
 
 
 @contextmanager
@@ -23,8 +28,8 @@ def secured() -> Iterator[None]:
     """Within it, the nodes of simulated clusters are secured."""
     with (
         mock.patch.object(NodeIdentity, "has_certificate", True),
-        mock.patch.object(ServedConnection, "is_encrypted", True, create=True),
-        mock.patch.object(ServedConnection, "machine", "", create=True),
+        mock.patch.object(ServedConnection, "is_encrypted", always(True)),
+        mock.patch.object(ServedConnection, "machine", ""),
         mock.patch("ddb.cluster.admission.machine_of", lambda id: ""),
     ):
         yield
@@ -41,9 +46,7 @@ class Talk:
         self._channel.on_payload = lambda payload: self.received.append(wire.decode_trusted(payload))
         simulated.wait(lambda: self._channel.established or self.is_over)
         if token is None:
-            served = self._channel.far
-            assert isinstance(served, ServedConnection)
-            served.is_local = True
+            self._channel.far.served.is_local = True
         elif token:
             self.greeting = self.ask(op="auth", token=token)
 

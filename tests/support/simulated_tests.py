@@ -40,7 +40,7 @@ class Asked(dict[str, Any]):
     def __init__(self, request: dict[str, Any], responder: Any) -> None:
         super().__init__(request)
         self.responder = responder
-        self.connection = responder.connection
+        self.connection = responder.connection.accepted
         self.at = self.connection.host.name
 
     @property
@@ -78,7 +78,7 @@ class Observed(SimulatedPrograms):
         begin = NodeService.request
 
         def receive(service: NodeService, request: dict[str, Any], responder: Any) -> None:
-            if responder.connection.far.host.name in self.loops and request["op"] not in ASIDES:
+            if responder.connection.accepted.far.host.name in self.loops and request["op"] not in ASIDES:
                 self._receive(Asked(request, responder), functools.partial(begin, service))
             else:
                 begin(service, request, responder)
@@ -88,7 +88,7 @@ class Observed(SimulatedPrograms):
 
     def _receive(self, request: Asked, begin: Callable[[dict[str, Any], Any], None]) -> None:
         def begin_late() -> None:
-            request.connection.arrived_at = request.connection.host.now()
+            request.responder.connection.arrived_at = request.connection.host.now()
             try:  # it was in time, and only the commit is slow
                 begin({**request, "deadline": None}, request.responder)
             except DdbError as error:

@@ -28,7 +28,9 @@ from ddb.storage.group_commit import LogWriter
 from ddb.storage.log import Log
 from ddb.tools.sim.clock import Clock
 from ddb.tools.sim.disk import Crash, SimDisk
-from ddb.tools.sim.network import Connection, Listener, Network
+from ddb.tools.sim.invariants import Violation
+from ddb.tools.sim.network import Connection, Network
+from ddb.tools.sim.server import AcceptedEnd, Listener
 
 PORT: Final = 8050
 WALL_MS: Final = 1_700_000_000_000  # the time of day when a simulation begins
@@ -44,6 +46,8 @@ SWITCH_S: Final = 0.00005
 # When a program is killed, each of its threads may still attempt up to this many disk changes, so that its work is left
 # half done.
 EFFECTS_CUT_SHORT: Final = 6
+ITERATIONS_MAX: Final = 20_000  # an event loop that runs this often without any input is spinning
+GOES_IDLE: Final = "an event loop without input goes idle"
 
 Event = tuple[Callable[..., None], tuple[Any, ...]]
 
@@ -77,7 +81,7 @@ class Host:
         self.is_stalled = False  # while this is set, fsyncs of the log hang
         self.dirty: list[Connection] = []
         self.ends: dict[int, Connection] = {}
-        self.listener: Listener | None = None
+        self.accept: Callable[[Network], Connection] | None = None
         # If set, the program crashes after this many more effects (disk changes and sends).
         self.crash_in: int | None = None
         # If set, only operations of this kind, such as "send" or "fdatasync", count for `crash_in`.
@@ -171,7 +175,7 @@ class Host:
             for fn, args in events:
                 fn(*args)
             posted, on_turn = self._posted, self._loop.on_turn if self._loop is not None else ()
-            while True:
+            for _ in range(ITERATIONS_MAX):
                 for _ in range(len(posted)):
                     fn, args = posted.popleft()
                     fn(*args)
@@ -184,6 +188,8 @@ class Host:
                 if self.works_until > self.clock.now:  # the next iteration also gets the input that arrives until then
                     self.clock.after(0.0, self, lambda: None)
                     break
+            else:
+                raise Violation(GOES_IDLE, self.name, f"it keeps calling {posted[0][0]}")
         except Crash as crash:
             self.on_exit(self, crash)
             return
@@ -278,7 +284,7 @@ class Host:
         self.works_until = 0.0
         self.program = None
         self._loop = None
-        self.listener = None
+        self.accept = None
         self.crash_in = self.crash_only = None
         self.paused = False
         self.ends.clear()
@@ -322,7 +328,26 @@ class SimLoop:
         self.stopped = False
         self.long_requests = LongRequests()  # never asked, because decoding takes no simulated time
         self.longest_turn_s = 0.0  # not measured
+        self.slice_is_over = False  # parsing takes no simulated time either
         self._host = host
+
+    @property
+    def dirty(self) -> list[Connection]:
+        return self._host.dirty
+
+    @property
+    def arrived_at(self) -> float:
+        return self._host.arrived_at
+
+    @property
+    def turned_at(self) -> float:
+        return self.now()
+
+    def watch(self, sock: AcceptedEnd, before: int, after: int, who: object) -> None:
+        sock.watch(after)
+
+    def defer(self, connection: object, fn: Callable[[], None], long_cost: int = 0) -> None:
+        self.post(fn)
 
     def call_later(self, delay_s: float, fn: Callable[[], None]) -> SimAlarm:
         alarm = SimAlarm(self._host, fn, None)
@@ -523,7 +548,7 @@ class SimOperatingSystem(OperatingSystem):
         return f"{host.name}.{host.life}.{host.rng.getrandbits(16):04x}"
 
     def listen(self, host: str, port: int, limits: Limits, socket_path: Path | None = None) -> Server:
-        return cast(Server, Listener(self._host, (self._host.name, PORT)))
+        return cast(Server, Listener(self._host, self.sim_loop, (self._host.name, PORT)))
 
     def writer(
         self,

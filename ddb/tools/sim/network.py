@@ -15,23 +15,19 @@ it (§5.1).
 from __future__ import annotations
 
 import random
-from collections import Counter, deque
-from collections.abc import Callable, Collection, Sequence
+from collections import Counter
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, Protocol
 
 from ddb import wire
 from ddb.errors import DdbError
-from ddb.net.client_connection import Responder, Service
 from ddb.net.connection import PEER_FRAME_BYTES_MAX, PEER_TIMEOUT_S
-from ddb.net.streams import Stream
-from ddb.protocol.operations import Ordering
 from ddb.tools.sim.clock import Actor, Clock
 
 LATENCY_S: Final = 0.0004
 # After a blocked link works again, TCP resends the data that it held back within this time.
 RETRANSMISSION_S: Final = 0.4
-OUTPUT_BYTES_MAX: Final = 1 << 20
 _RAFT_MESSAGES: Final = tuple(
     b'{"m":"%b"' % kind
     for kind in (
@@ -58,7 +54,7 @@ class Endpoint(Actor, Protocol):
     down: bool  # the host has no power, or is crashing at this moment
     works_until: float  # what the program sends now leaves at this time, if that is in the future
     dirty: list[Connection]
-    listener: Listener | None
+    accept: Callable[[Network], Connection] | None  # None if no program listens
     ends: dict[int, Connection]
 
     @property
@@ -157,10 +153,10 @@ class Network:
             self.clock.after(timeout_s, near.host, near.end, "no answer in time")
             return
         delay_s = self.latency_s(src, name) + self.latency_s(name, src)
-        if target.listener is None:
+        if target.accept is None:
             self.clock.after(delay_s, near.host, near.end, "Connection refused")
             return
-        far = target.listener.open(self)
+        far = target.accept(self)
         near.far = far
         far.far = near
         near.host.ends[near.number] = near
@@ -303,7 +299,6 @@ class Connection:
         "output_bytes",
         "parser",
         "reason",
-        "sock",
         "waiting_since",
     )
 
@@ -319,8 +314,6 @@ class Connection:
         self.on_close: Callable[[], None] | None = None
         self.output_bytes = 0
         self.reason = ""
-        # There is no socket, but the service takes `sock is None` to mean that the connection has ended.
-        self.sock: object | None = network
         self.closed = False  # True once the connection is closing or has ended
         self.lost = False  # this side lost its power or timed out: it sends nothing, not even a reset
         self.held: list[tuple[list[bytes], bool]] = []
@@ -348,12 +341,13 @@ class Connection:
         if self.on_open is not None:
             self.on_open()
 
-    def send(self, data: bytes) -> None:
+    def send(self, data: bytes) -> int:
         if not self.closed:
             if not self._out:
                 self.host.dirty.append(self)
             self._out.append(data)
             self.output_bytes += len(data)
+        return len(data)
 
     def flush(self) -> None:
         """Hand the buffered bytes to the network. The host calls this at the end of each iteration of its event
@@ -374,20 +368,15 @@ class Connection:
             return
         for piece in pieces:
             for payload in self.parser.feed(piece):
-                if self.sock is None:
+                if self.on_payload is None:
                     return
                 try:
-                    self.take(payload)
+                    self.on_payload(payload)
                 except (DdbError, OSError) as error:
                     self.network.failed(error)
                     self.end("failed here")
             if self.parser.error is not None:
                 self.end("sent something that is no frame")
-
-    def take(self, payload: bytes) -> None:
-        """Handle the payload of a frame."""
-        if self.on_payload is not None:
-            self.on_payload(payload)
 
     def close(self) -> None:
         self.end("closed here")
@@ -423,7 +412,6 @@ class Connection:
     def _over(self, reason: str) -> None:
         self.reason = reason
         self.closed = True
-        self.sock = None
         self.output_bytes = 0
         self._out.clear()
         self.on_payload = None
@@ -432,155 +420,3 @@ class Connection:
         if self.on_close is not None:
             self.host.post(self.on_close)
             self.on_close = None
-
-
-class ServedConnection(Connection):
-    """An accepted connection. Its frames are handled as client requests, unless the service sets `on_payload` to
-    receive them itself, as it does for another member."""
-
-    __slots__ = (
-        "_is_arriving",
-        "arrived_at",
-        "awaited",
-        "has_heartbeats",
-        "is_local",
-        "later",
-        "ordering",
-        "pending",
-        "service",
-        "stream",
-        "user",
-    )
-
-    peer = ""  # the simulated network has no IP addresses
-
-    def __init__(self, network: Network, host: Endpoint, service: Service) -> None:
-        super().__init__(network, host, dialled=False)
-        self.service = service
-        self.arrived_at = 0.0
-        self.is_local = False
-        self.user: int | None = None
-        self.pending: deque[Responder] = deque()
-        self.awaited: Responder | None = None  # until this request is answered, new ones wait in `later`
-        self.later: deque[bytes] = deque()
-        self.ordering: Ordering | None = None
-        self.stream: Stream | None = None
-        self.has_heartbeats = False
-        self._is_arriving = False  # whether part of a request has arrived since the last `send_if_client_waits`
-
-    def arrive(self, pieces: list[bytes]) -> None:
-        super().arrive(pieces)
-        self._is_arriving = len(self.parser) > 0
-
-    def take(self, payload: bytes) -> None:
-        if self.on_payload is not None:
-            self.on_payload(payload)
-            return
-        if self.stream is not None:
-            return  # a streaming connection takes no more requests
-        if self.awaited is not None and self.awaited.out is None:
-            self.later.append(payload)
-            return
-        self.arrived_at = self.host.arrived_at
-        responder = Responder(self)  # type: ignore[arg-type]
-        self.pending.append(responder)
-        try:
-            self.service.request(wire.decode(payload), responder)
-        except DdbError as error:
-            responder.fail(error)
-
-    @property
-    def takes_more(self) -> bool:
-        return self.output_bytes <= OUTPUT_BYTES_MAX
-
-    def replied(self, out_bytes: int) -> None:
-        if self.sock is not None:
-            self.output_bytes += out_bytes
-            self.host.dirty.append(self)
-
-    def send(self, data: bytes) -> None:
-        """Queue `data` for sending, behind the replies that are already finished."""
-        self._collect()
-        super().send(data)
-
-    def send_if_client_waits(self, heartbeat: bytes, is_unserved: bool) -> None:
-        if self.pending or self._is_arriving:
-            self.send(heartbeat)
-        self._is_arriving = False
-
-    def flush(self) -> None:
-        """Send the finished replies in the order of their requests, and resume a stream or requests that were
-        waiting."""
-        self._collect()
-        super().flush()
-        if self.stream is not None and self.stream.is_ready:
-            self.host.post(self.stream.resume)
-        if self.later:
-            self.host.post(self._take_later)
-
-    def _take_later(self) -> None:
-        for _ in range(len(self.later)):
-            self.take(self.later.popleft())
-
-    def mark_dirty(self) -> None:
-        self.host.dirty.append(self)
-
-    def end_stream(self) -> None:
-        self.stream = None
-        self.close_when_flushed()
-
-    def hand_over(self) -> Connection:
-        """Return the connection for use between members. The real one creates a new object, which is not needed
-        here."""
-        return self
-
-    def set_user(self, user: int | None) -> None:
-        """Record which user has authenticated on this connection."""
-        self.user = user
-
-    def await_reply(self, responder: Responder) -> None:
-        self.awaited = responder
-
-    def _collect(self) -> None:
-        """Move the finished replies to the output, up to the first request that has no reply yet."""
-        pending = self.pending
-        while pending and pending[0].out is not None:
-            out = pending.popleft().out
-            if out is not None:
-                self._out.append(out)
-
-    def _over(self, reason: str) -> None:
-        for responder in self.pending:
-            responder.out = responder.out or b""  # there is nobody to answer
-            if self.has_heartbeats:
-                responder.reply_by = 0.0
-        self.pending.clear()
-        super()._over(reason)
-
-
-class Listener:
-    """The listening port of a simulated host. It replaces the real `Server`."""
-
-    def __init__(self, host: Endpoint, address: tuple[str, int]) -> None:
-        self.address = address
-        self.addresses = [address[0]]
-        self.pages: Collection[str] = ()
-        self._host = host
-
-    def serve(self, service: Service, access: object = None) -> None:
-        self._service = service
-        self._host.listener = self
-
-    def open(self, network: Network) -> ServedConnection:
-        """Accept a connection."""
-        return ServedConnection(network, self._host, self._service)
-
-    def stop_accepting(self) -> None:
-        if self._host.listener is self:
-            self._host.listener = None
-
-    def end_plain(self) -> None:
-        pass  # simulated clusters are not secured
-
-    def close(self) -> None:
-        self.stop_accepting()

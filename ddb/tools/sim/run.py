@@ -20,10 +20,12 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Final
 
+from ddb import wire
 from ddb.errors import DdbError, InvariantError
 from ddb.tools.sim.clock import Clock
 from ddb.tools.sim.cluster import Cluster, Plan, draw_plan
 from ddb.tools.sim.faults import Fault, draw_faults, strike
+from ddb.tools.sim.host import PORT, SimLoop
 from ddb.tools.sim.invariants import ASSERTIONS, Violation
 from ddb.tools.sim.lease_clients import LEASED, TTLS_S
 from ddb.tools.sim.lease_invariants import ENDS
@@ -42,6 +44,14 @@ CONFIGURATIONS_MAX: Final = 4_000
 SETTLES: Final = "after the faults, the cluster elects a leader, converges and answers"
 DELIVERED: Final = "after the faults, all watchers are told everything"
 LINEARIZABLE: Final = "the history of the clients is linearizable (Herlihy and Wing 1990)"
+FREED: Final = "a node forgets the watch of a client that has gone"
+ABANDONED: Final = (
+    {"op": "get", "key": "last"},
+    {"op": "put", "key": "last", "value": 2},
+    {"op": "watch", "key": "last"},
+    {"op": "watch", "key": "last", "from": 1 << 40},  # with `from`, it begins without asking the leader
+    {"op": "trace"},
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +137,7 @@ class Simulation:
             if not self._is_over:
                 self._settle()
                 self._check_history()
+                self._abandon_requests()
         except Violation as found:
             violation = found
         except InvariantError as error:
@@ -230,6 +241,23 @@ class Simulation:
     def _leased_keys(self) -> list[str]:
         tables = [node.engine.replica.machine.table for node in self.cluster.running]
         return [key for table in tables for key, _ in table.rows(LEASED, LEASED + "\uffff")]
+
+    def _abandon_requests(self) -> None:
+        """Let clients hang up before their replies. The node must free their watches, and go idle (host.py)."""
+        cluster = self.cluster
+        name = cluster.nodes[self.options.seed % len(cluster.nodes)]
+        for is_paused in (False, True):  # after a pause, the node sees a request and its end together
+            if is_paused:
+                cluster.hosts[name].pause()
+            for request in ABANDONED:
+                channel = SimLoop(cluster.hosts["operator"]).connect((name, PORT))
+                channel.send(wire.frame(wire.encode(request)))
+                channel.on_open = channel.close_when_flushed
+            self._wait(0.01, lambda: False)
+        cluster.hosts[name].resume()
+        self._wait(0.01, lambda: False)
+        if not self._wait(WATCHERS_S, lambda: not any(node.service.watchers.count for node in cluster.running)):
+            raise Violation(FREED, "the cluster", f"a watch is still open after {WATCHERS_S:g} s")
 
     def _check_history(self) -> None:
         clients = self.cluster.clients

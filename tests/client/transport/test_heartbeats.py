@@ -21,8 +21,8 @@ from ddb.client.transport.connecting import ChosenServer
 from ddb.client.transport.servers import NO_HEARTBEAT_S, ClusterView
 from ddb.client.transport.steps import Answer, Exchange, Failed
 from ddb.protocol.operations import HEARTBEAT
-from ddb.tools.sim.host import Host
-from ddb.tools.sim.network import Listener
+from ddb.tools.sim.host import Host, SimLoop
+from ddb.tools.sim.server import Listener
 from tests.support.scripted_servers import GET, LOST, PUT, A, B, C, World, knowing, no, ok
 from tests.support.simulated_tests import play_alone
 
@@ -76,7 +76,7 @@ def with_asyncio(script: Script) -> tuple[Answer, float, bytes]:
     async def work() -> tuple[Answer, float, bytes]:
         program = asyncio.get_running_loop().host  # type: ignore[attr-defined]
         clock, node, service = program.clock, Host("a", program.clock, program.network, program.rng), mock.Mock()
-        Listener(node, wire.parse_address(A)).serve(service)
+        Listener(node, SimLoop(node), wire.parse_address(A)).serve(service)
 
         def happen(what: bytes | float) -> None:
             if isinstance(what, bytes):
