@@ -6,7 +6,8 @@ import textwrap
 
 import pytest
 
-from tests.support.processes import environment
+from tests.support.manual import blocks
+from tests.support.processes import REPOSITORY, environment
 from tests.support.proving import few, size
 from tests.support.timeouts import HANG_S
 
@@ -150,6 +151,32 @@ def test_a_handler_that_exits_lets_the_code_after_the_worker_run(run, handler, r
         asyncio.run(main())
     """
     assert run(source, code) == ([2, 3], []) and "all is saved" in run.stderr
+
+
+@pytest.mark.slow
+@pytest.mark.ci_cases(1)
+@pytest.mark.parametrize(
+    ("action", "error"),
+    few([("task.cancel()", "CancelledError"), ("loop.stop()", "loop stopped"), ("file.close()", "closed file")]),
+)
+@pytest.mark.parametrize("has_remedy", [True, False])
+def test_the_upgrade_guide_protects_the_code_after_the_worker_from_a_handler(run, has_remedy, action, error):
+    page = (REPOSITORY / "docs/upgrade.md").read_text(encoding="utf-8")
+    (remedy,) = (block for _, block in blocks(page, "py") if "queue.work" in block)
+    work = textwrap.indent(remedy, " " * 12).strip() if has_remedy else "await queue.work(send)"
+    source = f"""
+        async def send(task):
+            raise_signal(SIGTERM)
+            await queue(ddb.aio).size()
+        async def main(queue):
+            task, loop, file = asyncio.current_task(), asyncio.get_running_loop(), open(os.devnull, "w")
+            signal.signal(SIGTERM, lambda *_: {action})
+            {work}
+            print(await queue.size(), file=file)
+        asyncio.run(main(queue(ddb.aio)))
+    """
+    assert run(source, 0 if has_remedy else 1) == ([2, 3], [])
+    assert has_remedy or error in run.stderr
 
 
 @pytest.mark.slow
