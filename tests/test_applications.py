@@ -14,22 +14,23 @@ import urllib.request
 
 import pytest
 
-from tests.support.harness import wait
+from tests.support.harness import Cluster, wait
 from tests.support.manual import blocks
 from tests.support.missing_packages import needs
 from tests.support.parallel import in_parallel
-from tests.support.processes import REPOSITORY, environment
+from tests.support.processes import DDB, REPOSITORY, environment
 
 PAGE = (REPOSITORY / "docs/applications.md").read_text(encoding="utf-8")
-SHOP, MAILER, REPORTS = (program for _, program in blocks(PAGE, "py"))
+SHOP, MAILER, SEND_BY_SUBPROCESS, REPORTS = (program for _, program in blocks(PAGE, "py"))
+UVICORN = ("-m", *re.findall(r"`(uvicorn mailer.*?)`", PAGE)[0].split())
 
 pytestmark = [pytest.mark.slow, needs("apscheduler", "fastapi", "gunicorn", "uvicorn_worker")]
 
 
 @contextlib.contextmanager
-def running(db, directory, *arguments, **options):
+def running(db, directory, *arguments, variables=None, **options):
     """Run Python in a process group of its own, and kill that group at the end."""
-    env = environment(DDB_SERVER=db.servers[0])
+    env = environment(DDB_SERVER=db.servers[0], **(variables or {}))
     command = [sys.executable, *arguments]
     with subprocess.Popen(command, cwd=directory, env=env, start_new_session=True, **options) as process:
         try:
@@ -76,26 +77,63 @@ def test_the_shop_has_flags_a_rate_limit_and_idempotency_keys(client, tmp_path):
             assert ask("/orders?item=dog", "bob", "first")["order"] == 3
 
 
-@pytest.mark.ci_cases(1)
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
-@pytest.mark.parametrize(("stop", "workers"), [("stop", 1), ("stop", 2), ("None", 1)])
-def test_a_signal_lets_the_worker_finish_its_item_and_then_ends_uvicorn(client, tmp_path, number, stop, workers):
-    program = MAILER.replace("await asyncio.sleep(1)", 'await db.put("begun", 1); await db.queue("go").get()')
-    (tmp_path / "mailer.py").write_text(program.replace("stop=stop", f"stop={stop}"), encoding="utf-8")
-    command = re.findall(r"`(uvicorn mailer.*?)`", PAGE)[0] + f" --workers={workers}"
-    log = tmp_path / "log"
+@contextlib.contextmanager
+def mailer(db, directory, program, *arguments, **options):
+    """Serve `program`. Yields the process, a function that requests an email, and one that reads the log."""
+    (directory / "mailer.py").write_text(program.replace("sleep(1)", "sleep(0)"), encoding="utf-8")
+    log = directory / "log"
     with socket.create_server(("127.0.0.1", 0)) as listener, log.open("w") as out:
         url, fd = f"http://127.0.0.1:{listener.getsockname()[1]}/mail?to=", listener.fileno()
-        with running(client, tmp_path, "-m", *command.split(), f"--fd={fd}", pass_fds=[fd], stderr=out) as server:
-            wait(lambda: log.read_text().count("startup complete") == workers, 60)
-            urllib.request.urlopen(url + "ada", b"", timeout=60).close()
-            wait(lambda: "begun" in client)
-            os.killpg(server.pid, number)
-            wait(lambda: len(re.findall("Got SIG|Waiting for application shutdown", log.read_text())) == workers)
-            client.queue("go").put(1)
-            server.wait(60)
-    assert log.read_text().count("Application shutdown complete") == workers
-    assert [item.value for item in client.scan("sent/")] == ["ada"]
+        with running(db, directory, *arguments, f"--fd={fd}", pass_fds=[fd], stderr=out, **options) as server:
+            yield server, lambda to: urllib.request.urlopen(url + to, b"", timeout=60).close(), log.read_text
+
+
+def sent(db):
+    return [item.value for item in db.scan("sent/")]
+
+
+@pytest.mark.ci_cases(1)
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize(("stop", "workers"), [("stop", 1), ("stop", 2), ("None", 1)])
+def test_a_signal_lets_the_worker_finish_its_item_and_then_ends_uvicorn(client, tmp_path, number, stop, workers):
+    """The signal goes to the whole process group, as Ctrl-C does, while the item's subprocess runs."""
+    script, busy = tmp_path / "send-mail", tmp_path / "busy"
+    script.write_text("#!/bin/sh\n: > busy\nwhile [ -e busy ] && kill -0 $PPID; do sleep 0.05; done\n")
+    script.chmod(0o755)
+    program = MAILER.replace("stop=stop", f"stop={stop}") + SEND_BY_SUBPROCESS
+    with mailer(client, tmp_path, program, *UVICORN, f"--workers={workers}") as (server, post, log):
+        wait(lambda: log().count("startup complete") == workers, 60)
+        post("ada")
+        wait(busy.exists, 60)
+        os.killpg(server.pid, number)
+        wait(lambda: len(re.findall("Got SIG|Waiting for application shutdown", log())) == workers)
+        busy.unlink()
+        server.wait(60)
+    assert log().count("Application shutdown complete") == workers
+    assert sent(client) == ["ada"]
+
+
+def test_the_mailer_starts_twice_in_one_process(client, tmp_path):
+    twice = "import uvicorn\nfor _ in range(2): uvicorn.main(standalone_mode=False)"
+    with mailer(client, tmp_path, MAILER, "-c", twice, "mailer:app") as (server, post, log):
+        post("ada")
+        server.send_signal(signal.SIGINT)
+        wait(lambda: log().count("startup complete") == 2, 60)
+        post("bob")
+        wait(lambda: sent(client) == ["ada", "bob"], 60)
+
+
+def test_the_mailer_logs_its_workers_error_and_recovers(tmp_path):
+    program, file = MAILER.replace("sleep(5)", "sleep(0.1)"), str(tmp_path / "app.ddb")
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        db = cluster.client()
+        admin = environment(DDB_CREDENTIALS=str(cluster.registry.directory / "admin.ddb"))
+        subprocess.run([*DDB, "user", "add", "app", "--allow", "sent/:rw", "--file", file], env=admin, check=True)
+        with mailer(db, tmp_path, program, *UVICORN, variables={"DDB_CREDENTIALS": file}) as (_, post, log):
+            wait(lambda: "Forbidden" in log(), 60)
+            subprocess.run([*DDB, "user", "allow", "app", "--allow", "ddb/:rw"], env=admin, check=True)
+            post("ada")
+            wait(lambda: sent(db) == ["ada"], 60)
 
 
 def test_three_schedulers_send_each_report_once(client, tmp_path):
