@@ -327,6 +327,20 @@ def test_a_worker_can_wait_for_an_item_with_http(cluster: Cluster) -> None:
         assert any(b"event: free" in talk.line() for _ in range(30))
 
 
+def test_taking_the_right_to_locks_says_who_stops(cluster: Cluster, capsys) -> None:
+    assert cluster.registry
+    words = ["--server", cluster.leader().address, "--credentials", str(cluster.registry.directory / "admin.ddb")]
+    allow = {"ddb/lock/": "rw", "ddb/queue/": "rw", "plain/": "rw"}
+    assert cluster.leader().ask(op="user_add", name="holder", hash=hash_token("holder"), allow=allow)["ok"]
+    for change, is_said in (
+        ("allow holder --allow plain/:none --allow ddb/once/:r", False),
+        ("allow holder --allow ddb/lock/:r", True),
+        ("remove holder", True),
+    ):
+        assert main([*words, "user", *change.split()]) == 0
+        assert ("keeps running" in capsys.readouterr().err) == is_said
+
+
 def test_the_list_of_locks_has_only_those_that_a_user_may_read(cluster: Cluster, tmp_path: Path, capsys) -> None:
     assert cluster.registry
     server, root = cluster.leader().address, cluster.registry.directory / "admin.ddb"

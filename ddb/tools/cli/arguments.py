@@ -111,6 +111,7 @@ class Command:
     discover: bool = False
     too_many: str = ""
     bare: bool = False
+    note: str = ""  # a last paragraph of the help, which several commands share
 
     @property
     def name(self) -> str:
@@ -119,8 +120,9 @@ class Command:
 
     @property
     def help(self) -> str:
-        """The command's help text, which is its function's docstring. The first line is the summary."""
-        return re.sub(r"^ {4}", "", (self.run.__doc__ or "").strip(), flags=re.MULTILINE)
+        """The command's help text, which is its function's docstring and `note`. The first line is the summary."""
+        own = re.sub(r"^ {4}", "", (self.run.__doc__ or "").strip(), flags=re.MULTILINE)
+        return f"{own}\n\n{self.note}" if self.note else own
 
     @property
     def summary(self) -> str:

@@ -132,6 +132,20 @@ def complain(*lines: str) -> None:
         discard_output(sys.stderr)  # the message is lost, but the exit code still shows the failure
 
 
+WHO_STOPS: Final = (
+    "Python code that loses its lock or item is not interrupted: it keeps running unless it checks for the loss.\n"
+    "`ddb lock`, `elect`, `once` and `queue work` kill their command within their --ttl, unless they are frozen."
+)
+"""For commands that take something from a running program. One text covers all kinds of holders, because the cluster
+can't tell them apart. web/words.js has a copy."""
+
+
+def say_who_stops(args: argparse.Namespace) -> None:
+    """Print WHO_STOPS to standard error. The formats for scripts stay silent, because cron mails each message."""
+    if not args.json and getattr(args, "output", None) in (None, "table"):
+        complain(*WHO_STOPS.splitlines())
+
+
 def agrees(question: str) -> bool:
     """Ask the user a yes/no question, and return whether the answer is yes."""
     sys.stdout.write(f"{safe_for(sys.stdout, question)} [y/N] ")

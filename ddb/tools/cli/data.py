@@ -26,12 +26,24 @@ from ddb.tools.cli.arguments import (
     revision,
     utf8,
 )
-from ddb.tools.cli.console import CONDITION_NOT_MET, NOT_FOUND, OK, UsageError, complain, one_line, say, say_json
+from ddb.tools.cli.console import (
+    CONDITION_NOT_MET,
+    NOT_FOUND,
+    OK,
+    WHO_STOPS,
+    UsageError,
+    complain,
+    one_line,
+    say,
+    say_json,
+    say_who_stops,
+)
 from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row, time_left
 from ddb.tools.cli.progress import Progress
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
 
+_RECIPES: Final = "ddb/"  # as in state/recipe_lines.py, whose import would slow the start of these commands
 PAGE_ITEMS: Final = 1000  # the most keys that one scan request asks for
 WARNING_TIMEOUT_S: Final = 2.0  # how long a put that has succeeded may wait to learn what it replaced
 _KEYS: Final = "a key; - reads keys from standard input and @FILE from a file, one per line, as scan prints them"
@@ -226,11 +238,13 @@ def _say_value(value: Any) -> None:
     formats=ALL_FORMATS,
     bare=True,
     exit_codes="3 if a key does not exist, 4 if a condition does not hold",
+    note=WHO_STOPS,
 )
 def del_(client: Sender, args: argparse.Namespace) -> int:
     """Delete keys.
 
     After deleting a prefix, ddb tells a person at a terminal the `ddb undo` command that brings the keys back.
+    Locks, queues and jobs keep their keys below ddb/, so deleting those takes them away from running programs.
     """
     if args.if_value == "-":
         _expect_one_input(*args.key, args.if_value)
@@ -243,7 +257,7 @@ def del_(client: Sender, args: argparse.Namespace) -> int:
     if is_range:
         return _delete_prefix(client, args)
     sheet = sheet_for(args, ("key", "rev", "deleted"), "rev")
-    code = OK
+    code, has_hit_recipe = OK, False
     for key in console.keys(args.key):
         reply = client.call({"op": "delete", "key": key, **({"if": conditions} if conditions else {})})
         if not _applied(reply, args, key):
@@ -257,14 +271,18 @@ def del_(client: Sender, args: argparse.Namespace) -> int:
         else:
             say(f"deleted at revision {reply['rev']}")
         code = code or (OK if reply.get("deleted") else NOT_FOUND)
+        has_hit_recipe |= bool(reply.get("deleted")) and key.startswith(_RECIPES)
+    if has_hit_recipe and sys.stderr.isatty():
+        say_who_stops(args)
     return code
 
 
 def _delete_prefix(client: Sender, args: argparse.Namespace) -> int:
     prefix = args.prefix or ""
     is_for_person = sys.stdout.isatty() and sys.stderr.isatty() and not args.json
-    # The hint below must know after which revision the deletion began.
-    after = client.call({"op": "scan", "prefix": prefix, "limit": 1, "keys_only": True})["rev"] if is_for_person else 0
+    # The hints below must know after which revision the deletion began, and whether it hits a recipe.
+    sampled = _RECIPES if _RECIPES.startswith(prefix) else prefix
+    before = client.call({"op": "scan", "prefix": sampled, "limit": 1, "keys_only": True}) if is_for_person else {}
     replies = []
     deleted, more, repeated = 0, True, False
     with Progress(sys.stderr) as progress:
@@ -279,7 +297,9 @@ def _delete_prefix(client: Sender, args: argparse.Namespace) -> int:
     if is_for_person and (deleted or repeated):
         from ddb.tools.cli import undo  # imported here to keep the start of all other commands fast
 
-        if hint := undo.hint(client, args, after, replies):
+        if before["items"] and sampled.startswith(_RECIPES):
+            say_who_stops(args)
+        if hint := undo.hint(client, args, before["rev"], replies):
             complain(hint)
     return OK
 

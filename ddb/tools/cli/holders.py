@@ -25,12 +25,14 @@ from ddb.tools.cli.console import (
     ERROR,
     NOT_FOUND,
     OK,
+    WHO_STOPS,
     UsageError,
     complain,
     one_key,
     one_line,
     say,
     say_json,
+    say_who_stops,
     show,
     show_table,
 )
@@ -69,14 +71,15 @@ class Hold(NamedTuple):
     examples=("ddb locks", "ddb locks free backup", "ddb locks free backup --token 17 --yes"),
     exit_codes="with free: 3 if there is no such hold, 4 if it ended before you agreed",
     discover=True,
+    note=WHO_STOPS,
 )
 def locks(client: Client, args: argparse.Namespace) -> int:
     """List who holds each lock, or free one whose holder hangs.
 
-    The list also has elections, semaphores and running jobs.
+    The list also has elections, semaphores and running jobs, but not the locks of `ddb consul`.
 
-    `free` shows the hold, asks, and ends that hold and its lease. The next waiter gets the lock at once. The old holder
-    learns of it with its next renewal, and may work on until then.
+    `free` shows the hold, asks, and ends that hold and its lease. The next waiter gets the lock immediately, even
+    while the old holder still runs.
     """
     if args.choice == "free" and args.lock is None:
         raise UsageError("Say which lock to free: `ddb locks free NAME`. `ddb locks` lists them.")
@@ -100,6 +103,7 @@ def locks(client: Client, args: argparse.Namespace) -> int:
         return _fail(args, NOT_FOUND, f"Nobody holds {args.lock!r}{token}, or you may not read it.")
     if len(holds) > 1:
         raise UsageError(f"{args.lock!r} has {len(holds)} holders. Choose one with --token.")
+    say_who_stops(args)
     if not confirm(args, "End this hold?"):
         return _fail(args, ERROR, "Nothing was changed.")
     if not _end(client, holds[0].item.key):

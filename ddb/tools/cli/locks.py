@@ -28,12 +28,14 @@ from ddb.tools.cli.console import (
     CONDITION_NOT_MET,
     ERROR,
     OK,
+    WHO_STOPS,
     UsageError,
     complain,
     one_line,
     say,
     say_json,
     say_pages,
+    say_who_stops,
     show_table,
 )
 from ddb.tools.cli.formats import ALL_FORMATS, sheet_for, show_row
@@ -179,12 +181,14 @@ def _observe(election: Election, args: argparse.Namespace) -> int:
     examples=("ddb lease grant 60", "ddb lease keepalive 17", "ddb lease revoke 17", "ddb lease list"),
     formats=ALL_FORMATS,
     discover=True,
+    note=WHO_STOPS,
 )
 def lease(client: Client, args: argparse.Namespace) -> int:
     """Manage leases, which delete their keys when they expire.
 
     `ddb put --lease ID` attaches a key to a lease. When the lease expires or is revoked, its keys are deleted.
-    `keepalive` renews the lease until Ctrl-C, and fails if it has already ended.
+    `keepalive` renews the lease until Ctrl-C, and fails if it has already ended. Revoking a lease does not stop the
+    program that uses it, but takes away any lock or queue item that it holds with that lease.
     """
     action = args.choice
     if (args.number is None) != (action == "list"):
@@ -205,6 +209,8 @@ def lease(client: Client, args: argparse.Namespace) -> int:
         return _keep_alive(client, args, id)
     reply = client.call({"op": "lease_revoke", "lease": id})
     rev, deleted = reply["rev"], reply.get("deleted", 0)
+    if deleted and sys.stderr.isatty():  # scripts revoke their own leases routinely
+        say_who_stops(args)
     message = f"revoked at revision {rev}, {plural(deleted, 'key', commas=False)} deleted"
     return show_row(args, reply, message, "rev", lease=id, deleted=deleted, rev=rev)
 

@@ -23,7 +23,7 @@ from ddb.client.recipe_keys import prefix_of
 from ddb.errors import LockLost
 from ddb.tools.admin.job_summary import moment, period_text, summaries, summary
 from ddb.tools.cli.arguments import Argument, command, duration, utf8
-from ddb.tools.cli.console import CONDITION_NOT_MET, OK, NotFound, UsageError, complain, one_line, say_json
+from ddb.tools.cli.console import CONDITION_NOT_MET, OK, WHO_STOPS, NotFound, UsageError, complain, one_line, say_json
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet
 from ddb.tools.cli.hidden_names import hidden, partial, warn
 from ddb.tools.local.interrupts import Interrupts
@@ -53,6 +53,7 @@ LIST_COLUMNS: Final = ("name", "every", "started", "result", "overdue", "error")
     exit_codes="that of COMMAND, 0 if it was not this host's turn, 1 if the lock may have been lost.\n"
     "Without COMMAND: 3 if the job has never run, 4 if it is overdue. Without NAME: 4 if any job is overdue",
     discover=True,
+    note=WHO_STOPS,
 )
 def once(client: Client, args: argparse.Namespace) -> int:
     """Run a command on one host in each period, or show such jobs.
@@ -69,7 +70,8 @@ def once(client: Client, args: argparse.Namespace) -> int:
     next scheduled run still takes place. At a terminal, ddb says why it does not run COMMAND.
 
     Without COMMAND, ddb shows the last 20 runs, and when a call was last turned away. Calls within 30 s of a start
-    don't count as that. Without NAME, it lists all jobs. `ddb del --prefix ddb/once/NAME/` forgets a job.
+    don't count as that. Without NAME, it lists all jobs. `ddb del --prefix ddb/once/NAME/` forgets a job, and
+    takes the lock from a run that is under way.
 
     A job is overdue if no run has ended successfully within its --overdue. A run that has failed or is still under way
     does not count. If no run has ever succeeded, that time counts from the first start.

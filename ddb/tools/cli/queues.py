@@ -26,7 +26,7 @@ from ddb.tools.cli import console
 from ddb.tools.cli.advice import command_line
 from ddb.tools.cli.arguments import Argument, command, positive, utf8
 from ddb.tools.cli.confirmation import YES, confirm
-from ddb.tools.cli.console import ERROR, OK, NotFound, UsageError, complain, say_json
+from ddb.tools.cli.console import ERROR, OK, WHO_STOPS, NotFound, UsageError, complain, say_json, say_who_stops
 from ddb.tools.cli.formats import ALL_FORMATS, show_row
 from ddb.tools.cli.hidden_names import hidden, partial, warn
 from ddb.tools.cli.progress import Progress
@@ -81,6 +81,7 @@ _OPTIONS: Final = (
     formats=ALL_FORMATS,
     exit_codes="3 if the queue or an item does not exist; with work, 126 or 127 if COMMAND can't be run",
     discover=True,
+    note=WHO_STOPS,
 )
 def queue(client: Client, args: argparse.Namespace) -> int:
     """List queues, repair their items, or run a command for each item.
@@ -260,6 +261,8 @@ def _drop(client: Client, queue: Queue, args: argparse.Namespace) -> int:
         raise NotFound(f"The queue {queue.name!r} has no item {min(missing)}, so nothing was dropped.")
     if not (args.json or (args.yes and args.output)):
         show_items(items, None)
+    if any(item["state"] == "running" for item in items):
+        say_who_stops(args)
     if not confirm(args, f"Drop {plural(len(numbers), 'item')}?"):
         return _declined()
     return _done(args, "dropped", sum(map(queue.drop, numbers)))

@@ -11,8 +11,21 @@ from ddb.client.generated.client import Client
 from ddb.client.transport.servers import OF_REGISTRY, VARIABLE
 from ddb.errors import DdbError
 from ddb.security.credentials import Credentials, hash_token, new_token
+from ddb.state.recipe_lines import ROOT
+from ddb.state.rights import Rights
 from ddb.tools.cli.arguments import Argument, command, servers_in, utf8
-from ddb.tools.cli.console import OK, UsageError, is_utf8, one_key, say, say_json, show, show_table
+from ddb.tools.cli.console import (
+    OK,
+    WHO_STOPS,
+    UsageError,
+    is_utf8,
+    one_key,
+    say,
+    say_json,
+    say_who_stops,
+    show,
+    show_table,
+)
 
 RIGHTS: Final = {"r": "r", "rw": "rw", "none": ""}
 
@@ -40,13 +53,14 @@ def _right(text: str) -> tuple[str, str]:
         "ddb user remove app",
         "ddb user list",
     ),
+    note=WHO_STOPS,
 )
 def user(client: Client, args: argparse.Namespace) -> int:
     """Manage the users of a secured cluster and their rights.
 
     `add` writes a credentials file that only you can read. Hand it to the person or program that needs it;
     docs/security.md explains how to use it. `allow` changes the rights on the prefixes you name. Revoked rights end
-    immediately, even for open watches.
+    immediately, even for open watches. Locks and queue items that needed them are lost when their leases expire.
 
     Run this with an administrator's credentials, or on a node's host with --server DIR/ddb.sock, where DIR is the
     node's data directory.
@@ -67,15 +81,23 @@ def user(client: Client, args: argparse.Namespace) -> int:
         return _list(client, args)
     if action == "add":
         return _add(client, args, allow)
+    before: dict[str, str] = {}
     if not args.admin:
         users = client.call({"op": "user_list"})["users"]
+        before = next((user["allow"] for user in users if user["name"] == args.name), {})
         if [user["name"] for user in users if user["allow"].get("") == "admin"] == [args.name]:
             raise UsageError(f"{args.name} is the only administrator. Add another first: `ddb user add NAME --admin`.")
     if action == "remove":
         reply = client.call({"op": "user_remove", "name": args.name})
-        return show(args, reply, f"{args.name} was removed at revision {reply['rev']}")
-    reply = client.call({"op": "user_allow", "name": args.name, "allow": allow})
-    return show(args, reply, f"{args.name} may use: {_shown(reply['allow'])}")
+        show(args, reply, f"{args.name} was removed at revision {reply['rev']}")
+    else:
+        reply = client.call({"op": "user_allow", "name": args.name, "allow": allow})
+        show(args, reply, f"{args.name} may use: {_shown(reply['allow'])}")
+    kept = Rights(reply.get("allow", {})).writable
+    taken = [prefix for prefix in Rights(before).writable if not prefix.startswith(kept)]
+    if any(prefix.startswith(ROOT) or ROOT.startswith(prefix) for prefix in taken):
+        say_who_stops(args)
+    return OK
 
 
 def _add(client: Client, args: argparse.Namespace, allow: dict[str, str]) -> int:
