@@ -7,7 +7,7 @@ import { clearChanges, showChanges } from "./changes.js";
 import { ask } from "./connection.js";
 import { $, element, say } from "./page.js";
 import { hint, isJson, keyIn, keyText, valueIn, valueText } from "./values.js";
-import { number } from "./words.js";
+import { number, WHO_STOPS } from "./words.js";
 
 const KEEP_TTL_LEVEL = 4; // as in protocol/grammar.py
 const DONE = { put: "saved", delete: "deleted" };
@@ -183,7 +183,10 @@ function showConflict(op, expected, { found, value, rev }) {
 function act(action) {
   if (action === "theirs") return read(typedKey());
   if (action === "anyway") return write(conflict.op, conflict.rev);
-  if (action === "delete") return confirm(`Delete ${$("#key").value}?`) && write("delete", open.rev);
+  if (action === "delete") {
+    const consequence = typedKey().startsWith("ddb/") ? `\n\n${WHO_STOPS}` : "";
+    return confirm(`Delete ${$("#key").value}?${consequence}`) && write("delete", open.rev);
+  }
   if (isNew()) return write("put", 0);
   if (!isEdited()) return tell("Nothing was edited, so nothing was saved.");
   if (isJson(open.text) && !isJson($("#value").value)) {

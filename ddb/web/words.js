@@ -107,3 +107,8 @@ export function pause(seconds, members, skipped) {
 export const clock = (at) => new Date(at).toTimeString().slice(0, 8);
 export const number = new Intl.NumberFormat("en").format;
 export const count = (n, one) => `${number(n)} ${one}${n === 1 ? "" : "s"}`;
+
+// As in tools/cli/console.py.
+export const WHO_STOPS =
+  "Python code that loses its lock or item is not interrupted: it keeps running unless it checks for the loss. " +
+  "“ddb lock”, “elect”, “once” and “queue work” kill their command within their --ttl, unless they are frozen.";

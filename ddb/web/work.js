@@ -10,7 +10,7 @@ import {
 } from "./recipes.js";
 import { showStuck } from "./stuck.js";
 import { keyIn, keyText, previewIn, shortened, valueText } from "./values.js";
-import { clock, count, number } from "./words.js";
+import { clock, count, number, WHO_STOPS } from "./words.js";
 
 const ROWS_MAX = 20;
 const REST_FACTOR = 20;
@@ -303,7 +303,7 @@ async function retryAll({ name }) {
 }
 
 async function drop({ queue, number, state, keys, unchanged }, line) {
-  const consequence = `The item is removed if it is still ${state}.`;
+  const consequence = `The item is removed if it is still ${state}.${state === "running" ? ` ${WHO_STOPS}` : ""}`;
   await confirmed("Drop", `this item of ${keyText(queue.name)}`, consequence, line);
   // `queue_drop` takes no condition. The claim goes first, or `ddb undo` would see a completion (queue_orders.py).
   const then = [keys.claim, keys.value, keys.info].map((key) => ({ op: "delete", key }));
@@ -312,7 +312,7 @@ async function drop({ queue, number, state, keys, unchanged }, line) {
 }
 
 async function free({ name, item: { key, rev } }, line) {
-  const consequence = "The next waiter takes over at once. The holder may work on until it next renews its lease.";
+  const consequence = `The next waiter takes over immediately, even while the old holder still runs. ${WHO_STOPS}`;
   await confirmed("Free", keyText(name), consequence, line);
   const listed = await ask({ op: "lease_list", key }, true);
   if (!listed.ok && listed.error !== "forbidden") throw listed;

@@ -462,6 +462,17 @@ def test_an_old_value_comes_back_exactly_and_the_key_keeps_its_time(db: Client, 
 
 
 @pytest.mark.slow
+def test_deleting_the_key_of_a_recipe_says_who_stops(db: Client, page: Page) -> None:
+    db.put("ddb/held", "me")
+    page.type("#find", "ddb/")
+    click(page, "held")
+    holds(page, "#value", "me")
+    page.click("#editor [value=delete]")
+    page.wait_text("#told", "Deleted")
+    assert "keeps running" in page.run("asked")
+
+
+@pytest.mark.slow
 def test_putting_back_loses_neither_an_edit_nor_what_others_wrote(db: Client, page: Page) -> None:
     lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]
     old = write(db, "guarded", "old")

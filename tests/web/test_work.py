@@ -10,6 +10,7 @@ import pytest
 
 from ddb.client.recipe_keys import prefix_of
 from ddb.state.queue_orders import intent_of
+from ddb.tools.cli.console import WHO_STOPS
 from tests.support.browser import needs_chromium
 from tests.support.harness import Cluster, wait
 
@@ -116,6 +117,7 @@ def test_free_asks_and_the_holder_learns_of_it(db, page):
     for answer, told in (("no", "Nothing was changed"), ("yes", f"Freed {HOSTILE}.")):
         page.click("[value=free]")
         assert HOSTILE in page.wait_text("#destroy", "<i>hung")
+        assert " ".join(WHO_STOPS.split()) in page.text("#destroy").replace("“", "`").replace("”", "`")
         page.click(f"#destroy [value={answer}]")
         page.wait_text("#work-told", told)
     shows(page, "locks", "Holder", ["second"])
@@ -296,6 +298,7 @@ def test_drop_spares_an_item_that_has_left_the_state_that_was_shown(db, page, st
         db.call(leave[earlier])
     open_items(page, state, ["precious"])
     page.click("[value=drop]")
+    assert ("keeps running" in page.wait_text("#destroy", "precious")) == (state == "running")
     db.call(leave[state])
     page.click("#destroy .main")
     page.wait_text("#work-told", "nothing was dropped")
