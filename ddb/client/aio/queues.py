@@ -226,8 +226,11 @@ class Queue(ExactlyOnceRecipe):
         return await self._in_steps("queue_promote", "promoted", number=number)
 
     async def drop(self, number: int) -> bool:
-        """Remove the item `number`, whatever its state. If a worker has it, that worker gets LockLost. Returns False if
-        there is no such item."""
+        """Remove the item `number`, whatever its state. Returns False if there is no such item.
+
+        Python code that works on the item is not interrupted: it keeps running unless it checks `task.lost`. When it
+        ends, `take` raises LockLost and `work` logs a warning. `ddb queue work` kills its command within its --ttl.
+        """
         return await self._once(self._request("queue_drop", number=number), lambda reply: bool(reply["found"]))
 
     async def clear(self) -> int:
@@ -308,7 +311,8 @@ class Task:
 
     @property
     def lost(self) -> bool:
-        """Whether the claim may be gone, so that the block can't complete the item."""
+        """Whether the claim may be gone, so that the block can't complete the item. The loss does not interrupt your
+        code, so check this during long work."""
         return self._attempt.is_lost
 
     @property

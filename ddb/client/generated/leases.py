@@ -246,7 +246,8 @@ class Lease:
         return self._db._ask(request, lambda reply: list(reply["leases"][0]["attached"]), None)
 
     def revoke(self, *, timeout_s: float | None = None) -> None:
-        """Revoke the lease now, and delete its keys. It is not an error if the lease has already ended."""
+        """Revoke the lease now, and delete its keys. It is not an error if the lease has already ended. Code that
+        relies on the lease is not interrupted."""
         try:
             # Don't wait for the thread of a lost lease. It ends by itself, and it may be the caller, in `on_lost`.
             if not self.lost:

@@ -229,8 +229,11 @@ class Queue(ExactlyOnceRecipe):
         return self._in_steps("queue_promote", "promoted", number=number)
 
     def drop(self, number: int) -> bool:
-        """Remove the item `number`, whatever its state. If a worker has it, that worker gets LockLost. Returns False if
-        there is no such item."""
+        """Remove the item `number`, whatever its state. Returns False if there is no such item.
+
+        Python code that works on the item is not interrupted: it keeps running unless it checks `thread.lost`. When it
+        ends, `take` raises LockLost and `work` logs a warning. `ddb queue work` kills its command within its --ttl.
+        """
         return self._once(self._request("queue_drop", number=number), lambda reply: bool(reply["found"]))
 
     def clear(self) -> int:
@@ -311,7 +314,8 @@ class Task:
 
     @property
     def lost(self) -> bool:
-        """Whether the claim may be gone, so that the block can't complete the item."""
+        """Whether the claim may be gone, so that the block can't complete the item. The loss does not interrupt your
+        code, so check this during long work."""
         return self._attempt.is_lost
 
     @property
