@@ -50,7 +50,7 @@ class TooLarge(DdbError):
 
 
 class NoLeader(DdbError):
-    """The node knows no leader at the moment, so it did not carry out the request."""
+    """The node knows no leader, or could not confirm one in time, so it did not carry out the request."""
 
     code = "no_leader"
     retry = True

@@ -134,6 +134,12 @@ class Raft(RaftState):
             return True
         return self.leader is not None and now - self._heard_leader_at < self.timing.election_timeout_s
 
+    def is_in_touch(self, since: float) -> bool:
+        """Whether this member has heard from its leader after `since`, or from a majority if it leads."""
+        if self._leadership is not None:
+            return self._leadership.may_be_followed(since)
+        return self.leader is not None and self._heard_leader_at > since
+
     @property
     def accepts_writes(self) -> bool:
         """Whether this member leads and can take a write now. Writes must wait during a transfer of the leadership,

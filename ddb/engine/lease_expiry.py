@@ -438,7 +438,7 @@ class LeaseExpiry:
         """Fail the waiting keepalives that time out at or before `until`, and forget all that have been answered."""
         for renewal in self._renewals:
             if renewal.reader.reply_by <= until and not renewal.reader.done:
-                error = Overloaded if self._replica.state.has_leader(self._now()) else NoLeader
+                error = Overloaded if self._replica.state.is_busy(self._now()) else NoLeader
                 renewal.reader.fail(error("No majority has noted the keepalive yet; ask again."))
         self._renewals = [renewal for renewal in self._renewals if not renewal.reader.done]
 

@@ -377,18 +377,17 @@ class Reads:
         """Fail the reads that are past their deadlines, at whichever step they wait."""
         late: DdbError = Overloaded("The cluster is busy, and the read waited too long; try again, or read stale.")
         unconfirmed = late
-        if not self._state.has_leader(now):
+        if not self._state.is_busy(now):
             unconfirmed = NoLeader("No leader could be confirmed in time; try again, ask another node, or read stale.")
         not_taken = Overloaded("The replies before this one were not taken in time; read them, then ask again.")
-        asked = [group.reads for group in self._asked.values()]
-        confirmed = [group.reads for group in self._confirmed]
-        for reads in (self.waiting, *asked, *confirmed, self._deferred):
+        asked = [(group.reads, unconfirmed) for group in self._asked.values()]
+        # Once its read index is committed here, a read waits only for this member's own work.
+        commit = self._state.raft.commit
+        confirmed = [(group.reads, late if group.index <= commit else unconfirmed) for group in self._confirmed]
+        for reads, error in ((self.waiting, unconfirmed), *asked, *confirmed, (self._deferred, Overloaded(BEHIND))):
             for _, reader in reads:
                 if reader.reply_by <= now and not reader.done:
-                    if reads is self._deferred:
-                        reader.fail(Overloaded(BEHIND) if reader.is_writable else not_taken)
-                    else:
-                        reader.fail(unconfirmed)
+                    reader.fail(not_taken if reads is self._deferred and not reader.is_writable else error)
             reads[:] = [(command, reader) for command, reader in reads if not reader.done]
         if self.large.count:
             for _, reader, max_lag_s in self.large:

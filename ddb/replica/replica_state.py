@@ -60,12 +60,13 @@ class ReplicaState:
         """The member that leads, as far as this one knows."""
         return self.raft.config.member(self.raft.leader) if self.raft.leader is not None else None
 
-    def has_leader(self, now: float) -> bool:
-        """Whether this member hears a leader, or leads and has connections to a majority."""
-        if not self.is_leader:
-            return self.raft.hears_leader(now)
-        voters = self.raft.config.voters
-        return 2 * len({self.raft.id, *self._reachable}.intersection(voters)) > len(voters)
+    def is_in_touch(self, now: float) -> bool:
+        """Whether the leader, or at the leader a majority, still responds. A frozen member stays connected."""
+        return self.raft.is_in_touch(now - self.reply_timeout_s)
+
+    def is_busy(self, now: float) -> bool:
+        """Whether load explains a long wait for other members: they respond, but all are applying slow batches."""
+        return self.slow_apply_s > 0 and self.is_in_touch(now)
 
     @property
     def follows(self) -> bool:

@@ -251,7 +251,7 @@ class Writes:
             if write.begin_by > now and write.waiter.reply_by > now:
                 others.append(write)
             else:
-                write.waiter.fail(self._too_late_error())
+                write.waiter.fail(self._too_late_error(now))
         return others
 
     # --- step 2: propose as the leader, or forward as a follower --------------------------------------------------
@@ -458,7 +458,7 @@ class Writes:
         """Fail the writes that are past their deadlines, whether they are queued, proposed or forwarded."""
         self.queue.forget_shares()
         if self.queue.count and any(_expires_at(write) <= now for write in self.queue):
-            self._fail_waiting(lambda write: self._too_late_error() if _expires_at(write) <= now else None)
+            self._fail_waiting(lambda write: self._too_late_error(now) if _expires_at(write) <= now else None)
         self._proposed = deque([proposal for proposal in self._proposed if not self._expire_all(proposal.writes, now)])
         self._expire_forwarded(now)
 
@@ -489,11 +489,14 @@ class Writes:
             waiter.fail(Timeout("No majority has answered in time; the write may have been done, or may still be."))
         return waiter.done
 
-    def _too_late_error(self) -> DdbError:
+    def _too_late_error(self, now: float) -> DdbError:
         """The error for a write that reached its deadline in the queue. Such a write had no effect, and is safe to
         retry."""
         if self._raft.leader is None:
             return NoLeader("No leader is known here now, so nothing was done; try again, or ask another node.")
+        waits_for_majority = self._state.is_leader and not self._raft.accepts_writes
+        if waits_for_majority and not self._state.slow_apply_s and not self._state.is_in_touch(now):
+            return NoLeader("No majority answers the leader, so nothing was done; try again, or ask another node.")
         # At the leader, `resend` tells the client to try this node again, because no other node would be quicker.
         fields = {"resend": True} if self._state.is_leader else {}
         return Overloaded("The write waited too long for its turn and was not done; try again later.", **fields)

@@ -107,6 +107,36 @@ def test_a_read_that_waits_too_long_at_a_busy_leader_is_not_told_that_there_is_n
         sim.play(main())
 
 
+@pytest.mark.parametrize(
+    ("frozen", "call"),
+    [("leader", "get"), *[("followers", call) for call in ("get", "scan", "keepalive", "put")]],
+)
+def test_an_idle_cluster_without_a_majority_is_not_called_busy(frozen, call):
+    async def main():
+        at = sim.followers[0] if frozen == "leader" else sim.leader
+        async with sim.connect(at, discover=False) as db:
+            lease = await db.lease(60)
+            await db.put(KEY, 1)
+            assert await db.get(KEY)  # so this node has applied it
+            for name in [sim.leader] if frozen == "leader" else sim.followers:
+                sim.pause(name, 5)
+            for _ in range(Bounds().batches_in_flight_max if call == "put" else 0):  # the next write must queue
+                sim.cluster.ask({"op": "put", "key": "other", "value": 1}, at=at)
+                await asyncio.sleep(0.05)
+            calls = {
+                "get": lambda: db.get(KEY, timeout_s=0.25),
+                "scan": lambda: db.scan(KEY, timeout_s=0.25),
+                "keepalive": lambda: db.lease_keepalive(lease.id, timeout_s=0.25),
+                "put": lambda: db.put(KEY, 2, timeout_s=0.25),
+            }
+            with pytest.raises(aio.NoLeader):
+                await calls[call]()
+            assert (await db.get(KEY, read="stale")).value == 1
+
+    with SimulatedPrograms() as sim:
+        sim.play(main())
+
+
 def test_a_worker_completes_its_item_after_it_was_paused_together_with_the_only_node():
     async def work():
         async with sim.connect() as db:

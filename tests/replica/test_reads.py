@@ -414,18 +414,28 @@ def test_a_member_is_not_idle_while_a_read_waits(member, what):
     assert member.replica.reads.in_flight() == ([asked] if what in ("the leader", "the log") else [])
 
 
-@pytest.mark.parametrize("has_leader", [True, False])
+@pytest.mark.parametrize(("has_leader", "slow_apply_s"), [(True, 0.2), (True, 0), (False, 0.2)])
 @pytest.mark.parametrize("what", STAGES)
-def test_a_read_fails_at_its_deadline_wherever_it_waits(member, what, has_leader):
+def test_a_read_fails_at_its_deadline_wherever_it_waits(member, what, has_leader, slow_apply_s):
     asked = waiting_for(member, what)
     member.replica.reads.expire(asked.reply_by - 1)
     assert not asked.done
     if has_leader:
         member.replica.step(Append("b", "a", 1, 0, 0, 0, 0), asked.reply_by)
+    member.state.slow_apply_s = slow_apply_s
     member.replica.reads.expire(asked.reply_by)
-    assert asked.body["error"] == ("overloaded" if has_leader or what in ("expiry", "its turn") else "no_leader")
+    is_load = (has_leader and slow_apply_s) or what in ("expiry", "its turn")
+    assert asked.body["error"] == ("overloaded" if is_load else "no_leader")
     assert (asked.body["message"] == BEHIND) is (what == "expiry")
     assert member.replica.idle
+
+
+def test_a_confirmed_read_that_waits_behind_others_reports_overload(member):
+    member.read_s = WHOLE_TURN_S
+    _, asked = read(member, SMALL_SCAN), read(member)
+    member.confirm()
+    member.replica.reads.expire(asked.reply_by)
+    assert asked.body["error"] == "overloaded"
 
 
 def test_a_large_stale_read_times_out_only_if_its_client_takes_no_replies(member):

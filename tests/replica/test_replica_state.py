@@ -12,11 +12,12 @@ NOTHING, REMOVALS, WORKERS, EVERYTHING = FreeSpace
 @pytest.mark.parametrize(
     ("voters", "lost", "expected"), [("abc", "b", True), ("abc", "bc", False), ("abcd", "bc", False)]
 )
-def test_a_leader_counts_only_while_it_is_connected_to_a_majority(voters, lost, expected):
+def test_a_leader_counts_only_while_a_majority_responds(voters, lost, expected):
     member = ScriptedReplica(voters, learners="x").lead()
-    for peer in lost:
-        member.replica.disconnected(peer, member.now)
-    assert member.state.has_leader(member.now) is expected
+    later = member.now + 1.1 * member.state.reply_timeout_s
+    for peer in member.raft.progress.keys() - set(lost):
+        member.raft.progress[peer].heard_at = later
+    assert member.state.is_in_touch(later) is expected
 
 
 def test_a_leader_contacts_a_follower_as_soon_as_it_reconnects():

@@ -117,7 +117,7 @@ def test_a_keepalive_waits_for_the_log_as_soon_as_the_lease_is_proposed_as_overd
     assert cluster.kept_alive(punctual)["ok"], "it needs no disk"
     cluster.wait(4)
     second = cluster.keep_alive(lease, leader)
-    assert cluster.answer(first)["error"] == "overloaded" and not second.done
+    assert cluster.answer(first)["error"] == "no_leader" and not second.done
     for disk in cluster.disks.values():
         disk.writes = True
     assert cluster.answer(second)["ok"] and not is_overdue(cluster, lease)
