@@ -74,14 +74,17 @@ class Barrier(Holdable):
     async def wait(self, wait_s: float | None = None) -> bool:
         """Wait up to `wait_s` seconds for the barrier to open. Returns whether it did."""
         deadline = Deadline(wait_s)
+        has_warned = False
         while True:
             line, rev = await self._line()
             if not line or not deadline.wait_s:
                 return not line
+            has_warned = has_warned or self._warn_if_own(item.created for item in line)
             await self._until_left([item.key for item in line], rev, deadline)
 
     async def clear(self) -> None:
-        """Release the barrier on behalf of all its holders. Use it if a holder without `ttl_s` died."""
+        """Release the barrier on behalf of all its holders. Use it if a holder without `ttl_s` died. A holder that
+        still runs is not interrupted."""
         line, _ = await self._line()
         for item in line:
             await self._db.delete(item.key, repeat=True)

@@ -130,6 +130,7 @@ class Semaphore(Holdable):
         """Put `key`, and wait until fewer than `limit` older keys conflict with it. Returns the fencing token, or None
         if the `deadline` passes first. Raises LockLost if the lease has ended."""
         items, rev = await self._stand_in_line(key, lease) or await self._read_keys()
+        has_warned = False
         while True:
             line = line_of(items, self.prefix)
             mine = next((item for item in line if item.key == key), None)
@@ -145,6 +146,8 @@ class Semaphore(Holdable):
             # replaced.
             if not deadline.wait_s or lost not in (None, *self._holds):
                 return None
+            # A read lock of its own counts too: it blocks the writer behind which this reader waits.
+            has_warned = has_warned or self._warn_if_own((item.created for item in line), self.limit)
             awaited = before[-1:] if self.limit == 1 else before
             has_moved = await self._until_left(awaited, rev, deadline, self.limit - 1, lease)
             stale = await self._read_keys_stale(max(key, *before), rev) if has_moved else None

@@ -108,6 +108,7 @@ class Once(Recipe):
         if not self._wants_to_run(record := await self._ask()):
             await self._record_turned_away(record)
             return False
+        has_warned = False
         while True:
             state = await read_state(self._db, self.prefix)
             if not self._wants_to_run(state.record):
@@ -117,6 +118,7 @@ class Once(Recipe):
                 return False  # the run of an earlier period is still under way
             if state.token is not None:
                 # The holder is about to start the job, or has just ended it. Or this caller waits for the end of a run.
+                has_warned = has_warned or self.lock._warn_if_own([state.token])
                 await self._until(lambda event: event.key != self.prefix + ASKED, state.rev, Deadline(None))
             elif await self.lock.acquire(wait_s=0):
                 try:

@@ -77,14 +77,17 @@ class Barrier(Holdable):
     def wait(self, wait_s: float | None = None) -> bool:
         """Wait up to `wait_s` seconds for the barrier to open. Returns whether it did."""
         deadline = Deadline(wait_s)
+        has_warned = False
         while True:
             line, rev = self._line()
             if not line or not deadline.wait_s:
                 return not line
+            has_warned = has_warned or self._warn_if_own(item.created for item in line)
             self._until_left([item.key for item in line], rev, deadline)
 
     def clear(self) -> None:
-        """Release the barrier on behalf of all its holders. Use it if a holder without `ttl_s` died."""
+        """Release the barrier on behalf of all its holders. Use it if a holder without `ttl_s` died. A holder that
+        still runs is not interrupted."""
         line, _ = self._line()
         for item in line:
             self._db.delete(item.key, repeat=True)

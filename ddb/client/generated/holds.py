@@ -11,9 +11,11 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
+import logging
+import weakref
+from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Final
 
 from ddb.client import requests
 from ddb.client.generated.core import Core
@@ -29,8 +31,12 @@ from ddb.client.runtime.threads import (
 from ddb.client.runtime.owner import Owner
 from ddb.errors import BadRequest
 
+_log = logging.getLogger("ddb.client")
+# The holds of all objects and clients in this process, by prefix and token.
+_all_holds: Final[weakref.WeakValueDictionary[tuple[str, int], Hold]] = weakref.WeakValueDictionary()
 
-@dataclass(slots=True, eq=False)
+
+@dataclass(slots=True, eq=False, weakref_slot=True)
 class Hold:
     """One acquisition of a lock or a barrier by the thread `holder`. It lasts as long as `key` exists. Only a barrier can
     be held without a lease."""
@@ -103,9 +109,26 @@ class Holdable(Recipe):
         hold = self._hold_of(holder)
         if hold is not None:
             if hold.lease is None or not hold.lost:
-                raise BadRequest(f"You hold {self.name!r} already through this object; make another one to wait.")
+                raise BadRequest(
+                    f"You hold {self.name!r} already through this object, which is not reentrant. Release it before "
+                    "you acquire it again."
+                )
             hold.lease._abandon()  # the old key may still exist in the cluster, and would block the new one
         return hold
+
+    def _warn_if_own(self, tokens: Iterable[int], limit: int = 1) -> bool:
+        """Log a warning if the current thread has `limit` of the holds with these `tokens`, for which it will wait.
+        Returns whether it has. That is no error, because another thread may release them."""
+        holder = self._holder()
+        holds = filter(None, (_all_holds.get((self.prefix, token)) for token in tokens))
+        if sum(hold.holder is holder and not hold.lost for hold in holds) < limit:
+            return False
+        _log.warning(
+            "Possible deadlock: this thread or task is waiting for %r, which it holds itself. Locks and other recipes "
+            "are not reentrant, so release it first.",
+            self.name,
+        )
+        return True
 
     def _record_hold(self, hold: Hold, lost: Hold | None) -> bool:
         """Record the new `hold`, which replaces the `lost` one if there is any. Returns False, and records nothing, if
@@ -116,6 +139,7 @@ class Holdable(Recipe):
             if hold.lease is not None:
                 hold.lease._stands_for = {hold.key: hold.token}
             self._holds = (*(other for other in self._holds if other is not lost), hold)
+            _all_holds[self.prefix, hold.token] = hold
         return True
 
     def _releasable(self, holder: object) -> Hold | None:

@@ -111,6 +111,7 @@ class Once(Recipe):
         if not self._wants_to_run(record := self._ask()):
             self._record_turned_away(record)
             return False
+        has_warned = False
         while True:
             state = read_state(self._db, self.prefix)
             if not self._wants_to_run(state.record):
@@ -120,6 +121,7 @@ class Once(Recipe):
                 return False  # the run of an earlier period is still under way
             if state.token is not None:
                 # The holder is about to start the job, or has just ended it. Or this caller waits for the end of a run.
+                has_warned = has_warned or self.lock._warn_if_own([state.token])
                 self._until(lambda event: event.key != self.prefix + ASKED, state.rev, Deadline(None))
             elif self.lock.acquire(wait_s=0):
                 try:
