@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ddb import errors
+from ddb.config import Bounds
 from tests.support.either_client import client_of
 from tests.support.fake_server import FakeServer, failure
 from tests.support.simulated_tests import Observed, simulated
@@ -44,3 +45,26 @@ async def test_a_far_pipeline_stays_together_if_there_is_no_time_to_find_the_lea
     puts = [pipe.put(f"k{number}", number) for number in range(30)]
     await pipe.send()
     assert all(put.result for put in puts)
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+@simulated(bounds=Bounds(batch_cost_max=10))
+async def test_a_pipeline_that_runs_out_of_time_says_how_far_it_got(sim: Observed, exactly_once: bool) -> None:
+    sim.cluster.hosts["n1"].fsync_s = 0.7
+    db = sim.connect(exactly_once=exactly_once)
+    pipe = db.pipeline()
+    puts = [pipe.put(f"k{number}", number) for number in range(400)]
+    with pytest.raises(errors.DdbError, match=r"`timeout_s` \(5 s\) covers the whole pipeline") as raised:
+        await pipe.send()
+    succeeded = sum(put.error is None for put in puts)
+    assert f"known to have succeeded: {succeeded} of 400." in raised.value.message
+    assert 0 < succeeded <= await db.count() and raised.value is puts[succeeded].error
+    assert "try again" not in str(raised.value)
+
+
+@simulated()
+async def test_an_outage_is_not_blamed_on_the_length_of_a_pipeline(sim: Observed) -> None:
+    sim.kill("n1")
+    with pytest.raises(errors.Unreachable, match=r"^No server answered.* 0 of 2\.$"):
+        async with sim.connect().pipeline() as pipe:
+            pipe.put("a", 1), pipe.get("a")

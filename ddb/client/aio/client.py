@@ -116,7 +116,8 @@ class Client(Core):
 
     def pipeline(self, *, timeout_s: float | None = None) -> Pipeline:
         """Return a pipeline. It collects calls and sends them together when its block ends. They take effect in order,
-        but a pipeline is not a transaction: one call may fail while others succeed.
+        but a pipeline is not a transaction: one call may fail while others succeed. `timeout_s` covers the whole
+        pipeline, so send about 1,000 calls at a time.
 
         >>> async with db.pipeline() as pipe:
         ...     for n in range(100):

@@ -31,9 +31,11 @@ from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, Conflict, DdbError, OutcomeUnknown, TooLarge
 from ddb.state.queue_keys import PRIORITY
+from ddb.util.clock import now
 from ddb.util.plural import plural
 
 _log = logging.getLogger("ddb.client")
+_ADVISED_CALLS: Final = 1000  # the length of a pipeline that the manual recommends
 T = TypeVar("T")
 
 # After its first conflict, a transaction is retried at once. Later retries wait a random time, whose upper bound starts
@@ -136,6 +138,7 @@ class Pipeline:
         unknown = OutcomeUnknown("The pipeline was sent, but this call has no answer: it may or may not have happened.")
         for call in calls:
             call._outcome = unknown
+        began_at = now()
         try:
             outcomes = await self._db._call_many([call.request for call in calls], self._timeout_s)
         except DdbError as error:  # nothing was sent
@@ -143,8 +146,26 @@ class Pipeline:
         for call, outcome in zip(calls, outcomes, strict=True):
             call._outcome = outcome
         for call in calls:
-            if call.error is not None:
-                raise call.error
+            if (failure := call.error) is not None:
+                if len(calls) > 1 and (failure.retry or not failure.definite):
+                    self._explain(failure, calls, now() - began_at)
+                raise failure
+
+    def _explain(self, error: DdbError, calls: list[Later[Any]], took_s: float) -> None:
+        """Add to the message of `error` how far the pipeline got, and what to do if it ran out of time."""
+        timeout_s = self._db.timeout_s if self._timeout_s is None else self._timeout_s
+        succeeded = sum(call.error is None for call in calls)
+        progress = f"Calls known to have succeeded: {succeeded:,} of {len(calls):,}."
+        # Retries stop well before the deadline. A short pipeline that got nowhere has met an outage instead.
+        if took_s > timeout_s / 2 and (succeeded or len(calls) > _ADVISED_CALLS):
+            cause = error.message.partition("; try again")[0].rstrip(".")  # the same pipeline would fail again
+            error.message = (
+                f"The pipeline ran out of time. {progress} `timeout_s` ({timeout_s:g} s) covers the whole pipeline, so "
+                f"raise it, or send at most {_ADVISED_CALLS:,} calls at a time. The first error: {cause}."
+            )
+        else:
+            error.message += f" The pipeline is incomplete. {progress}"
+        error.args = (error.message,)
 
     async def __aenter__(self) -> Pipeline:
         return self
