@@ -70,10 +70,12 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     """Import keys and values from a file.
 
     FILE can be the output of `ddb export`, `etcdctl get -w json` or `consul kv export`. It can also be JSON lines like
-    {"key":"city","value":"Oslo"}, a JSON array of such objects, a single JSON object, TOML, a .env file, or CSV with
-    the columns key and value. Other keys in the database are left alone, but a replicated object is replaced as a
-    whole. A JSON record with "ttl" expires that many seconds after it is imported. The import leaves a queue's
-    items and keys with a lease as it finds them, and names what it has left out.
+    {"key":"city","value":"Oslo"}, a JSON array of such objects, a single JSON object, TOML, a .env file, a Java file
+    named *.properties, or CSV with the columns key and value.
+
+    Other keys in the database are left alone, but a replicated object is replaced as a whole. A JSON record with
+    "ttl" expires that many seconds after it is imported. The import leaves a queue's items and keys with a lease as
+    it finds them, and names what it has left out.
 
     FILE can also be a backup, from which you choose keys with --prefix or --all. Locks and keys with a lease are left
     out. To look at old values without replacing today's, add --into.

@@ -19,6 +19,7 @@ from ddb.tools.cli.console import UsageError
 from ddb.tools.cli.import_export import import_data, import_source
 from ddb.tools.cli.import_export.import_source import Source
 from tests.tools.cli.closed_ports import NOBODY
+from tests.tools.cli.import_export.reading import read
 
 Run = Callable[..., tuple[int, str, str]]
 OSLO = {"city": "Oslo"}
@@ -35,11 +36,6 @@ def run_here(client: Client, capsys: pytest.CaptureFixture[str]) -> Run:
 
 def rows(client: Client) -> dict[str, Any]:
     return {item.key: item.value for item in client.scan_all()}
-
-
-def read(content: str | bytes, name: str = "-", form: str | None = None) -> tuple[dict[str, Any], Source]:
-    source = Source(io.BytesIO(content.encode() if isinstance(content, str) else content), name, form=form)
-    return {said["key"]: said.get("value") for said, _ in source.lines()}, source
 
 
 def b64(data: bytes) -> str:

@@ -15,7 +15,14 @@ from collections.abc import Callable, Iterator
 from pathlib import PurePath
 from typing import Any, Final
 
-from ddb.tools.cli.import_export.import_formats import csv_files, env_files, json_files, records, toml_files
+from ddb.tools.cli.import_export.import_formats import (
+    csv_files,
+    env_files,
+    json_files,
+    properties_files,
+    records,
+    toml_files,
+)
 from ddb.tools.cli.import_export.import_formats.documents import Document, Refused, shown
 
 FORMATS: Final = {
@@ -27,6 +34,7 @@ FORMATS: Final = {
     "env": "a .env file",
     "csv": "CSV",
 }
+DESCRIPTIONS: Final = {**FORMATS, "properties": "a .properties file"}  # only its name selects that format
 ENDINGS: Final = {"json": "json", "jsonl": "json", "toml": "toml", "env": "env", "csv": "csv", "tsv": "csv"}
 NO_TEXT: Final = {
     "\x1f\udc8b": "It is compressed. Unpack it with gunzip, and import the result.",
@@ -37,6 +45,7 @@ SAMPLE_LINES: Final = 100
 _LIKE_RECORD: Final = re.compile(rb'\{\s*"key"\s*:.*\}')
 _LIKE_JSON: Final = re.compile(r'\s*(?:\{|\[\s*(?:[{\]]|\Z|\[\s*[{"\d]|(?:"[^"\n]*"|[\d.-]+)\s*(?:,|\]\s*\Z)))')
 _LIKE_TOML: Final = re.compile(r"(?m)^[ \t]*\[.*\][ \t]*(?:#.*)?$")
+_LIKE_SHELL: Final = re.compile(r"(?m)^[ \t]*export[ \t]+\w+=")
 
 
 def of_lines(lines: Iterator[bytes], asked: str | None) -> str | None:
@@ -73,7 +82,8 @@ def read(saved: str, name: str, asked: str | None) -> Document:
     surrogate escapes for bytes that are not UTF-8. Raises Refused if the file is not UTF-8 text, if its format is
     unknown or ambiguous, or if it is invalid in that format."""
     text = saved.replace("\r\n", "\n").replace("\r", "\n")
-    _refuse_other_bytes(text)
+    is_properties = name.lower().endswith(".properties")
+    _refuse_other_bytes(text, "> utf8.properties" if is_properties else "| ddb import -")
     form = asked or _by_name(name)
     if asked is None and _LIKE_JSON.match(text):
         form = "json"
@@ -86,12 +96,16 @@ def read(saved: str, name: str, asked: str | None) -> Document:
     }
     if form is not None:
         return readers[form]()
+    if is_properties and not _is_misnamed(text):
+        return properties_files.read(text)
     found = []
     for reader in readers.values():
         with contextlib.suppress(Refused):
             found.append(reader())
     for one, other in itertools.combinations(found, 2):
         _refuse_difference(one, other)
+    if found and found[0].form == "env":
+        properties_files.refuse_lookalike(text, found[0])
     # If every reader has refused the file, run the most likely one again to raise its error.
     return found[0] if found else readers[_likeliest(text)]()
 
@@ -103,7 +117,15 @@ def _by_name(name: str) -> str | None:
     return ENDINGS.get(ending, "env" if file.startswith(".env.") else None)
 
 
-def _refuse_other_bytes(text: str) -> None:
+def _is_misnamed(text: str) -> bool:
+    """Whether a .properties file is clearly a shell script, TOML or CSV. Its reader would accept any line."""
+    text = "\n".join(line for _, line in properties_files.logical_lines(text))
+    heading = csv_files.heading_of(text)
+    is_csv = heading and not re.search("[=:]", heading.separator.join(heading.cells))
+    return bool(is_csv or _LIKE_SHELL.search(text) or _LIKE_TOML.search(text))
+
+
+def _refuse_other_bytes(text: str, converted_to: str) -> None:
     for beginning, advice in NO_TEXT.items():
         if text.startswith(beginning):
             raise Refused(f"This is not a text file. {advice}")
@@ -112,7 +134,7 @@ def _refuse_other_bytes(text: str) -> None:
     if found := re.search("[\udc80-\udcff]", text):
         raise Refused(
             f"The byte 0x{ord(found[0]) & 0xFF:X} is not UTF-8, so ddb can't tell which character it means. Save the "
-            "file as UTF-8 (in Excel: CSV UTF-8), or convert it: iconv -f windows-1252 -t utf-8 FILE | ddb import -",
+            f"file as UTF-8 (in Excel: CSV UTF-8), or convert it: iconv -f windows-1252 -t utf-8 FILE {converted_to}",
             text.count("\n", 0, found.start()) + 1,
         )
 
