@@ -319,8 +319,8 @@ class Incarnations:
             )
         if is_duplicate:
             raise Fatal(
-                f"{self._refusal} Two nodes can't share one identity. If {self._data.path} is a copy, give this node "
-                "an empty directory, and it joins as a new member. If it is the original, stop the other node first."
+                f"{self._refusal} Two nodes can't share one identity. If {self._data.path} is the original, stop the "
+                "other node first. If it is a copy, give this node a new --data-dir, and it joins as a new member."
             )
 
     def _may_be_alone(self, now: float) -> bool:

@@ -5,6 +5,9 @@ In a larger cluster, the other members refuse a clone (cluster/incarnations.py).
 A node that restarts at a new address is no clone. Its old connection has closed, so it is listed immediately. If that
 connection is still open, its host may have lost power. So the second node waits until the first has either dropped off
 the list, or registered again.
+
+The registry can't tell the original from the copy: it keeps whichever node registers first. If both stop and the copy
+restarts first, the original is refused. So no message may assume that the refused node's data is expendable.
 """
 
 from __future__ import annotations
@@ -33,7 +36,7 @@ class Clones:
 
     def check(self, node: Contact, connection: ClientConnection, first: Contact | None) -> None:
         """`node` registers while `first` is listed under its id. Raises IdentityInUse if both may be running, and
-        Outdated once that is certain. The latter lasts, so a clone can't take over when the first node restarts."""
+        Outdated once that is certain. That refusal lasts as long as `connection`, even if the first node stops."""
         refusal = next((one for one in self._refusals if one.connection is connection), None)
         if refusal is None or not refusal.is_final:
             listed = self._listed.get(node.id, connection)
@@ -46,9 +49,11 @@ class Clones:
                 raise IdentityInUse(f"A node with the same id is still connected from {first.address}.")
             refusal.is_final = True
         raise Outdated(
-            f"The nodes at {refusal.first.address} and {node.address} were started on copies of one data directory, "
-            "and the registry keeps the first. Start the second with an empty data directory to let it join, or "
-            "without the registry to keep it apart. If it is the original, stop the first, and then restart it."
+            f"The nodes at {refusal.first.address} and {node.address} were started on copies of one data directory. "
+            f"The registry keeps {refusal.first.address} only because it registered first. Delete neither directory: "
+            f"each may have writes that the other lacks. If {node.address} is the original, stop the other node, and "
+            "then restart the original. Start the copy with a new --data-dir to let it join, or without the registry "
+            "to read its data."
         )
 
     def accept(self, id: str, connection: ClientConnection) -> None:

@@ -207,7 +207,7 @@ def test_a_copy_beside_its_running_original_is_refused_and_ends() -> None:
     assert not copy.incarnations.may_take_part(REFUSED_TIMEOUT_S - 1), (
         "the original's machine may have vanished, so it waits"
     )
-    with pytest.raises(Fatal, match="If /data is a copy, give this node an empty directory"):
+    with pytest.raises(Fatal, match="If /data is the original, stop the other node first"):
         copy.incarnations.may_take_part(REFUSED_TIMEOUT_S)
 
 
@@ -490,6 +490,24 @@ def test_a_clone_of_a_lone_node_ends_and_the_original_stays_listed(tmp_path: Pat
         clone.wipe()
         clone.start()
         wait(lambda: clone.ask(op="get", key="k")["value"] == 1)
+
+
+@pytest.mark.slow
+def test_the_advice_saves_an_original_whose_clone_started_first(tmp_path: Path) -> None:
+    patient: dict[str, object] = {"ddb.cluster.incarnations.ALONE_S": 60}
+    with Cluster(tmp_path, 1, registry_flags=["--ttl", "6"], tuned=patient) as cluster:
+        original, clone = cluster.nodes[0], clone_of(cluster)
+        assert original.ask(op="put", key="k", value="only here")["ok"]
+        original.kill()
+        clone.start()
+        wait(lambda: listed(cluster) == [clone.address])
+        original.start()
+        assert original.wait_ended() == 3 and "empty" not in original.log
+        assert "Delete neither" in original.log and f"If {original.address} is the original, stop" in original.log
+        clone.kill()
+        original.start()
+        wait(lambda: listed(cluster) == [original.address] and original.role() == "leader")
+        assert original.ask(op="get", key="k")["value"] == "only here"
 
 
 @pytest.mark.slow
