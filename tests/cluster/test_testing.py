@@ -11,6 +11,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ import ddb
 import ddb.aio
 from ddb.errors import BadRequest, DdbError, NoLeader, StartupError
 from ddb.testing import Cluster, Node
+from ddb.tools.local import local_cluster
 from tests.support.harness import ask, wait
 from tests.support.processes import environment, gone, run
 from tests.support.proving import few
@@ -208,7 +210,22 @@ def test_a_start_that_fails_says_why_and_leaves_nothing(monkeypatch: pytest.Monk
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with pytest.raises(StartupError, match="'vote' is not bully or raft"):
         Cluster(election="vote")
-    assert not list(tmp_path.iterdir())
+    monkeypatch.setattr(local_cluster, "server_command", lambda *_: ["sh", "-c", "echo the cause; echo giving up"])
+    with pytest.raises(StartupError, match="log:\n  the cause\n  giving up") as raised:
+        Cluster()
+    assert not list(tmp_path.iterdir()) and str(tmp_path) not in str(raised.value)
+
+
+@pytest.mark.slow
+def test_a_cluster_that_is_not_ready_in_time_quotes_its_logs(monkeypatch: pytest.MonkeyPatch) -> None:
+    await_ready = local_cluster._await_ready
+    monkeypatch.setattr(local_cluster, "_joined", lambda *_: False)
+    monkeypatch.setattr(
+        local_cluster, "_await_ready", lambda settings, nodes: await_ready(replace(settings, ready_timeout_s=0), nodes)
+    )
+    with pytest.raises(StartupError, match=r"(?s)not ready.*The end of n1's log:.*INFO") as raised:
+        Cluster()
+    assert ".out" not in str(raised.value)
 
 
 @pytest.mark.slow

@@ -33,6 +33,7 @@ from ddb.tracing.faults import FILE as FAULTS_VARIABLE
 FAULTS: Final = "faults"
 """The name of the file, next to the logs, to which nodes append the faults that a user requests on the live page."""
 LISTENING: Final = re.compile(rb"listening on (\S+:\d+)\D")
+TAIL_LINES: Final = 10
 POLL_S: Final = 0.01
 STOP_TIMEOUT_S: Final = parent.LEAVE_S
 SIGNAL_TIMEOUT_S: Final = 10.0  # even SIGKILL and SIGSTOP take long if the process is waiting for its disk
@@ -61,6 +62,7 @@ class Child:
     faults: Path | None = None  # if set, a node appends requested faults to this file (tracing/faults.py)
     cwd: Path | None = None
     inherited: tuple[int, ...] = ()  # descriptors that the server keeps open until it ends
+    is_log_temporary: bool = False  # if so, errors quote the log instead of naming it
 
     # --- start --------------------------------------------------------------------------------------------------
 
@@ -160,9 +162,15 @@ class Child:
         messages = [text for level, text in found if level != "INFO"] or [text for _, text in found]
         return str(messages[-1]) if messages else "it logged nothing"
 
+    def log_tail(self) -> str:
+        """The last lines of the log under a heading, for an error that may outlive the file."""
+        lines = self.output().decode(errors="replace").splitlines()[-TAIL_LINES:]
+        return "\n  ".join([f"The end of {self.name}'s log:", *(lines or ["(empty)"])])
+
     def failure(self, what: str) -> StartupError:
         """An error that says `what` happened, like "did not start", followed by the server's last message."""
-        return StartupError(f"{self.name} {what}: {self.last_message()} (its log: {self.log})")
+        log = f"\n{self.log_tail()}" if self.is_log_temporary else f" (its log: {self.log})"
+        return StartupError(f"{self.name} {what}: {self.last_message()}{log}")
 
     # --- signals ------------------------------------------------------------------------------------------------
 

@@ -46,7 +46,7 @@ class Settings:
     host: str = "127.0.0.1"
     port: int = 8050  # the nodes listen on this port and the next higher ones; 0 picks free ports
     election: str | None = None
-    throwaway: bool = False  # end the servers with SIGKILL, which is faster, because nobody needs their data
+    throwaway: bool = False  # the data and logs may be deleted afterwards, so the servers get SIGKILL, which is faster
     secure: bool = False
     registry_port: int | None = None  # None means `port` - 1
     ready_timeout_s: float = 30.0  # how long to wait for the servers to listen, and again for them to form a cluster
@@ -216,7 +216,8 @@ def _child(settings: Settings, name: str, port: int, lock: int, flags: list[str]
     module = "ddb.registry" if name == "registry" else "ddb.node"
     place = ["--host", settings.host, "--port", str(port), "--data-dir", str(directory / name)]
     command = server_command(module, *place, *flags)
-    return Child(name, command, directory / f"{name}.out", faults=directory / FAULTS, inherited=(lock,))
+    log = directory / f"{name}.out"
+    return Child(name, command, log, faults=directory / FAULTS, inherited=(lock,), is_log_temporary=settings.throwaway)
 
 
 def _join_code(settings: Settings) -> str:
@@ -243,10 +244,10 @@ def _await_ready(settings: Settings, nodes: list[Child]) -> None:
                 raise node.failure("ended early")
         if time.monotonic() > deadline:
             table = "\n  ".join([*cluster_status.status_lines(views), *cluster_status.warnings(views)])
-            raise StartupError(
-                f"The cluster was not ready within {settings.ready_timeout_s:g} s; the logs are "
-                f"{settings.directory}/*.out.\n  {table}"
-            )
+            late = f"The cluster was not ready within {settings.ready_timeout_s:g} s"
+            if settings.throwaway:
+                raise StartupError("\n".join([f"{late}.\n  {table}", *(node.log_tail() for node in nodes)]))
+            raise StartupError(f"{late}; the logs are {settings.directory}/*.out.\n  {table}")
         time.sleep(POLL_S)
 
 
