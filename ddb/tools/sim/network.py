@@ -341,13 +341,12 @@ class Connection:
         if self.on_open is not None:
             self.on_open()
 
-    def send(self, data: bytes) -> int:
+    def send(self, data: bytes) -> None:
         if not self.closed:
             if not self._out:
                 self.host.dirty.append(self)
             self._out.append(data)
             self.output_bytes += len(data)
-        return len(data)
 
     def flush(self) -> None:
         """Hand the buffered bytes to the network. The host calls this at the end of each iteration of its event

@@ -98,6 +98,10 @@ class AcceptedEnd(Connection):
     def recv(self, size: int, flags: int) -> bytes:
         return self._unread.popleft()
 
+    def send(self, data: bytes) -> Any:
+        super().send(data)
+        return len(data)
+
     def setblocking(self, blocking: bool) -> None:
         assert not blocking, "nothing may block on simulated time"
 
