@@ -420,7 +420,8 @@ class Operations(Dictionary):
         return await self._ask(request, lambda reply: float(reply["ttl"]), timeout_s)
 
     async def lease_revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
-        """Revoke the lease with this id, and delete its keys. Raises BadRequest if there is no such lease."""
+        """Revoke the lease with this id, and delete its keys. Raises BadRequest if there is no such lease. Code that
+        relies on the lease is not interrupted."""
         await self.call({"op": "lease_revoke", "lease": lease}, timeout_s=timeout_s)
 
     # ---------------------------------------------------------- cluster

@@ -423,7 +423,8 @@ class Operations(Dictionary):
         return self._ask(request, lambda reply: float(reply["ttl"]), timeout_s)
 
     def lease_revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
-        """Revoke the lease with this id, and delete its keys. Raises BadRequest if there is no such lease."""
+        """Revoke the lease with this id, and delete its keys. Raises BadRequest if there is no such lease. Code that
+        relies on the lease is not interrupted."""
         self.call({"op": "lease_revoke", "lease": lease}, timeout_s=timeout_s)
 
     # ---------------------------------------------------------- cluster
