@@ -58,7 +58,7 @@ async def test_a_pipeline_that_runs_out_of_time_says_how_far_it_got(sim: Observe
         await pipe.send()
     succeeded = sum(put.error is None for put in puts)
     assert f"known to have succeeded: {succeeded} of 400." in raised.value.message
-    assert 0 < succeeded <= await db.count() and raised.value is puts[succeeded].error
+    assert 0 < succeeded <= await db.count() and type(raised.value) is type(puts[succeeded].error)
     assert "try again" not in str(raised.value)
 
 
@@ -68,3 +68,17 @@ async def test_an_outage_is_not_blamed_on_the_length_of_a_pipeline(sim: Observed
     with pytest.raises(errors.Unreachable, match=r"^No server answered.* 0 of 2\.$"):
         async with sim.connect().pipeline() as pipe:
             pipe.put("a", 1), pipe.get("a")
+
+
+@pytest.mark.parametrize("exactly_once", [False, True])
+@pytest.mark.parametrize("first", ["incr", "get"])
+@simulated()
+async def test_a_pipeline_that_stopped_after_a_write_is_not_safe_to_repeat(
+    sim: Observed, first: str, exactly_once: bool
+) -> None:
+    sim.on_request = lambda asked: asked.get("key") == "b" and asked.responder.fail(errors.Overloaded("No."))
+    with pytest.raises(errors.Overloaded) as raised:
+        async with sim.connect(exactly_once=exactly_once).pipeline() as pipe:
+            getattr(pipe, first)("a")
+            refused = pipe.incr("b")
+    assert refused.error.definite and raised.value.definite is (first == "get")

@@ -22,6 +22,7 @@ from typing import Any, Final, Generic, TypeVar
 
 from ddb.client import deferred, requests, results
 from ddb.client.aio.core import Core
+from ddb.client.aio.numbering import is_write
 from ddb.client.aio.queues import Queue, enqueuing
 from ddb.client.keywords import explains_keywords
 from ddb.client.requests import Condition, Conditions, HasId
@@ -148,11 +149,16 @@ class Pipeline:
         for call in calls:
             if (failure := call.error) is not None:
                 if len(calls) > 1 and (failure.retry or not failure.definite):
-                    self._explain(failure, calls, now() - began_at)
+                    raise self._explained(failure, calls, now() - began_at)
                 raise failure
 
-    def _explain(self, error: DdbError, calls: list[Later[Any]], took_s: float) -> None:
-        """Add to the message of `error` how far the pipeline got, and what to do if it ran out of time."""
+    def _explained(self, error: DdbError, calls: list[Later[Any]], took_s: float) -> DdbError:
+        """Return `error` with a message that says how far the pipeline got, and what to do if it ran out of time."""
+        maybe_applied = (call for call in calls if call.error is None or not call.error.definite)
+        if error.definite and any(is_write(call.request) for call in maybe_applied):
+            # The failed call is safe to retry, but the whole pipeline is not.
+            error = type(error)(error.message, **error.fields)
+            error.definite = False
         timeout_s = self._db.timeout_s if self._timeout_s is None else self._timeout_s
         succeeded = sum(call.error is None for call in calls)
         progress = f"Calls known to have succeeded: {succeeded:,} of {len(calls):,}."
@@ -166,6 +172,7 @@ class Pipeline:
         else:
             error.message += f" The pipeline is incomplete. {progress}"
         error.args = (error.message,)
+        return error
 
     async def __aenter__(self) -> Pipeline:
         return self
