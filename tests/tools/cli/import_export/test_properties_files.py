@@ -62,3 +62,10 @@ def test_under_another_name_it_is_not_mistaken_for_env(name, line):
 )
 def test_other_formats_are_read_as_before(name, text, values):
     assert read(text, name)[0] == values
+
+
+@pytest.mark.parametrize("value", ["Order #{0}", '"Hi"', r"a\nb"])
+def test_a_line_that_could_be_either_format_is_read_as_env_with_a_warning(value):
+    values, source = read(f"plain=x\ntitle={value}\nTITLE={value}\n")
+    assert values["title"] == values["TITLE"]
+    assert '.properties file, the values of "title" are wrong' in source.notes[0]

@@ -40,8 +40,10 @@ def read(text: str) -> Document:
     return document
 
 
-def refuse_lookalike(text: str, as_env: Document) -> None:
-    """Raise Refused if `text`, which was only guessed to be a `.env` file, has a line that suggests Java's format."""
+def check_lookalike(text: str, as_env: Document) -> None:
+    """Raise Refused if `text`, which was only guessed to be a `.env` file, has a line in Java's format.
+    Add a warning to `as_env` for lines that could be either."""
+    doubtful = []
     lines = text.split("\n")
     for entry in as_env.entries:
         if _JAVA_ONLY.match(lines[entry.line - 1]):
@@ -50,6 +52,15 @@ def refuse_lookalike(text: str, as_env: Document) -> None:
                 "name ends in .properties, or add --format env.",
                 entry.line,
             )
+        name, _, written = lines[entry.line - 1].partition("=")
+        is_variable = name.isupper() or name.startswith("export ")
+        if not is_variable and ("\\" in written or written.strip(BLANK) != entry.record["value"]):
+            doubtful.append(entry.record["key"])
+    if doubtful:
+        as_env.notes.append(
+            f"If this is a Java .properties file, the values of {listed(doubtful)} are wrong. Import it from a file "
+            "whose name ends in .properties. Otherwise, --format env turns off this warning."
+        )
 
 
 def logical_lines(text: str) -> Iterator[tuple[int, str]]:
@@ -72,8 +83,8 @@ def _unescaped(written: str, line: int) -> str:
             return chr(int(escape[1][1:], 16))
         if escape[1].isalnum() and escape[1] not in ESCAPES:  # Java would silently turn C:\data into C:data
             raise Refused(
-                f"{escape[0]} is not a valid escape in a .properties file. Write \\\\ for a backslash, or add "
-                "--format env to keep all backslashes.",
+                f"{escape[0]} is not a valid escape in a .properties file. Write \\\\ for a backslash. If this is "
+                "really a .env file, where # starts a comment, add --format env.",
                 line,
             )
         return ESCAPES.get(escape[1], escape[1])

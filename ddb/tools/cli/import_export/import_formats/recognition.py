@@ -104,8 +104,8 @@ def read(saved: str, name: str, asked: str | None) -> Document:
             found.append(reader())
     for one, other in itertools.combinations(found, 2):
         _refuse_difference(one, other)
-    if found and found[0].form == "env":
-        properties_files.refuse_lookalike(text, found[0])
+    if [document.form for document in found] == ["env"]:
+        properties_files.check_lookalike(text, found[0])
     # If every reader has refused the file, run the most likely one again to raise its error.
     return found[0] if found else readers[_likeliest(text)]()
 
@@ -162,5 +162,5 @@ def _likeliest(text: str) -> str:
     raise Refused(
         f"ddb does not recognize a format with lines like {shown(first)}. It reads JSON like "
         '{"city":"Oslo"}, CSV with the header key,value, TOML, lines like CITY=Oslo, and the output of `ddb export`, '
-        "`etcdctl get -w json` and `consul kv export`."
+        "`etcdctl get -w json` and `consul kv export`. A Java file's name must end in .properties."
     )
