@@ -93,3 +93,12 @@ def test_another_thread_can_release_the_lock_after_the_warning(client, caplog):
     with client.lock(NAME):
         other.join()
     assert len(warnings(caplog)) == 1
+
+
+@simulated()
+async def test_waiting_for_ones_own_lock_to_expire_is_no_deadlock(sim, caplog):
+    db = sim.connect()
+    first = db.lock(NAME, 1)
+    await first.acquire()
+    await first.lease.close()
+    assert await db.lock(NAME).acquire() and not warnings(caplog)

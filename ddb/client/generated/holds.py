@@ -53,6 +53,11 @@ class Hold:
         child."""
         return self.owner.is_inherited or (self.lease is not None and self.lease.lost)
 
+    @property
+    def is_kept(self) -> bool:
+        """Whether it will last until it is released. After `lease.close()`, it expires by itself."""
+        return not self.lost and (self.lease is None or self.lease in self.lease._db._kept)
+
 
 class Holdable(Recipe):
     """The base of locks and barriers. Several threads may share one such object, and each gets a `Hold` of its own."""
@@ -121,7 +126,7 @@ class Holdable(Recipe):
         Returns whether it has. That is no error, because another thread may release them."""
         holder = self._holder()
         holds = filter(None, (_all_holds.get((self.prefix, token)) for token in tokens))
-        if sum(hold.holder is holder and not hold.lost for hold in holds) < limit:
+        if sum(hold.holder is holder and hold.is_kept for hold in holds) < limit:
             return False
         _log.warning(
             "Possible deadlock: this thread or task is waiting for %r, which it holds itself. Locks and other recipes "
