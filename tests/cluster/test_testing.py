@@ -210,8 +210,9 @@ def test_a_start_that_fails_says_why_and_leaves_nothing(monkeypatch: pytest.Monk
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with pytest.raises(StartupError, match="'vote' is not bully or raft"):
         Cluster(election="vote")
-    monkeypatch.setattr(local_cluster, "server_command", lambda *_: ["sh", "-c", "echo the cause; echo giving up"])
-    with pytest.raises(StartupError, match="log:\n  the cause\n  giving up") as raised:
+    command = local_cluster.server_command
+    monkeypatch.setattr(local_cluster, "server_command", lambda *words: command(*words, "--wrong"))
+    with pytest.raises(StartupError, match=r"(?s)The end of registry's log:.*--wrong") as raised:
         Cluster()
     assert not list(tmp_path.iterdir()) and str(tmp_path) not in str(raised.value)
 
