@@ -140,8 +140,8 @@ class Holdable(Recipe):
                 return False
             if hold.lease is not None:
                 hold.lease._stands_for = {hold.key: hold.token}
-            self._holds = (*(other for other in self._holds if other is not lost), hold)
             _all_holds[self.prefix, hold.token] = hold
+            self._holds = (*(other for other in self._holds if other is not lost), hold)
         return True
 
     def _releasable(self, holder: object) -> Hold | None:

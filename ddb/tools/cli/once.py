@@ -71,7 +71,7 @@ def once(client: Client, args: argparse.Namespace) -> int:
 
     Without COMMAND, ddb shows the last 20 runs, and when a call was last turned away. Calls within 30 s of a start
     don't count as that. Without NAME, it lists all jobs. `ddb del --prefix ddb/once/NAME/` forgets a job, and
-    takes the lock from a run that is under way.
+    takes the lock from a run in progress.
 
     A job is overdue if no run has ended successfully within its --overdue. A run that has failed or is still under way
     does not count. If no run has ever succeeded, that time counts from the first start.
