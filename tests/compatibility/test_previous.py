@@ -43,6 +43,7 @@ def test_only_a_new_tier_does_not_count_as_a_change(checkouts, mark, expected):
 @pytest.mark.slow
 def test_the_command_leaves_tests_out_only_on_request_and_reports_a_failure(checkouts, monkeypatch, capfd):
     old, new = checkouts
+    (new / "ddb").symlink_to(previous.processes.REPOSITORY / "ddb")
     monkeypatch.setattr(previous.processes, "REPOSITORY", new)
     monkeypatch.setattr(previous.processes, "BYTECODE", new / ".bytecode")
     monkeypatch.setattr(previous.releases, "extract", lambda _, name, to: shutil.copytree(old / name, to / name))
