@@ -17,6 +17,7 @@ export let names = []; // the names of all members
 export let cluster; // the cluster's id, to notice when another cluster takes over the same addresses
 let detour = ""; // the address that gets the requests instead of `server`, while that one is isolated
 let token = ""; // the visitor's token; it is never saved in the browser's storage
+let isAsking = false; // unlike the sign-in dialog's `open`, this stays true until its token has been read
 let [send, admitted] = [fetch, ""];
 
 const url = (host, path) => `${location.protocol}//${host}${prefix}${path}`;
@@ -67,8 +68,10 @@ async function signIn(refused) {
   if (location.protocol === "http:") await new Promise(() => (location.protocol = "https:"));
   const dialog = $("#sign-in");
   say($("#sign-in p"), token ? "This token is not valid." : "This cluster is secured.");
-  if (!dialog.open) dialog.showModal();
+  if (!isAsking) dialog.showModal();
+  isAsking = true;
   await new Promise((done) => dialog.addEventListener("close", done, { once: true }));
+  isAsking = false;
   const pasted = dialog.querySelector("input").value;
   return (token = pasted.match(/"token": *"([^"]+)"/)?.[1] ?? pasted.replace(/[^!-~]/g, ""));
 }

@@ -591,7 +591,9 @@ def test_a_user_with_rights_to_one_prefix_works_there(tmp_path: Path, browser: B
         page = browser.open(f"https://{cluster.nodes[0].address}/")
         page.wait("document.querySelector('#sign-in').open")
         page.type("#sign-in input", token)
-        page.click("#sign-in button")
+        # Sign in just as another request is refused. That must not reopen the dialog, which would block all typing.
+        click_now = "() => window.clicked ??= !document.querySelector('#sign-in button').click()"
+        page.run(f"void import('./web/connection.js').then(({{ ask }}) => ask({{ op: 'status' }}, true, {click_now}))")
         page.wait_text("#headline", "You can only see keys")
         page.run(f"location.hash = 'keys/{quote(folder)}'")
         lists(page, ["a/", "b"])
