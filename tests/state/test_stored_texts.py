@@ -1,0 +1,90 @@
+"""Pins every text that the state machine can store.
+
+Sessions store replies, queues store errors, and the digest covers both. A node that words one of them differently gets
+a different digest during a rolling upgrade, concludes that its data is corrupt, and discards it.
+
+The texts are read from the source, so errors that no test provokes are pinned too. A new module in ddb/state/ is
+included automatically.
+"""
+
+import ast
+import importlib
+import inspect
+import pkgutil
+import re
+from pathlib import Path
+
+import pytest
+
+from ddb import state, wire
+from ddb.errors import BadRequest
+
+PINNED = Path(__file__).with_name("stored_texts.txt")
+NEVER_STORED = {"commands", "history", "job_records"}  # they validate requests and answer reads
+MODULES = [f"ddb.state.{one.name}" for one in pkgutil.iter_modules(state.__path__) if one.name not in NEVER_STORED]
+MODULES.append("ddb.engine.migration")
+ADVICE = "Restore the old text. Only a text for a new feature level may be added to stored_texts.txt."
+
+
+def template(node, names):
+    """The text of a literal. Constants are filled in, since a changed limit changes the text; variables become `{}`."""
+    if isinstance(node, ast.Constant):
+        return node.value.decode("latin-1") if isinstance(node.value, bytes) else str(node.value)
+    if isinstance(node, ast.JoinedStr):
+        return "".join(template(part, names) for part in node.values)
+    inner = list(ast.walk(node.value))
+    if all(one.id.isupper() for one in inner if isinstance(one, ast.Name)):
+        return eval(ast.unparse(ast.JoinedStr([node])), dict(names))
+    words = "|".join(one.value for one in inner if isinstance(one, ast.Constant) and isinstance(one.value, str))
+    conversion = f"!{node.conversion:c}" if node.conversion > 0 else ""
+    return "{" + words + conversion + (f":{template(node.format_spec, names)}" if node.format_spec else "") + "}"
+
+
+def texts(node, names, error=""):
+    """All prose and pieces of JSON under `node`, each with the code of the error that it is passed to."""
+    match node:
+        case ast.Expr(ast.Constant()) | ast.Assert() | ast.Call(ast.Name("invariant")):
+            return
+        case ast.Constant(str() | bytes()) | ast.JoinedStr():
+            if re.search(r'[ "…]', text := template(node, names)):
+                yield error + text
+            return
+        case ast.Call(ast.Name(called)) if hasattr(names.get(called), "code"):
+            error = f"{names[called].code}: "
+    for child in ast.iter_child_nodes(node):
+        yield from texts(child, names, error)
+
+
+def texts_of(name, old="", new=""):
+    module = importlib.import_module(name)
+    tree = ast.parse(inspect.getsource(module).replace(old, new))
+    if name == "ddb.engine.migration":
+        (tree,) = (node for node in tree.body if getattr(node, "name", "") == "_OldStateMachine")
+    return {repr(text) for text in texts(tree, vars(module))}
+
+
+def test_no_stored_text_has_changed():
+    found = {text for name in MODULES for text in texts_of(name)}
+    assert found == set(PINNED.read_text(encoding="utf-8").splitlines()), ADVICE
+
+
+def test_the_encoding_of_a_stored_error_has_not_changed():
+    expected = r'{"ok":false,"error":"bad_request","message":"\"🙂\\","lease":7}'
+    assert wire.failure(BadRequest('"🙂\\', lease=7)) == expected.encode()
+
+
+@pytest.mark.parametrize(
+    ("module", "old", "new"),
+    [
+        ("queues", " (any more)", ""),
+        ("queues", "worker's lease ended", "worker's lease expired"),
+        ("leases", "{KEYS_MAX}", "{KEYS_MAX + 1}"),
+        ("leases", "{LEASES_MAX}", "{LEASES_MAX:,}"),
+        ("leases", "{lease} ", "{lease:,} "),
+        ("leases", "TooLarge(", "BadRequest("),
+        ("rights", "'write'", "'modify'"),
+        ("kv", '"deleted":0', '"deleted": 0'),
+    ],
+)
+def test_small_edits_are_noticed(module, old, new):
+    assert texts_of(f"ddb.state.{module}", old, new) - set(PINNED.read_text(encoding="utf-8").splitlines())
