@@ -45,6 +45,7 @@ from ddb.process import own_code, parent, standard_error, systemd
 from ddb.process.commands import own_command
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.messages import Call, CallReply, Configuration, Message
+from ddb.protocol.phrases import LISTENING_ON
 from ddb.service.handlers import NodeService
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.disk import Disk
@@ -99,7 +100,7 @@ class Node:
         identity = advertising.identity(name, server.addresses, port, raft.config, started_at)
         if settings.insecure and identity.requires_tls(raft.config):
             log.warning("--insecure has no effect, because %s belongs to a secured cluster.", data.path)
-        log.info("listening on %s", wire.format_address(settings.host, port))
+        log.info("%s %s", LISTENING_ON, wire.format_address(settings.host, port))
         return identity, server, engine
 
     def _build_cluster(self, settings: NodeSettings, opened: ExitStack) -> Cluster:

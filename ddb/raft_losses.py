@@ -16,14 +16,10 @@ Invariant: no check fails as long as all disks keep what they have saved.
 
 from __future__ import annotations
 
-from typing import Final
-
 from ddb.errors import Fatal, Superseded
 from ddb.protocol.messages import Append, Batch, Configuration, InstallSnapshot
+from ddb.protocol.phrases import LOST
 from ddb.raftlog import RaftLog
-
-LOST: Final = "Acknowledged writes may be lost."
-"""The message of every `WritesLost` begins with this. It marks set-aside data that may be the only copy of a write."""
 
 
 class WritesLost(Superseded):

@@ -39,6 +39,7 @@ from ddb.process import own_code, parent, standard_error, systemd
 from ddb.protocol.help import Help
 from ddb.protocol.messages import Contact
 from ddb.protocol.operations import REGISTRY_OPERATIONS, REGISTRY_TOPICS
+from ddb.protocol.phrases import LISTENING_ON, OP_MUST_BE, REFUSED_BY_REGISTRY, REGISTERED
 from ddb.protocol.unknown_fields import check_unknown
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed
 from ddb.storage.rescue import CHECK_EVERY_S
@@ -119,7 +120,7 @@ class Registry:
         op = request.get("op")
         if type(op) is not str or op not in self.operations:
             raise BadRequest(
-                f"`op` must be one of {', '.join(sorted(self.operations))}, because this is the registry."
+                f"{OP_MUST_BE} one of {', '.join(sorted(self.operations))}, {REFUSED_BY_REGISTRY}."
                 f"{self._help.suggestion(op) if type(op) is str else ''} "
                 "Ask a node, or name this address to the client as its registry."
             )
@@ -204,7 +205,7 @@ class Registry:
         if cluster is None and self._refused_from == (node.address, node.source):  # it has returned as a new node
             self._second_cluster_seen_at = float("-inf")
         if known is None or known.address != node.address:
-            log.info("Registered node %s at IP %s", node.id, node.address)
+            log.info(REGISTERED, node.id, node.address)
         removed = {"removed": self._bootstrap.grant.removed} if self._bootstrap.grant.removed else {}
         other_hosts = {"other_hosts": True} if any(n.cluster for n in apart) else {}
         return {"ttl": self._ttl_s, **self._list(request), **self._warning(), **removed, **other_hosts}
@@ -380,7 +381,7 @@ def main(arguments: list[str] | None = None) -> int:
             files = registry.watch_files()
             server.serve(registry, access)
             where = wire.format_address(settings.host or server.address[0], server.address[1])
-            log.info("registry listening on %s, data in %s", where, settings.data_dir)
+            log.info("registry %s %s, data in %s", LISTENING_ON, where, settings.data_dir)
             if registry.cluster is not None:
                 log.info("serves the cluster %s", registry.cluster)
             if parent.exists():

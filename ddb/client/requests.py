@@ -8,6 +8,7 @@ from typing import Any, Final, Literal, Protocol, TypedDict, TypeVar
 
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError
+from ddb.protocol.phrases import LARGE_RANGES, LEASE_GRANT, LONG_REPLY, MANY_RANGES
 
 T = TypeVar("T")
 IN_PYTHON: Final = {
@@ -17,14 +18,13 @@ IN_PYTHON: Final = {
     "`to`": "`to_rev`",
     "`max_lag`": "`max_lag_s`",
     "`ttl`": "`ttl_s`",
-    "lease_grant": "`db.lease`",
+    LEASE_GRANT: "`db.lease`",
 }
 """Maps the protocol's names in a server's error messages to the Python client's names. `explain` replaces them."""
-LONG_REPLY: Final = "where a session keeps"
 BEFORE_UPGRADE: Final = {
     LONG_REPLY: "a session takes replies of any size",
-    "The ranges in these conditions have": "the two conditions that `tx.items` puts on a range count its keys once",
-    "more than 20 conditions on ranges": "20 ranges may have two conditions each, as `tx.items` needs",
+    LARGE_RANGES: "the two conditions that `tx.items` puts on a range count its keys once",
+    MANY_RANGES: "20 ranges may have two conditions each, as `tx.items` needs",
 }
 """Maps fragments of the errors that only a cluster of 5.0.0 gives to the relaxed rule that an upgrade brings. The
 client adds this advice, because nodes of all versions must word these errors identically."""

@@ -20,6 +20,7 @@ from ddb.net.connection import Connection
 from ddb.net.loop import Loop, Timer
 from ddb.net.this_host import LOOKUP_TIMEOUT_S
 from ddb.protocol.messages import Contact
+from ddb.protocol.phrases import NO_OPERATION
 from ddb.security.joining import REACH_REGISTRY
 
 log = logging.getLogger(__name__)
@@ -165,7 +166,7 @@ class Discovery:
 
     def _registered(self, reply: dict[str, Any]) -> None:
         self.refusal = reply.get("error")
-        if str(reply.get("message")).startswith("There is no operation 'register'"):  # as a node answers
+        if str(reply.get("message")).startswith(f"{NO_OPERATION} 'register'"):  # as a node answers
             self._refused(IS_A_NODE)
             return
         if reply.get("ok") is not True:

@@ -20,14 +20,14 @@ from ddb.engine.disk_space import DiskSpace
 from ddb.engine.idleness import Idleness
 from ddb.engine.key_expiry import KeyExpiry
 from ddb.engine.lease_expiry import LeaseExpiry
-from ddb.engine.missing_files import WIPED, MissingFiles
+from ddb.engine.missing_files import MissingFiles
 from ddb.engine.snapshot_transfer import SnapshotTransfer
 from ddb.errors import CorruptStore, Fatal
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.messages import Batch, Configuration, Message
+from ddb.protocol.phrases import LOST, WIPED
 from ddb.protocol.waiter import Continuation
 from ddb.raft import UNSAVED_BATCHES_MAX, Raft
-from ddb.raft_losses import LOST
 from ddb.raftlog import HELD_BYTES_MAX, RaftLog
 from ddb.replica.full_disks import WorkerBudget
 from ddb.replica.replica import Callbacks, Replica

@@ -23,9 +23,10 @@ import time
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Final, Protocol, TypeVar
+from typing import Protocol, TypeVar
 
 from ddb.errors import DdbError
+from ddb.protocol.phrases import WIPED
 from ddb.storage.data_directory import DataDirectory, encode_identity, new_set_aside_folder
 from ddb.storage.disk import Disk, read_file
 from ddb.storage.log import Log
@@ -41,8 +42,6 @@ from ddb.storage.rescue import (
 from ddb.store import Store
 
 log = logging.getLogger("ddb.node")
-
-WIPED: Final = "The data directory was deleted or replaced while its node ran."
 
 
 class Closable(Protocol):

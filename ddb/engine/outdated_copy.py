@@ -12,8 +12,8 @@ from glob import glob
 from pathlib import Path
 from shlex import quote
 
-from ddb.engine.missing_files import WIPED
 from ddb.errors import DdbError, StartupError
+from ddb.protocol.phrases import WIPED
 from ddb.storage.data_directory import Identity, lock_directory, read_identity
 from ddb.storage.disk import Disk, read_file
 from ddb.storage.log import Log

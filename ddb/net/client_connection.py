@@ -47,10 +47,11 @@ from ddb.net.streams import LAST_CHUNK, Event, Stream, as_frame, as_line, as_sse
 from ddb.protocol import unknown_fields, words
 from ddb.protocol.help import as_text
 from ddb.protocol.operations import Action, Operation, Ordering, properties
+from ddb.protocol.phrases import CLOSED_BY_PEER, ONLY_ENCRYPTED
 from ddb.wire import VALUES_MAX, FrameBuffer, LineBuffer, decode, decode_trusted, encode, failure, splice
 
 PLAIN_REFUSED: Final = (
-    "This server takes only encrypted connections, from clients that have credentials: give ddb `--credentials FILE`, "
+    f"This server {ONLY_ENCRYPTED}, from clients that have credentials: give ddb `--credentials FILE`, "
     "and curl an https:// address, `--cacert FILE` and a token."
 )
 INSTEAD_OF_NC: Final = " Instead of nc, use `openssl s_client -quiet -connect HOST:PORT`, and send `help`."
@@ -242,7 +243,7 @@ class ClientConnection(Connection):
             # arrived.
             self.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, HELLO_HEAD_BYTES)
         else:  # the kernel has reported an incomplete header anyway, so the client has closed the connection
-            self.end("closed by the other side")
+            self.end(CLOSED_BY_PEER)
 
     def _start_tls(self) -> None:
         """Replace the plain socket with one that encrypts."""
@@ -255,7 +256,7 @@ class ClientConnection(Connection):
         try:
             self.sock = self.access.encrypt(plain)
         except OSError:
-            self.end("closed by the other side")
+            self.end(CLOSED_BY_PEER)
             return
         self.is_encrypted = True
         self.watch()
@@ -317,7 +318,7 @@ class ClientConnection(Connection):
         if self._start and (data := self._open(b"")):  # the input has ended inside its first line
             self.receive(data)
         if self.parser is None or self.has_heartbeats:
-            self.end("closed by the other side")
+            self.end(CLOSED_BY_PEER)
             return
         if self.stream is not None:
             return

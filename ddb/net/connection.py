@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol
 
 from ddb.net.addresses import Encrypt, dial, why
 from ddb.net.streams import Stream
+from ddb.protocol.phrases import CLOSED_BY_PEER, CLOSED_HERE
 from ddb.wire import FrameBuffer
 
 log = logging.getLogger(__name__)
@@ -151,7 +152,7 @@ class Connection:
         def connected(sock: socket.socket) -> None:
             if self.closed:
                 sock.close()
-                self.end("closed here")
+                self.end(CLOSED_HERE)
                 return
             prepare(sock)
             prepare_for_peer(sock)
@@ -254,7 +255,7 @@ class Connection:
     def _input_ended(self) -> None:
         self.ended = True
         if self._lingering:
-            self.end("closed here")
+            self.end(CLOSED_HERE)
         else:
             self.watch()
             self.receive_end()
@@ -275,12 +276,12 @@ class Connection:
 
     def receive_end(self) -> None:
         """The other side has finished sending. Between members, that ends the connection."""
-        self.end("closed by the other side")
+        self.end(CLOSED_BY_PEER)
 
     # -- closing
 
     def close(self) -> None:
-        self.end("closed here")
+        self.end(CLOSED_HERE)
 
     def close_when_flushed(self) -> None:
         """End the connection once all output has been sent."""
@@ -298,7 +299,7 @@ class Connection:
         with contextlib.suppress(OSError):
             self.sock.shutdown(socket.SHUT_WR)  # with TLS, this sends close_notify (RFC 8446 §6.1)
         if self.ended:
-            self.end("closed here")
+            self.end(CLOSED_HERE)
             return
         self._lingering = True
         self._paused = False

@@ -37,6 +37,7 @@ from ddb.protocol.messages import (
     Message,
     TimeoutNow,
 )
+from ddb.protocol.phrases import CLOSED_BY_PEER, CLOSED_HERE
 
 log = logging.getLogger(__name__)
 
@@ -254,7 +255,7 @@ class Peers:
         if peer in self._inbound and self._inbound[peer].channel is channel:
             if urgent := self._inbound.pop(peer).urgent:
                 urgent.close_when_flushed()
-            if channel.reason != "closed by the other side":
+            if channel.reason != CLOSED_BY_PEER:
                 self.events.vanished(peer)
             self._report_lost_messages(peer)
 
@@ -410,7 +411,7 @@ class _Outbound:
             self._failures = 0
             self.refusal = {}
             self._logged.clear()
-        elif self.channel.reason not in {*self._logged, "closed here"}:
+        elif self.channel.reason not in {*self._logged, CLOSED_HERE}:
             self._logged.add(self.channel.reason)
             name = self._peers.contacts[self._peer].name
             log.warning("Node %s at %s can't be reached (%s).", name, self._address, self.channel.reason)

@@ -20,6 +20,8 @@ import threading
 import time
 from typing import Final
 
+from ddb.protocol.phrases import STARTED
+
 PID: Final = "DDB_PARENT"  # the environment variable that holds the program's process id
 POLL_S: Final = 0.2
 # The server kills itself if it still runs this long after its parent has ended. A graceful shutdown always takes less
@@ -39,12 +41,12 @@ def exists() -> bool:
 def started_message(address: str, doing: str) -> str:
     """The log line with which a server tells its parent that it is ready. It names the process, because two servers may
     have been given the same log file by mistake."""
-    return f"process {os.getpid()} has started at {address} and {doing}"
+    return STARTED % (os.getpid(), address) + doing
 
 
 def started_address(pid: int, log: bytes) -> str | None:
     """The address in the `started_message` of the process `pid`, or None if `log` does not have that line yet."""
-    found = re.search(rb"process %d has started at (\S+) and " % pid, log)
+    found = re.search((STARTED % (pid, r"(\S+)")).encode(), log)
     return found[1].decode() if found else None
 
 

@@ -16,6 +16,7 @@ from ddb.errors import BadRequest
 from ddb.protocol import words
 from ddb.protocol.fields import meaning
 from ddb.protocol.operations import COMMON_FIELDS, ORDER_FIELDS, SESSION_FIELDS, Topics
+from ddb.protocol.phrases import NO_OPERATION
 from ddb.protocol.spelling import suggestion
 
 INTRODUCTION: Final = "Send one request on each line, in words or in JSON. Give more fields as name=value."
@@ -77,7 +78,7 @@ class Help:
         if op.lower() in ("quit", "exit"):
             return BadRequest("There is no operation for leaving. Hang up: in `nc`, press Ctrl-C.")
         case = " Operations are in lower case." if op != op.lower() else ""
-        return BadRequest(f"There is no operation {op[:60]!r}.{self.suggestion(op)}{case} `help` lists them all.")
+        return BadRequest(f"{NO_OPERATION} {op[:60]!r}.{self.suggestion(op)}{case} `help` lists them all.")
 
 
 def as_text(reply: dict[str, Any]) -> str:

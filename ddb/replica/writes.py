@@ -50,6 +50,7 @@ from ddb.protocol.grammar import (
     unwrapped,
 )
 from ddb.protocol.messages import Batch, Configuration, Forward, ForwardReply, FreeSpace
+from ddb.protocol.phrases import UPGRADE
 from ddb.protocol.waiter import Waiter
 from ddb.replica.fair_queue import ROW_BYTES, SMALL_ROWS, rows_touched
 from ddb.replica.full_disks import WorkerBudget, space_needed
@@ -70,7 +71,7 @@ FORWARDED_BYTES_MAX: Final = 16 << 20
 Further writes wait in its own, bounded queue."""
 NOT_DONE: Final = b"null"
 """The reply to a forwarded write that had no effect and never will. The follower may safely send that write again."""
-NEEDS_UPGRADE: Final = "This write works only after `ddb upgrade`, so nothing was done."
+NEEDS_UPGRADE: Final = f"This write works only after {UPGRADE}, so nothing was done."
 DECODED_VALUE_BYTES: Final = 32  # the size that `_size` counts for each decoded JSON value
 SMALL_BYTES: Final = 256  # a shorter entry counts only with its length: the limit on the number of writes suffices
 SLOW_BYTES: Final = 128 << 10  # an entry or batch of this size may have thousands of keys
@@ -570,7 +571,7 @@ def _refuse_too_new(writes: list[Write], level: int) -> list[Write]:
     others = []
     for write in writes:
         if write.has_ttl and level < EXPIRY_LEVEL:
-            write.waiter.fail(BadRequest("Keys can have a `ttl` only after `ddb upgrade`, so nothing was done."))
+            write.waiter.fail(BadRequest(f"Keys can have a `ttl` only after {UPGRADE}, so nothing was done."))
         elif not write.is_sure_put and level < level_of(write.command):
             write.waiter.fail(BadRequest(NEEDS_UPGRADE))
         else:

@@ -29,11 +29,12 @@ from ddb.net.client_connection import PLAIN_REFUSED, HttpResponder, Responder, a
 from ddb.net.request_order import Begin, RequestOrder
 from ddb.protocol.grammar import Command, unwrapped
 from ddb.protocol.operations import OPERATIONS, Action, Operation, Who
+from ddb.protocol.phrases import WAITS_TO_JOIN
 from ddb.replica.replica import Replica
 from ddb.security.credentials import hash_token
 from ddb.state.users import REVOKED, User
 
-NEW: Final = "This node is new, and waits to join a cluster. Its log says why if that takes long."
+NEW: Final = f"This node is new, and {WAITS_TO_JOIN} a cluster. Its log says why if that takes long."
 LEADERLESS: Final = "The node at {} runs, but has no leader, so it can't check credentials. Start the other nodes."
 LEADERLESS_METRICS: Final = (
     "# HELP ddb_has_leader Whether this node knows a leader.\n# TYPE ddb_has_leader gauge\nddb_has_leader 0\n"

@@ -16,6 +16,7 @@ from ddb.client.requests import Condition
 from ddb.client.results import Event, Item
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import TooLarge
+from ddb.protocol.phrases import LONG_REPLY
 from ddb.state.queue_keys import CLAIM, ITEM, PLACE_LENGTH, TICKETS, parse, place_of
 from ddb.state.queue_orders import completing
 
@@ -39,7 +40,7 @@ class PlainQueue(ExactlyOnceRecipe):
                 if await self._once(create, results.txn_result):
                     return last
             except TooLarge as error:
-                if requests.LONG_REPLY not in error.message:
+                if LONG_REPLY not in error.message:
                     raise
                 # The keys are free, but at feature level 1 a session can't keep the reply to so many puts.
                 await self._once({"op": "batch", "ops": create["then"]}, results.rev)

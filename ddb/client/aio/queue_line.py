@@ -20,6 +20,7 @@ from ddb.client.results import Item, ScanResult
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import from_wire
 from ddb.errors import BadRequest, DdbError, Forbidden, LockLost, NotInTime
+from ddb.protocol.phrases import UPGRADE
 from ddb.state.commands import TTL_MS_MAX, WHOLE_MAX
 from ddb.state.queue_keys import (
     CLAIM,
@@ -28,7 +29,6 @@ from ddb.state.queue_keys import (
 )
 from ddb.util.clock import now
 
-UPGRADE: Final = "`ddb upgrade`"  # each error that refuses an operation as too new names this command
 LOOKED_AT_MAX: Final = 200  # if a queue has more items than this, a consumer takes without reading their claims
 REMEMBERED_MAX: Final = 10_000  # a client remembers of this many queues whether they were empty
 

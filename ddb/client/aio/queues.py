@@ -17,7 +17,7 @@ from typing import Any, Protocol
 from ddb.client import requests, results
 from ddb.client.aio.core import Core
 from ddb.client.aio.queue_attempt import Attempt
-from ddb.client.aio.queue_line import UPGRADE, QueueLine, checked_wait_s
+from ddb.client.aio.queue_line import QueueLine, checked_wait_s
 from ddb.client.aio.queue_removal import Removal
 from ddb.client.aio.queue_worker import Worker
 from ddb.client.aio.recipe import ExactlyOnceRecipe
@@ -30,6 +30,7 @@ from ddb.client.runtime.runner import CutShort
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError, Forbidden
+from ddb.protocol.phrases import UPGRADE
 from ddb.state.queue_keys import (
     DEAD,
     INFO,

@@ -31,6 +31,7 @@ from ddb.client.runtime.aio import Subscripts, sleep
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, Conflict, DdbError, OutcomeUnknown, TooLarge
+from ddb.protocol.phrases import TRY_AGAIN
 from ddb.state.queue_keys import PRIORITY
 from ddb.util.clock import now
 from ddb.util.plural import plural
@@ -164,7 +165,7 @@ class Pipeline:
         progress = f"Calls known to have succeeded: {succeeded:,} of {len(calls):,}."
         # Retries stop well before the deadline. A short pipeline that got nowhere has met an outage instead.
         if took_s > timeout_s / 2 and (succeeded or len(calls) > _ADVISED_CALLS):
-            cause = error.message.partition("; try again")[0].rstrip(".")  # the same pipeline would fail again
+            cause = error.message.partition(TRY_AGAIN)[0].rstrip(".")  # the same pipeline would fail again
             error.message = (
                 f"The pipeline ran out of time. {progress} `timeout_s` ({timeout_s:g} s) covers the whole pipeline, so "
                 f"raise it, or send at most {_ADVISED_CALLS:,} calls at a time. The first error: {cause}."

@@ -20,7 +20,7 @@ from typing import Any, Protocol
 from ddb.client import requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.queue_attempt import Attempt
-from ddb.client.generated.queue_line import UPGRADE, QueueLine, checked_wait_s
+from ddb.client.generated.queue_line import QueueLine, checked_wait_s
 from ddb.client.generated.queue_removal import Removal
 from ddb.client.generated.queue_worker import Worker
 from ddb.client.generated.recipe import ExactlyOnceRecipe
@@ -33,6 +33,7 @@ from ddb.client.runtime.runner import CutShort
 from ddb.client.transport.timeouts import Deadline
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError, Forbidden
+from ddb.protocol.phrases import UPGRADE
 from ddb.state.queue_keys import (
     DEAD,
     INFO,

@@ -22,6 +22,7 @@ from ddb.errors import (
     NoLeader,
     Unreachable,
 )
+from ddb.protocol.phrases import NO_SERVER
 
 
 def final_error(call: CallState) -> DdbError:
@@ -44,7 +45,7 @@ def final_error(call: CallState) -> DdbError:
             return error
     if failures:
         failures += call.registry_failures.values()
-        return Unreachable(f"No server answered: {'; '.join(error.message for error in failures)}.")
+        return Unreachable(f"{NO_SERVER}{'; '.join(error.message for error in failures)}.")
     if call.registry_failures:
         reasons = "; ".join(error.message for error in call.registry_failures.values())
         return Unreachable(f"No node is known: {reasons}.")

@@ -23,10 +23,10 @@ from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import Answer, Failed, decoded, error_of, unconnected
 from ddb.errors import BadRequest, Overloaded, Unauthorized
 from ddb.protocol.grammar import EXPIRY_LEVEL, KEEP_TTL_LEVEL, QUEUE_REPAIR_LEVEL
+from ddb.protocol.phrases import REFUSED_BY_REGISTRY
 
 PING: Final = wire.encode({"op": "ping", "heartbeats": True})
 WHICH_CLUSTER: Final = wire.encode({"op": "status"})  # nodes of every version answer this, to every user
-REFUSED_BY_REGISTRY: Final = "because this is the registry"  # in its error for an operation that only nodes have
 UNKNOWN: Final = object()
 READING_FRESH_S: Final = 30.0  # after this long the node's clock is read again, because clocks drift apart
 SLOWEST_MS_PER_S: Final = 999  # the client assumes that a node's clock runs at most 0.1% slower than its own

@@ -13,8 +13,8 @@ from typing import Any, Final
 from ddb.client.bare import BareClient
 from ddb.client.generated.client import Client, connect
 from ddb.client.generated.core import known_ids
-from ddb.client.transport.handshake import REFUSED_BY_REGISTRY
 from ddb.errors import DdbError, Unauthorized, Unreachable, WrongCluster
+from ddb.protocol.phrases import NO_SERVER, REFUSED_BY_REGISTRY, WAITS_TO_JOIN
 from ddb.tools.admin import links
 from ddb.util.plural import plural
 from ddb.util.terminal import aligned, paint
@@ -205,7 +205,7 @@ def _why_no_leader(views: Sequence[View]) -> str:
     answers = [view.status for view in views if view.status is not None]
     running = [view.address for view in views if view.lacks_leader]
     if running and not answers:
-        if all("waits to join" in str(view.error) for view in views if view.lacks_leader):
+        if all(WAITS_TO_JOIN in str(view.error) for view in views if view.lacks_leader):
             return _not_joined(views)
         return (
             f"There is no leader, so the running nodes can't check credentials: {', '.join(running)}. Start the other "
@@ -293,7 +293,7 @@ def warnings(views: Sequence[View]) -> list[str]:
             found[f"{len(same)} members are called {name}: {which}. Start each with a --name of its own."] = None
     leader = unreached_leader(views)
     if leader and leader.error and not isinstance(leader.error, Unauthorized | WrongCluster):
-        reason = leader.error.message.removeprefix("No server answered: ")
+        reason = leader.error.message.removeprefix(NO_SERVER)
         found[f"{leader.name} is the leader, but can't be reached from here: {reason}"] = None
     asked = ", ".join(view.name for view in views if view.status is not None)
     refusing = ", ".join(view.name for view in views if view.wants_credentials)

@@ -29,7 +29,7 @@ from ddb.engine.engine import recovered_log
 from ddb.engine.migration import migrate
 from ddb.errors import CorruptStore, StartupError
 from ddb.protocol.messages import Configuration
-from ddb.raft_losses import LOST
+from ddb.protocol.phrases import LOST
 from ddb.security.tls import machine_of
 from ddb.state.queue_numbers import EARLIEST_US
 from ddb.storage import sqlite_snapshot

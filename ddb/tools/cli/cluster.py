@@ -16,6 +16,7 @@ from ddb import wire
 from ddb.client.generated.client import Client
 from ddb.client.transport.servers import OF_REGISTRY
 from ddb.errors import DdbError, Unreachable
+from ddb.protocol.phrases import NO_SERVER
 from ddb.tools.admin import cluster_status
 from ddb.tools.admin.cluster_status import View
 from ddb.tools.cli import calls
@@ -63,8 +64,8 @@ def status(client: Client, args: argparse.Namespace) -> int:
         shown = [replace(view, address=safe_for(sys.stdout, view.address)) for view in views]  # it may be a path
         say_verbatim("\n".join(cluster_status.status_lines(shown, wants_colour(sys.stdout))))
     if not answered:
-        reasons = [view.error.message.removeprefix("No server answered: ").rstrip(".") for view in views if view.error]
-        raise Unreachable(f"No server answered: {'; '.join(dict.fromkeys(reasons))}.")
+        reasons = [view.error.message.removeprefix(NO_SERVER).rstrip(".") for view in views if view.error]
+        raise Unreachable(f"{NO_SERVER}{'; '.join(dict.fromkeys(reasons))}.")
     for warning in [*warnings, *filter(None, [trouble])]:
         complain(warning)
     return UNREACHABLE if trouble else OK

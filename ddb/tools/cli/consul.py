@@ -15,6 +15,7 @@ from ddb.client.bare import follow_registry
 from ddb.client.generated.client import Client
 from ddb.client.transport.servers import VARIABLE, is_local
 from ddb.config import host_names
+from ddb.protocol.phrases import LISTENING_ON
 from ddb.security.credentials import new_token
 from ddb.tools.cli.arguments import Argument, command, non_empty
 from ddb.tools.cli.console import OK, UsageError, complain, say
@@ -67,7 +68,9 @@ def consul(client: Client, args: argparse.Namespace) -> int:
     agent = Agent(args.node or socket.gethostname(), args.datacenter, args.session_ttl_min)
 
     def announce() -> None:
-        say(f"Consul's API is listening on 127.0.0.1:{listeners[0].getsockname()[1]} for the cluster at {args.server}")
+        say(
+            f"Consul's API is {LISTENING_ON} 127.0.0.1:{listeners[0].getsockname()[1]} for the cluster at {args.server}"
+        )
         sys.stdout.flush()
 
     db = aio.connect(client.given, timeout_s=args.timeout, discover=args.discover, exactly_once=True)

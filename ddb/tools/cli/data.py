@@ -12,6 +12,7 @@ from ddb.client.bare import Sender
 from ddb.client.requests import given
 from ddb.client.values import from_wire
 from ddb.errors import BadRequest, DdbError, TooLarge
+from ddb.protocol.phrases import NOT_AN_INTEGER
 from ddb.tools.cli import calls, console
 from ddb.tools.cli.arguments import (
     END,
@@ -375,7 +376,7 @@ def incr(client: Sender, args: argparse.Namespace) -> int:
     try:
         reply = client.call({"op": "incr", "key": key, "by": args.by, **given(ttl=args.ttl)})
     except BadRequest as error:
-        found = client.call({"op": "get", "key": key}) if "not an integer" in error.message else {}
+        found = client.call({"op": "get", "key": key}) if NOT_AN_INTEGER in error.message else {}
         if isinstance(found.get("value"), str):
             raise BadRequest(f"{error.message} It is text. {_how_to_convert(args, key, found)}") from None
         raise

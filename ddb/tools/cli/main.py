@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Final
 from ddb.client.bare import BareClient, answering_registry, follow_registry
 from ddb.client.transport.servers import VARIABLE, using
 from ddb.errors import BadRequest, DdbError, NoLeader, StartupError, Timeout, Unreachable
+from ddb.protocol.phrases import LEASE_GRANT, ONLY_ENCRYPTED, OP_MUST_BE
 from ddb.tools.cli.arguments import (
     COMMANDS,
     DEFAULT_SERVER,
@@ -234,7 +235,7 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace, ne
             client.call({"op": "status"})  # so that `client.servers` has the nodes
         return one.run(client, args)
     except DdbError as error:
-        if "takes only encrypted connections" in error.message:
+        if ONLY_ENCRYPTED in error.message:
             raise type(error)(f"{error.message} {WHERE_CREDENTIALS_ARE}") from None
         if error.exit_code == UNREACHABLE or isinstance(error, Timeout):
             from ddb.tools.admin import cluster_status
@@ -249,12 +250,12 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace, ne
             if registry and isinstance(error, Unreachable) and not any(view.status or view.is_hidden for view in views):
                 advice = cluster_status.why_no_node(registry, client.servers, error.message)
                 raise Unreachable(f"{error.message} {advice}") from None
-        if isinstance(error, BadRequest) and error.message.startswith("`op` must be"):
+        if isinstance(error, BadRequest) and error.message.startswith(OP_MUST_BE):
             raise BadRequest(
                 f"{args.server} does not know this command. If it is a registry, use --server registry={args.server}."
             ) from None
-        if isinstance(error, BadRequest) and "lease_grant" in error.message:
-            raise NotFound(error.message.replace("lease_grant", "`ddb lease grant`")) from None
+        if isinstance(error, BadRequest) and LEASE_GRANT in error.message:
+            raise NotFound(error.message.replace(LEASE_GRANT, "`ddb lease grant`")) from None
         if isinstance(error, Unreachable) and any(server in error.message for server in client.servers):
             if client.given == (f"{args.server}:{NODE_PORT}",):
                 raise Unreachable(f"{error.message} If that host runs the registry, use -ra {args.server}.") from None

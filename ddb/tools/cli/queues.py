@@ -14,10 +14,10 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from ddb.client.generated.client import Client
-from ddb.client.generated.queue_line import UPGRADE
 from ddb.client.generated.queues import Queue
 from ddb.client.values import from_wire
 from ddb.errors import BadRequest, DdbError
+from ddb.protocol.phrases import UPGRADE
 from ddb.state.commands import WHOLE_MAX
 from ddb.state.queue_keys import PRIORITY, PRIORITY_MAX
 from ddb.tools.admin import queue_summary, recipes

@@ -28,11 +28,12 @@ from typing import Final
 
 from ddb.errors import StartupError
 from ddb.process import own_code, parent
+from ddb.protocol.phrases import LISTENING_ON
 from ddb.tracing.faults import FILE as FAULTS_VARIABLE
 
 FAULTS: Final = "faults"
 """The name of the file, next to the logs, to which nodes append the faults that a user requests on the live page."""
-LISTENING: Final = re.compile(rb"listening on (\S+:\d+)\D")
+LISTENING: Final = re.compile(LISTENING_ON.encode() + rb" (\S+:\d+)\D")
 TAIL_LINES: Final = 10
 POLL_S: Final = 0.01
 STOP_TIMEOUT_S: Final = parent.LEAVE_S

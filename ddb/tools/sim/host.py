@@ -23,6 +23,7 @@ from ddb.net.limits import Limits
 from ddb.net.long_requests import LongRequests
 from ddb.net.server import Server
 from ddb.process.operating_system import OperatingSystem, Worker
+from ddb.protocol.phrases import CLOSED_HERE
 from ddb.storage.disk import Disk
 from ddb.storage.group_commit import LogWriter
 from ddb.storage.log import Log
@@ -383,7 +384,7 @@ class SimLoop:
 
     def close(self) -> None:
         for end in list(self._host.ends.values()):
-            end.end("closed here")
+            end.end(CLOSED_HERE)
 
 
 class SimWriter(LogWriter):

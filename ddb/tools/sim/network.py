@@ -23,6 +23,7 @@ from typing import Any, Final, Protocol
 from ddb import wire
 from ddb.errors import DdbError
 from ddb.net.connection import PEER_FRAME_BYTES_MAX, PEER_TIMEOUT_S
+from ddb.protocol.phrases import CLOSED_BY_PEER, CLOSED_HERE
 from ddb.tools.sim.clock import Actor, Clock
 
 LATENCY_S: Final = 0.0004
@@ -201,7 +202,7 @@ class Network:
         if pieces:
             self.clock.at(due_at, end.far.host, end.far.arrive, pieces)
         if fin:
-            self.clock.at(due_at, end.far.host, end.far.end, "closed by the other side")
+            self.clock.at(due_at, end.far.host, end.far.end, CLOSED_BY_PEER)
 
     def _inject_faults(self, end: Connection, pieces: list[bytes]) -> list[bytes]:
         """Randomly lose, duplicate or delay the Raft messages among `pieces`, and return the pieces that arrive
@@ -334,7 +335,7 @@ class Connection:
         """Finish connecting: the other side has accepted the connection."""
         self.established = True
         if self.closed:
-            self.end("closed here")
+            self.end(CLOSED_HERE)
             return
         if self._out:
             self.host.dirty.append(self)
@@ -359,7 +360,7 @@ class Connection:
         self.output_bytes = 0
         self.network.transmit(self, out, self.closed)
         if self.closed:
-            self._over("closed here")
+            self._over(CLOSED_HERE)
 
     def arrive(self, pieces: list[bytes]) -> None:
         """Parse the `pieces` that the network has delivered, and handle each complete frame."""
@@ -378,7 +379,7 @@ class Connection:
                 self.end("sent something that is no frame")
 
     def close(self) -> None:
-        self.end("closed here")
+        self.end(CLOSED_HERE)
 
     def close_when_flushed(self) -> None:
         if not self.closed:
