@@ -23,4 +23,4 @@ class HttpHosts:
 
     names: frozenset[str]  # this server's own host names, in lower case
     writers: tuple[str, ...]  # web pages that were loaded from these hosts may send writes
-    pages: Collection[str] = ()  # HOST:PORT of other members, whose live pages may read and write here
+    pages: Collection[str] = ()  # HOST:PORT of other members, whose dashboards may read and write here

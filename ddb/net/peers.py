@@ -113,7 +113,7 @@ class Peers:
         self.bind_host = bind_host
         self.contacts: dict[str, Contact] = {}
         self.silent = False
-        self.isolated = False  # the live page simulates a partition: messages are dropped, connections stay open
+        self.isolated = False  # the dashboard simulates a partition: messages are dropped, connections stay open
         self._own_id = own_id
         self._last_error = ""
         self._outbound: dict[str, _Outbound] = {}
@@ -460,6 +460,6 @@ def _is_urgent(message: Message, pieces: tuple[bytes, ...]) -> bool:
 
 
 def _passes_isolation(message: Message) -> bool:
-    """Whether `message` gets through a simulated partition. The live page must still be able to watch the isolated
+    """Whether `message` gets through a simulated partition. The dashboard must still be able to watch the isolated
     member and to end the partition. Every CallReply passes, because it answers a Call that was let through."""
     return type(message) is CallReply or (type(message) is Call and message.request.get("op") in ("trace", "fault"))

@@ -295,7 +295,7 @@ TOPICS: Final[Topics] = {
     "Users": _USERS,
     "This node": _THIS_NODE,
     "Cluster": _CLUSTER,
-    "Live page": _LIVE_PAGE,
+    "Dashboard": _LIVE_PAGE,
 }
 OPERATIONS: Final = {op: operation for topic in TOPICS.values() for op, operation in topic.items()}
 """The operations of a node."""

@@ -1,4 +1,4 @@
-"""The operations `health` and `fault`, which the live page uses. Each request names a member, and the node that
+"""The operations `health` and `fault`, which the dashboard uses. Each request names a member, and the node that
 receives it passes it on to that member."""
 
 from __future__ import annotations

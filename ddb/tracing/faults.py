@@ -1,4 +1,4 @@
-"""Fault injection: on the live page of a cluster that `ddb up` runs, visitors can break nodes and watch the effect.
+"""Fault injection: on the dashboard of a cluster that `ddb up` runs, visitors can break nodes and watch the effect.
 
 A node can't restart itself. So to kill, freeze or restart a node, it appends a line to a file that `ddb up` reads
 (tools/local/faults_and_restarts.py). Only isolation is done by the node itself: it drops the messages to and from other

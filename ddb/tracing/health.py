@@ -1,4 +1,4 @@
-"""A node's health over the last hour: one sample every ten seconds, for the plots of the live page."""
+"""A node's health over the last hour: one sample every ten seconds, for the plots of the dashboard."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ class Health:
         self._loop.every(EVERY_S, self._sample)
 
     def leave_out(self, op: str) -> None:
-        """Don't count this request, which the live page has sent to keep itself up to date."""
+        """Don't count this request, which the dashboard has sent to keep itself up to date."""
         self._page_reads += op in _COUNTED
 
     def _sample(self) -> None:

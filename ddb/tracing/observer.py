@@ -1,4 +1,4 @@
-"""Hooks that show what a running node does, for the live page (recorder.py) and for the simulator.
+"""Hooks that show what a running node does, for the dashboard (recorder.py) and for the simulator.
 
 `observe` wraps a few methods of the replica at run time, so that each also calls an `Observer`. The core has no code
 for this, so a node that nobody observes has no overhead.

@@ -1,4 +1,4 @@
-"""The live page: its files, and how a node serves them. Begin with index.html and main.js.
+"""The dashboard: its files, and how a node serves them. Begin with index.html and main.js.
 
 The page loads nothing from other servers. Its Content-Security-Policy lets it connect only to the members of the
 cluster, so that it can switch to another member if this node dies. The policy of an open page can't change. So when the

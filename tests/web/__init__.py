@@ -1,1 +1,1 @@
-"""Tests of the live page, in a real browser, on real clusters."""
+"""Tests of the dashboard, in a real browser, on real clusters."""

@@ -1,4 +1,4 @@
-"""The live page's picture as a reader sees it: its labels, its logs, and where they are on the screen."""
+"""The dashboard's picture as a reader sees it: its labels, its logs, and where they are on the screen."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The live page on a simulated cluster. The same steps always draw the same picture, however busy the machine is."""
+"""The dashboard on a simulated cluster. The same steps always draw the same picture, however busy the machine is."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The live page against a fake cluster inside the browser, whose failures and timing the test controls."""
+"""The dashboard against a fake cluster inside the browser, whose failures and timing the test controls."""
 
 from __future__ import annotations
 

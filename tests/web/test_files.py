@@ -1,4 +1,4 @@
-"""The files of the live page, and how they are served."""
+"""The files of the dashboard, and how they are served."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The view *Health* of the live page: its plots, their axes and their legends."""
+"""The view *Health* of the dashboard: its plots, their axes and their legends."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The view *Keys* of the live page: folders, the search and the editor."""
+"""The view *Keys* of the dashboard: folders, the search and the editor."""
 
 from __future__ import annotations
 

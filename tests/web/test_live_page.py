@@ -1,4 +1,4 @@
-"""Under `ddb up`, visitors of the live page may break nodes, which heal again."""
+"""Under `ddb up`, visitors of the dashboard may break nodes, which heal again."""
 
 from __future__ import annotations
 

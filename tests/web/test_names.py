@@ -1,4 +1,4 @@
-"""Long names of members stay distinguishable on the live page."""
+"""Long names of members stay distinguishable on the dashboard."""
 
 from __future__ import annotations
 

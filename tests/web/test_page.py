@@ -1,4 +1,4 @@
-"""The live page at `/` of every node, as its visitors see it."""
+"""The dashboard at `/` of every node, as its visitors see it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The view *Work* of the live page, and the page's layout."""
+"""The view *Work* of the dashboard, and the page's layout."""
 
 from __future__ import annotations
 

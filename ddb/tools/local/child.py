@@ -32,7 +32,7 @@ from ddb.protocol.phrases import LISTENING_ON
 from ddb.tracing.faults import FILE as FAULTS_VARIABLE
 
 FAULTS: Final = "faults"
-"""The name of the file, next to the logs, to which nodes append the faults that a user requests on the live page."""
+"""The name of the file, next to the logs, to which nodes append the faults that a user requests on the dashboard."""
 LISTENING: Final = re.compile(LISTENING_ON.encode() + rb" (\S+:\d+)\D")
 TAIL_LINES: Final = 10
 POLL_S: Final = 0.01

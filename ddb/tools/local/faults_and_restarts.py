@@ -1,4 +1,4 @@
-"""How `ddb up` injects the faults that the live page asks for (tracing/faults.py), and heals them.
+"""How `ddb up` injects the faults that the dashboard asks for (tracing/faults.py), and heals them.
 
 A server that was killed or stopped is restarted after a while, even if the signal came from a shell. A server that
 exited with an error stays down.
@@ -71,13 +71,13 @@ class FaultInjector:
             self._heal_at[server.name] = time.monotonic() + self._heal_s
             if server.name not in self._prolonged:
                 self._prolonged.add(server.name)
-                self._say(f"{server.name} stays down for as long as the tour on the live page needs it.")
+                self._say(f"{server.name} stays down for as long as the tour on the dashboard needs it.")
 
     def _report_exit(self, server: Child, status: int) -> None:
         if status > 0:
             self._heal_at.pop(server.name, None)
             self._say(f"{server.name} exited with code {status}: {server.last_message()}")
-            self._say("  `ddb up` restarts it only if you press Restart on the live page.")
+            self._say("  `ddb up` restarts it only if you press Restart on the dashboard.")
         elif status < 0:
             self._heal_later(server, f"was killed by {signal.Signals(-status).name}")
         else:

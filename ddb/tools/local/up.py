@@ -62,7 +62,7 @@ def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator
     views = views_of(settings, nodes)
     leader = cluster_status.leader_of(views)
     leading = next((node for node in nodes if leader and node.name == leader.name), nodes[0])
-    # Suggest the live page of a follower, because the commands below invite the user to kill the leader.
+    # Suggest the dashboard of a follower, because the commands below invite the user to kill the leader.
     watched = next((node for node in nodes if node is not leading), leading)
     yield from cluster_status.status_lines(views, colour)
     yield ""
