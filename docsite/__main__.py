@@ -8,7 +8,7 @@ from tempfile import TemporaryDirectory
 
 from sphinx.cmd.build import build_main
 
-from docsite import mermaid
+from docsite.libraries import LIBRARIES, download
 from docsite.links import broken_links
 
 
@@ -17,7 +17,7 @@ def main() -> None:
     if sys.argv[1:] or not Path("docs/README.md").is_file():
         sys.exit("Run `python -m docsite` without arguments in the root of the repository, or use `bin/test -e docs`.")
     site = Path("build/site").absolute()
-    library = mermaid.download(site.parent)
+    libraries = {package: download(package, site.parent) for package in LIBRARIES}
     if site.exists():
         shutil.rmtree(site)
     sys.stderr.write("Building the site. This can take a minute.\n")
@@ -25,7 +25,8 @@ def main() -> None:
     with TemporaryDirectory() as cache:
         if build_main(["--quiet", "--fail-on-warning", "-c", str(Path(__file__).parent), "-d", cache, ".", str(site)]):
             sys.exit("The build failed. See the messages above.")
-    shutil.copytree(library, site / "_static/mermaid")
+    for package, library in libraries.items():
+        shutil.copytree(library, site / "_static" / package)
     shutil.copy(site / "README.html", site / "index.html")
     if broken := sorted(set(broken_links(site))):
         sys.exit("\n".join([*broken, "The build failed. Fix these links in the Markdown."]))
