@@ -1,5 +1,7 @@
 """ddb: a replicated key/value database in pure standard-library Python.
 
+Example::
+
     import ddb
 
     with ddb.connect("127.0.0.1:8050") as db:

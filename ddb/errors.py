@@ -1,13 +1,7 @@
-"""The errors of ddb.
+"""Exceptions raised by ddb.
 
-Every failure that a user may meet is a `DdbError`. Its message says what to do, and is shown to people as it is. Its
-class says:
-
-- `code`: the word in the reply's `error` field (docs/protocol.md), for programs.
-- `definite`: whether it is certain that a write with this error was not applied, and never will be. If not, it is safe
-  to send the write again only in a session.
-- `retry`: whether the same request may soon succeed.
-- `exit_code`: the exit status of the `ddb` command.
+Every user-facing failure is a `DdbError`, whose message is shown unchanged. Unless the error is `definite`, a failed
+write is safe to retry only in a session.
 """
 
 from __future__ import annotations
@@ -16,41 +10,41 @@ from typing import Any, ClassVar
 
 
 class DdbError(Exception):
-    """Any failure that ddb reports. `fields` go into the reply beside `error` and `message`."""
+    """The base class for ddb errors."""
 
-    code: ClassVar[str] = "internal"
-    definite: bool = True
-    retry: ClassVar[bool] = False
-    exit_code: ClassVar[int] = 1
+    code: ClassVar[str] = "internal"  #: The error code, as sent in the reply's `error` field.
+    definite: bool = True  #: True if the write was not applied and never will be.
+    retry: ClassVar[bool] = False  #: True if the error is transient, so a retry may succeed.
+    exit_code: ClassVar[int] = 1  #: The exit status of the CLI.
 
     def __init__(self, message: str, **fields: Any) -> None:
         super().__init__(message)
-        self.message = message
-        self.fields = fields
+        self.message = message  #: The human-readable message.
+        self.fields = fields  #: Any additional fields in the error reply.
 
 
 class BadFrame(DdbError):
-    """The bytes that the server received are not a valid frame. It closes the connection after this reply."""
+    """The server received an invalid frame. It closes the connection after replying."""
 
     code = "bad_frame"
 
 
 class BadRequest(DdbError):
-    """The request is invalid: it is not a JSON object, its `op` is unknown, or a field is missing or wrong."""
+    """The request is not a JSON object, has an unknown `op`, or has a missing or invalid field."""
 
     code = "bad_request"
     exit_code = 2
 
 
 class TooLarge(DdbError):
-    """A key, a value, a request or a transaction over its limit."""
+    """A key, value, request or transaction exceeds its size limit."""
 
     code = "too_large"
     exit_code = 2
 
 
 class NoLeader(DdbError):
-    """The node knows no leader, or could not confirm one in time, so it did not carry out the request."""
+    """The node could not find or confirm a leader in time. The request was not executed."""
 
     code = "no_leader"
     retry = True
@@ -58,7 +52,7 @@ class NoLeader(DdbError):
 
 
 class NotLeader(DdbError):
-    """Only the leader can serve this request, and the client forbade forwarding. `leader` has the leader's address."""
+    """The request requires the leader, but the client disabled forwarding. The `leader` field contains its address."""
 
     code = "not_leader"
     retry = True
@@ -66,7 +60,7 @@ class NotLeader(DdbError):
 
 
 class Timeout(DdbError, TimeoutError):
-    """The outcome was not known in time. A write may have happened, or may still happen."""
+    """The request timed out. A write may have been applied, or may still be applied later."""
 
     code = "timeout"
     definite = False
@@ -74,7 +68,7 @@ class Timeout(DdbError, TimeoutError):
 
 
 class Overloaded(DdbError):
-    """The server is too busy, for example because a queue is full. Nothing was done."""
+    """The server is too busy, for example because a queue is full. The request was not executed."""
 
     code = "overloaded"
     retry = True
@@ -87,52 +81,52 @@ class ReadOnly(DdbError):
 
 
 class Compacted(DdbError):
-    """The requested revision is no longer in the history. The field `oldest` has the oldest one that still is."""
+    """The requested revision has been compacted. The `oldest` field contains the oldest available revision."""
 
     code = "compacted"
 
 
 class SessionExpired(DdbError):
-    """The cluster has forgotten the session, so it can't tell whether this write was already applied."""
+    """The session has expired, so the cluster can't tell whether this write was already applied."""
 
     code = "session_expired"
 
 
 class WrongCluster(DdbError):
-    """The request comes from a node of another cluster."""
+    """The request came from a node in a different cluster."""
 
     code = "wrong_cluster"
 
 
 class Outdated(DdbError):
-    """A member has come back with older data than it had acknowledged, for example from a backup.
+    """A member restarted with older data than it had acknowledged, for example from a backup.
 
-    The field `start` identifies a later start of that node, of which its data has no record.
+    The `start` field identifies a later run of that node that is missing from its data.
     """
 
     code = "outdated"
 
 
 class IdentityInUse(DdbError):
-    """Two nodes run with the identity of one member: a data directory was copied."""
+    """Two running nodes have the same identity because a data directory was copied."""
 
     code = "identity_in_use"
 
 
 class Unauthorized(DdbError):
-    """The client has given no credentials, or invalid ones."""
+    """The client's credentials are missing or invalid."""
 
     code = "unauthorized"
 
 
 class Forbidden(DdbError):
-    """The user has no right to this key or operation."""
+    """The user lacks permission for this key or operation."""
 
     code = "forbidden"
 
 
 class ShuttingDown(DdbError):
-    """The node does not serve this request, for example because it is leaving or its disk has stalled. Ask another."""
+    """The node is unavailable, for example because it is shutting down or its disk has stalled. Try another node."""
 
     code = "shutting_down"
     retry = True
@@ -140,14 +134,14 @@ class ShuttingDown(DdbError):
 
 
 class Internal(DdbError):
-    """The server has hit a bug. The message has a reference by which to find the traceback in the server's log."""
+    """The server hit a bug. Use the reference in the message to find the traceback in the server's log."""
 
     code = "internal"
     definite = False
 
 
 class Unreachable(DdbError, ConnectionError):
-    """The client could not connect to any server, so nothing was sent."""
+    """The client could not reach any server that could handle the request. Nothing was written."""
 
     code = "unreachable"
     retry = True
@@ -155,51 +149,51 @@ class Unreachable(DdbError, ConnectionError):
 
 
 class OutcomeUnknown(Timeout):
-    """The client's connection broke, or its time ran out, after it sent a write. The write may have happened."""
+    """The connection failed or timed out after a write was sent. The write may or may not have been applied."""
 
     code = "outcome_unknown"
 
 
 class SessionLost(SessionExpired):
-    """The cluster forgot the session while one of its writes was in flight. That write may have been applied."""
+    """The session expired while a write was in flight. The write may or may not have been applied."""
 
     definite = False
     exit_code = 6
 
 
 class Conflict(DdbError):
-    """A transaction conflicted with other writes on every attempt, until its time was up. It changed nothing."""
+    """A transaction conflicted on every attempt until it timed out. Nothing was written."""
 
     code = "conflict"
 
 
 class NotInTime(DdbError, TimeoutError):
-    """A wait for a lock, a queue item or a barrier has timed out."""
+    """Timed out waiting for a lock, queue item or barrier."""
 
     code = "not_in_time"
     exit_code = 4
 
 
 class LockLost(DdbError):
-    """The lease of a lock ran out, so somebody else may have the lock."""
+    """The lock's lease expired, so another client may hold the lock."""
 
     code = "lock_lost"
 
 
 class WrongVersion(DdbError):
-    """The program's class has another version than the stored replicated object. The method was not called."""
+    """The class's version differs from that of the stored replicated object. The method was not called."""
 
     code = "wrong_version"
 
 
 class Diverged(DdbError):
-    """This program's copy of a replicated object differs from the stored state. The method was not called."""
+    """The local copy of a replicated object differs from the stored state. The method was not called."""
 
     code = "diverged"
 
 
 class ResultLost(DdbError):
-    """A call on a replicated object was done, but its result is not known. Don't repeat the call."""
+    """A call on a replicated object was applied, but its result is unavailable. Don't retry the call."""
 
     code = "result_lost"
     definite = False
@@ -207,25 +201,27 @@ class ResultLost(DdbError):
 
 
 class StartupError(DdbError):
-    """A server can't start: a busy port, a data directory in use, settings that don't fit."""
+    """A server failed to start, for example because its port or data directory is in use or its settings are
+    invalid."""
 
     code = "startup"
 
 
 class CorruptLog(StartupError):
-    """A record in the middle of the log is damaged, which a crash can't explain. `file` and `offset` say where."""
+    """A record in the middle of the log is corrupt, which a crash can't cause. `file` and `offset` give its
+    location."""
 
     code = "corrupt_log"
 
 
 class CorruptStore(StartupError):
-    """The snapshot file is damaged, for example because a checksum is wrong, or it does not fit the log."""
+    """The snapshot file is corrupt (for example, it has a bad checksum) or does not match the log."""
 
     code = "corrupt_store"
 
 
 class InvariantError(AssertionError):
-    """An invariant does not hold, because of a bug or bad memory. The process ends."""
+    """An invariant was violated because of a bug or faulty memory. The process exits."""
 
 
 class Fatal(Exception):

@@ -1,4 +1,4 @@
-"""A real cluster for the tests of your program, with nodes that you can break. It works with any test framework.
+"""Run a real cluster in your tests and inject faults. Works with any test framework::
 
     with ddb.testing.Cluster(3) as cluster:
         db = cluster.connect()
@@ -7,8 +7,9 @@
         assert db.get("city").value == "Oslo"
 
 Invariants:
-- A node has at most one fault, and that lasts until it is healed.
-- A cluster ignores the DDB_… variables, and changes neither the environment nor the signal handlers.
+
+- A node has at most one fault, which lasts until it is healed.
+- A cluster ignores `DDB_*` variables, and changes neither the environment nor the signal handlers.
 - No server outlives this program (tools/local/child.py).
 """
 
@@ -47,12 +48,14 @@ Status = dict[str, Any]
 
 
 class Cluster:
-    """Starts a registry and the given number of `nodes` on free ports, and returns when they serve requests. Use it in
-    a `with` statement, or `close` it. Any thread may use it.
+    """Start a registry and `nodes` nodes on free ports, and wait until they are ready. Use it in a `with` statement, or
+    call `close`. It is thread-safe.
 
-    A `secure` cluster has certificates and users. Data and logs go to a temporary directory that is removed at the end,
-    or to `data_dir`, which stays and can be used again. `timeout_s` limits each wait for the nodes. `tuning` goes to
-    each node, as in `ddb.start_node`. Raises StartupError if a server does not start.
+    `secure` enables TLS and authentication. Data and logs go to a temporary directory; pass `data_dir` to keep and
+    reuse them. `timeout_s` limits each wait for the nodes. Raises `StartupError` if a server fails to start.
+
+    As in `ddb.start_node`, `tuning` accepts `election`, `election_timeout_s`, `replace_after_s`, `checkpoint_every`,
+    `retain`, `retain_bytes`, `max_frame_bytes`, `cache_mib` and `ballast_mib`.
     """
 
     def __init__(
@@ -76,7 +79,7 @@ class Cluster:
                 data_dir = tempfile.mkdtemp(prefix="ddb-test-")
                 opened.callback(shutil.rmtree, data_dir, ignore_errors=True)
             self.data_dir: Path = Path(expanded(data_dir)).resolve()
-            """The directory with each server's data and log."""
+            """The directory containing each server's data and log."""
             settings = local_cluster.Settings(
                 self.data_dir,
                 nodes,
@@ -91,38 +94,39 @@ class Cluster:
         atexit.register(self.close)
         registry, *children = self._servers
         self.nodes: tuple[Node, ...] = tuple(Node(self, child, settings) for child in children)
-        """All nodes, also those with a fault. They are called n1, n2 and so on."""
+        """All nodes (n1, n2 and so on), including faulty ones."""
         self.address: str = local_cluster.addresses_of(children)
-        """The addresses of all nodes, as `ddb.connect` and DDB_SERVER take them."""
+        """The addresses of all nodes, formatted for `ddb.connect` or DDB_SERVER."""
         self.registry: str = registry.address
         """The address of the registry."""
         self.credentials: str = settings.credentials
-        """The path of the administrator's credentials. If the cluster is not secured, this is an empty string, which
-        means no credentials to `ddb.connect`."""
+        """The path of the administrator's credentials for `ddb.connect`, or "" if the cluster is not secured."""
 
     # --- use ----------------------------------------------------------------------------------------------------
 
     def connect(self, **options: Any) -> Client:
-        """Return a new client, which is closed with the cluster. `options` are those of `ddb.connect`."""
+        """Return a new client that is closed with the cluster. Accepts the keywords of `ddb.connect`: `servers`,
+        `registry`, `credentials`, `timeout_s`, `discover`, `unreachable_s` and `exactly_once`."""
         with self._while_open():
             given: dict[str, Any] = {"servers": self.address, "credentials": self.credentials, **options}
             return self._opened.enter_context(connect(**given))
 
     def environment(self) -> dict[str, str]:
-        """Return this process's environment for a subprocess, in which `ddb.connect()` and `ddb` use this cluster."""
+        """Return a copy of the environment that points `ddb.connect` and the CLI at this cluster, for use in
+        subprocesses."""
         others = {name: value for name, value in os.environ.items() if not name.startswith("DDB_")}
         credentials = {"DDB_CREDENTIALS": self.credentials} if self.credentials else {}
         return {**others, "DDB_SERVER": self.address, **credentials}
 
     def logs(self) -> str:
-        """Return the logs of all servers, to print if a test fails."""
+        """Return all server logs, for debugging failed tests."""
         with self._while_open():
             return "".join(f"--- {one.name}\n{one.log.read_text('utf-8', 'replace')}" for one in self._servers)
 
     def leader(self) -> Node:
-        """Wait for a leader that a majority of the voters follows, and return it. Nodes with a fault don't count.
+        """Wait until a majority of voters agree on a leader, and return it. Faulty nodes are ignored.
 
-        Raises NoLeader after the cluster's `timeout_s`, or at once if the faults leave no majority.
+        Raises `NoLeader` after the cluster's `timeout_s`, or immediately if too few healthy nodes remain.
         """
         for statuses in self._poll("No leader was elected"):
             if leader := _leader_in(statuses):
@@ -132,16 +136,16 @@ class Cluster:
         raise NoLeader(f"There is no majority, so there can be no leader: {self._faults()}.")
 
     def followers(self) -> list[Node]:
-        """Wait for a `leader`, and return the other nodes that have no fault."""
+        """Wait for a `leader` and return the other healthy nodes."""
         leader = self.leader()
         return [node for node in self._healthy() if node is not leader]
 
     def heal(self) -> None:
-        """End the faults of all nodes, and return when they are back, as `Node.heal` defines it."""
+        """Clear all faults and wait for the nodes to recover (see `Node.heal`)."""
         self._heal(self.nodes)
 
     def close(self) -> None:
-        """Close the clients, end all servers, and remove a temporary directory. May be called twice."""
+        """Close the clients, stop the servers and remove any temporary directory. Safe to call more than once."""
         if os.getpid() != self._owner_pid:  # in a forked child, leave the servers running for the parent
             return
         with self._lock:
@@ -218,16 +222,17 @@ class Cluster:
 
 
 class Node:
-    """One node of a `Cluster`.
+    """A node in a `Cluster`.
 
-    A node has one fault at a time: killed, frozen or isolated. Repeating its present fault does nothing, and `kill` and
-    `restart` always work. Any other second fault raises BadRequest.
+    A node can have one fault at a time: killed, frozen or isolated. Repeating the current fault has no effect. Adding a
+    different one raises `BadRequest`, but `kill` and `restart` always work.
     """
 
     def __init__(self, cluster: Cluster, child: Child, settings: local_cluster.Settings) -> None:
         self.name: str = child.name
+        """The node's name, such as "n1"."""
         self.address: str = child.address
-        """HOST:PORT, which stays the same after a restart."""
+        """The node's HOST:PORT, which stays the same across restarts."""
         self._cluster = cluster
         self._child = child
         self._fault: Fault | None = None
@@ -237,33 +242,33 @@ class Node:
 
     @property
     def pid(self) -> int:
-        """The process id, which changes with each restart."""
+        """The process ID, which changes on restart."""
         return self._child.pid
 
     @property
     def fault(self) -> Fault | None:
-        """The node's present fault, or None. A node that has ended for any reason counts as "killed"."""
+        """The current fault, or None. A node that has exited for any reason counts as "killed"."""
         return self._fault if self._child.running else "killed"
 
     def connect(self, **options: Any) -> Client:
-        """Return a new client that talks only to this node. Otherwise it is like `Cluster.connect`."""
+        """Like `Cluster.connect`, but the client talks only to this node."""
         return self._cluster.connect(**{"servers": self.address, "discover": False, **options})
 
     def kill(self) -> None:
-        """End the process with SIGKILL, as in a crash. Its connections break at once."""
+        """Simulate a crash with SIGKILL. Connections drop immediately."""
         with self._cluster._while_open():
             self._fault = "killed"
             self._child.kill()
 
     def freeze(self) -> None:
-        """Stop the process with SIGSTOP, like a host that loses power. Its connections stay open and silent."""
+        """Suspend the process with SIGSTOP to simulate a power failure. Connections stay open but unresponsive."""
         with self._cluster._while_open():
             self._check_may_be("frozen")
             self._child.freeze()
             self._fault = "frozen"
 
     def isolate(self) -> None:
-        """Drop all messages between this node and the others, as in a network partition. It still answers clients."""
+        """Simulate a network partition between this node and the others. Clients can still reach it."""
         with self._cluster._while_open():
             for statuses in self._cluster._poll(f"{self.name} did not answer"):  # another thread may be restarting it
                 if self in statuses or self.fault:
@@ -273,15 +278,15 @@ class Node:
             self._fault = "isolated"
 
     def restart(self) -> None:
-        """Kill the node if it runs, start it with the same data and address, and return when it is back."""
+        """Kill the node if it is running, restart it with the same data and address, and wait for it to recover."""
         self.kill()
         self.heal()
 
     def heal(self) -> None:
-        """End the node's fault if it has one, and return when it is back.
+        """Clear the node's fault, if any, and wait until it has caught up with the leader.
 
-        A node is back when it follows the leader and has all earlier writes. If there is no majority, it is back when
-        it answers. Raises StartupError if it ends instead, and NoLeader after the cluster's `timeout_s`.
+        If there is no majority, wait only until it responds. Raises `StartupError` if it exits, or `NoLeader` after the
+        cluster's `timeout_s`.
         """
         self._cluster._heal([self])
 

@@ -52,19 +52,9 @@ def _explaining(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def _refuse_unknown(function: Callable[..., Any], given: Collection[str]) -> None:
     """Raise a TypeError that lists the keywords of `function`, if it lacks one of those `given`."""
-    known = _keywords_of(inspect.unwrap(function))
+    known = [name for name in inspect.signature(function).parameters if name != "self"]
     for name in given:
         if name not in known:
             wrong = f"{function.__name__}() got an unexpected keyword argument {name!r}."
             no_wait = " With wait_s=0, it does not wait." if "wait_s" in known and "block" in name else ""
             raise TypeError(f"{wrong} It takes {', '.join(known)}.{no_wait}") from None
-
-
-def _keywords_of(function: Callable[..., Any]) -> list[str]:
-    names: list[str] = []
-    for parameter in inspect.signature(function).parameters.values():
-        if parameter.kind is parameter.VAR_KEYWORD:  # as in `**options: Unpack[Options]`, where Options lists them
-            names += function.__globals__[parameter.annotation.removeprefix("Unpack[")[:-1]].__annotations__
-        elif parameter.name != "self":
-            names.append(parameter.name)
-    return names

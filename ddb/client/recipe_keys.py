@@ -37,7 +37,7 @@ _HEAD: Final = re.compile(f"({ROOT}object/[^/]+/)info/head")
 
 @dataclass(frozen=True, slots=True)
 class Leader:
-    """A leader, or a holder of a lock: its `value` and its `token`."""
+    """The `value` and fencing `token` of a leader or lock holder."""
 
     value: Any
     token: int

@@ -31,8 +31,8 @@ client adds this advice, because nodes of all versions must word these errors id
 
 
 class Condition(TypedDict, total=False):
-    """One condition of `if_`: `{"rev": 12}`, `{"key": "a", "exists": False}`, `{"key": "n", "op": "<", "value": 5}`, or
-    `{"prefix": "jobs/", "count": 0}`."""
+    """A condition for `if_`, such as `{"rev": 12}`, `{"key": "a", "exists": False}`,
+    `{"key": "n", "op": "<", "value": 5}` or `{"prefix": "jobs/", "count": 0}`."""
 
     key: str
     prefix: str
@@ -52,16 +52,8 @@ Operations = Mapping[str, Any] | Sequence[Mapping[str, Any]]
 """The operations of a transaction: `{"op": "put", "key": "a", "value": 1}`, or a list of such objects."""
 
 Consistency = Literal["linearizable", "stale"]
-"""How fresh a read is: `linearizable` sees every write acknowledged before it began, `stale` is one node's own state
-without a round trip among the nodes."""
-
-
-class Reading(TypedDict, total=False):
-    """The keyword arguments that say how to read. `Operations.get` explains them."""
-
-    rev: int | None
-    read: Consistency
-    max_lag_s: float | None
+"""The consistency of a read. "linearizable" sees every write acknowledged before the read began. "stale" reads one
+node's local state without contacting the others."""
 
 
 class HasId(Protocol):

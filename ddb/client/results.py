@@ -19,9 +19,8 @@ KINDS: Final[Mapping[str, Kind]] = {"put": "put", "delete": "delete"}
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A key and its value. `rev` is the revision of the key's last put, and `created` that of the put which created
-    it. `version` is 1 when the key is created, and grows by one with each put. `ttl_s` is how many seconds the
-    key has left, or None if it does not expire."""
+    """A key and its value. `rev` is the revision of the last write, and `created` is the revision that created the key.
+    `version` starts at 1 and increases with each write. `ttl_s` is the remaining TTL in seconds, or None."""
 
     key: str
     value: Any
@@ -33,8 +32,8 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class FailedItem:
-    """An item that a queue has set aside after this many `attempts`. `error` says why the last one failed.
-    `traceback` has the end of its traceback or of a command's standard error, or is empty."""
+    """A queue item that has exhausted its `attempts`. `error` describes the last failure. `traceback` contains the end
+    of the traceback or of the command's standard error, if any."""
 
     number: int
     value: Any
@@ -45,8 +44,8 @@ class FailedItem:
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
-    """The result of a put. It is true if the put was `applied`. If not, the condition did not hold and nothing changed;
-    `found`, `value` and `rev` then describe the key as it is now."""
+    """The result of a put; truthy if it was `applied`. If a condition failed, nothing was written, and `found`, `value`
+    and `rev` describe the key's current state."""
 
     rev: int
     applied: bool = True
@@ -60,7 +59,7 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """The result of a delete. It is true if a key was `deleted`. The other fields are as in PutResult."""
+    """The result of a delete; truthy if a key was `deleted`. See `PutResult` for the other fields."""
 
     deleted: int
     rev: int
@@ -73,8 +72,8 @@ class DeleteResult:
 
 
 class IncrResult(int):
-    """A key's value after `incr`. It prints and compares as an integer. `value` is the plain integer, and `rev` its
-    revision. `ttl_s` is how many seconds the key has left, or None if it does not expire."""
+    """The result of `Client.incr`, usable as an integer. `value` is the new value and `rev` is its revision. `ttl_s` is
+    the remaining TTL in seconds, or None."""
 
     # It is not a dataclass, or `asdict` would turn it into a dictionary in a program's own records.
     __match_args__ = ("value", "rev")
@@ -90,7 +89,7 @@ class IncrResult(int):
 
 @dataclass(frozen=True, slots=True)
 class ScanResult:
-    """A page of a scan, as of revision `rev`. `more` tells whether the range has more items."""
+    """An iterable page of `items`, as of revision `rev`. `more` is true if more items remain."""
 
     items: tuple[Item, ...]
     more: bool
@@ -102,8 +101,8 @@ class ScanResult:
 
 @dataclass(frozen=True, slots=True)
 class TxnResult:
-    """Whether the conditions held (`succeeded`), and the replies of the operations that ran, in order. It is true if it
-    succeeded."""
+    """The result of `Client.txn`; truthy if the conditions held (`succeeded`). `results` contains one reply per
+    executed operation, in order."""
 
     succeeded: bool
     results: tuple[dict[str, Any], ...]
@@ -115,9 +114,9 @@ class TxnResult:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """A change reported by a watch. `kind` is "put" or "delete". A delete has no value, and version 0. Its
-    `reason` is "expired" if the key's time was over. A put has `ttl_s`, the seconds that are left, if the key
-    expires. In a secured cluster, `user` is the name of who made the change."""
+    """A change reported by a watch. `kind` is "put" or "delete". Deletes have no value and version 0; `reason` is
+    "expired" if the TTL ran out. For puts, `ttl_s` is the remaining TTL, if any. In a secured cluster, `user`
+    identifies who made the change."""
 
     kind: Kind
     key: str
@@ -131,8 +130,8 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Change(Event):
-    """A past change. Besides what an Event has: `at_ms` (the leader's time, in milliseconds since 1970), the leader's
-    `term`, and `client`, the id of the session that wrote it, if any."""
+    """A past change. Extends `Event` with `at_ms` (the leader's Unix time in milliseconds), the leader's `term`, and
+    `client` (the writer's session ID, if any)."""
 
     created: int | None
     term: int
@@ -154,8 +153,8 @@ for _class in (Item, Event, Change, FailedItem):
 
 @dataclass(frozen=True, slots=True)
 class HistoryPage:
-    """A page of past changes. `more` tells whether there are more of them, `oldest` is the first revision that the
-    cluster's history still has, and `rev` the revision at which the page was read."""
+    """An iterable page of past `changes`, as of revision `rev`. `more` is true if more changes remain. `oldest` is the
+    oldest revision still available."""
 
     changes: tuple[Change, ...]
     more: bool
@@ -168,8 +167,7 @@ class HistoryPage:
 
 @dataclass(frozen=True, slots=True)
 class LeaseInfo:
-    """A lease: its id, its time to live and how many keys it has. `remaining_s` is only known if the leader
-    answered."""
+    """A lease's ID, TTL and number of keys. `remaining_s` is set only if the reply came from the leader."""
 
     id: int
     ttl_s: float
@@ -179,8 +177,8 @@ class LeaseInfo:
 
 @dataclass(frozen=True, slots=True)
 class MemberInfo:
-    """A member of the cluster. Only the leader knows `alive`, `match` (the last index at which the member's log agrees
-    with the leader's) and `last_heard_s`."""
+    """A cluster member. Only the leader reports `alive`, `last_heard_s` and `match` (the highest log index replicated
+    to the member)."""
 
     name: str
     id: str

@@ -11,11 +11,11 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Sequence
 from os import PathLike
-from typing import Any, Final, TypeVar, Unpack
+from typing import Any, Final, TypeVar
 
 from ddb.client.aio.barriers import Barrier, DoubleBarrier
 from ddb.client.aio.core import Core
-from ddb.client.aio.locks import Election, Lock, Options, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.aio.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
 from ddb.client.aio.once import Once
 from ddb.client.aio.queues import Counter, Queue
 from ddb.client.aio.replicated import Replicated
@@ -50,20 +50,19 @@ def connect(
     unreachable_s: float | None = None,
     exactly_once: bool = False,
 ) -> Client:
-    """Return a client of the cluster whose nodes are at `servers`: "HOST:PORT,HOST:PORT", or a list of such addresses.
+    """Return a `Client` for the cluster at `servers`, given as "HOST:PORT,HOST:PORT" or a list of addresses.
 
-    One node is enough, because the client learns the others from it. It uses a learnt address only if the same cluster
-    answers there, and none if `discover` is False. Instead of `servers`, you can name the `registry`. A secured cluster
-    requires `credentials`: a file written by `ddb user add`, which also lists servers. Without arguments, the client
-    uses $DDB_SERVER and $DDB_CREDENTIALS, as the command line does.
+    One address is enough: unless `discover` is False, the client discovers the other nodes and verifies that they
+    belong to the same cluster. You can pass a `registry` instead of `servers`. A secured cluster requires
+    `credentials`, a file created by `ddb user add` that also lists servers. The defaults come from $DDB_SERVER and
+    $DDB_CREDENTIALS.
 
-    `timeout_s` is the default timeout of a call. A call waits for its whole timeout even if no node can be reached at
-    all, unless you give a shorter `unreachable_s`. Nothing is sent before the first call. Raises BadRequest if an
-    address is invalid or missing.
+    `timeout_s` is the default timeout for each call. Set a shorter `unreachable_s` to fail sooner when no node is
+    reachable. The client connects on first use. Raises `BadRequest` if an address is invalid or missing.
 
-    With `exactly_once`, the client retries each write until it is answered, and the cluster applies it only once. So a
-    program does not notice that a node fails, as long as a majority serves within `timeout_s`. The client opens, renews
-    and closes the sessions for this by itself.
+    With `exactly_once`, the client retries each write until it gets a reply, and the cluster applies it only once. Node
+    failures are then transparent, provided a majority is available within `timeout_s`. Sessions are managed
+    automatically.
 
     >>> async with connect(servers) as other:
     ...     (await other.put("city", "Oslo")).applied
@@ -84,10 +83,10 @@ def connect(
 
 @explains_keywords
 class Client(Core):
-    """A client of a cluster, made by `connect`. Use it in an `async with` statement, or `close` it.
+    """A client for a cluster, returned by `connect`. Use it in an `async with` statement, or call `close`.
 
-    A method's `timeout_s` limits the whole call, retries included. A call that fails raises a `DdbError`. If
-    `error.definite` is False, the write may still have been applied. Any number of tasks may share a client.
+    A method's `timeout_s` covers the whole call, including retries. Failed calls raise `DdbError`. If
+    `error.definite` is False, the write may still have been applied. A client can be shared between tasks.
     """
 
     @explains_keywords
@@ -102,7 +101,7 @@ class Client(Core):
         unreachable_s: float = TIMEOUT_S,
         exactly_once: bool = False,
     ) -> None:
-        """The arguments are those of `connect`."""
+        """Accepts the same arguments as `connect`."""
         timeout_s = seconds(timeout_s, "timeout_s")
         if isinstance(servers, ClusterView):
             cluster = servers
@@ -115,8 +114,9 @@ class Client(Core):
     # ------------------------------------------------- several at a time
 
     def pipeline(self, *, timeout_s: float | None = None) -> Pipeline:
-        """Return a pipeline. It collects calls and sends them together when its block ends. They take effect in order,
-        but a pipeline is not a transaction: one call may fail while others succeed. `timeout_s` covers the whole
+        """Return a `Pipeline`, which buffers calls and sends them together when its block exits.
+
+        Calls are applied in order but not atomically: one may fail while others succeed. `timeout_s` covers the whole
         pipeline, so send about 1,000 calls at a time.
 
         >>> async with db.pipeline() as pipe:
@@ -129,9 +129,10 @@ class Client(Core):
         return Pipeline(self, timeout_s)
 
     def transaction(self, *, timeout_s: float | None = None) -> Attempts:
-        """Return an iterator of attempts at a transaction. The block's writes are applied only if nothing that it read
-        has changed. Otherwise the block runs again, after a short random pause. Don't leave the loop with `break` or
-        `return`. Raises Conflict if no attempt commits within `timeout_s`.
+        """Run an optimistic transaction, yielding one `Attempt` per try.
+
+        The block's writes are applied only if nothing it read has changed. Otherwise it is retried after a short random
+        delay. Don't exit the loop with `break` or `return`. Raises `Conflict` if no attempt commits within `timeout_s`.
 
         >>> _ = await db.put("left", 3)
         >>> async for attempt in db.transaction():
@@ -143,8 +144,10 @@ class Client(Core):
         return Attempts(self, self.timeout_s if timeout_s is None else timeout_s)
 
     async def transact(self, function: Callable[[Attempt], Awaitable[T]], *, timeout_s: float | None = None) -> T:
-        """Run `function` as a transaction, and return its result. It receives the transaction as its argument, and is
-        called again if another client changed what it read. Raises Conflict if no attempt commits within `timeout_s`.
+        """Run `function` as a transaction and return its result.
+
+        The function receives an `Attempt` and is retried if another client changes the data it read. Raises `Conflict`
+        if no attempt commits within `timeout_s`.
 
         >>> async def draw(tx):
         ...     left = await tx.get("left", 3) - 1
@@ -168,10 +171,10 @@ class Client(Core):
 
     @opening
     async def view(self, prefix: str, *, timeout_s: float | None = None) -> View:
-        """Return a read-only mapping of all keys with `prefix` to their values, which stays current in the background.
+        """Return a `View`: a read-only local copy of the keys under `prefix`, updated in the background.
 
-        Reading it never waits for the network. Use it in an `async with` statement, or keep it for as long as the
-        client. Raises TooLarge if the prefix has more than 100,000 keys or 64 MiB.
+        Reads never block on the network. Use it in an `async with` statement, or keep it for the client's lifetime.
+        Raises `TooLarge` if the prefix exceeds 100,000 keys or 64 MiB.
 
         >>> async with db.view("flags/") as flags:
         ...     written = await db.put("flags/dark", True)
@@ -182,63 +185,103 @@ class Client(Core):
 
     # ----------------------------------------------------------- recipes
 
-    def lock(self, name: str, ttl_s: float = 10.0, **options: Unpack[Options]) -> Lock:
-        """Return a lock that one program can hold at a time. Waiters get it first come, first served.
+    def lock(
+        self,
+        name: str,
+        ttl_s: float = 10.0,
+        *,
+        wait_s: float | None = None,
+        value: Any = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> Lock:
+        """Return a `Lock`. Waiters acquire it in order of arrival.
 
-        Its `async with` block waits up to `wait_s` seconds for the lock, and then raises NotInTime. If the holder dies,
-        the lock is released after `ttl_s`. Other clients can read `value`. If the holder loses the lock, `on_lost` is
-        called. docs/recipes.md shows how to protect writes with `guard` and `token`.
+        An `async with` block waits up to `wait_s` seconds (forever by default), then raises `NotInTime`. If the holder
+        dies, the lock is released after `ttl_s` seconds. `value` identifies the holder to other clients. `on_lost` is
+        called if the lock is lost. See docs/recipes.md for how to protect writes with `Lock.guard` and `Lock.token`.
 
         >>> async with db.lock("printer", wait_s=5, value="Ada") as lock:
         ...     (await db.put("page", 1, if_=lock.guard)).applied
         True
         """
-        return Lock(self, name, 1, ttl_s, **options)
+        return Lock(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
-    def read_lock(self, name: str, ttl_s: float = 10.0, **options: Unpack[Options]) -> ReadLock:
-        """Return a shared lock. Many programs can hold it at once, but not while one holds the `write_lock` of the same
-        name. The arguments are those of `lock`.
+    def read_lock(
+        self,
+        name: str,
+        ttl_s: float = 10.0,
+        *,
+        wait_s: float | None = None,
+        value: Any = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> ReadLock:
+        """Return a shared lock, which excludes only the `write_lock` of the same name. Arguments are the same as for
+        `lock`.
 
         >>> async with db.read_lock("ledger"), db.read_lock("ledger"):
         ...     await db.write_lock("ledger").acquire(wait_s=0)
         False
         """
-        return ReadLock(self, name, 1, ttl_s, **options)
+        return ReadLock(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
-    def write_lock(self, name: str, ttl_s: float = 10.0, **options: Unpack[Options]) -> WriteLock:
-        """Return an exclusive lock. While it is held, no other program can hold it or the `read_lock` of the same name.
-        The arguments are those of `lock`.
+    def write_lock(
+        self,
+        name: str,
+        ttl_s: float = 10.0,
+        *,
+        wait_s: float | None = None,
+        value: Any = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> WriteLock:
+        """Return an exclusive lock, which also excludes the `read_lock` of the same name. Arguments are the same as for
+        `lock`.
 
         >>> async with db.write_lock("ledger"):
         ...     await db.read_lock("ledger").acquire(wait_s=0)
         False
         """
-        return WriteLock(self, name, 1, ttl_s, **options)
+        return WriteLock(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
-    def semaphore(self, name: str, limit: int, ttl_s: float = 10.0, **options: Unpack[Options]) -> Semaphore:
-        """Return a lock that up to `limit` programs can hold at once. They must all pass the same limit. The other
-        arguments are those of `lock`.
+    def semaphore(
+        self,
+        name: str,
+        limit: int,
+        ttl_s: float = 10.0,
+        *,
+        wait_s: float | None = None,
+        value: Any = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> Semaphore:
+        """Return a `Semaphore` that allows up to `limit` concurrent holders. All clients must pass the same limit.
+        Other arguments are the same as for `lock`.
 
         >>> async with db.semaphore("licences", 2), db.semaphore("licences", 2):
         ...     await db.semaphore("licences", 2).acquire(wait_s=0)
         False
         """
-        return Semaphore(self, name, limit, ttl_s, **options)
+        return Semaphore(self, name, limit, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
-    def election(self, name: str, ttl_s: float = 10.0, **options: Unpack[Options]) -> Election:
-        """Return an election. Candidates `campaign`, one of them leads, and any client can `observe` the leader. The
-        arguments are those of `lock`.
+    def election(
+        self,
+        name: str,
+        ttl_s: float = 10.0,
+        *,
+        wait_s: float | None = None,
+        value: Any = None,
+        on_lost: Callable[[], object] | None = None,
+    ) -> Election:
+        """Return an `Election`, which elects one leader among its candidates. Arguments are the same as for `lock`.
 
         >>> async with db.election("mayor", value="Ada") as election:
         ...     (await election.leader()).value
         'Ada'
         """
-        return Election(self, name, 1, ttl_s, **options)
+        return Election(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
     def party(
         self, name: str, ttl_s: float = 10.0, *, value: Any = None, on_lost: Callable[[], object] | None = None
     ) -> Party:
-        """Return a party: a group whose members can list each other and share work. Other clients can read `value`.
+        """Return a `Party`: a group whose members can list each other and divide up work. Arguments work as in `lock`.
 
         >>> async with db.party("workers", value="Ada") as party:
         ...     await party.members(), await party.share(["a", "b"])
@@ -247,8 +290,10 @@ class Client(Core):
         return Party(self, name, MEMBERS_MAX, ttl_s, value=value, on_lost=on_lost)
 
     def barrier(self, name: str, ttl_s: float | None = None) -> Barrier:
-        """Return a barrier. While any program holds it, the others wait. With `ttl_s`, it is released that many
-        seconds after its holder dies. Without, it stays held until a program calls `clear`.
+        """Return a `Barrier`, which blocks waiters while any client holds it.
+
+        If a holder dies, the barrier is released after `ttl_s` seconds. Without `ttl_s`, it remains held until
+        `Barrier.clear` is called.
 
         >>> async with db.barrier("release"):
         ...     await db.barrier("release").wait(wait_s=0)
@@ -262,8 +307,8 @@ class Client(Core):
         """Return a barrier that `count` participants enter together and leave together.
 
         >>> async with db.double_barrier("round", 1):
-        ...     "all are here"
-        'all are here'
+        ...     "everyone has arrived"
+        'everyone has arrived'
         """
         return DoubleBarrier(self, name, count, ttl_s)
 
@@ -275,12 +320,12 @@ class Client(Core):
         backoff_s: float | None = None,
         time_limit_s: float | None = None,
     ) -> Queue:
-        """Return a queue. Each item goes to one consumer, first in, first out.
+        """Return a FIFO `Queue` that delivers each item to one consumer.
 
-        The options hold for the attempts of this object's `take` and `work`. An attempt fails if it lasts longer than
-        `time_limit_s`. After a failure, the item waits for `backoff_s` while others go on, and twice as long after each
-        further failure, up to an hour. After `attempts_max` attempts it is set aside, for `Queue.failed`. Without these
-        two, it is tried for ever: at once after `take`, and with a backoff of one second after `work`.
+        The options apply to `Queue.take` and `Queue.work` on this object. An attempt fails if it exceeds
+        `time_limit_s`. The item is retried after `backoff_s`, which doubles with each failure, up to an hour; other
+        items are not blocked. After `attempts_max` attempts, the item moves to `Queue.failed`. If neither of these two
+        options is set, items are retried forever: immediately with `take`, or with a one-second backoff with `work`.
 
         >>> async with db.queue("letters") as queue:
         ...     _ = await queue.put("to Ada")
@@ -309,15 +354,15 @@ class Client(Core):
         ttl_s: float = 10.0,
         on_lost: Callable[[], object] | None = None,
     ) -> bool:
-        """Call `job`, unless a program has already run the job `name` in this period or is running it now. Returns
-        whether this call ran it. An exception of `job` is recorded and raised.
+        """Call `job` unless the job `name` is running or has already run in this period. Returns True if this call ran
+        it. Exceptions from `job` are recorded and re-raised.
 
-        `every_s` is the shortest gap in your schedule. `ddb once` reports the job as overdue after `overdue_s` without
-        a success, by default after one and a half periods.
+        `every_s` is the shortest interval in your schedule. `ddb once` reports the job as overdue after `overdue_s`
+        without a successful run (default: 1.5 periods).
 
-        Call this from the scheduler of each host. If the program that runs the job dies, the run is missed. With
-        `retry`, the other programs wait for its end, and one of them makes another attempt if it dies. The job runs
-        under a lock, and `ttl_s` and `on_lost` work as in `lock`.
+        Call this from the scheduler on every host. If the process running the job dies, that run is missed. With
+        `retry`, the other callers wait instead, and one takes over if it dies. The job runs under a lock; see `lock`
+        for `ttl_s` and `on_lost`.
 
         >>> async def report():
         ...     print("sent")
@@ -336,10 +381,10 @@ class Client(Core):
         migrations: Sequence[Migration] = (),
         timeout_s: float | None = None,
     ) -> Replicated[T]:
-        """Return the object called `name`, of your own class `cls`. All programs that use this name share its state.
+        """Return a `Replicated` instance of your class `cls`, shared by all clients that use the same `name`.
 
-        Its first call creates it as `cls()`. Raise `version` whenever the commands or attributes of the class change,
-        and list `migrations` from the earlier versions. `timeout_s` limits each request and each wait of a call.
+        The first call initializes it with `cls()`. Increment `version` whenever the class's commands or attributes
+        change, and pass `migrations` from earlier versions. `timeout_s` applies to each request or wait within a call.
 
         >>> import ddb
         >>> class Seats:

@@ -70,10 +70,10 @@ class Core(LeaseOwner):
     async def call(
         self, request: Mapping[str, Any], *, at: str | None = None, timeout_s: float | None = None, repeat: bool = False
     ) -> dict[str, Any]:
-        """Send a raw `request`, as described in docs/protocol.md, and return the server's reply.
+        """Send a raw `request` (see docs/protocol.md) and return the reply.
 
-        The request goes to the leader, or only to the address `at`. An unknown operation is treated like a write. With
-        `repeat`, a write is retried until it is answered. Raises a DdbError if the server replies with an error.
+        The request goes to the leader unless `at` specifies an address. Unknown operations are treated as writes. With
+        `repeat`, a write is retried until a reply arrives. Raises `DdbError` if the server returns an error.
 
         >>> (await db.call({"op": "put", "key": "city", "value": "Oslo"}))["version"]
         1
@@ -88,7 +88,7 @@ class Core(LeaseOwner):
             end(begun)
 
     async def call_once(self, request: Mapping[str, Any], *, timeout_s: float | None = None) -> dict[str, Any]:
-        """Like `call`, but a write is applied exactly once, even if the client was not made with `exactly_once`.
+        """Like `call`, but applies a write exactly once, even without `exactly_once`.
 
         >>> (await db.call_once({"op": "incr", "key": "visits"}))["value"]
         1
@@ -198,9 +198,10 @@ class Core(LeaseOwner):
         return outcomes[:first]
 
     def session(self, *, timeout_s: float | None = None) -> Session:
-        """Return a session. Every write in its `async with` block is applied exactly once, even if the client must
-        retry it. The session covers the task that enters the block, and the tasks that it starts, until the block ends.
-        A write raises SessionExpired if the session has been idle for an hour.
+        """Return a `Session`. Writes in its `async with` block are applied exactly once, even if retried.
+
+        It covers the task that enters the block, and the tasks that it starts, until the block ends. Writes raise
+        `SessionExpired` after an hour of inactivity.
 
         >>> async with db.session():
         ...     (await db.incr("visits")).value
@@ -219,11 +220,10 @@ class Core(LeaseOwner):
         from_rev: int | None = None,
         timeout_s: float | None = None,
     ) -> Watch:
-        """Return an iterator over the changes to `key`, to all keys with `prefix`, or to all keys.
+        """Return a `Watch` that yields changes to `key`, to keys under `prefix`, or to all keys.
 
-        It yields every change from now on, or from revision `from_rev` on, even if the node that serves it fails. Use
-        it in an `async with` statement, or `close` it. Raises Compacted if no node still has the changes since
-        `from_rev`.
+        It starts at `from_rev` (default: now) and misses no changes, even if a node fails. Use it in an `async with`
+        statement, or close it. Raises `Compacted` if `from_rev` is no longer available on any node.
 
         >>> async with db.watch(prefix="city/") as watch:
         ...     _ = await db.put("city/no", "Oslo"), await db.delete("city/no")
@@ -262,10 +262,10 @@ class Core(LeaseOwner):
         timeout_s: float | None = None,
         on_end: Callable[[DdbError], object] | None = None,
     ) -> Watch:
-        """Call `callback` in a background task for each change to `key`, to all keys with `prefix`, or to all keys. To
-        stop the calls, close the watch that this returns.
+        """Call `callback` in a background task for each change to `key`, to keys under `prefix`, or to all keys.
+        Close the returned `Watch` to stop.
 
-        If the callback falls so far behind that the cluster no longer has the next change, the calls stop and `on_end`
+        If the callback falls so far behind that the next change has been compacted, the watch stops and `on_end`
         receives the error.
 
         >>> from asyncio import Event
@@ -338,13 +338,13 @@ class Core(LeaseOwner):
 
     @property
     def state(self) -> State:
-        """The state of the connection to the cluster. It is "connected" if the last request was served, "suspended"
-        before the first request and while the client looks for a node, and "lost" after a call gave up."""
+        """The connection state. It is "connected" if the last request was served, "suspended" before the first request
+        or while reconnecting, and "lost" after a call gives up."""
         return self._cluster.state
 
     def on_state(self, callback: Callable[[State], object]) -> Callable[[], None]:
-        """Call `callback` with the new `state` whenever it changes. It runs in the task whose call noticed the change.
-        Returns a function that removes the callback.
+        """Call `callback` with the new `state` whenever it changes. It runs in the task that detected the change.
+        Returns a function that unregisters the callback.
 
         >>> async with connect(servers) as other:
         ...     forget = other.on_state(print)
@@ -358,21 +358,22 @@ class Core(LeaseOwner):
 
     @property
     def servers(self) -> tuple[str, ...]:
-        """All known addresses: first those passed to `connect`, then those that the client has learnt."""
+        """All known addresses, starting with those passed to `connect`, followed by discovered ones."""
         return self._cluster.servers
 
     @property
     def given(self) -> tuple[str, ...]:
-        """The addresses passed to `connect`, including any "registry=HOST:PORT". Give another client these rather than
-        `servers`, or it will trust the learnt addresses without checking which cluster answers there."""
+        """The addresses passed to `connect`, including any "registry=HOST:PORT". Use these rather than `servers` to
+        create another client, so that it still verifies discovered addresses."""
         if self._cluster.registry is None:
             return tuple(self._cluster.given)
         return (*self._cluster.given, OF_REGISTRY + self._cluster.registry)
 
     async def close(self) -> None:
-        """Close this client's watches, tasks and connections. Also revoke its leases, so that its locks are released at
-        once. It waits for a slow cluster as any call does, but gives up after about two seconds if no node answers.
-        It waits longer if a failed call still has to be undone. Safe to call more than once.
+        """Close the client's watches, tasks and connections, and revoke its leases, releasing its locks immediately.
+
+        The normal timeout applies to a slow cluster. If no node responds, it gives up after about two seconds, or later
+        if a failed call must still be undone. Safe to call more than once.
 
         >>> other = connect(servers)
         >>> await other.lock("printer").acquire()

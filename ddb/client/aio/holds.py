@@ -102,7 +102,7 @@ class Holdable(Recipe):
 
     @property
     def token(self) -> int:
-        """The fencing token: a revision that grows from holder to holder. Raises BadRequest if it is not held."""
+        """The fencing token, a revision that increases with each holder. Raises `BadRequest` if not held."""
         return self._required_hold.token
 
     async def _prepare_to_acquire(self, holder: object) -> Hold | None:
@@ -185,9 +185,11 @@ class Holdable(Recipe):
             )
 
     def release(self) -> Coroutine[Any, Any, None]:
-        """Release the lock or barrier. If no node can be reached, it is released when its lease expires, if it has one.
-        Any task may release what another one acquired through this object. Raises BadRequest if that other task is
-        still inside its `async with` block."""
+        """Release the lock or barrier. If no node is reachable, it is released when its lease (if any) expires.
+
+        Any task sharing this object may call this. Raises `BadRequest` if another task holds it in an `async with`
+        block.
+        """
         return self._release(self._holder())
 
     async def _release(self, holder: object) -> None:

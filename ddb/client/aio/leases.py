@@ -71,10 +71,10 @@ class LeaseOwner(Operations):
     async def lease(
         self, ttl_s: float, *, on_lost: Callable[[], object] | None = None, timeout_s: float | None = None
     ) -> Lease:
-        """Return a new lease. Keys attached to it are deleted if it is not renewed for `ttl_s` seconds.
+        """Create a `Lease`. Keys attached to it are deleted unless it is renewed within `ttl_s` seconds.
 
-        An `async with` block renews it from a background task, and revokes it when the block ends. If the client can't
-        reach the cluster for so long that the lease may have expired, it calls `on_lost` in that task.
+        An `async with` block renews it in a background task and revokes it on exit. That task calls `on_lost` if the
+        cluster is unreachable for so long that the lease may have expired.
 
         >>> async with db.lease(10) as lease:
         ...     _ = await db.put("here", "I am", lease=lease)
@@ -161,8 +161,7 @@ class LeaseOwner(Operations):
 
 @explains_keywords
 class Lease:
-    """A lease, made by `Client.lease`. `id` is its number in the cluster. It is guaranteed to last until `until_s`, on
-    the clock `ddb.util.clock.now`."""
+    """A lease, returned by `Client.lease`."""
 
     def __init__(
         self,
@@ -175,9 +174,9 @@ class Lease:
     ) -> None:
         """`asked_at` is a moment before the grant was requested. `is_brief` says that the lease will probably end
         before its first keep-alive, so the start of its background task can be postponed."""
-        self.id = lease
-        self.ttl_s = ttl_s
-        self.until_s = asked_at + ttl_s
+        self.id = lease  #: The lease ID.
+        self.ttl_s = ttl_s  #: The TTL in seconds.
+        self.until_s = asked_at + ttl_s  #: The earliest possible expiry time, as measured by `ddb.util.clock.now`.
         self._db = db
         self._owner = Owner()
         self._due_at = asked_at + ttl_s / KEEPALIVES_PER_TTL
@@ -191,7 +190,7 @@ class Lease:
 
     @property
     def lost(self) -> bool:
-        """Whether the lease may have expired. A lost lease stays lost."""
+        """Whether the lease may have expired. Once true, it stays true."""
         # A forked child can't know whether the parent still renews it.
         if now() >= self.until_s or self._owner.is_inherited:
             self.until_s = 0.0
@@ -199,11 +198,11 @@ class Lease:
 
     @property
     def remaining_s(self) -> float:
-        """How many more seconds the lease is guaranteed to last."""
+        """The guaranteed remaining lifetime, in seconds."""
         return 0.0 if self._owner.is_inherited else max(self.until_s - now(), 0.0)
 
     async def keepalive(self, *, timeout_s: float | None = None) -> float:
-        """Renew the lease once. Returns the new `remaining_s`. Raises BadRequest if it has ended."""
+        """Renew the lease once and return the new `remaining_s`. Raises `BadRequest` if it no longer exists."""
         sent_at = now()
         try:
             await self._send_keepalive(timeout_s)
@@ -234,7 +233,7 @@ class Lease:
             self.until_s = 0.0
 
     async def keys(self) -> list[str]:
-        """Return the keys that will be deleted with the lease. Raises BadRequest if it has ended.
+        """Return the keys attached to the lease. Raises `BadRequest` if it no longer exists.
 
         >>> async with db.lease(10) as lease:
         ...     _ = await db.put("here", 1, lease=lease)
@@ -245,8 +244,8 @@ class Lease:
         return await self._db._ask(request, lambda reply: list(reply["leases"][0]["attached"]), None)
 
     async def revoke(self, *, timeout_s: float | None = None) -> None:
-        """Revoke the lease now, and delete its keys. It is not an error if the lease has already ended. Code that
-        relies on the lease is not interrupted."""
+        """Revoke the lease, if it still exists, and delete its keys. Code that relies on the lease is not
+        interrupted."""
         try:
             # Don't wait for the task of a lost lease. It ends by itself, and it may be the caller, in `on_lost`.
             if not self.lost:
@@ -259,8 +258,8 @@ class Lease:
             self.until_s = 0.0
 
     def keep(self) -> Lease:
-        """Keep the lease alive, until `close`, `revoke` or the end of an `async with` block. Raises BadRequest if
-        called again after that."""
+        """Keep the lease alive until `close`, `revoke` or the end of an `async with` block. Calling it again after that
+        raises `BadRequest`."""
         if self._owner.is_inherited:
             raise BadRequest("This lease is that of another process, from which this one was forked; get one here.")
         with self._state.lock:
@@ -277,7 +276,7 @@ class Lease:
         return self
 
     def close(self) -> Closing:
-        """Stop renewing the lease, so that it expires. Safe to call more than once."""
+        """Stop renewing the lease and let it expire. Safe to call more than once."""
         return close_with(lambda: self._db._kept.discard(self), self._background)
 
     def give_back(self, timeout_s: float | None = None) -> Ending:

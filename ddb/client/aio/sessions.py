@@ -18,8 +18,8 @@ _log = logging.getLogger("ddb.client")
 
 
 class Session(Numbering):
-    """A session, made by `Client.session`: the writes of its `async with` block are applied exactly once. It covers the
-    task that entered the block, and those that it starts, until the block ends."""
+    """A session, returned by `Client.session`. Writes in its `async with` block are applied exactly once. It covers
+    the task that entered the block, and those that it starts, until the block ends."""
 
     def __init__(self, db: Operations, timeout_s: float | None = None) -> None:
         super().__init__(db._connections)
@@ -29,19 +29,18 @@ class Session(Numbering):
 
     @property
     def id(self) -> int:
-        """The session's number in the cluster, which history shows with each write. Raises BadRequest if it is not
-        open."""
+        """The session ID, recorded in the history with each write. Raises `BadRequest` if the session is not open."""
         if self._window is None:
             raise BadRequest("This session is not open; use it in an `async with` statement.")
         return self._window.client
 
     @property
     def is_open(self) -> bool:
-        """Whether the session is open. In a forked child, the parent's session counts as not open."""
+        """Whether the session is open. An inherited session counts as closed in a forked child."""
         return self._window is not None and not self._owner.is_inherited
 
     async def open(self) -> Session:
-        """Open the session in the cluster, unless it is open already. An `async with` statement calls this."""
+        """Open the session if it isn't already open. An `async with` statement calls this for you."""
         if not self.is_open:
             client = int((await self.db.call({"op": "session_open"}, timeout_s=self._timeout_s))["client"])
             with self._state.lock:
@@ -51,8 +50,7 @@ class Session(Numbering):
         return self
 
     async def close(self) -> None:
-        """Close the session in the cluster, which otherwise expires it after an idle hour. Safe to call more than
-        once."""
+        """Close the session. Otherwise it expires after an hour of inactivity. Safe to call more than once."""
         with self._state.lock:
             window = self._window if self.is_open else None
             self._window = None

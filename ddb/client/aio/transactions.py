@@ -49,7 +49,7 @@ MISSING: Final = object()
 
 
 class Later(Generic[T]):
-    """A placeholder for the result of a call in a pipeline. It is filled in when the pipeline is sent."""
+    """A placeholder for the result of a pipelined call, filled in when the pipeline is sent."""
 
     def __init__(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> None:
         self.request = request
@@ -58,7 +58,7 @@ class Later(Generic[T]):
 
     @property
     def result(self) -> T:
-        """The call's result. Raises the call's error, or BadRequest if the pipeline has not been sent yet."""
+        """The call's result. Raises the call's error, or `BadRequest` if the pipeline has not been sent yet."""
         if self._outcome is None:
             raise BadRequest("This pipeline has not been sent yet; its block must end first.")
         if isinstance(self._outcome, DdbError):
@@ -73,14 +73,15 @@ class Later(Generic[T]):
 
 @explains_keywords
 class Pipeline:
-    """Collects calls, and sends them when its `async with` block ends. If the block raises an exception, nothing is
-    sent. Made by `Client.pipeline`. Its methods are those of the client. They raise at once if an argument is
-    invalid."""
+    """Buffers calls and sends them when its `async with` block exits. Returned by `Client.pipeline`.
+
+    Nothing is sent if the block raises. Each call validates its arguments immediately and returns a `Later`.
+    """
 
     def __init__(self, db: Core, timeout_s: float | None) -> None:
         self._db = db
         self._timeout_s = timeout_s
-        self.calls: list[Later[Any]] = []  # collected, and not yet sent
+        self.calls: list[Later[Any]] = []  #: The buffered calls that have not been sent yet.
 
     def put(
         self,
@@ -92,21 +93,27 @@ class Pipeline:
         ttl_s: float | None = None,
         keep_ttl: bool = False,
     ) -> Later[PutResult]:
+        """Buffer a `Client.put` call."""
         return self._add(requests.put(key, value, if_, lease, ttl_s, keep_ttl), results.put_result)
 
     def get(self, key: str) -> Later[Item | None]:
+        """Buffer a `Client.get` call."""
         return self._add(requests.get(key), results.found_item)
 
     def delete(self, key: str, *, if_: Conditions | None = None) -> Later[DeleteResult]:
+        """Buffer a `Client.delete` call."""
         return self._add(requests.delete(key, if_), results.delete_result)
 
     def incr(self, key: str, by: int = 1, *, ttl_s: float | None = None) -> Later[IncrResult]:
+        """Buffer a `Client.incr` call."""
         return self._add(requests.incr(key, by, ttl_s), results.incr_result)
 
     def scan(self, prefix: str | None = None, *, limit: int | None = None) -> Later[ScanResult]:
+        """Buffer a `Client.scan` call."""
         return self._add(requests.ranged("scan", prefix, limit=limit), results.scan_result)
 
     def count(self, prefix: str | None = None) -> Later[int]:
+        """Buffer a `Client.count` call."""
         return self._add(requests.ranged("count", prefix), lambda reply: int(reply["count"]))
 
     def txn(
@@ -115,6 +122,7 @@ class Pipeline:
         then: requests.Operations = (),
         else_: requests.Operations = (),
     ) -> Later[TxnResult]:
+        """Buffer a `Client.txn` call."""
         return self._add(requests.txn(if_, then, else_), results.txn_result)
 
     def _add(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> Later[T]:
@@ -124,7 +132,7 @@ class Pipeline:
         return call
 
     async def send(self) -> None:
-        """Send the collected calls now. Raises the first error. Each call still has its own result or error.
+        """Send the buffered calls now. Raises the first error, if any; each call still has its own result or error.
 
         >>> pipe = db.pipeline()
         >>> visits = pipe.incr("visits")
@@ -185,12 +193,11 @@ class Pipeline:
 
 @explains_keywords
 class Attempt(Subscripts):
-    """One attempt at a transaction, for an `async with` block. It remembers what it reads, and writes when the block
-    ends. If another client changed what it read, it writes nothing. Afterwards, `committed` is the result of its
-    `txn`."""
+    """One attempt at a transaction, used in an `async with` block. It tracks reads and buffers writes. On exit, it
+    commits unless another client has changed the data it read."""
 
     def __init__(self, db: Core, deadline_at: float) -> None:
-        self.committed: TxnResult | None = None
+        self.committed: TxnResult | None = None  #: The result of the commit, or None until the block exits.
         self._db = db
         self._deadline_at = deadline_at
         self._allowed_s = self._left_s()
@@ -204,15 +211,15 @@ class Attempt(Subscripts):
         self._ranges: list[str] = []  # prefixes of which all keys were read
 
     async def get(self, key: str, default: Any = None) -> Any:
-        """Return the value under `key`, or `default` if there is no such key."""
+        """Return the value of `key`, or `default` if there is no such key."""
         if key not in self._values:
             await self.item(key)
         value = self._value(key)
         return default if value is MISSING else value
 
     async def item(self, key: str) -> Item | None:
-        """Return the item under `key` with its revisions, or None if there is no such key. It is the item that this
-        attempt has read, or reads now. The attempt's own writes don't show, because they have no revision yet.
+        """Return the `Item` for `key` as first read by this attempt, or None if there is no such key. The attempt's own
+        writes are not visible, since they have no revision yet.
 
         >>> rev = (await db.put("city", "Oslo")).rev
         >>> async for attempt in db.transaction():
@@ -230,8 +237,9 @@ class Attempt(Subscripts):
         return self._items.get(key)
 
     async def items(self, prefix: str) -> AsyncIterator[tuple[str, Any]]:
-        """Iterate over the keys with `prefix` and their values. If another client adds, changes or deletes such a key,
-        the transaction is retried. One transaction can read 20 prefixes, with 20,000 keys and 16 MiB of values in all.
+        """Iterate over the (key, value) pairs under `prefix`. The transaction is retried if another client adds,
+        changes or deletes any of them. A transaction can read up to 20 prefixes, with a total of 20,000 keys and 16 MiB
+        of values.
 
         >>> await db.update({"seat/1": "Ada", "seat/2": "Bob"})
         >>> async for attempt in db.transaction():
@@ -261,12 +269,12 @@ class Attempt(Subscripts):
         keep_ttl: bool = False,
         anew: bool = False,
     ) -> None:
-        """Set `key` when the block ends. `lease`, `ttl_s` and `keep_ttl` work as in the client's `put`. The value is
-        checked and copied now. If you change the original afterwards, the commit logs a warning.
+        """Set `key` on commit. See `Client.put` for `lease`, `ttl_s` and `keep_ttl`. The value is validated and copied
+        immediately; modifying the original afterwards logs a warning on commit.
 
-        Only the last write to a key is sent, so a `delete` followed by a `put` counts as just the `put`. With `anew`,
-        the key is deleted and created again. Its `created` and `version` then start over, and watchers see both
-        changes. `keep_ttl` keeps the end that an earlier `put` in this block gave, and none after a `delete`.
+        Only the last write to each key is sent, so `delete` followed by `put` is just a `put`. Pass `anew` to delete
+        and recreate the key: `created` and `version` are reset, and watchers see both changes. `keep_ttl` preserves the
+        expiry set by an earlier `put` in this block; `delete` clears it.
 
         >>> async for attempt in db.transaction():
         ...     async with attempt as tx:
@@ -280,12 +288,12 @@ class Attempt(Subscripts):
             self._anew[key] = {"op": "delete", "key": key}
 
     def delete(self, key: str) -> None:
-        """Delete `key` when the block ends."""
+        """Delete `key` on commit."""
         self._write({"op": "delete", "key": key})
 
     def enqueue(self, queue: Queue, value: Any, *, priority: int = PRIORITY, delay_s: float | None = None) -> None:
-        """Add `value` to `queue` if this attempt is committed, atomically with its writes. `priority` and `delay_s`
-        work as in `Queue.put`, which would add an item in each attempt.
+        """Add `value` to `queue` as part of the commit. Accepts the same options as `Queue.put`, which would add a
+        duplicate on every retry.
 
         >>> async for attempt in db.transaction():
         ...     async with attempt as tx:
@@ -298,7 +306,7 @@ class Attempt(Subscripts):
         self._enqueued.add(enqueuing(self._db, queue, value, priority, delay_s))
 
     async def pop(self, key: str, default: Any = None) -> Any:
-        """Delete `key` when the block ends. Returns its value, or `default` if there is no such key.
+        """Delete `key` on commit. Returns its value, or `default` if there is no such key.
 
         >>> async for attempt in db.transaction():
         ...     async with attempt as tx:
@@ -312,15 +320,15 @@ class Attempt(Subscripts):
         return value
 
     def succeeded(self) -> bool:
-        """Whether this attempt was committed. Raises BadRequest if its block has not run to its end."""
+        """Return True if this attempt committed. Raises `BadRequest` if its block has not completed."""
         if self.committed is None:
             raise BadRequest("Use each attempt in an `async with` statement to its end. Catch errors outside the loop.")
         return self.committed.succeeded
 
     @property
     def commit_rev(self) -> int:
-        """The revision of the commit: that of its writes, at which all that it read was still unchanged. It is 0 if the
-        attempt neither read nor wrote. Raises BadRequest unless the attempt was committed.
+        """The revision at which the reads were validated and the writes applied, or 0 for an empty transaction. Raises
+        `BadRequest` unless the attempt committed.
 
         >>> async def move(tx):
         ...     tx.put("city", "Rome")
@@ -409,7 +417,8 @@ class Attempt(Subscripts):
 
 
 class Attempts:
-    """The attempts at a transaction, made by `Client.transaction`. Each loop over it is a transaction of its own."""
+    """An iterator of `Attempt` objects, returned by `Client.transaction`. Each loop over it is a separate
+    transaction."""
 
     def __init__(self, db: Core, timeout_s: float) -> None:
         self._db = db
@@ -424,7 +433,7 @@ class Attempts:
         return await anext(self._latest)
 
     async def aclose(self) -> None:
-        """Make no more attempts in the current loop."""
+        """Stop retrying the current transaction."""
         await self._latest.aclose()
 
 

@@ -52,11 +52,11 @@ class Pin:
 
 @explains_keywords
 class View(Mapping[str, Any]):
-    """A read-only mapping of all keys with a prefix to their values, which stays current in the background. Made by
-    `Client.view`. Any task may read it. All readers share the values, so don't change one.
+    """A read-only mapping of the keys under a prefix, updated in the background. Returned by `Client.view`. Any task
+    can read it. Values are shared between readers, so don't modify them.
 
-    Reads raise TooLarge while the prefix is over the limit, Forbidden or Unauthorized while the user may not read it,
-    and BadRequest once the view is closed.
+    Reads raise `TooLarge` while the prefix exceeds the size limit, `Forbidden` or `Unauthorized` while access is
+    denied, and `BadRequest` once the view is closed.
     """
 
     def __init__(self, db: Core, prefix: str) -> None:
@@ -85,6 +85,7 @@ class View(Mapping[str, Any]):
     # The three lookups repeat the test for the usual case, because a call would cost as much as the whole lookup.
 
     def __getitem__(self, key: str) -> Any:
+        """`view[key]` returns the value, or raises `KeyError`."""
         follower = self._follower
         if time.monotonic() < follower.check_at and not (self._loops or self._listings):
             return follower.snapshot.values[key]
@@ -98,15 +99,18 @@ class View(Mapping[str, Any]):
         return self._values_for(key).get(key, default)
 
     def __contains__(self, key: object) -> bool:
+        """`key in view` tests whether the key exists."""
         follower = self._follower
         if time.monotonic() < follower.check_at:
             return key in follower.snapshot.values
         return key in self._values()
 
     def __len__(self) -> int:
+        """`len(view)` returns the number of keys."""
         return len(self._values())
 
     def __iter__(self) -> Iterator[str]:
+        """`for key in view` iterates over a snapshot of the keys."""
         values = self._values()
         caller = _caller()
         self._listings.pop(caller, None)
@@ -129,15 +133,15 @@ class View(Mapping[str, Any]):
             self._listings[caller] = Pin(values, set(map(id, values)), ends_at)
 
     def items(self) -> ItemsView[str, Any]:
-        """The keys and values of one revision. Later changes don't show in the result."""
+        """Return a consistent snapshot of the (key, value) pairs."""
         return self._values().items()
 
     def values(self) -> ValuesView[Any]:
-        """The values of one revision. Later changes don't show in the result."""
+        """Return a consistent snapshot of the values."""
         return self._values().values()
 
     def copy(self) -> dict[str, Any]:
-        """Return a plain dictionary of one revision. Use it to read several keys that must fit together.
+        """Return a snapshot as a plain `dict`. Use it to read several keys consistently.
 
         >>> _ = await db.put("limits/low", 1), await db.put("limits/high", 9)
         >>> async with db.view("limits/") as limits:
@@ -148,23 +152,23 @@ class View(Mapping[str, Any]):
 
     @property
     def rev(self) -> int:
-        """The revision that the view shows."""
+        """The view's current revision."""
         self._follower.resume()
         return self._follower.snapshot.rev
 
     @property
     def age_s(self) -> float:
-        """How old the view may be: it has every write that was acknowledged more than this many seconds ago. This stays
-        below about 2 while the cluster serves, and grows while it does not."""
+        """An upper bound on staleness, in seconds. The view includes every write acknowledged longer ago than this. It
+        normally stays below about 2 and grows during an outage."""
         self._follower.resume()
         return now() - self._follower.snapshot.fresh_at
 
     async def wait(self, rev: int | None = None, *, wait_s: float | None = None) -> bool:
-        """Wait until the view has reached the revision `rev`, such as that of your own write. Returns False if `wait_s`
-        is over first, or the view is closed.
+        """Wait until the view reaches revision `rev`, for example to read your own write. Returns False if `wait_s`
+        elapses or the view is closed.
 
-        Without `rev`, wait until a key has changed since the previous such call returned, or since the view was opened.
-        So a loop over `wait()` misses no change that comes while its body runs.
+        Without `rev`, wait for any change since the previous `wait()` (or since the view was opened), so calling it in
+        a loop never misses a change.
 
         >>> async with db.view("flags/") as flags:
         ...     _ = await db.put("flags/dark", True)
@@ -211,7 +215,7 @@ class View(Mapping[str, Any]):
         return False
 
     def close(self) -> Closing:
-        """End the view, and wake any task that waits for it. Safe to call more than once."""
+        """Close the view and wake any waiting tasks. Safe to call more than once."""
         return self._follower.close()
 
     async def __aenter__(self) -> View:

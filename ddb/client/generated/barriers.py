@@ -24,7 +24,8 @@ from ddb.errors import BadRequest, LockLost
 
 @explains_keywords
 class Barrier(Holdable):
-    """A barrier, made by `Client.barrier`. While any program holds it, the others wait. Threads may share the object."""
+    """A barrier that blocks waiters while any client holds it. Returned by `Client.barrier`; can be shared between
+    threads."""
 
     kind = "barrier"
 
@@ -33,7 +34,7 @@ class Barrier(Holdable):
         self.ttl_s = ttl_s
 
     def hold(self) -> None:
-        """Hold the barrier. Several programs may hold it, and it opens when all have released it."""
+        """Hold the barrier. It opens once all holders have released it."""
         return self._hold_for(self._holder())
 
     def _hold_for(self, holder: object, is_block: bool = False) -> None:
@@ -75,7 +76,7 @@ class Barrier(Holdable):
                 dropping.wait(self._db._brief_s)
 
     def wait(self, wait_s: float | None = None) -> bool:
-        """Wait up to `wait_s` seconds for the barrier to open. Returns whether it did."""
+        """Wait up to `wait_s` seconds for the barrier to open. Returns False on timeout."""
         deadline = Deadline(wait_s)
         has_warned = False
         while True:
@@ -86,8 +87,8 @@ class Barrier(Holdable):
             self._until_left([item.key for item in line], rev, deadline)
 
     def clear(self) -> None:
-        """Release the barrier on behalf of all its holders. Use it if a holder without `ttl_s` died. A holder that
-        still runs is not interrupted."""
+        """Force the barrier open, for example after a holder without `ttl_s` has died. Running holders are not
+        interrupted."""
         line, _ = self._line()
         for item in line:
             self._db.delete(item.key, repeat=True)
@@ -106,10 +107,10 @@ class Barrier(Holdable):
 
 @explains_keywords
 class DoubleBarrier(Semaphore):
-    """A barrier that `count` participants enter together and leave together. Made by `Client.double_barrier`. Threads
-    that share the object count as several participants.
+    """A barrier that `count` participants enter and leave together, returned by `Client.double_barrier`. Each thread
+    using the object counts as one participant.
 
-    It works like a lock that all participants acquire together, as soon as `count` of them are waiting.
+    It works like a lock that all participants acquire together once `count` of them are waiting.
     """
 
     kind = "double"
@@ -122,11 +123,11 @@ class DoubleBarrier(Semaphore):
 
     @property
     def count(self) -> int:
-        """How many participants must arrive before any of them may enter."""
+        """The number of participants required to enter."""
         return self.limit
 
     def enter(self, wait_s: float | None = None) -> bool:
-        """Wait up to `wait_s` seconds for `count` participants to arrive. Returns whether they did."""
+        """Wait up to `wait_s` seconds for `count` participants to arrive. Returns False on timeout."""
         return self.acquire(wait_s)
 
     def _wait_for_turn(self, key: str, lease: Lease, deadline: Deadline, lost: Hold | None) -> int | None:
@@ -166,9 +167,9 @@ class DoubleBarrier(Semaphore):
         return token if met else None
 
     def leave(self, wait_s: float | None = None) -> bool:
-        """Leave, and wait up to `wait_s` seconds until all others have left or died. Returns whether they have.
+        """Leave, then wait up to `wait_s` seconds for all other participants to leave or die. Returns False on timeout.
 
-        Raises LockLost if this participant's lease has ended, because the others may have left without it.
+        Raises `LockLost` if this participant's lease expired, since the others may have left without it.
         """
         return self._leave(wait_s, self._holder())
 

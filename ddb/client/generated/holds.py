@@ -105,7 +105,7 @@ class Holdable(Recipe):
 
     @property
     def token(self) -> int:
-        """The fencing token: a revision that grows from holder to holder. Raises BadRequest if it is not held."""
+        """The fencing token, a revision that increases with each holder. Raises `BadRequest` if not held."""
         return self._required_hold.token
 
     def _prepare_to_acquire(self, holder: object) -> Hold | None:
@@ -188,9 +188,11 @@ class Holdable(Recipe):
             )
 
     def release(self) -> None:
-        """Release the lock or barrier. If no node can be reached, it is released when its lease expires, if it has one.
-        Any thread may release what another one acquired through this object. Raises BadRequest if that other thread is
-        still inside its `with` block."""
+        """Release the lock or barrier. If no node is reachable, it is released when its lease (if any) expires.
+
+        Any thread sharing this object may call this. Raises `BadRequest` if another thread holds it in a `with`
+        block.
+        """
         return self._release(self._holder())
 
     def _release(self, holder: object) -> None:

@@ -72,7 +72,7 @@ class Options(TypedDict, total=False):
 
 @explains_keywords
 class Semaphore(Holdable):
-    """A lock that `limit` programs hold at a time, first come, first served. Made by `Client.semaphore`."""
+    """A fair lock with up to `limit` concurrent holders, returned by `Client.semaphore`."""
 
     kind = "semaphore"
     _prefetches = True
@@ -99,8 +99,8 @@ class Semaphore(Holdable):
         self._on_lost = on_lost
 
     def acquire(self, wait_s: float | None = None) -> bool:
-        """Wait up to `wait_s` seconds for the lock. None means the object's own `wait_s`. Returns whether this call
-        acquired it."""
+        """Wait up to `wait_s` seconds for the lock, and return True if it was acquired. Defaults to the `wait_s` the
+        lock was created with."""
         return self._acquire(wait_s, self._holder())
 
     def _acquire(self, wait_s: float | None, holder: object) -> bool:
@@ -204,7 +204,7 @@ class Semaphore(Holdable):
         return True
 
     def cancel(self) -> None:
-        """Cancel all calls to `acquire` that are waiting on this object. They return False."""
+        """Cancel all pending `acquire` calls on this object, making them return False."""
         for deadline, watch in list(self._waiting.items()):
             deadline.end()
             if watch is not None:
@@ -221,35 +221,35 @@ class Semaphore(Holdable):
 
     @property
     def held(self) -> bool:
-        """Whether the lock was acquired through this object, and is not `lost`."""
+        """Whether this object holds the lock and has not `lost` it."""
         hold = self._current_hold()
         return hold is not None and not hold.lost
 
     @property
     def lost(self) -> bool:
-        """Whether the lock was acquired through this object, but another client may hold it now."""
+        """Whether this object acquired the lock but may no longer hold it."""
         hold = self._current_hold()
         return hold is not None and hold.lost
 
     @property
     def lease(self) -> Lease:
-        """The lease of this holder's key. Raises BadRequest if the lock is not held."""
+        """The holder's lease. Raises `BadRequest` if the lock is not held."""
         lease = self._required_hold.lease
         assert lease is not None, "only a barrier is held without one"
         return lease
 
     @property
     def key(self) -> str:
-        """This holder's key, which exists as long as it holds the lock. Raises BadRequest if the lock is not held."""
+        """The holder's key, which exists while it holds the lock. Raises `BadRequest` if the lock is not held."""
         return self._required_hold.key
 
     @property
     def guard(self) -> Condition:
-        """A condition for `if_`. A write with it is applied only while this holder still has the lock."""
+        """A condition for `if_` that allows a write only while you still hold the lock."""
         return {"key": self.key, "exists": True}
 
     def check(self) -> None:
-        """Raise LockLost if the lock is `lost`, so that another client may hold the lock."""
+        """Raise `LockLost` if the lock has been `lost`."""
         if self.lost:
             raise LockLost(f"The {self.kind} {self.name!r} may be held by somebody else by now.")
 
@@ -295,7 +295,7 @@ class Semaphore(Holdable):
 
 
 class Lock(Semaphore):
-    """A lock that one program at a time holds, first come, first served. Made by `Client.lock`."""
+    """A fair, exclusive lock, returned by `Client.lock`."""
 
     kind = "lock"
     _stores_limit = False
@@ -307,13 +307,13 @@ class Lock(Semaphore):
 
 
 class WriteLock(Lock):
-    """An exclusive lock, which also excludes the ReadLock of the same name. Made by `Client.write_lock`."""
+    """An exclusive lock that also excludes the `ReadLock` of the same name. Returned by `Client.write_lock`."""
 
     kind = "rwlock"
     mark = "w"
 
     def holders(self) -> list[Leader]:
-        """Return the values and tokens of all readers that hold it, or of the writer.
+        """Return the values and tokens of the current readers or writer.
 
         >>> with db.read_lock("ledger", value="Ada"), db.read_lock("ledger", value="Bob"):
         ...     [holder.value for holder in db.write_lock("ledger").holders()]
@@ -325,7 +325,7 @@ class WriteLock(Lock):
 
 
 class ReadLock(WriteLock):
-    """A lock that excludes only the WriteLock of the same name. Made by `Client.read_lock`."""
+    """A shared lock that excludes only the `WriteLock` of the same name. Returned by `Client.read_lock`."""
 
     mark = "r"
 
@@ -335,19 +335,20 @@ class ReadLock(WriteLock):
 
 @explains_keywords
 class Election(Lock):
-    """An election, made by `Client.election`. Its `with` block campaigns, and resigns at the end."""
+    """A leader election, returned by `Client.election`. A `with` block campaigns on entry and resigns on
+    exit."""
 
     kind = "election"
 
     def campaign(self, value: Any = None, wait_s: float | None = None) -> bool:
-        """Wait up to `wait_s` seconds to become the leader. Returns whether this candidate leads. Other clients can
-        read `value`."""
+        """Wait up to `wait_s` seconds to become the leader, and return True if elected. `value` is visible to other
+        clients."""
         if value is not None:
             self.value = value
         return self._acquire(wait_s, self._holder())
 
     def run(self, function: Callable[..., T], *arguments: Any) -> T:
-        """Wait until this candidate leads, call `function`, and resign. Returns the function's result.
+        """Wait to become the leader, call `function`, then resign. Returns the function's result.
 
         >>> def govern(town):
         ...     return f"{town} is governed"
@@ -358,7 +359,7 @@ class Election(Lock):
             return function(*arguments)
 
     def proclaim(self, value: Any) -> None:
-        """Change this leader's value, which other clients can read. Raises LockLost if it no longer leads.
+        """Update the leader's published value. Raises `LockLost` if leadership was lost.
 
         >>> with db.election("mayor", value="Ada") as election:
         ...     election.proclaim("Ada, for the people")
@@ -370,7 +371,7 @@ class Election(Lock):
         self.value = value
 
     def resign(self) -> None:
-        """Stop leading, so that the next candidate leads."""
+        """Give up leadership to the next candidate."""
         return self.release()
 
     def leader(self) -> Leader | None:
@@ -378,7 +379,7 @@ class Election(Lock):
         return next(iter(self.holders()), None)
 
     def observe(self) -> Iterator[Leader | None]:
-        """Yield the current leader and each later one, or None while there is none. Never ends; break out of the loop.
+        """Yield the current leader, then each new one (None if there is no leader). Runs until you exit the loop.
 
         >>> with db.election("mayor", value="Ada"):
         ...     for leader in db.election("mayor").observe():
@@ -395,24 +396,23 @@ class Election(Lock):
 
 
 class Party(Semaphore):
-    """A group of programs that can list each other. Made by `Client.party`. Its `with` block joins, and leaves at
-    the end."""
+    """A membership group, returned by `Client.party`. A `with` block joins on entry and leaves on exit."""
 
     kind = "party"
     _stores_limit = False
 
     def members(self) -> list[Any]:
-        """Return the values of all members, the oldest first."""
+        """Return the values of all members, oldest first."""
         return [member.value for member in self.holders()]
 
     def share(self, items: Iterable[str]) -> list[str]:
-        """Divide `items` among the members, and return this member's share."""
+        """Divide `items` among the members and return this member's share."""
         return self._share(self.holders(), items)
 
     def shares(self, items: Iterable[str]) -> Iterator[list[str]]:
-        """Iterate over this member's share, now and each time that it changes. Never ends; break out of the loop.
+        """Yield this member's share now and whenever it changes. Runs until you exit the loop.
 
-        Members learn of a change at different moments. If two must never work on one item, take a lock for it.
+        Members see changes at different times, so lock any item that must never be processed concurrently.
 
         >>> with db.party("workers") as party:
         ...     for mine in party.shares(["a", "b"]):

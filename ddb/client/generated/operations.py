@@ -7,12 +7,12 @@ from __future__ import annotations
 
 from abc import abstractmethod
 from collections.abc import Iterator, Callable, Iterable, Mapping
-from typing import Any, TypeVar, Unpack, overload
+from typing import Any, TypeVar, overload
 
 from ddb.client import requests, results
 from ddb.client.keywords import explains_keywords
 from ddb.client.prefetched_leases import prefetched_in
-from ddb.client.requests import Conditions, Consistency, HasId, Reading, given
+from ddb.client.requests import Conditions, Consistency, HasId, given
 from ddb.client.results import (
     DeleteResult,
     HistoryPage,
@@ -79,14 +79,14 @@ class Operations(Dictionary):
         repeat: bool = False,
         timeout_s: float | None = None,
     ) -> PutResult:
-        """Set `key` to `value`, if all conditions of `if_` hold. The result is true if they did.
+        """Set `key` to `value` if all conditions in `if_` hold. The result is truthy if the write was applied.
 
-        `key` is a string of 1 to 4,096 bytes, and `value` any JSON value, or bytes. The key is deleted after `ttl_s`
-        seconds, or when its `lease` ends. With neither, the key is permanent, even if it had one of them before. With
-        `keep_ttl`, a key that exists keeps its time or its lease, and `ttl_s` counts only for a new key.
+        `key` is a string of 1 to 4,096 bytes; `value` is any JSON value or bytes. The key expires after `ttl_s` seconds
+        or with its `lease`. If you pass neither, any previous expiry is removed. With `keep_ttl`, an existing key keeps
+        its TTL or lease, and `ttl_s` applies only to a new key.
 
-        Pass `repeat=True` if applying the put twice is harmless. The client then retries it until it is answered. To
-        retry a put with `if_`, use a `session` instead.
+        If the write is safe to apply twice, pass `repeat=True` to retry it until a reply arrives. To retry a
+        conditional put, use a `session` instead.
 
         >>> db.put("city", "Oslo").version
         1
@@ -99,17 +99,43 @@ class Operations(Dictionary):
         return self._ask(request, results.put_result, timeout_s, None, repeat)
 
     @overload
-    def get(self, key: str, *, timeout_s: float | None = None, **how: Unpack[Reading]) -> Item | None: ...
+    def get(
+        self,
+        key: str,
+        *,
+        timeout_s: float | None = None,
+        rev: int | None = None,
+        read: Consistency = "linearizable",
+        max_lag_s: float | None = None,
+    ) -> Item | None: ...
 
     @overload
-    def get(self, key: str, default: Any, *, timeout_s: float | None = None, **how: Unpack[Reading]) -> Any: ...
+    def get(
+        self,
+        key: str,
+        default: Any,
+        *,
+        timeout_s: float | None = None,
+        rev: int | None = None,
+        read: Consistency = "linearizable",
+        max_lag_s: float | None = None,
+    ) -> Any: ...
 
-    def get(self, key: str, default: Any = ..., *, timeout_s: float | None = None, **how: Unpack[Reading]) -> Any:
-        """Return the item under `key`, or None. With a `default`, return its value instead, or `default` if there is no
-        such key, as a dictionary does.
+    def get(
+        self,
+        key: str,
+        default: Any = ...,
+        *,
+        timeout_s: float | None = None,
+        rev: int | None = None,
+        read: Consistency = "linearizable",
+        max_lag_s: float | None = None,
+    ) -> Any:
+        """Return the `Item` for `key`, or None if the key doesn't exist. If you pass `default`, return just the value
+        (or `default`), like `dict.get`.
 
-        With `rev`, read the key as of that revision. Raises Compacted if the cluster no longer has it. With
-        `read="stale"`, any node answers from its own state, and `max_lag_s` limits how old that state may be.
+        Pass `rev` to read at a past revision; this raises `Compacted` if it is no longer available. With
+        `read="stale"`, any node can serve the read from its local state, and `max_lag_s` bounds the staleness.
 
         >>> first = db.put("city", "Oslo").rev
         >>> _ = db.put("city", "Rome")
@@ -118,7 +144,7 @@ class Operations(Dictionary):
         >>> db.get("visits", 0) + 1
         1
         """
-        item = self._ask(requests.get(key, **how), results.found_item, timeout_s)
+        item = self._ask(requests.get(key, rev, read, max_lag_s), results.found_item, timeout_s)
         if default is ...:
             return item
         return default if item is None else item.value
@@ -126,8 +152,8 @@ class Operations(Dictionary):
     def delete(
         self, key: str, *, if_: Conditions | None = None, repeat: bool = False, timeout_s: float | None = None
     ) -> DeleteResult:
-        """Delete `key`, if all conditions of `if_` hold. The result is true if a key was deleted. `repeat` works as in
-        `put`.
+        """Delete `key` if all conditions in `if_` hold. The result is truthy if a key was deleted. See `put` for
+        `repeat`.
 
         >>> _ = db.put("city", "Oslo")
         >>> db.delete("city").deleted, db.delete("city").deleted
@@ -146,16 +172,22 @@ class Operations(Dictionary):
         reverse: bool = False,
         keys_only: bool = False,
         timeout_s: float | None = None,
-        **how: Unpack[Reading],
+        rev: int | None = None,
+        read: Consistency = "linearizable",
+        max_lag_s: float | None = None,
     ) -> ScanResult:
-        """Return a page of at most `limit` items, sorted by key: those with `prefix`, or from `start` up to but not
-        including `end`, or all. `rev`, `read` and `max_lag_s` work as in `get`.
+        """Return one page of items, sorted by key. `limit` defaults to 1,000 (maximum 10,000).
+
+        Select keys by `prefix`, or from `start` (inclusive) to `end` (exclusive); the default is all keys. See `get`
+        for `rev`, `read` and `max_lag_s`.
 
         >>> _ = db.put("a/1", "x"), db.put("a/2", "y"), db.put("b", "z")
         >>> [(item.key, item.value) for item in db.scan("a/", reverse=True)]
         [('a/2', 'y'), ('a/1', 'x')]
         """
-        request = requests.ranged("scan", prefix, start, end, limit=limit, reverse=reverse, keys_only=keys_only, **how)
+        request = requests.ranged(
+            "scan", prefix, start, end, rev, read, max_lag_s, limit=limit, reverse=reverse, keys_only=keys_only
+        )
         return self._ask(request, results.scan_result, timeout_s)
 
     def scan_all(
@@ -209,7 +241,9 @@ class Operations(Dictionary):
         start: str | None = None,
         end: str | None = None,
         timeout_s: float | None = None,
-        **how: Unpack[Reading],
+        rev: int | None = None,
+        read: Consistency = "linearizable",
+        max_lag_s: float | None = None,
     ) -> int:
         """Count the keys in a range. The arguments work as in `scan`.
 
@@ -217,15 +251,14 @@ class Operations(Dictionary):
         >>> db.count("a/"), db.count()
         (2, 3)
         """
-        request = requests.ranged("count", prefix, start, end, **how)
+        request = requests.ranged("count", prefix, start, end, rev, read, max_lag_s)
         return self._ask(request, lambda reply: int(reply["count"]), timeout_s)
 
     def incr(
         self, key: str, by: int = 1, *, ttl_s: float | None = None, timeout_s: float | None = None
     ) -> IncrResult:
-        """Add `by` to the integer under `key`, starting from 0 if there is no such key. Raises BadRequest if the value
-        is not an integer. If this call creates the key, it is deleted after `ttl_s` seconds. A key that exists keeps
-        the time that it has.
+        """Add `by` to the integer stored at `key`. A missing key counts as 0. Raises `BadRequest` if the value is not
+        an integer. `ttl_s` applies only if this call creates the key; an existing key keeps its TTL.
 
         >>> db.incr("visits"), db.incr("visits", 10)
         (1, 11)
@@ -233,8 +266,7 @@ class Operations(Dictionary):
         return self._ask(requests.incr(key, by, ttl_s), results.incr_result, timeout_s)
 
     def batch(self, ops: requests.Operations, *, timeout_s: float | None = None) -> int:
-        """Apply `ops` atomically. They are puts and deletes like `{"op": "put", "key": "a", "value": 1}`. Returns their
-        revision.
+        """Atomically apply a list of puts and deletes, and return the resulting revision.
 
         >>> rev = db.batch([{"op": "put", "key": "a", "value": 1}, {"op": "delete", "key": "b"}])
         >>> db.get("a").rev == rev
@@ -250,8 +282,8 @@ class Operations(Dictionary):
         *,
         timeout_s: float | None = None,
     ) -> TxnResult:
-        """Atomically run the operations in `then` if all conditions of `if_` hold, and those in `else_` otherwise. The
-        result is true if the conditions held.
+        """Atomically run the operations in `then` if all conditions in `if_` hold, or those in `else_` otherwise. The
+        result is truthy if the conditions held.
 
         >>> done = db.txn({"key": "a", "exists": False}, [{"op": "put", "key": "a", "value": 1}])
         >>> done.succeeded, done.results[0]["version"]
@@ -260,11 +292,11 @@ class Operations(Dictionary):
         return self._ask(requests.txn(if_, then, else_), results.txn_result, timeout_s)
 
     def delete_prefix(self, prefix: str, *, timeout_s: float | None = None) -> int:
-        """Delete all keys with `prefix`, and return how many there were.
+        """Delete all keys under `prefix` and return the number deleted.
 
-        It works in steps, from the first key to the last. If it fails, call it again to delete the rest. `timeout_s`
-        applies to each step. A step that gets no reply is retried, and the count misses any keys that its first attempt
-        deleted. Nothing is deleted after the call has returned.
+        Keys are deleted in batches, in key order, and `timeout_s` applies to each batch. If the call fails, repeat it
+        to delete the rest. A batch that gets no reply is retried, so the count may be too low. Nothing is deleted after
+        the call returns.
 
         >>> _ = db.put("a/1", "x"), db.put("a/2", "y"), db.put("b", "z")
         >>> db.delete_prefix("a/"), db.count()
@@ -295,11 +327,10 @@ class Operations(Dictionary):
         read: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> HistoryPage:
-        """Return a page of past changes to `key`, to all keys with `prefix`, or to all keys.
+        """Return one page of past changes to `key`, to keys under `prefix`, or to all keys.
 
-        It covers the revisions from `from_rev` to `to_rev`, inclusive. With `reverse`, the newest change comes first.
-        If the page's `more` is true, continue after its last change. Raises Compacted if the cluster no longer has the
-        changes since `from_rev`.
+        `from_rev` and `to_rev` are inclusive. With `reverse`, the newest change comes first. If `HistoryPage.more` is
+        true, continue after the last change. Raises `Compacted` if `from_rev` is no longer available.
 
         >>> _ = db.put("city", "Oslo"), db.put("city", "Rome"), db.delete("city")
         >>> [(change.kind, change.value) for change in db.history(key="city")][-3:]
@@ -312,7 +343,7 @@ class Operations(Dictionary):
     # ------------------------------------------------------ as in a mapping
 
     def keys(self, prefix: str | None = None) -> Iterator[str]:
-        """Iterate over all keys, or over those with `prefix`.
+        """Iterate over all keys, optionally filtered by `prefix`.
 
         >>> db.update({"a": 1, "b": 2})
         >>> [key for key in db.keys()]
@@ -322,7 +353,7 @@ class Operations(Dictionary):
             yield item.key
 
     def values(self, prefix: str | None = None) -> Iterator[Any]:
-        """Iterate over the values of all keys, or of those with `prefix`.
+        """Iterate over all values, optionally filtered by key `prefix`.
 
         >>> db.update({"a": 1, "b": 2})
         >>> [value for value in db.values()]
@@ -332,7 +363,7 @@ class Operations(Dictionary):
             yield item.value
 
     def items(self, prefix: str | None = None) -> Iterator[tuple[str, Any]]:
-        """Iterate over (key, value) pairs for all keys, or for those with `prefix`.
+        """Iterate over all (key, value) pairs, optionally filtered by `prefix`.
 
         >>> db.update({"a": 1, "b": 2})
         >>> [item for item in db.items()]
@@ -342,8 +373,7 @@ class Operations(Dictionary):
             yield item.key, item.value
 
     def children(self, prefix: str = "") -> Iterator[str]:
-        """Iterate over the names one level below the directory `prefix`. A name that ends with `/` has children of its
-        own.
+        """Iterate over the immediate children of the directory `prefix`. Names ending in `/` are subdirectories.
 
         >>> db.update({"user/1/name": "Ada", "user/1/town": "Oslo", "user/2": "Bob"})
         >>> [name for name in db.children("user")]
@@ -368,7 +398,7 @@ class Operations(Dictionary):
     def update(
         self, mapping: Mapping[str, Any] | Iterable[tuple[str, Any]], *, timeout_s: float | None = None
     ) -> None:
-        """Put all items of `mapping` atomically.
+        """Atomically write all items in `mapping`.
 
         >>> db.update({"a": 1, "b": 2})
         >>> db.count()
@@ -379,7 +409,7 @@ class Operations(Dictionary):
             self._ask({"op": "batch", "ops": ops}, results.rev, timeout_s)
 
     def setdefault(self, key: str, value: Any, *, timeout_s: float | None = None) -> Any:
-        """Return the value under `key`. If there is no such key, set it to `value` first.
+        """Return the value of `key`, first setting it to `value` if it doesn't exist.
 
         >>> db.setdefault("city", "Oslo"), db.setdefault("city", "Rome")
         ('Oslo', 'Oslo')
@@ -400,7 +430,7 @@ class Operations(Dictionary):
     # ------------------------------------------------------------ leases
 
     def leases(self, *, timeout_s: float | None = None) -> tuple[LeaseInfo, ...]:
-        """List all leases of the cluster, except those that this program has prefetched for its next locks.
+        """List the cluster's leases, except those this process has prefetched for future locks.
 
         >>> with db.lease(10) as lease:
         ...     lease.id in [info.id for info in db.leases()]
@@ -417,24 +447,23 @@ class Operations(Dictionary):
         return tuple(lease for lease in found if lease.keys or lease.id not in prefetched)
 
     def lease_keepalive(self, lease: int, *, timeout_s: float | None = None) -> float:
-        """Renew the lease with this id, and return its time to live in seconds. Raises BadRequest if there is no such
-        lease."""
+        """Renew a lease by ID and return its TTL in seconds. Raises `BadRequest` if it doesn't exist."""
         request = {"op": "lease_keepalive", "lease": lease}
         return self._ask(request, lambda reply: float(reply["ttl"]), timeout_s)
 
     def lease_revoke(self, lease: int, *, timeout_s: float | None = None) -> None:
-        """Revoke the lease with this id, and delete its keys. Raises BadRequest if there is no such lease. Code that
-        relies on the lease is not interrupted."""
+        """Revoke a lease by ID and delete its keys. Raises `BadRequest` if it doesn't exist. Code that relies on the
+        lease is not interrupted."""
         self.call({"op": "lease_revoke", "lease": lease}, timeout_s=timeout_s)
 
     # ---------------------------------------------------------- cluster
 
     def ping(self, *, at: str | None = None, timeout_s: float | None = None) -> dict[str, Any]:
-        """Return the fields `node` and `time` from the server at the address `at`, or from any server."""
+        """Ping a server and return its `node` and `time` fields. Pass an address as `at` to choose the server."""
         return self.call({"op": "ping"}, at=at, timeout_s=timeout_s)
 
     def status(self, *, at: str | None = None, timeout_s: float | None = None) -> dict[str, Any]:
-        """Return the status of the server at the address `at`, or of any server. docs/protocol-cluster.md has more.
+        """Return a server's status (see docs/protocol-cluster.md). Pass an address as `at` to choose the server.
 
         >>> db.status()["role"]
         'leader'
@@ -442,7 +471,7 @@ class Operations(Dictionary):
         return self.call({"op": "status"}, at=at, timeout_s=timeout_s)
 
     def members(self, *, timeout_s: float | None = None) -> tuple[MemberInfo, ...]:
-        """List the members of the cluster, as the leader sees them.
+        """List the cluster's members, as seen by the leader.
 
         >>> [(member.name, member.role) for member in db.members()]
         [('n1', 'voter')]
@@ -450,7 +479,7 @@ class Operations(Dictionary):
         return self._ask({"op": "members"}, results.members, timeout_s)
 
     def member_remove(self, name: str, *, timeout_s: float | None = None) -> int:
-        """Permanently remove the member with this `name` or id. Returns the revision of the new configuration.
+        """Permanently remove a member by name or ID. Returns the revision of the new configuration.
 
         >>> db.member_remove("nobody")
         Traceback (most recent call last):
@@ -472,8 +501,8 @@ class Operations(Dictionary):
         return self._ask(given(op="transfer", to=to), lambda reply: str(reply["name"]), timeout_s)
 
     def snapshot(self, *, at: str | None = None, timeout_s: float | None = None) -> int:
-        """Tell the server at the address `at`, or any server, to write a snapshot to its disk. Returns the snapshot's
-        revision.
+        """Make a server write a snapshot to disk, and return its revision. Pass an address as `at` to choose the
+        server.
 
         >>> db.put("city", "Oslo").rev <= db.snapshot()
         True
@@ -488,8 +517,8 @@ class Operations(Dictionary):
         at: str | None = None,
         timeout_s: float | None = None,
     ) -> list[dict[str, Any]]:
-        """Return at most `limit` entries of the replicated log, starting at the index `from_`. They come from the
-        server at the address `at`, or from any server.
+        """Return up to `limit` entries of the replicated log, starting at index `from_`. Pass an address as `at` to
+        choose the server.
 
         >>> rev = db.put("city", "Oslo").rev
         >>> db.log(rev, 1)[0]["command"]

@@ -56,7 +56,7 @@ class StopEvent(Protocol):
 
 @explains_keywords
 class Queue(ExactlyOnceRecipe):
-    """A queue, first in, first out, whose items go to one consumer each. Made by `Client.queue`."""
+    """A FIFO queue that delivers each item to one consumer. Returned by `Client.queue`."""
 
     kind = QueueLine.kind
 
@@ -74,10 +74,10 @@ class Queue(ExactlyOnceRecipe):
         self._request = self._inner.request
 
     def put(self, value: Any, *, priority: int = PRIORITY, delay_s: float | None = None) -> int:
-        """Add `value` at the end, exactly once. Returns the item's number, which grows from item to item.
+        """Append `value` exactly once and return the item's sequence number.
 
-        Items with a lower `priority`, from 0 to 255, are taken first. With `delay_s`, nobody gets the item before that
-        many seconds have passed.
+        `priority` ranges from 0 to 255; lower values are delivered first. `delay_s` postpones delivery by that many
+        seconds.
 
         >>> with db.queue("letters") as queue:
         ...     queue.put("to Ada") < queue.put("to Bob", priority=1)
@@ -88,7 +88,7 @@ class Queue(ExactlyOnceRecipe):
         return self.put_all([value], priority=priority, delay_s=delay_s)
 
     def put_all(self, values: Sequence[Any], *, priority: int = PRIORITY, delay_s: float | None = None) -> int:
-        """Append all `values` atomically. Returns the last one's number, which grows from item to item."""
+        """Append all `values` atomically and return the last item's sequence number."""
         options = _put_options(priority, delay_s)
         values = requests.listed(values, "`values` must be a list")
         if not values:
@@ -102,8 +102,8 @@ class Queue(ExactlyOnceRecipe):
         return self._inner.plain.put_all(values, priority)
 
     def get(self, wait_s: float | None = None) -> Any:
-        """Remove the first item and return its value. Raises NotInTime if there is none within `wait_s`. If the
-        consumer then dies, the item is lost; `take` prevents that."""
+        """Remove the first item and return its value. Raises `NotInTime` if none is available within `wait_s`. The item
+        is lost if the consumer then crashes; use `take` to avoid this."""
         removal = Removal(self._db, self.name)
 
         def remove_first() -> bool:
@@ -135,13 +135,13 @@ class Queue(ExactlyOnceRecipe):
             raise
 
     def take(self, wait_s: float | None = None, ttl_s: float = 10.0) -> Task:
-        """Return a `Task` for a `with` block, which gets the first free item. Raises NotInTime if there is none
-        within `wait_s`.
+        """Claim the first available item as a `Task`, in a `with` block. Raises `NotInTime` if none is
+        available within `wait_s`.
 
-        The item is removed when the block ends. If the block raises an exception or the program dies, the attempt has
-        failed, and the queue's options say what follows. The cluster notices a death within `ttl_s`. So work on an item
-        may start more than once, but it completes only once. Ctrl-C, or an exception from a handler of SIGTERM, costs
-        no attempt. During an outage, the end of the block keeps trying to complete the item for `ttl_s`.
+        The item is removed when the block exits normally. If the block raises or the process dies (detected within
+        `ttl_s`), the attempt fails and the queue's retry options apply. An item may therefore be started more than
+        once, but is completed only once. Attempts interrupted by Ctrl-C or a SIGTERM handler's exception are not
+        counted. During an outage, completion is retried for `ttl_s`.
 
         >>> with db.queue("letters") as queue:
         ...     _ = queue.put("to Ada")
@@ -153,12 +153,13 @@ class Queue(ExactlyOnceRecipe):
         return Task(self, wait_s, ttl_s)
 
     def work(self, function: Callable[[Task], object], *, stop: StopEvent | None = None) -> None:
-        """Call `function` with a `Task` for one item after another. If it returns, the item is completed. If it raises,
-        the attempt has failed, and the traceback is logged. The worker goes on, also through outages of the cluster.
+        """Run a worker that calls `function` with a `Task` for each item. If the function returns, the item is
+        completed. If it raises, the attempt fails and the traceback is logged. The worker keeps running through
+        failures and cluster outages.
 
-        Returns after the current item once the event `stop` is set. Without `stop`, SIGTERM and Ctrl-C do that in the
-        main thread. A second signal interrupts the function. After a signal, an exception costs the item no attempt.
-        With asyncio, the program's own handler gets the signal when the last worker has finished.
+        Set the `stop` event to return after the current item. Without `stop`, SIGTERM and Ctrl-C have the same effect
+        in the main thread, and a second signal interrupts the function. Exceptions after a signal don't count as failed
+        attempts. With asyncio, your own signal handler runs after the last worker finishes.
 
         >>> from threading import Event
         >>> done = Event()
@@ -176,20 +177,21 @@ class Queue(ExactlyOnceRecipe):
         Worker(self._inner, lambda: unwrapped(self.take()), function, is_stopped).run()
 
     def finish(self, item: Item, lease: int, writes: Sequence[Mapping[str, Any]] = ()) -> None:
-        """Remove an `item` that was claimed with `lease`, and apply `writes` in the same transaction, as the block of
-        `take` does at its end. Raises LockLost if the claim is gone."""
+        """Atomically remove an `item` claimed with `lease` and apply `writes`, as `take` does on exit. Raises
+        `LockLost` if the claim was lost."""
         if not self._once(self._inner.plain.completion(item, lease, writes), results.txn_result):
             raise self._inner.claim_lost()
 
     def size(self) -> int:
-        """Count the items that are still to be done: those that wait, run or are delayed. Failed ones don't count."""
+        """Return the number of waiting, running and delayed items, excluding failed ones."""
         try:  # in one count, which can't miss an item that moves
             return self._db.count(start=self.prefix + ITEM, end=folder_end(self.prefix + LATER))
         except Forbidden:
             return self._db.count(self.prefix + ITEM)
 
     def failed(self) -> list[FailedItem]:
-        """Return the items that have used up `attempts_max`, by number. They stay until `retry`, `drop` or `clear`.
+        """Return the items that reached `attempts_max`, sorted by number. They are kept until you call `retry`, `drop`
+        or `clear`.
 
         >>> queue = db.queue("letters", attempts_max=1)
         >>> number = queue.put("to Ada")
@@ -214,13 +216,13 @@ class Queue(ExactlyOnceRecipe):
         return sorted(failed, key=lambda item: item.number)
 
     def retry(self, number: int) -> bool:
-        """Let the failed item `number` wait in its old place, with all its attempts ahead. That also ends a
-        backoff. Returns False if there is no such item."""
+        """Requeue a failed item at its original position, resetting its attempt count and any backoff. Returns False if
+        there is no such item."""
         return self._once(self._request("queue_retry", number=number), lambda reply: bool(reply["found"]))
 
     def promote(self, number: int | None = None) -> int:
-        """End the delay or the backoff of the item `number`, or of all delayed items. Returns their count. They
-        keep their attempts, priorities and places.
+        """Skip the remaining delay or backoff of item `number` (default: all delayed items). Attempt counts, priorities
+        and positions are unchanged. Returns the number of items promoted.
 
         >>> queue = db.queue("reminders")
         >>> _ = queue.put("call Ada", delay_s=3600)
@@ -230,16 +232,16 @@ class Queue(ExactlyOnceRecipe):
         return self._in_steps("queue_promote", "promoted", number=number)
 
     def drop(self, number: int) -> bool:
-        """Remove the item `number`, whatever its state. Returns False if there is no such item.
+        """Remove an item, regardless of its state. Returns False if there is no such item.
 
-        Python code that works on the item is not interrupted: it keeps running unless it checks `thread.lost`. When it
-        ends, `take` raises LockLost and `work` logs a warning. `ddb queue work` kills its command within its --ttl.
+        Python code processing the item keeps running unless it checks `Task.lost`. When it finishes, `take` raises
+        `LockLost` and `work` logs a warning. `ddb queue work` kills its command within `--ttl` seconds.
         """
         return self._once(self._request("queue_drop", number=number), lambda reply: bool(reply["found"]))
 
     def clear(self) -> int:
-        """Remove the items that wait, are delayed or have failed, and return how many. Workers keep the items that they
-        have. A long queue takes several steps, and items that are put meanwhile stay."""
+        """Remove all waiting, delayed and failed items, and return the number removed. Running items are unaffected.
+        Long queues are cleared in batches; items added in the meantime are kept."""
         return self._in_steps("queue_clear", "dropped")
 
     def _in_steps(self, op: str, verb: str, show: Callable[[int], None] | None = None, **fields: Any) -> int:
@@ -282,7 +284,7 @@ def _put_options(priority: int, delay_s: float | None) -> dict[str, Any]:
 
 @explains_keywords
 class Task:
-    """An item of a queue on which this program works. Made by `Queue.take` or `Queue.work`."""
+    """A claimed queue item, provided by `Queue.take` or `Queue.work`."""
 
     def __init__(self, queue: Queue, wait_s: float | None, ttl_s: float) -> None:
         self._queue = queue
@@ -290,17 +292,17 @@ class Task:
 
     @property
     def value(self) -> Any:
-        """The value of the item. Raises BadRequest outside of the block."""
+        """The item's value. Raises `BadRequest` outside the block."""
         return self._attempt.claim.item.value
 
     @property
     def number(self) -> int:
-        """The number that `put` has returned for the item. It is the same in each attempt."""
+        """The item's number, as returned by `Queue.put`. It stays the same across attempts."""
         return self._attempt.claim.number
 
     @property
     def attempt(self) -> int:
-        """How often the item has been taken, from 1. An attempt whose worker was killed counts, too."""
+        """The attempt number, starting at 1. Includes attempts whose worker was killed."""
         self._require_upgrade("attempt")
         return self._attempt.claim.attempt
 
@@ -310,18 +312,18 @@ class Task:
 
     @property
     def token(self) -> int:
-        """The fencing token: a revision, higher than that of any earlier claim on this item."""
+        """The fencing token, a revision that increases with each claim on this item."""
         return self._attempt.claim.token
 
     @property
     def lost(self) -> bool:
-        """Whether the claim may be gone, so that the block can't complete the item. The loss does not interrupt your
-        code, so check this during long work."""
+        """Whether the claim may have been lost, in which case the item can't be completed. Your code is not
+        interrupted, so check this during long jobs."""
         return self._attempt.is_lost
 
     @property
     def guard(self) -> Condition:
-        """A condition for `if_`. A write with it is applied only while this claim lasts."""
+        """A condition for `if_` that allows a write only while you still hold the claim."""
         claim = self._attempt.claim
         return {"key": claim.key, "value": claim.lease.id}
 
@@ -334,19 +336,20 @@ class Task:
         ttl_s: float | None = None,
         keep_ttl: bool = False,
     ) -> None:
-        """Set `key` at the end of the block, in the transaction that removes the item. `lease`, `ttl_s` and `keep_ttl`
-        work as in the client's `put`. Raises BadRequest or TooLarge at once if `value` can't be stored. The value is
-        copied now. If you change the original afterwards, the end of the block logs a warning."""
+        """Set `key` in the transaction that completes the item. See `Client.put` for the options.
+
+        Raises `BadRequest` or `TooLarge` immediately if `value` can't be stored. The value is copied; modifying the
+        original afterwards logs a warning on completion.
+        """
         end = requests.leased(lease) | requests.expiring(ttl_s, keep_ttl)
         self._attempt.writes.add({"op": "put", "key": key, "value": value, **end})
 
     def delete(self, key: str) -> None:
-        """Delete `key` at the end of the block, in the transaction that removes the item."""
+        """Delete `key` in the transaction that completes the item."""
         self._attempt.writes.add({"op": "delete", "key": key})
 
     def enqueue(self, queue: Queue, value: Any, *, priority: int = PRIORITY, delay_s: float | None = None) -> None:
-        """Add `value` to `queue` at the end of the block, in the transaction that removes the item. `priority` and
-        `delay_s` work as in `Queue.put`.
+        """Add `value` to `queue` in the transaction that completes the item. See `Queue.put` for the options.
 
         >>> _ = db.queue("letters").put("to Ada")
         >>> with db.queue("letters").take() as task:
@@ -384,7 +387,7 @@ def unwrapped(task: Task) -> tuple[Attempt, Task]:
 
 
 class Counter(ExactlyOnceRecipe):
-    """A counter, made by `Client.counter`. Each increment is applied exactly once."""
+    """A counter that applies each increment exactly once. Returned by `Client.counter`."""
 
     kind = "counter"
 
@@ -398,5 +401,5 @@ class Counter(ExactlyOnceRecipe):
         return int(self._db.get(self.key, 0))
 
     def incr(self, by: int = 1) -> int:
-        """Add `by`, exactly once. Returns the new value."""
+        """Add `by` exactly once and return the new value."""
         return self._once(requests.incr(self.key, by), results.incr_result).value

@@ -185,7 +185,7 @@ class ExactlyOnceRecipe(Recipe):
         self.client: Final = db
 
     def close(self) -> None:
-        """Does nothing, because the sessions belong to the client, which closes them."""
+        """Do nothing; the client owns and closes the sessions."""
 
     def _once(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T]) -> T:
         """Apply the write `request` exactly once, and `read` the reply."""

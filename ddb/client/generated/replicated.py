@@ -64,8 +64,8 @@ so that copies which differ are noticed early. After that, the larger the state,
 
 @explains_keywords
 class Replicated(Generic[S]):
-    """An object of a program's own class that all programs share. Made by `Client.replicated`. Keep it, because it
-    holds a copy of the state. Any number of threads may use it."""
+    """A shared instance of your own class, returned by `Client.replicated`. It caches the state, so reuse it. It can
+    be shared between threads."""
 
     def __init__(
         self, db: Core, name: str, cls: type[S], version: int, migrations: Sequence[Migration], timeout_s: float
@@ -87,11 +87,11 @@ class Replicated(Generic[S]):
         self._user: Owner | None = None  # set while a thread uses the follower
 
     def call(self, command: Callable[Concatenate[S, P], T], /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Apply `command` to the object, exactly once. Returns a copy of its result, or raises its exception. A command
-        that raises keeps the changes that it has made. The arguments may have the types that the state may hold.
+        """Apply `command` exactly once. Returns a copy of its result or raises its exception; changes made before an
+        exception are kept. Arguments can be of any type allowed in the state.
 
-        A `definite` DdbError means that the call was not done. OutcomeUnknown means that it may have been done, and
-        ResultLost that it was.
+        A `DdbError` with `definite` set means the call was not applied. `OutcomeUnknown` means it may have been
+        applied, and `ResultLost` means it was.
         """
         name = self._kind.name_of(command)
         text = self._kind.encode_call(name, args, kwargs)
@@ -117,14 +117,13 @@ class Replicated(Generic[S]):
     def read(self, function: Callable[[S], T]) -> T: ...
 
     def read(self, function: Callable[[S], Any] = lambda state: state) -> Any:
-        """Return a copy of the result of `function(state)`, or of the whole state. The state has every call that was
-        done before the read began. `function` must not change it. If it does so through a command, this raises
-        BadRequest."""
+        """Return a copy of `function(state)`, or of the whole state. The state reflects every call completed before the
+        read began. `function` must not modify it; doing so through a command raises `BadRequest`."""
         return self._exclusively(self._read, function, now())
 
     def wait_for(self, condition: Callable[[S], T], wait_s: float | None = None) -> T:
-        """Wait until `condition(state)` is true, and return a copy of that result. Raises NotInTime after `wait_s`. The
-        condition sees only the latest state, so it may miss one that lasts briefly."""
+        """Wait until `condition(state)` is truthy and return a copy of the result. Raises `NotInTime` after `wait_s`.
+        Only the latest state is checked, so short-lived states may be missed."""
         deadline = Deadline(wait_s)
         result = self.read(condition)
         while not result and deadline.wait_s:
@@ -140,8 +139,8 @@ class Replicated(Generic[S]):
         return result
 
     def reset(self, state: S | None = None) -> None:
-        """Replace the object's state by `state`, or by the initial one, for all programs. This works whatever version
-        the object has, and also if it can't be read."""
+        """Replace the state with `state` (default: the initial state) for all clients. This works even if the stored
+        object is unreadable or has a different version."""
         text = self._kind.initial_text() if state is None else self._kind.encode(state)
         self._log.begin_epoch(self._kind, self.version, text, None)
 

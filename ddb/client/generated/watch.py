@@ -53,7 +53,7 @@ BUFFER_BYTES_MAX: Final = 8 << 20
 
 @explains_keywords
 class Watch:
-    """An iterator over changes that ends only when it is closed. Made by `Client.watch`."""
+    """An iterator that yields an `Event` for each change until closed. Returned by `Client.watch`."""
 
     def __init__(self, feed: Feed) -> None:
         self._feed = feed
@@ -88,8 +88,7 @@ class Watch:
 
     @property
     def closed(self) -> bool:
-        """Whether the watch was closed. In a forked child, a watch with a callback counts as closed, because nothing
-        would call it."""
+        """Whether the watch is closed. A watch with a callback counts as closed in a forked child."""
         if self._callbacks is not None and self._callbacks.gone:
             self._feed.end()
         return self._feed.closed
@@ -124,7 +123,7 @@ class Watch:
         raise StopIteration
 
     def wait(self, timeout_s: float) -> Event | None:
-        """Return the next change, or None if there is none within `timeout_s` or the watch is closed.
+        """Return the next change, or None on timeout or if the watch is closed.
 
         >>> with db.watch("city") as watch:
         ...     watch.wait(0.01)
@@ -151,7 +150,7 @@ class Watch:
         return event
 
     def close(self) -> Closing:
-        """End the watch at once, and wake any thread that waits for it. Safe to call more than once."""
+        """Close the watch and wake any waiting threads. Safe to call more than once."""
         return close_with(self._feed.end, self._feed.background, self._callbacks)
 
     def __enter__(self) -> Watch:

@@ -46,9 +46,9 @@ _on_command: ContextVar[Callable[[], None] | None] = ContextVar("on_command", de
 
 
 def command(method: F) -> F:
-    """Mark a method of a replicated class as one that changes its state. `Replicated.call` runs it in every program.
+    """Mark a method of a replicated class as modifying its state. `Replicated.call` runs it on every copy.
 
-    A command must be deterministic and have no other effects: no clock, no random numbers, no I/O.
+    Commands must be deterministic and free of side effects: no clocks, random numbers or I/O.
     """
     is_lazy = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
     if not inspect.isfunction(method) or any(test(method) for test in is_lazy):
@@ -72,11 +72,11 @@ def _announce_command() -> None:
 
 @dataclass(frozen=True, slots=True)
 class Migration:
-    """How an object of the earlier `version` becomes one of the current class.
+    """Describes how to upgrade a replicated object from an earlier `version`.
 
-    `old` is the class of that version, which applies the calls since its last snapshot. Leave it out if the current
-    class has all those commands and attributes, unchanged. `convert` gets the old state and returns the new one.
-    Without it, the attributes are kept, and new ones have their initial values.
+    `old` is that version's class, used to replay calls since the last snapshot. Omit it if its commands and attributes
+    are unchanged in the current class. `convert` takes the old state and returns the new one. By default, existing
+    attributes are kept and new ones get their initial values.
     """
 
     version: int

@@ -309,5 +309,6 @@ class Dictionary(Subscripts):
     in db`."""
 
     def __aiter__(self) -> AsyncIterator[str]:
+        """`async for key in db` iterates over all keys in order."""
         keys: AsyncIterator[str] = self.keys()  # type: ignore[attr-defined]
         return keys

@@ -53,12 +53,12 @@ class _ServerProcess:
 
     @property
     def address(self) -> str:
-        """The HOST:PORT at which clients and other servers reach this server."""
+        """The server's address, as HOST:PORT."""
         return self._address
 
     @property
     def pid(self) -> int:
-        """The server's process id."""
+        """The server's process ID."""
         return self._child.pid
 
     @property
@@ -68,13 +68,12 @@ class _ServerProcess:
 
     @property
     def log_path(self) -> Path:
-        """The server's log file. When it reaches 8 MiB, the server shortens it to the last 1 MiB."""
+        """The server's log file. At 8 MiB, it is truncated to the last 1 MiB."""
         return self._child.log
 
     @property
     def running(self) -> bool:
-        """Whether the server is still running. A fork of the program is not the server's parent, so it finds out by
-        connecting to the port."""
+        """Whether the server is still running. A forked child checks by connecting to its port."""
         return self._is_own_and_running() if self._owner == os.getpid() else _accepts_clients(self.data_dir)
 
     def _is_own_and_running(self) -> bool:
@@ -83,16 +82,16 @@ class _ServerProcess:
         return self._child.running and self._owner == os.getpid()
 
     def stop(self, timeout_s: float = STOP_TIMEOUT_S) -> None:
-        """Shut the server down gracefully, and wait until it has exited. Kill it after `timeout_s`. The data stays.
+        """Shut down the server gracefully and wait for it to exit, killing it after `timeout_s`. Its data is kept.
 
-        Does nothing if the server has already ended, or in a fork of the program.
+        Has no effect if the server has already exited, or in a forked child.
         """
         if self._is_own_and_running():
             self._child.stop(timeout_s)
         _started.discard(self)
 
     def close(self) -> None:
-        """The same as `stop()`."""
+        """Equivalent to `stop`."""
         self.stop()
 
     def __enter__(self) -> Self:
@@ -106,7 +105,7 @@ class _ServerProcess:
 
 
 class NodeProcess(_ServerProcess):
-    """A node that `start_node` has started. Use it in a `with` statement, or `stop` it. Its `address` is for
+    """A node started by `start_node`. Use it in a `with` statement, or call `stop`. Pass its `address` to
     `ddb.connect`."""
 
     _kind = "node"
@@ -114,7 +113,7 @@ class NodeProcess(_ServerProcess):
 
 
 class RegistryProcess(_ServerProcess):
-    """A registry that `start_registry` has started. Use it in a `with` statement, or `stop` it. Its `address` is for
+    """A registry started by `start_registry`. Use it in a `with` statement, or call `stop`. Pass its `address` to
     `start_node`."""
 
     _kind = "registry"
@@ -127,8 +126,8 @@ class RegistryProcess(_ServerProcess):
         return path if path.exists() else None
 
     def invite(self, uses: int = 1) -> str:
-        """Return a join code that `uses` new nodes can use, as `ddb invite` does. Raises BadRequest if the registry is
-        not secured."""
+        """Return a join code valid for `uses` new nodes, like `ddb invite`. Raises `BadRequest` if the registry is not
+        secured."""
         from ddb.client.generated.api import connect  # imported here, since most callers never need the client
 
         with connect([str(self.data_dir / "ddb.sock")], credentials="", unreachable_s=0) as client:
@@ -153,17 +152,19 @@ def start_node(
     accept_outdated: bool = False,
     **tuning: Unpack[Tuning],
 ) -> NodeProcess:
-    """Start a node with its data in `data_dir`, as a child process that ends with this program.
+    """Start a node as a child process that exits with this program, storing its data in `data_dir`.
 
-    Without a `registry` (HOST:PORT), the node is a database of its own. The other keywords are the options of
-    `ddb node`, and None stands for the default. `tuning` takes election, election_timeout_s, replace_after_s,
-    checkpoint_every, retain, retain_bytes, max_frame_bytes, cache_mib and ballast_mib. DDB_… variables are ignored.
-    Without a `port`, the node takes the one that it had last time, or else a free one.
+    Without a `registry` (HOST:PORT), the node runs standalone. Without a `port`, it reuses its previous port or picks a
+    free one. Other keywords match the options of `ddb node`; None selects the default. `tuning` accepts `election`,
+    `election_timeout_s`, `replace_after_s`, `checkpoint_every`, `retain`, `retain_bytes`, `max_frame_bytes`,
+    `cache_mib` and `ballast_mib`. `DDB_*` environment variables are ignored.
 
-    Returns when the node serves clients. It returns earlier if the node waits for other nodes: if fewer than `expect`
-    have registered, or if a majority of its cluster is down. So one thread can start several nodes in turn.
+    Returns once the node is ready or is waiting for other nodes (because fewer than `expect` have registered, or a
+    majority is down). This lets one thread start several nodes in turn.
 
-    Raises StartupError with the node's own message if the node fails, or has not started after `timeout_s`.
+    Raises `StartupError` with the node's error message if it fails to start within `timeout_s`.
+
+    Example::
 
         with ddb.start_node("data") as node, ddb.connect(node.address) as db:
             db.put("city", "Oslo")
@@ -201,12 +202,14 @@ def start_registry(
     secure: bool = False,
     insecure: bool = False,
 ) -> RegistryProcess:
-    """Start a registry with its data in `data_dir`, as a child process that ends with this program.
+    """Start a registry as a child process that exits with this program, storing its data in `data_dir`.
 
-    The keywords are the options of `ddb registry`. Without a `port`, it takes the one that it had last time, or else a
-    free one. Unless `host` is a loopback address or `insecure` is set, the cluster is secured.
+    Keywords match the options of `ddb registry`. Without a `port`, it reuses its previous port or picks a free one. The
+    cluster is secured unless `host` is a loopback address or `insecure` is set.
 
-    Raises StartupError with the registry's own message if it fails, or does not listen after `timeout_s`.
+    Raises `StartupError` with the registry's error message if it fails to start within `timeout_s`.
+
+    Example::
 
         with ddb.start_registry("registry") as registry, ddb.start_node("n1", registry.address) as node:
             ...
