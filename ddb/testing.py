@@ -68,7 +68,7 @@ class Cluster:
         **tuning: Unpack[Tuning],
     ) -> None:
         if type(nodes) is not int or not 1 <= nodes <= local_cluster.NODES_MAX:
-            raise BadRequest(f"A cluster has 1 to {local_cluster.NODES_MAX} nodes, not {nodes!r}.")
+            raise BadRequest(f"A cluster must have 1 to {local_cluster.NODES_MAX} nodes, not {nodes!r}.")
         flags = flags_of(tuning, ballast_mib=1)
         self._timeout_s = timeout_s
         self._lock = threading.RLock()
@@ -88,6 +88,7 @@ class Cluster:
                 secure=secure,
                 ready_timeout_s=timeout_s,
                 node_flags=tuple(flags),
+                directory_option="`data_dir`",
             )
             self._servers = opened.enter_context(local_cluster.cluster(settings, lambda line: None))
             self._opened = opened.pop_all()
@@ -133,7 +134,7 @@ class Cluster:
                 return leader
             if self._lacks_majority(statuses):
                 break
-        raise NoLeader(f"There is no majority, so there can be no leader: {self._faults()}.")
+        raise NoLeader(f"Can't elect a leader because there is no majority: {self._faults()}.")
 
     def followers(self) -> list[Node]:
         """Wait for a `leader` and return the other healthy nodes."""
@@ -184,7 +185,7 @@ class Cluster:
         # For each term, the leader's last index when it was first polled. The healed nodes must apply the log that far.
         # The goal is fixed, because they might never reach the end of a log that keeps growing.
         goals: dict[int, int] = {}
-        for statuses in self._poll(f"{', '.join(node.name for node in healed)} did not come back"):
+        for statuses in self._poll(f"{', '.join(node.name for node in healed)} did not recover"):
             with self._while_open():
                 healed = [node for node in healed if node._is_expected_back()]
             if any(node not in statuses for node in healed):
@@ -218,7 +219,7 @@ class Cluster:
         return [node for node in self.nodes if node.fault is None]
 
     def _faults(self) -> str:
-        return ", ".join(f"{node.name} is {node.fault}" for node in self.nodes if node.fault) or "no node has a fault"
+        return ", ".join(f"{node.name} is {node.fault}" for node in self.nodes if node.fault) or "no faults"
 
 
 class Node:
@@ -270,7 +271,7 @@ class Node:
     def isolate(self) -> None:
         """Simulate a network partition between this node and the others. Clients can still reach it."""
         with self._cluster._while_open():
-            for statuses in self._cluster._poll(f"{self.name} did not answer"):  # another thread may be restarting it
+            for statuses in self._cluster._poll(f"{self.name} did not respond"):  # another thread may be restarting it
                 if self in statuses or self.fault:
                     break
             self._check_may_be("isolated")
@@ -310,7 +311,7 @@ class Node:
         """Whether `_heal` should keep waiting for this node. False if another thread has given it a new fault. Raises
         StartupError if its process has exited by itself."""
         if self._fault is None and not self._child.running:
-            raise self._child.failure("did not come back")
+            raise self._child.failure("did not recover")
         return self._fault is None
 
     def _set_isolated(self, isolated: bool) -> None:

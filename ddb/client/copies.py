@@ -101,5 +101,5 @@ def _copy_of_own_class(value: Any) -> Any:
         copied.__dict__ = copied
     (copied.update if is_mapping else copied.extend)({})  # an immutable class refuses even this
     if copied is value:
-        raise TypeError("It is its own copy.")
+        raise TypeError("Copying the value returned the original object.")
     return copied

@@ -71,8 +71,8 @@ class Writes:
         size = self._bytes + len(wire.encode(to_wire(list(kept.values()))))
         if len(self.operations) == self._operations_max or size > ENTRY_BYTES_MAX:
             raise TooLarge(
-                f"This write does not fit: the transaction takes {self._operations_max} writes, and "
-                f"{ENTRY_BYTES_MAX} bytes in all."
+                f"This write would exceed the transaction limit of {self._operations_max} writes or {ENTRY_BYTES_MAX} "
+                "bytes."
             )
         self.operations.append(kept)
         self.originals.note(write.get("key"), write.get("value"), kept.get("value"))

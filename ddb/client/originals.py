@@ -86,8 +86,8 @@ class Originals:
                     places[put.key] = put.place
         for key, place in places.items():
             _log.warning(
-                "%s: the value for the key %r was changed after this put, which had copied it. That change is not "
-                "written. Put the value after its last change.",
+                "%s: the value for the key %r was changed after this put copied it, so the change will not be "
+                "written. Call `put` after the last modification.",
                 place,
                 key,
             )

@@ -57,7 +57,7 @@ def prefix_of(kind: str, name: str) -> str:
     except UnicodeEncodeError:
         raise BadRequest(f"The {whose}'s name holds an unpaired surrogate.") from None
     if bytes_more > 0:
-        raise TooLarge(f"The {whose}'s name is {plural(bytes_more, 'byte')} too long (a / or % in it counts as three).")
+        raise TooLarge(f"The {whose}'s name is {plural(bytes_more, 'byte')} too long (each / or % counts as 3 bytes).")
     return prefix
 
 
@@ -127,7 +127,7 @@ def leader_of(item: Item) -> Leader:
 def at_least_one(number: int, name: str, meaning: str) -> int:
     """Return `number`, the argument called `name`. Raises BadRequest unless it is a whole number of at least 1."""
     if not isinstance(number, int) or isinstance(number, bool) or number < 1:
-        raise BadRequest(f"`{name}` must be a whole number, at least 1: {meaning}.")
+        raise BadRequest(f"`{name}` must be a whole number, at least 1 ({meaning}).")
     return number
 
 

@@ -22,9 +22,9 @@ IN_PYTHON: Final = {
 }
 """Maps the protocol's names in a server's error messages to the Python client's names. `explain` replaces them."""
 BEFORE_UPGRADE: Final = {
-    LONG_REPLY: "a session takes replies of any size",
-    LARGE_RANGES: "the two conditions that `tx.items` puts on a range count its keys once",
-    MANY_RANGES: "20 ranges may have two conditions each, as `tx.items` needs",
+    LONG_REPLY: "sessions support replies of any size",
+    LARGE_RANGES: "each key read by `tx.items` counts only once towards this limit",
+    MANY_RANGES: "`tx.items` can read up to 20 ranges (two conditions each)",
 }
 """Maps fragments of the errors that only a cluster of 5.0.0 gives to the relaxed rule that an upgrade brings. The
 client adds this advice, because nodes of all versions must word these errors identically."""
@@ -95,7 +95,7 @@ def expiring(ttl_s: float | None, keep_ttl: bool = False) -> dict[str, Any]:
 def _ttl(ttl_s: object) -> object:
     # The server checks the range. But JSON could not even carry a timedelta or an infinity there.
     if not isinstance(ttl_s, int | float) or not -math.inf < ttl_s < math.inf:
-        raise BadRequest(f"`ttl_s` is a number of seconds, not {ttl_s!r:.60}.")
+        raise BadRequest(f"`ttl_s` must be a number of seconds, not {ttl_s!r:.60}.")
     return ttl_s
 
 

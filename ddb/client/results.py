@@ -96,6 +96,7 @@ class ScanResult:
     rev: int
 
     def __iter__(self) -> Iterator[Item]:
+        """Iterate over `items`."""
         return iter(self.items)
 
 
@@ -162,6 +163,7 @@ class HistoryPage:
     rev: int
 
     def __iter__(self) -> Iterator[Change]:
+        """Iterate over `changes`."""
         return iter(self.changes)
 
 
@@ -198,8 +200,8 @@ def read(request: Mapping[str, Any], reading: Callable[[dict[str, Any]], T], rep
         return reading(reply)
     except (KeyError, TypeError, ValueError) as error:
         failure = BadFrame(
-            f"The server's answer to {request['op']!r} is not one of ddb's ({type(error).__name__}: {error}); which "
-            "program is it?"
+            f"The server's answer to {request['op']!r} is not one of ddb's reply formats ({type(error).__name__}: "
+            f"{error}). Check that the address points to a ddb server."
         )
         failure.definite = properties(request["op"]).action is Action.QUERY  # the server says that a write succeeded
         raise failure from error

@@ -58,7 +58,7 @@ class Undo:
         """Record the `reply` to a request. The undo ends after its last request, or if there is nothing to undo."""
         is_last = request is self._requests[-1]
         if is_last and reply.get("succeeded") is False:
-            self.give_up("Its key was written again meanwhile.")
+            self.give_up("Its key has since been overwritten.")
         elif is_last or not self._goes_on(reply):
             _undos.pop(self._key, None)
 

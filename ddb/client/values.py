@@ -31,9 +31,7 @@ def to_wire(value: Any) -> Any:
         if type(value) is not list and isinstance(value, (dict, Mapping)):  # the test for a Mapping is slow
             for name in value:
                 if not isinstance(name, str):
-                    raise BadRequest(
-                        f"The keys of a dictionary must be strings in JSON, not {name!r}; use str({name!r})."
-                    )
+                    raise BadRequest(f"Dictionary keys must be strings, but got {name!r}. Use str({name!r}).")
             if len(value) == 1 and _looks_like_bytes(name):
                 return {f"${name}": to_wire(value[name])}
             return {name: inner if type(inner) in JSON_SCALARS else to_wire(inner) for name, inner in value.items()}

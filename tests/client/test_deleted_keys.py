@@ -180,3 +180,14 @@ async def test_a_waiting_participant_whose_key_is_deleted_arrives_again(sim):
     await asyncio.sleep(0.5)
     await db.delete_prefix("ddb/")
     assert await db.double_barrier(NAME, 2).enter(2 * TTL_S) and await first
+
+
+@simulated()
+async def test_the_warning_for_a_lost_claim_names_the_queue_and_the_item(sim, caplog):
+    queue = sim.connect().queue("mail")
+    number = await queue.put("a")
+    with pytest.raises(errors.LockLost):
+        async with queue.take(ttl_s=TTL_S):
+            await queue.drop(number)
+            await asyncio.sleep(RENEWAL_S)
+    assert f"Lost the claim on item {number} in queue 'mail'" in caplog.text and queue.prefix not in caplog.text

@@ -14,7 +14,7 @@ NAME = 'a"%s\\🌊'
 
 
 def warnings(caplog):
-    return [message for message in caplog.messages if f"waiting for {NAME!r}, which it holds itself" in message]
+    return [message for message in caplog.messages if f"waiting for {NAME!r}, which it already holds" in message]
 
 
 @pytest.mark.parametrize(

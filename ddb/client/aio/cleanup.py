@@ -53,7 +53,7 @@ async def finish_undos(connections: Connections, undos: Sequence[Undo]) -> None:
         if is_served:
             await try_undo(connections, undo)
             is_served = not undo.is_pending
-        undo.give_up("No node served the client before its end.")
+        undo.give_up("The cluster was still unavailable when the client closed.")
 
 
 async def _any_node_answers(connections: Connections, timeout_s: float) -> bool:

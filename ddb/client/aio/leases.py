@@ -44,7 +44,7 @@ from ddb.util.clock import now
 _log = logging.getLogger("ddb.client")
 KEEPALIVES_PER_TTL: Final = 3  # a lease is renewed when a third of its time to live has passed
 TRIES_PER_TTL: Final = 20  # a failed keep-alive is retried after a twentieth of the time to live
-ENDED: Final = "This lease has been closed or lost; get a new one."
+ENDED: Final = "This lease has been closed or lost. Create a new one."
 
 
 class Closable(Protocol):
@@ -261,7 +261,10 @@ class Lease:
         """Keep the lease alive until `close`, `revoke` or the end of an `async with` block. Calling it again after that
         raises `BadRequest`."""
         if self._owner.is_inherited:
-            raise BadRequest("This lease is that of another process, from which this one was forked; get one here.")
+            raise BadRequest(
+                "This lease belongs to the parent process. A forked child needs its own; call `db.lease` to get one "
+                "here."
+            )
         with self._state.lock:
             if self._background is None:
                 self._db.enter(self)
@@ -336,9 +339,7 @@ class Lease:
             # Warn if the task is ended from outside while the program still relies on the lease. That happens when an
             # event loop shuts down.
             if self in self._db._kept and not (self._has_stopped_renewing or self._owner.is_inherited):
-                _log.warning(
-                    "lease %d, with its keys and locks, will expire: the task that renews it has ended", self.id
-                )
+                _log.warning("lease %d is no longer being renewed; its keys and locks will expire", self.id)
             raise
 
     async def _renew(self, background: Background) -> float | None:
@@ -354,7 +355,7 @@ class Lease:
                 # remaining time, and a second call can start again with short waits.
                 await self.keepalive(timeout_s=min(left_s, max(left_s / 2, 2 * self._db._brief_s)))
             except DdbError as error:
-                _log.debug("lease %d is not kept alive: %s", self.id, error)
+                _log.debug("could not renew lease %d: %s", self.id, error)
         await background.sleep(0)  # this raises if the task was stopped during the keep-alive
         if not self.lost:
             return max(min(self._due_at, self.until_s) - now(), 0.0)
@@ -362,7 +363,7 @@ class Lease:
         if self._on_lost is not None:
             await run_callback("on_lost", self._on_lost)
         else:
-            _log.warning("lease %d may have ended, and its keys with it", self.id)
+            _log.warning("lease %d may have expired, along with its keys", self.id)
         return None
 
 
@@ -409,7 +410,11 @@ async def end_all(
             lease._had_no_keys = outcome.get("deleted") == 0
         lease.until_s = 0.0
         if isinstance(outcome, DdbError) and "lease" not in outcome.fields:
-            _log.warning("lease %d, with its keys and locks, ends only when its time is over: %s", lease.id, outcome)
+            _log.warning(
+                "could not revoke lease %d or release its keys and locks; it ends only when its time is over: %s",
+                lease.id,
+                outcome,
+            )
     for lease in () if is_last else kept:
         await lease.close()
     return outcomes[: len(extra)]

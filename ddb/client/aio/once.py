@@ -93,7 +93,7 @@ class Once(Recipe):
     ) -> None:
         super().__init__(db, name)
         if seconds(ttl_s, "ttl_s") <= 0:  # say so now, and not only in the call that is due
-            raise BadRequest("`ttl_s` must be more than 0 seconds.")
+            raise BadRequest("`ttl_s` must be greater than 0.")
         self.lock = JobLock(db, name, 1, ttl_s, on_lost=on_lost)
         self._every_s = periods.period(every_s)
         self._overdue_s = None if overdue_s is None else periods.period(overdue_s, "overdue_s")
@@ -183,7 +183,10 @@ class Once(Recipe):
             for change in page.changes:
                 self._leader_ahead_s = change.at_ms / 1000 - answered_at
                 return done.results[1], change.at_ms / 1000
-        raise Compacted("The cluster drops its history too quickly to tell the time of a write. Keep more history.")
+        raise Compacted(
+            "Could not read a write's timestamp because history is compacted too quickly. Configure the nodes to "
+            "retain more history."
+        )
 
     # ------------------------------------------------------------------ a run
 
@@ -208,7 +211,7 @@ class Once(Recipe):
                 if ending.owner.is_inherited or ending.result_of(error) != "ok":
                     raise
                 success = error
-            self._check_lock("while the job ran, so another program may have run it, too")
+            self._check_lock("while the job ran; another process may also have run the job")
             run["result"] = "ok"
         except BaseException as error:
             run["result"] = "lost" if self.lock.lost else ending.result_of(error)
@@ -220,14 +223,14 @@ class Once(Recipe):
             if not ending.owner.is_inherited:  # a child that the job has forked also passes here when it exits
                 await self._end_run(run)
         if run["result"] == "lost":
-            raise LockLost(f"The lock of the job {self.name!r} was removed while the job ran.")
+            raise LockLost(f"The lock for job {self.name!r} was deleted while the job ran.")
         if success is not None:
             raise success
         return True
 
     def _check_lock(self, when: str) -> None:
         if self.lock.lost:
-            raise LockLost(f"The lock of the job {self.name!r} was lost {when}.")
+            raise LockLost(f"The lock for job {self.name!r} was lost {when}.")
 
     def _describe(self, error: BaseException) -> str:
         """Return what the record says about a job that has raised `error`."""
@@ -242,7 +245,7 @@ class Once(Recipe):
             if not self._wants_to_run(state.record):
                 return False
             if state.token != run["token"]:
-                raise LockLost(f"The lock of the job {self.name!r} was lost before the job began.")
+                raise LockLost(f"The lock for job {self.name!r} was lost before the job began.")
             record = periods.started(state.record, self._every_s, self._asked_at, run)
             if self._overdue_s is not None:
                 record = periods.with_overdue(record, self._overdue_s)
@@ -263,7 +266,7 @@ class Once(Recipe):
                 if not is_recorded:
                     await self._record_end(run, self._db._brief_s)
             except DdbError as error:
-                _log.warning("the result of the job %r may be missing from its record: %s", self.name, error.message)
+                _log.warning("the result of job %r may be missing from its run history: %s", self.name, error.message)
 
     async def _record_end(self, run: Run, timeout_s: float | None = None) -> None:
         """Put the result of `run` into the record. That needs no lock, because it changes no other run."""

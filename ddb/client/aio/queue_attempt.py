@@ -40,8 +40,8 @@ from ddb.state.commands import NOTE_LENGTH_MAX, traceback_end
 _log = logging.getLogger("ddb.client")
 FINISH_WRITES: Final = 2  # the transaction that completes an item needs at most this many operations for that
 KEEPS_CLAIM: Final = (
-    "Item %d of the queue %r hangs again, and its function can't be stopped. The item is not handed out again until "
-    "the function ends or this process is killed. %s"
+    "Item %d in queue %r is stuck again, and its handler can't be interrupted. The item is not handed out again "
+    "until the handler returns or this process is killed. %s"
 )
 
 
@@ -71,7 +71,7 @@ class Attempt:
     def claim(self) -> Claim:
         """The claim. Raises BadRequest before `take` and after `end`."""
         if self.claimed is None:
-            raise BadRequest("Take an item in an `async with` statement, and use it within.")
+            raise BadRequest("A task can be used only inside its `async with` block or worker function.")
         return self.claimed
 
     # --- the claim
@@ -130,12 +130,14 @@ class Attempt:
     def _hold(self, lease: ClaimLease, item: Item, token: int, attempt: int = 0) -> None:
         self._check(lease)
         claim = Claim(item, self._queue.plain.claim_key(item), lease, token, attempt)
-        lease.hold(claim, outlasts_outages=self.patience is not None)
+        lease.hold(claim, self._queue.name, outlasts_outages=self.patience is not None)
         self.claimed = claim
 
     def _check(self, lease: ClaimLease) -> None:
         if lease.lost:
-            raise LockLost(f"The lease for an item of the queue {self._queue.name!r} ran out; give it more `ttl_s`.")
+            raise LockLost(
+                f"The lease expired while claiming an item from queue {self._queue.name!r}. Allow more `ttl_s`."
+            )
 
     # --- the work
 
@@ -162,7 +164,7 @@ class Attempt:
             self._failed_claim = claim
             _log.error(KEEPS_CLAIM, claim.number, self._queue.name, error)
         else:
-            _log.warning("Item %d of the queue %r loses its claim. %s", claim.number, self._queue.name, error)
+            _log.warning("Releasing the claim on item %d in queue %r. %s", claim.number, self._queue.name, error)
             self._fail(claim, error)
             claim.lease.revoke_in_background()
         await hang.advertise(described(error), background)
@@ -217,7 +219,7 @@ class Attempt:
         claim, queue, writes = self.claim, self._queue, self.writes.operations
         lease = claim.lease
         if lease.is_inherited:
-            raise LockLost("This item was taken by the process from which this one was forked.")
+            raise LockLost("This item was claimed by the parent process; a forked child can't complete it.")
         self.writes.originals.warn_of_changes()
         take = []
         if claim.is_plain:

@@ -74,7 +74,7 @@ class Removal:
         risk = f"{'an item' if item is None else f'the item {item.key}'} of the queue {self._name!r} may be lost"
         removal = self._begun[-1]
         if not isinstance(removal, Numbered):
-            _log.warning("%s: The cluster opens no session, so the client can't put it back.", risk)
+            _log.warning("%s: The client can't requeue it because no session could be opened.", risk)
             return None
         with removal.window.monitor.lock:
             put = self._put = self._put or removal.window.number(creation({}))

@@ -109,7 +109,7 @@ class Worker(Generic[T]):
         try:
             await attempt.end(error, following if leaving is None and self._wants_another() else None)
         except DdbError as failure:
-            _log.warning("The work on %s is done, but its completion has failed. %s", self._name(claim), failure)
+            _log.warning("Processed %s, but recording its completion has failed. %s", self._name(claim), failure)
             error = failure
         self._ended(claim, error)
         if leaving is not None:
@@ -160,21 +160,21 @@ class Worker(Generic[T]):
     # --- what the worker says
 
     def _name(self, claim: Claim) -> str:
-        return f"item {claim.number} of the queue {self._queue.name!r}"
+        return f"item {claim.number} in queue {self._queue.name!r}"
 
     def _warn(self, error: DdbError) -> None:
         if now() >= self._warned_at.get(error.code, -math.inf) + WARN_EVERY_S:
             self._warned_at[error.code] = now()
-            _log.warning("%s The worker goes on.", error.message)
+            _log.warning("%s The worker goes on retrying.", error.message)
 
     def _not_done(self, claim: Claim, error: BaseException, is_cut_short: bool) -> None:
         """Say why the work has not succeeded, before the cluster is told."""
         if is_cut_short:
-            message = "The worker stops, so %s is not completed. It loses no attempt."
+            message = "The worker is stopping and %s is not completed. This attempt will not be counted."
             _log.warning(message, self._name(claim), exc_info=error.__cause__)
         else:
             attempt = "An attempt" if claim.is_plain else f"Attempt {claim.attempt}"
-            _log.error("%s at %s has failed: %s", attempt, self._name(claim), described(error), exc_info=error)
+            _log.error("%s failed for %s: %s", attempt, self._name(claim), described(error), exc_info=error)
 
     def _ended(self, claim: Claim, error: BaseException | None) -> None:
         """Note the end of an attempt, after the cluster was told. The shell worker counts and prints it."""

@@ -47,7 +47,7 @@ def putting(key: str) -> Iterator[None]:
     except BadRequest as error:
         if "lease" not in error.fields:
             raise
-        raise LockLost(f"The lease of {key} has ended.") from None
+        raise LockLost(f"The lease for {key} has expired or been revoked.") from None
 
 
 async def outlast_outage(db: Core, prefix: str, deadline: Deadline) -> None:

@@ -68,7 +68,7 @@ class Replicated(Generic[S]):
         self, db: Core, name: str, cls: type[S], version: int, migrations: Sequence[Migration], timeout_s: float
     ) -> None:
         self.name = name
-        self.version = at_least_one(version, "version", "it counts the changes to the class")
+        self.version = at_least_one(version, "version", "incremented whenever the class changes")
         self._db = db
         self._kind = ReplicatedClass(cls)
         self._log = CallLog(db, name, seconds(timeout_s, "timeout_s"))
@@ -228,7 +228,7 @@ class Replicated(Generic[S]):
             try:
                 await self._log.compact(head.epoch, self._kind)
             except DdbError as error:  # the call has succeeded, and the next checkpoint stores a snapshot anyway
-                _log.warning("no snapshot of the object %r was stored: %s", self.name, error)
+                _log.warning("no snapshot was saved for object %r: %s", self.name, error)
         return outcome
 
     async def _apply(self, head: Head, call: Call, previous_rev: int, end: End, sent_at: float) -> bool:
@@ -245,7 +245,10 @@ class Replicated(Generic[S]):
             return
         # The call has passed its trial, but another program's call may have come between.
         if key in self._watched and copy.is_spoiled_by_last_call():
-            reason = f"The state can't be stored after it. {copy.flaw} Pass a corrected copy of `read()` to `reset`."
+            reason = (
+                f"The resulting state can't be stored. {copy.flaw} Fix the state returned by `read()` and pass it to "
+                "`reset`."
+            )
             self._outcomes[key] = Outcome(error=self._result_lost(reason))
         else:
             try:
@@ -254,7 +257,9 @@ class Replicated(Generic[S]):
                 self._outcomes[key] = Outcome(error=self._result_lost(error.message))
 
     def _result_lost(self, reason: str) -> ResultLost:
-        return ResultLost(f"The call on {self.name!r} was done, so don't repeat it. But its result is lost. {reason}")
+        return ResultLost(
+            f"The call on {self.name!r} was done, but its result is unavailable. Don't retry it. {reason}"
+        )
 
     # --- the copy -----------------------------------------------------------------------------------------------
 
@@ -286,11 +291,13 @@ class Replicated(Generic[S]):
             else:
                 budget.lift()
         if self._follower.copy is None:
-            advice = "ddb has discarded the change. Change the state only with `call`."
+            advice = "ddb discarded the change. Use `call` to modify the state."
             if has_called and before:
-                raise BadRequest(f"A read of {self.name!r} has called a command and changed the state. {advice}")
+                raise BadRequest(
+                    f"The read function for {self.name!r} has called a command that changed the state. {advice}"
+                )
             # The result may well be right, as it is if the read has only filled a cache or sorted a list.
-            _log.warning("a read of the object %r seems to have changed the state. %s", self.name, advice)
+            _log.warning("a read of object %r appears to have changed the state. %s", self.name, advice)
         return result
 
     async def _exclusively(self, work: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs) -> T:
@@ -300,8 +307,9 @@ class Replicated(Generic[S]):
             with self._monitor.lock:
                 if not await self._monitor.wait_for(self._is_free, self._log.timeout_s):
                     raise Overloaded(
-                        f"The object {self.name!r} was busy in this program for {self._log.timeout_s:g} s. The cluster "
-                        "does not answer, or a command or a read hangs or uses the object itself."
+                        f"Timed out after {self._log.timeout_s:g} s waiting for another operation on object "
+                        f"{self.name!r}. The cluster may be unresponsive, or a command or read function is stuck or "
+                        "uses the object itself."
                     )
                 self._user = mine
             return await work(*args, **kwargs)
@@ -335,5 +343,5 @@ def _by_version(migrations: Sequence[Migration], version: int) -> dict[int, Migr
     a version before `version`."""
     migrations = listed(migrations, "`migrations` must be a list of ddb.Migration")
     if not all(isinstance(one, Migration) and one.version in range(1, version) for one in migrations):
-        raise BadRequest(f"Each of `migrations` must be a ddb.Migration from a version before {version}.")
+        raise BadRequest(f"Each entry in `migrations` must be a ddb.Migration from a version earlier than {version}.")
     return {one.version: one for one in migrations}

@@ -252,7 +252,7 @@ class CallLog:
         except DdbError as error:
             if error.definite:
                 raise
-            raise OutcomeUnknown(f"The call on {self.name!r} may or may not have been done. {error}") from error
+            raise OutcomeUnknown(f"The call on {self.name!r} may or may not have been applied. {error}") from error
         if not reply["succeeded"]:
             return None
         before, count, _ = reply["results"]
@@ -331,8 +331,8 @@ class CallLog:
 
     def _damaged(self) -> Diverged:
         return Diverged(
-            f"The keys below {self.prefix} don't fit together, because something else has changed them. Restore them "
-            "from a backup or an export, or discard the state with `reset`."
+            f"The keys under {self.prefix} were modified externally and don't fit together. Restore them from a "
+            "backup or export, or discard the state with `reset`."
         )
 
 

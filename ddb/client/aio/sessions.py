@@ -62,7 +62,7 @@ class Session(Numbering):
         try:
             await self.db.call({"op": "session_close", "client": window.client}, timeout_s=self._timeout_s)
         except DdbError as error:
-            _log.debug("session %d is left to run out: %s", window.client, error)
+            _log.debug("could not close session %d; leaving it to expire: %s", window.client, error)
 
     async def begin(self, requests: Sequence[Request], timeout_s: float | None) -> list[Request]:
         """See `Numbering.begin`. Returns an empty list if the session was closed meanwhile."""

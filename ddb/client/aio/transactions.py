@@ -60,7 +60,7 @@ class Later(Generic[T]):
     def result(self) -> T:
         """The call's result. Raises the call's error, or `BadRequest` if the pipeline has not been sent yet."""
         if self._outcome is None:
-            raise BadRequest("This pipeline has not been sent yet; its block must end first.")
+            raise BadRequest("This pipeline has not been sent yet. Read its results after the block exits.")
         if isinstance(self._outcome, DdbError):
             raise self._outcome
         return results.read(self.request, self._read, self._outcome)
@@ -145,7 +145,9 @@ class Pipeline:
         if not calls:
             return
         # An interrupt may come at any moment from here on. No call may then claim that it was not sent.
-        unknown = OutcomeUnknown("The pipeline was sent, but this call has no answer: it may or may not have happened.")
+        unknown = OutcomeUnknown(
+            "The pipeline was sent, but this call received no reply. It may or may not have been applied."
+        )
         for call in calls:
             call._outcome = unknown
         began_at = now()
@@ -175,8 +177,8 @@ class Pipeline:
         if took_s > timeout_s / 2 and (succeeded or len(calls) > _ADVISED_CALLS):
             cause = error.message.partition(TRY_AGAIN)[0].rstrip(".")  # the same pipeline would fail again
             error.message = (
-                f"The pipeline ran out of time. {progress} `timeout_s` ({timeout_s:g} s) covers the whole pipeline, so "
-                f"raise it, or send at most {_ADVISED_CALLS:,} calls at a time. The first error: {cause}."
+                f"The pipeline timed out. {progress} `timeout_s` ({timeout_s:g} s) covers the whole pipeline; "
+                f"increase it or send at most {_ADVISED_CALLS:,} calls at a time. First error: {cause}."
             )
         else:
             error.message += f" The pipeline is incomplete. {progress}"
@@ -322,7 +324,9 @@ class Attempt(Subscripts):
     def succeeded(self) -> bool:
         """Return True if this attempt committed. Raises `BadRequest` if its block has not completed."""
         if self.committed is None:
-            raise BadRequest("Use each attempt in an `async with` statement to its end. Catch errors outside the loop.")
+            raise BadRequest(
+                "Each attempt needs an `async with` block that runs to its end. Catch exceptions outside the loop."
+            )
         return self.committed.succeeded
 
     @property
@@ -337,7 +341,10 @@ class Attempt(Subscripts):
         True
         """
         if not self.committed:
-            raise BadRequest("This attempt has no revision, because it was not committed. Ask after the transaction.")
+            raise BadRequest(
+                "This attempt was not committed, so it has no revision. Read `commit_rev` after the transaction "
+                "succeeds."
+            )
         return self.committed.rev
 
     def _value(self, key: str) -> Any:
@@ -371,15 +378,15 @@ class Attempt(Subscripts):
                 )
             elif singles and is_late and (error.retry or not error.definite):
                 error.message += (
-                    f" This transaction had read {plural(singles, 'key')} with `get`, and used most of its "
-                    "`timeout_s`. Raise that, or read many keys at once with `items`."
+                    f" This transaction read {plural(singles, 'key')} with `get`, and used most of its `timeout_s`. "
+                    "Increase the timeout or read keys in bulk with `items`."
                 )
             error.args = (error.message,)
             raise
 
     def _check_open(self) -> None:
         if self.committed is not None:
-            raise BadRequest("This transaction has ended; write within its block.")
+            raise BadRequest("This transaction has ended. Writes must be made inside its block.")
 
     def _write(self, request: dict[str, Any], anew: bool = False) -> None:
         self._check_open()
@@ -426,6 +433,7 @@ class Attempts:
         self._latest = _attempts(db, timeout_s)
 
     def __aiter__(self) -> AsyncIterator[Attempt]:
+        """Start a new transaction and iterate over its attempts."""
         self._latest = _attempts(self._db, self._timeout_s)
         return self._latest
 
@@ -448,7 +456,7 @@ async def _attempts(db: Core, timeout_s: float) -> AsyncGenerator[Attempt, None]
             yield attempt
         except GeneratorExit:
             if attempt.committed is not None and not attempt.committed:
-                _log.warning("a transaction was left after an attempt that was overtaken: it did nothing")
+                _log.warning("a transaction conflicted and its loop exited before retrying, so it did nothing")
             raise
         if attempt.succeeded():
             return
@@ -456,6 +464,6 @@ async def _attempts(db: Core, timeout_s: float) -> AsyncGenerator[Attempt, None]
         # Don't begin an attempt in the last tenth of the time. Its commit could time out with an unknown outcome,
         # whereas Conflict tells the program that nothing was written.
         if time.monotonic() + wait_s >= deadline_at - timeout_s / 10:
-            raise Conflict("Others changed what this transaction read, each time that it was tried; it did nothing.")
+            raise Conflict("The transaction conflicted on every attempt. Nothing was written.")
         await sleep(wait_s)
         pause_s = min(max(2 * pause_s, PAUSE_FIRST_S), PAUSE_MAX_S)

@@ -105,11 +105,12 @@ class Watch:
             async for event in self:
                 await run_callback("on_change", callback, event)
         except DdbError as error:
-            _log.warning("on_change ends: %s", error)
+            _log.warning("on_change stopped: %s", error)
             if on_end is not None:
                 await run_callback("on_end", on_end, error)
 
     def __aiter__(self) -> AsyncIterator[Event]:
+        """Iterate over changes as they arrive."""
         return self
 
     async def __anext__(self) -> Event:
@@ -296,7 +297,7 @@ class Feed:
             return min(compacted, key=lambda error: int(error.fields.get("oldest") or 0))
         failures = list(self._failures.values())
         if not failures:
-            return self._discovery_error or Unreachable("No node has answered in time.")
+            return self._discovery_error or Unreachable("No node responded in time.")
         answered = (error for error in failures if not isinstance(error, Unreachable))
         return next(answered, Unreachable(" ".join(error.message for error in failures)))
 
@@ -307,7 +308,9 @@ class Feed:
             await self._follow_all(background)
         except Exception as error:
             with self.state.lock:
-                self.error = error if isinstance(error, DdbError) else Internal(f"The watch has ended: {error!r}.")
+                self.error = (
+                    error if isinstance(error, DdbError) else Internal(f"The watch stopped unexpectedly: {error!r}.")
+                )
                 self.state.notify()
 
     async def _follow_all(self, background: Background) -> None:
@@ -356,7 +359,7 @@ class Feed:
             try:
                 await self._connections.call({"op": "ping"}, None, timeout_s)
             except DdbError as error:
-                _log.debug("nobody tells where the nodes are: %s", error)
+                _log.debug("node discovery failed: %s", error)
                 self._discovery_error = error
                 if not (error.retry or cluster.servers):
                     raise
@@ -390,9 +393,9 @@ class Feed:
         except Failed as failure:
             if not self.closed and (failure.late or reader is None or not reader.is_served):
                 self.cluster.missed(address, time.monotonic(), failure.late)
-            self._failures[address] = Unreachable(f"{address} does not serve a watch ({failure.reason}).")
+            self._failures[address] = Unreachable(f"The watch on {address} failed ({failure.reason}).")
         except (KeyError, TypeError, ValueError):
-            self._failures[address] = Unreachable(f"{address} told something that is no change.")
+            self._failures[address] = Unreachable(f"{address} sent an invalid watch event.")
         except DdbError as error:
             if not (error.retry or isinstance(error, Compacted)):
                 raise

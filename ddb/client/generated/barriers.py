@@ -51,7 +51,7 @@ class Barrier(Holdable):
         key = f"{self.prefix}{lease.id:016x}"
         done = self._put_own(key, whoami(), lease.keep())
         if lease.lost:
-            raise LockLost(f"The lease of {key} ran out before the barrier was held.")
+            raise LockLost(f"The lease for barrier {self.name!r} expired before the barrier could be held.")
         return self._record_hold(Hold(holder, key, done.rev, lease), lost)
 
     def _hold_for_ever(self, holder: object, lost: Hold | None) -> None:
@@ -117,7 +117,7 @@ class DoubleBarrier(Semaphore):
     _stores_limit = False
 
     def __init__(self, db: Core, name: str, count: int, ttl_s: float = 10.0) -> None:
-        super().__init__(db, name, at_least_one(count, "count", "how many enter and leave together"), ttl_s)
+        super().__init__(db, name, at_least_one(count, "count", "the number of participants"), ttl_s)
         # For each participant's lease, the keys of all who entered together with it.
         self._met: weakref.WeakKeyDictionary[Lease, set[str]] = weakref.WeakKeyDictionary()
 
@@ -162,7 +162,7 @@ class DoubleBarrier(Semaphore):
             if key in here and len(here) >= self.limit:
                 met = here
         if lease.lost:
-            raise LockLost("The lease of a barrier's participant ran out while it waited.")
+            raise LockLost(f"The lease expired while waiting to enter barrier {self.name!r}.")
         self._met[lease] = met
         return token if met else None
 
@@ -176,16 +176,16 @@ class DoubleBarrier(Semaphore):
     def _leave(self, wait_s: float | None, holder: object) -> bool:
         mine = self._releasable(holder)
         if mine is None or mine.lease is None:
-            raise BadRequest(f"The barrier {self.name!r} was not entered.")
+            raise BadRequest(f"Can't leave barrier {self.name!r} without entering it first.")
         deadline = Deadline(wait_s)
         try:
             line, rev = self._line()
         finally:
             self._release(holder)
         if mine.owner.is_inherited:
-            raise LockLost(f"The barrier {self.name!r} was entered by the process from which this one was forked.")
+            raise LockLost(f"Barrier {self.name!r} was entered by the parent process; a forked child can't leave it.")
         if mine.key not in {item.key for item in line}:
-            raise LockLost("The lease of a barrier's participant ran out within: the others took it for dead.")
+            raise LockLost("This participant's lease expired inside the barrier, so the others took it for dead.")
         others = self._met[mine.lease] - {mine.key}
         while (left := {item.key for item in line} & others) and deadline.wait_s:
             self._until_left(left, rev, deadline)

@@ -56,7 +56,7 @@ def finish_undos(connections: Connections, undos: Sequence[Undo]) -> None:
         if is_served:
             try_undo(connections, undo)
             is_served = not undo.is_pending
-        undo.give_up("No node served the client before its end.")
+        undo.give_up("The cluster was still unavailable when the client closed.")
 
 
 def _any_node_answers(connections: Connections, timeout_s: float) -> bool:

@@ -164,8 +164,8 @@ class Client(Core):
                 if inspect.iscoroutine(done):
                     done.close()
                     raise BadRequest(
-                        "The function returned a coroutine, so nothing was written. Use the client of ddb.aio, and "
-                        "make sure that each coroutine is awaited."
+                        "The function returned a coroutine, so nothing was written. Use the ddb.aio client and "
+                        "every coroutine."
                     )
         return done
 

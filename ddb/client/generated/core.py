@@ -297,8 +297,8 @@ class Core(LeaseOwner):
                 is_first, self._has_lost_callbacks = self._has_lost_callbacks, False
             if is_first:
                 _log.warning(
-                    "on_change has ended in this process, because it was forked: the callback gets no more changes "
-                    "here. Call on_change again after the fork, for example in gunicorn's post_fork hook."
+                    "on_change callbacks no longer run in this forked process. Call on_change again after the fork, "
+                    "for example in gunicorn's post_fork hook."
                 )
 
     # ------------------------------------------- undoing what a call has left
@@ -327,7 +327,7 @@ class Core(LeaseOwner):
             while undo.is_pending and left_s():
                 background.sleep(UNDO_PAUSE_S)
                 try_undo(self._connections, undo)
-            undo.give_up("No node has served it in time.")
+            undo.give_up("The cleanup request timed out.")
             end(requests)
 
         background = Background(work, "ddb-undo", cleans_up=True)

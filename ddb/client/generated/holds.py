@@ -115,8 +115,7 @@ class Holdable(Recipe):
         if hold is not None:
             if hold.lease is None or not hold.lost:
                 raise BadRequest(
-                    f"You hold {self.name!r} already through this object, which is not reentrant. Release it before "
-                    "you acquire it again."
+                    f"You hold {self.name!r} already, and it is not reentrant. Release it before acquiring it again."
                 )
             hold.lease._abandon()  # the old key may still exist in the cluster, and would block the new one
         return hold
@@ -129,8 +128,8 @@ class Holdable(Recipe):
         if sum(hold.holder is holder and hold.is_kept for hold in holds) < limit:
             return False
         _log.warning(
-            "Possible deadlock: this thread or task is waiting for %r, which it holds itself. Locks and other recipes "
-            "are not reentrant, so release it first.",
+            "Possible deadlock: this thread or task is waiting for %r, which it already holds. Locks and other "
+            "recipes are not reentrant, so release it first.",
             self.name,
         )
         return True
@@ -154,7 +153,9 @@ class Holdable(Recipe):
             free = [hold for hold in self._holds if hold.holder not in self._blocks or has_ended(hold.holder)]
             hold = self._hold_of(holder) or self._take_over(holder, free)
             if hold is None and self._holds:
-                raise BadRequest(f"Only the task or thread that holds {self.name!r} in a block can release it.")
+                raise BadRequest(
+                    f"Only the task or thread that holds {self.name!r} can release it during its `with` block."
+                )
             return hold
 
     def _take_over(self, holder: object, holds: list[Hold]) -> Hold | None:
@@ -224,7 +225,7 @@ class Holdable(Recipe):
 
     def _drop(self, key: str) -> Background:
         """Delete `key` in the background, and keep trying. It has no lease, so it would otherwise stay for ever."""
-        risk = f"the {self.kind} {self.name!r} may stay held until somebody clears it"
+        risk = f"{self.kind} {self.name!r} may stay held until it is cleared"
         return self._db._undo([requests.delete(key)], risk)
 
     def _end(self, lease: Lease) -> None:

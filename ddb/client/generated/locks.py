@@ -91,7 +91,7 @@ class Semaphore(Holdable):
         on_lost: Callable[[], object] | None = None,
     ) -> None:
         super().__init__(db, name)
-        self.limit = at_least_one(limit, "limit", "how many may hold it at a time")
+        self.limit = at_least_one(limit, "limit", "the maximum number of holders")
         self.ttl_s = ttl_s
         deferred.checked_value(value)
         self.value = value
@@ -115,7 +115,7 @@ class Semaphore(Holdable):
             return self._with_lease(self.ttl_s, deadline, lambda lease: self._join(lease, deadline, holder, lost))
         except LockLost:  # returning False would wrongly say that another program holds the lock
             raise LockLost(
-                f"Each lease for {self.name!r} ran out before the cluster answered; give it more `ttl_s`."
+                f"The lease for {self.name!r} repeatedly expired before the cluster responded. Allow more `ttl_s`."
             ) from None
         finally:
             self._waiting.pop(deadline, None)
@@ -138,10 +138,13 @@ class Semaphore(Holdable):
             line = line_of(items, self.prefix)
             mine = next((item for item in line if item.key == key), None)
             if mine is None or lease.lost:
-                raise LockLost(f"The lease of {key} ran out while it waited.")
+                raise LockLost(f"The lease expired while waiting for {self.name!r}.")
             limit = limit_of(line[0].key, items)
             if limit not in (None, self.limit):
-                raise BadRequest(f"Others give the semaphore {self.name!r} the limit {limit}, and not {self.limit}.")
+                raise BadRequest(
+                    f"Other clients opened semaphore {self.name!r} with the limit {limit}, and not {self.limit}. All "
+                    "clients must use the same limit."
+                )
             before = [item.key for item in line if item.created < mine.created and self._excludes(item.key)]
             if len(before) < self.limit:
                 return mine.created
@@ -251,7 +254,7 @@ class Semaphore(Holdable):
     def check(self) -> None:
         """Raise `LockLost` if the lock has been `lost`."""
         if self.lost:
-            raise LockLost(f"The {self.kind} {self.name!r} may be held by somebody else by now.")
+            raise LockLost(f"The {self.kind} {self.name!r} was lost; another client may now hold it.")
 
     def __enter__(self) -> Self:
         if not self.acquire():
@@ -278,7 +281,10 @@ class Semaphore(Holdable):
         lost = hold.lost
         self._release(hold.holder)
         if (lost or (hold.lease and hold.lease._had_no_keys)) and kind is None:
-            raise LockLost(f"The {self.kind} {self.name!r} was lost within its block: what that did may have collided.")
+            raise LockLost(
+                f"The {self.kind} {self.name!r} was lost before the block finished; another holder may have run "
+                "concurrently."
+            )
 
     def _lost(self, lease: Lease) -> None:
         """Call the program's `on_lost` if the lock was held with `lease`. A waiter that loses its lease just gets a
@@ -302,7 +308,9 @@ class Lock(Semaphore):
 
     def __init__(self, db: Core, name: str, limit: int = 1, ttl_s: float = 10.0, **options: Unpack[Options]) -> None:
         if limit != 1:  # in 4.0.0 this argument was `ttl_s`, so `Lock(db, "a", 30)` must not admit 30 holders
-            raise BadRequest(f"A lock has one holder, not {limit}. Give its time to live as `ttl_s=`.")
+            raise BadRequest(
+                f"A lock can have only one holder, not {limit}. To set its TTL, pass `ttl_s` as a keyword."
+            )
         super().__init__(db, name, limit, ttl_s, **options)
 
 
@@ -367,7 +375,7 @@ class Election(Lock):
         'Ada, for the people'
         """
         if not self._put_own(self.key, value, self.lease, exists=True):
-            raise LockLost("This candidate leads no more; campaign again.")
+            raise LockLost("This candidate is no longer the leader. Call `campaign` again.")
         self.value = value
 
     def resign(self) -> None:

@@ -151,7 +151,8 @@ class Numbering(ABC):
             # Check this each time, because a waiting green thread survives a fork and continues in the child.
             if self._owner.is_inherited:
                 raise BadRequest(
-                    "This session is that of another process, from which this one was forked; open one here."
+                    "This session belongs to the parent process. A forked child needs its own; call `db.session` to "
+                    "open one here."
                 )
             return ready()
 
@@ -160,10 +161,11 @@ class Numbering(ABC):
                 if self._wait_s(began_at, timeout_s):
                     continue
                 if self._connections.cluster.state != "connected":
-                    raise Unreachable("No server has served the calls before this write in time, so it was not sent.")
-                raise Overloaded(
-                    "Earlier writes of this client still wait for their replies, so this one was not sent."
-                )
+                    raise Unreachable(
+                        "The write was not sent: it timed out behind earlier requests while the cluster was "
+                        "unavailable."
+                    )
+                raise Overloaded("The write was not sent because too many earlier writes are still awaiting replies.")
         finally:
             self._state.notify(1)  # the next waiter may be able to begin, too
 

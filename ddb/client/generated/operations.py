@@ -532,4 +532,4 @@ def _check_repeat(repeat: bool, if_: Conditions | None) -> None:
     """Raise BadRequest if a write with conditions asks to be retried. The retry would see the first attempt's
     effect."""
     if repeat and if_ is not None:
-        raise BadRequest("`repeat` can't be combined with `if_`; write in the block of a `session` instead.")
+        raise BadRequest("`repeat` can't be combined with `if_`. Use a `session` to retry conditional writes.")

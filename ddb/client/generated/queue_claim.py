@@ -64,18 +64,23 @@ class ClaimLease(Lease):
         """Whether the lease belongs to the process from which this one was forked."""
         return self._owner.is_inherited
 
-    def hold(self, claim: Claim, outlasts_outages: bool) -> None:
+    def hold(self, claim: Claim, queue: str, outlasts_outages: bool) -> None:
         """From now on, the lease is lost if somebody deletes `claim` or its item."""
         self._stands_for = {claim.key: claim.token, claim.item.key: claim.item.created}
-        self._on_lost = lambda: self._after_loss(claim, outlasts_outages)
+        self._on_lost = lambda: self._after_loss(claim, queue, outlasts_outages)
 
     def expect_deletion(self) -> None:
         """Note that the consumer itself is about to end the claim, which is no loss."""
         self._stands_for = {}
 
-    def _after_loss(self, claim: Claim, outlasts_outages: bool) -> None:
+    def _after_loss(self, claim: Claim, queue: str, outlasts_outages: bool) -> None:
         if self._stands_for:
-            _log.warning("the claim on %s is lost: it was deleted, or lease %d may have ended", claim.item.key, self.id)
+            _log.warning(
+                "Lost the claim on item %d in queue %r: the item or claim was deleted, or lease %d may have expired.",
+                claim.number,
+                queue,
+                self.id,
+            )
         # A lease does not age while the whole cluster is down, so it may well exist. A worker's function runs on, and
         # another worker would get its item if the renewals ended here.
         while outlasts_outages and not self._has_stopped_renewing:

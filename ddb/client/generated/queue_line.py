@@ -51,10 +51,10 @@ class QueueLine(ExactlyOnceRecipe):
         self.backoff_s = backoff_s
         self.time_limit_s = checked_wait_s(time_limit_s, "time_limit_s")
         if time_limit_s == 0:
-            raise BadRequest("`time_limit_s` must be above 0, or None for no limit.")
+            raise BadRequest("`time_limit_s` must be greater than 0, or None for no limit.")
         is_whole = isinstance(attempts_max, int) and not isinstance(attempts_max, bool)
         if attempts_max is not None and not (is_whole and 1 <= attempts_max <= WHOLE_MAX):
-            raise BadRequest(f"`attempts_max` must be a whole number from 1 to {WHOLE_MAX}, or None for no limit.")
+            raise BadRequest(f"`attempts_max` must be an integer from 1 to {WHOLE_MAX}, or None for no limit.")
 
     def request(self, op: str, **fields: Any) -> dict[str, Any]:
         """Build a request about this queue."""
@@ -68,7 +68,9 @@ class QueueLine(ExactlyOnceRecipe):
 
     def claim_lost(self) -> LockLost:
         """The error for a completion that comes too late."""
-        return LockLost(f"The claim on an item of the queue {self.name!r} ran out or was deleted before it was done.")
+        return LockLost(
+            f"The claim on an item in queue {self.name!r} expired or was deleted before the item was completed."
+        )
 
     def with_lease(self, ttl_s: float, deadline: Deadline, take: Callable[[ClaimLease], None]) -> None:
         """Call `take` with a lease that is kept alive, and with another one if it raises LockLost."""
@@ -117,7 +119,7 @@ class QueueLine(ExactlyOnceRecipe):
             else:
                 self.plain.wait(rev, deadline)
             reads_first = rev is None and not deadline.wait_s
-        raise NotInTime(f"The queue {self.name!r} had nothing free for {wait_s} s.")
+        raise NotInTime(f"No item became available in queue {self.name!r} within {wait_s} s.")
 
     def remember(self, was_empty: bool) -> None:
         """Note the result of a take. If it found nothing, the next consumer reads before it takes."""

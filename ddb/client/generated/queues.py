@@ -172,7 +172,7 @@ class Queue(ExactlyOnceRecipe):
         """
         _check_function(function)
         if stop is not None and not hasattr(stop, "is_set"):
-            raise BadRequest(f"`stop` must be an Event, and not of type {type(stop).__name__}.")
+            raise BadRequest(f"`stop` must be an Event, not {type(stop).__name__}.")
         is_stopped = None if stop is None else stop.is_set
         Worker(self._inner, lambda: unwrapped(self.take()), function, is_stopped).run()
 
@@ -264,21 +264,21 @@ def _check_function(function: Callable[..., object]) -> None:
         with contextlib.suppress(ValueError):  # a built-in function may have no signature
             inspect.signature(function, follow_wrapped=False).bind(None)
     except TypeError:
-        raise BadRequest("The function of `work` must take one argument, which is a `Task`.") from None
+        raise BadRequest("The function passed to `work` must accept one argument, a `Task`.") from None
 
 
 def enqueuing(db: Core, queue: Queue, value: Any, priority: int, delay_s: float | None) -> dict[str, Any]:
     """Build the operation that adds `value` to `queue` within a transaction of `db`."""
     if not isinstance(queue, Queue):
-        raise BadRequest(f"`queue` must come from `db.queue(name)`, and not be of type {type(queue).__name__}.")
+        raise BadRequest(f"`queue` must be a Queue from `db.queue(name)`, not {type(queue).__name__}.")
     if queue._db.given != db.given and queue._db._cluster.cluster_id not in db._cluster.ids:
-        raise BadRequest("This queue may be in another cluster. Make it with the client that runs the transaction.")
+        raise BadRequest("This queue may belong to another cluster. Create it with the same client as the transaction.")
     return queue._request("queue_put", value=value, **_put_options(priority, delay_s))
 
 
 def _put_options(priority: int, delay_s: float | None) -> dict[str, Any]:
     if not isinstance(priority, int) or not 0 <= priority <= PRIORITY_MAX:
-        raise BadRequest(f"`priority` must be a whole number from 0 to {PRIORITY_MAX}. Lower ones come first.")
+        raise BadRequest(f"`priority` must be an integer from 0 to {PRIORITY_MAX} (lower values are delivered first).")
     return given(priority=int(priority), delay=checked_wait_s(delay_s, "delay_s"))
 
 
@@ -308,7 +308,9 @@ class Task:
 
     def _require_upgrade(self, name: str) -> None:
         if self._attempt.claim.is_plain:
-            raise BadRequest(f"`task.{name}` works only after {UPGRADE}, and with the right to all keys of the queue.")
+            raise BadRequest(
+                f"`task.{name}` requires an upgraded cluster (run {UPGRADE}) and access to all of the queue's keys."
+            )
 
     @property
     def token(self) -> int:

@@ -158,22 +158,22 @@ class Follower(Generic[S]):
         with InputSpy() as spy:
             outcome = copy.apply(call.text)
         if spy.found:
-            raise self._diverged(tip, f"A command of {self._log.name!r} is not deterministic: it {spy.found}.")
+            raise self._diverged(tip, f"A command on {self._log.name!r} is not deterministic: it {spy.found}.")
         return outcome
 
     def _differs(self, calls: int, other: str) -> str:
         return (
-            f"After {calls:,} calls, this program's copy of {self._log.name!r} differed from {other}. If a command "
-            "or a nested class has changed, raise `version` and add a ddb.Migration. Else a read has changed the "
-            "state, or a command depends on the clock, `hash`, the environment, or the order of a set that it has "
-            "just built."
+            f"After {calls:,} calls, this program's copy of {self._log.name!r} differed from {other}. If you changed "
+            "a command or nested class, increment `version` and add a ddb.Migration. Otherwise, check for a read "
+            "that modifies the state, or a command that depends on the clock, `hash`, the environment or the "
+            "iteration order of a newly built set."
         )
 
     def _diverged(self, tip: Tip, reason: str) -> Diverged:
         """Drop the copy, and return the error to raise. The calls up to `tip` won't be reported as diverged again."""
         self.copy = None
         self._reported = (tip.head.epoch if tip.head else "", tip.end.calls)
-        return Diverged(f"{reason} The next use of the object starts from its snapshot.")
+        return Diverged(f"{reason} The object will be reloaded from its snapshot on next use.")
 
     # --- versions -----------------------------------------------------------------------------------------------
 
@@ -213,15 +213,17 @@ class Follower(Generic[S]):
             if tip.head is None or typed is not None:
                 raise
             raise Forbidden(
-                f"The object {self._log.name!r} still has version {tip.head.version}. A user who may write below "
-                f"{self._log.prefix} must use version {self._version} first, which migrates it."
+                f"The object {self._log.name!r} still has version {tip.head.version}. To migrate it, a user with "
+                f"write access to {self._log.prefix} must first use it with version {self._version}."
             ) from error
         except DdbError as error:
             if error.definite:
                 raise
             # Only the outcome of the setup is unknown. The program's call was certainly not made, so raise a definite
             # error.
-            raise Unreachable(f"Setting up {self._log.name!r} got no answer, so nothing was called.") from error
+            raise Unreachable(
+                f"The cluster did not respond while initializing {self._log.name!r}, so nothing was called."
+            ) from error
 
     def _migrate(self, head: Head, tip: Tip) -> None:
         """Replay the log with the old class, convert the state, and store it as the object's new state."""
@@ -236,14 +238,14 @@ class Follower(Generic[S]):
         attributes = old.current_names(head.attributes)
         if missing := _missing(head._replace(attributes=attributes), old):
             raise WrongVersion(
-                f"{old.name} lacks {', '.join(sorted(missing))} of version {head.version}, so it can't apply the calls "
-                f"on {self._log.name!r}. Give the ddb.Migration the class of that version as `old`."
+                f"{old.name} lacks {', '.join(sorted(missing))} of version {head.version}, so it can't replay the "
+                f"calls on {self._log.name!r}. Pass that version's class to ddb.Migration as `old`."
             )
         dropped = set(self._kind.current_names(attributes)).difference(self._kind.attributes, [TYPED])
         if migration.convert is None and dropped:
             raise WrongVersion(
-                f"{self._kind.name} has no attribute {', '.join(sorted(dropped))} any more. Give the ddb.Migration a "
-                "function `convert`, so that no data is lost by mistake."
+                f"{self._kind.name} has no attribute {', '.join(sorted(dropped))} any more. Pass a `convert` function "
+                "to ddb.Migration to avoid accidental data loss."
             )
         # Pause the object. Otherwise programs of the old version could keep appending calls, and each attempt to store
         # the migrated state would fail.

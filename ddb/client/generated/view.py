@@ -77,7 +77,7 @@ class View(Mapping[str, Any]):
         """Load the keys, and start to follow them."""
         follower = self._follower
         if not isinstance(follower.prefix, str):
-            raise BadRequest(f"The prefix must be a string, not of type {type(follower.prefix).__name__}.")
+            raise BadRequest(f"The prefix must be a string, not {type(follower.prefix).__name__}.")
         self._db.enter(follower)
         follower.snapshot = follower.load(timeout_s)
         follower.resume()
@@ -180,7 +180,8 @@ class View(Mapping[str, Any]):
         """
         if rev is not None and (not isinstance(rev, int) or isinstance(rev, bool)):
             raise BadRequest(
-                f"`rev` must be a revision, not of type {type(rev).__name__}. Pass the `rev` of a write, or `wait_s=`."
+                f"`rev` must be a revision number, not {type(rev).__name__}. Pass a write's `rev`, or use `wait_s` to "
+                "set a timeout."
             )
         deadline = Deadline(wait_s)
         follower = self._follower
@@ -232,7 +233,7 @@ class View(Mapping[str, Any]):
 
     def __reduce__(self) -> str:
         # A second object with the same follower would end it when it is dropped.
-        raise TypeError("A view can't be copied or pickled. Its method `copy` returns a plain dictionary.")
+        raise TypeError("A view can't be copied or pickled. Use its `copy` method to get a plain dictionary.")
 
     def __repr__(self) -> str:
         follower = self._follower
@@ -273,12 +274,12 @@ class View(Mapping[str, Any]):
                     self._listings.pop(caller, None)
             if follower.resume() and self._request is None:
                 follower.check_at = checked_at + CHECK_S
-        error = BadRequest("This view is closed, or its client is.") if follower.closed else follower.error
+        error = BadRequest("This view is closed, or its client has been closed.") if follower.closed else follower.error
         if error is not None:
             follower.check_at = -math.inf
             raise copy.copy(error)  # each raise would add to the traceback of a shared error
         if self._request is not None and self._request != current_request():
-            raise BadRequest(f"This view has stood still since an earlier request, like all threads. {ADVICE}")
+            raise BadRequest(f"This view is stale because uWSGI suspends threads between requests. {ADVICE}")
 
 
 def _caller() -> object:

@@ -78,7 +78,9 @@ class Snapshot:
 def _check_limits(keys: int, size: int) -> None:
     if keys > KEYS_MAX or size > BYTES_MAX:
         limit = f"{KEYS_MAX:,} keys" if keys > KEYS_MAX else f"{BYTES_MAX >> 20} MiB"
-        raise TooLarge(f"A view holds at most {limit}, and this prefix has more. Use a longer prefix, or `scan_all`.")
+        raise TooLarge(
+            f"A view can hold at most {limit}, and this prefix has more. Use a narrower prefix or `scan_all`."
+        )
 
 
 class ViewFeed(Feed):
@@ -110,7 +112,7 @@ class ViewFeed(Feed):
         # Don't leave in the middle of a revision. On a slow line, a large one would never arrive.
         if payloads and not incomplete and self.rev < self._due_rev and now() > self._due_at:
             self._due_at = now() + BEHIND_S
-            raise Unreachable(f"{address} stays behind its cluster.")
+            raise Unreachable(f"{address} is lagging behind the cluster.")
 
 
 class Follower:
@@ -149,8 +151,8 @@ class Follower:
             if self._background is not None and age_s > OLD_S and not self._has_warned:
                 self._has_warned = True
                 _log.warning(
-                    "The view of %r is %.0f s old, because its background work has not run in this process. Open the "
-                    "view in the process and the event loop that use it.",
+                    "The view of %r is %.0f s out of date because its background updater has not run in this "
+                    "process. Open the view in the process and event loop where it is used.",
                     self.prefix,
                     age_s,
                 )
@@ -267,7 +269,7 @@ class Follower:
                     must_load = True
                     self._refuse(error)
                 except (DdbError, RuntimeError) as error:  # a RuntimeError says that no thread could start
-                    _log.debug("the view of %r keeps its last state: %s", self.prefix, error)
+                    _log.debug("could not update the view of %r; keeping its last state: %s", self.prefix, error)
                 background.sleep(pause_s)
         finally:
             self.check_at = -math.inf
@@ -298,7 +300,7 @@ class Follower:
                 request = requests.ranged("scan", self.prefix, limit=1, keys_only=True)
                 rev = self._ask(request, results.rev, timeout_s)
                 if rev < snapshot.rev:
-                    raise Compacted("The cluster has gone back to an earlier revision.")
+                    raise Compacted("The cluster was rolled back to an earlier revision.")
                 reported.append((rev, asked_at))
                 feed.expect(rev)
             rev = max(feed.rev, snapshot.rev)
@@ -307,7 +309,7 @@ class Follower:
             stream = feed._stream
             if stream is None or stream is not checked_stream:
                 if self._cluster_id(timeout_s) != snapshot.cluster_id:
-                    raise Compacted("Another cluster answers at these addresses.")
+                    raise Compacted("These addresses now belong to a different cluster.")
                 checked_stream = stream
             changes = [change for change in feed.take_until(rev) if change.rev > snapshot.rev]
             fresh_at = snapshot.fresh_at
@@ -340,7 +342,7 @@ class Follower:
     def _refuse(self, error: DdbError) -> None:
         """Make reads raise `error`, until the next snapshot is published."""
         if self.error is None:
-            _log.warning("The view of %r can't be read for now: %s", self.prefix, error)
+            _log.warning("The view of %r is currently unavailable: %s", self.prefix, error)
         with self.state.lock:
             self.error = error.with_traceback(None)  # the traceback holds all keys that were loaded
             self.check_at = -math.inf

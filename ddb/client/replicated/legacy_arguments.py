@@ -52,9 +52,9 @@ class LegacyArguments:
             return value
         if (command, parameter) not in self._warned:
             self._warned.add((command, parameter))
-            cure = "name them in the annotation of this parameter"
+            cure = "add them to the parameter's type annotation"
             if not keeps_tuples:
-                cure = "migrate this object of ddb 5.1.0 with a function `convert`, which gives the state those types"
+                cure = "migrate this ddb 5.1.0 object with a `convert` function that produces those types"
             message = "%s.%s gets %s as plain JSON, %.60r, and not as %.60r. To keep its types, %s."
             _log.warning(message, self._class_name, command, parameter, plain, value, cure)
         return plain

@@ -115,7 +115,10 @@ class Copy(Generic[S]):
             return
         again = self._before_last_call()._run(*self._applied[-1]).error
         if again is None or _place_of(again) != place:
-            error.add_note(f"This interrupted a command of {self._kind.name}, which did not raise it a second time.")
+            error.add_note(
+                f"This exception interrupted a {self._kind.name} command and did not recur when the command was "
+                "replayed."
+            )
             raise error
         self._kind.own_errors.add(place)
 

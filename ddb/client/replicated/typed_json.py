@@ -110,7 +110,7 @@ class Types:
                 content = with_current_names(cls, content)
             return _member(cls, content) if issubclass(cls, Enum) else _object(cls, content)
         if tag not in _READERS:
-            raise WrongVersion(f"The object holds a value of the type {tag[1:]}, which needs a later release of ddb.")
+            raise WrongVersion(f"The object holds a value of type {tag[1:]}, which requires a newer version of ddb.")
         return _READERS[tag](data[tag])
 
     def _class_for(self, name: str, content: Any) -> type:
@@ -126,7 +126,7 @@ class Types:
                 similar = [cls for cls in contents if are_similar(name, _name_of(cls))]
                 classes = [cls for cls in similar if _fits(cls, contents[cls], may_have_others=True)]
         if len(classes) != 1:
-            raise _misfit(f"a {name}, and this program's annotations name no such class")
+            raise _misfit(f"a {name}, but that class does not appear in this program's type annotations")
         return classes[0]
 
 
@@ -147,7 +147,9 @@ class _Writer:
             return value
         if self._mutables is not None and (kind is dict or kind is list or _is_mutable(kind)):
             if id(value) in self._mutables:
-                raise NotStorable(f"is a {_shown(kind)} that the state holds twice. Store a copy of it, or its key.")
+                raise NotStorable(
+                    f"is a {_shown(kind)} that the state holds twice. Store a copy, or refer to it by key."
+                )
             self._mutables[id(value)] = value
         if kind is list:
             return value if _SCALARS.issuperset(map(type, value)) else self._list(value)
@@ -183,7 +185,9 @@ class _Writer:
         if isinstance(value, Enum):
             content = value.value if isinstance(value, Flag) else value.name
             if not _fits(kind, content):
-                raise NotStorable(f"is a {name} that `_missing_` has made up. Make it a member, or store its value.")
+                raise NotStorable(
+                    f"is a {name} that `_missing_` has made up. Define it as an enum member, or store its value."
+                )
             return "$enum", [name, content]
         return "$object", [name, self.write(_content_of(value))]
 
@@ -205,26 +209,26 @@ class _Writer:
     def _advice(self, kind: type) -> str:
         namesakes = self._classes.get(_name_of(kind), [])
         if kind in namesakes:
-            return ", and the annotations name two classes of that name. Rename one."
+            return ", but the annotations refer to two classes with that name. Rename one of them."
         if namesakes:
-            return ", but not the class of that name in the annotations. If it was defined again, " + DEFINED_AGAIN
+            return ", but not the class of that name in the annotations. If it was redefined, " + DEFINED_AGAIN
         if _can_be_named(kind):
             return (
-                ", which no annotation names. Name it in the body of the class, as in "
-                f"`items: list[{kind.__name__}]`. An annotation within `__init__` does not count, nor one in quotes or "
-                "under `from __future__ import annotations` if the class is a function's local one or a generic model. "
-                "A subclass must be named itself."
+                f", which no annotation names. Add one to the class body, such as `items: list[{kind.__name__}]`. "
+                "Annotations inside `__init__` are ignored. For local classes and generic models, so are quoted "
+                "annotations and those under `from __future__ import annotations`. Subclasses must be listed "
+                "explicitly."
             )
         if kind is defaultdict:
             return ", to which even a read adds keys. Use a dict with `setdefault`, or a Counter."
         return (
-            ", which can't be stored. Use JSON's types, bytes, set, frozenset, tuple, deque, Counter, OrderedDict, "
-            "datetime, date, timedelta, Decimal, UUID, an enum or a dataclass. Or convert it in `__getstate__` and "
+            ", which can't be stored. Use a JSON type, bytes, set, frozenset, tuple, deque, Counter, OrderedDict, "
+            "datetime, date, timedelta, Decimal, UUID, an enum or a dataclass, or convert it in `__getstate__` and "
             "`__setstate__`."
         )
 
 
-DEFINED_AGAIN: Final = "as when a notebook's cell runs again, call `db.replicated` again with the new class."
+DEFINED_AGAIN: Final = "for example when a notebook cell runs again, call `db.replicated` again with the new class."
 
 
 def _write_datetime(value: datetime) -> list[Any]:
@@ -298,7 +302,7 @@ _READERS: Final[dict[str, Callable[[Any], Any]]] = {
 
 def _member(cls: type[Enum], content: str | int) -> Enum:
     if not _fits(cls, content):
-        raise _misfit(f"{cls.__name__}.{content}, which this program's enum lacks")
+        raise _misfit(f"{cls.__name__}.{content}, which is missing from this program's enum")
     return cls[content] if isinstance(content, str) else cls(content)
 
 
@@ -311,7 +315,7 @@ def _object(cls: Any, content: Any) -> Any:
         for name, field in getattr(cls, "__pydantic_fields__", {}).items():
             if name not in vars(made):
                 if field.is_required():
-                    raise _misfit(f"a {cls.__name__} without the field {name}, which has no default")
+                    raise _misfit(f"a {cls.__name__} without the required field {name}")
                 vars(made)[name] = field.get_default(call_default_factory=True)
         return made
     defaults = _defaults_of(cls)
@@ -361,8 +365,8 @@ def _defaults_of(cls: Any) -> dict[str, Callable[[], Any] | None]:
 
 def _misfit(held: str) -> WrongVersion:
     return WrongVersion(
-        f"The object holds {held}. If this program is older, update it. If it is newer, raise `version`, and give the "
-        "ddb.Migration the old classes and a function `convert`."
+        f"The object holds {held}. If this program is out of date, update it. Otherwise, increment `version` and add "
+        "a ddb.Migration with the old classes and a `convert` function."
     )
 
 

@@ -52,7 +52,7 @@ def command(method: F) -> F:
     """
     is_lazy = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
     if not inspect.isfunction(method) or any(test(method) for test in is_lazy):
-        raise BadRequest("A command must be a plain method: not static, not a coroutine and not a generator.")
+        raise BadRequest("A command must be a plain method, not a static method, coroutine or generator.")
     setattr(method, _MARK, True)
     if calls_on_self(getattr(inspect.unwrap(method), "__code__", method.__code__), method.__name__):
         return method  # a wrapper would halve the depth that its recursion can reach, and so change stored calls
@@ -103,20 +103,22 @@ class ReplicatedClass(Generic[S]):
         if not isinstance(cls, type):
             raise BadRequest(f"Pass the class to replicate, not an object of type {type(cls).__name__}.")
         if issubclass(cls, _CONTAINERS):
-            raise BadRequest(f"{cls.__name__} must keep its state in attributes, and not extend a container.")
+            raise BadRequest(f"{cls.__name__} must keep its state in attributes instead of subclassing a container.")
         self.cls = cls
         self.name = cls.__name__
         members = {name: member for base in reversed(cls.__mro__) for name, member in vars(base).items()}
         self._commands = {name: member for name, member in members.items() if _is_command(member)}
         self._signatures = {name: inspect.signature(method) for name, method in self._commands.items()}
         if not self._commands:
-            raise BadRequest(f"{self.name} has no commands. Mark the methods that change it with @ddb.command.")
+            raise BadRequest(
+                f"{self.name} has no commands. Decorate the methods that modify its state with @ddb.command."
+            )
         initial = self.new()
         for name, member in members.items():
             if isinstance(member, _CONTAINERS) and getattr(initial, name) is member and not _is_constant(cls, name):
                 raise BadRequest(
-                    f"{self.name}.{name} belongs to the class, so it would not be replicated. Set it in __init__, or "
-                    "write its name in capitals if it is a constant."
+                    f"{self.name}.{name} belongs to the class rather than the instance, so it would not be "
+                    "replicated. Set it in __init__, or use an uppercase name if it is a constant."
                 )
         self._shape = Shape(cls, self._commands)
         self._cached = cached_properties(cast(Any, cls))
@@ -154,7 +156,7 @@ class ReplicatedClass(Generic[S]):
         only if `may_be_list` is true.
         """
         if type(state) is not self.cls:
-            hint = f" If it was defined again, {DEFINED_AGAIN}" if type(state).__name__ == self.name else ""
+            hint = f" If the class was redefined, {DEFINED_AGAIN}" if type(state).__name__ == self.name else ""
             raise BadRequest(f"The state must be of type {self.name}, not {type(state).__name__}.{hint}")
         if has_own_form(self.cls) or (may_be_list and hasattr(state, "__setstate__")):
             return self._text_of(state.__getstate__(), f"The state of {self.name}", f"{self.name}.__getstate__()")
@@ -243,7 +245,8 @@ class ReplicatedClass(Generic[S]):
         for own in self._commands.values():
             if _is_command(method) and (method.__module__, shown) == (own.__module__, own.__qualname__):
                 raise BadRequest(
-                    f"{shown} is of another class than this object's. If it was defined again, {DEFINED_AGAIN}"
+                    f"{shown} belongs to a different class than this object. If the class was redefined, "
+                    f"{DEFINED_AGAIN}"
                 )
         known = ", ".join(f"{self.name}.{name}" for name in self._commands)
         raise BadRequest(
@@ -258,7 +261,7 @@ class ReplicatedClass(Generic[S]):
             bound = self._signatures[name].bind(None, *args, **kwargs)
         except TypeError as error:
             raise_if_from_signal(error)
-            raise BadRequest(f"The arguments don't fit {self.name}.{name}: {error}.") from None
+            raise BadRequest(f"Invalid arguments for {self.name}.{name}: {error}.") from None
         with contextlib.suppress(BadRequest):  # on an error, the loop below finds the argument that is to blame
             text = self._text_of([name, [*args], {**kwargs}], subject, "", may_share=True)
             if not (is_typed(text) and self.runs_on_5_1):
@@ -268,7 +271,7 @@ class ReplicatedClass(Generic[S]):
                 value = [*value]
             if self.runs_on_5_1:
                 value = bound.arguments[parameter] = self._legacy.convert(name, parameter, value, keeps_tuples)
-            self._text_of(value, subject, f"In the call of {self.name}.{name}, {parameter}", may_share=True)
+            self._text_of(value, subject, f"In the call to {self.name}.{name}, {parameter}", may_share=True)
         return self._text_of([name, [*bound.args[1:]], bound.kwargs], subject, "", may_share=True)
 
     def for_object_of_5_1(self, text: str) -> str:
@@ -304,8 +307,8 @@ class ReplicatedClass(Generic[S]):
         one exception, so that an oversized state can be repaired: a call that shrinks it is allowed even if the result
         is still too large. This method then returns None.
         """
-        refused = f"{self.name}.{name} was not called, because"
-        advice = "Pass it times, random numbers and ids as arguments."
+        refused = f"{self.name}.{name} was not called because"
+        advice = "Pass timestamps, random numbers and IDs as arguments instead."
         states = set()
         errors: list[Exception] = []
         for _ in range(times):
@@ -322,8 +325,8 @@ class ReplicatedClass(Generic[S]):
                 if isinstance(cause, TooLarge) and cause.fields["bytes"] < self._bytes_if_too_large(state):
                     return None
                 raise type(cause)(
-                    f"{refused} the state could not be stored after it. {cause} If the state is like that already, "
-                    "pass a corrected copy of `read()` to `reset`."
+                    f"{refused} the resulting state could not be stored. {cause} If the current state already has "
+                    "this problem, fix the state returned by `read()` and pass it to `reset`."
                 ) from None
         if errors and times == 1:  # only a second run can tell whether the error is the command's own
             times = 2
@@ -363,9 +366,11 @@ class ReplicatedClass(Generic[S]):
             raise BadRequest(f"{subject} contains itself, or is nested too deeply.") from None
         except ValueError as error:
             raise_if_from_signal(error)
-            raise BadRequest(f"{subject} is not JSON: {error}. For infinity, use None or a Decimal.") from None
+            raise BadRequest(
+                f"{subject} is not JSON serializable: {error}. To represent infinity, use None or a Decimal."
+            ) from None
         if len(text) > TEXT_BYTES_MAX:
-            message = f"{subject} takes {len(text):,} bytes as JSON, and the limit is {TEXT_BYTES_MAX:,}."
+            message = f"{subject} takes up {len(text):,} bytes as JSON, which exceeds the limit of {TEXT_BYTES_MAX:,}."
             raise TooLarge(message, bytes=len(text))
         return text
 

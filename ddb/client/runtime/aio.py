@@ -73,7 +73,9 @@ def as_job(job: Callable[[], object]) -> Callable[[], Coroutine[Any, Any, None]]
     it returns an awaitable, as `lambda: send(report)` may, that is awaited.
     """
     if not callable(job) or inspect.isgeneratorfunction(job) or inspect.isasyncgenfunction(job):
-        raise BadRequest("The job must be a function, and no generator. Pass `report`, and not `report()`.")
+        raise BadRequest(
+            "The job must be a non-generator function. Pass the function itself (`job`), not its result (`job()`)."
+        )
 
     async def run() -> None:
         result = job() if inspect.iscoroutinefunction(job) else await _in_thread(job)

@@ -83,7 +83,7 @@ def pass_on(number: int, handler: Any) -> None:
 def no_generator(result: object) -> object:
     """Return a function's `result`. Raises BadRequest for a generator, whose work has not been done."""
     if isinstance(result, (GeneratorType, AsyncGeneratorType)):
-        raise BadRequest("The function has returned a generator, whose body has not run.")
+        raise BadRequest("The function returned a generator, so its body never ran. Use a regular function.")
     return result
 
 

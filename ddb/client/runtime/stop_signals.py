@@ -91,7 +91,9 @@ def _announce(number: int) -> None:
     pending.acquire()
 
     def log() -> None:
-        _log.warning("Got %s, so the workers of this process take no more items.", signal.Signals(number).name)
+        _log.warning(
+            "Got %s; workers in this process will stop after their current items.", signal.Signals(number).name
+        )
         pending.release()
 
     with contextlib.suppress(RuntimeError):  # no thread can start

@@ -35,7 +35,7 @@ INTERRUPTS = (BaseException,)
 """The exceptions that can interrupt a call at any moment: KeyboardInterrupt, and whatever else a signal handler raises,
 such as a test runner's timeout."""
 MISSING: Final = object()
-IS_ASYNC: Final = "The blocking client can't run an async job. Use the client of `ddb.aio`."
+IS_ASYNC: Final = "The blocking client can't run an async job. Use the `ddb.aio` client."
 STOP_S: Final = 3.0  # how long `Background.stop` waits for a thread
 # Work resumes this long after a fork. By then the child has set itself up: it may close the files that it has
 # inherited, or let gevent patch Python, and neither is safe while another thread works.
@@ -147,7 +147,9 @@ def run_callback(name: str, callback: Callable[..., object], *arguments: object)
 def as_job(job: Callable[[], object]) -> Callable[[], None]:
     """Return a function that runs a program's `job` to its end. Raises BadRequest if calling `job` would not run it."""
     if not callable(job) or inspect.isgeneratorfunction(job) or inspect.isasyncgenfunction(job):
-        raise BadRequest("The job must be a function, and no generator. Pass `report`, and not `report()`.")
+        raise BadRequest(
+            "The job must be a non-generator function. Pass the function itself (`job`), not its result (`job()`)."
+        )
     if inspect.iscoroutinefunction(job):
         raise BadRequest(IS_ASYNC)
     return lambda: check_done(job())
@@ -294,7 +296,7 @@ class Background:
         self._thread: threading.Thread | None = None
         try:
             if cleans_up and uwsgi.will_fork():
-                raise RuntimeError("the thread could still run at the fork")
+                raise RuntimeError("the thread might still be running when uWSGI forks")
             self._begin()
         except RuntimeError:
             self._ended.set()
@@ -377,7 +379,7 @@ class _Postponed(Background):
             super()._begin()
         except RuntimeError as error:
             self._thread = None
-            _log.warning("%s has to wait for a thread: %s", self._name, error)
+            _log.warning("could not start thread %s yet: %s", self._name, error)
 
 
 class Starter:

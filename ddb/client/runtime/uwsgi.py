@@ -69,10 +69,10 @@ def note_thread(thread: threading.Thread, end: Callable[[], None]) -> None:
     if _server() is None or (method := _called_method()) not in LASTING:
         return
     if will_fork():
-        _loading.add(_Started(thread, end, f"the workers that uWSGI forks beside the thread of `{method}` could hang"))
+        _loading.add(_Started(thread, end, f"uWSGI workers forked while the `{method}` thread is running could hang"))
     elif method == "on_change" and _pauses_threads():
         if current_request():
-            _warn_once("`on_change` calls back only during requests, because uWSGI stops threads between them")
+            _warn_once("`on_change` callbacks run only during requests because uWSGI suspends threads between requests")
         else:
             _loading.add(_Started(thread, end, "`on_change` would fall behind while uWSGI waits for a request"))
 
@@ -101,7 +101,9 @@ class _Loading:
     def add(self, started: _Started) -> None:
         """Check at the end of the loading that this thread has ended."""
         if threading.current_thread() is not threading.main_thread() or sys.gettrace() not in (None, self._on_call):
-            _warn_once(f"Unless it ends while the application loads, {started.danger}")  # don't displace a debugger
+            _warn_once(
+                f"If a ddb thread is still running after the application loads, {started.danger}"
+            )  # don't displace a debugger
             return
         self._started.append(started)
         frame = sys._getframe()
@@ -122,7 +124,7 @@ class _Loading:
             left = self._end_threads()
             # A frame also "returns" if the program has raised an error of its own, which this must not hide.
             if left and opcode.opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN"):
-                raise BadRequest(f"The application has left a thread of ddb running, and {left[0].danger}. {ADVICE}")
+                raise BadRequest(f"The application left a ddb thread running after loading; {left[0].danger}. {ADVICE}")
         return self._on_outermost
 
     def _end_threads(self) -> list[_Started]:

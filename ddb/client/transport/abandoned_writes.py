@@ -63,7 +63,9 @@ def outwait_interrupted(cluster: ClusterView, now: Callable[[], float], end_at: 
     for expiry in list(interrupted):
         while now() < expiry.at:
             if now() + POLL_S >= end_at:
-                raise Overloaded("An interrupted write may still be on its way, so this one was not sent; try again.")
+                raise Overloaded(
+                    "This write was not sent because an interrupted write may still be in flight; try again."
+                )
             yield Sleep(POLL_S)
         interrupted.discard(expiry)
 

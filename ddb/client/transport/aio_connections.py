@@ -320,7 +320,7 @@ class Link(SharedBufferProtocol):
 
     def on_unrequested(self, payload: bytes) -> None:
         """Handle a message that answers no request. Only a `Stream` expects such messages, so close the connection."""
-        self._reason = "it answered what nobody asked"
+        self._reason = "it sent an unexpected reply"
         self.close()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -476,7 +476,7 @@ class Connections:
         self._notice_fork()
         if loop is not self._loop:
             if self._loop is not None and self._loop.is_running():
-                raise BadRequest("This client is in use in another event loop; connect once in each.")
+                raise BadRequest("This client is in use in another event loop. Create a separate client for each loop.")
             self._slots = asyncio.Semaphore(UNDER_WAY_MAX)
             self._loop = loop
             self._close_all()
@@ -495,7 +495,9 @@ class Connections:
                 return slots, left_s if timeout_s is None else max(began_at + left_s - time.monotonic(), 0)
             except TimeoutError:
                 if timeout_s is not None or served == self._served:
-                    raise Overloaded(f"{UNDER_WAY_MAX} calls of this client are waiting for their replies.") from None
+                    raise Overloaded(
+                        f"Too many concurrent requests: this client is already waiting for {UNDER_WAY_MAX} replies."
+                    ) from None
 
     async def _drive(self, steps: Steps[T]) -> T:
         """Carry out the `steps` of a call, and return its result."""

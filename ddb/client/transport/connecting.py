@@ -88,4 +88,4 @@ def reason_of(error: OSError | UnicodeError) -> str:
         if text.startswith("Connect call failed") and error.errno:  # asyncio uses this text whatever the cause
             text = os.strerror(error.errno)
         return text[0].lower() + text[1:]
-    return "no host has such a name"
+    return "unknown host"

@@ -150,7 +150,7 @@ class Link:
     def _check_process(self) -> None:
         """Raise OSError if the process was forked while this green thread waited."""
         if self._owner.is_inherited:
-            raise ConnectionAbortedError("the connection is that of the parent process")
+            raise ConnectionAbortedError("the connection belongs to the parent process")
 
     def _send(self, data: bytes | memoryview) -> int:
         """Send as much as the socket accepts, and return how much that was."""
@@ -193,7 +193,7 @@ class Stream(Link):
         frame = stream._framed(payload)
         try:
             if stream._send(frame) < len(frame):
-                raise ConnectionError("it takes no request")
+                raise ConnectionError("it is not accepting requests")
         except OSError as error:
             stream.close()
             raise Failed(reason_of(error), sent=False) from None

@@ -111,8 +111,8 @@ class Call(CallState):
             # failure, the program would send the write again, and an `incr` would count twice.
             if failure.sent and not self.is_harmless:
                 raise OutcomeUnknown(
-                    f"The write was sent to {address}, but no answer came ({failure.reason}): it may or may not have "
-                    "happened. Wait a moment and read before you write again."
+                    f"The write was sent to {address} but not acknowledged ({failure.reason}), so it may or may not "
+                    "have happened. Wait a moment, then read the data to check before retrying."
                 ) from None
             raise unreachable(address, failure) from None
         if not isinstance(reply, dict) or reply.get("ok") is not True:
@@ -121,7 +121,7 @@ class Call(CallState):
             # write the error must stay a Timeout, because the write may be in the log and still be committed.
             if self.is_harmless and isinstance(error, Timeout):
                 reason = error.message.rstrip(".")
-                raise Unreachable(f"{address} could not answer in time ({reason})", reached=True)
+                raise Unreachable(f"{address} reported a timeout ({reason})", reached=True)
             raise error
         cluster.heard(address)
         cluster.failed_at.pop(address, None)
@@ -149,7 +149,7 @@ class Call(CallState):
         elif self.first_unknown_outcome is not None:
             # Only the session knew whether the earlier attempt was applied. SessionExpired would claim that it was not.
             if isinstance(error, SessionExpired):
-                return SessionLost(f"{error.message} An earlier attempt at this write may have been done before that.")
+                return SessionLost(f"{error.message} An earlier attempt at this write may already have been applied.")
             if isinstance(error, BadRequest | TooLarge):  # a retry would get the same error
                 # In a session, a retry gets the first attempt's reply again, so the error proves that no attempt was
                 # applied. Otherwise it proves nothing: a put may have succeeded at first, and its retry fails because

@@ -45,13 +45,14 @@ def final_error(call: CallState) -> DdbError:
             return error
     if failures:
         failures += call.registry_failures.values()
-        return Unreachable(f"{NO_SERVER}{'; '.join(error.message for error in failures)}.")
+        prefix = "" if any(map(is_answer, reached)) else NO_SERVER  # a server that reports a timeout has answered
+        return Unreachable(f"{prefix}{'; '.join(error.message for error in failures)}.")
     if call.registry_failures:
         reasons = "; ".join(error.message for error in call.registry_failures.values())
-        return Unreachable(f"No node is known: {reasons}.")
+        return Unreachable(f"Could not discover any nodes: {reasons}.")
     if call.at is None and call.cluster.registry and not call.cluster.servers:
-        return Unreachable(f"The registry at {call.cluster.registries[0]} names no node; are the nodes running?")
-    return Unreachable("Time ran out before any server was asked; allow more of it.")
+        return Unreachable(f"The registry at {call.cluster.registries[0]} names no nodes. Check that they are running.")
+    return Unreachable("Time ran out before any server was asked. Increase the timeout.")
 
 
 def clearer(call: CallState, earlier: DdbError | None, latest: DdbError) -> DdbError:

@@ -32,8 +32,8 @@ READING_FRESH_S: Final = 30.0  # after this long the node's clock is read again,
 SLOWEST_MS_PER_S: Final = 999  # the client assumes that a node's clock runs at most 0.1% slower than its own
 FEATURES: Final = {
     EXPIRY_LEVEL: ("keys with a `ttl`", "5.2.0"),
-    KEEP_TTL_LEVEL: ("`keep_ttl` and the newer features of queues", "5.3.0"),
-    QUEUE_REPAIR_LEVEL: ("`promote` and the other repairs of a whole queue", "5.4.0"),
+    KEEP_TTL_LEVEL: ("`keep_ttl` and newer queue features", "5.3.0"),
+    QUEUE_REPAIR_LEVEL: ("`promote` and other bulk queue operations", "5.4.0"),
 }
 """For each feature level that a write may need: what an older node lacks, and the release that has it."""
 
@@ -120,11 +120,13 @@ class Handshake:
             error = error_of(self._address, reply)
             if error.retry:
                 raise error
-            raise unconnected(f"it does not say which cluster it is of: {error.message.rstrip('.')}")
+            raise unconnected(f"could not verify its cluster ID: {error.message.rstrip('.')}")
         cluster_id = reply.get("cluster")
         id: object = cluster_id or reply.get("id")
         if id not in self._cluster.ids:
-            raise unconnected("a node of another cluster answers there" if cluster_id else "it is in no cluster")
+            raise unconnected(
+                "a node of another cluster answers there" if cluster_id else "it has not joined a cluster"
+            )
         return id
 
     def with_deadline(self, payloads: Sequence[bytes], expiry: Expiry | None, now: float) -> Sequence[bytes]:
@@ -139,8 +141,8 @@ class Handshake:
         if expiry is not None and expiry.level > self._newest_level:
             feature, release = FEATURES[expiry.level]
             raise BadRequest(
-                f"The node at {self._address} is too old for {feature}, so nothing was done. Start all nodes "
-                f"with ddb {release} or later, and run `ddb upgrade`."
+                f"The node at {self._address} is too old to support {feature}, so the request was not sent. Update "
+                f"all nodes to ddb {release} or later, then run `ddb upgrade`."
             )
         if expiry is None or self._clock_ms is None:
             return payloads

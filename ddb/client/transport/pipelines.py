@@ -62,7 +62,7 @@ def _attempts_together(calls: Sequence[Call], optional: int) -> Steps[list[Outco
             # overwrite the later writes, which now go to another node.
             yield from outwait(first, [one for call in sent if not call.may_resend for one in call.unanswered])
         while left and left[0] in calls[:optional]:
-            outcomes.setdefault(left.pop(0), Unreachable("No leader is known, so this was not sent."))
+            outcomes.setdefault(left.pop(0), Unreachable("The request was not sent because there is no known leader."))
         if left:
             first = left.pop(0)
             try:

@@ -97,10 +97,12 @@ def ask_registry(call: CallState) -> Steps[None]:
             return
         error = error_of(address, reply)
         if isinstance(error, BadRequest):
-            raise BadRequest(f"{address} is no registry. If it is a node, give it as a server.")
+            raise BadRequest(
+                f"There is no registry at {address}. If that address is a node, specify it as a server instead."
+            )
         if isinstance(error, Unauthorized) and not cluster.servers:
             raise error
-        failures[address] = Unreachable(f"{name} did not list the nodes ({error.message.rstrip('.')})")
+        failures[address] = Unreachable(f"{name} failed to list the nodes ({error.message.rstrip('.')})")
 
 
 def _ask(call: CallState, address: str, op: str, timeout_s: float) -> Steps[Answer]:

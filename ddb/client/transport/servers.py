@@ -319,7 +319,9 @@ def new_cluster_view(
             registry = text.removeprefix(OF_REGISTRY)
         elif isinstance(text, str) and "/" in text and "://" not in text:
             if not hasattr(socket, "AF_UNIX"):
-                raise BadRequest(f"{text} is a path, but this system has no Unix sockets; give HOST:PORT of a node.")
+                raise BadRequest(
+                    f"{text} is a socket path, but this system has no Unix sockets. Specify a node's HOST:PORT instead."
+                )
             addresses.append(os.path.abspath(expanded(text)))
             discover = False  # only the local socket works without credentials, so don't use other nodes
         elif text != "":
@@ -327,7 +329,7 @@ def new_cluster_view(
     if registry is not None:
         registry = wire.format_address(*wire.parse_address(registry))
     if not addresses and registry is None:
-        raise BadRequest("No server is named; give HOST:PORT of a node, or registry=HOST:PORT, or set DDB_SERVER.")
+        raise BadRequest("No server specified. Pass a node's HOST:PORT or registry=HOST:PORT, or set DDB_SERVER.")
     fallbacks = _fallbacks(registry, credentials.servers if credentials else ())
     return ClusterView(tuple(addresses), registry, discover, unreachable_s, credentials, registry_fallbacks=fallbacks)
 

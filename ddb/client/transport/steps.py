@@ -104,8 +104,8 @@ def decoded(answer: Answer) -> Any:
 def error_of(address: str, reply: Any) -> DdbError:
     """Convert the error `reply` of the server at `address` into an exception."""
     if not isinstance(reply, dict):
-        return Internal(f"{address} answered something that is no reply; is it a ddb server?")
-    message = str(reply.get("message") or f"{address} answered {reply.get('error')!r} without a reason.")
+        return Internal(f"{address} sent an invalid reply; is it a ddb server?")
+    message = str(reply.get("message") or f"{address} returned error {reply.get('error')!r} with no message.")
     error = BY_CODE.get(str(reply.get("error")), Internal)(with_advice(message))
     error.fields = {name: value for name, value in reply.items() if name not in ("ok", "error", "message", "id")}
     return error

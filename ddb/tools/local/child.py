@@ -166,7 +166,7 @@ class Child:
     def log_tail(self) -> str:
         """The last lines of the log under a heading, for an error that may outlive the file."""
         lines = self.output().decode(errors="replace").splitlines()[-TAIL_LINES:]
-        return "\n  ".join([f"The end of {self.name}'s log:", *(lines or ["(empty)"])])
+        return "\n  ".join([f"Last lines of {self.name}'s log:", *(lines or ["(empty)"])])
 
     def failure(self, what: str) -> StartupError:
         """An error that says `what` happened, like "did not start", followed by the server's last message."""

@@ -170,9 +170,9 @@ def start_node(
             db.put("city", "Oslo")
     """
     if not isinstance(join, str | None):
-        raise StartupError("`join` must be a string. Give the path of a file as `join_file`.")
+        raise StartupError("`join` must be a string. To read the join code from a file, use `join_file`.")
     if registry is None and expect not in (None, 1):
-        raise StartupError("`expect` needs a `registry`, where the nodes find each other.")
+        raise StartupError("`expect` requires a `registry` so that the nodes can find each other.")
     directory = _absolute(data_dir)
     flags = flags_of(
         tuning,
@@ -215,7 +215,7 @@ def start_registry(
             ...
     """
     if not isinstance(secure, bool):
-        raise StartupError(f"`secure` can't be used: {secure!r} is not True or False.")
+        raise StartupError(f"`secure` must be True or False, not {secure!r}.")
     directory = _absolute(data_dir)
     flags = flags_of({}, data_dir=directory, host=host, port=port, allow_hosts=_joined(allow_hosts), insecure=insecure)
     flags += ["--secure"] if secure else []
@@ -226,12 +226,12 @@ def _launch(kind: type[P], directory: Path, flags: list[str], host: str, timeout
     """Start a node or a registry with `flags`, and wait until it is up. If the flags have no port, it gets the port
     that it had last time, or else a free one."""
     if not IS_UNIX:
-        raise StartupError(f"A {kind._kind} {NEEDS_UNIX}. This program can connect to one that runs there.")
+        raise StartupError(f"A {kind._kind} {NEEDS_UNIX}. You can still connect to one from this system.")
     # In a bundled application, `sys.executable` is the application itself, which would start itself again without end.
     if not sys.executable or getattr(sys, "frozen", False):
-        raise StartupError(f"A {kind._kind} needs a Python interpreter, and `sys.executable` names none.")
+        raise StartupError(f"Can't start a {kind._kind}: `sys.executable` is not a Python interpreter.")
     if not (isinstance(timeout_s, int | float) and timeout_s > 0):
-        raise StartupError(f"`timeout_s` must be a number of seconds above 0, not {timeout_s!r}.")
+        raise StartupError(f"`timeout_s` must be a positive number of seconds, not {timeout_s!r}.")
     deadline = time.monotonic() + timeout_s
     _refuse_own_directory(directory)
     _wait_for_directory(directory, kind._main_file, deadline)
@@ -257,18 +257,18 @@ def _refuse_own_directory(directory: Path) -> None:
     """Raise StartupError if a server that this program has started still uses `directory`."""
     for server in _started.copy():
         if server.data_dir.resolve() == directory.resolve() and server.running:
-            used = f"The data directory {directory} is in use by the {server._kind} that this program has started"
+            used = f"The data directory {directory} is in use by a {server._kind} that this program started"
             if server._owner != os.getpid():
-                raise StartupError(f"{used} before it forked. Use that one, at {server.address}.")
+                raise StartupError(f"{used} before it forked. Connect to it at {server.address}.")
             raise StartupError(
-                f"{used} earlier (pid {server.pid}), as when a notebook's cell runs again. Use that one, at "
-                f"{server.address}, or call its `stop()` first."
+                f"{used} earlier (pid {server.pid}). This can happen when you rerun a notebook cell. Connect to it at "
+                f"{server.address}, or call its `stop()` method first."
             )
 
 
 def _absolute(path: str | os.PathLike[str]) -> Path:
     if not os.fspath(path) or "\0" in os.fspath(path):
-        raise StartupError(f"{path!r} is not a path.")
+        raise StartupError(f"{path!r} is not a valid path.")
     return Path(os.path.expanduser(path)).absolute()
 
 
@@ -335,7 +335,7 @@ def _start(child: Child, deadline: float, timeout_s: float) -> str:
     try:
         child.start()
     except (OSError, ValueError) as error:
-        raise StartupError(f"{child.name}'s process can't be started: {error}.") from error
+        raise StartupError(f"{child.name} process could not be started: {error}.") from error
     while (address := parent.started_address(child.pid, child.output())) is None:
         if not child.running:
             raise child.failure("did not start")

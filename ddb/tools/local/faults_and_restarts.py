@@ -71,13 +71,13 @@ class FaultInjector:
             self._heal_at[server.name] = time.monotonic() + self._heal_s
             if server.name not in self._prolonged:
                 self._prolonged.add(server.name)
-                self._say(f"{server.name} stays down for as long as the tour on the dashboard needs it.")
+                self._say(f"{server.name} will stay down until the dashboard tour brings it back.")
 
     def _report_exit(self, server: Child, status: int) -> None:
         if status > 0:
             self._heal_at.pop(server.name, None)
             self._say(f"{server.name} exited with code {status}: {server.last_message()}")
-            self._say("  `ddb up` restarts it only if you press Restart on the dashboard.")
+            self._say("  It will not be restarted automatically. Click Restart on the dashboard to start it again.")
         elif status < 0:
             self._heal_later(server, f"was killed by {signal.Signals(-status).name}")
         else:

@@ -51,6 +51,7 @@ class Settings:
     registry_port: int | None = None  # None means `port` - 1
     ready_timeout_s: float = 30.0  # how long to wait for the servers to listen, and again for them to form a cluster
     node_flags: tuple[str, ...] = ()  # more options for each node
+    directory_option: str = "--data-dir"  # how errors refer to `directory`
 
     @property
     def credentials(self) -> str:
@@ -72,7 +73,11 @@ def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
     Raises StartupError if the cluster is already running, a port is busy, or a server doesn't start, and BadRequest if
     `settings` can't be used.
     """
-    with _locked(settings.directory) as note, _server_lock(settings.directory) as lock, contextlib.ExitStack() as held:
+    with (
+        _locked(settings.directory, settings.directory_option) as note,
+        _server_lock(settings.directory) as lock,
+        contextlib.ExitStack() as held,
+    ):
         if settings.host not in hosts_of(settings.host):
             raise BadRequest(f"{settings.host} is not an address that clients can use. Choose another --host.")
         count = _node_count(settings)
@@ -80,7 +85,10 @@ def cluster(settings: Settings, say: Say) -> Iterator[list[Child]]:
         # Look for node data, too: a first start that was interrupted may have left only the registry's directory.
         has_run = registry.exists() and any(settings.directory.glob("n*/*"))
         if settings.credentials and has_run and not (registry / AUTHORITY).exists():
-            raise StartupError(f"The cluster in {settings.directory} is not secured; give another --data-dir.")
+            raise StartupError(
+                f"The existing cluster in {settings.directory} is not secured. To create a secured one, use a "
+                f"different {settings.directory_option}."
+            )
         chosen = choose_ports(settings.host, settings.port, count, settings.registry_port)
         ports = [port or held.enter_context(hold_port(settings.host)) for port in chosen]
         # Create the last node's directory now. If this start is interrupted, the next one reads the number of nodes
@@ -112,14 +120,14 @@ def views_of(settings: Settings, nodes: Iterable[Child]) -> list[cluster_status.
 
 
 @contextlib.contextmanager
-def _locked(directory: Path) -> Iterator[TextIO]:
+def _locked(directory: Path, option: str) -> Iterator[TextIO]:
     """Lock the file `running` in `directory`, so that the cluster can't be started twice. Yields that file, to which
     the caller writes the nodes' addresses."""
     try:
         directory.mkdir(0o700, parents=True, exist_ok=True)
         note = (directory / "running").open("a+", encoding="utf-8")
     except OSError as error:
-        raise BadRequest(f"{directory} can't be used for data: {error.strerror}; give another --data-dir.") from None
+        raise BadRequest(f"{directory} can't be used for data: {error.strerror}; give another {option}.") from None
     with note:
         try:
             fcntl.flock(note, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -128,7 +136,7 @@ def _locked(directory: Path) -> Iterator[TextIO]:
             where = note.read()
             raise StartupError(
                 f"The cluster in {directory} is already running"
-                + (f". To use it: export DDB_SERVER={where}" if where else ", or is starting.")
+                + (f". To use it: export DDB_SERVER={where}" if where else " or starting up.")
             ) from None
         note.truncate(0)
         try:
@@ -171,8 +179,8 @@ def _node_count(settings: Settings) -> int:
     held = max((int(match[1]) for match in found if match), default=0)
     if settings.nodes is not None and settings.nodes < held:
         raise BadRequest(
-            f"{settings.directory} holds a cluster of {held} nodes, and fewer might not form a majority. "
-            "Start them all, or give another --data-dir."
+            f"{settings.directory} holds a cluster of {held} nodes, and fewer might not form a majority. Start all of "
+            f"them, or use a different {settings.directory_option}."
         )
     return settings.nodes or held or NODES
 
@@ -227,7 +235,7 @@ def _join_code(settings: Settings) -> str:
             return str(client.call({"op": "invite"}, timeout_s=settings.ready_timeout_s)["code"])
     except Unreachable as error:
         raise StartupError(
-            f"A secured cluster needs Unix sockets in its directory, whose path must be short. {error.message}"
+            f"A secured cluster requires a data directory with a path short enough for Unix sockets. {error.message}"
         ) from None
 
 
@@ -241,13 +249,13 @@ def _await_ready(settings: Settings, nodes: list[Child]) -> None:
             return
         for node in nodes:
             if not node.running:
-                raise node.failure("ended early")
+                raise node.failure("exited during startup")
         if time.monotonic() > deadline:
             table = "\n  ".join([*cluster_status.status_lines(views), *cluster_status.warnings(views)])
             late = f"The cluster was not ready within {settings.ready_timeout_s:g} s"
             if settings.throwaway:
                 raise StartupError("\n".join([f"{late}.\n  {table}", *(node.log_tail() for node in nodes)]))
-            raise StartupError(f"{late}; the logs are {settings.directory}/*.out.\n  {table}")
+            raise StartupError(f"{late}; see the logs in {settings.directory}/*.out.\n  {table}")
         time.sleep(POLL_S)
 
 

@@ -44,7 +44,7 @@ def flags_of(tuning: Tuning, **others: object) -> list[str]:
     """
     for keyword in tuning:
         if keyword not in Tuning.__annotations__:
-            raise TypeError(f"{keyword!r} is not an option here. docs/python.md lists the options.")
+            raise TypeError(f"Unknown option {keyword!r}. See `help(ddb.start_node)` for the supported options.")
     options: Mapping[str, object] = {**others, **tuning}
     return [_checked(keyword, value) for keyword, value in options.items() if not _is_default(keyword, value)]
 
@@ -57,12 +57,12 @@ def _checked(keyword: str, value: object) -> str:
     flag = FLAGS.get(keyword, "--" + keyword.replace("_", "-"))
     if keyword in SWITCHES:
         if value is not True:  # a string like insecure="no" is truthy, and must not turn security off
-            raise StartupError(f"`{keyword}` can't be used: {value!r} is not True or False.")
+            raise StartupError(f"`{keyword}` must be True or False, not {value!r}.")
         return flag
     parser = node_parser()
     parser.exit_on_error = False
     try:
         parser.parse_args([f"{flag}={value}"])
     except argparse.ArgumentError as error:
-        raise StartupError(f"`{keyword}` can't be used: {error.message.rstrip('.')}.") from None
+        raise StartupError(f"Invalid value for `{keyword}`: {error.message.rstrip('.')}.") from None
     return f"{flag}={value}"

@@ -19,7 +19,7 @@ def choose_ports(host: str, first: int, count: int, registry: int | None) -> lis
     Raises StartupError if a port can't be used. The message suggests free ones.
     """
     if first + count > 65536:
-        raise BadRequest(f"{count} nodes don't fit between port {first} and port 65535. Choose another --port.")
+        raise BadRequest(f"Not enough ports for {count} nodes between {first} and 65535. Choose a lower --port.")
     nodes = list(range(first, first + count)) if first else [0] * count
     if registry is None:
         registry = max(0, first - 1)
@@ -29,7 +29,9 @@ def choose_ports(host: str, first: int, count: int, registry: int | None) -> lis
         raise StartupError(f"{problem}. Choose another --registry-port.")
     if problem := _port_problem(host, [registry, *nodes]):
         free = _free_port(host, count)
-        raise StartupError(f"{problem}. " + (f"These ports are free: --port {free}" if free else "Choose others."))
+        raise StartupError(
+            f"{problem}. " + (f"These ports are free: --port {free}" if free else "Choose another --port.")
+        )
     return [registry, *nodes]
 
 
@@ -74,7 +76,7 @@ def _port_problem(host: str, ports: Iterable[int]) -> str:
             if error.errno == errno.EADDRINUSE:
                 return f"Another program uses {wire.format_address(host, port)}"
             if error.errno == errno.EACCES:
-                return f"Only root may listen on port {port}"
+                return f"Listening on port {port} requires root privileges"
             reason = str(error.strerror).partition(" (while ")[0]  # cut off the address, which Python appends
             raise BadRequest(f"{host} is not an address of this machine: {reason}. Choose another --host.") from None
     return ""

@@ -67,7 +67,7 @@ def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator
     yield from cluster_status.status_lines(views, colour)
     yield ""
     yield safe_for(sys.stdout, f"The registry is at {registry.address}; data and logs are in {settings.directory}.")
-    yield f"Watch it work, and break it, at http{'s' if settings.credentials else ''}://{watched.address}/"
+    yield f"Open the dashboard at http{'s' if settings.credentials else ''}://{watched.address}/"
     survives_kill = len(nodes) >= 3
     if survives_kill:
         yield f"The leader, {leading.name}, is process {leading.pid}."

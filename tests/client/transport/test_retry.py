@@ -187,6 +187,11 @@ def test_without_a_majority_the_error_says_how_many_nodes_answer(request_: dict[
     )
 
 
+def test_a_server_that_reports_a_timeout_counts_as_having_answered() -> None:
+    with pytest.raises(errors.Unreachable, match=r"^a:1 reported a timeout \("):
+        World(a=[no("timeout")]).call(knowing(A), GET)
+
+
 def test_only_what_the_last_round_heard_is_told() -> None:
     world = World(a=[no("not_leader", leader=C), REFUSED], c=[CUT])
     with pytest.raises(errors.Unreachable) as caught:
