@@ -126,11 +126,15 @@ def node_parser() -> ServerParser:
         "DDB",
         8050,
         prog="ddb-node",
-        description="Run one node of a ddb cluster. Without a registry, the node is a standalone database.",
+        description="Run one node of a ddb cluster.\nWithout a registry, the node runs as a standalone database.",
         epilog="example:\n  python3 -m ddb.registry &\n"
         "  python3 -m ddb.node -ra 127.0.0.1:8080 --port 8051 --data-dir n1\n\n"
-        "exit codes: 0 after SIGTERM or SIGINT, 1 after a failure, 2 for invalid options,\n"
-        "  3 if the node was removed from its cluster, or is a copy of a running lone node",
+        "exit codes:\n"
+        "  0  stopped by SIGTERM or SIGINT\n"
+        "  1  fatal error\n"
+        "  2  invalid options\n"
+        "  3  removed from its cluster, or started on a copy of a running single-node\n"
+        "     cluster's data",
     )
     add = parser.setting
     add(
@@ -149,14 +153,15 @@ def node_parser() -> ServerParser:
         "--election",
         type=_election,
         metavar="bully|raft",
-        help="the election algorithm of a new cluster (default: bully)",
+        help="the election algorithm for a new cluster (default: bully)",
     )
     add(
         "--election-timeout",
         dest="timing",
         type=_timing,
         metavar="TIME",
-        help="replace a leader that is silent for this long; use the same value on all nodes (default: 0.75s)",
+        help="elect a new leader if the current one is unresponsive for this long; use the same value on all nodes "
+        "(default: 0.75s)",
     )
     add(
         "--expect",
@@ -169,22 +174,23 @@ def node_parser() -> ServerParser:
         dest="replace_after_s",
         type=seconds(1, 1e7),
         metavar="TIME",
-        help="how long a voter may be silent before a spare replaces it; without spares, five or more voters shrink "
-        "by two once two are silent, but never below three (default: 30s)",
+        help="replace a voter with a spare after it has been unresponsive for this long; if there are no spares, "
+        "unresponsive voters are dropped in pairs, down to a minimum of three voters (default: 30s)",
     )
     add(
         "--checkpoint-every",
         dest="entries",
         type=whole(1, 1 << 40),
         metavar="ENTRIES",
-        help="update the snapshot after this many log entries (default: 100,000, or up to 400,000 for a large one)",
+        help="update the snapshot after this many log entries (default: 100,000, or up to 400,000 for a large "
+        "snapshot)",
     )
     add(
         "--retain",
         dest="retain_entries",
         type=whole(0, 1 << 40),
         metavar="ENTRIES",
-        help="how many entries to keep in the log for lagging members, and as history (default: 20,000)",
+        help="the number of log entries to keep for lagging members and for history (default: 20,000)",
     )
     add(
         "--retain-bytes",
@@ -197,7 +203,7 @@ def node_parser() -> ServerParser:
         dest="cache_bytes_max",
         type=_mebibytes,
         metavar="MIB",
-        help="memory for caching values; the data may be larger than this (default: 256)",
+        help="the size of the in-memory value cache; the database can be larger than this (default: 256)",
     )
     add(
         "--ballast",
@@ -214,7 +220,7 @@ def node_parser() -> ServerParser:
         help="run with data older than what this node has acknowledged; use only if no newer data exists",
     )
     parser.add_argument(
-        "--repair", action="store_true", help="if the data is damaged, set it aside and rejoin the cluster"
+        "--repair", action="store_true", help="if the data is corrupt, set it aside and rejoin the cluster"
     )
     return parser
 
@@ -238,7 +244,8 @@ def registry_parser() -> ServerParser:
         "DDB_REGISTRY",
         8080,
         prog="ddb-registry",
-        description="Run the registry, which helps nodes find each other and lets exactly one create the cluster.",
+        description="Run the registry, which helps nodes find each other and ensures that only one\n"
+        "of them creates the cluster.",
         epilog="example:\n  ddb-registry --port 8080 --data-dir /var/lib/ddb-registry\n"
         "  ddb-node -ra 127.0.0.1:8080 --port 8050\n",
     )
@@ -254,7 +261,7 @@ def registry_parser() -> ServerParser:
         type=seconds(0.1, 3600),
         default=3.0,
         metavar="TIME",
-        help="forget a node that is silent for this long (default: 3s)",
+        help="expire a node's registration if it is not renewed within this time (default: 3s)",
     )
     parser.add_argument(
         "--secure",
@@ -344,7 +351,7 @@ class ServerParser(argparse.ArgumentParser):
         try:
             return option.type(text)
         except (ValueError, argparse.ArgumentTypeError) as error:
-            self.error(f"{variable}={text!r} can't be used: {error}")
+            self.error(f"invalid setting {variable}={text!r}: {error}")
 
     def error(self, message: str) -> NoReturn:
         """End the process with `message` in one line."""
@@ -375,7 +382,7 @@ def host_names(text: str) -> tuple[str, ...]:
     names = tuple(name.strip() for name in text.split(","))
     for name in names:
         if not re.fullmatch(r"[A-Za-z0-9_.-]+", name):
-            raise argparse.ArgumentTypeError(f"{name!r} is not a host name; leave out the scheme and the port")
+            raise argparse.ArgumentTypeError(f"{name!r} is not a host name; omit the scheme and port")
     return names
 
 
@@ -406,11 +413,11 @@ def _mebibytes(text: str) -> int:
 
 def _name(text: str) -> str:
     if not 0 < len(text) <= 64 or not text.isprintable() or " " in text:
-        raise argparse.ArgumentTypeError(f"{text!r} is not a name of 1 to 64 printable characters without spaces")
+        raise argparse.ArgumentTypeError(f"invalid name {text!r}: must be 1 to 64 printable characters without spaces")
     return text
 
 
 def _election(text: str) -> str:
     if text not in ELECTIONS:
-        raise argparse.ArgumentTypeError(f"{text!r} is not {' or '.join(ELECTIONS)}")
+        raise argparse.ArgumentTypeError(f"unknown election algorithm {text!r}: must be {' or '.join(ELECTIONS)}")
     return text

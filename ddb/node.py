@@ -99,7 +99,7 @@ class Node:
         check_leftovers(settings, data, system.disk, raft, advertising, server.addresses)
         identity = advertising.identity(name, server.addresses, port, raft.config, started_at)
         if settings.insecure and identity.requires_tls(raft.config):
-            log.warning("--insecure has no effect, because %s belongs to a secured cluster.", data.path)
+            log.warning("--insecure has no effect because %s belongs to a secured cluster.", data.path)
         log.info("%s %s", LISTENING_ON, wire.format_address(settings.host, port))
         return identity, server, engine
 
@@ -198,7 +198,7 @@ class Node:
         """Run the event loop, until the shutdown that `leave` begins is complete, or until a fatal error is raised."""
         self.loop.run()
         self.engine.has_stopped_in_order = True
-        log.info("%r: left", self)
+        log.info("%r: stopped", self)
 
     def _flush(self) -> None:
         """Send messages, save new entries, apply committed ones, and answer clients. This runs at the end of each
@@ -267,7 +267,7 @@ class Node:
         """Begin a graceful shutdown (cluster/departure.py). `run` returns when that is done."""
         if not self.is_leaving:
             self.engine.missing_files.stop_begins()
-            log.info("%r: leaving", self)
+            log.info("%r: shutting down", self)
             self.server.stop_accepting()
             self.cluster.leave()
 
@@ -323,7 +323,7 @@ def main(arguments: list[str] | None = None) -> int:
     parent.follow()
     own_code.keep()
     notifier = systemd.Notifier()
-    notifier.report("opens its data and its certificate", is_ready=False)
+    notifier.report("loading data and certificate", is_ready=False)
     try:
         advice.check_options(settings)
         migrate(settings.data_dir)
@@ -359,7 +359,7 @@ def main(arguments: list[str] | None = None) -> int:
                 settings = _set_aside_to_rejoin(settings, node, error)
             gc.unfreeze()  # lets the garbage collector free the old node
     except (CorruptLog, CorruptStore) as error:
-        command = f" Run as the same user: {own_command('node', arguments, '--repair')}"
+        command = f" Run this as the same user: {own_command('node', arguments, '--repair')}"
         log.error("%s%s", error.message, command if "--repair" in error.message else "")
     except StartupError as error:
         log.error("%s%s", error.message, advice.for_error(settings, error))
@@ -369,7 +369,7 @@ def main(arguments: list[str] | None = None) -> int:
     except (Fatal, InvariantError, DdbError) as error:
         log.critical("%s", error)
     except OSError as error:
-        log.critical("The node ends rather than go on without what failed under it: %s", error)
+        log.critical("The node is exiting because of an operating system error: %s", error)
     finally:
         if node is not None:
             node.close()

@@ -246,7 +246,9 @@ class Raft(RaftState):
         if self.ignores(m.src, now):
             return False
         if m.term > self.term + TERM_LEAP_MAX:
-            raise BadRequest(f"{m.src} speaks of term {m.term} in term {self.term}, which no election can have reached")
+            raise BadRequest(
+                f"{m.src} sent term {m.term}, which is implausibly far ahead of the current term {self.term}"
+            )
         return True
 
     def ignores(self, src: str, now: float) -> bool:
@@ -505,9 +507,9 @@ class Raft(RaftState):
         This leader takes no writes until the transfer succeeds or times out. Otherwise `to` might never catch up.
         """
         if self._leadership is None:
-            raise NoLeader("This node does not lead (any more); ask the leader.")
+            raise NoLeader("This node is not the leader; send the request to the leader.")
         if to == self.id or to not in self.config.voters:
-            raise BadRequest("Leadership can only go to another voter.")
+            raise BadRequest("Leadership can only be transferred to another voter.")
         self._leadership.transfer(to, now)
         self.events.handing_over(to)
 
@@ -666,7 +668,7 @@ class Raft(RaftState):
         or remove more than one voter.
         """
         if self.role is not Role.LEADER or self.transfer_to is not None:
-            raise NoLeader("This node does not lead (any more); ask the leader.")
+            raise NoLeader("This node is not the leader, or is stepping down; send the request to the leader.")
         # The previous change must be committed (diss. §4.1). Otherwise two changes of one voter each would act like one
         # change of two voters, which the next rule forbids.
         #
@@ -677,7 +679,7 @@ class Raft(RaftState):
         # 3. A is elected by A, D and E, which are three of its own five voters, and overwrites B's entry.
         # With the rule, B first commits an entry on B, C and D. Then D refuses A in step 3.
         if not self.has_committed_in_term or self.config_index > self.commit:
-            raise Overloaded("Another change of membership is under way; try again in a moment.")
+            raise Overloaded("Another membership change is in progress; try again in a moment.")
         old = set(self.config.voters)
         new = set(config.voters)
         # With one voter more or less, every old majority overlaps every new one (diss. §4.1). If D and E joined A, B
@@ -685,7 +687,7 @@ class Raft(RaftState):
         if len(old ^ new) > 1:
             raise BadRequest("Only one voter may be added or removed at a time.")
         if not new:
-            raise BadRequest("The last voter can't be removed: nobody would be left to decide anything.")
+            raise BadRequest("The last voter can't be removed: a cluster needs at least one.")
         batch = codec.encode_config(self.log.last_index + 1, self.term, at_ms, config)
         self._append(batch)
         return batch
@@ -811,6 +813,6 @@ def _check_batches_in_order(m: Append) -> None:
     term = m.prev_term
     for batch in m.batches:
         if batch.first != index + 1 or not term <= batch.term <= m.term:
-            raise BadRequest(f"an append after {index}@{term} in term {m.term} can't hold the {batch!r}")
+            raise BadRequest(f"invalid append after {index}@{term} in term {m.term}: {batch!r} is out of order")
         index = batch.last
         term = batch.term

@@ -89,8 +89,8 @@ class LossDetector:
         # normal for a member that lags, but while a loss is suspected, the snapshot might replace the only copy.
         if self.suspected and self._log.term_at(m.index) != m.index_term:
             raise WritesLost(
-                f"{LOST} A member came back with older data, and the cluster has gone on for too long to tell whether "
-                f"it has all revisions up to {self._log.last_index}, which {self._name} had."
+                f"{LOST} A member restarted with older data. {self._name} had revisions up to {self._log.last_index}, "
+                "and the cluster has advanced too far to verify that it still has them all."
             )
 
     # --- comparisons --------------------------------------------------------------------------------------------
@@ -123,11 +123,12 @@ class LossDetector:
     def _own_loss(self, m: Append) -> Fatal:
         """The error for a member whose own disk has lost entries that it acknowledged."""
         last = self._log.last_index
-        why = f"This member acknowledged {m.acknowledged} log entries, and its disk has only {last} of them"
+        why = f"This member acknowledged {m.acknowledged} log entries, but only {last} are on its disk"
         if m.dispensable:
             return Superseded(f"{why}.")
         return Fatal(
-            f"{why}. The others need it for a majority, so its data can't be set aside; bring up another node."
+            f"{why}. Its data can't be set aside because the cluster needs this member for a majority. Start another "
+            "node."
         )
 
     def _loss_of_term(self, index: int) -> Superseded:
@@ -144,11 +145,13 @@ class LossDetector:
         if first is not None and first > log.base_index:
             # No client's write is lost if each of the batches is a configuration, or the no-op that opens a term.
             if not any(b.config is None and log.term_at(b.first - 1) == b.term for b in log.batches(first - 1)):
-                return Superseded(f"The leader lacks the committed entries from {first} on. They are not writes.")
-            revisions = f"the revisions {first} to {log.last_index}"
+                return Superseded(
+                    f"The leader is missing committed entries starting at {first}. None of them are client writes."
+                )
+            revisions = f"revisions {first} to {log.last_index}"
         else:
-            revisions = f"the last revisions up to {log.last_index}"
+            revisions = f"the latest revisions up to {log.last_index}"
         return WritesLost(
-            f"{LOST} The cluster went on without {revisions}, which {self._name} had. Another member must have come "
-            "back with an old copy of its data, or with a disk that lost the end of its log."
+            f"{LOST} The cluster continued without {revisions}, which {self._name} had stored. Another member must "
+            "have restarted with an old copy of its data or a truncated log."
         )

@@ -122,7 +122,7 @@ class Registry:
             raise BadRequest(
                 f"{OP_MUST_BE} one of {', '.join(sorted(self.operations))}, {REFUSED_BY_REGISTRY}."
                 f"{self._help.suggestion(op) if type(op) is str else ''} "
-                "Ask a node, or name this address to the client as its registry."
+                "Send the request to a node, or configure this address as the client's registry."
             )
         operation = self.operations[op]
         if ignored := check_unknown(request, operation):
@@ -162,7 +162,7 @@ class Registry:
     # --- operations ---------------------------------------------------------------------------------------------
 
     def _metrics(self, request: Request) -> Request:
-        return {"text": prometheus.text([("ddb_registry_nodes", "Nodes that are registered.", len(self.nodes))])}
+        return {"text": prometheus.text([("ddb_registry_nodes", "Number of registered nodes.", len(self.nodes))])}
 
     def _register(self, request: Request) -> Request:
         """Add a node to the list, or renew its place there, and reply with the list. Raises WrongCluster if the node
@@ -172,7 +172,7 @@ class Registry:
         cluster = node.cluster
         known = self.nodes.get(node.id)
         if known is None and len(self.nodes) >= NODES_MAX:
-            raise Overloaded(f"{NODES_MAX} nodes are registered here, and no more are taken.")
+            raise Overloaded(f"The registry has reached its limit of {NODES_MAX} nodes.")
         if cluster is not None:
             # A cluster may replace the present one if it was made from a backup or from a node's data (its nodes then
             # name a `former` cluster), or if the operator has agreed.
@@ -191,7 +191,10 @@ class Registry:
                 # If the error has a field (`replaced`), the node's cluster was replaced on purpose, so don't warn.
                 if not error.fields:
                     self._warn_of_second_cluster(node)
-                way_back = f"To serve {cluster}, run `{self.security.consent_command(id)}` on the registry's host."
+                way_back = (
+                    f"To switch the registry to cluster {cluster}, run `{self.security.consent_command(id)}` on its "
+                    "host."
+                )
                 raise WrongCluster(f"{error.message} {way_back}", **error.fields) from None
             self._has_met_members = True
             self.security.has_registered(request, was_waiting=known is not None and known.cluster is None)
@@ -238,20 +241,23 @@ class Registry:
         if running:
             wait = f"{GONE_AFTER_TTLS * self._ttl_s:g} s"
             raise WrongCluster(
-                f"Node {successor.name} belongs to a new cluster, but nodes of the old cluster {self.cluster} still "
-                f"run, or did so in the last {wait}: {', '.join(running)}. The registry switches to the new cluster "
-                f"once those old nodes have been stopped for {wait}. To keep both, give this node another registry."
+                f"Node {successor.name} belongs to a new cluster, but these nodes of the old cluster {self.cluster} "
+                f"were running within the last {wait}: {', '.join(running)}. The registry will switch to the new "
+                f"cluster once they have been stopped for {wait}. To keep both clusters, use a separate registry for "
+                "this node."
             )
         # Just after a start, an empty list proves nothing: the present cluster's nodes may not have registered yet.
         if self._now() - self._started_at < self._ttl_s * (1 if self._has_met_members else GONE_AFTER_TTLS):
-            raise WrongCluster(f"This registry has just started, and still listens for the cluster {self.cluster}.")
+            raise WrongCluster(
+                f"This registry has just started and is still waiting for nodes of cluster {self.cluster} to register."
+            )
 
     def _warn_of_second_cluster(self, node: RegisteredNode) -> None:
         """Warn that `node` belongs to another cluster."""
         warning = (
-            f"There is a second cluster: node {node.name} at {node.address} belongs to {node.cluster}, not to "
-            f"{self.cluster}, and asked the registry of the latter. To have one cluster, start the nodes of the other "
-            "with empty data directories, after an export of what is needed."
+            f"Detected a second cluster: node {node.name} at {node.address} belongs to cluster {node.cluster}, but "
+            f"tried to register with the registry for {self.cluster}. If you want a single cluster, export any data "
+            "you need from the second one, then restart its nodes with empty data directories."
         )
         self._warn(node, warning)
 
@@ -291,22 +297,23 @@ class Registry:
         proposed = _short_string(request, "cluster")
         expect = wire.optional(request, "expect", 1)
         if type(expect) is not int or not 1 <= expect <= NODES_MAX:
-            raise BadRequest(f"`expect` must be a whole number from 1 to {NODES_MAX}.")
+            raise BadRequest(f"`expect` must be an integer from 1 to {NODES_MAX}.")
         waiting = {node.id: node for node in self.nodes.values() if node.cluster is None}
         now = self._now()
         granted = not self.security.is_lost and self._bootstrap.may_found(id, proposed, expect, waiting, now)
         reply: Request = {"granted": granted, "cluster": self.cluster, "waiting": len(waiting)}
         if granted:
-            log.info("Node %s may found the cluster %s", id, self.cluster)
+            log.info("Authorized node %s to create cluster %s", id, self.cluster)
             if self._bootstrap.grant.admin is not None:
                 reply["admin"] = self._bootstrap.grant.admin
             if expect > 1:
                 reply["nodes"] = self._describe(waiting.values())
         elif self._bootstrap.waits_for_founder(self.nodes) and now - self._started_at >= self._ttl_s:
             reply["warning"] = (
-                f"Only node {self._bootstrap.grant.founder} may found the cluster {self.cluster}, and it is not here. "
-                f"If its data is surely lost, stop the registry, empty {self._file.path.parent}, and start it again: "
-                "another node may found a cluster then. A secured node needs a new join code for that."
+                f"Only node {self._bootstrap.grant.founder} may create cluster {self.cluster}, but it is not "
+                f"registered. If its data is permanently lost, stop the registry, empty {self._file.path.parent}, and "
+                "restart the registry so that another node can create a cluster. Secured nodes will then need new "
+                "join codes."
             )
             if now - self._founder_warned_at >= FOUNDER_WARNING_EVERY_S:
                 self._founder_warned_at = now
@@ -383,12 +390,12 @@ def main(arguments: list[str] | None = None) -> int:
             where = wire.format_address(settings.host or server.address[0], server.address[1])
             log.info("registry %s %s, data in %s", LISTENING_ON, where, settings.data_dir)
             if registry.cluster is not None:
-                log.info("serves the cluster %s", registry.cluster)
+                log.info("serving cluster %s", registry.cluster)
             if parent.exists():
                 log.info("%s", parent.started_message(instructions.address, "serves nodes"))
             loop.every(min(0.1, settings.ttl / 10), registry.tick)
             loop.every(CHECK_EVERY_S, files.check)
-            systemd.Notifier().follow(loop, lambda: f"lists {plural(len(registry.nodes), 'node')}")
+            systemd.Notifier().follow(loop, lambda: f"{plural(len(registry.nodes), 'node')} registered")
             loop.run()
             if settings.data_dir.is_dir():  # `kill PID; rm -r DIR` must leave nothing behind
                 files.check(is_last=True)

@@ -365,8 +365,8 @@ class Leadership:
         """The error for a reply to entries, or to a round of read confirmations, that this leader never sent."""
         last_index = self._raft.log.last_index
         if m.match > last_index:
-            return BadRequest(f"{m.src} claims entries up to {m.match} of a log that ends at {last_index}")
-        return BadRequest(f"{m.src} answers the confirmation {m.round}, and only {self.reads.round} were asked for")
+            return BadRequest(f"{m.src} acknowledged entries up to {m.match}, but the log ends at {last_index}")
+        return BadRequest(f"{m.src} confirmed read round {m.round}, but the latest round is {self.reads.round}")
 
     def _back_up(self, m: AppendReply, progress: Progress) -> None:
         """The follower rejected an append, because its log differs at `m.rejected`. Probe again at an earlier index,

@@ -33,3 +33,11 @@ def test_a_variable_is_not_read_if_its_option_is_given(monkeypatch: pytest.Monke
             with pytest.raises(SystemExit) as ended:
                 read(flags)
             assert ended.value.code == code
+
+
+@pytest.mark.parametrize("read_settings", [node_settings, registry_settings])
+def test_help_fits_80_columns(read_settings, monkeypatch, capsys):
+    monkeypatch.setenv("COLUMNS", "80")
+    with pytest.raises(SystemExit):
+        read_settings(["--help"])
+    assert max(map(len, capsys.readouterr().out.splitlines())) <= 80

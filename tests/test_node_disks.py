@@ -40,7 +40,7 @@ def test_a_member_whose_disk_stalls_is_named_counts_as_failed_and_does_not_lead(
         sim.run(0.2)
     assert sim.leader != stalled and sim.node(sim.leader).service.status.survives() == 0
     for node in sim.cluster.running:
-        assert [f"The disk of {stalled} has stalled" in warning for warning in node.service.status.warnings()] == [True]
+        assert [f"The disk on {stalled} has stalled" in warning for warning in node.service.status.warnings()] == [True]
     sim.cluster.hosts[stalled].is_stalled = False
     sim.settle()
     sim.run(1.0)
@@ -162,7 +162,7 @@ def test_the_member_that_has_lost_writes_sets_them_aside_and_names_them(monkeypa
     accident = Accident(monkeypatch, loss, leads, writes)
     (warning,) = accident.heal()
     first, last = accident.revisions[0], accident.revisions[-1]
-    assert f"went on without the revisions {first} to {last}, which {accident.witness} had" in warning
+    assert f"continued without revisions {first} to {last}, which {accident.witness} had" in warning
     folder = Path(re.search(r"is in (\S+)\. ", warning)[1])
     disk = accident.sim.cluster.hosts[accident.witness].disk
     assert any(b'"lost/0"' in disk.content(path) for path in disk.names if path.is_relative_to(folder))
@@ -181,7 +181,7 @@ def test_lost_writes_are_noticed_if_the_others_use_their_term_again(monkeypatch,
     if leader_changes:
         accident.transfer(accident.away if sim.leader == accident.forgetful else accident.forgetful)
     (warning,) = accident.heal()
-    assert f"without the revisions {accident.revisions[0] - 1} to {accident.revisions[-1]}," in warning
+    assert f"without revisions {accident.revisions[0] - 1} to {accident.revisions[-1]}," in warning
 
 
 @pytest.mark.slow

@@ -67,7 +67,7 @@ def test_a_repeated_change_is_confirmed_only_once_it_is_committed() -> None:
     config, responder = replace(sim.config, secured=True), Mock(reply_by=1e6)
     sim.cluster.hosts[sim.leader].busy = 0.0  # so that the first change is not put off
     sim.cluster.hosts[sim.leader].happens(change, (config, responder))
-    with pytest.raises(Overloaded, match="under way; try again"):
+    with pytest.raises(Overloaded, match="in progress; try again"):
         change(config, responder)
     for name in followers:
         sim.cluster.hosts[name].resume()
@@ -230,8 +230,8 @@ def test_a_newcomer_that_says_a_wrong_address_is_named_in_a_warning(monkeypatch:
     sim.cluster.join()
     sim.wait(lambda: sim.node("n1").service.status.warnings())
     assert sim.node("n1").service.status.warnings() == [
-        "Node n2 can't join: it can't be reached at operator:1 (Connection refused). Start it with another --advertise."
-        " If that address is right, open TCP port 1 in its host's firewall."
+        "Node n2 can't join: it can't be reached at operator:1 (Connection refused). If that address is wrong, "
+        "restart the node with the correct --advertise. Otherwise, open TCP port 1 in its host's firewall."
     ]
 
 
@@ -247,7 +247,7 @@ def test_a_node_that_refuses_the_leader_is_named_with_its_reason(monkeypatch: py
     sim.wait(lambda: sim.node("n1").service.status.warnings())
     (warning,) = sim.node("n1").service.status.warnings()
     assert warning.startswith("Node n2 at ")
-    assert warning.endswith(" refuses this node's connections: The data of this node is outdated.")
+    assert warning.endswith(" is rejecting connections from this node: The data of this node is outdated.")
 
 
 def test_a_second_node_votes_after_ten_seconds_and_a_third_at_once() -> None:

@@ -58,14 +58,14 @@ def forgetful(dispensable: bool) -> Net:
 
 
 def test_a_member_that_has_less_than_it_acknowledged_gives_its_data_up() -> None:
-    with pytest.raises(Superseded, match="acknowledged 3 log entries, and its disk has only 2"):
+    with pytest.raises(Superseded, match="acknowledged 3 log entries, but only 2 are on its disk"):
         net = forgetful(dispensable=True)
         net.start("n3")
         net.run(0.5)
 
 
 def test_a_member_that_the_majority_needs_keeps_what_it_has() -> None:
-    with pytest.raises(Fatal, match="bring up another node") as ended:
+    with pytest.raises(Fatal, match="Start another node") as ended:
         net = forgetful(dispensable=False)
         net.now += 0.8  # n2 has now been silent for more than an election timeout
         net.start("n3")
@@ -77,7 +77,7 @@ def test_a_term_that_no_election_can_have_reached_is_refused() -> None:
     net = Net(3)
     net.elect("n1")
     for message in (VoteRequest("n3", "n2", 1 << 61, 9, 9, transfer=True), Append("n3", "n2", 1 << 61, 0, 0, 0, 0)):
-        with pytest.raises(BadRequest, match="no election can have reached"):
+        with pytest.raises(BadRequest, match="implausibly far ahead"):
             net["n2"].step(message, net.now)
     assert net["n2"].term == 1
 

@@ -98,7 +98,7 @@ def test_a_committed_entry_is_never_removed(election: str) -> None:
     net = led_by("n1", 3, election)
     net.put()
     net.run(0.2)
-    with pytest.raises(Superseded, match="without the revisions 2 to 2, which n2 had"):
+    with pytest.raises(Superseded, match="without revisions 2 to 2, which n2 had"):
         net["n2"].step(Append("n3", "n2", 9, 1, 1, 0, 0, (entry(2, 9),)), net.now)
 
 

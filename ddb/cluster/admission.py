@@ -67,7 +67,7 @@ class Admission:
         """Handle the operation `peer`. If the other node is admitted, its connection carries its messages from now
         on."""
         if type(responder) is not Responder:
-            raise BadRequest("Nodes speak to one another in frames.")
+            raise BadRequest("Peer connections must use the framed protocol.")
         _check_fields(introduction)
         id = introduction["id"]
         connection = responder.connection
@@ -86,7 +86,7 @@ class Admission:
             return
         cluster = introduction.get("cluster")
         if self._identity.cluster_id is None and cluster is not None:
-            log.info("%r: joins cluster %s", self._raft, cluster)
+            log.info("%r: joining cluster %s", self._raft, cluster)
             self._identity.data.change(cluster=cluster)
         contact = Contact(id, introduction["name"], introduction["address"], self._now())
         self._peers.accept(connection.hand_over(), contact, introduction)
@@ -95,7 +95,7 @@ class Admission:
         """Raise an error if the other node wanted to reach a different node, or belongs to a different cluster."""
         identity = self._identity
         if introduction["to"] != identity.id:
-            raise BadRequest(f"This is node {identity.name!r} with the id {identity.id}, not the one you look for.")
+            raise BadRequest(f"Node id mismatch: this address belongs to node {identity.name!r} (id {identity.id}).")
         ours = identity.cluster_id
         theirs = introduction.get("cluster")
         if None not in (ours, theirs) and ours != theirs:
@@ -109,7 +109,7 @@ class Admission:
             raise Forbidden(REMOVED)
         removed = introduction.get("removed", ())
         if type(removed) not in (list, tuple) or not all(type(one) is str for one in removed):
-            raise BadRequest("A node introduces itself with the list of those that were `removed`.")
+            raise BadRequest("Invalid peer handshake: `removed` must be a list of strings.")
         # Keep only the lists of voters. No others are counted, and strangers could fill the memory with theirs.
         if id in self._raft.config.voters:
             self._removed_by_voter[id] = removed
@@ -117,11 +117,12 @@ class Admission:
             return
         if not self._is_vouched_for(id):
             raise ShuttingDown(
-                f"Node {name!r} waits for the registry, or a majority, to say that {machine_of(id)} was not removed."
+                f"Node {name!r} is waiting for the registry or a majority of the voters to confirm that "
+                f"{introduction['name']!r} may connect."
             )
         if self._contacts.discovery is not None and "former" in (self._identity.data.identity.founding or ()):
             # This node's data may be older than the removal of a machine, and only the registry knows of that.
-            raise ShuttingDown(f"Node {name!r} takes nobody until the registry serves its new cluster.")
+            raise ShuttingDown(f"Node {name!r} can't accept peers until the registry switches to its new cluster.")
 
     def _is_vouched_for(self, id: str) -> bool:
         """Whether the registry, or else a majority of the voters, confirms that the node `id` was not removed.
@@ -163,14 +164,14 @@ class Admission:
 def _check_fields(introduction: Introduction) -> None:
     for field in ("id", "name", "address", "to"):
         if type(introduction.get(field)) is not str:
-            raise BadRequest(f"A node introduces itself with the string {field!r}.")
+            raise BadRequest(f"Invalid peer handshake: {field!r} must be a string.")
     cluster = introduction.get("cluster")
     if cluster is not None and type(cluster) is not str:
-        raise BadRequest("A node introduces itself with its `cluster`, null while it has none.")
+        raise BadRequest("Invalid peer handshake: `cluster` must be a string or null.")
 
 
 def _check_certificate(id: str, shown: str) -> None:
     """Raise Unauthorized unless the node `id` runs on the machine whose certificate was `shown`."""
     if shown != machine_of(id):
         what = f"the certificate of {shown}" if shown else "no certificate"
-        raise Unauthorized(f"Only {machine_of(id)} may introduce itself so, and this connection has shown {what}.")
+        raise Unauthorized(f"The peer claims to be {machine_of(id)}, but presented {what}.")

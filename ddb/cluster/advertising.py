@@ -110,7 +110,7 @@ class Advertising:
     def _is_covered(self, host: str) -> bool:
         if not self.needs_certificate or covers(self._data.path, host):
             return True
-        log.warning("The certificate does not cover %s. Renewing it takes a new join code.", host)
+        log.warning("The certificate does not cover %s. Renewing it requires a new join code.", host)
         return False
 
 

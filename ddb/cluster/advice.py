@@ -29,14 +29,20 @@ def check_options(settings: NodeSettings) -> None:
     is_secured = bool(settings.join) or (settings.data_dir / CERTIFICATE).exists()
     if is_exposed(settings.host):
         if not is_secured and not settings.insecure:
-            needs_registry = "" if settings.registry else " To use a code, also give -ra the registry's address."
+            needs_registry = (
+                ""
+                if settings.registry
+                else " To use a join code, you must also specify the registry's address with -ra."
+            )
             raise StartupError(
-                f"Other machines reach {settings.host}, so this node must be secured.{needs_registry} Its registry "
-                "shows a join code when it starts, and `ddb invite` makes another one there:"
-                + secure_or_not("node", settings.arguments, "--join", "CODE")
+                f"This node must be secured because other machines can reach {settings.host}.{needs_registry} Use the "
+                "join code that the registry prints at startup, or create one with `ddb invite` on the registry's "
+                "host:" + secure_or_not("node", settings.arguments, "--join", "CODE")
             )
     elif settings.registry and is_exposed(settings.registry[0]) and resolve(settings.host):
-        log.warning("nodes on other hosts can't reach this one at %s; --host gives it an address", settings.host)
+        log.warning(
+            "nodes on other hosts can't reach this node at %s; use --host to listen on a network address", settings.host
+        )
 
 
 def for_error(settings: NodeSettings, error: StartupError) -> str:
@@ -45,9 +51,9 @@ def for_error(settings: NodeSettings, error: StartupError) -> str:
         return f" To listen on all of this machine's addresses:\n  {restart(settings, *ALL_HOSTS)}"
     if error.fields.get("open_registry"):
         command = as_new_node(settings, is_secured=False, moves_data=(settings.data_dir / CERTIFICATE).exists())
-        return f" A registry that is not secured needs no code. To join its open cluster:\n  {command}"
+        return f" An unsecured registry doesn't use join codes. To join its cluster:\n  {command}"
     if error.fields.get("bad_certificate") and not (settings.data_dir / "log").exists():  # after a refused join code
-        return f" To join an open cluster instead:\n  {as_new_node(settings, is_secured=False, moves_data=True)}"
+        return f" To join an unsecured cluster instead:\n  {as_new_node(settings, is_secured=False, moves_data=True)}"
     return ""
 
 
@@ -85,16 +91,16 @@ def listen_on_network(settings: NodeSettings, is_secured: bool) -> str:
     """How to let other hosts reach a node that listens on loopback."""
     command = own_command("node", settings.arguments, *ALL_HOSTS, *([] if is_secured else ["--insecure"]))
     risk = "" if is_secured else ", with full access for anyone on the network"
-    return f"To accept other hosts{risk}, restart it with: {command}"
+    return f"To accept connections from other hosts{risk}, restart it with: {command}"
 
 
 def become_reachable(settings: NodeSettings, address: str) -> str:
     """What to do if other hosts can't connect to a node that listens on the network, and advertises `address`."""
     host, port = wire.parse_address(address)
-    advice = f"Open TCP port {port} in the firewall of {host}."
+    advice = f"Open TCP port {port} in the firewall on {host}."
     if settings.advertise:
         return f"{advice} Also check --advertise."
     if settings.host in ALL_ADDRESSES and not is_numeric(host) and (ips := own_ips(settings.host)):
         command = own_command("node", settings.arguments, "--advertise", wire.format_address(ips[0], port))
-        return f"{advice} If other hosts can't resolve that name, restart its node with: {command}"
+        return f"{advice} If other hosts can't resolve that name, restart the node with: {command}"
     return advice

@@ -128,7 +128,7 @@ class Autopilot:
         try:
             raft.change(change, self._wall_ms())
         except (NoLeader, Overloaded, BadRequest) as error:
-            log.warning("%r: the members can't be changed now: %s", raft, error)
+            log.warning("%r: could not change the cluster membership: %s", raft, error)
 
     def release(self, ids: Iterable[str]) -> None:
         """Tell the leaving members `ids` that they may stop: their votes are not needed, or the whole cluster is

@@ -221,7 +221,7 @@ class Cluster:
             if config.member(member.id) is None and member.id not in config.removed:
                 # The member was dropped for its silence. If it was only paused, its connection is still open. Close it,
                 # so that the node introduces itself again when it resumes.
-                why = "The cluster goes on without this node, which was silent for long. It may join again."
+                why = "This node was dropped from the cluster because it stopped responding. It can rejoin."
                 self.peers.refuse(member.id, Timeout(why))
         self.contacts.connect()
         if config.members:
@@ -295,8 +295,8 @@ class Cluster:
         for member in state.raft.config.members:
             if member.id in state.stalled_members:
                 yield (
-                    f"The disk of {member.name} has stalled: it does not finish an fsync, so the node counts as "
-                    "failed. Look at the disk, or start another node to take its place."
+                    f"The disk on {member.name} has stalled: an fsync is not completing, so the node is treated as "
+                    "failed. Check the disk, or start a replacement node."
                 )
         yield from self._incarnations.warnings()
         refusals = self.peers.refusals()
@@ -307,13 +307,14 @@ class Cluster:
                 continue
             if id in refusals:
                 why = refusals[id].get("message")
-                yield f"Node {contact.name} at {contact.address} refuses this node's connections: {why}"
+                yield f"Node {contact.name} at {contact.address} is rejecting connections from this node: {why}"
             else:
                 problem = "" if state.raft.config.member(id) else " can't join: it"
                 yield (
                     f"Node {contact.name}{problem} can't be reached at {contact.address} "
-                    f"({self.peers.failure(id) or 'no answer yet'}). Start it with another --advertise. If that "
-                    f"address is right, open TCP port {wire.parse_address(contact.address)[1]} in its host's firewall."
+                    f"({self.peers.failure(id) or 'no response yet'}). If that address is wrong, restart the node "
+                    f"with the correct --advertise. Otherwise, open TCP port {wire.parse_address(contact.address)[1]} "
+                    "in its host's firewall."
                 )
 
 

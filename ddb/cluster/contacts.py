@@ -175,7 +175,7 @@ class Contacts:
         ended like this, because the new cluster may only be somebody's trial of a backup.
         """
         raise Removed(
-            f"{why} To let this node join that one, start it with an empty data directory. Its old data stays in "
+            f"{why} To join the new cluster, start this node with an empty data directory. Its old data remains in "
             f"{self._identity.data.path}."
         )
 

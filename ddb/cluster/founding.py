@@ -23,6 +23,7 @@ from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.grammar import LEVELS
 from ddb.protocol.messages import Configuration, Member, Role
 from ddb.raft import Raft
+from ddb.util.plural import plural
 
 log = logging.getLogger(__name__)
 
@@ -106,7 +107,7 @@ class Founder:
         """
         config = self._raft.config
         if self._identity.cluster_id is None and config.members:
-            log.info("%r: joins cluster %s", self._raft, config.cluster)
+            log.info("%r: joining cluster %s", self._raft, config.cluster)
             self._data.change(cluster=config.cluster)
 
     # --- found ----------------------------------------------------------------------------------------------------
@@ -140,7 +141,7 @@ class Founder:
         config = Configuration(
             cluster, self._election, tuple(members), secured=identity.has_certificate, level=LEVELS[-1]
         )
-        log.info("%r: founds cluster %s of %d", self._raft, cluster, len(members))
+        log.info("%r: creating cluster %s with %s", self._raft, cluster, plural(len(members), "member"))
         # Save the configuration and its timestamp before appending the first entry. Other members may get that entry
         # before this node's log has it. So after a crash, the node must create exactly the same entry again.
         at_ms = self._wall_ms()

@@ -128,7 +128,7 @@ class Incarnations:
         id = introduction["id"]
         starts = introduction.get("starts", ())
         if type(starts) not in (list, tuple) or not all(map(is_start, starts)):
-            raise BadRequest("A node introduces itself with the list of its `starts`.")
+            raise BadRequest("Invalid peer handshake: `starts` must be a list of run ids.")
         self._check_may_listen()
         if id in self._data.identity.seen:
             other = self._peers.introduced().get(id)
@@ -140,12 +140,12 @@ class Incarnations:
         # comes after those above, so that a node that does see both always answers IdentityInUse, from which `double`
         # is derived.
         if introduction.get("double") is True:
-            raise BadRequest("Another member says that two nodes run with this identity.")
+            raise BadRequest("Another member reports that two nodes are running with this identity.")
         seen = introduction.get("seen")
         if is_start(seen) and lacks(self._data.identity.starts, seen):
             if not self._believes(id):
                 raise BadRequest(
-                    f"This node knows nothing of its start {seen}, and does not believe that its data is outdated."
+                    f"This node has no record of run {seen}, but rejects the claim that its data is outdated."
                 )
             self._on_outdated(seen, dispensable=False)
             self._check_may_listen()
@@ -153,9 +153,9 @@ class Incarnations:
     def _check_may_listen(self) -> None:
         """Raise ShuttingDown if this node has to keep out of its cluster."""
         if self._is_outdated:
-            raise ShuttingDown("The data of this node is outdated, so it listens to nobody.")
+            raise ShuttingDown("This node is not accepting peers because its data is outdated.")
         if self._is_duplicate():
-            raise ShuttingDown("Another node runs with the identity of this one, so it listens to nobody.")
+            raise ShuttingDown("This node is not accepting peers because another node has the same identity.")
 
     def _check_not_outdated(self, introduction: dict[str, Any], starts: Sequence[str], is_duplicate: bool) -> None:
         """Raise Outdated if a known member lacks its latest data. `is_duplicate` says that a node with the same id is
@@ -168,14 +168,15 @@ class Incarnations:
         if introduction.get("led_by") and self._has_data:
             self._state.raft.losses.suspected = True
         if not is_duplicate and self._must_accept_outdated(introduction, known_address):
-            log.warning("Node %s has come back with older data, and a majority has gone on with it.", name)
+            log.warning("Node %s restarted with older data, and a majority has already accepted it.", name)
             self._outdated_members.pop(id, None)
             return
         dispensable = self._autopilot.has_majority_without(id)
         if dispensable or not is_duplicate:
             self._outdated_members[id] = name, self._now()
             raise Outdated(
-                f"The data of node {name!r} is a copy or a backup that knows nothing of the node's start {latest}.",
+                f"The data on node {name!r} is an outdated copy or backup: it has no record of the node's run "
+                f"{latest}.",
                 start=latest if lacks(starts, latest) else introduction["missing"],
                 dispensable=dispensable,
             )
@@ -207,10 +208,12 @@ class Incarnations:
         if starts[-1] not in self._copies and len(self._copies) < COPIES_MAX:
             # A restarted copy keeps the time of its first refusal, so that restarts don't prolong the ban.
             self._copies[starts[-1]] = _Copy(id, now if is_duplicate else min(earlier))
-            log.warning("The node at %s is refused: it has a copy of the data of %s.", address, known_address)
+            log.warning(
+                "Rejected the node at %s: its data directory is a copy of the one used by %s.", address, known_address
+            )
         raise IdentityInUse(
-            f"Node {introduction['name']!r} at {address} has a copy of the data of the node at {known_address}, which "
-            "was connected at the same time."
+            f"Node {introduction['name']!r} at {address} is running on a copy of the data of the node at "
+            f"{known_address}; both were connected at the same time."
         )
 
     def vanished(self, id: str) -> None:
@@ -235,8 +238,8 @@ class Incarnations:
         for name, refused_at in self._outdated_members.values():
             if self._now() - refused_at < OUTDATED_S:
                 yield (
-                    f"{self._name} refuses {name}, whose data is an old copy or a backup. If this goes on, start all "
-                    f"members, and then {name} again."
+                    f"{self._name} is rejecting {name}, whose data is an outdated copy or backup. If this persists, "
+                    f"start all members, then restart {name}."
                 )
 
     # --- this node ------------------------------------------------------------------------------------------------
@@ -274,14 +277,21 @@ class Incarnations:
         """Act on the news that this node's data is older than its process start with the id `missing`. If the node is
         `dispensable`, a leader has a majority without it. This then raises Superseded, so that the data is set
         aside."""
-        why = f"The data in {self._data.path} is a copy or a backup: it knows nothing of this node's start {missing}."
+        why = (
+            f"The data in {self._data.path} is an outdated copy or backup: it has no record of this node's run "
+            f"{missing}."
+        )
         if self._accept_outdated:
-            log.warning("%s The node takes part all the same, as --accept-outdated says.", why)
+            log.warning("%s Continuing anyway because --accept-outdated was specified.", why)
             self._data.accept(missing)
         elif dispensable:
             raise Superseded(why)
         elif not self._is_outdated:
-            log.error("%s The node neither votes nor serves until a leader does without its data.", why)
+            log.error(
+                "%s This node will not vote or serve requests until the other members have a leader and a majority "
+                "without it.",
+                why,
+            )
             self._is_outdated = True
             self._refusal = why
             self._give_up_at = self._now() + REFUSED_TIMEOUT_S
@@ -311,16 +321,15 @@ class Incarnations:
         self._removals.end_if_removed()
         if self._is_outdated:
             raise Fatal(
-                f"{self._refusal} No leader answers that has a majority without this node, so its data may be "
-                "needed. Start more of the other members, then this node again: it will set the old data aside "
-                "and join anew. If there is no newer data anywhere, because all members were restored from "
-                "backups, start this node once with --accept-outdated; what was written after the backup is lost "
-                "then."
+                f"{self._refusal} This data may still be needed, because no reachable leader has a majority without "
+                "this node. Start more of the other members, then restart this node; it will set the old data aside "
+                "and rejoin. If all members were restored from backups and no newer data exists, start this node "
+                "once with --accept-outdated. In that case, writes made after the backup are lost."
             )
         if is_duplicate:
             raise Fatal(
                 f"{self._refusal} Two nodes can't share one identity. If {self._data.path} is the original, stop the "
-                "other node first. If it is a copy, give this node a new --data-dir, and it joins as a new member."
+                "other node first. If it is a copy, start this node with a new --data-dir to join as a new member."
             )
 
     def _may_be_alone(self, now: float) -> bool:

@@ -30,7 +30,7 @@ class Unused(Superseded):
     """This node leaves its own, unused cluster for that of its registry."""
 
     def __init__(self) -> None:
-        super().__init__("This node had created a cluster of its own, to which nobody ever wrote.")
+        super().__init__("This node previously created its own cluster, which was never written to.")
 
 
 def is_unused(raft: Raft, data: DataDirectory) -> bool:
@@ -93,13 +93,14 @@ def _refuse_if_private(settings: NodeSettings, data: DataDirectory, disk: Disk, 
     if not disk.exists(data.path / PRIVATE) and not _had_private_address(settings, data.identity.id, config):
         return
     raise StartupError(
-        f"{data.path} holds a database that only this host could reach. A join code alone does not secure it, so "
-        "anyone on the network could read and change it.\n"
-        f"To move that database aside and join as a new node:\n  {advice.start_over(settings)}\n"
-        "Two databases never merge. But if the registry has no other one yet, you can keep this one if you "
-        "secure it first. Start each of its nodes on loopback:\n"
+        f"{data.path} contains a database that was reachable only from this host. A join code alone does not secure "
+        "it, so anyone on the network could read and change it.\n"
+        "To move that database aside and join as a new node:\n"
+        f"  {advice.start_over(settings)}\n"
+        "Databases can't be merged, but if the registry has no other cluster yet, you can keep this database by "
+        "securing it first. Start each of its nodes on loopback:\n"
         f"  {advice.restart(settings, '--host', '127.0.0.1', without=['--advertise'])}\n"
-        f"Then run this in another terminal, and restart the node with the command that just failed:\n"
+        "Then run this in another terminal, and restart the node with the command that just failed:\n"
         f"  {advice.secure(data.path)}"
     )
 

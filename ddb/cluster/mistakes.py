@@ -61,7 +61,7 @@ class Mistakes:
         fix = advice.listen_on_network(self._settings, self._identity.has_certificate)
         if self._identity.has_certificate and not self._identity.requires_tls(self._raft.config):
             fix = f"First secure its cluster with `{advice.secure(self._settings.data_dir)}`. {fix}"
-        return f"{self._identity.name} listens only on its own host. {fix}"
+        return f"{self._identity.name} listens only on loopback. {fix}"
 
     # --- a new node would expose a private cluster ------------------------------------------------------------------
 
@@ -83,8 +83,8 @@ class Mistakes:
         if (ours.get("private") and theirs.get("exposed")) or (ours.get("exposed") and theirs.get("private")):
             directory = self._settings.data_dir if self._is_private else Path("DATA-DIR")
             raise BadRequest(
-                "The cluster listens only on loopback, and is not secured yet. A new node on the network would let "
-                f"anyone read and change its data. Secure it first: {advice.secure(directory)}"
+                "The cluster listens only on loopback and is not secured yet. Adding a node that listens on the "
+                f"network would let anyone read and change its data. Secure it first: {advice.secure(directory)}"
             )
 
     # --- the registry does not accept this node ---------------------------------------------------------------------
@@ -95,17 +95,17 @@ class Mistakes:
         identity = self._identity
         if cause == WrongCluster.code:
             is_secured = identity.has_certificate
-            what = "The registry serves another cluster."
+            what = "The registry serves a different cluster."
         elif cause == Unauthorized.code and not identity.has_certificate:
             is_secured = True
             assert self._contacts.discovery is not None
             what = (
-                "The registry is secured; start this node with --join and a code from `ddb invite`. Or is "
-                f"{self._contacts.discovery.where} a secured node? {CHECK_ADDRESS}"
+                "The registry is secured; start this node with --join and a code from `ddb invite`. Also check that "
+                f"{self._contacts.discovery.where} is the registry and not a secured node. {CHECK_ADDRESS}"
             )
         elif NO_TLS in cause or OTHER_AUTHORITY in cause:
             is_secured = NO_TLS not in cause
-            what = f"{identity.data.path} holds a certificate from another registry."
+            what = f"{identity.data.path} contains a certificate from another registry."
         else:
             return ""
         is_new = identity.cluster_id is None
@@ -120,8 +120,8 @@ class Mistakes:
         command = advice.as_new_node(self._settings, is_secured, moves_data=True)
         keep = KEEP_WITH_NEW_CODE if OTHER_AUTHORITY in cause else ""
         return (
-            f" This node stays with its own database in {identity.data.path}.{keep} Only if you no longer need that "
-            f"database, stop the node, and join as a new one: {command}"
+            f" This node will keep using its own database in {identity.data.path}.{keep} If you are sure you no "
+            f"longer need that database, stop the node and join as a new one: {command}"
         )
 
     # --- nodes register, but don't connect --------------------------------------------------------------------------
@@ -133,7 +133,7 @@ class Mistakes:
         self._unmet_since = {node.id: self._unmet_since.get(node.id, node.given_at) for node in strangers}
         if self._identity.cluster_id is None:  # a member that had connected would have named its cluster
             if has_other_hosts and self._is_private and not self._settings.advertise and self._unmet():
-                raise Fatal(f"This node can't join, because the cluster is on another host. {self.reachability()}")
+                raise Fatal(f"This node can't join because the cluster is on another host. {self.reachability()}")
             return
         warnings = set(self.warnings())
         for warning in sorted(warnings - self._logged):
@@ -151,4 +151,4 @@ class Mistakes:
         if self._raft.config.members and (unmet := self._unmet()):
             nodes = ", ".join(sorted(f"{node.name} at {node.address}" for node in unmet))
             own = f"{identity.name} at {identity.address}"
-            yield f"{nodes} registered, but did not connect to {own}. {self.reachability()}"
+            yield f"{nodes} registered but did not connect to {own}. {self.reachability()}"

@@ -80,4 +80,6 @@ class Removals:
 
     def _end(self) -> NoReturn:
         path = self._identity.data.path
-        raise Removed(f"This node was removed from its cluster. To let it join again as a new member, remove {path}.")
+        raise Removed(
+            f"This node was removed from its cluster. To rejoin as a new member, delete {path} and restart the node."
+        )

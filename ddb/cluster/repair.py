@@ -34,10 +34,14 @@ def set_data_aside(
                 id = f"{data.identity.id.partition('+')[0]}+{id[:8]}"
         folder = data.set_aside(why, system.wall_ms(), id, leaves_cluster)
     except OSError as error:
-        raise StartupError(f"The data in {data_dir} can't be moved aside: {error.strerror}.") from error
+        raise StartupError(f"Could not move the data in {data_dir} aside: {error.strerror}.") from error
     finally:
         data.close()
-    log.warning("%s The old data is in %s now, and nothing was deleted. This node joins the cluster anew.", why, folder)
+    log.warning(
+        "%s The old data was moved to %s; nothing was deleted. This node is joining the cluster from scratch.",
+        why,
+        folder,
+    )
 
 
 def member_after_repair(
@@ -72,9 +76,9 @@ def member_after_repair(
             break
         time.sleep(0.2)
     raise StartupError(
-        f"{damage} --repair would give this data up and fetch the cluster's, but no other member answers that has a "
-        f"majority without this node. Start the other members first. If there are none, restore {data_dir} from a "
-        "backup, or keep it and start the node in an empty directory."
+        f"{damage} --repair replaces this data with the cluster's copy, but no reachable member has a majority "
+        f"without this node. Start the other members first. If there are none, restore {data_dir} from a backup, or "
+        "keep it and start the node with an empty data directory."
     )
 
 

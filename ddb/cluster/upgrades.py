@@ -30,8 +30,8 @@ def is_without_levels(introduction: Mapping[str, Any]) -> bool:
 def mixed_cluster(old_node: str) -> str:
     """The error message with which a node of version 4.0.0 is refused."""
     return (
-        f"Node {old_node} runs ddb 4.0.0, which can't share a cluster with ddb {__version__}: stop all nodes of 4.0.0, "
-        "and start them with the new version."
+        f"Node {old_node} runs ddb 4.0.0, which can't share a cluster with ddb {__version__}: stop all 4.0.0 nodes, "
+        "then restart them with the new version."
     )
 
 
@@ -41,7 +41,7 @@ def levels_of(introduction: Mapping[str, Any]) -> tuple[int, int]:
     match introduction.get("levels"):
         case [int(first), int(last)]:
             return first, last
-    raise BadRequest("A node introduces itself with the first and the last of the `levels` that it knows.")
+    raise BadRequest("Invalid peer handshake: `levels` must contain the lowest and highest supported feature levels.")
 
 
 def check(name: str, levels: tuple[int, int], config: Configuration) -> None:
@@ -50,8 +50,8 @@ def check(name: str, levels: tuple[int, int], config: Configuration) -> None:
     first, last = levels
     if config.members and not first <= config.level <= last:
         raise BadRequest(
-            f"The version of node {name!r} is too {'old' if last < config.level else 'new'} for its cluster, which has "
-            f"feature level {config.level}. Start the version there that the other nodes have."
+            f"The ddb version on node {name!r} is too {'old' if last < config.level else 'new'} for its cluster, "
+            f"which is at feature level {config.level}. Run the same version as on the other nodes."
         )
 
 
@@ -62,7 +62,7 @@ def upgraded(config: Configuration, introductions: Mapping[str, Mapping[str, Any
     level = max(last.values())
     if behind := sorted(name for name in last if last[name] < level):
         raise BadRequest(
-            f"These members have an older version, or are not there: {', '.join(behind)}. They could take no part any "
-            "more. Start each with the new version, or remove it."
+            f"These members are unreachable or run an older version: {', '.join(behind)}. Upgrading now would lock "
+            "them out of the cluster. Restart them with the new version, or remove them."
         )
     return replace(config, level=level)

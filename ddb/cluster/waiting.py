@@ -89,15 +89,17 @@ class Waiting:
         raft = state.raft
         if refusal := self._incarnations.kept_out_because:
             return Wait(
-                "waits for the members to decide about its data",
-                f"{refusal} Start the other members, and stop any node that runs on a copy of this one's data.",
+                "waits for the other members to verify its data",
+                f"{refusal} Start the other members, and stop any node that is running on a copy of this node's data.",
             )
         if not state.can_save:
-            return Wait("waits for its disk", "Check the disk." if state.stalled else "Free some space on it.")
+            return Wait("waits for its disk", "Check the disk." if state.stalled else "Free some disk space.")
         if not raft.hears_leader(self._now()):
             return self._for_leader() if raft.config.members else self._for_cluster()
         if state.corrupt or not self._can_answer():
-            return Wait("waits to catch up with the cluster", "Leave it running. `ddb status` shows how far it lags.")
+            return Wait(
+                "waits to catch up with the cluster", "Leave it running. `ddb status` shows how far behind it is."
+            )
         return None
 
     def _for_leader(self) -> Wait:
@@ -110,13 +112,13 @@ class Waiting:
         if 2 * len(missing) < len(voters):
             return Wait(
                 "waits for a leader",
-                "If this lasts, run `ddb status`: other nodes may be frozen or cut off, or their disks may be full.",
+                "If this persists, run `ddb status`: other nodes may be frozen, unreachable, or out of disk space.",
             )
         return Wait(
-            f"waits for a majority: it reaches {len(voters) - len(missing)} of {len(voters)} voters",
-            f"It misses {self._listed(missing)}. Start them with their own data directories, or check the network. A "
-            "node with an empty directory is a new node, and can't vote in their place. Only if their data is gone "
-            "for good, see `ddb recover --help`.",
+            f"waits for a majority: it can reach {len(voters) - len(missing)} of {len(voters)} voters",
+            f"Unreachable: {self._listed(missing)}. Start the missing nodes with their original data directories, or "
+            "check the network. A node with an empty directory counts as a new node and can't vote in their place. "
+            "If their data is permanently lost, see `ddb recover --help`.",
         )
 
     def _for_cluster(self) -> Wait:
@@ -134,28 +136,31 @@ class Waiting:
             return Wait(
                 "waits for the registry's permission to create a cluster",
                 self._founder.refusal
-                or "If the registry has lost its registry.json, put your copy back, or start the nodes that have data.",
+                or "If the registry has lost its registry.json, restore that file, or start the nodes that have data.",
             )
         others = self._contacts.others()
         if len(others) < self._founder.new_nodes:  # `new_nodes` counts this node, too
             return Wait(
-                "waits for the cluster that its registry remembers, but no member is registered",
+                "waits for the registry's existing cluster, but none of its members is registered",
                 "Start the members with their data directories. If their data is lost, see `ddb restore --help`. To "
-                "start over with an empty database instead, stop the registry, move its data directory away "
-                f"({REGISTRY_DATA_DIR} by default), and start it again. A secured node then needs a new join code.",
+                "start over with an empty database instead, stop the registry, move its data directory aside "
+                f"({REGISTRY_DATA_DIR} by default), and restart it. Secured nodes will then need new join codes.",
             )
         remedy = (
-            "A majority of the members must run with their data, and they and this node must reach each other. "
-            "`ddb status` at a member says what is missing. Only if no member is left, start over: stop the registry "
-            "and all nodes, and move their data directories away."
+            "A majority of the members must be running with their data, and must have two-way connectivity with this "
+            "node. Run `ddb status` against a member to see what is missing. Start over only if no members are left: "
+            "stop the registry and all nodes, then move their data directories aside."
         )
         if others and not self._peers.introduced_count:
             if any(self._state.reaches(node.id) and node.id not in self._peers.refusals() for node in others):
-                remedy = f"No member has connected back, so they are frozen or can't reach it. {self._reachability()}"
+                remedy = (
+                    "No member has connected back; they are either frozen or unable to reach this node. "
+                    f"{self._reachability()}"
+                )
             else:
-                remedy = f"They may listen on loopback or be behind a firewall; their logs have the fix. {remedy}"
-        known = self._listed(others) or "no other node"
-        return Wait("waits for a leader to add it to the cluster", f"It knows of {known}. {remedy}")
+                remedy = f"They may be listening on loopback or blocked by a firewall; check their logs. {remedy}"
+        known = self._listed(others) or "none"
+        return Wait("waits for a leader to add it to the cluster", f"Known nodes: {known}. {remedy}")
 
     def _listed(self, nodes: Iterable[Member | Contact]) -> str:
         """The names and addresses of `nodes`, each with the reason if this node has no connection to it."""

@@ -50,10 +50,10 @@ class Clones:
             refusal.is_final = True
         raise Outdated(
             f"The nodes at {refusal.first.address} and {node.address} were started on copies of one data directory. "
-            f"The registry keeps {refusal.first.address} only because it registered first. Delete neither directory: "
-            f"each may have writes that the other lacks. If {node.address} is the original, stop the other node, and "
-            "then restart the original. Start the copy with a new --data-dir to let it join, or without the registry "
-            "to read its data."
+            f"The registry kept {refusal.first.address} only because it registered first. Do not delete either "
+            f"directory: each may contain writes that the other lacks. If {node.address} is the original, stop the "
+            "other node, then restart the original. Restart the copy with a new --data-dir to join the cluster, or "
+            "without the registry to read its data."
         )
 
     def accept(self, id: str, connection: ClientConnection) -> None:

@@ -64,7 +64,7 @@ class GrantFile:
             lists = {name: tuple(saved.get(name, ())) for name in ("removed", "replaced")}
             grant = Grant(**{**saved, **lists})
             if not isinstance(grant.cluster, (str, type(None))):
-                raise ValueError("no cluster id")
+                raise ValueError("invalid cluster id")
             # The previous process may have been killed after it renamed the file, but before the rename was durable.
             fsync_directory(self._disk, self.path.parent)
             return grant
@@ -72,8 +72,8 @@ class GrantFile:
             return None
         except (OSError, AttributeError, TypeError, ValueError) as error:
             raise StartupError(
-                f"{self.path} can't be read ({error}). Restore it, or remove it while the cluster's nodes are "
-                "running: they tell the registry again which cluster there is."
+                f"Could not read {self.path} ({error}). Restore the file, or delete it while the cluster's nodes are "
+                "running; the registry will then recover the cluster id from them."
             ) from error
 
     def save(self, grant: Grant) -> None:
@@ -81,8 +81,8 @@ class GrantFile:
         try:
             replace_durably(self._disk, self.path, wire.encode(asdict(grant)) + b"\n")
         except OSError as error:
-            log.error("%s can't be written: %s", self.path, error.strerror)
-            raise ReadOnly("The registry's disk refuses to write; free some space there, then try again.") from None
+            log.error("Could not write %s: %s", self.path, error.strerror)
+            raise ReadOnly("The registry can't write to its disk; free some space, then try again.") from None
 
     def close(self) -> None:
         """Let another process use the directory. May be called twice."""
@@ -111,13 +111,13 @@ class Bootstrap:
             self.change(cluster=cluster, founder=None, seen=True, replaced=replaced)
         elif cluster in grant.replaced:
             raise WrongCluster(
-                f"The cluster {cluster} is over. The cluster {grant.cluster} has taken its place at the registry.",
+                f"Cluster {cluster} has been replaced by cluster {grant.cluster} in the registry.",
                 replaced=True,
             )
         elif grant.cluster != cluster:
             raise WrongCluster(
-                f"This registry serves the cluster {grant.cluster}, not {cluster}; "
-                "give the node its own registry, or start it with an empty data directory to join."
+                f"This registry serves cluster {grant.cluster}, not {cluster}. Use a separate registry for the node, "
+                "or start it with an empty data directory to join."
             )
         elif not grant.seen:
             self.change(seen=True)

@@ -35,7 +35,8 @@ from ddb.util.plural import plural
 
 FIRST_USES: Final = 3
 OLD_NODES: Final = (
-    "Stop its nodes, and move their data aside too (mv ddb-data-8050 ddb-data-8050.old, with the default --data-dir)"
+    "Stop the old cluster's nodes and move their data aside (for the default --data-dir: mv ddb-data-8050 "
+    "ddb-data-8050.old)"
 )
 
 
@@ -81,17 +82,17 @@ class Instructions:
     def not_secured(self) -> str:
         """The error for a registry that would expose an existing cluster, which is not secured."""
         return (
-            f"Other machines reach {self._host}, and the cluster here is not secured.\n"
+            f"Other machines can reach {self._host}, but this registry's cluster is not secured.\n"
             f"If you don't need its data, start over with a secured cluster. {self._start_over()}\n"
-            f"To secure it without a break, begin with:{secure_or_not('registry', self._arguments, '--secure')}"
+            f"To secure it without downtime, first run:{secure_or_not('registry', self._arguments, '--secure')}"
         )
 
     def started(self, is_secured: bool, wants_insecure: bool) -> None:
         """Say who can reach the registry, and how to add a node if that takes no join code."""
         if is_secured and wants_insecure:
             say(
-                f"--insecure has no effect, because {self._directory} belongs to a secured cluster. You can start over "
-                f"with an empty, open one. {self._start_over('--secure')}"
+                f"--insecure has no effect because {self._directory} belongs to a secured cluster. You can start over "
+                f"with an empty, unsecured cluster. {self._start_over('--secure')}"
             )
         if not self._is_exposed:
             say("Only this host can reach this registry. For a cluster on several hosts, restart it with:")
@@ -102,7 +103,7 @@ class Instructions:
             say("Not secured: anyone on the network has full access. To add a node, run this on its host:")
             say(f"  {join_command(self._shown, None, host)}")
         if others := [address for address in self.addresses if address != self._shown]:
-            say(f"If a node can't reach {self._shown}, or that address may change, use {' or '.join(others)}.")
+            say(f"If a node can't reach {self._shown}, or if that address might change, use {' or '.join(others)}.")
 
     def show_code(self, issuer: Issuer, news: str, whom: str, is_new_cluster: bool = False) -> None:
         """Print the `news`, and the command with which the next node can join. Raises ReadOnly."""
@@ -134,7 +135,7 @@ class Instructions:
             servers = Credentials.load(path).servers
             is_current = any(f"registry={address}" in servers for address in self.addresses)
             if not is_current and (len(servers) == 1 or servers[-1].startswith("registry=")):
-                say(f'They name "{servers[-1]}". If that does not work, write "registry={self._shown}" there.')
+                say(f'The file points to "{servers[-1]}". If that fails, change it to "registry={self._shown}".')
 
     def joined(self, id: str, is_secured: bool) -> None:
         """Say that the node `id` has found its cluster, and how to check on that."""
@@ -153,9 +154,10 @@ class Instructions:
         self._has_adopted = True
         risk = "" if is_secured else " That cluster is NOT SECURED until you run `ddb secure`."
         say(
-            f"Node {wire.printable(name)} has brought an existing cluster, for which {ADMIN} is not valid.{risk} To "
-            f"keep it, create credentials on that node's host: {command_of()} --server DATA-DIR/ddb.sock user add NAME "
-            f"--admin\nYou can also start over with an empty cluster. {self._start_over()}"
+            f"Node {wire.printable(name)} belongs to an existing cluster, for which {ADMIN} is not valid.{risk} To "
+            f"keep that cluster, create credentials on the node's host: {command_of()} --server DATA-DIR/ddb.sock "
+            "user add NAME --admin\n"
+            f"You can also start over with an empty cluster. {self._start_over()}"
         )
 
 

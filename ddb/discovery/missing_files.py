@@ -48,7 +48,7 @@ class MissingFiles:
                 self._write_missing()
         except (OSError, ReadOnly) as error:
             if str(error) != self._failure:
-                log.error("The registry can't write its missing files in %s again: %s", self._record.parent, error)
+                log.error("The registry could not recreate its missing files in %s: %s", self._record.parent, error)
             self._failure = str(error)
 
     def _write_missing(self) -> None:
@@ -58,17 +58,19 @@ class MissingFiles:
             return
         if self._key is not None and not disk.exists(self._authority):
             write_private(disk, self._authority, self._key)
-            log.warning("Another program has deleted %s. The registry has written it again.", self._authority)
+            log.warning("Another program deleted %s. The registry has recreated it.", self._authority)
         if not disk.exists(self._record):
             self._save_record()
-            log.warning("Another program has deleted %s. The registry has written it again.", self._record)
+            log.warning("Another program deleted %s. The registry has recreated it.", self._record)
 
     def _set_aside(self) -> None:
         """The directory may have been wiped on purpose, so save the key where the next start does not use it."""
         self._is_wiped = True
-        log.error("All files in %s are gone. The registry will be empty at its next start.", self._record.parent)
+        log.error(
+            "All files in %s are missing. The registry will be empty after its next restart.", self._record.parent
+        )
         if self._key is not None:
             folder = new_set_aside_folder(self._disk, self._record.parent, int(1000 * time.time()))
             self._disk.make_directory(folder)
             write_private(self._disk, folder / AUTHORITY, self._key)
-            log.error("To keep the cluster's certificates valid, move %s one level up.", folder / AUTHORITY)
+            log.error("To keep the cluster's certificates valid, move %s up one directory.", folder / AUTHORITY)

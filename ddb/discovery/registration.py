@@ -28,8 +28,8 @@ log = logging.getLogger(__name__)
 RETRY_S: Final = 0.2
 REPLY_TIMEOUT_S: Final = 2.0  # if the registry does not reply within this time, the node reconnects
 REGISTER_EVERY_S_MAX: Final = 60.0
-CHECK_ADDRESS: Final = "-ra takes the address that the registry logs at its start (port 8080 by default)."
-NOT_A_REGISTRY: Final = f"it does not answer like one. {CHECK_ADDRESS}"
+CHECK_ADDRESS: Final = "Set -ra to the address that the registry logs at startup (port 8080 by default)."
+NOT_A_REGISTRY: Final = f"it sent an unexpected response. {CHECK_ADDRESS}"
 IS_A_NODE: Final = f"it is a node. {CHECK_ADDRESS}"
 UNREACHED: Final = f"Start the registry if it is down. {CHECK_ADDRESS} {REACH_REGISTRY}"
 
@@ -97,7 +97,7 @@ class Discovery:
         else:
             timeout_s += LOOKUP_TIMEOUT_S
             self.ask({"op": "resolve", "id": self._introduce()["id"], "host": socket.gethostname()}, self._resolved)
-        self._schedule(timeout_s, partial(self._channel.end, f"no answer within {timeout_s:g} s"))
+        self._schedule(timeout_s, partial(self._channel.end, f"no response within {timeout_s:g} s"))
 
     def _resolved(self, reply: dict[str, Any]) -> None:
         if reply.get("error") not in (None, BadRequest.code):  # before 5.6.0, `resolve` is a bad request
@@ -143,7 +143,7 @@ class Discovery:
                 log.info("The registry at %s still can't be reached (%s).", self.where, channel.reason)
             self._warn(
                 f"The registry at {self.where} can't be reached ({channel.reason}). New nodes can't join until it is "
-                f"back; if they are given another registry, they begin a second cluster.{advice}",
+                f"back; pointing them at a different registry would create a second cluster.{advice}",
                 is_new=bool(advice) or not self._logged_reasons,
             )
             self._logged_reasons.add(channel.reason)
@@ -187,7 +187,7 @@ class Discovery:
             cluster = reply["cluster"]
             ttl_s = float(reply["ttl"])
             if not (cluster is None or type(cluster) is str) or not ttl_s > 0:
-                raise ValueError("a cluster's id, and seconds")
+                raise ValueError("invalid cluster id or ttl")
         except (KeyError, TypeError, ValueError, DdbError):
             self._refused(NOT_A_REGISTRY)
             return
@@ -203,7 +203,7 @@ class Discovery:
             self.warning = None
             if self._logged != "registered":
                 self._logged = "registered"
-                log.info("registered at the registry %s", self.where)
+                log.info("registered with the registry at %s", self.where)
         if not self._closed:
             self._schedule(min(max(ttl_s / 3, RETRY_S), REGISTER_EVERY_S_MAX), self.register)
             self._on_nodes(contacts, cluster)
@@ -215,7 +215,7 @@ class Discovery:
         self._was_refused = True
         self.remedy = why[:1].upper() + why[1:]
         if is_our_registry:
-            self._warn(f"The registry at {self.where} refuses this node: {why}")
+            self._warn(f"The registry at {self.where} rejected this node: {why}")
         else:
             self._warn(f"{self.where} is not this node's registry: {why}")
         self._schedule(RETRY_S if self.refusal == IdentityInUse.code else 1.0, self.register)

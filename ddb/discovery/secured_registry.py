@@ -72,8 +72,8 @@ class SecuredRegistry:
         except ReadOnly as error:
             say(error.message)
         if self._bootstrap.grant.open:
-            say("Restart each existing node with a join code. Then run `ddb secure` to refuse plain connections.")
-            say("Until then, the cluster stays open. That command needs an administrator: `ddb user add NAME --admin`.")
+            say("Restart each existing node with a join code. Then run `ddb secure` to reject unencrypted connections.")
+            say("Until then, the cluster is not secured. Create an administrator first: `ddb user add NAME --admin`.")
         else:
             self.instructions.show_credentials()
         return issuer
@@ -99,20 +99,20 @@ class SecuredRegistry:
         machine, and the machine must not have been removed."""
         op, id = request["op"], str(request.get("id"))
         if op == "invite" and not connection.is_local:
-            raise Forbidden("Only the registry's own host may do that: run `ddb invite` there.")
+            raise Forbidden("This operation is only allowed locally. Run `ddb invite` on the registry's host.")
         if self._issuer is None or op not in FOR_MACHINES:
             return
         if connection.is_encrypted and not connection.is_local and connection.machine != machine_of(id):
             raise Unauthorized(
-                f"Only {machine_of(id)} may say that, with its certificate. To get one, start the node with --join "
-                "CODE."
+                f"This request requires the certificate of {machine_of(id)}. To get a certificate, start the node "
+                "with --join CODE."
             )
         if isinstance(connection.sock, TlsSocket):
             self._issuer.record_key(id, connection.sock.key)
         if self._is_removed(id) and op != "unregister" and not self.wants_cluster_of(id):
             raise Forbidden(
-                "This machine was removed from the cluster. To let it join again, start it with an empty data "
-                "directory and a new join code. If nobody has removed it, run on the registry's host: "
+                "This machine was removed from the cluster. To rejoin, start the node with an empty data directory "
+                "and a new join code. If no administrator removed it, run this on the registry's host: "
                 f"{self.consent_command(id)}"
             )
 
@@ -143,9 +143,9 @@ class SecuredRegistry:
         """Raise WrongCluster unless the operator of a secured registry wants to serve the cluster of `node`."""
         present = self._bootstrap.grant.cluster
         if self._issuer is not None and not self.wants_cluster_of(node.id):
-            why = "has lost its data" if present is None else f"serves the cluster {present}"
+            why = "has lost its data" if present is None else f"serves cluster {present}"
             raise WrongCluster(
-                f"It {why}. To let it serve the cluster of {node.name}, run on the registry's host: "
+                f"The registry {why}. To switch it to {node.name}'s cluster, run this on the registry's host: "
                 f"{self.consent_command(node.id)}"
             )
 
@@ -158,7 +158,7 @@ class SecuredRegistry:
         grant = self._bootstrap.grant
         if request.get("secured") is True and grant.open:
             grant = replace(grant, open=False)
-            log.info("The cluster is secured now. Plain connections are refused.")
+            log.info("The cluster is now secured. Unencrypted connections will be rejected.")
         if request["id"] == self._successor:
             self._successor = ""  # the consent is used up, so `check` no longer exempts this node
             own = request["id"], machine_of(request["id"])
@@ -175,7 +175,7 @@ class SecuredRegistry:
 
     def _secured(self) -> Issuer:
         if self._issuer is None:
-            raise BadRequest("This registry is not secured, so it needs no join codes.")
+            raise BadRequest("This registry is not secured, so it doesn't use join codes.")
         return self._issuer
 
     def authority(self, request: Request) -> Request:
@@ -188,7 +188,7 @@ class SecuredRegistry:
         had_joined = bool(issuer.keys_of(str(request.get("id"))))
         certificate, is_new = issuer.join(request)
         if is_new:
-            log.info("Node %s has a new certificate, for %.3000a", request["id"], request["hosts"])
+            log.info("Issued a certificate to node %s for %.3000a", request["id"], request["hosts"])
         if is_new and not had_joined:
             self._newly_certified.add(request["id"])
             self.instructions.show_code(issuer, f"Node {request['id']} has its certificate.", "another one")
@@ -202,10 +202,10 @@ class SecuredRegistry:
         """
         if (node := request.get("cluster_of")) is not None:
             if type(node) is not str or len(node) < ID_CHARACTERS_MIN:
-                raise BadRequest("The id of a node is wanted, as in the message that showed this command.")
+                raise BadRequest("Invalid node id. Copy the full id from the message that suggested this command.")
             self._successor, self._consent_ends_at = node, self._now() + CONSENT_S
             return {"cluster_of": node}
         uses = wire.optional(request, "uses", 1)
         if type(uses) is not int or not 1 <= uses <= USES_MAX:
-            raise BadRequest(f"`uses` must be a whole number from 1 to {USES_MAX}.")
+            raise BadRequest(f"`uses` must be an integer from 1 to {USES_MAX}.")
         return {"code": self._secured().invite(uses), "address": self.instructions.address, "uses": uses}

@@ -248,7 +248,7 @@ class Peers:
         except BadRequest as error:
             if error.message != self._last_error:  # log it once: the member will reconnect and send the same again
                 self._last_error = error.message
-                log.error("the connection from member %s is closed: %s", peer, error.message)
+                log.error("closing the connection from member %s: %s", peer, error.message)
             channel.close()
 
     def _inbound_closed(self, peer: str, channel: Connection) -> None:

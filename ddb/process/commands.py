@@ -69,5 +69,5 @@ def secure_or_not(server: str, arguments: Sequence[str] | None, *secure: str) ->
     """The two ways to start a server that other machines reach: with the options `secure`, or with --insecure."""
     return (
         f"\n  {own_command(server, arguments, *secure)}\n"
-        f"If everybody who reaches it may read and change everything:\n  {own_command(server, arguments, '--insecure')}"
+        f"Or, to give full access to anyone who can reach it:\n  {own_command(server, arguments, '--insecure')}"
     )

@@ -100,7 +100,7 @@ class LineWriter(io.TextIOBase):
         if not drops:
             return piece
         lines = plural(drops, "line", commas=False)
-        gap = f"{lines} of this log had to be dropped here, because standard error was not read in time"
+        gap = f"dropped {lines} from this log because standard error was not being read fast enough"
         return f"{time.strftime('%Y-%m-%d %H:%M:%S')},000 WARNING {gap}\n".encode() + piece
 
 

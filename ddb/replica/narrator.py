@@ -61,37 +61,41 @@ class Narrator(RaftEvents):
         if raft.leader is not None and not view.hears_leader:
             self._followed = None
             timeout_s = raft.timing.election_timeout_s
-            self._say(f"has heard nothing from the leader {self._name(raft.leader)} for {timeout_s:g} s.")
+            self._say(f"has not heard from the leader {self._name(raft.leader)} for {timeout_s:g} s.")
 
     def asking(self, move: Move, view: View, now: float) -> None:
         if move is Move.PRE_VOTE:
             self._asked_at = now
             self._answers = {}
             self._notice_silence(view)
-            self._say(f"asks {self._names(set(view.voters) - {view.id})} whether it may run for leader.")
+            self._say(f"is asking {self._names(set(view.voters) - {view.id})} whether it can run for leader.")
             return
         present = {view.id, *self._answers}
         if now - self._asked_at > self._raft.timing.election_timeout_s and not view.is_quorum(present):
             missing = self._names(set(view.voters) - present)
-            self._say(f"gets no answer from {missing}. An election needs a majority of the voters, so it keeps asking.")
+            self._say(f"got no response from {missing}. An election requires a majority of the voters; retrying.")
 
     def answering(self, asker: Rank, answer: Answer, view: View) -> None:
         *_, name, id = asker
         self._notice_silence(view)
         if answer is Answer.LEADER:
             leader = self._raft.leader
-            why = "it thinks it still leads" if leader == view.id else f"it still hears the leader {self._name(leader)}"
-            self._say(f"tells {name} that no election is needed: {why}.")
+            why = (
+                "it still considers itself the leader"
+                if leader == view.id
+                else f"it is still in contact with the leader {self._name(leader)}"
+            )
+            self._say(f"told {name} that no election is needed: {why}.")
         elif answer is Answer.ALIVE:
             self._outranked[id] = _difference(view.rank, asker)
-            self._say(f"tells {name} to wait: {self._outranked[id]}.")
+            self._say(f"told {name} to wait: {self._outranked[id]}.")
         elif not isinstance(self._raft.election, Bully):
-            self._say(f"lets {name} run for leader: {name}'s log is at least as up to date as its own.")
+            self._say(f"agreed to let {name} run for leader: {name}'s log is at least as up to date as its own.")
         elif asker > view.rank:
-            self._say(f"lets {name} go first: {_difference(asker, view.rank)}.")
+            self._say(f"deferred to {name}: {_difference(asker, view.rank)}.")
         else:
-            why = "has just lost an election" if view.may_campaign else "can't lead now"
-            self._say(f"ranks higher than {name}, but {why}, so it lets {name} go first.")
+            why = "has just lost an election" if view.may_campaign else "can't lead right now"
+            self._say(f"ranks higher than {name} but {why}, so it deferred to {name}.")
 
     def answered(self, voter: str, answer: Answer) -> None:
         self._answers[voter] = answer
@@ -99,10 +103,10 @@ class Narrator(RaftEvents):
             return  # the answer is late, and the election is over
         name = self._name(voter)
         if answer is Answer.LEADER:
-            self._say(f"is told by {name} that the leader is alive.")
+            self._say(f"learned from {name} that the leader is still alive.")
         elif answer is Answer.ALIVE:
             why = "ranks higher" if isinstance(self._raft.election, Bully) else "has a newer log"
-            self._say(f"is told to wait by {name}, which {why}.")
+            self._say(f"was told to wait by {name}, which {why}.")
 
     # --- who votes, and who wins --------------------------------------------------------------------------------
 
@@ -111,33 +115,36 @@ class Narrator(RaftEvents):
         if transfer:
             self._why_first = "The previous leader chose it as its successor."
         elif not isinstance(raft.election, Bully):
-            self._why_first = "It ran because its random timeout expired; names don't count."
+            self._why_first = "It ran because its random timeout expired; node names do not affect the result."
         elif higher := [id for id, answer in self._answers.items() if answer is Answer.ALIVE]:
             self._why_first = f"It had deferred to {self._names(higher)}, which didn't win in time."
         else:
             # An answer carries no rank, so this member knows only the ranks of those that asked it.
             known = [f"It outranks {self._name(id)}: {why}." for id, why in self._outranked.items()]
-            self._why_first = " ".join(known) or "No voter claimed a higher rank (a newer log, or else a later name)."
+            self._why_first = (
+                " ".join(known)
+                or "No voter claimed a higher rank (the newest log ranks highest, and names break ties)."
+            )
         if raft.config.voters != (raft.id,):
             asked = " at the leader's request" if transfer else ""
-            self._say(f"runs for leader of term {raft.term}{asked}, and asks for votes.")
+            self._say(f"is running for leader in term {raft.term}{asked}.")
 
     def voting(self, request: VoteRequest, vote: Vote) -> None:
         raft = self._raft
         why = {
             Vote.GRANT: "the leader chose it as its successor"
             if request.transfer
-            else "that candidate's log is up to date, and nobody else has this vote",
+            else "the candidate's log is up to date, and this node has not voted for another candidate",
             Vote.IGNORE: f"the leader {self._name(raft.leader)} is alive",
-            Vote.REFUSE_TERM: "that term is over",
+            Vote.REFUSE_TERM: "a newer term has started",
             Vote.REFUSE_VOTED: f"it has already voted for {self._name(raft.vote)}",
-            Vote.REFUSE_LOG: "its own log is newer, so that candidate may lack some writes",
+            Vote.REFUSE_LOG: "its own log is newer, so the candidate may be missing writes",
         }[vote]
-        verb = "votes" if vote is Vote.GRANT else "refuses to vote"
+        verb = "voted" if vote is Vote.GRANT else "refused to vote"
         self._say(f"{verb} for {self._name(request.src)} in term {request.term}: {why}.")
 
     def refused(self, reply: VoteReply) -> None:
-        self._say(f"doesn't get the vote of {self._name(reply.src)} in term {reply.term}.")
+        self._say(f"was denied a vote by {self._name(reply.src)} in term {reply.term}.")
 
     def elected(self, votes: Collection[str]) -> None:
         raft = self._raft
@@ -149,14 +156,14 @@ class Narrator(RaftEvents):
             self._say(f"wins with {count}, and leads term {raft.term}. {self._why_first}")
 
     def handing_over(self, successor: str) -> None:
-        self._say(f"asks {self._name(successor)} to take over as leader.")
+        self._say(f"asked {self._name(successor)} to take over as leader.")
 
     def deposed(self) -> None:
-        self._say(f"stops leading, because an election has begun term {self._raft.term}.")
+        self._say(f"stepped down because an election was started for term {self._raft.term}.")
 
     def lost_majority(self, was_paused: bool) -> None:
-        why = "its process was paused" if was_paused else "it no longer hears a majority of the voters"
-        self._say(f"stops leading, because {why}. The others may elect a new leader.")
+        why = "its process was paused" if was_paused else "it lost contact with a majority of the voters"
+        self._say(f"stepped down because {why}. The other nodes may elect a new leader.")
 
     # --- who follows, and who catches up ------------------------------------------------------------------------
 
@@ -185,7 +192,7 @@ class Narrator(RaftEvents):
         if leader := raft.config.member(raft.leader or ""):  # a new member must first learn the name from the log
             self._followed = (raft.term, leader.id)
             if leader.id != raft.id:
-                self._say(f"follows {leader.name}, the leader of term {raft.term}.")
+                self._say(f"is now following {leader.name}, the leader of term {raft.term}.")
 
     def _notice_followers(self, now: float) -> None:
         for id, progress in self._raft.progress.items():
@@ -193,15 +200,15 @@ class Narrator(RaftEvents):
             if is_silent and id not in self._silent:
                 self._silent.add(id)
                 self._say(
-                    f"has had no answer from {self._name(id)} for {self._absent_s:g} s, and continues without it."
+                    f"has had no response from {self._name(id)} for {self._absent_s:g} s and is continuing without it."
                 )
             elif not is_silent and id in self._silent:
                 self._silent.remove(id)
-                self._say(f"hears {self._name(id)} again, and sends it any writes that it missed.")
+                self._say(f"regained contact with {self._name(id)} and is sending it any writes it missed.")
 
     def sending_snapshot(self, peer: str) -> None:
         """This leader begins to send its snapshot to `peer`."""
-        self._say(f"sends {self._name(peer)} a snapshot of all data, because the log alone can't bring it up to date.")
+        self._say(f"is sending {self._name(peer)} a full snapshot because the log alone can't bring it up to date.")
 
     def installed_snapshot(self) -> None:
         """The leader's snapshot has replaced this member's state."""
@@ -213,7 +220,7 @@ class Narrator(RaftEvents):
         config = self._config = raft.config_at(raft.commit)
         if raft.leader != raft.id and raft.commit > self._had_index:
             source = "snapshot" if self._got_snapshot else "log"
-            self._say(f"has caught up from revision {self._had_index} to {raft.commit}, using the leader's {source}.")
+            self._say(f"caught up from revision {self._had_index} to {raft.commit} using the leader's {source}.")
         if member := config.member(raft.id):
             if not member.voter:
                 self._say(f"is a learner. {_why_no_vote(config)}")
@@ -230,18 +237,21 @@ class Narrator(RaftEvents):
         for member in config.members:
             old = before.member(member.id)
             if member.voter and not (old and old.voter):
-                self._say(f"is up to date, and becomes a voter. {_voters(config)}", member)
+                self._say(f"is up to date and was promoted to voter. {_voters(config)}", member)
             elif old is None:
-                self._say(f"joins as a learner. {_why_no_vote(config)}", member)
+                self._say(f"joined as a learner. {_why_no_vote(config)}", member)
             elif old.voter and not member.voter:
-                self._say(f"no longer votes, but remains a member. {_voters(config)}", member)
+                self._say(f"is no longer a voter but remains a member. {_voters(config)}", member)
         for member in before.members:
             if config.member(member.id) is None:
                 self._silent.discard(member.id)
                 if member.id in config.removed:
                     self._say(f"was removed on request. {_voters(config)}", member)
                 else:
-                    self._say(f"is forgotten, because it stopped answering. It may rejoin. {_voters(config)}", member)
+                    self._say(
+                        f"was dropped from the cluster because it stopped responding. It can rejoin. {_voters(config)}",
+                        member,
+                    )
 
     # --- words --------------------------------------------------------------------------------------------------
 
@@ -281,7 +291,7 @@ class _Repeats:
         kind = _NUMBER.sub("", sentence)
         self._counts[kind] += 1
         if self._counts[kind] == REPEATS_MAX:
-            return f"{sentence} (Repeats of this line are omitted for {self._period_ends_at - now:.0f} s.)"
+            return f"{sentence} (Suppressing repeats of this line for {self._period_ends_at - now:.0f} s.)"
         return sentence if self._counts[kind] < REPEATS_MAX else None
 
 
@@ -295,7 +305,7 @@ def _difference(higher: Rank, lower: Rank) -> str:
         return f"{name}'s log is newer (it ends at revision {index}, and {other_name}'s at {other_index})"
     if name != other_name:
         return f"their logs are equal, and the name {name} sorts after {other_name}"
-    return "their logs and names are equal, so their ids decide"
+    return "their logs and names are equal, so their ids break the tie"
 
 
 def _why_no_vote(config: Configuration) -> str:
@@ -303,10 +313,10 @@ def _why_no_vote(config: Configuration) -> str:
     if len(config.members) == 2:
         why = "two voters can't survive a failure, so the cluster waits briefly for a third node"
     elif len(config.voters) % 2 == 1 and len(config.members) == len(config.voters) + 1:
-        why = "an even number of voters survives no more failures, so it is a spare until a node joins or fails"
+        why = "an even number of voters adds no fault tolerance, so it remains a spare until a node joins or fails"
     else:
         why = "the leader adds voters one at a time, once they are up to date"
-    return f"It copies the data, but doesn't vote yet: {why}."
+    return f"It replicates the data but doesn't vote yet: {why}."
 
 
 def _voters(config: Configuration) -> str:

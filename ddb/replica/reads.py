@@ -199,7 +199,7 @@ class Reads:
         """Answer one read from the state as it is, with `field` added to the reply. Returns the size of the reply."""
         machine = self._machine
         if self._state.corrupt:
-            waiter.fail(NoLeader("This node's data is being replaced by the leader's; ask another node."))
+            waiter.fail(NoLeader("This node's data is being replaced with the leader's snapshot; try another node."))
             return 0
         try:
             # A user's rights are checked against the same state that answers the read. `asked` is what the user
@@ -299,7 +299,7 @@ class Reads:
     def _answer_stale(self, command: Command, waiter: Waiter, now: float, max_lag_s: float) -> int:
         lag_s = self.lag_s(now)
         if lag_s > max_lag_s:
-            waiter.fail(NoLeader(f"The data here may be older than {max_lag_s} s; ask another node."))
+            waiter.fail(NoLeader(f"This node's data may be more than {max_lag_s} s out of date; try another node."))
             return 0
         lag = b'"lag":null' if lag_s == float("inf") else b'"lag":%.3f' % lag_s
         return self._answer(command, waiter, lag, is_stale=True)
@@ -375,11 +375,13 @@ class Reads:
 
     def expire(self, now: float) -> None:
         """Fail the reads that are past their deadlines, at whichever step they wait."""
-        late: DdbError = Overloaded("The cluster is busy, and the read waited too long; try again, or read stale.")
+        late: DdbError = Overloaded("The read timed out because the cluster is busy; try again, or allow stale reads.")
         unconfirmed = late
         if not self._state.is_busy(now):
-            unconfirmed = NoLeader("No leader could be confirmed in time; try again, ask another node, or read stale.")
-        not_taken = Overloaded("The replies before this one were not taken in time; read them, then ask again.")
+            unconfirmed = NoLeader(
+                "No leader could be confirmed in time; try again, use another node, or allow stale reads."
+            )
+        not_taken = Overloaded("The client did not read earlier replies in time. Read them, then retry.")
         asked = [(group.reads, unconfirmed) for group in self._asked.values()]
         # Once its read index is committed here, a read waits only for this member's own work.
         commit = self._state.raft.commit

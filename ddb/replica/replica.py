@@ -186,7 +186,7 @@ class Replica:
             self.raft.step(m, now)
             if question is not None and not self.state.is_leader and self.digests.is_wrong(question):
                 index, digest, _ = question
-                self.mark_corrupt(f"at revision {index} most members have the digest {digest:016x}")
+                self.mark_corrupt(f"its digest at revision {index} differs from the majority's, {digest:016x}")
         elif isinstance(m, RaftMessage):
             self.raft.step(m, now)
             if type(m) is AppendReply and m.digest is not None:
@@ -290,7 +290,7 @@ class Replica:
         self.raft.election.save_s = 0.0 if self.state.stalled else self._save_wait_s
         self._save_wait_s = 0.0
         if self.state.stalled:
-            log.warning("%r: the disk here answers again", self)
+            log.warning("%r: the disk is responding again", self)
             self.state.set_stalled(False)
         # Later saves may still be under way, and their messages must go on waiting.
         while self._saving and self._saving[0].save_id <= save_id:
@@ -361,13 +361,13 @@ class Replica:
         has_led = self.raft.leader == self.raft.id
         self.raft.tick(now)
         if has_led and self.raft.leader is None:
-            log.info("%r: steps down, because no majority has answered in time, or this process was paused", self)
+            log.info("%r: stepping down because a majority did not respond in time or this process was paused", self)
         if self.state.corrupt:
             self._lead_as_last_resort(now)
         self.reads.tick(now)
         if self.state.is_leader and not self.state.corrupt:
             if self.digests.is_outvoted(self.raft.config.voters, self.raft.id):
-                self.mark_corrupt("a majority of the members has another digest")
+                self.mark_corrupt("its digest differs from the majority's")
             self.raft.digest = self.digests.ask(now, self.machine.applied, self.machine.table.digest)
         if now >= self._expire_at:
             self._expire_at = now + EXPIRE_EVERY_S
@@ -467,7 +467,7 @@ class Replica:
         them, the member answers nothing from them and does not lead. Raises CorruptStore if no other voter could send a
         snapshot."""
         if not self.state.corrupt:
-            log.error("%r: the data here can't be trusted (%s); the leader's snapshot is to replace it", self, why)
+            log.error("%r: this node's data can't be trusted (%s); replacing it with the leader's snapshot", self, why)
             self._require_other_voters(why)
             self.state.set_corrupt(True)
             self._heard_leader_at = 0.0
@@ -489,7 +489,10 @@ class Replica:
 
     def _require_other_voters(self, why: str) -> None:
         if self.raft.config.voters in ((), (self.raft.id,)):
-            raise CorruptStore(f"The data of this only member can't be trusted ({why}); restore a backup.")
+            raise CorruptStore(
+                f"This node's data can't be trusted ({why}), and there is no other voter to copy it from. Restore a "
+                "backup."
+            )
 
     def _lead_as_last_resort(self, now: float) -> None:
         """Let this member, whose rows are corrupt, campaign if the cluster has had no leader for a long time.
@@ -502,7 +505,7 @@ class Replica:
         if raft.hears_leader(now) or not self._heard_leader_at:
             self._heard_leader_at = now
         if raft.has_committed_in_term:
-            self._require_other_voters("the others were removed")
+            self._require_other_voters("the other members were removed")
             raft.resign()
         timeout_s = LAST_RESORT_TIMEOUTS * raft.timing.election_timeout_s
         raft.may_campaign = self.state.can_save and now - self._heard_leader_at > timeout_s
@@ -543,7 +546,7 @@ class Replica:
 
     def _stall(self) -> None:
         if not self.state.stalled:
-            log.error("%r: the disk here has not finished a save for %g s", self, STALLED_S)
+            log.error("%r: the disk has stalled: a write has been pending for %g s", self, STALLED_S)
             self.state.set_stalled(True)
         self.state.report_disk()
 

@@ -71,7 +71,7 @@ FORWARDED_BYTES_MAX: Final = 16 << 20
 Further writes wait in its own, bounded queue."""
 NOT_DONE: Final = b"null"
 """The reply to a forwarded write that had no effect and never will. The follower may safely send that write again."""
-NEEDS_UPGRADE: Final = f"This write works only after {UPGRADE}, so nothing was done."
+NEEDS_UPGRADE: Final = f"This write requires a newer feature level and was not applied. Run {UPGRADE} first."
 DECODED_VALUE_BYTES: Final = 32  # the size that `_size` counts for each decoded JSON value
 SMALL_BYTES: Final = 256  # a shorter entry counts only with its length: the limit on the number of writes suffices
 SLOW_BYTES: Final = 128 << 10  # an entry or batch of this size may have thousands of keys
@@ -337,13 +337,15 @@ class Writes:
             else:
                 # A committed entry that can't be applied would stop every member, again at each restart.
                 log.error(
-                    "%r applied=%d: %s forwards a write that can't be applied: %.200r",
+                    "%r applied=%d: %s forwarded a write that can't be applied: %.200r",
                     raft,
                     self._machine.applied,
                     m.src,
                     entry,
                 )
-                part.fail(BadRequest("The leader does not know this kind of write; is it of another version?"))
+                part.fail(
+                    BadRequest("The leader does not support this kind of write; it may be running a different version.")
+                )
 
     # --- step 3: answer -------------------------------------------------------------------------------------------
 
@@ -371,7 +373,7 @@ class Writes:
             return  # a late reply: these writes were already answered with a Timeout
         writes = forwarded.writes
         if len(m.replies) != len(writes):
-            raise BadRequest("a peer answered other writes than those that it was sent")
+            raise BadRequest("the number of replies from the peer does not match the number of forwarded writes")
         self._end_forward(m.ticket)
         field = self._state.leader_field  # tells the client where the leader is
         not_done: list[Write] = []
@@ -420,7 +422,7 @@ class Writes:
                 write.waiter.reply(NOT_DONE)
             elif write.command is CONFIGURATION:
                 # Don't retry: the change was derived from a configuration that the next leader may have replaced.
-                write.waiter.fail(NoLeader("The leader changed first, and the change was not made; try again."))
+                write.waiter.fail(NoLeader("The change was not applied because a new leader was elected; try again."))
             else:
                 own.append(write)
         if own:
@@ -437,7 +439,7 @@ class Writes:
         """
         for request_id in [id for id, forwarded in self._forwarded.items() if forwarded.leader == peer]:
             writes = self._end_forward(request_id)
-            _time_out(writes, "The leader was lost while it worked on the write; it may have been done or not.")
+            _time_out(writes, "The connection to the leader was lost; the write may or may not have been applied.")
 
     def restored(self, machine: StateMachine) -> None:
         """A snapshot was installed, and `machine` is the new state machine."""
@@ -450,7 +452,9 @@ class Writes:
         A snapshot holds only the resulting data. It does not show whether a certain write was committed, nor its reply.
         """
         for proposal in self._proposed:
-            _time_out(proposal.writes, "This node's data is being replaced; the write may have been done or not.")
+            _time_out(
+                proposal.writes, "This node's data is being replaced; the write may or may not have been applied."
+            )
         self._proposed.clear()
 
     # --- deadlines ------------------------------------------------------------------------------------------------
@@ -473,7 +477,9 @@ class Writes:
         for request_id, forwarded in list(self._forwarded.items()):
             writes = forwarded.writes
             if has_leader and self._settling:
-                _time_out(writes, "The leader was replaced while it worked on the write; it may have been done or not.")
+                _time_out(
+                    writes, "The leader changed while the write was in progress; it may or may not have been applied."
+                )
             if self._expire_all(writes, now):
                 self._end_forward(request_id)
 
@@ -487,20 +493,26 @@ class Writes:
         if not waiter.done and waiter.reply_by <= now:
             # The error must leave the outcome open. Say leader A has sent the entry to B, and is then cut off. B can be
             # elected and commit the entry long after A's client has given up (§5.4.2).
-            waiter.fail(Timeout("No majority has answered in time; the write may have been done, or may still be."))
+            waiter.fail(
+                Timeout("Timed out waiting for a majority; the write may have been applied, or may be applied later.")
+            )
         return waiter.done
 
     def _too_late_error(self, now: float) -> DdbError:
         """The error for a write that reached its deadline in the queue. Such a write had no effect, and is safe to
         retry."""
         if self._raft.leader is None:
-            return NoLeader("No leader is known here now, so nothing was done; try again, or ask another node.")
+            return NoLeader(
+                "This node has no known leader, so the write was not applied; try again, or use another node."
+            )
         waits_for_majority = self._state.is_leader and not self._raft.accepts_writes
         if waits_for_majority and not self._state.slow_apply_s and not self._state.is_in_touch(now):
-            return NoLeader("No majority answers the leader, so nothing was done; try again, or ask another node.")
+            return NoLeader(
+                "The leader can't reach a majority, so the write was not applied; try again, or use another node."
+            )
         # At the leader, `resend` tells the client to try this node again, because no other node would be quicker.
         fields = {"resend": True} if self._state.is_leader else {}
-        return Overloaded("The write waited too long for its turn and was not done; try again later.", **fields)
+        return Overloaded("The write timed out in the node's queue and was not applied; try again later.", **fields)
 
     # --- limits: a costly batch, full disks -----------------------------------------------------------------------
 
@@ -545,10 +557,10 @@ class Writes:
     def _full_disks_error(self, space: FreeSpace) -> ReadOnly:
         members = [self._raft.config.member(id) for id in self._state.full_members]
         names = ", ".join(sorted(member.name for member in members if member is not None))
-        advice = "free some space there"
+        advice = "free some space"
         if self._state.is_leader:  # only the leader knows what still works
             advice += ", or delete keys. Reads still work" if space >= FreeSpace.REMOVALS else ". Reads still work"
-        return ReadOnly(f"The disk of {names} is full: {advice}.")
+        return ReadOnly(f"The disk is full on {names}: {advice}.")
 
     def _fail_waiting(self, why: Callable[[Write], DdbError | None]) -> None:
         """Fail each queued write for which `why` returns an error, and keep the others in the queue."""
@@ -571,7 +583,9 @@ def _refuse_too_new(writes: list[Write], level: int) -> list[Write]:
     others = []
     for write in writes:
         if write.has_ttl and level < EXPIRY_LEVEL:
-            write.waiter.fail(BadRequest(f"Keys can have a `ttl` only after {UPGRADE}, so nothing was done."))
+            write.waiter.fail(
+                BadRequest(f"Setting a `ttl` on a key requires running {UPGRADE} first. The write was not applied.")
+            )
         elif not write.is_sure_put and level < level_of(write.command):
             write.waiter.fail(BadRequest(NEEDS_UPGRADE))
         else:
@@ -615,7 +629,10 @@ class _ForwardedGroup:
         # Once the limit is reached, a short error replaces each long reply, so that the message still fits in a frame.
         if self.bytes_left < 0 and len(body) > 1000:
             body = wire.failure(
-                Timeout("The replies to several writes are too long to pass on together; this one may have been done.")
+                Timeout(
+                    "The replies to a batch of forwarded writes exceeded the size limit; this write may or may not "
+                    "have been applied."
+                )
             )
         self.replies[position] = body
         self.missing -= 1

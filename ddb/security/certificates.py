@@ -78,7 +78,7 @@ class Key:
         _, found, rest = text.partition("-----BEGIN EC PRIVATE KEY-----")
         der = base64.b64decode(rest.partition("-----END")[0])
         if not found or der[:7] != bytes.fromhex("30770201010420"):
-            raise ValueError("it has no key of the curve P-256")
+            raise ValueError("no P-256 private key found")
         return cls(int.from_bytes(der[7:39], "big"))
 
     @cached_property

@@ -66,9 +66,9 @@ class Credentials:
                 raise ValueError
             return credentials
         except OSError as error:
-            raise BadRequest(f"The credentials in {path} can't be read: {error.strerror}.") from None
+            raise BadRequest(f"Could not read the credentials file {path}: {error.strerror}.") from None
         except (ValueError, LookupError, TypeError):
-            raise BadRequest(f"{path} has no credentials; `ddb user add` writes such a file.") from None
+            raise BadRequest(f"{path} is not a valid credentials file. Create one with `ddb user add`.") from None
 
     def save(self, path: str | os.PathLike[str]) -> None:
         """Write the credentials to a new file that only its owner may read. Raises OSError, also if `path` exists."""
@@ -100,5 +100,5 @@ def _context(authority: str) -> ssl.SSLContext:
     try:
         context.load_verify_locations(cadata=authority)
     except (ssl.SSLError, ValueError):
-        raise BadRequest("The `authority` in the credentials is no certificate.") from None
+        raise BadRequest("The `authority` field of the credentials contains no certificate.") from None
     return context

@@ -56,12 +56,12 @@ AUTHORITY: Final = "authority.pem"
 CERTIFICATE: Final = "certificate.pem"
 CODE: Final = re.compile(r"(?<![\w-])(?:[A-Z2-7]{4}-?){10}(?![\w-])", re.ASCII | re.IGNORECASE)
 END: Final = "-----END CERTIFICATE-----"
-EXPIRED: Final = "This join code is not from this registry, or has expired; `ddb invite` makes a new one."
+EXPIRED: Final = "This join code has expired or is not from this registry. Create a new one with `ddb invite`."
 REACH_REGISTRY: Final = (
-    "A registry on another host must run with --host 0.0.0.0, and its firewall must allow the port. Without DNS, give "
-    "-ra an IP address."
+    "A registry on another host must run with --host 0.0.0.0, and its port must be open in the firewall. If DNS is "
+    "unavailable, pass an IP address to -ra."
 )
-USED: Final = "This join code was used by another node; `ddb invite` makes a new one."
+USED: Final = "This join code was used by another node. Create a new one with `ddb invite`."
 
 
 def hosts_of(host: str, *others: str) -> list[str]:
@@ -119,9 +119,13 @@ class Issuer:
             with contextlib.suppress(OSError):  # if the disk is full, keep the certificate from the last start
                 _save(directory / CERTIFICATE, own.pem + issued + self.authority.certificate)
         except PermissionError as error:
-            raise StartupError(f"{error.filename} belongs to another user; have the registry's user own it.") from None
+            raise StartupError(
+                f"{error.filename} belongs to another user. Change its owner to the user that runs the registry."
+            ) from None
         except (OSError, ValueError) as error:
-            raise StartupError(f"The authority in {directory} can't be used ({error}); restore its files.") from None
+            raise StartupError(
+                f"Could not load the certificate authority in {directory} ({error}). Restore its files."
+            ) from None
         self.certificate = Certificate(directory / CERTIFICATE)
 
     def invite(self, uses: int = 1) -> str:
@@ -142,7 +146,7 @@ class Issuer:
             _save(self._codes_path, json.dumps(codes, indent=1))
             self._codes = codes
         except OSError:
-            raise ReadOnly("The registry's disk refuses to write; free some space there, then try again.") from None
+            raise ReadOnly("The registry can't write to its disk; free some space, then try again.") from None
 
     def join(self, request: dict[str, Any]) -> tuple[str, bool]:
         """Exchange the join code in `request` for a certificate. Returns the certificate, and whether it is new: a node
@@ -163,8 +167,8 @@ class Issuer:
             raise Forbidden(USED if "certificate" in code else EXPIRED)
         if not self.keys_of(id) <= {asked["key"]}:
             raise Forbidden(
-                "A node with this id has joined with another key. Start this one with the certificate.pem that it had, "
-                "or with an empty data directory, and it joins as a new member."
+                "A node with this id has already joined with a different key. Restore this node's original "
+                "certificate.pem, or start it with an empty data directory to join as a new member."
             )
         certificate = self.authority.issue(machine_of(id), public, hosts)
         codes = {name: other for name, other in self._codes.items() if name != hash}
@@ -195,11 +199,11 @@ def _wanted(request: dict[str, Any]) -> tuple[str, bytes, list[str]]:
     """The `id`, `key` and `hosts` of the certificate that `request` asks for. Raises BadRequest if one is malformed."""
     id, hosts, public = request.get("id"), request.get("hosts"), _bytes(request, "key")
     if len(public) != 65 or type(id) is not str or not 1 <= len(id) <= 50 or not id.isprintable():
-        raise BadRequest("`id` must be that of a node, and `key` an uncompressed point of the curve P-256.")
+        raise BadRequest("`id` must be a node id, and `key` must be an uncompressed P-256 public key.")
     if type(hosts) is not list or not 1 <= len(hosts) <= HOSTS_MAX or not all(type(host) is str for host in hosts):
         raise BadRequest(f"`hosts` must be a list of 1 to {HOSTS_MAX} names or addresses.")
     if not all(map(is_host, hosts)):
-        raise BadRequest("One of `hosts` is not the name of a host.")
+        raise BadRequest("`hosts` contains an invalid host name.")
     return id, public, hosts
 
 
@@ -207,7 +211,7 @@ def _bytes(request: dict[str, Any], field: str) -> bytes:
     try:
         return bytes.fromhex(request[field])
     except (LookupError, TypeError, ValueError):
-        raise BadRequest(f"`{field}` must be hexadecimal digits.") from None
+        raise BadRequest(f"`{field}` must be a hexadecimal string.") from None
 
 
 # --- the newcomer's side ------------------------------------------------------------------------------------------
@@ -243,20 +247,20 @@ def own_certificate(
         return known
     try:
         if registry is None:
-            raise StartupError("A join code is for a registry; give its address with -ra.")
+            raise StartupError("A join code requires a registry. Specify its address with -ra.")
         addresses = addresses[: max(0, HOSTS_MAX - len(hosts_of("", *hosts)))]
         request = {"op": "join", "secret": secret.hex(), "id": id, "hosts": hosts_of("", *hosts, *addresses)}
         # The key's file marks the node as secured, so create it only once the right registry has answered.
         issued, authority = _join(registry, prefix, lambda: {**request, "key": _own_key(path).public.hex()})
         if known is not None and not all(is_for(issued, host) for host in hosts):
-            raise StartupError("This join code was used already, and can't give a certificate for other names.")
+            raise StartupError("This join code has already been used and can't add names to the certificate.")
         _save_own(path, _own_key(path).pem + issued + authority)
     except StartupError as error:
         if known is None:
             raise
         # A used code often stays in a configuration file, so don't fail for it. `check_certificate` decides later
         # whether the old certificate is good enough.
-        log.warning("The certificate stays as it is. %s", error.message)
+        log.warning("Keeping the existing certificate. %s", error.message)
     return Certificate(path)
 
 
@@ -270,15 +274,16 @@ def check_certificate(directory: Path, advertised: str, others: Iterable[str]) -
     clients. Returns a list with one warning if it does not cover some of the node's other names, `others`."""
     path = directory / CERTIFICATE
     issued = _issued(path)
-    remedy = "Start the node with --join and a new code from `ddb invite`. It keeps its identity and its data."
+    remedy = "Start the node with --join and a new code from `ddb invite`. It will keep its identity and data."
     if not is_for(issued, advertised):
         raise StartupError(
-            f"The certificate in {path} is for another address than {advertised}, so clients would refuse it. {remedy}"
+            f"The certificate in {path} is not valid for {advertised}, so clients would reject it. {remedy}"
         )
-    log.info("the certificate has the SHA-256 fingerprint %s", fingerprint(issued).hex())
+    log.info("certificate SHA-256 fingerprint: %s", fingerprint(issued).hex())
     if lacking := ", ".join(host for host in others if not is_for(issued, host)):
         return [
-            f"The certificate of {advertised} is not for {lacking}, so clients that use this name refuse it. {remedy}"
+            f"The certificate for {advertised} does not cover {lacking}, so clients that connect by that name will "
+            f"reject it. {remedy}"
         ]
     return []
 
@@ -290,7 +295,7 @@ def _content(path: Path) -> str:
     except FileNotFoundError:
         return ""
     except OSError as error:
-        raise StartupError(f"{path} can't be read: {why(error)}.") from None
+        raise StartupError(f"Could not read {path}: {why(error)}.") from None
 
 
 def _issued(path: Path) -> str:
@@ -305,9 +310,9 @@ def _code_in(path: Path) -> str:
     # If the file has a whole command, search only after --join. A host name before it could look like a code.
     codes = CODE.findall(content.partition("--join ")[2] or content)
     if len(set(codes)) != 1:
-        what = "several join codes" if codes else "no join code"
-        found = f"{path} has {what}" if path.exists() else f"There is no file {path}"
-        raise StartupError(f"{found}. Make it on the registry's host: ddb invite > {shlex.quote(path.name)}")
+        what = "multiple join codes" if codes else "no join code"
+        found = f"{path} contains {what}" if path.exists() else f"{path} does not exist"
+        raise StartupError(f"{found}. Create the file on the registry's host: ddb invite > {shlex.quote(path.name)}")
     return str(codes[0])
 
 
@@ -319,7 +324,9 @@ def _parts(code: str) -> tuple[bytes, bytes]:
         raw = b32decode(text.decode(os.fsencode(code)).upper().replace("-", "").strip())
         if len(raw) == FINGERPRINT_BYTES + SECRET_BYTES:
             return raw[:FINGERPRINT_BYTES], raw[FINGERPRINT_BYTES:]
-    raise StartupError("This is not a join code; copy all of what the registry shows. For a file, write --join-file.")
+    raise StartupError(
+        "Invalid join code. Copy the entire code that the registry printed, or use --join-file to read it from a file."
+    )
 
 
 def _join(registry: tuple[str, int], prefix: bytes, request: Callable[[], dict[str, Any]]) -> tuple[str, str]:
@@ -338,7 +345,9 @@ def _join(registry: tuple[str, int], prefix: bytes, request: Callable[[], dict[s
             try:
                 pem = str(ask(registry, context, {"op": "authority"})["authority"])
             except StartupError:  # a registry answers this to anybody
-                raise StartupError(f"The server at {where} is no registry. -ra takes the registry's address.") from None
+                raise StartupError(
+                    f"The server at {where} is not a registry. Set -ra to the registry's address."
+                ) from None
             # Keep only the certificate that the fingerprint covers. Otherwise an attacker could append a second
             # authority to `pem`, and OpenSSL would trust both.
             authority = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(pem))
@@ -351,7 +360,7 @@ def _join(registry: tuple[str, int], prefix: bytes, request: Callable[[], dict[s
         except (OSError, ValueError, LookupError) as error:
             cause = reason_of(error) if isinstance(error, ssl.SSLError) else why(error)
             if isinstance(error, ssl.SSLError | ConnectionAbortedError) or time.monotonic() > give_up_at:
-                message = f"The registry at {where} can't be asked for a certificate: {cause}."
+                message = f"Could not get a certificate from the registry at {where}: {cause}."
                 if NO_TLS in cause:
                     raise StartupError(message, open_registry=True) from None
                 raise StartupError(f"{message} {REACH_REGISTRY}") from None
@@ -376,7 +385,7 @@ def ask(address: tuple[str, int], context: ssl.SSLContext | None, request: dict[
             raise ConnectionAbortedError(reason_of(error)) from None
         if machine and (found := name_in(encrypted.getpeercert())) != machine:
             encrypted.close()
-            raise ConnectionAbortedError(f"{found} answers there, not the {machine}")
+            raise ConnectionAbortedError(f"its certificate belongs to {found}, not the {machine}")
         return encrypted
 
     with dial(address, REPLY_TIMEOUT_S, None, None if context is None else encrypt) as connection:
@@ -385,7 +394,7 @@ def ask(address: tuple[str, int], context: ssl.SSLContext | None, request: dict[
         while not (payloads := parser.feed(connection.recv(1 << 16) or b"?")) and parser.error is None:
             pass
     if not payloads:
-        raise StartupError(f"{wire.format_address(*address)} does not answer like ddb.")
+        raise StartupError(f"The server at {wire.format_address(*address)} did not send a valid ddb response.")
     reply = wire.decode(payloads[0])
     if reply.get("ok") is not True:
         raise StartupError(str(reply.get("message")))
@@ -401,8 +410,8 @@ def _own_key(path: Path) -> Key:
         return Key.from_pem(_content(path))
     except ValueError:
         raise StartupError(
-            f"The key in {path} is damaged. Restore that file, or start the node with an empty data directory and a "
-            "new code, and it joins as a new member."
+            f"The key in {path} is corrupt. Restore that file, or start the node with an empty data directory and a "
+            "new join code to join as a new member."
         ) from None
 
 
@@ -410,4 +419,4 @@ def _save_own(path: Path, pem: str) -> None:
     try:
         _save(path, pem)
     except OSError as error:
-        raise StartupError(f"{path} can't be written: {why(error)}.") from None
+        raise StartupError(f"Could not write {path}: {why(error)}.") from None

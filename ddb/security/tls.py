@@ -34,12 +34,12 @@ SEND_BYTES: Final = 1 << 16  # how much data is encrypted for one `send` system 
 # A connection is closed once it has sent more than this many TLS records without data. The handshake needs a few.
 EMPTY_RECORDS_MAX: Final = 100
 NO_TLS: Final = "it does not speak TLS"
-OTHER_AUTHORITY: Final = "its certificate is not from the authority of this cluster"
+OTHER_AUTHORITY: Final = "its certificate is not from the authority that this cluster trusts"
 CLOSED_EARLY: Final = "it closed the connection during the TLS handshake"
 BEGIN: Final = "-----BEGIN CERTIFICATE-----"
 _REASONS: Final = {
     "CERTIFICATE_VERIFY_FAILED": OTHER_AUTHORITY,
-    "TLSV1_ALERT_UNKNOWN_CA": "it refuses this machine's certificate, which is from another authority",
+    "TLSV1_ALERT_UNKNOWN_CA": "it rejected this machine's certificate, which is from a different authority",
     "WRONG_VERSION_NUMBER": NO_TLS,
     "UNEXPECTED_EOF_WHILE_READING": CLOSED_EARLY,
 }
@@ -113,7 +113,7 @@ class TlsSocket(socket.socket):
             except ssl.SSLWantReadError:
                 self._empty_records += 1
                 if self._empty_records > EMPTY_RECORDS_MAX:
-                    raise ConnectionAbortedError(errno.ECONNABORTED, "it sends TLS without data") from None
+                    raise ConnectionAbortedError(errno.ECONNABORTED, "it sent too many empty TLS records") from None
             except ssl.SSLError as error:
                 raise self._alert(error) from None
             start = end
@@ -215,8 +215,8 @@ class Certificate:
                 self.client = self._context(ssl.PROTOCOL_TLS_CLIENT, plain)
         except (OSError, TypeError, ValueError) as error:
             raise StartupError(
-                f"The certificate in {path} can't be used ({error}). Restore that file, or start the node with --join "
-                "and a new code from `ddb invite`.",
+                f"Could not load the certificate in {path} ({error}). Restore that file, or start the node with "
+                "--join and a new code from `ddb invite`.",
                 bad_certificate=True,
             ) from None
 
@@ -249,7 +249,7 @@ class Certificate:
         try:
             encrypted.shake_hands(timeout_s)
             if (found := encrypted.machine) != machine:
-                raise ConnectionAbortedError(errno.ECONNABORTED, f"{found} answers there, not {machine}")
+                raise ConnectionAbortedError(errno.ECONNABORTED, f"its certificate belongs to {found}, not {machine}")
         except BaseException:
             encrypted.close()
             raise

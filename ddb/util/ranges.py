@@ -26,7 +26,7 @@ def whole(least: int, most: int) -> Callable[[str], int]:
     def parse(text: str) -> int:
         digits = text.lstrip("0") or "0"
         if not text.isascii() or not text.isdigit() or not least <= int(digits[:20]) <= most:
-            raise argparse.ArgumentTypeError(f"{text!r} is not a whole number from {least} to {most}")
+            raise argparse.ArgumentTypeError(f"{text!r} is not an integer from {least} to {most}")
         return int(digits)
 
     return parse
@@ -44,7 +44,7 @@ def seconds(least: float, most: float) -> Callable[[str], float]:
         if value is None:
             raise argparse.ArgumentTypeError(f"{text!r} is not {A_TIME}")
         if not least <= value <= most:
-            raise argparse.ArgumentTypeError(f"{text!r} is not a time from {least:.10g} to {most:.10g} seconds")
+            raise argparse.ArgumentTypeError(f"{text!r} is not a time between {least:.10g} and {most:.10g} seconds")
         return value
 
     return parse

@@ -399,7 +399,7 @@ def test_a_node_of_another_cluster_is_told_so_and_goes_on_with_its_own(tmp_path:
         wait(lambda: ours.status()["role"] == "leader")
         theirs.registry = registry
         theirs.start()
-        wait(lambda: "serves the cluster" in theirs.log)
+        wait(lambda: "serves cluster" in theirs.log)
         wait(lambda: theirs.status()["role"] == "leader")
         still_serves(theirs)
         still_serves(ours)

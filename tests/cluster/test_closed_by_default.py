@@ -32,7 +32,7 @@ def test_a_server_that_nobody_has_decided_about_does_not_start(tmp_path: Path) -
     node = NodeServer("n1", tmp_path / "n1")
     node.address = "0.0.0.0:0"
     said = refusal(node)
-    assert "Other machines reach 0.0.0.0, so this node must be secured." in said
+    assert "This node must be secured because other machines can reach 0.0.0.0." in said
     assert re.search(r"--port \d+ --join CODE\n", said) and re.search(r"--port \d+ --insecure\n", said)
 
     with Cluster(tmp_path, 1, hosts=[HOSTS[1]], registry_flags=["--insecure"], insecure=True) as cluster:
@@ -43,5 +43,5 @@ def test_a_server_that_nobody_has_decided_about_does_not_start(tmp_path: Path) -
         registry.address = registry.address.replace("127.0.0.1", HOSTS[0])
         registry.flags = []
         said = refusal(registry)
-        assert "the cluster here is not secured" in said
+        assert "this registry's cluster is not secured" in said
         assert re.search(r"--port \d+ --secure\n", said) and re.search(r"--port \d+ --insecure\n", said)

@@ -173,7 +173,7 @@ def test_an_outdated_member_keeps_its_data_until_a_leader_does_without_it() -> N
     leader.leads, leader.hears = True, {"a"}
     assert (leader.meets(member) or {})["dispensable"] is False, "a majority needs it"
     leader.hears = {"b"}
-    with pytest.raises(Superseded, match="a copy or a backup"):
+    with pytest.raises(Superseded, match="an outdated copy or backup"):
         member.incarnations.refused(leader.id, leader.meets(member) or {})
 
 
@@ -258,7 +258,7 @@ def test_an_outdated_member_with_a_majority_is_taken_when_no_other_leader_was_fo
     member.hears_leader = True
     judge.time = timeout_s - 0.1
     assert (judge.meets(member, address) or {})["error"] == "outdated"
-    assert next(judge.incarnations.warnings()).startswith("b refuses a, whose data is an old copy")
+    assert next(judge.incarnations.warnings()).startswith("b is rejecting a, whose data is an outdated copy")
     judge.time = timeout_s
     assert judge.meets(member, address) is None
     assert list(judge.incarnations.warnings()) == []
@@ -277,14 +277,14 @@ def test_an_outdated_member_with_a_majority_is_refused_by_a_node_that_follows_an
 def test_a_stranger_can_not_condemn_the_data_of_a_node_that_has_just_started() -> None:
     node = Node("a")
     stranger = {"id": "nobody", "name": "x", "address": "x:1", "starts": [], "missing": None, "seen": "99-x"}
-    with pytest.raises(BadRequest, match="does not believe"):
+    with pytest.raises(BadRequest, match="rejects the claim"):
         node.incarnations.check(stranger)
     node.incarnations.refused("nobody", {"error": "outdated", "start": "99-x", "dispensable": True})
     assert not node.aside and node.data.identity.missing is None
     node.hears_leader = True
     node.time = REFUSED_TIMEOUT_S
     node.incarnations.may_take_part(node.time)
-    with pytest.raises(BadRequest, match="does not believe"):
+    with pytest.raises(BadRequest, match="rejects the claim"):
         node.incarnations.check(stranger)
 
 
@@ -404,7 +404,7 @@ def test_copies_are_refused_by_the_running_nodes_also_when_one_of_these_restarts
         for copy in copies:
             copy.spawn()
         for copy in copies:
-            cluster.wait(lambda copy=copy: "was connected at the same time" in copy.log, what="it is refused")
+            cluster.wait(lambda copy=copy: "were connected at the same time" in copy.log, what="it is refused")
         originals[0].term()
         originals[0].start()
         cluster.wait(lambda: originals[0].status()["leader"], what="it takes part again")
@@ -503,7 +503,7 @@ def test_the_advice_saves_an_original_whose_clone_started_first(tmp_path: Path) 
         wait(lambda: listed(cluster) == [clone.address])
         original.start()
         assert original.wait_ended() == 3 and "empty" not in original.log
-        assert "Delete neither" in original.log and f"If {original.address} is the original, stop" in original.log
+        assert "Do not delete either" in original.log and f"If {original.address} is the original, stop" in original.log
         clone.kill()
         original.start()
         wait(lambda: listed(cluster) == [original.address] and original.role() == "leader")
@@ -517,7 +517,7 @@ def test_a_killed_lone_node_restarts_at_a_new_address_without_a_wait(tmp_path: P
         cluster.nodes[0].kill()
         moved.start()
         wait(lambda: listed(cluster) == [moved.address] and moved.role() == "leader")
-        assert "refuses" not in moved.log
+        assert "rejected" not in moved.log
 
 
 @pytest.mark.slow

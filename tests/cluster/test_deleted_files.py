@@ -114,7 +114,7 @@ def test_a_deleted_file_without_data_interrupts_nothing(tmp_path: Path) -> None:
         with pytest.raises(BlockingIOError):
             wait(lambda: "locked it again" in node.log)
             Disk().lock(node.directory / "lock")
-        assert "leaving" not in node.log
+        assert "shutting down" not in node.log
 
 
 @pytest.mark.parametrize("script", few(["rm -r log", *ACCIDENTS.values()]))
@@ -289,7 +289,7 @@ def test_a_secured_cluster_survives_the_same_accident_on_all_hosts(tmp_path: Pat
         for node in cluster.nodes:
             happen(node, f"{ACCIDENTS[accident]}; rm *.json *.pem")
         wait(lambda: writes.put() and all(warns(node, f"{node.name} has saved") for node in cluster.nodes))
-        wait(lambda: "registry.json. The registry has written it again" in registry.log)
+        wait(lambda: "registry.json. The registry has recreated it" in registry.log)
         cluster.close()
         cluster.start()
         assert ([path.read_bytes() for path in keys], [node.status()["id"] for node in cluster.nodes]) == before
@@ -308,7 +308,7 @@ def test_a_wiped_registry_sets_the_key_of_its_authority_aside(tmp_path: Path) ->
         wait(lambda: json.loads((registry.directory / "registry.json").read_bytes())["seen"])
         assert registry.ask(op="ping")["ok"]  # so that registration has ended
         happen(registry, "rm -r ../registry")
-        wait(lambda: "one level up" in registry.log)
+        wait(lambda: "up one directory" in registry.log)
         assert [path.read_bytes() for path in registry.directory.glob("set-aside-*/*")] == [key]
 
 

@@ -105,7 +105,7 @@ def put_until_refused(node: NodeServer, prefix: str, value_bytes: int = 400_000)
         reply = node.ask(op="put", key=f"{prefix}{len(keys)}", value="x" * value_bytes)
         if not reply["ok"]:
             assert reply["error"] == "read_only", reply
-            assert "free some space there" in reply["message"]
+            assert "free some space" in reply["message"]
             return keys
         keys.append(f"{prefix}{len(keys)}")
 

@@ -327,7 +327,7 @@ def test_repair_is_refused_on_a_single_node_and_changes_nothing(cluster: Cluster
     flip(path, offset + len(line) // 2)
     before = path.read_bytes()
     node.flags.append("--repair")
-    refused(node, "no other member", "backup")
+    refused(node, "no reachable member", "backup")
     assert path.read_bytes() == before
 
 

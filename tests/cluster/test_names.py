@@ -107,7 +107,7 @@ def test_a_code_renews_the_certificate_of_a_node_with_a_new_name_or_address(tmp_
                 return bool(db.get("k").value == VALUE and db.status()["id"] == id)
 
         def lacks(name: str) -> bool:
-            return any(f"is not for {name}, " in one and "--join" in one for one in node.status()["warnings"])
+            return any(f"does not cover {name}, " in one and "--join" in one for one in node.status()["warnings"])
 
         node.flags += ["--allow-host", "db.example", "--join-file", str(file)]
         node.restart()  # there is no such file yet
@@ -118,18 +118,20 @@ def test_a_code_renews_the_certificate_of_a_node_with_a_new_name_or_address(tmp_
 
         node.flags += ["--allow-host", "other.example"]
         node.restart()  # the code stays in its settings
-        assert "This join code was used already" in node.log and lacks("other.example")
+        assert "This join code has already been used" in node.log and lacks("other.example")
 
         node.kill()
         node.address = "127.0.0.24:0"
         node.spawn()
         assert node.wait_ended(30) == 1
-        assert re.search("for another address than 127.0.0.24, .* --join and a new code", node.log)
+        assert re.search("not valid for 127.0.0.24, .* --join and a new code", node.log)
         file.write_text(invite(registry, "--json"))
         node.start()
         assert serves_at("127.0.0.24") and not lacks("other.example")
         served = ssl.PEM_cert_to_DER_cert(ssl.get_server_certificate(parse_address(node.address), timeout=30))
-        assert f"SHA-256 fingerprint {hashlib.sha256(served).hexdigest()}" in node.log, "people compare it in a browser"
+        assert f"SHA-256 fingerprint: {hashlib.sha256(served).hexdigest()}" in node.log, (
+            "people compare it in a browser"
+        )
         wait(lambda: [m["address"] for m in node.status()["members"]] == [node.address], 30, "the cluster knows")
 
 
@@ -145,11 +147,11 @@ def test_a_code_takes_no_identity_after_the_registry_has_lost_who_joined(tmp_pat
         wait(lambda: registry.ask(op="nodes")["nodes"], 30, "the node registers again")
         code = registry.ask(op="invite")["code"]
         (tmp_path / "other").mkdir()
-        with pytest.raises(StartupError, match="has joined with another key"):
+        with pytest.raises(StartupError, match="already joined with a different key"):
             own_certificate(tmp_path / "other", parse_address(registry.address), code, id, ["db.example"])
         node.flags += ["--allow-host", "db.example", "--join", code]
         node.restart()
-        assert "has a new certificate" in registry.log and "is not for" not in node.log
+        assert "Issued a certificate" in registry.log and "does not cover" not in node.log
         for uses in (0, 1001, 1.5, True, "3"):
             assert registry.ask(op="invite", uses=uses)["error"] == "bad_request"
 
@@ -167,7 +169,7 @@ def test_a_node_tells_each_new_cause_why_it_can_not_reach_its_registry(tmp_path:
         tells("Connection refused")
         registry.wipe()
         registry.start()
-        tells("its certificate is not from the authority of this cluster")
+        tells("its certificate is not from the authority that this cluster trusts")
 
 
 @pytest.mark.slow

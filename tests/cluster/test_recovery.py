@@ -127,7 +127,7 @@ def test_the_documented_commands_bring_the_data_back(tmp_path: Path) -> None:
         n1.spawn()
         restarted_empty(n2)
         wait(lambda: len(n3.status()["members"]) == 2, what="n2 joins")
-        assert n1.wait_ended() == 3 and "is over" in n1.log, "it would take writes that nobody finds again"
+        assert n1.wait_ended() == 3 and "has been replaced" in n1.log, "it would take writes that nobody finds again"
         assert {member["name"] for member in n3.status()["members"]} == {"n2", "n3"}
         assert db.put("a", "").rev > told + 1_000_000
         assert n2.ask(op="get", key="😀")["value"] == HOSTILE["😀"]

@@ -212,13 +212,13 @@ def test_a_cluster_that_was_made_of_old_data_replaces_one_that_has_ended(empty: 
     with pytest.raises(WrongCluster, match="60 s: n2"):
         empty.register(1, "new", former="old")
     empty.ask("unregister", id="id2")
-    with pytest.raises(WrongCluster, match="still listens for the cluster old"):
+    with pytest.raises(WrongCluster, match="still waiting for nodes of cluster old"):
         empty.register(1, "new", former="old")
     empty.now_s = 3.0
     empty.register(1, "new", former="old")
     assert empty.file.load() == Grant("new", None, True, replaced=("old",))
     empty.register(1, "new", former="old")
-    with pytest.raises(WrongCluster, match=r"old is over.*new has taken its place") as refused:
+    with pytest.raises(WrongCluster, match=r"old has been replaced by cluster new") as refused:
         empty.register(2, "old")
     assert refused.value.fields == {"replaced": True}
     empty.now_s = 6.0
@@ -239,7 +239,7 @@ def test_a_cluster_that_was_made_of_old_data_replaces_one_that_has_ended(empty: 
     empty.ask("invite", cluster_of=ID)
     empty.register(3, "old", id=ID)  # the way back
     assert empty.file.load() == Grant("old", None, True, replaced=("new", "newer"))
-    with pytest.raises(BadRequest, match="id of a node is wanted"):
+    with pytest.raises(BadRequest, match="Invalid node id"):
         empty.ask("invite", cluster_of="n3")
 
 
@@ -389,7 +389,7 @@ def test_a_disk_that_refuses_lets_nobody_found_a_cluster(tmp_path: Path) -> None
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b'{"cluster":7}', b'{"nonsense":1}', b"\xff"])
 def test_a_damaged_file_is_refused_with_what_to_do(file: GrantFile, content: bytes) -> None:
     file.path.write_bytes(content)
-    with pytest.raises(StartupError, match="Restore it, or remove it"):
+    with pytest.raises(StartupError, match="Restore the file, or delete it"):
         file.load()
 
 

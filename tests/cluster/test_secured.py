@@ -151,8 +151,8 @@ def test_strangers_and_impostors_are_refused_with_a_sentence(cluster: Cluster) -
     assert "only encrypted connections" in refusal(cluster.registry, None, register)
     for context in (known, certificate_of(third), of_registry):
         for request in (register, {**register, "op": "unregister"}, {**register, "op": "bootstrap", "cluster": "c"}):
-            assert f"Only node {ids[other]} may say that" in refusal(cluster.registry, context, request)
-    assert "run `ddb invite` there" in refusal(cluster.registry, certificate_of(third), {"op": "invite"})
+            assert f"requires the certificate of node {ids[other]}" in refusal(cluster.registry, context, request)
+    assert "only allowed locally" in refusal(cluster.registry, certificate_of(third), {"op": "invite"})
     for context in (known, certificate_of(third)):  # a member's certificate gives no right to the data
         assert "Say first who you are" in refusal(leader, context, {"op": "get", "key": "a"})
     assert cluster.find_leader() is leader
@@ -278,9 +278,9 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
     assert "was removed" in refusal(leader)  # its log says so, though nobody tells how far that is committed
     registry.start()
     newcomer.start()
-    assert "waits for the registry" in refusal(newcomer)
+    assert "is waiting for the registry" in refusal(newcomer)
     wait(lambda: newcomer.status()["id"] in [node["id"] for node in registry.ask(op="nodes")["nodes"]])
-    assert "waits for the registry" in refusal(newcomer)  # the registry says who was removed
+    assert "is waiting for the registry" in refusal(newcomer)  # the registry says who was removed
     newcomer.wipe()
     cluster.nodes.remove(newcomer)
     for node in there:
@@ -296,7 +296,7 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
             with pytest.raises(StartupError, match="was removed from the cluster"):
                 ask(parse_address(registry.address), certificate, {**request, "id": other})
     member = {**register, "id": to}
-    with pytest.raises(StartupError, match=r"run on the registry's host: ddb invite --data-dir .* --cluster-of "):
+    with pytest.raises(StartupError, match=r"run this on the registry's host: ddb invite --data-dir .* --cluster-of "):
         ask(parse_address(registry.address), certificate_of(leader), member)
     assert registry.ask(op="status")["cluster"] == said["cluster"]
 
@@ -418,7 +418,7 @@ def test_a_secured_registry_serves_another_cluster_only_with_the_operators_conse
             with certificate.wrap_socket(socket.create_connection(parse_address(node.address), timeout=30)) as sock:
                 return str(exchange(sock, {**said, "id": f"{removed}+1", "cluster": None}).get("message"))
 
-        assert "takes nobody until the registry serves its new cluster" in refusal()
+        assert "can't accept peers until the registry switches to its new cluster" in refusal()
         for ended in (id, removed):
             registry.ask(op="unregister", id=ended)
         agree()

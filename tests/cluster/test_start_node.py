@@ -92,7 +92,7 @@ def test_a_node_serves_at_once_and_has_its_data_and_its_port_after_a_restart(
         assert not ask(node.address, PATIENCE_S, op="fault", do="isolate")["ok"]
         assert node.running and node.data_dir == tmp_path / name and (node.data_dir / "ddb.sock").exists()
     assert not node.running and is_gone(node.pid)
-    assert node.log_path.read_text().endswith(": left\n")
+    assert node.log_path.read_text().endswith(": stopped\n")
     node.close()
 
     with start(f"~/{name}") as again, ddb.connect(node.address, timeout_s=PATIENCE_S) as db:
@@ -113,7 +113,7 @@ def test_a_node_outlives_the_thread_that_started_it_and_leaves_though_that_block
         node = pool.submit(in_thread).result()
     assert ask(node.address, PATIENCE_S, op="put", key="k", value=1)["ok"]
     node.stop(PATIENCE_S)
-    assert node.log_path.read_text().endswith(": left\n")
+    assert node.log_path.read_text().endswith(": stopped\n")
 
 
 def test_every_option_of_a_node_has_a_keyword_that_reaches_it(start: Start, children: list[Child]) -> None:
@@ -144,10 +144,10 @@ def test_every_option_of_a_node_has_a_keyword_that_reaches_it(start: Start, chil
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"port": 70000}, "`port` can't be used: '70000' is not a whole number from 0 to 65535"),
+        ({"port": 70000}, "`port` can't be used: '70000' is not an integer from 0 to 65535"),
         ({"expect": 3}, "`expect` needs a `registry`"),
         ({"timeout_s": None}, "`timeout_s` must be"),
-        ({"expect": True}, "`expect` can't be used: 'True' is not a whole number"),
+        ({"expect": True}, "`expect` can't be used: 'True' is not an integer"),
         ({"election": "paxos"}, "'paxos' is not bully or raft"),
         ({"registry": "host:port"}, "`registry` can't be used"),
         ({"name": "two words"}, "`name` can't be used"),
@@ -359,7 +359,7 @@ def program(directory: Path, code: str) -> Iterator[tuple[subprocess.Popen[str],
 def test_a_program_that_exits_stops_its_node_first(tmp_path: Path, code: str) -> None:
     with program(tmp_path, code) as (process, pid):
         assert process.communicate(timeout=PATIENCE_S) == ("", "")
-        assert is_gone(pid) and (tmp_path / "data" / embedded.LOG).read_text().endswith(": left\n")
+        assert is_gone(pid) and (tmp_path / "data" / embedded.LOG).read_text().endswith(": stopped\n")
 
 
 @pytest.mark.slow
@@ -375,7 +375,7 @@ def test_a_program_that_exits_stops_its_node_first(tmp_path: Path, code: str) ->
 def test_a_node_leaves_gracefully_after_a_program_that_could_not_stop_it(tmp_path: Path, code: str) -> None:
     with program(tmp_path, code) as (_, pid):
         wait(lambda: is_gone(pid), PATIENCE_S, "the node ends")
-        assert (tmp_path / "data" / embedded.LOG).read_text().endswith(": left\n")
+        assert (tmp_path / "data" / embedded.LOG).read_text().endswith(": stopped\n")
 
 
 @pytest.mark.slow
@@ -397,7 +397,7 @@ if os.fork() == 0:
         sys.exit()
 os.wait()
 with ddb.connect(node.address, timeout_s=60) as db:
-    print(db.put("k", 1).applied, node.running, "leaving" in node.log_path.read_text())
+    print(db.put("k", 1).applied, node.running, "shutting down" in node.log_path.read_text())
 node.stop(0)
 """
     with program(tmp_path, code) as (process, _):

@@ -323,7 +323,7 @@ def ends(server: Server, number: signal.Signals) -> None:
     os.kill(server.pid, number)
     assert server.wait_ended() == 0, server.log
     assert "Traceback" not in server.log
-    assert re.search(r"left|stopped", server.log), server.log
+    assert "stopped" in server.log, server.log
 
 
 @pytest.mark.slow

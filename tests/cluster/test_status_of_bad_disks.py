@@ -36,7 +36,7 @@ def test_a_spare_takes_the_vote_of_a_node_whose_disk_hangs_and_status_names_it(s
             return sorted(m["name"] for m in members if m["role"] == "voter") == [node.name for node in others]
 
         wait(is_replaced, 25.0, "the spare votes")  # sooner than a silent voter would be replaced
-        named = f"The disk of {hung.name} has stalled"
+        named = f"The disk on {hung.name} has stalled"
         row = re.compile(rf"^{hung.name} +\w+, disk stalled ", re.MULTILINE)
         wait(lambda: row.search((shown := ddb(others[0].address, "status")).stdout) and named in shown.stderr, 20.0)
         wait(lambda: named in ddb(others[0].address, "doctor").stdout, 20.0)
@@ -61,7 +61,7 @@ def test_writes_that_an_old_copy_made_the_cluster_lose_are_named_and_can_be_fetc
         wait(lambda: c.ask(op="count")["ok"], 20.0)
         a.start()
         (warning,) = wait(lambda: [w for w in a.status()["warnings"] if "may be lost" in w], 30.0, "it warns")
-        assert int(re.search(r"without the revisions \d+ to (\d+), which n1 had", warning)[1]) >= last
+        assert int(re.search(r"without revisions \d+ to (\d+), which n1 had", warning)[1]) >= last
         wait(lambda: a.status()["role"] != "learner" and cluster.leader().status()["survives"] == 1, 30.0, "it heals")
         wait(lambda: warning in ddb(c.address, "status").stderr, 20.0)
 

@@ -174,7 +174,7 @@ def test_a_cluster_of_5_5_restarts_with_the_same_commands_and_addresses(hosts, i
         servers = restart(servers, lambda: None)
         expect_cluster(first, f"{ddb} status", NAMES)
         assert first.run(f"{ddb} get city").strip() == "Tromsø"
-        assert "new certificate" not in servers[0].output
+        assert "Issued a certificate" not in servers[0].output
 
 
 def test_new_nodes_work_with_a_registry_of_5_5(hosts):

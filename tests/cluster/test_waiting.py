@@ -24,8 +24,8 @@ def test_new_nodes_at_a_registry_that_remembers_a_cluster_say_how_to_start_over(
             node.wipe()
         cluster.start_nodes()
         for node in cluster.nodes:
-            wait(lambda node=node: "waits for the cluster that its registry remembers" in node.log)
-            assert "stop the registry, move its data directory away" in node.log
+            wait(lambda node=node: "waits for the registry's existing cluster" in node.log)
+            assert "stop the registry, move its data directory aside" in node.log
 
         cluster.registry.term()
         cluster.registry.directory.rename(tmp_path / "away")
@@ -49,8 +49,8 @@ def test_a_member_among_strangers_names_the_voters_that_it_misses_and_the_data_t
         n2.wipe()
         n2.start()
         n1.start()
-        wait(lambda: "waits for a majority: it reaches 1 of 3 voters" in n1.log)
-        assert f"n2 at {n2.address} (refused: This is node 'n2' with the id" in n1.log
+        wait(lambda: "waits for a majority: it can reach 1 of 3 voters" in n1.log)
+        assert f"n2 at {n2.address} (refused: Node id mismatch: this address belongs to node 'n2'" in n1.log
         assert f"n3 at {n3.address} (Connection refused)" in n1.log
         assert int(n1.log.rpartition("up to revision ")[2].split()[0]) >= revision
         wait(lambda: "waits for a leader to add it" in n2.log)
@@ -72,12 +72,12 @@ def web_server():
 @pytest.mark.slow
 def test_a_node_says_that_another_server_is_no_registry(tmp_path, web_server):
     with Cluster(tmp_path, 1, registry=False) as cluster:
-        reasons = {cluster.nodes[0].address: "it is a node", web_server: "it does not answer like one"}
+        reasons = {cluster.nodes[0].address: "it is a node", web_server: "it sent an unexpected response"}
         nodes = {address: cluster.new_node(registry=address) for address in reasons}
         cluster.start_nodes()
         for address, node in nodes.items():
             wait(lambda node=node, address=address: f"waits for the registry at {address}" in node.log)
-            assert f"{address} is not this node's registry: {reasons[address]}. -ra takes" in node.log
+            assert f"{address} is not this node's registry: {reasons[address]}. Set -ra to" in node.log
             assert "There is no operation" not in node.log
 
 
@@ -133,4 +133,4 @@ def test_a_join_code_at_a_node_says_that_this_is_no_registry(tmp_path):
     with Cluster(tmp_path, 1, secure=True) as cluster:
         words = ["-ra", cluster.nodes[0].address, "--port", "0", "--data-dir", str(tmp_path / "new")]
         done = processes.run("ddb.node", *words, "--join", cluster.registry.ask(op="invite")["code"])
-    assert done.returncode != 0 and b"is no registry. -ra takes" in done.stderr
+    assert done.returncode != 0 and b"is not a registry. Set -ra to" in done.stderr

@@ -36,13 +36,13 @@ def run_alone(host, options="", writes=False, node=NODE):
 
 def join_another_registry(host):
     registry = host.start(REGISTRY)
-    host.start(f"{registry.advice('To add a node')} --expect 2").says("registered at").stop()
+    host.start(f"{registry.advice('To add a node')} --expect 2").says("registered with").stop()
     registry.stop()
 
 
 def try_a_wrong_code(host):
     registry = host.start(REGISTRY)
-    host.start(f"{registry.advice('To add a node')[:-9]}AAAA-AAAA").says("or has expired").stop()
+    host.start(f"{registry.advice('To add a node')[:-9]}AAAA-AAAA").says("has expired or").stop()
     registry.stop()
 
 
@@ -89,17 +89,17 @@ LEFTOVERS = {
         (SECURED, None, "--host ITS-ADDRESS --join CODE", "no address of this machine", True),
         (SECURED, "unused", "", "The registry is secured", True),
         (SECURED, "unused", "--host 10.0.0.2 --join CODE", None, False),
-        (SECURED, "written", "--host 10.0.0.2 --join CODE", "only this host could reach", True),
-        (SECURED, "written", "--host 0.0.0.0 --insecure", "stays with its own database", False),
+        (SECURED, "written", "--host 10.0.0.2 --join CODE", "reachable only from this host", True),
+        (SECURED, "written", "--host 0.0.0.0 --insecure", "keep using its own database", False),
         (SECURED, "certificate", "--host 0.0.0.0", "from another registry", True),
         (SECURED, "certificate", "--host 0.0.0.0 --join CODE", None, False),
         (OPEN, None, "", "the cluster is on another host", True),
-        (OPEN, None, "--host 0.0.0.0", "If everybody who reaches it", True),
-        (OPEN, None, "--host 0.0.0.0 --join CODE", "needs no code", True),
+        (OPEN, None, "--host 0.0.0.0", "to give full access", True),
+        (OPEN, None, "--host 0.0.0.0 --join CODE", "doesn't use join codes", True),
         (OPEN, None, "--host 10.0.0.1 --insecure", "no address of this machine", True),
         (OPEN, "unused", "--host 0.0.0.0 --insecure", None, False),
-        (OPEN, "written", "--host 0.0.0.0 --insecure", "stays with its own database", False),
-        (OPEN, "key", "--host 0.0.0.0 --insecure", "open cluster instead", True),
+        (OPEN, "written", "--host 0.0.0.0 --insecure", "keep using its own database", False),
+        (OPEN, "key", "--host 0.0.0.0 --insecure", "unsecured cluster instead", True),
         (OPEN, "certificate", "--host 0.0.0.0 --insecure", "from another registry", True),
     ],
 )
@@ -150,7 +150,7 @@ def test_a_join_code_does_not_expose_private_data(hosts, release, before, after)
     hosts[1].knows(h2="127.0.1.1")
     run_alone(hosts[1], before, True, f"PYTHONPATH={releases.checkout(release)} {NODE}" if release else NODE)
     node = hosts[1].start(f"{JOINING} --host {after} --join {SOME_CODE}", at_terminal=False)
-    assert node.says("only this host could reach").exit_code() == 1
+    assert node.says("reachable only from this host").exit_code() == 1
     assert SOME_CODE not in node.output
 
 
@@ -159,10 +159,10 @@ def test_private_data_is_secured_and_becomes_the_clusters(hosts):
     line = registry.advice("To add a node")
     run_alone(hosts[1], writes=True)
     refused = hosts[1].start(line)
-    local = follow(refused, "secure it first")
+    local = follow(refused, "securing it first")
     registry.says("NOT SECURED")
     local.stop()
-    assert hosts[1].start(f"{JOINING} --host 0.0.0.0").says("only this host could reach").exit_code() == 1
+    assert hosts[1].start(f"{JOINING} --host 0.0.0.0").says("reachable only from this host").exit_code() == 1
     local = hosts[1].start(local.command).says("leader")
     hosts[1].run(refused.advice("in another terminal"))
     local.stop()
@@ -184,7 +184,7 @@ def test_a_new_node_does_not_expose_a_private_cluster(hosts, host):
     command = COMMAND.search(new.says("This node waits").output.partition("not secured yet")[2])[1]
     assert not is_open(hosts)
     hosts[1].run(command)
-    new.says("has caught up")
+    new.says("caught up from")
     assert not is_open(hosts)
 
 
@@ -218,10 +218,10 @@ def test_a_new_node_stays_closed_while_it_copies_entries_from_before_the_cluster
     node.stop(signal.SIGKILL)
     hosts[1].drop('iifname "lo" tcp dport 8051')
 
-    node = hosts[1].start(node.command).says("registered at")
+    node = hosts[1].start(node.command).says("registered with")
     assert "unauthorized" in hosts[2].run("echo members | nc -N 10.0.0.2 8051")
     hosts[1].unblock()
-    node.says("has caught up")
+    node.says("caught up from")
     anonymous.says("unauthorized").stop()
     assert anonymous.output.count('"ok":true') == 0
 
@@ -259,8 +259,8 @@ def test_nodes_that_all_listen_on_loopback(hosts, options):
     (ended,) = wait(lambda: [node for node in nodes if node.process.poll() == 1], 30)
     assert registry.output.count("Registered node") == 2
     (founder,) = (node for node in nodes if node is not ended)
-    follow(ended, "listens only on its own host")
-    follow(founder, "listens only on its own host")
+    follow(ended, "listens only on loopback")
+    follow(founder, "listens only on loopback")
     expect_pair(hosts)
 
 

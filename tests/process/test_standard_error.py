@@ -61,7 +61,7 @@ def test_each_line_is_written_or_counted_in_its_place(monkeypatch: pytest.Monkey
         *lines, last = reading.result().decode().strip().split("\n")
     expected = told = 0
     for line in lines:
-        if gap := re.search(r"WARNING (\d+) lines? of this log had to be dropped", line):
+        if gap := re.search(r"WARNING dropped (\d+) lines? from this log", line):
             expected, told = expected + int(gap[1]), told + int(gap[1])
         else:
             assert line == f'{expected} "\\ 🔥 \\udcff'

@@ -96,12 +96,12 @@ def test_a_registry_counts_its_nodes_and_a_front_waits_for_them(manager, tmp_pat
         front = Front(tmp_path, node.address, "--timeout", "0.5")
         with as_service(cluster.registry, manager), as_service(front, of_front):
             manager.wait_for("READY=1")
-            assert "STATUS=lists 0 nodes" in manager.lines()
+            assert "STATUS=0 nodes registered" in manager.lines()
             of_front.wait_for("READY=1")
             assert front.send("GET", "/v1/status/leader").status == 200
             of_front.wait_for(r"STATUS=waits for the cluster\. .+")
             node.start()
-            manager.wait_for("STATUS=lists 1 node")
+            manager.wait_for("STATUS=1 node registered")
             of_front.wait_for("STATUS=serves Consul's API")
 
 
@@ -109,7 +109,7 @@ def test_a_node_that_fails_to_start_is_never_ready(manager, tmp_path):
     (tmp_path / "file").touch()
     command = [*DDB, "node", "--port", "0", "--data-dir", tmp_path / "file/data"]
     assert subprocess.run(command, env=environment(NOTIFY_SOCKET=manager.name)).returncode == 1
-    assert manager.lines() == {"STATUS=opens its data and its certificate"}
+    assert manager.lines() == {"STATUS=loading data and certificate"}
 
 
 @pytest.mark.slow

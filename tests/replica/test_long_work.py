@@ -121,4 +121,4 @@ def test_a_leader_that_is_always_busy_and_hears_nobody_steps_down(caplog):
         be_busy(cluster, leader, 2 * TIMING.heartbeat_s)
         replica.keep_alive()
         cluster.turn()
-    assert not replica.state.is_leader and caplog.text.count("no majority has answered") == 1
+    assert not replica.state.is_leader and caplog.text.count("a majority did not respond") == 1

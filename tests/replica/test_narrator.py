@@ -41,7 +41,7 @@ def assert_told(lines, *parts):
         assert any(part in line for line in rest), "\n".join([f"missing: {part}", *lines])
 
 
-@pytest.mark.parametrize(("power", "how"), [(False, "lost its connection to"), (True, "has heard nothing from")])
+@pytest.mark.parametrize(("power", "how"), [(False, "lost its connection to"), (True, "has not heard from")])
 def test_the_name_decides_between_equal_logs(caplog, power, how):
     sim = Told(caplog)
     assert sim.lines(10) == []
@@ -49,13 +49,13 @@ def test_the_name_decides_between_equal_logs(caplog, power, how):
     assert_told(
         sim.lines(6),
         f"n2 {how} the leader n3",
-        "n2 asks n1 and n3 whether",
-        "n1 lets n2 go first: their logs are equal, and the name n2 sorts after n1.",
-        "n2 runs for leader",
-        "n1 votes for n2",
+        "n2 is asking n1 and n3 whether",
+        "n1 deferred to n2: their logs are equal, and the name n2 sorts after n1.",
+        "n2 is running for leader",
+        "n1 voted for n2",
         "n2 wins with 2 of 3 votes (n1 and n2)",
-        "n1 follows n2",
-        "n2 has had no answer from n3",
+        "n1 is now following n2",
+        "n2 has had no response from n3",
     )
 
 
@@ -63,7 +63,7 @@ def test_a_newer_log_beats_a_later_name(caplog):
     sim = Told(caplog)
     sim.cluster.network.block([("n3", "n2")])
     rev = sim.put("n3")["rev"]
-    assert_told(sim.lines(2), "n1 tells n2 that no election is needed: it still hears the leader n3.")
+    assert_told(sim.lines(2), "n1 told n2 that no election is needed: it is still in contact with the leader n3.")
     sim.cluster.kill("n3", True, 1e9)
     lines = sim.lines(3)
     assert_told(lines, f"n1's log is newer (it ends at revision {rev}, and n2's at {rev - 1})", "n1 wins")
@@ -82,7 +82,7 @@ def test_a_handover(caplog):
     sim = Told(caplog)
     sim.cluster.terminate("n3", 1e9)
     lines = sim.lines(3)
-    assert_told(lines, "to take over", "at the leader's request", "n3 stops leading", "The previous leader chose it")
+    assert_told(lines, "to take over", "at the leader's request", "n3 stepped down", "The previous leader chose it")
     assert "rank" not in str(lines)
 
 
@@ -90,8 +90,8 @@ def test_a_paused_leader(caplog):
     sim = Told(caplog)
     sim.pause("n3", 5)
     lines = sim.lines(7)
-    assert_told(lines, "n2 wins", "n3 stops leading", "n3 follows n2")
-    assert "n3 has had no answer" not in str(lines) and "is told by n3" not in str(lines)
+    assert_told(lines, "n2 wins", "n3 stepped down", "n3 is now following n2")
+    assert "n3 has had no response" not in str(lines) and "learned from n3" not in str(lines)
 
 
 def test_each_refusal_has_its_reason(caplog):
@@ -106,11 +106,11 @@ def test_each_refusal_has_its_reason(caplog):
     assert_told(
         sim.lines(0),
         "the leader n3 is alive",
-        "that term is over",
+        "a newer term has started",
         "already voted for n3",
         "its own log is newer",
-        "n1 tells n2 to wait: n1's log is newer (it ends in term",
-        "n1 ranks higher than n2, but can't lead now",
+        "n1 told n2 to wait: n1's log is newer (it ends in term",
+        "n1 ranks higher than n2 but can't lead right now",
     )
 
 
@@ -120,10 +120,10 @@ def test_a_long_partition_is_reported_once(caplog, election):
     links = sim.cut_off("n3")
     lines = sim.lines(20)
     assert len(set(lines)) == len(lines)
-    assert_told(lines, "n3 stops leading, because it no longer hears", "n3 gets no answer from n1 and n2.")
+    assert_told(lines, "n3 stepped down because it lost contact", "n3 got no response from n1 and n2.")
     assert sim.lines(120) == []
     sim.cluster.network.unblock(links)
-    assert_told(sim.lines(20), "hears n3 again")
+    assert_told(sim.lines(20), "regained contact with n3")
 
 
 def test_a_flapping_link_falls_silent_but_hides_no_election(caplog):
@@ -137,9 +137,9 @@ def test_a_flapping_link_falls_silent_but_hides_no_election(caplog):
         flaps.append(sim.lines(7))
     counts = Counter(line for lines in flaps for line in lines)
     assert flaps[1] and not flaps[-1] and max(counts.values()) <= narrator.REPEATS_MAX
-    assert_told(counts, "Repeats of this line are omitted")
+    assert_told(counts, "Suppressing repeats")
     sim.cluster.kill("n3", False, 1e9)
-    assert_told(sim.lines(3), "n2 lost its connection", "n1 votes for n2", "n2 wins")
+    assert_told(sim.lines(3), "n2 lost its connection", "n1 voted for n2", "n2 wins")
 
 
 def test_an_omitted_sentence_returns_in_the_next_period():
@@ -153,8 +153,8 @@ def test_a_second_node_says_why_it_does_not_vote_yet(caplog):
     assert_told(sim.start, "because it is the only voter")
     sim.cluster.join()
     lines = sim.lines(5)
-    assert_told(lines, "n2 has caught up from revision 0", "waits briefly for a third node")
-    assert sim.lines(10) == ["n2 is up to date, and becomes a voter. Voters: n1 and n2."] * 2
+    assert_told(lines, "n2 caught up from revision 0", "waits briefly for a third node")
+    assert sim.lines(10) == ["n2 is up to date and was promoted to voter. Voters: n1 and n2."] * 2
 
 
 @pytest.mark.parametrize(
@@ -167,14 +167,14 @@ def test_a_returning_node_catches_up_without_retelling_history(caplog, source, e
     else:
         sim.pause("n1", 50)
     sim.cluster.join()
-    assert_told(sim.lines(5), "n4 joins as a learner", "it is a spare")
+    assert_told(sim.lines(5), "n4 joined as a learner", "it remains a spare")
     sim.cluster.kill("n4", False, 1e9)
-    assert_told(sim.lines(35), "n4 is forgotten, because it stopped answering")
+    assert_told(sim.lines(35), "n4 was dropped from the cluster because it stopped responding")
     for _ in range(50):
         sim.put("n3")
     sim.cluster.join()
-    assert_told(sim.lines(5), "n5 joins")
+    assert_told(sim.lines(5), "n5 joined")
     lines = sim.lines(15)
     assert "n4" not in str(lines) and "n5" not in str(lines)
-    assert_told([line for line in lines if line.startswith("n1 has caught up")], f"using the leader's {source}")
-    assert ("n3 sends n1 a snapshot" in str(lines)) == (source == "snapshot")
+    assert_told([line for line in lines if line.startswith("n1 caught up")], f"using the leader's {source}")
+    assert ("n3 is sending n1 a full snapshot" in str(lines)) == (source == "snapshot")

@@ -414,7 +414,7 @@ def test_a_leader_knows_who_distrusts_its_state_and_the_last_member_that_does_so
     cluster.replicas[other].state.send(SnapshotRequest(other, leader.raft.id, leader.raft.term))
     cluster.until(lambda: not leader.raft.progress[other].has_applied)
     leader.writes.change(leader.raft.config.without(leader.raft.id), Asked(cluster.now + 5), cluster.now)
-    with pytest.raises(CorruptStore, match="only member"):
+    with pytest.raises(CorruptStore, match="no other voter"):
         cluster.until(lambda: False, within_s=30.0)
 
 
@@ -596,7 +596,7 @@ def test_while_a_majority_of_the_disks_is_full_only_deletions_are_taken() -> Non
     for name in (leader, full):
         reply = cluster.answer(cluster.write(name, key="k", value=3))
         assert reply["error"] == "read_only"
-        assert f"The disk of {min(full, follower)}, {max(full, follower)} is full: free some" in str(reply["message"])
+        assert f"The disk is full on {min(full, follower)}, {max(full, follower)}: free some" in str(reply["message"])
         assert (
             cluster.answer(
                 cluster.write(name, "txn", then=[{"op": "delete", "key": "k"}, {"op": "put", "key": "k", "value": 1}])
@@ -778,7 +778,7 @@ def test_a_change_of_the_configuration_that_another_leader_overrules_is_refused(
     cluster.leader(other_than=old)
     cluster.heal()
     refused = cluster.answer(asked)
-    assert refused["error"] == "no_leader" and "was not made" in str(refused["message"])
+    assert refused["error"] == "no_leader" and "was not applied" in str(refused["message"])
     assert raft.config.removed == ()
 
 

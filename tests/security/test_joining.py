@@ -77,7 +77,7 @@ def test_a_registry_starts_again_on_a_full_disk(tmp_path: Path, capsys: pytest.C
                 (tmp_path / "certificate.new").mkdir()
             issuer = SecuredRegistry(Bootstrap(file, 0.0), tmp_path, time.monotonic).begin(["localhost"])
             assert issuer.certificate.authority == issuer.authority.certificate
-            assert ("free some space there" in capsys.readouterr().err) is is_full
+            assert ("free some space" in capsys.readouterr().err) is is_full
 
 
 def test_a_code_works_once_and_the_same_node_may_ask_again(begin: Callable[..., Issuer], clock: Clock) -> None:
@@ -91,10 +91,10 @@ def test_a_code_works_once_and_the_same_node_may_ask_again(begin: Callable[..., 
         clock.now_s += VALID_S
         assert issuer.join(request(code)) == (certificate, False)
         for thief in ({"key": Key(8).public.hex()}, {"id": "n-2"}):
-            with pytest.raises(Forbidden, match="was used by another node; `ddb invite` makes a new one"):
+            with pytest.raises(Forbidden, match=r"was used by another node.*`ddb invite`"):
                 issuer.join(request(code, **thief))
     for invalid in (request(other), request(other, secret="00" * 10)):
-        with pytest.raises(Forbidden, match="has expired; `ddb invite` makes a new one"):
+        with pytest.raises(Forbidden, match=r"has expired.*`ddb invite`"):
             issuer.join(invalid)
 
 
@@ -105,7 +105,7 @@ def test_nobody_gets_a_certificate_for_a_machine_that_has_joined(begin: Callable
     issuer.invite()  # forgets expired codes
     issuer = begin()
     for id in ("n-1", "n-1+1"):
-        with pytest.raises(Forbidden, match="has joined with another key"):
+        with pytest.raises(Forbidden, match="already joined with a different key"):
             issuer.join(request(issuer.invite(), id=id, key=Key(8).public.hex()))
     assert issuer.join(request(issuer.invite(), hosts=["10.0.0.3"]))[1], "a node that has moved keeps its key"
 
@@ -116,7 +116,7 @@ def test_a_code_gives_as_many_certificates_as_it_has_uses(begin: Callable[..., I
     code, late = issuer.invite(3), issuer.invite(3)
     first = issuer.join(request(code))[0]
     assert issuer.join(request(code)) == (first, False), "to ask again takes no use"
-    with pytest.raises(Forbidden, match="has joined with another key"):
+    with pytest.raises(Forbidden, match="already joined with a different key"):
         issuer.join(request(code, key=Key(8).public.hex()))
     renewed, is_new = begin().join(request(code, hosts=["db.example"]))
     assert is_new and is_for(renewed, "db.example")
@@ -179,16 +179,16 @@ def test_a_file_without_one_code_is_named(begin: Callable[..., Issuer], tmp_path
     issuer, file = begin(Authority.new()), tmp_path / "join 😀.txt"
     (tmp_path / "n1").mkdir()
     for content, said in (
-        (None, "There is no file"),
-        (b"", "has no join code"),
-        (b"\xff\0" + issuer.invite()[:-1].encode(), "has no join code"),
-        (f"{issuer.invite()}\n{issuer.invite()}".encode(), "has several join codes"),
+        (None, "does not exist"),
+        (b"", "contains no join code"),
+        (b"\xff\0" + issuer.invite()[:-1].encode(), "contains no join code"),
+        (f"{issuer.invite()}\n{issuer.invite()}".encode(), "contains multiple join codes"),
     ):
         if content is not None:
             file.write_bytes(content)
         with pytest.raises(StartupError, match=f"{said}.*ddb invite > 'join 😀.txt'"):
             joining.own_certificate(tmp_path / "n1", ("registry", 1), file, "n-1", HOSTS)
-    with pytest.raises(StartupError, match="can't be read: Is a directory"):
+    with pytest.raises(StartupError, match=r"Could not read .*: Is a directory"):
         joining.own_certificate(tmp_path / "n1", ("registry", 1), tmp_path, "n-1", HOSTS)
 
 
@@ -219,7 +219,7 @@ def test_a_newcomer_trusts_only_the_authority_that_its_code_names(
     for host in ("node-1", "10.0.0.1", "10.0.0.97", "0:0::1"):
         joining.check_certificate(tmp_path / "n1", host, ())
     for host in ("node-2", "node", "10.0.0.11", "10.0.0.65", "::"):  # 97 is "a", and 65 is "A"
-        with pytest.raises(StartupError, match=f"is for another address than {host}, .* a new code"):
+        with pytest.raises(StartupError, match=f"is not valid for {host}, .* a new code"):
             joining.check_certificate(tmp_path / "n1", host, ())
     path = tmp_path / "n1" / joining.CERTIFICATE
     good = path.read_text()
@@ -229,12 +229,12 @@ def test_a_newcomer_trusts_only_the_authority_that_its_code_names(
         assert (path.read_text() == before) is is_known
     for damaged in (good[:-60], good.replace(BEGIN, BEGIN + "\0é", 1), good.partition(BEGIN)[0]):
         path.write_text(damaged)
-        with pytest.raises(StartupError, match=r"can't be used .* --join"):
+        with pytest.raises(StartupError, match=r"Could not load .* --join"):
             joining.own_certificate(tmp_path / "n1", None, None, "n-1", [])
         joining.own_certificate(tmp_path / "n1", ("registry", 1), issuer.invite(), "n-1", ["10.0.0.1"])
         assert path.read_text().partition(BEGIN)[0] == good.partition(BEGIN)[0], "the machine keeps its key"
     path.write_text("\0" * 1000)
-    with pytest.raises(StartupError, match=r"The key in .* is damaged"):
+    with pytest.raises(StartupError, match=r"The key in .* is corrupt"):
         joining.own_certificate(tmp_path / "n1", ("registry", 1), issuer.invite(), "n-1", ["10.0.0.1"])
 
 
@@ -269,7 +269,7 @@ def test_damaged_files_are_named(begin: Callable[..., Issuer], tmp_path: Path) -
     begin(Authority.new()).invite()
     for name in ("codes.json", "authority.pem"):
         (tmp_path / name).write_text("nonsense")
-        with pytest.raises(StartupError, match=f"{tmp_path}.*restore"):
+        with pytest.raises(StartupError, match=f"{tmp_path}.*Restore"):
             begin()
 
 

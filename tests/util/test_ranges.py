@@ -30,5 +30,5 @@ def test_a_near_miss_is_refused_with_examples(text):
 
 @pytest.mark.parametrize("text", ["2d", "50ms", "0", "-1", "inf", "nan"])
 def test_a_time_out_of_range_is_told_the_range(text):
-    with pytest.raises(argparse.ArgumentTypeError, match=r"a time from 0\.1 to 86400 seconds"):
+    with pytest.raises(argparse.ArgumentTypeError, match=r"a time between 0\.1 and 86400 seconds"):
         seconds(0.1, 86400)(text)
