@@ -67,6 +67,11 @@ class RegisteredNode(Contact):
     cluster: str | None = None
     source: str = ""  # the IP address from which it connects
 
+    @property
+    def label(self) -> str:
+        """How the log identifies this node."""
+        return f"node {self.name} at {self.address} (id {self.id})"
+
 
 class Registry:
     """The service behind the registry's port. `now` is a monotonic clock, in seconds."""
@@ -90,6 +95,7 @@ class Registry:
         self._founder_warned_at = float("-inf")
         self._second_cluster_warning = ""  # the latest warning about a node of another cluster, or a clone
         self._refused_from = ("", "")  # the address and source of that node
+        self._refused_id = ""
         self._warned_of: set[str] = set()  # the refused nodes about which a warning was logged
         self._second_cluster_seen_at = float("-inf")
         self._operations: dict[str, Callable[[Request], Request]] = {
@@ -150,7 +156,7 @@ class Registry:
         self._silent = {n.id: n for n in self._silent.values() if now - n.given_at < GONE_AFTER_TTLS * self._ttl_s}
         for node in [node for node in self.nodes.values() if now - node.given_at >= self._ttl_s]:
             self._silent[node.id] = self.nodes.pop(node.id)
-            log.info("Forgot node %s (%s) at %s: silent for %g s", node.id, node.name, node.address, self._ttl_s)
+            log.info("Registration of %s expired after %g s without a heartbeat", node.label, self._ttl_s)
         self._clones.prune(self.nodes)
 
     def watch_files(self) -> MissingFiles:
@@ -228,6 +234,9 @@ class Registry:
             except Outdated as error:
                 self._warn(node, error.message)
                 raise
+            if node.id == self._refused_id and not self._clones.is_listed(node.id, connection):
+                # The warning predates this node's restart. A clone that still runs will trigger it again.
+                self._second_cluster_seen_at = float("-inf")
 
     def _expect_end_of_cluster(self, successor: RegisteredNode) -> None:
         """Raise WrongCluster unless the present cluster has stopped, so that the cluster of `successor` may replace it.
@@ -268,6 +277,7 @@ class Registry:
             log.warning("%s", warning)
         self._second_cluster_warning = warning
         self._refused_from = node.address, node.source
+        self._refused_id = node.id
         self._second_cluster_seen_at = self._now()
 
     def _warning(self) -> Request:
@@ -278,7 +288,7 @@ class Registry:
         self._silent.pop(_short_string(request, "id"), None)
         node = self.nodes.pop(request["id"], None)
         if node is not None:
-            log.info("Forgot node %s (%s) at %s: it left", node.id, node.name, node.address)
+            log.info("Unregistered %s because it is shutting down", node.label)
         return {}
 
     def _list(self, request: Request) -> Request:

@@ -115,4 +115,4 @@ class Advertising:
 
 
 def _log_choice(host: str) -> None:
-    log.warning("listening on all addresses; the others are told %s (--advertise says otherwise)", host)
+    log.warning("listening on all addresses; advertising %s to nodes and clients (override with --advertise)", host)

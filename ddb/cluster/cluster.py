@@ -40,7 +40,7 @@ from ddb.cluster.mistakes import Mistakes
 from ddb.cluster.removals import Removals
 from ddb.cluster.waiting import Waiting
 from ddb.config import NodeSettings
-from ddb.errors import Timeout
+from ddb.errors import ShuttingDown, Timeout
 from ddb.net.addresses import Encrypt
 from ddb.net.peers import Peers
 from ddb.net.this_host import is_loopback
@@ -280,7 +280,9 @@ class Cluster:
         self._incarnations.vanished(peer)
 
     def refused(self, peer: str, address: str, reply: dict[str, Any]) -> None:
-        log.warning("%r: %s at %s refused our connection: %s", self._state.raft, peer, address, reply.get("message"))
+        # A secured node answers `shutting_down` for a moment after an ordinary restart.
+        what = "is not ready yet (will retry)" if reply.get("error") == ShuttingDown.code else "rejected the connection"
+        log.warning("Node %s at %s %s: %s", self.peers.contacts[peer].name, address, what, reply.get("message"))
         self._incarnations.refused(peer, reply)
         self.removals.end_if_removed()
 

@@ -61,6 +61,10 @@ class Clones:
         self._listed[id] = connection
         self._refusals = [one for one in self._refusals if one.connection is not connection]
 
+    def is_listed(self, id: str, connection: ClientConnection) -> bool:
+        """Whether the node `id` has already registered on `connection`."""
+        return self._listed.get(id) is connection
+
     def is_refused(self, connection: ClientConnection) -> bool:
         """Whether the node on `connection` was refused, and so does not speak for its id."""
         return any(one.connection is connection for one in self._refusals)

@@ -300,6 +300,7 @@ class _Outbound:
         self._failures = 0
         self.failure = ""  # why the last connection ended
         self._logged: set[str] = set()  # the failures that were logged since a connection last worked
+        self._is_reported_down = False  # whether the log still shows the member as unreachable
         self._closed = False
         self._retry: Timer | None = None
         self._opened_at = 0.0
@@ -346,6 +347,9 @@ class _Outbound:
     def _on_reply(self, payload: bytes) -> None:
         """Handle a frame on our outgoing connection. The member only sends one here to accept or to refuse us."""
         if payload == OK:
+            if self._is_reported_down:
+                self._is_reported_down = False
+                log.info("Node %s at %s is reachable again.", self._peers.contacts[self._peer].name, self._address)
             self._connect_urgent(self.channel)
             self._send_keepalives(self.channel)
         else:
@@ -413,6 +417,7 @@ class _Outbound:
             self._logged.clear()
         elif self.channel.reason not in {*self._logged, CLOSED_HERE}:
             self._logged.add(self.channel.reason)
+            self._is_reported_down = True
             name = self._peers.contacts[self._peer].name
             log.warning("Node %s at %s can't be reached (%s).", name, self._address, self.channel.reason)
         if not self.finds_member:

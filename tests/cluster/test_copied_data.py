@@ -508,6 +508,8 @@ def test_the_advice_saves_an_original_whose_clone_started_first(tmp_path: Path) 
         original.start()
         wait(lambda: listed(cluster) == [original.address] and original.role() == "leader")
         assert original.ask(op="get", key="k")["value"] == "only here"
+        assert "copies of one data directory" not in original.log.rpartition("listening on")[2]
+        assert "copies of one data directory" not in str(original.status()["warnings"])
 
 
 @pytest.mark.slow

@@ -490,8 +490,8 @@ def test_comings_and_goings_are_logged(server: RegistryServer) -> None:
     register(server, **node(2))
     server.ask(op="unregister", id="id2")
     assert server.log.count("Registered node id1 at IP 10.0.0.1:8050") == 1
-    assert "Forgot node id2" in server.log
-    wait(lambda: "Forgot node id1" in server.log)
+    assert "Unregistered node n2 at 10.0.0.2:8050 (id id2)" in server.log
+    wait(lambda: "Registration of node n1 at 10.0.0.1:8050 (id id1) expired" in server.log)
     assert server.ask(op="nodes")["nodes"] == []
 
 
