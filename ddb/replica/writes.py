@@ -493,9 +493,7 @@ class Writes:
         if not waiter.done and waiter.reply_by <= now:
             # The error must leave the outcome open. Say leader A has sent the entry to B, and is then cut off. B can be
             # elected and commit the entry long after A's client has given up (§5.4.2).
-            waiter.fail(
-                Timeout("Timed out waiting for a majority; the write may have been applied, or may be applied later.")
-            )
+            waiter.fail(Timeout("Timed out waiting for a majority; the write may or may not be applied."))
         return waiter.done
 
     def _too_late_error(self, now: float) -> DdbError:
