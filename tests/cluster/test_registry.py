@@ -230,11 +230,11 @@ def test_a_cluster_that_was_made_of_old_data_replaces_one_that_has_ended(empty: 
     empty.register(2, "newer", former="old")
     assert empty.file.load() == Grant("newer", None, True, replaced=("old", "new"))
     empty.ask("unregister", id="id2")
-    with pytest.raises(WrongCluster, match=f"old is over.*--cluster-of {ID}"):
+    with pytest.raises(WrongCluster, match=f"old has been replaced.*--cluster-of {ID}"):
         empty.register(3, "old", id=ID)
     empty.ask("invite", cluster_of=ID)
     empty.now_s += 601.0
-    with pytest.raises(WrongCluster, match="old is over"):
+    with pytest.raises(WrongCluster, match="old has been replaced"):
         empty.register(3, "old", id=ID)
     empty.ask("invite", cluster_of=ID)
     empty.register(3, "old", id=ID)  # the way back

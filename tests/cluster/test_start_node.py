@@ -148,7 +148,7 @@ def test_every_option_of_a_node_has_a_keyword_that_reaches_it(start: Start, chil
         ({"expect": 3}, "`expect` needs a `registry`"),
         ({"timeout_s": None}, "`timeout_s` must be"),
         ({"expect": True}, "`expect` can't be used: 'True' is not an integer"),
-        ({"election": "paxos"}, "'paxos' is not bully or raft"),
+        ({"election": "paxos"}, "'paxos': must be bully or raft"),
         ({"registry": "host:port"}, "`registry` can't be used"),
         ({"name": "two words"}, "`name` can't be used"),
         ({"allow_hosts": ["http://a"]}, "is not a host name"),

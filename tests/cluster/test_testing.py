@@ -208,7 +208,7 @@ def test_a_wrong_number_of_nodes_is_refused(nodes: Any) -> None:
 
 def test_a_start_that_fails_says_why_and_leaves_nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
-    with pytest.raises(StartupError, match="'vote' is not bully or raft"):
+    with pytest.raises(StartupError, match="'vote': must be bully or raft"):
         Cluster(election="vote")
     command = local_cluster.server_command
     monkeypatch.setattr(local_cluster, "server_command", lambda *words: command(*words, "--wrong"))

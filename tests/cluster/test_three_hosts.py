@@ -174,7 +174,7 @@ def test_a_cluster_of_5_5_restarts_with_the_same_commands_and_addresses(hosts, i
         servers = restart(servers, lambda: None)
         expect_cluster(first, f"{ddb} status", NAMES)
         assert first.run(f"{ddb} get city").strip() == "Tromsø"
-        assert "Issued a certificate" not in servers[0].output
+        assert not re.search(r"Issued a certificate|new certificate", servers[0].output)  # 5.5.0 logs the latter
 
 
 def test_new_nodes_work_with_a_registry_of_5_5(hosts):

@@ -85,7 +85,7 @@ def test_after_the_upgrade_a_lease_keeps_its_time_over_restarts_and_5_0_0_is_ref
     assert node.term() == 0
     releases.install("5.0.0", node)
     node.spawn()
-    assert node.wait_ended(30) == 1 and f"too old for its cluster, which is at feature level {LEVEL}" in node.log
+    assert node.wait_ended(30) == 1 and f"too old for its cluster, which has feature level {LEVEL}" in node.log
 
 
 @pytest.mark.parametrize(("old", "level"), few([("5.1.0", 2), ("5.2.0", 3), ("5.3.0", 4), ("5.4.0", 5), ("5.5.0", 5)]))
@@ -110,7 +110,7 @@ def test_after_the_upgrade_the_data_stay_and_only_a_release_of_a_lower_level_is_
         node.start()
     else:
         node.spawn()
-        assert node.wait_ended(30) == 1 and f"too old for its cluster, which is at feature level {LEVEL}" in node.log
+        assert node.wait_ended(30) == 1 and f"too old for its cluster, which has feature level {LEVEL}" in node.log
         replace(None, node)
     one.leader(30)
     assert node.ask(op="get", key="text")["value"] == TEXT
@@ -225,7 +225,7 @@ def test_feature_levels_work_together_and_go_back_until_the_cluster_is_upgraded(
         n4 = cluster.new_node()
         become(n4, LATER)
         n4.wait_listening()
-        sentence = f"The version of node 'n4' is too new for its cluster, which is at feature level {LEVEL}. "
+        sentence = f"The ddb version on node 'n4' is too new for its cluster, which is at feature level {LEVEL}. "
         wait(lambda: sentence in ddb(n4.address, "status").stderr, what=sentence)
 
         for _ in range(2):  # the second time, there is nothing left to do
@@ -236,7 +236,7 @@ def test_feature_levels_work_together_and_go_back_until_the_cluster_is_upgraded(
 
         become(n3, OLD)
         assert n3.wait_ended() == 1
-        sentence = f"The version of node 'n3' is too old for its cluster, which is at feature level {LEVEL + 1}. "
+        sentence = f"The ddb version on node 'n3' is too old for its cluster, which is at feature level {LEVEL + 1}. "
         assert sentence in n3.log
         n3.wipe()
         n3.start()

@@ -79,7 +79,7 @@ def test_help_is_text_only_in_words(talk: Talk) -> None:
 
 
 def test_words_neither_delete_everything_nor_pose_as_a_member(talk: Talk) -> None:
-    for words, said in ((b"delete_range", "needs a `prefix`"), (b"peer", "in frames"), (b"SET a 1", "`put`")):
+    for words, said in ((b"delete_range", "needs a `prefix`"), (b"peer", "framed protocol"), (b"SET a 1", "`put`")):
         assert said in json.loads(talk.send(words + b"\n").line())["message"]
 
 
