@@ -531,7 +531,7 @@ class Store:
         that a checkpoint would write.
         """
         if self.ending:
-            raise ReadOnly(f"The node ends, so its work on the snapshot {self.path} is given up.")
+            raise ReadOnly(f"Work on the snapshot {self.path} was aborted because the node is shutting down.")
         # The replay and a worker both give up the global lock for each row that they read from SQLite. Side by side,
         # they take twice as long as one after the other.
         pause(REPLAY_PAUSE_FACTOR if self.is_replaying() else 1)

@@ -296,7 +296,7 @@ def test_a_checkpoint_gives_way_to_another_program_that_writes_and_the_next_one_
         fill(target, 10)
         other.execute("BEGIN IMMEDIATE")
         begun = target.begin_checkpoint(1, 1, None)
-        with pytest.raises(ReadOnly, match="Another program writes"):
+        with pytest.raises(ReadOnly, match="locked by another program"):
             begun.write()
         target.abandon_checkpoint(begun)
         other.execute("ROLLBACK")
@@ -881,7 +881,7 @@ def test_work_is_given_up_where_the_process_ends_and_the_last_checkpoint_stays(p
         begun = target.begin_checkpoint(2000, 1, None)
         target.ending = True
         for work in (begun.write, target.verify):
-            with pytest.raises(ReadOnly, match="The node ends"):
+            with pytest.raises(ReadOnly, match="node is shutting down"):
                 work()
         target.abandon_checkpoint(begun)
         assert target.meta.applied == 5
@@ -1015,16 +1015,16 @@ def tamper(path: Path, *statements: str) -> None:
 @pytest.mark.parametrize(
     ("statement", "part"),
     [
-        ("UPDATE kv SET value = '\"other\"' WHERE key = 'key00002'", "'key00002' is not what was written"),
-        ("UPDATE kv SET rev = 99 WHERE key = 'key00002'", "'key00002' is not what was written"),
-        ("UPDATE kv SET value = NULL WHERE key = 'key00002'", "'key00002' is not what was written"),
-        ("UPDATE kv SET crc = 'x' WHERE key = 'key00002'", "'key00002' is not what was written"),
-        ("UPDATE kv SET key = 'key00002x' WHERE key = 'key00002'", "'key00002x' is not what was written"),
-        ("DELETE FROM kv WHERE key = 'key00002'", "9 rows are sound, but they are not the 10"),
-        ("DELETE FROM kv", "0 rows are sound, but they are not the 10"),
-        ("UPDATE meta SET value = '6' WHERE name = 'applied'", "checksum of its table meta"),
-        ("DELETE FROM meta WHERE name = 'digest'", "checksum of its table meta"),
-        ("DROP TABLE meta", "its tables are not those"),
+        ("UPDATE kv SET value = '\"other\"' WHERE key = 'key00002'", "'key00002' failed its integrity check"),
+        ("UPDATE kv SET rev = 99 WHERE key = 'key00002'", "'key00002' failed its integrity check"),
+        ("UPDATE kv SET value = NULL WHERE key = 'key00002'", "'key00002' failed its integrity check"),
+        ("UPDATE kv SET crc = 'x' WHERE key = 'key00002'", "'key00002' failed its integrity check"),
+        ("UPDATE kv SET key = 'key00002x' WHERE key = 'key00002'", "'key00002x' failed its integrity check"),
+        ("DELETE FROM kv WHERE key = 'key00002'", "9 valid rows found, 10 written"),
+        ("DELETE FROM kv", "0 valid rows found, 10 written"),
+        ("UPDATE meta SET value = '6' WHERE name = 'applied'", "checksum mismatch in the meta table"),
+        ("DELETE FROM meta WHERE name = 'digest'", "checksum mismatch in the meta table"),
+        ("DROP TABLE meta", "its tables don't match"),
     ],
 )
 def test_a_changed_file_is_refused(path: Path, statement: str, part: str) -> None:
@@ -1113,7 +1113,7 @@ def test_a_file_of_a_later_version_is_refused_kindly(path: Path) -> None:
     Store.open(path).close()
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         sqlite_snapshot.write_meta(connection, Meta(format=9))
-    with pytest.raises(StartupError, match="format 9, but this version of ddb reads only the formats 5 and 6"):
+    with pytest.raises(StartupError, match="format 9, but this version of ddb supports only formats 5 and 6"):
         Store.open(path)
 
 

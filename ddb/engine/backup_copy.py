@@ -38,7 +38,7 @@ KEPT_S: Final = 600.0
 IN_USE_S: Final = 10.0  # once the copy has not been read for this long, another client's backup may replace it
 # Before it makes the copy, this node catches up with the leader. The backup fails if that takes longer than this.
 CONFIRM_S: Final = 30.0
-GONE: Final = "This node has no such copy (any more); begin anew with another number."
+GONE: Final = "This backup copy does not exist or has expired. Start the backup again with a new copy number."
 
 
 class BackupCopy:
@@ -77,9 +77,11 @@ class BackupCopy:
         number = request.get("copy", 0)
         offset = wire.optional(request, "offset", 0)
         if {type(number), type(offset)} != {int} or not (0 < number <= NUMBER_MAX and 0 <= offset < 1 << 62):
-            raise BadRequest(f"`copy` is a number up to {NUMBER_MAX} that you choose, and `offset` one from 0 on.")
+            raise BadRequest(
+                f"`copy` must be an integer from 1 to {NUMBER_MAX}, and `offset` must be a non-negative integer."
+            )
         if self._replica.state.read_only and not offset:
-            raise ReadOnly("The disk of this node is full, so it can't copy its data; ask another node.")
+            raise ReadOnly("This node can't create a backup because its disk is full; use another node.")
         if not request.get("done") and not self._disk.exists(self._path):
             self.close()  # if there was a copy, another program has deleted it
         if number != self._number:
@@ -87,7 +89,9 @@ class BackupCopy:
                 raise Compacted(GONE)
             is_in_use = self._copy is None or self._now - self._read_at < IN_USE_S  # None while it is being made
             if self._number and self._failure is None and is_in_use:
-                raise Overloaded("Another backup is being read from this node; wait for its end, or ask another node.")
+                raise Overloaded(
+                    "Another backup is in progress on this node. Wait for it to finish or use another node."
+                )
             self._begin(number)
         self._read_at = self._now
         if self._failure is not None:
@@ -148,7 +152,7 @@ class BackupCopy:
             self._checkpoints.verify()  # the snapshot itself may be damaged, and then the node must fetch a new one
 
     def _fail(self, error: DdbError) -> None:
-        log.error("%r: no backup could be made: %s", self._replica, error)
+        log.error("%r: backup failed: %s", self._replica, error)
         self._failure = error
 
     def _complete(self, copy: Copy) -> None:
@@ -158,4 +162,4 @@ class BackupCopy:
         try:
             replace_durably(self._disk, self._last_backup_path, wire.encode(self.last))
         except OSError as error:
-            log.warning("%s can't be written: %s", self._last_backup_path, error.strerror)
+            log.warning("could not write %s: %s", self._last_backup_path, error.strerror)

@@ -343,7 +343,7 @@ class Checkpoints:
         if isinstance(error, FileNotFoundError):
             raise error
         if error is not None:
-            log.warning("%r: old log segments could not be removed: %s", self._replica, error)
+            log.warning("%r: could not remove old log segments: %s", self._replica, error)
 
     def _shrink(self, goes_on: bool | None, error: Exception | None) -> None:
         """Return the file's unused pages to the operating system, a few at a time, until a checkpoint begins. This is
@@ -351,7 +351,7 @@ class Checkpoints:
         if isinstance(error, CorruptStore):
             self._replica.mark_corrupt(error.message)
         elif isinstance(error, ReadOnly | StartupError):
-            log.warning("%r: the snapshot's file could not be made smaller: %s", self._replica, error)
+            log.warning("%r: could not shrink the snapshot file: %s", self._replica, error)
         elif error is not None:
             raise error
         elif goes_on and not self._store.checkpointing:
@@ -399,7 +399,7 @@ class Checkpoints:
         """Have a worker count the keys that are now in the range from `start` to `end`. Raises Overloaded if too many
         jobs use the snapshot file, or if that file is about to be replaced."""
         if self._jobs_using_file >= COUNTS_MAX or self._is_replacement_waiting:
-            raise Overloaded("Large ranges can't be counted here just now; try again in a moment.")
+            raise Overloaded("This node is too busy to count a large range; try again in a moment.")
         self.use_file(self._store.counting(start, end), done, self._background)
 
     def verify(self) -> None:

@@ -64,7 +64,7 @@ class DiskSpace:
                 log.warning("%r: the disk has free space again", self._replica)
             elif state.free_space is FreeSpace.EVERYTHING:
                 log.error(
-                    "%r: the disk of %s is full: less than %d MiB are free. Free some space, or delete keys.",
+                    "%r: the disk containing %s is full (less than %d MiB free). Free some space or delete keys.",
                     self._replica,
                     ballast.path.parent,
                     ballast.size_bytes >> 20,

@@ -101,7 +101,7 @@ class Engine:
             return recovered_log(self.log, self.store)
         except CorruptStore as error:
             raise CorruptStore(
-                f"{error.message} Start the node once with --repair to set its data aside and join the cluster anew."
+                f"{error.message} Start the node once with --repair to set its data aside and rejoin the cluster."
             ) from error
 
     def _new_raft(self, name: str, data: DataDirectory, raft_log: RaftLog) -> Raft:
@@ -221,7 +221,7 @@ class Engine:
         """Switch to the election strategy `name`, which the cluster uses, if this node was started with another one."""
         raft = self.replica.raft
         if name != raft.election.name:
-            log.warning("%r: the cluster holds its elections by %r; so does this node now", self.replica, name)
+            log.warning("%r: switching to the cluster's election strategy, %r", self.replica, name)
             raft.election = self._election(name)
             raft.election.heard_leader(self._now())
 
@@ -284,33 +284,37 @@ class Engine:
         replica = self.replica
         name = replica.raft.name
         if self.accident:
-            yield f"{self.accident} {name} has saved its data. Keep that program away, then restart {name}."
+            yield (
+                f"{self.accident} {name} saved its data. Stop that program from modifying the directory, then restart "
+                f"{name}."
+            )
         if self.missing_files.warning:
-            yield f"{self.missing_files.warning} Restart {name} when it suits you."
+            yield f"{self.missing_files.warning} Restart {name} when convenient."
         if self.checkpoints.failure:
             yield self.checkpoints.failure
         for folder, loss in self._losses.items():
             if self.store.disk.exists(folder):
-                what = "The data that it had then" if loss.startswith(WIPED) else "Its old data"
-                yield f"{loss} {what} is in {folder}. Take what you need from there, then move the folder away."
+                what = "The node's data from that time" if loss.startswith(WIPED) else "Its old data"
+                yield f"{loss} {what} is in {folder}. Recover what you need, then move that folder elsewhere."
         if self._ballast.size_bytes < self._ballast.wanted_bytes:
             yield (
-                f"A --ballast of {self._ballast.wanted_bytes >> 20:,} MiB would fill the disk of {name}, so it "
-                f"reserves {self._ballast.size_bytes >> 20:,} MiB. Lower it or free some space, then restart {name}."
+                f"A --ballast of {self._ballast.wanted_bytes >> 20:,} MiB would fill the disk on {name}, so only "
+                f"{self._ballast.size_bytes >> 20:,} MiB is reserved. Lower --ballast or free some space, then "
+                f"restart {name}."
             )
         if replica.state.read_only:
-            yield f"The disk of {name} is full. Free some space for {self.path}, or delete keys."
+            yield f"The disk on {name} is full. Free some space for {self.path}, or delete keys."
         if not replica.raft.may_apply:
-            yield f"The checkpoints of {name} are slower than the writes, so it falls behind. Check its disk."
+            yield f"{name} is falling behind because its checkpoints can't keep up with writes. Check its disk."
         if self.snapshots.lacks_space:
             yield (
-                f"The disk of {name} has no space for the leader's data. Free some space for {self.path}; what is "
-                "called `set-aside` there is old data."
+                f"The disk on {name} has no space for the leader's data. Free some space for {self.path}; any "
+                "`set-aside` folders in it contain old data."
             )
         if replica.digests.disputed:
             yield (
-                "The members' data differs, and no majority says whose is right. Compare `ddb export` of each node, "
-                "and remove the one that is wrong."
+                "The members' data differs, and no majority agrees on one version. Compare the output of `ddb export` "
+                "from each node, then remove the node with the wrong data."
             )
 
     # --- end ----------------------------------------------------------------------------------------------------
@@ -320,7 +324,7 @@ class Engine:
         raft = self.replica.raft
         is_saved = self.log.last == (raft.log.last_index, raft.log.last_term)
         if not self.has_stopped_in_order or self.replica.state.corrupt or not is_saved:
-            raise CorruptStore("The data in memory can't replace the log.")
+            raise CorruptStore("Could not rebuild the log from the data in memory.")
         applied = self.replica.machine.applied
         term = raft.log.term_at(applied) or 0
         self.store.write_last_checkpoint(applied, term, raft.config_at(applied))
@@ -334,7 +338,7 @@ class Engine:
 
 
 def _disk_failed(error: BaseException) -> None:
-    raise Fatal(f"The log can't be written any more ({error}); the node ends rather than promise what it can't keep.")
+    raise Fatal(f"Could not write to the log ({error}). The node is stopping because it can't store writes durably.")
 
 
 def recovered_log(disk_log: Log, store: Store) -> RaftLog:
@@ -351,7 +355,9 @@ def recovered_log(disk_log: Log, store: Store) -> RaftLog:
     if raft_log.term_at(meta.applied) == meta.term:
         return raft_log
     if meta.applied < raft_log.base_index:
-        raise CorruptStore(f"{store.path} ends at {meta.applied}, but the log begins after {raft_log.base_index}.")
+        raise CorruptStore(
+            f"{store.path} ends at revision {meta.applied}, but the log begins after revision {raft_log.base_index}."
+        )
     disk_log.write(None, [], (meta.applied, meta.term))
     disk_log.sync()
     raft_log.reset(meta.applied, meta.term)

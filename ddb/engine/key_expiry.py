@@ -147,7 +147,9 @@ class KeyExpiry:
             except CorruptStore as error:
                 self._replica.mark_corrupt(error.message)
                 for refused in (one for one in writes if not one.waiter.done):
-                    refused.waiter.fail(NoLeader("This node's data is damaged, so nothing was done; ask another node."))
+                    refused.waiter.fail(
+                        NoLeader("The write was not applied because this node's data is corrupt; use another node.")
+                    )
                 return []
         if keys:
             self._propose(clock_ms, keys)

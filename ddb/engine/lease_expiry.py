@@ -47,6 +47,7 @@ from ddb.replica.fair_queue import SMALL_ROWS
 from ddb.replica.replica import Replica
 from ddb.state.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole
 from ddb.state.leases import KEYS_MAX, seconds, unknown_lease
+from ddb.util.plural import plural
 from ddb.wire import encode, splice
 
 log = logging.getLogger(__name__)
@@ -145,7 +146,7 @@ class LeaseExpiry:
         def renew() -> int:
             now = self._now()
             if not self.leads(now):
-                raise NoLeader("The leader has changed meanwhile; ask again.")
+                raise NoLeader("The leader has just changed. Retry the request.")
             machine = self._replica.machine
             machine.leases.require(lease, machine.lease_owner(user))
             return self.keep_alive(lease, now)
@@ -193,7 +194,7 @@ class LeaseExpiry:
             if key is not None and owner is not None:
                 machine.users.require(user).rights.check(["get", key])
                 if there and leases.owner[leases.of[key]] != owner:
-                    raise Forbidden("This key ends with a lease of somebody else, who has to change it.")
+                    raise Forbidden("This key is attached to another user's lease. Ask that user to change it.")
             later = (lease for lease in there if lease >= start and owner in (None, leases.owner[lease]))
             items = [self._item(lease) for lease in islice(later, limit)]
             more = next(later, None) is not None
@@ -358,7 +359,7 @@ class LeaseExpiry:
             del self._deadlines[lease]
             ending.append(lease)
         if ending:
-            log.info("%r: the leases %s run out", self._replica, ", ".join(map(str, ending[:10])))
+            log.info("%r: expiring leases: %s", self._replica, ", ".join(map(str, ending[:10])))
             self._propose(["lease_expire", sorted(ending)])
 
     def _expire_sessions(self, now: float) -> None:
@@ -378,7 +379,7 @@ class LeaseExpiry:
         )
         ending = sorted(islice(unused, EXPIRED_AT_ONCE_MAX))
         if ending:
-            log.info("%r: %d sessions were not used for long", self._replica, len(ending))
+            log.info("%r: expiring %s", self._replica, plural(len(ending), "idle session"))
             self._propose(["session_expire", [[client, rev] for client, rev in ending]])
 
     # --- what the next leader must know -------------------------------------------------------------------------
@@ -439,7 +440,7 @@ class LeaseExpiry:
         for renewal in self._renewals:
             if renewal.reader.reply_by <= until and not renewal.reader.done:
                 error = Overloaded if self._replica.state.is_busy(self._now()) else NoLeader
-                renewal.reader.fail(error("No majority has noted the keepalive yet; ask again."))
+                renewal.reader.fail(error("A majority has not confirmed the keep-alive yet. Retry the request."))
         self._renewals = [renewal for renewal in self._renewals if not renewal.reader.done]
 
     def _propose(self, command: Command) -> None:

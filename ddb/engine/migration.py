@@ -55,7 +55,7 @@ log = logging.getLogger(__name__)
 
 WORK: Final = "migration-from-4.0.0"
 OLD: Final = "set-aside-4.0.0"
-WHY: Final = "These files of ddb 4.0.0 were migrated. Only 4.0.0 needs them, if you go back to it.\n"
+WHY: Final = "These ddb 4.0.0 files have been migrated. You need them only if you downgrade to 4.0.0.\n"
 IDENTITY_FIELDS: Final = frozenset({"id", "cluster", "founding", "born", "members"})
 ROWS_AT_ONCE: Final = 64  # how many rows are copied in one step; few, because their values may be large
 UNCERTAIN_SHOWN: Final = 20
@@ -78,20 +78,20 @@ def migrate(directory: Path, disk: Disk | None = None) -> None:
             _finish(directory, disk)
     except (CorruptLog, CorruptStore) as error:
         raise StartupError(
-            f"{error.message} So the data of ddb 4.0.0 in {directory} was not migrated, and is as it was. If the other "
-            "members have a majority without this node, move the whole directory away, and start the node again: it "
-            "joins as a new member. If not, run `ddb recover` on the data of another member. If there is no other one, "
-            "start 4.0.0 once with --repair, which gives up what is damaged."
+            f"{error.message} The ddb 4.0.0 data in {directory} was not migrated and is unchanged. If the other "
+            "members have a majority without this node, move the whole directory aside and restart the node to join "
+            "as a new member. Otherwise, run `ddb recover` on another member's data. If this is the only member, "
+            "start 4.0.0 once with --repair, which discards the damaged data."
         ) from error
     except (OSError, ReadOnly) as error:
         origin = error.__cause__ if isinstance(error, ReadOnly) else error
         if getattr(origin, "errno", None) in NO_SPACE or getattr(origin, "sqlite_errorcode", None) in NOT_WRITTEN:
-            cause = "The disk is full, and a migration needs up to twice as much free space as the data takes"
+            cause = "The disk is full; migration needs free space of up to twice the size of the data"
         else:
             cause = str(error).rstrip(".")
         raise StartupError(
-            f"The data of ddb 4.0.0 in {directory} can't be migrated now. {cause}. Nothing is lost: the next start "
-            "tries again."
+            f"Could not migrate the ddb 4.0.0 data in {directory}. {cause}. No data was lost; restart the node to "
+            "retry."
         ) from error
     finally:
         if _is_old(_identity(directory, disk)):  # the migration failed; free the space, which 4.0.0 may need
@@ -118,9 +118,11 @@ def _is_old(identity: dict[str, Any]) -> bool:
 def _write_new_files(directory: Path, disk: Disk, has_log: bool) -> None:
     """Steps 1 and 2 of the migration: write the new log and snapshot into the folder WORK, and verify them. Raises
     CorruptLog or CorruptStore if an old file is damaged."""
-    log.info("migrating the data of ddb 4.0.0 in %s", directory)
+    log.info("migrating ddb 4.0.0 data in %s", directory)
     if os.path.ismount(directory / "log"):
-        raise StartupError(f"The migration can't move {directory / 'log'}, a mount point. Make it a plain folder.")
+        raise StartupError(
+            f"The migration can't move {directory / 'log'} because it is a mount point. Make it a regular directory."
+        )
     work = directory / WORK
     if disk.exists(work):  # an interrupted migration has left this folder
         shutil.rmtree(work)
@@ -165,7 +167,7 @@ def _finish(directory: Path, disk: Disk) -> None:
             _move(disk, work / name, directory / name)
     shutil.rmtree(work)
     fsync_directory(disk, directory)
-    log.info("%s is migrated. The old files are in %s; delete them when you are sure to stay.", directory, old)
+    log.info("Migrated %s. The old files are in %s; delete them once you are sure you won't downgrade.", directory, old)
 
 
 def _move(disk: Disk, old: Path, new: Path) -> None:
@@ -181,7 +183,9 @@ def _verify(work: Path, disk: Disk, hard_state: HardState, states: list[_State])
     with Log(work / "log", disk) as new_log, _open(work / "state.db", disk) as store:
         batches = (replace(batch, data=new_log.read(batch.first)) for batch in new_log.batches)
         if new_log.hard_state != hard_state or _replay(StateMachine(store, store.meta.applied), batches) != states:
-            raise StartupError(f"The migrated data differs from that in {work.parent}, which stays as it was.")
+            raise StartupError(
+                f"The migrated data differs from the original in {work.parent}. The original is unchanged."
+            )
 
 
 # --------------------------------------------------------------------- the log
@@ -211,7 +215,7 @@ class _OldLog:
         if payload.startswith(b'{"first":'):
             batch = log_record.decode(payload)
             if not isinstance(batch, Batch) or self.last is None or batch.first != self.last[INDEX] + 1:
-                raise ValueError(f"this batch does not follow the entry {self.last}")
+                raise ValueError(f"unexpected batch after entry {self.last}")
             self.batches.append(replace(batch, data=payload))
             return
         match json.loads(payload):
@@ -229,19 +233,21 @@ class _OldLog:
                 if header:
                     self._begin_segment(header["after"])
             case _:
-                raise ValueError("this is no record of format 1")
+                raise ValueError("invalid record for log format 1")
 
     def _begin_segment(self, after: Any) -> None:
         entry = after[0], after[1]
         self.base = self.base or entry
         if entry != self.last:
-            raise ValueError(f"it follows {entry}, the segment before ends with {self.last}")
+            raise ValueError(f"the segment starts after {entry}, but the previous one ends at {self.last}")
 
     def after(self, meta: Meta, snapshot: Path) -> list[Batch]:
         """The batches that follow the snapshot `meta`. Raises CorruptStore if some are missing."""
         base = self.base or (0, 0)
         if meta.applied < base[INDEX]:
-            raise CorruptStore(f"{snapshot} ends at {meta.applied}, but the log begins after {base[INDEX]}.")
+            raise CorruptStore(
+                f"{snapshot} ends at revision {meta.applied}, but the log begins after revision {base[INDEX]}."
+            )
         if (meta.applied, meta.term) not in {base, *((batch.last, batch.term) for batch in self.batches)}:
             return []  # a leader's snapshot has replaced this log, and the node died before the log said so
         return [batch for batch in self.batches if batch.first > meta.applied]
@@ -254,7 +260,7 @@ def _read_log(directory: Path, disk: Disk, has_log: bool) -> _OldLog:
     names = disk.list(path) if disk.exists(path) else []
     segments = sorted(name for name in names if re.fullmatch(r"[0-9]{8}\.log", name))
     if has_log and not segments:
-        raise CorruptLog(f"The log of {directory} is missing.")
+        raise CorruptLog(f"The log in {directory} is missing.")
     old_log = _OldLog()
     for name in segments:
         buffer = read_file(disk, path / name)
@@ -265,13 +271,13 @@ def _read_log(directory: Path, disk: Disk, has_log: bool) -> _OldLog:
                 end = line.end
             is_torn = name == segments[-1] and all(line.group <= end for line in log_record.search(buffer, end))
             if end == 0 or (buffer[end:].strip(log_record.FILL) and not is_torn):
-                raise ValueError("no valid record begins here")
+                raise ValueError("invalid record")
         except ValueError as error:
             raise CorruptLog(f"The log is damaged: {path / name}, byte {end}: {error}.") from error
     # 4.0.0 also set `doubt` after a torn write, which is harmless because that write was never acknowledged. Only
     # `--repair` could lose acknowledged entries, and it left files that end in ".damaged".
     if old_log.doubt and any(name.endswith(".damaged") for name in [*names, *disk.list(directory)]):
-        raise CorruptLog(f"The log in {path} was repaired, and no leader has replaced what it lost.")
+        raise CorruptLog(f"The log in {path} was repaired, but its lost entries were never restored from a leader.")
     return old_log
 
 
@@ -308,8 +314,9 @@ def _with_same_effects(batches: list[Batch], snapshot: Path, disk: Disk) -> tupl
         states = _replay(machine, batches)
     if machine.uncertain:
         log.warning(
-            "Conditions compared strings that 4.0.0 misread if it had restarted. They are decided correctly now, "
-            "which may not be what 4.0.0 answered. Check the keys and revisions (%d in all): %s",
+            "Some conditions compared strings that 4.0.0 could misread after a restart. The migration evaluated them "
+            "correctly, so the results may differ from what 4.0.0 returned. Check these keys and revisions (%d in "
+            "total): %s",
             len(machine.uncertain),
             ", ".join(f"{key!r} at {rev}" for rev, key in islice(machine.uncertain.items(), UNCERTAIN_SHOWN)),
         )
@@ -506,7 +513,7 @@ def _write_snapshot(old_path: Path, path: Path, disk: Disk, strings: _Strings) -
             digest = _copy_rows(old, old_path, meta, new, strings)
             history = _read_history(old, old_path, meta, strings)
         except (AttributeError, LookupError, TypeError) as error:
-            raise corrupt(old_path, "it holds something of the wrong type") from error
+            raise corrupt(old_path, "a field has the wrong type") from error
         meta = replace(meta, digest=digest, kept=sqlite_history.write(new, meta.format, history, Kept(), 0))
         sqlite_snapshot.write_meta(new, meta)
         new.execute("COMMIT")
@@ -517,9 +524,9 @@ def _read_meta(old: sqlite3.Connection, path: Path) -> Meta:
     texts = dict(old.execute("SELECT name, value FROM meta"))
     crc = texts.pop("crc")
     if int(crc, 16) != crc32("".join(f"{name} {texts[name]}\n" for name in sorted(texts)).encode()):
-        raise corrupt(path, "the checksum of its table meta is wrong")
+        raise corrupt(path, "checksum mismatch in the meta table")
     if texts["format"] != "3":
-        raise StartupError(f"The snapshot {path} has format {texts['format']}, where ddb 4.0.0 wrote format 3.")
+        raise StartupError(f"The snapshot {path} has format {texts['format']}; expected format 3 from ddb 4.0.0.")
     configuration = json.loads(texts["configuration"])
     change_count, floor, total = map(int, re.findall("[0-9]+", texts["history"]))  # "7 changes after 12, 345"
     return Meta(
@@ -543,13 +550,13 @@ def _copy_rows(old: sqlite3.Connection, path: Path, meta: Meta, new: sqlite3.Con
         rows = {}
         for key, *fields, crc in some:
             if checksum(key, *fields) != crc:
-                raise corrupt(path, f"the row of {key!r} is not what was written")
+                raise corrupt(path, f"the row for key {key!r} failed its integrity check")
             rows[key] = strings.row(key, *fields)
             old_digest += crc**2
             digest += rows[key][CHECKSUM] ** 2
         writer.write(list(rows), rows)
     if old_digest & DIGEST_MASK != meta.digest:
-        raise corrupt(path, f"its rows are not the {meta.count} that were written")
+        raise corrupt(path, f"digest mismatch ({meta.count} rows written)")
     return digest & DIGEST_MASK
 
 
@@ -570,7 +577,7 @@ def _read_history(old: sqlite3.Connection, path: Path, meta: Meta, strings: _Str
     query = "SELECT last, first, change_count, size_bytes, crc, CAST(changes AS BLOB) FROM history ORDER BY last"
     for last, first, change_count, size_bytes, crc, text in old.execute(query):
         if crc != crc32(text, crc32(f"{last} {first} {change_count} {size_bytes}\n".encode())):
-            raise corrupt(path, f"what it tells of the revisions {first} to {last} is not what was written")
+            raise corrupt(path, f"the history of revisions {first} to {last} failed its integrity check")
         total += crc
         try:
             records = tuple(_changes(text, strings))
@@ -579,10 +586,10 @@ def _read_history(old: sqlite3.Connection, path: Path, meta: Meta, strings: _Str
         if len(records) == change_count:
             pages.append(Page(first, last, records, size_bytes))
         else:  # a damaged string has lines that look like changes
-            log.warning("The history in %s is ambiguous up to revision %d, so it begins after that.", path, last)
+            log.warning("The history in %s is ambiguous up to revision %d; keeping only later revisions.", path, last)
             floor = max(floor, last)
     if total != meta.kept.sum:
-        raise corrupt(path, f"its history is not the {meta.kept.change_count} changes that were written")
+        raise corrupt(path, f"history checksum mismatch ({meta.kept.change_count} changes written)")
     return Extract(pages, floor, bytes_max=1 << 62)
 
 

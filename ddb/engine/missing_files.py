@@ -86,7 +86,7 @@ class MissingFiles:
     def description(self) -> str:
         """Which files were missing, as a sentence."""
         names = ", ".join(sorted({str(path.relative_to(self._data.path)) for path in self.found}))
-        return f"Another program has deleted, replaced or truncated {names} in {self._data.path}."
+        return f"Another program deleted, replaced or truncated {names} in {self._data.path}."
 
     # --- noticing -----------------------------------------------------------------------------------------------
 
@@ -119,7 +119,7 @@ class MissingFiles:
             is_news = missing and not self.found
             self.found = missing or self.found
             if is_news:
-                log.error("%s The node stops to save its data.", self.description)
+                log.error("%s Stopping the node to save its data.", self.description)
 
     def _check_files_without_data(self, gone: list[Path], is_tick: bool) -> list[Path]:
         """Warn if the lock, the ballast or the socket is missing. Returns the lock if another process has it now."""
@@ -131,11 +131,11 @@ class MissingFiles:
                 self._data.lock_again()
             except BlockingIOError:
                 return [lock]
-            log.warning("Another program has deleted or replaced %s. The node has locked it again.", lock)
+            log.warning("Another program deleted or replaced %s. The node reacquired the lock.", lock)
         names = " and ".join(path.name for path in self._without_data if not self._disk.exists(path))
         if names and names not in self.warning:
-            self.warning = f"Another program has deleted {names} in {self._data.path}. No data is lost."
-            log.warning("%s A restart creates what is missing.", self.warning)
+            self.warning = f"Another program deleted {names} in {self._data.path}. No data was lost."
+            log.warning("%s Restart the node to recreate the missing files.", self.warning)
         return []
 
     # --- saving -------------------------------------------------------------------------------------------------
@@ -183,7 +183,7 @@ class MissingFiles:
             if is_own:
                 self._write_to(self._data.path)
             elif self._was_whole_at_stop:
-                log.warning("%s was deleted after the node was told to stop, so nothing is saved.", self._data.path)
+                log.warning("%s was deleted during shutdown, so its data will not be saved.", self._data.path)
             else:
                 self._set_aside()
         except OSError as error:
@@ -233,8 +233,8 @@ class MissingFiles:
         wait_for_space(folder, partial(self._disk.make_directory, folder.resolve()))
         self._contents["why.txt"] = f"{WIPED}\n".encode()
         self._write_to(folder)
-        way_back = "To use it, move the files from there one level up, in place of any log and state.db* there."
-        log.critical("%s Its data is saved in %s. A copy made earlier may lack writes. %s", WIPED, folder, way_back)
+        way_back = "To restore the saved data, move its files up one level, replacing any existing log and state.db*."
+        log.critical("%s The data was saved in %s. Earlier copies may be missing writes. %s", WIPED, folder, way_back)
 
     def _write_to(self, folder: Path) -> None:
         """Write each file that `folder` lacks. A start creates the ballast, the lock and the socket."""
@@ -246,7 +246,7 @@ class MissingFiles:
         for name, content in contents.items():
             wait_for_space(folder / name, partial(write_private, disk, folder / name, content))
         if not self.has_failed:
-            log.warning("The node has written its files again.")
+            log.warning("The node has recreated its files.")
 
     def _put_back(self, paths: list[Path], folder: Path) -> None:
         # SQLite rebuilds the -shm file. It may have removed the -wal file itself, but replaying that does no harm.
@@ -260,4 +260,6 @@ class MissingFiles:
 
     def _fail(self, error: Exception) -> None:
         self.has_failed = True
-        log.critical("%s The node could not save its data, so this disk may lack writes: %s", self.description, error)
+        log.critical(
+            "%s The node could not save its data, so writes may be missing from this disk: %s", self.description, error
+        )

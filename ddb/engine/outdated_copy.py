@@ -29,11 +29,11 @@ def refuse_outdated_copy(path: Path, disk: Disk) -> None:
             older = quote(f"{folder.name}-older")
             # The log leaves first and arrives last, so no node starts if the command is interrupted.
             raise StartupError(
-                f"The data in {path} is an older copy. The directory was replaced while its node ran, and the node "
-                f"saved its newer data in {folder}. To use that, run "
+                f"The data in {path} is an older copy. The directory was replaced while the node was running, "
+                f"and the node saved its newer data in {folder}. To use the newer data, run "
                 f"`(cd {quote(str(path.absolute()))} && mkdir {older} && cp -p identity.json {older} && "
                 f"mv log state.db* {older} && mv {newer}/state.db* . && rm {newer}/why.txt && mv -f {newer}/* . && "
-                f"rmdir {newer})` and start the node again. To give up the newer writes instead, start it once with "
+                f"rmdir {newer})` and restart the node. To discard the newer writes instead, start it once with "
                 "--accept-outdated."
             )
 

@@ -130,7 +130,7 @@ class SnapshotTransfer:
                 self._send_chunks(peer, sending)
         except FileNotFoundError:
             for peer in list(self._sendings):
-                self._give_up(peer, f"another program has deleted {self._copy_path}")
+                self._give_up(peer, f"another program deleted {self._copy_path}")
             self._drop_copy()
 
     def tick(self, now: float) -> None:
@@ -140,9 +140,9 @@ class SnapshotTransfer:
         self._retention.tick(now)
         for peer, sending in list(self._sendings.items()):
             if not self._state.is_leader:
-                self._give_up(peer, "this node does not lead any more")
+                self._give_up(peer, "this node is no longer the leader")
             elif now >= sending.deadline:
-                self._give_up(peer, "it has not answered")
+                self._give_up(peer, "timed out waiting for a response")
             elif now >= sending.probe_at and self._copy is not None:
                 # The chunks may only be slow. To send them again would make a slow link even slower.
                 sending.probe_at = now + PROBE_AFTER_S
@@ -170,7 +170,7 @@ class SnapshotTransfer:
             self._wanted_by.discard(peer)
             self._raft.snapshot_sent(peer, None)
         if peer in self._sendings:
-            self._give_up(peer, "its connection broke")
+            self._give_up(peer, "connection lost")
         if self._incoming is not None and self._incoming.chunk.src == peer and not self._incoming.is_complete:
             self._stop_receiving()
 
@@ -186,7 +186,7 @@ class SnapshotTransfer:
         write a checkpoint first if the last one is too old."""
         if self._copy is not None:
             for peer in sorted(self._wanted_by - self._sendings.keys()):
-                log.info("%r: sending the snapshot of %d to %s", self._replica, self._copy.meta.applied, peer)
+                log.info("%r: sending the snapshot at revision %d to %s", self._replica, self._copy.meta.applied, peer)
                 self._replica.narrator.sending_snapshot(peer)
                 self._sendings[peer] = _Sending(0, 0, now + SEND_TIMEOUT_S, now + PROBE_AFTER_S)
             self._wanted_by.clear()
@@ -206,7 +206,7 @@ class SnapshotTransfer:
             self._retention.pin(copy.meta.applied)
             return
         self._retention.unpin()
-        log.error("%r: no copy of the snapshot could be made: %s", self._replica, error)
+        log.error("%r: could not copy the snapshot: %s", self._replica, error)
         self._copy_retry_at = self._now + RETRY_S
 
     def _send_chunks(self, peer: str, sending: _Sending) -> None:
@@ -240,13 +240,13 @@ class SnapshotTransfer:
         if m.offset > sending.acknowledged or m.offset >= copy.size_bytes:
             sending.deadline = now + SEND_TIMEOUT_S
         if m.installed:
-            log.info("%r: %s has installed the snapshot of %d", self._replica, m.src, m.index)
+            log.info("%r: %s installed the snapshot at revision %d", self._replica, m.src, m.index)
             del self._sendings[m.src]
             self._retention.keep_for(m.src, now)
             self._raft.snapshot_sent(m.src, m.index)
             return
         if m.offset < sending.acknowledged == copy.size_bytes:
-            self._give_up(m.src, "it has refused the whole file, so that is read again here")
+            self._give_up(m.src, "the receiver rejected the file; rechecking the local snapshot")
             if not self._sendings:
                 self._drop_copy()
             self._checkpoints.verify()
@@ -262,7 +262,7 @@ class SnapshotTransfer:
         sending.acknowledged = m.offset
 
     def _give_up(self, peer: str, why: str) -> None:
-        log.warning("%r: the snapshot for %s is given up: %s", self._replica, peer, why)
+        log.warning("%r: aborted the snapshot transfer to %s: %s", self._replica, peer, why)
         del self._sendings[peer]
         self._raft.snapshot_sent(peer, None)
 
@@ -289,7 +289,7 @@ class SnapshotTransfer:
             if file is not None and file.is_complete:
                 return  # it is being verified; the sender will try again
             self._stop_receiving()
-            log.info("%r: receiving the snapshot of %d, %d bytes", self._replica, m.index, m.size)
+            log.info("%r: receiving the snapshot at revision %d (%d bytes)", self._replica, m.index, m.size)
             file = IncomingFile(self._disk, self._incoming_path, m)
             self._incoming = file
         if m.offset == file.received and not file.is_complete:
@@ -334,7 +334,9 @@ class SnapshotTransfer:
 
     def _report_full_disk(self) -> None:
         if not self.lacks_space:
-            log.error("%r: there is no space for the leader's snapshot; free some, and it continues", self._replica)
+            log.error(
+                "%r: no space for the leader's snapshot; free some disk space to resume the transfer", self._replica
+            )
         self.lacks_space = True
 
     def _acknowledge(self, m: InstallSnapshot, offset: int, installed: bool = False) -> None:
@@ -356,7 +358,7 @@ class SnapshotTransfer:
             self._install(self._incoming, meta)
 
     def _refuse(self, error: Exception | None) -> None:
-        log.error("%r: the snapshot received is of no use: %s", self._replica, error or "it is another one")
+        log.error("%r: rejected the received snapshot: %s", self._replica, error or "not the expected snapshot")
         if error is not None and _is_no_space(error.__cause__):
             self._receive_at = self._now + RECEIVE_AGAIN_S
             self._report_full_disk()
@@ -367,7 +369,7 @@ class SnapshotTransfer:
         if not self._is_useless(meta.applied) and fits:
             if not self._checkpoints.install(self._incoming_path, meta):
                 return  # the next tick tries again
-            log.info("%r: installed the snapshot of %d", self._replica, meta.applied)
+            log.info("%r: installed the snapshot at revision %d", self._replica, meta.applied)
             self._replica.narrator.installed_snapshot()
         self._stop_receiving()
         self._acknowledge(file.chunk, file.chunk.size, installed=True)
@@ -445,7 +447,7 @@ class IncomingFile:
         try:
             self._disk.fdatasync(handle)
         except OSError as error:
-            raise corrupt(self._path, f"the disk failed to keep it ({error})") from error
+            raise corrupt(self._path, f"fsync failed ({error})") from error
 
     def _close(self) -> None:
         if self._handle is not None:

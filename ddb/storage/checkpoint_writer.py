@@ -260,12 +260,12 @@ def _empty_wal(connection: sqlite3.Connection, path: Path) -> bool:
     try:
         (busy, _, _) = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         if busy:
-            logger.warning("%s is being read; its -wal file grows until that ends.", path)
+            logger.warning("%s has an active reader; its -wal file will grow until the reader finishes.", path)
         return not busy
     except sqlite3.OperationalError as error:
         if not isinstance(translated(error, path), ReadOnly):
             raise
-        logger.warning("The disk is full: %s-wal stays until some space is free.", path)
+        logger.warning("Could not truncate %s-wal because the disk is full. Free some space.", path)
         return False
 
 

@@ -45,8 +45,8 @@ RESTORING: Final = {"restoring": True}
 """The value of `Identity.founding` while `ddb restore` writes the snapshot. If a starting node finds this value, the
 restore was interrupted, and the unfinished snapshot is removed."""
 START_ANEW: Final = (
-    "Restore that file. If the other members have a majority without this node, move the whole directory away instead, "
-    "and start the node again: it joins as a new member."
+    "Restore that file. Alternatively, if the other members have a majority without this node, move the whole "
+    "directory aside and restart the node to join as a new member."
 )
 HOST_FILES: Final = frozenset(
     {
@@ -157,8 +157,8 @@ class DataDirectory:
         names = self._disk.list(self.log_path) if self._disk.exists(self.log_path) else []
         if self.identity.born and not any(name.endswith(".log") for name in names):
             raise CorruptLog(
-                f"The log of {self.path} is missing, so this node can't know what it acknowledged. Restore it, or "
-                "start the node once with --repair to set its data aside and join the cluster anew."
+                f"The log in {self.path} is missing, so this node may have lost writes that it acknowledged. Restore "
+                "the log, or start the node once with --repair to set its data aside and rejoin the cluster."
             )
 
     def change(self, **fields: Any) -> None:
@@ -175,7 +175,7 @@ class DataDirectory:
             if error.errno in NO_SPACE and self.ballast.give():
                 self.save(identity)
                 return
-            raise StartupError(f"{error.filename or self.path} can't be written: {error.strerror}.") from error
+            raise StartupError(f"Could not write {error.filename or self.path}: {error.strerror}.") from error
         self.identity = identity
 
     def note(self, seen: dict[str, tuple[str, str]]) -> None:
@@ -197,7 +197,7 @@ class DataDirectory:
             self._disk.close(self._disk.open(self.path / "secured"))
             fsync_directory(self._disk, self.path)
         except OSError as error:
-            log.warning("%s can't be written: %s.", self.path / "secured", error.strerror)
+            log.warning("Could not write %s: %s.", self.path / "secured", error.strerror)
 
     def accept(self, start: str) -> None:
         """Add `start`, the id of a run of this node that its data knows nothing of, to `Identity.starts`. The data then
@@ -300,27 +300,29 @@ def lock_directory(path: Path, disk: Disk, main_file: str) -> int:
         names = {name for name in disk.list(path) if not name.startswith((".", "set-aside-"))}
         foreign = {name for name in names if not name.endswith(".new")} - HOST_FILES
         if foreign and not names & {main_file, "log", "state.db"}:
-            message = f"The directory {path} holds other files, such as {min(foreign)}; give an empty one."
+            message = f"The directory {path} contains unrelated files, such as {min(foreign)}. Use an empty directory."
             # After `mv`, a running server creates the directory again to save its data. `ln -s` then puts a link in it.
             if saved := [name for name in disk.list(path) if name.startswith("set-aside-")]:
                 message += (
-                    f" If you moved this directory while its server ran, the newest data is in {path / max(saved)}. "
-                    "Move that folder into the new directory before you start the server there."
+                    " If you moved this directory while its server was running, the newest data is in "
+                    f"{path / max(saved)}. Move that folder into the new directory before you start the server there."
                 )
             raise StartupError(message)
         lock = disk.lock(path / "lock")
     except BlockingIOError:
         raise StartupError(
-            f"The data directory {path} is in use by another process. Stop that one, or choose another directory.",
+            f"The data directory {path} is in use by another process. Stop that process or choose another directory.",
             in_use=True,
         ) from None
     except OSError as error:
         place = error.filename or path
-        raise StartupError(f"The data directory {path} can't be used: {error.strerror} at {place}.") from error
+        raise StartupError(f"The data directory {path} can't be used: {error.strerror} ({place}).") from error
     try:
         disk.make_private(path)
     except OSError as error:
-        log.warning("Other users can read the data in %s, and this one may not change that: %s.", path, error.strerror)
+        log.warning(
+            "Could not restrict the permissions of %s: %s. Other users can read the data.", path, error.strerror
+        )
     return lock
 
 
@@ -334,22 +336,22 @@ def read_identity(path: Path, disk: Disk, new_id: Callable[[], str]) -> Identity
         format = fields.pop("format", None)
         if format != FORMAT:
             raise StartupError(
-                f"{file} has format {format}, but this version reads only {FORMAT}. Start a node there with the "
-                "version that wrote it, or a later one."
+                f"{file} has format {format}, but this version supports only format {FORMAT}. Use the version of ddb "
+                "that wrote it, or a later one."
             )
         if not is_whole:
-            raise ValueError("its checksum is wrong")
+            raise ValueError("checksum mismatch")
         fields["starts"] = tuple(fields.get("starts", ()))
         fields["seen"] = {id: (start, address) for id, (start, address) in fields.get("seen", {}).items()}
         identity = Identity(**fields)
         if type(identity.id) is not str or not identity.id:
-            raise ValueError("no id")
+            raise ValueError("missing id")
         return identity
     except FileNotFoundError:
         if disk.exists(path / "log") or disk.exists(path / "state.db"):
-            raise StartupError(f"{path} holds data but no identity.json. {START_ANEW}") from None
+            raise StartupError(f"{path} contains data but no identity.json. {START_ANEW}") from None
         return Identity(new_id())
     except OSError as error:
-        raise StartupError(f"{file} can't be read: {error}.") from error
+        raise StartupError(f"Could not read {file}: {error}.") from error
     except (AttributeError, TypeError, ValueError) as error:
-        raise CorruptIdentity(f"{file} is not a node's identity ({error}). {START_ANEW}") from error
+        raise CorruptIdentity(f"{file} is not a valid identity file ({error}). {START_ANEW}") from error

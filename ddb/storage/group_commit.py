@@ -162,7 +162,7 @@ class LogWriter:
         self._queue.put(None)
         self._thread.join(timeout_s)
         if self._thread.is_alive():
-            _log.error("the disk has not answered for %.0f s: the log is left open", timeout_s)
+            _log.error("could not close the log: the disk has not responded for %.0f s", timeout_s)
         else:
             self._log.close()
 
@@ -226,5 +226,5 @@ class LogWriter:
         """Mark the writer as failed, and report `error` to the event loop."""
         self.failed = True
         if not isinstance(error, DdbError):
-            _log.critical("the log can't be written any more: %s", error)
+            _log.critical("could not write to the log: %s", error)
         self._post(self._on_failure, error)

@@ -70,7 +70,7 @@ class Log:
             self._disk.make_directory(directory)
             self.batches = self._recover()
         except OSError as error:
-            raise StartupError(f"the log in {directory} can't be used: {error}") from error
+            raise StartupError(f"Could not open the log in {directory}: {error}.") from error
         self._segment_bytes_max = segment_bytes_max
         self._reserve_bytes = min(RESERVE_BYTES, segment_bytes_max // 4)
         # Protects `segments`, their `places`, and `base`. It is never held during an fsync, so readers don't wait for
@@ -204,9 +204,9 @@ class Log:
         this, so a restart arrives at the same state. Raises ValueError if the record does not fit the log so far."""
         if type(record) is Batch:
             if record.first != self.last[INDEX] + 1 or record.last < record.first:
-                raise ValueError(f"batch {record.first}..{record.last} after entry {self.last[INDEX]}")
+                raise ValueError(f"unexpected batch {record.first}..{record.last} after entry {self.last[INDEX]}")
             if record.term < self.last[TERM]:
-                raise ValueError(f"batch of term {record.term} after term {self.last[TERM]}")
+                raise ValueError(f"unexpected batch from term {record.term} after term {self.last[TERM]}")
             self.segments[-1].places[record.first] = (record.last, record.term, offset, line_bytes)
             self.last = (record.last, record.term)
         elif type(record) is HardState:
@@ -229,13 +229,13 @@ class Log:
 
     def _register_header(self, header: Header) -> None:
         if header.segment != self.segments[-1].number:
-            raise ValueError(f"this is segment {header.segment} under another's name")
+            raise ValueError(f"segment {header.segment} has the wrong file name")
         if len(self.segments) == 1:
             self.hard_state = header.hard_state
             self.base = header.after
             self.last = header.after
         if (header.hard_state, header.after) != (self.hard_state, self.last):
-            raise ValueError(f"it follows {header.after}, the segment before ends with {self.last}")
+            raise ValueError(f"the segment starts after {header.after}, but the previous one ends at {self.last}")
 
     def _active_segment(self) -> Segment:
         """The segment to write to: the last one, or a new one if that is full."""
@@ -290,7 +290,7 @@ class Log:
                     _, _, offset, line_bytes = place
                     return segment.payload_at(self._disk, offset, line_bytes)
             oldest = self.base[INDEX] + 1
-        raise Compacted(f"the log keeps no batch that begins at {first}; it begins at {oldest}", oldest=oldest)
+        raise Compacted(f"No batch starts at index {first}; the log starts at index {oldest}.", oldest=oldest)
 
     @contextlib.contextmanager
     def open_files(self) -> Iterator[dict[Path, int]]:

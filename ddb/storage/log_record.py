@@ -164,7 +164,7 @@ def decode(payload: bytes) -> Record:
         if "ddb" not in value:
             return state
         if value["ddb"] != FORMAT:
-            raise ValueError(f"it is of log format {value['ddb']}, and this version knows only {FORMAT}")
+            raise ValueError(f"unsupported log format {value['ddb']} (this version supports only format {FORMAT})")
         return Header(value["segment"], state, (value["after"][0], value["after"][1]))
     except (KeyError, TypeError, IndexError, RecursionError) as error:
-        raise ValueError(f"no record of a log: {payload[:80]!r}") from error
+        raise ValueError(f"invalid log record: {payload[:80]!r}") from error

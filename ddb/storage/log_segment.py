@@ -113,7 +113,7 @@ class Segment:
         """The JSON of the record at `offset`. Raises CorruptLog if its checksum or length is wrong."""
         line = line_at(disk.pread(self.handle, line_bytes, offset), 0)
         if line is None or line.end != line_bytes:
-            raise corrupt(self.path, offset, "a record that was whole before has changed")
+            raise corrupt(self.path, offset, "a previously valid record has changed on disk")
         return line.payload
 
     def is_truncated(self, disk: Disk) -> bool:
@@ -178,14 +178,14 @@ def replace_all(
 
 def disk_full(path: Path) -> ReadOnly:
     """The error that says that the disk is full."""
-    return ReadOnly(f"no space left on the disk of {path}: free some, and writing goes on by itself")
+    return ReadOnly(f"No space left on the disk containing {path}. Writes will resume once you free some space.")
 
 
 def corrupt(path: Path, offset: int, reason: str) -> CorruptLog:
     """The error that says where the log is damaged, and how to repair it."""
     return CorruptLog(
-        f"the log is damaged before records that are valid: {path}, byte {offset}: {reason}. Nothing has been changed. "
-        "Start the node once with --repair to set its data aside and join the cluster anew.",
+        f"The log is damaged: {path}, byte {offset}: {reason}. Valid records may follow, so the log was left "
+        "unchanged. Start the node once with --repair to set its data aside and rejoin the cluster.",
         file=str(path),
         offset=offset,
     )
@@ -219,25 +219,25 @@ def recover(disk: Disk, segment: Segment, take: Callable[[Record, int, int], Non
     except OSError as error:
         if error.errno not in UNREADABLE:
             raise
-        raise corrupt(path, 0, f"it can't be read ({error.strerror})") from error
+        raise corrupt(path, 0, f"read failed ({error.strerror})") from error
     segment.reserved = len(buffer)
     for line in lines(buffer):
         try:
             record = decode(line.payload)
             if (line.start == 0) is not isinstance(record, Header):
-                raise ValueError("a header begins a segment, and nothing else does")
+                raise ValueError("missing or misplaced segment header")
             take(record, line.start, line.end - line.start)
         except ValueError as error:  # the checksum is right, so this is not a write that a crash tore
             raise corrupt(path, line.start, str(error)) from error
         segment.end = line.end
     end = segment.checked = segment.end
     if end == 0:  # a segment gets its name only when its header is durable
-        raise corrupt(path, 0, "its header is not valid")
+        raise corrupt(path, 0, "invalid segment header")
     if buffer.count(FILL, end) != len(buffer) - end:  # more than line feeds follows the last valid record
         if not is_last or any(line.group > end for line in search(buffer, end)):
-            raise corrupt(path, end, "no valid record begins here")
+            raise corrupt(path, end, "invalid record")
         _log.warning(
-            "%s: the write that a crash interrupted at byte %d is dropped; it was never acknowledged", path, end
+            "%s: discarding an incomplete write at byte %d, left by a crash; it was never acknowledged", path, end
         )
         disk.truncate(handle, end)
         disk.fdatasync(handle)

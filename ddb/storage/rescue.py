@@ -155,5 +155,5 @@ def wait_for_space(path: Path, write: Callable[[], object]) -> None:
             if error.errno not in NO_SPACE:
                 raise
         if not attempt:
-            log.error("There is no space to save %s. Free some. If you kill this process, that data is lost.", path)
+            log.error("No space left to save %s. Free some disk space. Killing this process will lose the data.", path)
         time.sleep(RETRY_S)

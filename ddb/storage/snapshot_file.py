@@ -98,7 +98,7 @@ class SnapshotFile:
         for path, handle in self.open_files.items():
             with suppress(PermissionError):  # `connect` reports that
                 if not self.disk.is_at(handle, path):
-                    raise StartupError(f"Another program has deleted or replaced {path}.")
+                    raise StartupError(f"Another program deleted or replaced {path}.")
         return sqlite_snapshot.connect(self.disk, self.path)
 
     def close(self) -> None:
@@ -179,7 +179,7 @@ class SnapshotFile:
         with errors(self.path):
             found: list[End] = self._connection.execute(ENDS_AFTER, end).fetchall()
         if not all(type(ends_ms) is int and type(key) is str for ends_ms, key in found):
-            raise corrupt(self.path, "its index of the keys that expire is not what was written")
+            raise corrupt(self.path, "invalid entry in the expiry index")
         return found
 
     def has_ended(self, start: str, end: str | None, earliest_ms: int, clock_ms: int, *, by_ends: bool) -> bool:
@@ -200,7 +200,7 @@ class SnapshotFile:
     def _checked(self, key: str, fields: tuple[Any, ...]) -> Row:
         """`fields` as a row. Raises CorruptStore if their checksum, which also covers `key`, is wrong."""
         if not sqlite_snapshot.is_intact(key, fields):
-            raise corrupt(self.path, f"the row of {key!r} is not what was written")
+            raise corrupt(self.path, f"the row for key {key!r} failed its integrity check")
         return fields
 
     def begin_count(self, start: str, end: str | None, *, for_worker: bool) -> tuple[int, Callable[[int], int]]:
@@ -277,7 +277,7 @@ class SnapshotFile:
                 if kept.origin != self.meta.kept.origin or low < kept.first_id(kept.floor + 1):
                     self.meta = replace(self.meta, kept=kept)
                     oldest = kept.floor + 1
-                    raise Compacted(f"What was before revision {oldest} is not kept any more.", oldest=oldest)
+                    raise Compacted(f"The history before revision {oldest} has been compacted.", oldest=oldest)
                 return sqlite_history.read(connection, self.meta.format, kept.origin, low, high, start, end, reverse)
             finally:
                 connection.execute("ROLLBACK")

@@ -111,7 +111,7 @@ def read(
         except (AttributeError, TypeError):
             is_intact = False  # damage has changed the type of a field
         if not is_intact:
-            raise ValueError(f"what it tells of revision {rev} is not what was written")
+            raise ValueError(f"the history of revision {rev} failed its integrity check")
         found.append((id, record))
     return found
 

@@ -107,8 +107,8 @@ def expect_version() -> None:
     """Raise StartupError if SQLite is too old for ddb's statements."""
     if sqlite3.sqlite_version_info < SQLITE_OLDEST:
         raise StartupError(
-            f"ddb needs SQLite {SQLITE_OLDEST[0]}.{SQLITE_OLDEST[1]} or later, and this Python has "
-            f"{sqlite3.sqlite_version}. Update SQLite, or use another Python."
+            f"ddb needs SQLite {SQLITE_OLDEST[0]}.{SQLITE_OLDEST[1]} or later, but this Python has "
+            f"{sqlite3.sqlite_version}. Upgrade SQLite or use another Python installation."
         )
 
 
@@ -166,16 +166,16 @@ def translated(error: sqlite3.Error | ValueError, path: Path) -> Exception:
     if code in NOT_WRITTEN:
         return ReadOnly(f"The disk is full, so the snapshot {path} could not be written ({error}); free some space.")
     if kind in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED, sqlite3.SQLITE_PROTOCOL):
-        return ReadOnly(f"Another program writes to the snapshot {path}, so ddb can't ({error}); end it.")
+        return ReadOnly(f"The snapshot {path} is locked by another program ({error}). Stop that program.")
     if kind in (sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_PERM, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_AUTH):
         return not_writable(path, error)
     if kind == sqlite3.SQLITE_NOMEM or code == sqlite3.SQLITE_IOERR_NOMEM:
         return MemoryError(str(error))
     if kind == sqlite3.SQLITE_IOERR:
-        return OSError(f"The disk failed under the snapshot {path}: {error} (SQLite error {code}).")
+        return OSError(f"I/O error on the snapshot {path}: {error} (SQLite error {code}).")
     return StartupError(
-        f"SQLite {sqlite3.sqlite_version} refuses to work on the snapshot {path} ({error}). It may have been built "
-        "with low limits; try another one."
+        f"SQLite {sqlite3.sqlite_version} could not process the snapshot {path} ({error}). SQLite may have been "
+        "compiled with low limits; try a different build."
     )
 
 
@@ -201,7 +201,7 @@ def not_writable(path: Path, reason: object) -> StartupError:
     if len(os.fsencode(os.path.realpath(path))) > PATH_BYTES_MAX:
         advice = f"SQLite needs a path of at most {PATH_BYTES_MAX} bytes"
     else:  # SQLite's error does not tell these two causes apart
-        advice = "check its permissions, and how many files the process may open (`ulimit -n`)"
+        advice = "check its permissions and the open file limit (`ulimit -n`)"
     return StartupError(f"The snapshot {path} can't be opened for writing ({reason}); {advice}.")
 
 
@@ -296,11 +296,11 @@ def read_meta(connection: sqlite3.Connection, path: Path) -> Meta:
     for another format."""
     texts: dict[str, Any] = dict(connection.execute("SELECT name, value FROM meta"))
     if texts.pop("crc", None) != _meta_checksum(texts):
-        raise corrupt(path, "the checksum of its table meta is wrong")
+        raise corrupt(path, "checksum mismatch in the meta table")
     fields = {name: decode_trusted(text.encode()) for name, text in texts.items()}
     if fields.get("format") not in tuple(SCHEMAS):
         raise StartupError(
-            f"The snapshot {path} has format {texts.get('format')}, but this version of ddb reads only the formats "
+            f"The snapshot {path} has format {texts.get('format')}, but this version of ddb supports only formats "
             f"{FORMAT} and {ENDS_FORMAT}."
         )
     configuration = fields.pop("configuration")
@@ -324,7 +324,7 @@ def check_schema(connection: sqlite3.Connection, path: Path) -> None:
     schema = [sql for (sql,) in connection.execute("SELECT sql FROM sqlite_master WHERE sql IS NOT NULL")]
     (encoding,) = connection.execute("PRAGMA encoding").fetchone()
     if not set(SCHEMAS[format]).issubset(schema) or encoding != "UTF-8":
-        raise corrupt(path, "its tables are not those of a ddb snapshot")
+        raise corrupt(path, "its tables don't match ddb's schema")
 
 
 # -------------------------------------------------------------------- rows
@@ -367,7 +367,7 @@ def select_rows(
             key = fields[0]
             row: Row = fields[1:]
             if not is_intact(key, row) or (last is not None and (last >= key) is not reverse):
-                raise corrupt(path, f"the row of {key!r} is not what was written")
+                raise corrupt(path, f"the row for key {key!r} failed its integrity check")
             last = key
             yield key, row
 
@@ -392,7 +392,7 @@ def select_records(connection: sqlite3.Connection, path: Path) -> Iterator[tuple
     with errors(path):
         for name, value, crc in connection.execute("SELECT name, CAST(value AS BLOB), crc FROM ledger ORDER BY name"):
             if type(name) is not str or type(value) is not bytes or record_checksum(name, value) != crc or name <= last:
-                raise corrupt(path, f"the record {name!r} is not what was written")
+                raise corrupt(path, f"the record {name!r} failed its integrity check")
             last = name
             yield name, value
 
@@ -422,7 +422,9 @@ def verify(disk: Disk, path: Path, pause: Callable[[], None] = lambda: None) -> 
             pause()
         changes, total, _ = connection.execute(sqlite_history.TOTALS).fetchone()
         if (changes, total) != (meta.kept.change_count, meta.kept.sum):
-            raise corrupt(path, f"its history holds {changes} changes, but not the {meta.kept.change_count} written")
+            raise corrupt(
+                path, f"history checksum mismatch ({changes} changes found, {meta.kept.change_count} written)"
+            )
         ends_sum = 0
         for _, row in select_rows(connection, path, meta.format):
             if count % PAUSE_EVERY_ROWS == 0:
@@ -431,10 +433,10 @@ def verify(disk: Disk, path: Path, pause: Callable[[], None] = lambda: None) -> 
             count += 1
             ends_sum += row[ENDS] % ENDS_MODULUS
         if (digest & DIGEST_MASK, count) != (meta.digest, meta.count):
-            raise corrupt(path, f"{count} rows are sound, but they are not the {meta.count} that were written")
+            raise corrupt(path, f"digest mismatch ({count} valid rows found, {meta.count} written)")
         # A key that the index has lost would never expire.
         if ends_sum and connection.execute(INDEXED_ENDS_SUM).fetchone() != (ends_sum,):
-            raise corrupt(path, "its index of the keys that expire does not fit its rows")
+            raise corrupt(path, "the expiry index does not match the rows")
         return meta
 
 
@@ -455,7 +457,7 @@ def copy(disk: Disk, source: Path, path: Path, number: int = 0) -> Copy:
             (pages,) = reader.execute("PRAGMA page_count").fetchone()
             (page_bytes,) = reader.execute("PRAGMA page_size").fetchone()
             if disk.free_bytes(path.parent) < FREE_SPACE_FACTOR * pages * page_bytes:
-                raise ReadOnly(f"The disk has no space for a copy of the snapshot {source}; free some.")
+                raise ReadOnly(f"Not enough disk space to copy the snapshot {source}. Free some space.")
             writer.execute("PRAGMA synchronous=OFF")
             reader.backup(writer)
             writer.execute("PRAGMA journal_mode=DELETE")

@@ -81,7 +81,7 @@ def test_a_node_without_room_for_a_copy_says_so_and_tries_again_when_asked() -> 
     reader.ask(copy=1)
     reader.cluster.run(1.0)
     failure = reader.ask(copy=1)
-    assert isinstance(failure, ReadOnly) and "no space" in failure.message
+    assert isinstance(failure, ReadOnly) and "Not enough disk space" in failure.message
     reader.disk.room_bytes = None
     reader.cluster.run(10.0)
     assert reader.read(1)["size"]

@@ -201,5 +201,5 @@ def test_a_node_saves_its_data_only_when_the_deletions_have_stopped(tmp_path: Pa
         node.module, node.inherits = "deleted_slowly", True
         cluster.start()
         (node.directory / "state.db").unlink()
-        cluster.wait(lambda: "files again" in node.log or not node.alive)
+        cluster.wait(lambda: "recreated its files" in node.log or not node.alive)
         assert (tmp_path / "deleted").exists() and any(node.directory.glob("set-aside-*/log/*.log"))

@@ -174,7 +174,7 @@ def test_what_the_disk_failed_to_keep_replaces_nothing_and_is_sent_anew(
     assert receiver.offer(copied, content, 0) == [(CHUNK_BYTES, False)]
     with mock.patch.object(receiver.disk, "fdatasync", side_effect=OSError(28, "No space left on device")):
         assert receiver.offer(copied, content, CHUNK_BYTES) == []
-    assert "of no use" in caplog.text and receiver.disk.list(HOME) == ["state.db"]
+    assert "rejected the received snapshot" in caplog.text and receiver.disk.list(HOME) == ["state.db"]
     assert receiver.offer(copied, content, 2 * CHUNK_BYTES) == [], "the disk is probably still full"
     receiver.snapshots.tick(30.0)
     assert receiver.offer(copied, content, 2 * CHUNK_BYTES) == [(0, False)], "it has to begin anew"
@@ -404,7 +404,7 @@ def test_a_leader_without_room_for_a_copy_says_so_and_tries_again(caplog: pytest
     pair = Pair()
     pair.disk.room_bytes = len(pair.disk.content(HOME / "state.db"))
     pair.snapshots.work(Ready(needs_snapshot=["id2"]), 0.0)
-    assert "no space for a copy" in caplog.text and pair.disk.list(HOME) == ["state.db"]
+    assert "Not enough disk space to copy" in caplog.text and pair.disk.list(HOME) == ["state.db"]
     pair.disk.room_bytes = None
     pair.snapshots.work(Ready(), RETRY_S / 2)
     assert pair.disk.list(HOME) == ["state.db"], "not at once: each attempt reads the file"
@@ -435,7 +435,7 @@ def test_a_file_that_was_wrong_when_it_was_sent_is_refused(change: str) -> None:
         chunk = InstallSnapshot("", "", 0, 50, 0, 0, len(content), hashlib.sha256(content).hexdigest(), b"")
         file = IncomingFile(store.disk, HOME / "incoming.db", chunk)
         file.write(content, 0)
-        with pytest.raises(CorruptStore, match=r"sound|not what was written"):
+        with pytest.raises(CorruptStore, match=r"digest mismatch|failed its integrity check"):
             file.verify()
         file.drop()
 

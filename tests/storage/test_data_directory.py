@@ -117,10 +117,10 @@ def test_a_log_that_has_gone_missing_is_noticed(tmp_path: Path) -> None:
     directory.change(born=True)
     directory.expect_log()
     (directory.log_path / "00000001.log").rename(directory.log_path / "00000002.new")
-    with pytest.raises(CorruptLog, match=r"log of .* is missing"):
+    with pytest.raises(CorruptLog, match=r"log in .* is missing"):
         directory.expect_log()
     shutil.rmtree(directory.log_path)
-    with pytest.raises(CorruptLog, match=r"log of .* is missing"):
+    with pytest.raises(CorruptLog, match=r"log in .* is missing"):
         directory.expect_log()
     directory.close()
 
@@ -154,7 +154,7 @@ def test_a_directory_that_holds_something_else_is_left_alone(tmp_path: Path) -> 
     (tmp_path / "photo.jpg").touch()
     tmp_path.chmod(0o755)
     for open_it in (DataDirectory, GrantFile):
-        with pytest.raises(StartupError, match=r"holds other files, such as letter\.txt; give an empty one"):
+        with pytest.raises(StartupError, match=r"unrelated files, such as letter\.txt\. Use an empty"):
             open_it(tmp_path)
     assert tmp_path.stat().st_mode & 0o777 == 0o755
     assert {path.name for path in tmp_path.iterdir()} == {"letter.txt", "photo.jpg"}
@@ -168,7 +168,7 @@ def test_a_first_start_that_found_no_room_can_be_repeated(tmp_path: Path) -> Non
 
 def test_data_of_another_version_are_refused_with_a_way_to_keep_them(tmp_path: Path) -> None:
     (tmp_path / "identity.json").write_text('{"format": 99, "id": "a"}')
-    with pytest.raises(StartupError, match=r"has format 99.*the version that wrote it"):
+    with pytest.raises(StartupError, match=r"has format 99.*the version of ddb that wrote it"):
         DataDirectory(tmp_path)
 
 
@@ -177,7 +177,7 @@ def test_one_changed_character_of_the_identity_is_noticed(tmp_path: Path) -> Non
         data.change(cluster="c1")
     file = tmp_path / "identity.json"
     file.write_text(file.read_text().replace('"c1"', '"c2"'))
-    with pytest.raises(StartupError, match=r"checksum is wrong.*joins as a new member"):
+    with pytest.raises(StartupError, match=r"checksum mismatch.*join as a new member"):
         DataDirectory(tmp_path)
 
 

@@ -225,11 +225,11 @@ def test_the_log_can_be_closed_twice(tmp_path: Path) -> None:
 
 def test_a_directory_that_can_not_be_used_is_a_sentence(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    with pytest.raises(StartupError, match="can't be used"):
+    with pytest.raises(StartupError, match="Could not open the log"):
         Log(tmp_path / "file")
     disk = SimDisk()
     disk.fail("open", errno.EACCES)
-    with pytest.raises(StartupError, match="/data/log can't be used"):
+    with pytest.raises(StartupError, match="Could not open the log in /data/log"):
         Log(SIMULATED, disk=disk)
 
 
@@ -308,7 +308,7 @@ def test_segments_wholly_below_an_index_go_and_the_active_one_stays(tmp_path: Pa
             index, term = log.drop_below(upto)
             assert upto - 12 < index == term <= upto
         assert log.read(index + 1) == batch(index + 1, index + 1, index + 1).data
-        with pytest.raises(Compacted, match=f"begins at {index + 1}"):
+        with pytest.raises(Compacted, match=f"log starts at index {index + 1}"):
             log.read(index)
         newest = log.drop_below(1000)
         assert len(list((tmp_path / "log").iterdir())) == 1
@@ -448,7 +448,7 @@ def test_a_full_disk_keeps_the_group_and_leaves_nothing_behind() -> None:
     before = disk.content(FIRST)
     log.write(HardState(1, "n1"), [batch(1, 2)])
     for _ in range(3):
-        with pytest.raises(ReadOnly, match="no space left"):
+        with pytest.raises(ReadOnly, match="No space left"):
             log.sync()
         assert disk.content(FIRST) == before
         assert (log.last, log.hard_state) == ((0, 0), HardState())
@@ -475,7 +475,7 @@ def test_a_group_waits_for_room_for_a_new_segment() -> None:
     disk = SimDisk()
     log = Log(SIMULATED, disk=disk, segment_bytes_max=1000)
     disk.fail("pwrite", errno.ENOSPC, path="*.new")
-    with pytest.raises(ReadOnly, match="no space left"):
+    with pytest.raises(ReadOnly, match="No space left"):
         for i in range(1, 30):
             synced(log, batch(i, i))
     assert [p.name for p in disk.names if p.suffix == ".log"] == [FIRST.name] and log.last[0] == i - 1

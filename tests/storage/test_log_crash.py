@@ -217,7 +217,7 @@ def test_damage_far_into_a_segment_is_refused_though_its_successor_holds_only_a_
 def test_a_valid_record_that_does_not_follow_is_refused() -> None:
     for second, reason in [
         (batch(4, 5, 3), "batch 4..5 after entry 2"),
-        (batch(3, 3, 2), "batch of term 2 after term 3"),
+        (batch(3, 3, 2), "batch from term 2 after term 3"),
     ]:
         disk = SimDisk()
         lines: list[bytes] = []
@@ -238,7 +238,7 @@ def test_a_missing_segment_in_the_middle_is_refused() -> None:
 def test_a_segment_under_another_ones_name_is_refused() -> None:
     built = three_segments()
     built.disk.put(SECOND, built.disk.content(FIRST))
-    with pytest.raises(CorruptLog, match=r"00000002\.log, byte 0: this is segment 1 under another's name"):
+    with pytest.raises(CorruptLog, match=r"00000002\.log, byte 0: segment 1 has the wrong file name"):
         Log(DIRECTORY, disk=built.disk)
 
 
@@ -247,7 +247,7 @@ def test_segments_that_do_not_follow_from_one_another_are_refused() -> None:
     content = built.disk.content(FIRST)
     last_line = content.rindex(b"\n", 0, len(content) - 1) + 1
     built.disk.put(FIRST, content[:last_line])
-    with pytest.raises(CorruptLog, match="the segment before ends with"):
+    with pytest.raises(CorruptLog, match="the previous one ends at"):
         Log(DIRECTORY, disk=built.disk)
 
 
@@ -255,7 +255,7 @@ def test_segments_that_do_not_follow_from_one_another_are_refused() -> None:
 def test_a_last_segment_without_a_valid_header_is_refused(left: bytes) -> None:
     built = three_segments()
     built.disk.put(built.path, left)
-    with pytest.raises(CorruptLog, match="its header is not valid"):
+    with pytest.raises(CorruptLog, match="invalid segment header"):
         Log(DIRECTORY, disk=built.disk)
 
 

@@ -95,7 +95,7 @@ def with_sqlite(change: str, *argv: object) -> subprocess.CompletedProcess[str]:
 def test_a_node_does_not_start_with_an_sqlite_that_is_too_old(tmp_path: Path) -> None:
     old = "sqlite3.sqlite_version_info, sqlite3.sqlite_version = (3, 24, 0), '3.24.0'"
     done = with_sqlite(old, "node", "--data-dir", tmp_path, "--port", 0, "--repair")
-    assert done.returncode == 1 and "needs SQLite 3.25 or later, and this Python has 3.24.0" in done.stderr
+    assert done.returncode == 1 and "needs SQLite 3.25 or later, but this Python has 3.24.0" in done.stderr
     assert "damaged" not in done.stderr and "Traceback" not in done.stderr
 
 
