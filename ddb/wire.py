@@ -60,8 +60,9 @@ _ESCAPED: Final = b'"\\\n' + bytes(range(32)).replace(b"\n", b"")  # the most fr
 _ESCAPED_AS_SPACES: Final = bytes.maketrans(_ESCAPED, b" " * len(_ESCAPED))
 
 _TOO_DEEP = f"The JSON is nested more than {DEPTH_MAX} levels deep; make it flatter."
+# An `incr` can fail with this text while it is applied, so sessions store it. Never reword it (state/kv.py).
 _TOO_LONG = f"An integer has more than {DIGITS_MAX} digits; send it as a string."
-_TOO_MANY = f"The JSON has more than {VALUES_MAX} separators, so too many values; split it, or send it as a string."
+_TOO_MANY = f"The JSON has too many values (more than {VALUES_MAX} separators). Split it or send it as a string."
 _UNPAIRED = "A string holds an unpaired surrogate escape; write characters beyond U+FFFF as a pair."
 
 _Function = TypeVar("_Function")
@@ -167,14 +168,14 @@ def _decode_slowly(payload: bytes) -> Any:
     except UnicodeDecodeError:
         raise BadRequest("The message is not UTF-8; send JSON in UTF-8.") from None
     except json.JSONDecodeError as error:
-        reason = "" if error.msg == "Expecting value" else f": {error.msg}"
+        reason = "" if error.msg == "Expecting value" else ": " + re.sub("( starting)? at$", "", error.msg)
         raise BadRequest(f"The message is not valid JSON{reason} (character {start + error.pos + 1}).") from None
     except RecursionError:
         raise BadRequest(_TOO_DEEP) from None
     except ValueError:
         raise BadRequest(_TOO_LONG) from None
     if rest[end:].strip(_WHITESPACE):
-        raise BadRequest(f"After the JSON value something else follows, at character {start + end + 1}.")
+        raise BadRequest(f"Unexpected data after the JSON value, at character {start + end + 1}.")
     return value
 
 
@@ -186,7 +187,7 @@ def check_own(payload: bytes, flat: bool = False) -> None:
     is shallow, and that check is skipped.
     """
     if LF in payload:
-        raise BadRequest("A text from another node is not in one line.")
+        raise BadRequest("JSON from another node contains an unexpected line feed.")
     if BACKSLASH in payload:
         _check_surrogates(payload)
     if not flat and len(payload) > 2 * DEPTH_MAX:
@@ -243,7 +244,7 @@ def _check_depth(payload: bytes, levels: int = DEPTH_MAX) -> None:
 
 def _refuse_type(value: Any) -> Any:
     hint = " Keys must be strings: use key.decode()." if isinstance(value, bytes) else ""
-    raise BadRequest(f"A value of the type {type(value).__name__} is not JSON.{hint}")
+    raise BadRequest(f"A value of type {type(value).__name__} is not JSON serializable.{hint}")
 
 
 _ENCODER: Final = json.JSONEncoder(
@@ -416,7 +417,8 @@ class FrameBuffer:
         """The stream has ended. A frame that lacks its end is an error."""
         if self._rest and self.error is None:
             self.error = BadFrame(
-                "The stream ended inside a frame; was the length counted in bytes, and the last LF sent?"
+                "The stream ended in the middle of a frame. Check that the length is in bytes and that the frame ends "
+                "with a line feed."
             )
         return []
 
@@ -428,18 +430,18 @@ class FrameBuffer:
 
 
 def _no_line_feed(length: int) -> BadFrame:
-    return BadFrame(f"After the {length} bytes of payload a line feed must follow; count in bytes.")
+    return BadFrame(f"Expected a line feed after {length} bytes of payload. Check that the length is in bytes.")
 
 
 def _bad_length(head: bytes) -> BadFrame:
     shown = head.decode("ascii", "backslashreplace")
-    return BadFrame(f"A frame begins with its length in decimal and a line feed, not with {shown!r}.")
+    return BadFrame(f"A frame must start with a decimal length and a line feed, not {shown!r}.")
 
 
 def too_large(size: int | None, limit: int) -> TooLarge:
     """The error for a message of `size` bytes (None: not known) where `limit` bytes are allowed."""
     what = "The message" if size is None else f"A message of {size} bytes"
-    return TooLarge(f"{what} is over the limit of {limit} bytes. Send it in smaller parts.")
+    return TooLarge(f"{what} exceeds the limit of {limit} bytes. Send it in smaller parts.")
 
 
 class LineBuffer:
@@ -498,7 +500,7 @@ class LineBuffer:
 def parse_address(text: str) -> tuple[str, int]:
     """Host and port of `HOST:PORT`, `[IPV6]:PORT` or `http://HOST:PORT/`. Raises BadRequest for anything else."""
     if not isinstance(text, str):
-        raise BadRequest(f"An address is a string like HOST:PORT, not of type {type(text).__name__}.")
+        raise BadRequest(f"An address must be a string like HOST:PORT, not of type {type(text).__name__}.")
     rest = text.strip()
     if rest[:8].lower().startswith(("http://", "https://")):
         rest = rest.partition("://")[2].removesuffix("/")
@@ -511,7 +513,7 @@ def parse_address(text: str) -> tuple[str, int]:
     well_formed = well_formed and bool(host and colon) and not re.search(r"[\s/\[\]@?#\x00-\x1f\x7f]", host)
     if not (well_formed and port.isascii() and port.isdigit() and len(port) <= 5 and int(port) < 65536):
         raise BadRequest(
-            f"{text!r} is no address; give HOST:PORT, [IPV6]:PORT or http://HOST:PORT, the port below 65536."
+            f"Invalid address {text!r}. Use HOST:PORT, [IPV6]:PORT or http://HOST:PORT, with a port below 65536."
         )
     return host, int(port)
 

@@ -60,9 +60,9 @@ def test_encoding_is_idempotent(value: Any) -> None:
         (b'{"a":"\\x41"}', "not valid JSON"),
         (b'{"a":"\\u12"}', "not valid JSON"),
         (b'\xef\xbb\xbf{"a":1}', "not valid JSON"),
-        (b'{"a":1}{"b":2}', "something else follows"),
-        (b'{"a":1}\x00', "something else follows"),
-        (b' {"a":1} x', "something else follows"),
+        (b'{"a":1}{"b":2}', "Unexpected data after"),
+        (b'{"a":1}\x00', "Unexpected data after"),
+        (b' {"a":1} x', "Unexpected data after"),
         (b"[]", "not a JSON object"),
         (b'"op"', "not a JSON object"),
         (b"7", "not a JSON object"),
@@ -403,5 +403,5 @@ def test_an_address_is_taken_in_each_form(text: str, address: tuple[str, int]) -
      "ftp://host:80", "http://host:80/x", "a b:80", "u@h:80", "host:000080", "http://", "[]:80", "a/b:80"],
 )  # fmt: skip
 def test_what_is_no_address_gets_a_sentence(text: str) -> None:
-    with pytest.raises(BadRequest, match="is no address"):
+    with pytest.raises(BadRequest, match="Invalid address"):
         wire.parse_address(text)

@@ -52,7 +52,7 @@ def _look_up(host: str, port: int) -> list[SocketAddress]:
     try:
         found = socket.getaddrinfo(host or "0.0.0.0", port, type=socket.SOCK_STREAM)
     except UnicodeError:
-        raise socket.gaierror(socket.EAI_NONAME, "no host has such a name") from None
+        raise socket.gaierror(socket.EAI_NONAME, "invalid host name") from None
     return list(dict.fromkeys(SocketAddress(family, address) for family, _, _, _, address in found))
 
 
@@ -79,15 +79,15 @@ def listen_at(host: str, port: int) -> list[socket.socket]:
     own = [listener.getsockname()[0] for listener in listeners]
     if left_out:
         log.warning(
-            "%s also stands for %s, which this machine does not have. This server can only be reached at %s.",
+            "%s also resolves to %s, which this machine can't bind to. This server is reachable only at %s.",
             host,
             ", ".join(left_out),
             ", ".join(own),
         )
     elif ip_address(own[0]).is_loopback and not is_numeric(host) and "localhost" not in host.lower():
         log.warning(
-            "On this machine, %s stands for %s, so other machines can't reach this server. If they should, correct "
-            "/etc/hosts, or give --host an address that they reach.",
+            "On this machine, %s resolves to %s, so other machines can't reach this server. To allow remote "
+            "connections, fix /etc/hosts or set --host to an address they can reach.",
             host,
             ", ".join(own),
         )
@@ -120,13 +120,13 @@ def _listeners(host: str, port: int, also: Sequence[SocketAddress] = ()) -> tupl
     except (OSError, OverflowError) as error:
         fields = {}
         if getattr(error, "errno", None) == errno.EADDRINUSE:
-            advice = "Stop the program that listens there, or choose another host or port (0: any free one)."
+            advice = "Stop the program that is using the port, or choose another host or port (0 picks a free port)."
         elif isinstance(error, OverflowError | PermissionError):
-            advice = "Choose another port (0: any free one)."
+            advice = "Choose another port (0 picks a free port)."
         else:
-            advice = "That is no address of this machine, so choose another host."
+            advice = "Specify a host name or address that belongs to this machine."
             fields["wrong_host"] = True
-        message = f"Nothing can listen at {format_address(host, port)}: {why(error)}. {advice}"
+        message = f"Could not listen on {format_address(host, port)}: {why(error)}. {advice}"
         raise StartupError(message, **fields) from None
 
 

@@ -44,11 +44,11 @@ class Calls:
         """Fail all requests that were sent to `member`. The connection has broken, so their replies will never come."""
         for id in [id for id, (asked, _) in self._waiting.items() if asked == member]:
             self._waiting.pop(id)[1].fail(
-                Timeout("The leader was lost meanwhile; the change may have been made or not.")
+                Timeout("Lost the connection to the leader. The change may or may not have been applied.")
             )
 
     def expire(self, now: float) -> None:
         for id in [id for id, (_, waiter) in self._waiting.items() if waiter.reply_by <= now]:
             self._waiting.pop(id)[1].fail(
-                Timeout("The leader has not answered in time; a change may have been made or not.")
+                Timeout("Timed out waiting for the leader. The request may or may not have been executed.")
             )

@@ -51,10 +51,10 @@ from ddb.protocol.phrases import CLOSED_BY_PEER, ONLY_ENCRYPTED
 from ddb.wire import VALUES_MAX, FrameBuffer, LineBuffer, decode, decode_trusted, encode, failure, splice
 
 PLAIN_REFUSED: Final = (
-    f"This server {ONLY_ENCRYPTED}, from clients that have credentials: give ddb `--credentials FILE`, "
-    "and curl an https:// address, `--cacert FILE` and a token."
+    f"This server {ONLY_ENCRYPTED} and requires credentials. With ddb, pass `--credentials FILE`. With curl, use an "
+    "https:// address, `--cacert FILE` and a token."
 )
-INSTEAD_OF_NC: Final = " Instead of nc, use `openssl s_client -quiet -connect HOST:PORT`, and send `help`."
+INSTEAD_OF_NC: Final = " Instead of nc, use `openssl s_client -quiet -connect HOST:PORT` and send `help`."
 # Another member's first request starts with these bytes. A server admits members even when it is full.
 MEMBER: Final = b'{"op":"peer",'
 TRUE: Final = ord("t")  # every successful reply starts with `{"ok":true`, so its seventh byte tells it from an error
@@ -221,7 +221,7 @@ class ClientConnection(Connection):
             return b""
         is_member = dialect is Dialect.FRAMES and MEMBER in data[:32]
         if not is_member and not self.limiter.admit(self, self.is_local):
-            self._refuse(Overloaded("Too many connections are open here; try again later, or another node."))
+            self._refuse(Overloaded("Too many connections; try again later or use another node."))
             return b""
         return data
 
@@ -237,7 +237,7 @@ class ClientConnection(Connection):
             if record_bytes >= 4 and hello_bytes <= HELLO_BYTES_MAX:
                 self._start_tls()
             else:
-                self.end("sent too long a ClientHello")
+                self.end("TLS ClientHello too large")
         elif self.sock.getsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT) == 1:
             # The header is incomplete. Tell the kernel not to report the socket as readable until all of it has
             # arrived.
@@ -351,7 +351,7 @@ class ClientConnection(Connection):
                         if "id" in content:
                             id = encode(content["id"])
                             if len(id) > ID_BYTES_MAX:
-                                raise BadRequest(f"`id` has over {ID_BYTES_MAX} bytes; use a shorter one.")
+                                raise BadRequest(f"`id` exceeds the limit of {ID_BYTES_MAX} bytes.")
                             responder.added = b'"id":%b' % id
                         request(content, responder)
                 except DdbError as error:
@@ -512,7 +512,9 @@ class ClientConnection(Connection):
             self.user = user
             if not self.is_local and self.limiter.has_too_many(user):
                 self.finish()
-                raise Overloaded("You have more connections here than are left for all others; close some.")
+                raise Overloaded(
+                    "This user has too many open connections, leaving too few for other users. Close some of them."
+                )
 
     def hand_over(self) -> Connection:
         """Turn this connection into one between members, because the client has introduced itself as a member. Returns
@@ -564,10 +566,10 @@ class ClientConnection(Connection):
         limiter.held_bytes += held - self.held_bytes
         self.held_bytes = held
         if self._exceeds_unauthenticated_limit:
-            self._refuse(Unauthorized("Say first who you are, and then send so much."))
+            self._refuse(Unauthorized("Too much data for an unauthenticated connection. Authenticate first."))
         fair_share = limits.held_bytes_max // limits.connections_max
         if held > fair_share and limiter.held_bytes > limits.held_bytes_max and not limiter.evict_for(self):
-            self._refuse(Overloaded("Too much input waits here; send it again later, or to another node."))
+            self._refuse(Overloaded("The server's input buffers are full. Retry later or use another node."))
 
     @property
     def _exceeds_unauthenticated_limit(self) -> bool:
@@ -595,9 +597,9 @@ class ClientConnection(Connection):
         if self.idle_sweeps <= timeout_sweeps:
             return
         if self.closed or (self._blocked and self.stuck_bytes):
-            self.end("does not read its replies")
+            self.end("client is not reading replies")
         elif (self._start or (self.parser is not None and len(self.parser))) and not self._paused:
-            self._refuse(BadFrame("The rest of the message did not come in time."))
+            self._refuse(BadFrame("Timed out waiting for the rest of the message."))
 
     # -- closing
 
@@ -766,7 +768,7 @@ class LineResponder(Responder):
         # The input has ended, so this is a last line without a line feed. Unlike JSON, words that were cut off can
         # still be a request: `del user/12` would become `del user/1`.
         if connection.ended and request["op"] in operations and operations[request["op"]].action is not Action.QUERY:
-            raise BadRequest("The line may have been cut off, so nothing was done. End it with a line feed.")
+            raise BadRequest("The line may have been cut off, so nothing was done. End each request with a line feed.")
         return request
 
     def reply_with_help(self, fields: dict[str, Any]) -> None:
@@ -877,7 +879,7 @@ def attempt(work: Callable[[], object], waiter: Responder) -> None:
 def internal() -> Internal:
     """Log the exception that is being handled. Returns the error for the client."""
     reference = log_exception("a request failed")
-    return Internal(f"A bug was met; the server's log tells more under the reference {reference}.")
+    return Internal(f"Internal error. For details, search the server's log for reference {reference}.")
 
 
 def _values_bytes(message: bytes) -> int:

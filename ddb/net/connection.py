@@ -269,7 +269,7 @@ class Connection:
             on_payload(payload)
         self._recv_bytes = RECV_BULK_BYTES if self.parser.missing_bytes else RECV_BYTES
         if self.parser.error is not None:
-            self.end(f"sent something that is no frame: {self.parser.error.message}")
+            self.end(f"received an invalid frame: {self.parser.error.message}")
 
     def receive_part(self) -> None:
         """Called when bytes have arrived but there is nothing to read yet, because their TLS record is incomplete."""

@@ -21,8 +21,8 @@ UNKNOWN: Final = (
     b"This port speaks frames (LENGTH LF JSON LF), lines (JSON or words, LF) and HTTP/1.1. To learn more, send: help\n"
 )
 OTHER_PROTOCOL: Final = (
-    "This looks like HTTP or a binary protocol, but the connection speaks lines, so it is closed. An HTTP method is in "
-    "capitals. If you meant words, write the last one in double quotes."
+    "Closing the connection: it uses the line protocol, but this input looks like HTTP or binary data. HTTP methods "
+    "must be uppercase. If you meant a text command, put its last word in double quotes."
 )
 # A first line in capitals is taken for HTTP if it is longer than this, because nobody types so much.
 TYPED_BYTES_MAX: Final = 4096

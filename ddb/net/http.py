@@ -39,7 +39,7 @@ METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 # 100-continue`).
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
-_NO_REQUEST_LINE: Final = "The request line is not of the form METHOD TARGET HTTP/1.1."
+_NO_REQUEST_LINE: Final = "Invalid request line: expected METHOD TARGET HTTP/1.1."
 _REQUEST_LINE = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+) ([\x21-\x7e\x80-\xff]+) HTTP/([0-9])\.([0-9])")
 _HEADER = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+):[ \t]*+([^\x00-\x08\x0a-\x1f\x7f]*)")
 _ASCII: Final = bytes(range(128))
@@ -147,7 +147,7 @@ class HttpParser:
 
     def finish(self) -> list[Request | bytes]:
         if self.error is None and (self.head or self._input.strip(b"\r\n")):
-            self.error = HttpError(400, "The stream ended inside a request.")
+            self.error = HttpError(400, "The connection was closed in the middle of a request.")
         return []
 
     def _parse(self) -> Steps[None]:
@@ -169,7 +169,7 @@ class HttpParser:
             found = _HEAD_END.search(rest, searched)
             end = found.start() - 1 if found else len(rest)
             if end > HEAD_BYTES_MAX:
-                raise HttpError(431, f"The head of the request is over {HEAD_BYTES_MAX} bytes; send fewer headers.")
+                raise HttpError(431, f"The request headers exceed the limit of {HEAD_BYTES_MAX} bytes.")
             if found:
                 break
             # A malformed request line is refused at once, because its sender may never send a blank line.
@@ -180,7 +180,7 @@ class HttpParser:
             searched = max(0, len(rest) - 2)
             yield
         if rest[max(0, end) : end + 4] != b"\r\n\r\n":
-            raise HttpError(400, "Lines of an HTTP head end with CR LF, not with LF alone.")
+            raise HttpError(400, "HTTP header lines must end with CRLF, not a bare LF.")
         head = parse_head(bytes(rest[:end]))
         _refuse_foreign_host(head, self._host_names)
         del rest[: end + 4]
@@ -193,17 +193,17 @@ class HttpParser:
         body_bytes = 0
         if coding is not None:
             if length is not None or head.minor == 0:
-                raise HttpError(400, "Send either Content-Length or, in HTTP/1.1 only, Transfer-Encoding.")
+                raise HttpError(400, "Transfer-Encoding requires HTTP/1.1 and can't be combined with Content-Length.")
             if coding.lower() != "chunked":
-                raise HttpError(501, "The only transfer coding known here is chunked.")
+                raise HttpError(501, "Unsupported Transfer-Encoding; only chunked is supported.")
         elif length is not None:
             if not (length.isascii() and length.isdigit() and len(length) < 20):
-                raise HttpError(400, "Content-Length must be one decimal number.")
+                raise HttpError(400, "Content-Length must be a single decimal number.")
             body_bytes = int(length)
             if body_bytes > self._body_bytes_max:
                 raise too_large(body_bytes, self._body_bytes_max)
         elif self._needs_length and head.method in ("PUT", "POST", "PATCH"):
-            raise HttpError(411, f"A {head.method} needs Content-Length, or Transfer-Encoding: chunked.")
+            raise HttpError(411, f"A {head.method} request requires Content-Length or Transfer-Encoding: chunked.")
         if head.headers.get("expect", "").lower() == "100-continue" and head.minor > 0 and not self._input:
             self._out.append(CONTINUE)
         return (yield from self._chunked() if coding is not None else self._take(body_bytes))
@@ -221,7 +221,7 @@ class HttpParser:
         while True:
             matched = _CHUNK_SIZE.fullmatch((yield from self._line()))
             if matched is None:
-                raise HttpError(400, "A chunk begins with its size in hexadecimal.")
+                raise HttpError(400, "Invalid chunk size: expected a hexadecimal number.")
             size = int(matched[1], 16)
             if len(self._chunks) + size > self._body_bytes_max:
                 raise too_large(None, self._body_bytes_max)
@@ -232,7 +232,7 @@ class HttpParser:
                 return body
             chunk = yield from self._take(size + 2)
             if not chunk.endswith(b"\r\n"):
-                raise HttpError(400, "After the bytes of a chunk CR LF must follow.")
+                raise HttpError(400, "Missing CRLF after the chunk data.")
             self._chunks += memoryview(chunk)[:-2]
 
     def _skip_trailers(self) -> Steps[None]:
@@ -241,15 +241,17 @@ class HttpParser:
         while line := (yield from self._line()):
             size += len(line)
             if size > HEAD_BYTES_MAX:
-                raise HttpError(431, f"The trailers are over {HEAD_BYTES_MAX} bytes; send fewer.")
+                raise HttpError(431, f"The trailers exceed the limit of {HEAD_BYTES_MAX} bytes.")
             if _HEADER.fullmatch(line) is None:
-                raise HttpError(400, "A trailer is not of the form NAME: VALUE.")
+                raise HttpError(400, "Invalid trailer: expected NAME: VALUE.")
 
     def _line(self) -> Steps[bytes]:
         """The next line between chunks, without its CR LF."""
         while (end := self._input.find(b"\r\n", 0, CHUNK_LINE_BYTES_MAX)) < 0:
             if len(self._input) >= CHUNK_LINE_BYTES_MAX or b"\n" in self._input:
-                raise HttpError(400, f"A line between chunks has {CHUNK_LINE_BYTES_MAX} bytes at most, with CR LF.")
+                raise HttpError(
+                    400, f"A chunk header or trailer must end with CRLF within {CHUNK_LINE_BYTES_MAX} bytes."
+                )
             yield
         line = bytes(self._input[:end])
         del self._input[: end + 2]
@@ -269,9 +271,9 @@ def parse_head(head: bytes) -> Request:
     except UnicodeDecodeError:  # curl and some libraries send UTF-8 as it was typed
         target = quote_from_bytes(matched[2], _ASCII)
     if matched[3] != b"1":
-        raise HttpError(505, "Only HTTP/1.1 and HTTP/1.0 are spoken here.")
+        raise HttpError(505, "Only HTTP/1.1 and HTTP/1.0 are supported.")
     if method not in METHODS:
-        raise HttpError(501, f"The method {method[:40]} is not known here.")
+        raise HttpError(501, f"Unknown HTTP method {method[:40]}.")
     minor = min(int(matched[4]), 1)
     headers = _parse_headers(lines)
     if minor and "host" not in headers:
@@ -288,18 +290,18 @@ def parse_head(head: bytes) -> Request:
 
 def _parse_headers(lines: list[bytes]) -> dict[str, str]:
     if len(lines) > HEADERS_MAX:
-        raise HttpError(431, f"More than {HEADERS_MAX} headers; send fewer.")
+        raise HttpError(431, f"Too many headers; the limit is {HEADERS_MAX}.")
     headers: dict[str, str] = {}
     for line in lines:
         matched = _HEADER.fullmatch(line)
         if matched is None:
-            raise HttpError(400, "A header is not of the form NAME: VALUE.")
+            raise HttpError(400, "Invalid header: expected NAME: VALUE.")
         name = matched[1].decode().lower()
         value = matched[2].decode("latin-1").rstrip(" \t")
         if name not in headers:
             headers[name] = value
         elif name in ("content-length", "transfer-encoding", "host"):
-            raise HttpError(400, f"The header {name} may stand only once.")
+            raise HttpError(400, f"Duplicate {name.title()} header.")
         else:
             headers[name] += ", " + value
     return headers
@@ -314,7 +316,7 @@ def _refuse_foreign_host(request: Request, host_names: Collection[str]) -> None:
     """
     host = request.headers.get("host")
     if host is not None and not _is_own(host, host_names):
-        raise Forbidden(f"This server is not called {host[:260]!r}; if it is, start it with --allow-host NAME.")
+        raise Forbidden(f"Host {host[:260]!r} is not allowed. To allow it, start the server with --allow-host NAME.")
 
 
 def _is_own(host: str, host_names: Collection[str]) -> bool:
@@ -335,13 +337,13 @@ def _split_target(target: str) -> tuple[str, dict[str, str]]:
     """Split a request target like `/kv?prefix=a` into its path and its decoded query (RFC 9112 §3.2)."""
     path, _, query = target.partition("?")
     if "#" in target or not (path.startswith("/") or path == "*"):
-        raise HttpError(400, "The request target must begin with a slash, and have no fragment; encode # as %23.")
+        raise HttpError(400, "The request target must start with a slash and contain no fragment. Encode # as %23.")
     try:
         return path, dict(parse_qsl(query, keep_blank_values=True, errors="strict", max_num_fields=100))
     except UnicodeDecodeError:
-        raise HttpError(400, "The query is not UTF-8; send its text as percent-encoded UTF-8.") from None
+        raise HttpError(400, "The query string is not UTF-8. Use percent-encoded UTF-8.") from None
     except ValueError:
-        raise HttpError(400, "The query is not of the form NAME=VALUE&…, percent-encoded UTF-8.") from None
+        raise HttpError(400, "Invalid query string: expected NAME=VALUE&… in percent-encoded UTF-8.") from None
 
 
 # ------------------------------------------------------ responses to bytes

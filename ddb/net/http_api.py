@@ -163,16 +163,18 @@ def translate(routes: Routes, request: Request, allow_hosts: Collection[str] = (
     if request.method == "OPTIONS":  # load balancers send OPTIONS as a health check, to any path
         return Response(204, headers=(("Allow", _allowed(methods)),))
     if not fits:
-        raise NotFound(404, f"Nothing is at {path[:200]}. There is {', '.join(sorted(routes))}: see docs/http.md.")
+        raise NotFound(404, f"Unknown path {path[:200]}. Valid paths: {', '.join(sorted(routes))}. See docs/http.md.")
     method = "GET" if request.method == "HEAD" else request.method
     handler = methods.get(method)
     if handler is None:
-        error = HttpError(405, f"{request.method} is not possible at {path[:200]}; use {_allowed(methods)}.")
+        error = HttpError(
+            405, f"Method {request.method} is not allowed for {path[:200]}. Allowed: {_allowed(methods)}."
+        )
         return Response(405, failure(error), headers=(("Allow", _allowed(methods)),))
     if method != "GET":
         refuse_foreign_origin(request, allow_hosts)
         if _CODING.search(request.headers.get("content-encoding", "")):  # RFC 9110 §12.5.3
-            error = HttpError(415, "ddb does not unpack a body; send it without Content-Encoding.")
+            error = HttpError(415, "Compressed bodies are not supported. Send the body without Content-Encoding.")
             return Response(415, failure(error), headers=(("Accept-Encoding", "identity"),))
         _refuse_ignored(request)
     elif request.method == "HEAD" and path in ("/watch", "/trace"):
@@ -197,7 +199,9 @@ def refuse_foreign_origin(request: Request, allow_hosts: Collection[str]) -> Non
         return
     host = host_of(origin)
     if host != request.headers.get("host") and not {host, host.partition(":")[0]} & set(map(str.lower, allow_hosts)):
-        raise Forbidden(f"A page of {host[:260]!r} may change nothing here; if it should, use --allow-host NAME.")
+        raise Forbidden(
+            f"Cross-origin writes from {host[:260]!r} are not allowed. To allow them, use --allow-host NAME."
+        )
 
 
 def _refuse_ignored(request: Request) -> None:
@@ -205,7 +209,7 @@ def _refuse_ignored(request: Request) -> None:
     value. Carrying it out anyway would overwrite data that the client meant to keep."""
     headers = request.headers
     if "content-range" in headers:  # RFC 9110 §14.5
-        raise BadRequest("ddb writes only whole values; send the request without Content-Range.")
+        raise BadRequest("Partial writes are not supported. Send the whole value without Content-Range.")
     is_rpc = request.path == "/rpc"
     # HTTP applies these conditions only to reads, so a write may ignore them (RFC 9110 §13.1.3, §13.1.5).
     harmless = {"if-modified-since", "if-range"}
@@ -220,7 +224,10 @@ def _refuse_ignored(request: Request) -> None:
     ignored += [f"`{name}` in the body" for name in _names_in_unused_body(request) if ddb_word(name)]
     if ignored:
         instead = "`if` in the body" if is_rpc else 'the header If-Match: "REV" or If-None-Match: *'
-        raise BadRequest(f"{min(ignored)} has no effect here, so nothing was done; for a condition, use {instead}.")
+        raise BadRequest(
+            f"{min(ignored)} is not supported for this request, so nothing was done. For a conditional write, use "
+            f"{instead}."
+        )
 
 
 def _names_in_unused_body(request: Request) -> list[str]:
@@ -253,7 +260,9 @@ def check_unused(native: NativeRequest, operation: Operation) -> list[str]:
         name, meant = found
         place = "query" if meant in FIELDS and not is_rpc else "body"
         instead = "the header If-Match" if meant == "if" and not is_rpc else f"`{meant}` in the {place}"
-        raise BadRequest(f"{places[name]} has no effect here, so nothing was done. Did you mean {instead}?")
+        raise BadRequest(
+            f"{places[name]} is not supported for this request, so nothing was done. Did you mean {instead}?"
+        )
     return unused
 
 
@@ -342,7 +351,7 @@ def delete_range(request: Request) -> NativeRequest:
     """Delete all keys in a range. The operation takes no condition, so the service refuses a request with one."""
     content = {"op": "delete_range", **_query(request, *OPERATIONS["delete_range"].fields)}
     if content.get("prefix") == "" and "start" not in content:
-        raise BadRequest("The `prefix` is empty, perhaps by mistake. To delete all keys, write `start=`.")
+        raise BadRequest("`prefix` must not be empty. If you really want to delete all keys, use `start=`.")
     return _write(request, content, lambda reply, _: Response(200, reply))
 
 
@@ -377,7 +386,7 @@ def _write(
     if (tag := request.headers.get("if-match")) is not None:
         revisions = _revisions(tag)
         if tag != "*" and not revisions:
-            raise HttpError(412, 'No key has this ETag. It is a revision in double quotes: If-Match: "7".')
+            raise HttpError(412, 'Invalid ETag. Use a revision in double quotes, as in If-Match: "7".')
         conditions.append({"exists": True} if tag == "*" else {"rev": revisions[0]})
         if len(revisions) > 1:
             content[ANY_REV] = tuple(revisions)
@@ -385,7 +394,7 @@ def _write(
         # If-None-Match also accepts weak tags like W/"7", so drop the W/ (RFC 9110 §13.1.2).
         revisions = _revisions(tag.replace('W/"', '"'))
         if tag != "*" and not (revisions and _ANY_ETAGS.fullmatch(tag)):
-            raise BadRequest('If-None-Match is * for a write, or revisions in double quotes: If-None-Match: "7".')
+            raise BadRequest('On a write, If-None-Match must be * or a list of quoted revisions, such as "7".')
         conditions += [{"exists": False}] if tag == "*" else [{"rev": rev, "op": "!="} for rev in revisions]
     if conditions:
         content["if"] = conditions
@@ -398,21 +407,21 @@ def _value(request: Request) -> Any:
     content_type = request.headers.get("content-type", "").lower()
     kind = content_type.partition(";")[0].strip()
     if kind in REFUSED_TYPES:
-        raise HttpError(415, f"A PUT stores its body as the whole value; send the value itself, not {kind}.")
+        raise HttpError(415, f"Content-Type {kind} is not supported. Send the value itself as the PUT body.")
     if kind == JSON_TYPE or kind.endswith("+json"):
         return decode_value(request.body)
     try:
         text = request.body.decode()
     except UnicodeDecodeError:
         raise BadRequest(
-            'The body is not UTF-8. To store bytes, send {"$b64":"…"}, with their base64, as Content-Type: '
-            "application/json."
+            'The body is not UTF-8. To store binary data, encode it in base64 and send {"$b64":"…"} with '
+            "Content-Type: application/json."
         ) from None
     charset = found[1] if (found := _CHARSET.search(content_type)) else "utf-8"
     # Refuse UTF-16 and UTF-32: read as UTF-8, they would be stored with zero bytes between the letters. Ignore other
     # charsets, because some libraries label all text as ISO-8859-1.
     if charset not in ("utf-8", "utf8") and charset.startswith(("utf", "ucs")):
-        raise HttpError(415, f"ddb reads text as UTF-8, not as {charset[:60]}; send it with charset=utf-8.")
+        raise HttpError(415, f"Unsupported charset {charset[:60]}. Send the text as UTF-8, with charset=utf-8.")
     return text
 
 
@@ -435,7 +444,7 @@ def _revisions(tags: str) -> list[int]:
 
 
 def _no_key(key: str) -> NotFound:
-    return NotFound(404, f"No key {key!r} is here.")
+    return NotFound(404, f"Key {key!r} does not exist.")
 
 
 def _query(request: Request, *names: str) -> dict[str, Any]:
@@ -459,7 +468,7 @@ def _time(text: str, name: str) -> Any:
         return _number(text, name)
     except BadRequest:
         if (time_s := seconds_in(text)) is None:
-            raise BadRequest(f"`{name}` must be a number of seconds, or {A_TIME}.") from None
+            raise BadRequest(f"`{name}` must be a number of seconds or {A_TIME}.") from None
         return time_s
 
 

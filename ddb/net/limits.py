@@ -32,8 +32,8 @@ RESERVED_MAX: Final = 8  # this many connections to the Unix socket are served e
 DESCRIPTORS_KEPT: Final = 128
 WARNING_EVERY_S: Final = 60.0
 FULL: Final = (
-    "all %d connections are taken, so new clients wait or are refused (%d refused since the start); "
-    "look for a program that does not close its connections, or raise `ulimit -n`"
+    "all %d connection slots are in use, so new clients must wait or are refused (%d refused since startup); check "
+    "for a client that leaks connections, or raise `ulimit -n`"
 )
 
 
@@ -168,7 +168,7 @@ class Limiter(Generic[C]):
             is_slow = connection.stuck_bytes > RECV_BYTES
             if connection.user == newest.user and not is_slow:
                 return False
-            connection.end("does not read its replies" if is_slow else "evicted")
+            connection.end("client is not reading replies" if is_slow else "evicted")
             if self.held_bytes <= self.limits.held_bytes_max * 7 // 8:
                 break
         return True

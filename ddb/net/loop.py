@@ -385,9 +385,9 @@ class Loop:
         """The handler of `who` has raised `error`. End only that connection, unless the whole state may be wrong."""
         if isinstance(error, InvariantError | Fatal):
             raise error
-        log_exception("a failure in the handler of %s", who)
+        log_exception("unhandled exception in the handler for %s", who)
         if isinstance(who, Connection):
-            who.end("failed here")
+            who.end("internal error")
 
     def on_events(self, mask: int) -> None:
         """Another thread has woken the loop."""

@@ -37,7 +37,7 @@ ACCEPTS_A_TURN: Final = 64
 ACCEPT_PAUSE_S: Final = 0.25
 SWEEP_S: Final = 10.0  # how often the server looks for idle and stalled connections
 AUTHENTICATION_TIMEOUT_S: Final = 10.0
-CANNOT_ACCEPT: Final = "no connection can be accepted for now: %s; raise `ulimit -n`"
+CANNOT_ACCEPT: Final = "could not accept a connection: %s; raise `ulimit -n`"
 OUT_OF_RESOURCES: Final = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
@@ -157,7 +157,7 @@ class Server:
                 plain_members=self._plain_members,
             )
         except OSError as error:
-            log.info("the connection with %s could not be served: %s", peer, error)
+            log.info("could not set up the connection with %s: %s", peer, error)
             sock.close()
         else:
             self.limiter.add(connection)
@@ -193,12 +193,12 @@ class Server:
     def end_plain(self) -> None:
         """Close all connections without TLS, which is required from now on. Pending replies are still sent."""
         for member in list(self._plain_members):
-            member.end("is not encrypted")
+            member.end("encryption is now required")
         for connection in list(self.connections):
             if connection.is_encrypted:
                 continue
             if connection.stream is not None:
-                connection.end("is not encrypted")
+                connection.end("encryption is now required")
             elif connection.parser is not None:  # a client that has sent nothing yet may still start TLS
                 connection.finish()
 
@@ -236,6 +236,6 @@ def _unix_listener(path: Path) -> socket.socket | None:
         sock.listen(BACKLOG)
         return sock
     except OSError as error:
-        log.warning("There is no socket for local programs at %s: %s.", path, error.strerror or error)
+        log.warning("Could not create the Unix socket %s: %s.", path, error.strerror or error)
         sock.close()
         return None

@@ -134,11 +134,11 @@ def decode_batch(data: bytes) -> Batch:
             if len(data) > count * LONG_ENTRY_BYTES and wire.BACKSLASH not in data:
                 _quote_strings(commands)
         if not (type(first) is type(last) is type(term) is type(at_ms) is int and count and last - first + 1 == count):
-            raise ValueError("its numbers don't fit together")
+            raise ValueError("invalid or inconsistent header fields")
         if not (first > 0 and last < WHOLE_MAX and 0 <= term < WHOLE_MAX and 0 <= at_ms < WHOLE_MAX):
-            raise ValueError("its numbers are out of bounds")
+            raise ValueError("index, term or timestamp out of range")
     except (KeyError, TypeError, ValueError) as error:
-        raise BadRequest(f"this is not a batch of log entries: {_short_repr(error)}") from None
+        raise BadRequest(f"invalid batch of log entries: {_short_repr(error)}") from None
     return Batch(first, last, term, data, at_ms, commands, config)
 
 
@@ -220,14 +220,14 @@ def decode_message(payload: bytes, src: str, dst: str) -> Message:
         if payload.startswith(b'{"m":"install",'):
             head, _, data = payload.partition(b',"data":"')
             if not data.endswith(b'"}'):
-                raise ValueError("it carries no data")
+                raise ValueError("missing snapshot data")
             return _decode_fields(wire.decode_trusted(head + b"}"), src, dst, binascii.unhexlify(memoryview(data)[:-2]))
         value = wire.decode_trusted(payload)
         if type(value) is not dict:
-            raise ValueError("it is no JSON object")
+            raise ValueError("expected a JSON object")
         return _decode_fields(value, src, dst)
     except (KeyError, TypeError, ValueError, IndexError, AttributeError) as error:
-        raise BadRequest(f"a peer sent a message that can't be read: {_short_repr(error)}") from None
+        raise BadRequest(f"invalid message from a peer: {_short_repr(error)}") from None
 
 
 def _encode_append(m: Append) -> bytes:
@@ -258,7 +258,7 @@ def _encode_append(m: Append) -> bytes:
 
 def _decode_append(payload: bytes, src: str, dst: str) -> Append:
     if wire.LF in payload:
-        raise ValueError("it is not in one line")  # the batches go into the log file, which has one record per line
+        raise ValueError("unexpected line feed")  # the batches go into the log file, which has one record per line
     if plain := _PLAIN_APPEND.match(payload):
         term, prev_index, prev_term, commit, round_, size = map(int, plain.groups(b"0"))
         begin = plain.end()
@@ -283,7 +283,7 @@ def _decode_forward(payload: bytes, src: str, dst: str) -> Forward:
     value, entries = _split_sized_list(payload, b"entries")
     deadlines_ms = tuple(map(_whole, value["deadlines"]))
     if len(deadlines_ms) != len(entries):
-        raise ValueError("it has not a deadline for each entry")
+        raise ValueError("expected one deadline per entry")
     commands = tuple(map(wire.decode_trusted, entries))
     is_small = value.get("small") is True
     return Forward(src, dst, _whole(value["term"]), _whole(value["ticket"]), deadlines_ms, entries, commands, is_small)
@@ -310,7 +310,7 @@ def _split_sized_list(payload: bytes, name: bytes) -> tuple[dict[str, Any], tupl
         texts.append(payload[position : position + size])
         position += size + 1  # skip the comma or the closing bracket after the item
     if payload[position - bool(texts) :] != b"]}":
-        raise ValueError("its sizes don't fit")
+        raise ValueError("the declared sizes don't match the payload")
     return value, tuple(texts)
 
 
@@ -319,7 +319,7 @@ def _split_sized_list(payload: bytes, name: bytes) -> tuple[dict[str, Any], tupl
 
 def _whole(value: Any, bound: int = WHOLE_MAX) -> int:
     if type(value) is not int or not 0 <= value < bound:
-        raise ValueError(f"{_short_repr(value)} is no whole number below {bound}")
+        raise ValueError(f"expected a non-negative integer below {bound}, got {_short_repr(value)}")
     return value
 
 
@@ -337,7 +337,7 @@ def _encode_digest(digest: Digest) -> bytes:
 def _of_type(cls: type[Any]) -> Callable[[Any], Any]:
     def checked(value: Any) -> Any:
         if type(value) is not cls:
-            raise ValueError(f"{_short_repr(value)} is no {cls.__name__}")
+            raise ValueError(f"expected {cls.__name__}, got {_short_repr(value)}")
         return value
 
     return checked
@@ -384,9 +384,9 @@ def _decode_fields(value: dict[str, Any], src: str, dst: str, *data: bytes) -> M
     chunk has `data`."""
     cls = _KINDS.get(value["m"])
     if cls is None:
-        raise ValueError(f"{_short_repr(value['m'])} is no kind of message that is known here")
+        raise ValueError(f"unknown message type {_short_repr(value['m'])}")
     if cls is ElectionReply and value["answer"] not in ("leader", "alive", "yield"):
-        raise ValueError(f"{_short_repr(value['answer'])} does not say whether one may stand")
+        raise ValueError(f"invalid election reply {_short_repr(value['answer'])}")
     values = {name: check(value[name]) for name, check in _FIELDS[cls].items() if name in value}
     if data:
         values["data"] = data[0]

@@ -32,9 +32,9 @@ _BEGINS_WITH_IF: Final = re.compile(r"[Ii]f[-_A-Z]|IF[-_]")
 _NO_LETTER: Final = re.compile(r"[\W_]+")
 _LISTS: Final = {"txn": ("then", "else"), "batch": ("ops",)}  # the fields that hold an op's nested operations
 _ADVICE: Final = {
-    "if": 'ddb\'s word for a condition is `if`, on the whole request, as in "if":{"key":"a","rev":12}',
-    "then": "ddb's word for the operations that run if the conditions hold is `then`, in a txn",
-    "else": "ddb's word for the operations that run if a condition fails is `else`, in a txn",
+    "if": 'Put conditions in the top-level field `if`, as in "if":{"key":"a","rev":12}',
+    "then": "To run operations when the conditions hold, use `then` in a txn",
+    "else": "To run operations when a condition fails, use `else` in a txn",
 }
 
 
@@ -63,14 +63,14 @@ def refuse_restraint(op: str, name: str, value: Any) -> None:
     word = _NO_LETTER.sub("", name[:NAME_MAX]).lower()
     is_off = value in (False, "false", "0")
     if word == "dryrun" and not is_off:
-        advice = "a write has no dry run, so read the keys first"
+        advice = "There is no dry run for writes; read the keys first instead"
     elif word in ("overwrite", "replace") and is_off:
-        advice = 'to keep a value, use the condition "if":{"exists":false}, or the header If-None-Match: *'
+        advice = 'To avoid overwriting a value, use "if":{"exists":false} or the header If-None-Match: *'
     elif (op, word) == ("delete_range", "limit"):
-        advice = "it deletes its whole range, so give it an `end`"
+        advice = "To delete fewer keys, narrow the range with `end`"
     else:
         return
-    raise BadRequest(f"`{name}` has no effect in this {op}, so nothing was done; {advice}.")
+    raise BadRequest(f"`{name}` is not supported in this {op}, so nothing was done. {advice}.")
 
 
 def refuse_foreign(write: dict[str, Any], names: Iterable[str]) -> None:
@@ -89,4 +89,4 @@ def refuse_foreign(write: dict[str, Any], names: Iterable[str]) -> None:
         if word is None and _is_condition(write[name]):
             word = "if"
         if word is not None:
-            raise BadRequest(f"`{name}` has no effect in this {op}, so nothing was done; {_ADVICE[word]}.")
+            raise BadRequest(f"`{name}` is not supported in this {op}, so nothing was done. {_ADVICE[word]}.")

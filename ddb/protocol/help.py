@@ -19,10 +19,11 @@ from ddb.protocol.operations import COMMON_FIELDS, ORDER_FIELDS, SESSION_FIELDS,
 from ddb.protocol.phrases import NO_OPERATION
 from ddb.protocol.spelling import suggestion
 
-INTRODUCTION: Final = "Send one request on each line, in words or in JSON. Give more fields as name=value."
+INTRODUCTION: Final = "Send one request per line, as words or JSON. Add optional fields as name=value."
 SECURED: Final = (
     "This cluster is secured. Send `auth TOKEN` within 10 seconds of connecting. The token is in your credentials file."
 )
+COLUMNS: Final = 80  # only examples may be wider, because a request must be pasted as one line
 
 Entry = dict[str, Any]
 
@@ -58,7 +59,7 @@ class Help:
         if about is None:
             entries = list(self.entries.values())
         elif type(about) is not str:
-            raise BadRequest('`about` is the name of an operation, like "status".')
+            raise BadRequest('`about` must be the name of an operation, like "status".')
         elif (op := words.ALIASES.get(about, about)) in self.entries:
             entries = [self.entries[op]]
         else:
@@ -76,8 +77,8 @@ class Help:
         if type(op) is not str:
             return BadRequest('The request needs an `op`, a string like "get". {"op":"help"} lists the operations.')
         if op.lower() in ("quit", "exit"):
-            return BadRequest("There is no operation for leaving. Hang up: in `nc`, press Ctrl-C.")
-        case = " Operations are in lower case." if op != op.lower() else ""
+            return BadRequest("To quit, close the connection: in `nc`, press Ctrl-C.")
+        case = " Operation names are lowercase." if op != op.lower() else ""
         return BadRequest(f"{NO_OPERATION} {op[:60]!r}.{self.suggestion(op)}{case} `help` lists them all.")
 
 
@@ -86,7 +87,7 @@ def as_text(reply: dict[str, Any]) -> str:
     entries = reply["operations"]
     lines = _explanation(entries[0]) if len(entries) == 1 else _overview(entries)
     if "hint" in reply:
-        lines += ["", reply["hint"]]
+        lines += ["", *textwrap.wrap(reply["hint"], COLUMNS)]
     return "".join(f"{line}\n" for line in lines)
 
 
@@ -101,17 +102,17 @@ def _overview(entries: list[Entry]) -> list[str]:
     lines.append("")
     for topic in others:
         names = " ".join(entry["op"] for entry in entries if entry["topic"] == topic)
-        lines += textwrap.wrap(names, 100, initial_indent=f"  {topic + ':':<16}", subsequent_indent=" " * 18)
-    return [*lines, "", f"`help {entries[0]['op']}` shows the fields of an operation, and an example."]
+        lines += textwrap.wrap(names, COLUMNS, initial_indent=f"  {topic + ':':<16}", subsequent_indent=" " * 18)
+    return [*lines, "", f"For an operation's fields and an example, add its name: `help {entries[0]['op']}`."]
 
 
 def _explanation(entry: Entry) -> list[str]:
     lines = [entry["usage"], entry["summary"], ""]
     for field in entry["fields"]:
-        lines.append(f"  {field['name']:<11} {field['meaning']}")
+        lines.append(f"  {field['name']:<12} {field['meaning']}")
     if entry["fields"]:
         lines.append("")
-    return [*lines, "For example, in words and in JSON:", f"  {entry['words']}", f"  {_example(entry)}"]
+    return [*lines, "Example, as words and as JSON:", f"  {entry['words']}", f"  {_example(entry)}"]
 
 
 def _example(entry: Entry) -> str:

@@ -108,7 +108,7 @@ class Configuration:
             texts += [member.id, member.name, member.address]
         bools = [secured, *(member.voter for member in members)]
         if {*map(type, texts)} != {str} or {*map(type, bools)} != {bool} or type(level) is not int:
-            raise TypeError("a field of the configuration is of the wrong type")
+            raise TypeError("a configuration field has the wrong type")
         return config
 
 

@@ -136,9 +136,9 @@ _KEYS: Final = {
     ),
     "get": _read(Who.BY_KEYS).described("Read a key.", "KEY rev? brief? read? max_lag?", "city"),
     "delete": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(
-        "Delete a key. In words, `del` does the same.", "KEY if?", "city"
+        "Delete a key. Text alias: `del`.", "KEY if?", "city"
     ),
-    "incr": _write(Who.BY_KEYS, Retry.IN_SESSION).described("Add to the integer in a key.", "KEY BY? ttl?", "visits 5"),
+    "incr": _write(Who.BY_KEYS, Retry.IN_SESSION).described("Increment an integer value.", "KEY BY? ttl?", "visits 5"),
     "scan": _read(Who.BY_KEYS).described(
         "List a range of keys with their values.",
         "PREFIX? start? end? limit? reverse? keys_only? rev? read? max_lag?",
@@ -148,7 +148,7 @@ _KEYS: Final = {
         "Count the keys in a range.", "PREFIX? start? end? rev? read? max_lag?", "user/"
     ),
     "watch": _query(Who.BY_KEYS, Retry.NEVER, takes_user=True).described(
-        "Send each change from now on, until you hang up.", "PREFIX? key? from? queue? keys_only?", "user/"
+        "Stream changes until you disconnect.", "PREFIX? key? from? queue? keys_only?", "user/"
     ),
     "history": _read(Who.BY_KEYS).described(
         "List past changes.", "KEY? prefix? from? to? limit? reverse? previous? read? max_lag?", "city"
@@ -156,17 +156,17 @@ _KEYS: Final = {
 }
 _MANY_KEYS: Final = {
     "batch": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
-        "Apply several puts and deletes, all or none.",
+        "Apply several puts and deletes atomically.",
         "OPS",
         '[{"op":"put","key":"a","value":1},{"op":"delete","key":"b"}]',
     ),
     "txn": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
-        "Test conditions, and run one of two lists of operations.",
+        "Test conditions, then run one of two lists of operations.",
         "if? then? else?",
         'if={"key":"a","exists":false} then=[{"op":"put","key":"a","value":1}]',
     ),
     "delete_range": _write(Who.BY_KEYS, Retry.IDEMPOTENT, Ordering.RANGE_DELETE, on_full_disk=True).described(
-        "Delete all keys in a range. It needs at least one of its fields.", "prefix? start? end?", "prefix=example/"
+        "Delete all keys in a range. Requires at least one field.", "prefix? start? end?", "prefix=example/"
     ),
 }
 _SESSIONS: Final = {
@@ -177,23 +177,23 @@ _SESSIONS: Final = {
 }
 _LEASES: Final = {
     "lease_grant": _write(Who.WRITERS, Retry.HARMLESS).described(
-        "Create a lease, whose keys are deleted when it ends.", "TTL", "60"
+        "Create a lease. Its keys are deleted when it expires.", "TTL", "60"
     ),
     "lease_revoke": _write(Who.OWNER, Retry.IDEMPOTENT, on_full_disk=True, urgent=True).described(
-        "End a lease, and delete its keys.", "LEASE", "15"
+        "Revoke a lease and delete its keys.", "LEASE", "15"
     ),
-    "lease_keepalive": _read(Who.OWNER, urgent=True).described("Restart the countdown of a lease.", "LEASE", "15"),
+    "lease_keepalive": _read(Who.OWNER, urgent=True).described("Renew a lease.", "LEASE", "15"),
     "lease_list": _read(Who.OWNER).described("List all leases, or show one.", "LEASE? key? from? limit?"),
 }
 _QUEUES: Final = {
     "work_status": _read(Who.BY_KEYS).described(
-        "Count the items of one queue, or those of all queues and the failed jobs.", "QUEUE? read? max_lag?", "mail"
+        "Count the items in one queue, or all queue items and failed jobs.", "QUEUE? read? max_lag?", "mail"
     ),
     "queue_put": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
         "Add an item to a queue.", "QUEUE VALUE? values? priority? delay?", 'mail "to Ada"'
     ),
     "queue_take": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
-        "Claim the first free item, for as long as a lease lasts.",
+        "Claim the next available item under a lease.",
         "QUEUE LEASE worker? attempts_max? backoff?",
         "mail 15 attempts_max=5",
     ),
@@ -201,86 +201,84 @@ _QUEUES: Final = {
         "Remove an item that you have claimed.", "QUEUE NUMBER LEASE", "mail 1 15"
     ),
     "queue_give_back": _write(Who.BY_KEYS, Retry.IDEMPOTENT, on_full_disk=True, urgent=True).described(
-        "End your claim on an item, because the attempt has failed.",
+        "Release a claimed item and record a failed attempt.",
         "QUEUE NUMBER LEASE ERROR? traceback?",
         'mail 1 15 "no paper"',
     ),
     "queue_release": _write(Who.BY_KEYS, Retry.IDEMPOTENT, on_full_disk=True, urgent=True).described(
-        "End the claims of a lease without counting them, because no work has begun.", "QUEUE LEASE", "mail 15"
+        "Release a lease's unstarted items without counting an attempt.", "QUEUE LEASE", "mail 15"
     ),
     "queue_get": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(
-        "Remove the first free item at once, and show it.", "QUEUE", "mail"
+        "Remove and return the next available item.", "QUEUE", "mail"
     ),
-    "queue_retry": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
-        "Let a failed item wait again.", "QUEUE NUMBER", "mail 1"
-    ),
+    "queue_retry": _write(Who.BY_KEYS, Retry.IN_SESSION).described("Requeue a failed item.", "QUEUE NUMBER", "mail 1"),
     "queue_retry_all": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
-        "Let all failed items wait again. Repeat it until `next` is null.", "QUEUE start? upto?", "mail"
+        "Requeue all failed items. Repeat until `next` is null.", "QUEUE start? upto?", "mail"
     ),
     "queue_promote": _write(Who.BY_KEYS, Retry.IN_SESSION).described(
-        "Make delayed items due now. Repeat it until `next` is null.", "QUEUE NUMBER? start? upto?", "mail 1"
+        "Make delayed items available now. Repeat until `next` is null.", "QUEUE NUMBER? start? upto?", "mail 1"
     ),
     "queue_drop": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(
         "Remove an item, whatever its state.", "QUEUE NUMBER", "mail 1"
     ),
     "queue_clear": _write(Who.BY_KEYS, Retry.IN_SESSION, on_full_disk=True).described(
-        "Remove items that no worker has. Repeat it until `next` is null.", "QUEUE start? upto?", "mail"
+        "Remove all unclaimed items. Repeat until `next` is null.", "QUEUE start? upto?", "mail"
     ),
 }
 _USERS: Final = {
     "auth": _query(Who.ANYONE, Retry.NEVER, without_leader=True).described(
-        "Say who you are, for the rest of this connection.", "TOKEN", "YOUR-TOKEN"
+        "Authenticate this connection.", "TOKEN", "YOUR-TOKEN"
     ),
-    "authority": _query(Who.USERS).described("Show the certificate of the cluster's authority."),
+    "authority": _query(Who.USERS).described("Show the cluster's CA certificate."),
     "user_add": _write(Who.ADMINISTRATORS, Retry.IDEMPOTENT).described(
         "Add a user.", "NAME hash allow", 'ada hash=SHA-256-OF-THE-TOKEN allow={"jobs/":"rw"}'
     ),
     "user_allow": _write(Who.ADMINISTRATORS, Retry.IDEMPOTENT, on_full_disk=True).described(
-        "Change some of a user's rights.", "NAME allow", 'ada allow={"config/":"r"}'
+        "Update a user's permissions.", "NAME allow", 'ada allow={"config/":"r"}'
     ),
     "user_remove": _write(Who.ADMINISTRATORS, Retry.NEVER, on_full_disk=True).described(
         "Remove a user.", "NAME", "ada"
     ),
-    "user_list": _query(Who.ADMINISTRATORS, ordering=Ordering.READ).described("List the users and their rights."),
+    "user_list": _query(Who.ADMINISTRATORS, ordering=Ordering.READ).described("List users and their permissions."),
 }
 _THIS_NODE: Final = {
     "help": _query(Who.ANYONE, local=True).described("List the operations, or explain one.", "ABOUT?", "status"),
     "ping": _query(Who.USERS, local=True, between_members=True).described(
-        "Show the node's name and its clocks.", "heartbeats?"
+        "Show the node's name and clocks.", "heartbeats?"
     ),
-    "ready": _query(Who.ANYONE, Retry.NEVER).described("Succeed if the node can serve linearizable reads now."),
+    "ready": _query(Who.ANYONE, Retry.NEVER).described("Check that the node can serve linearizable reads."),
     "status": _query(Who.USERS, local=True, takes_user=True, without_leader=True).described(
-        "Show the node's role, its log and its warnings."
+        "Show the node's role, log state and warnings."
     ),
     "metrics": _query(Who.MONITORS, Retry.NEVER, takes_user=True, without_leader=True).described(
-        "Show the metrics for Prometheus."
+        "Show Prometheus metrics."
     ),
     "log": _query(Who.ADMINISTRATORS, local=True).described(
-        "List entries of the node's replicated log.", "from? limit?", "limit=3"
+        "List entries in the node's replicated log.", "from? limit?", "limit=3"
     ),
-    "snapshot": _query(Who.ADMINISTRATORS, local=True).described("Bring the snapshot on the node's disk up to date."),
+    "snapshot": _query(Who.ADMINISTRATORS, local=True).described("Update the node's on-disk snapshot."),
     "backup": _query(Who.ADMINISTRATORS, local=True).described(
-        "Fetch one chunk of a copy of the node's data.", "copy offset? done?", "copy=7"
+        "Fetch one chunk of a backup.", "copy offset? done?", "copy=7"
     ),
 }
 _CLUSTER: Final = {
     "peer": _query(Who.ANYONE, Retry.NEVER),  # only for members, who show a certificate instead of credentials
     "members": _query(Who.USERS, between_members=True).described("List the members of the cluster."),
-    "member_remove": _administer().described("Remove a member for good.", "NAME", "n9"),
-    "member_promote": _administer().described("Make a learner a voter.", "NAME", "n9"),
+    "member_remove": _administer().described("Remove a member permanently.", "NAME", "n9"),
+    "member_promote": _administer().described("Promote a learner to voter.", "NAME", "n9"),
     "transfer": _administer().described("Make another member the leader.", "TO?", "n2"),
     "secure": _administer().described("Refuse unencrypted connections from now on."),
-    "upgrade": _administer().described("Enable this version's features, and shut out older versions."),
+    "upgrade": _administer().described("Enable this version's features and lock out older versions."),
 }
 _LIVE_PAGE: Final = {
     "trace": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True, takes_user=True).described(
-        "Send the messages and actions of all members, until you hang up.", "rev? after? revs?"
+        "Stream all members' messages and actions until you disconnect.", "rev? after? revs?"
     ),
     "health": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True).described(
         "Show a member's latencies, disk and memory over the last hour.", "NAME?"
     ),
     "fault": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True).described(
-        "Break a node of `ddb up` for 30 seconds.", "NAME DO? isolated?", "n2 isolate"
+        "Inject a 30-second fault into a `ddb up` node.", "NAME DO? isolated?", "n2 isolate"
     ),
 }
 
@@ -310,31 +308,31 @@ def _at_registry() -> Operation:
 
 REGISTRY_TOPICS: Final[Topics] = {
     "Registry": {
-        "nodes": _query(Who.USERS, local=True).described("List the nodes that are registered."),
+        "nodes": _query(Who.USERS, local=True).described("List the registered nodes."),
         "status": _at_registry().described("Show the registry's cluster and version."),
         "ping": _at_registry().described("Show the registry's time.", "heartbeats?"),
-        "ready": _at_registry().described("Succeed, as long as the registry runs."),
+        "ready": _at_registry().described("Check that the registry is running."),
         "metrics": OPERATIONS["metrics"],
         "help": OPERATIONS["help"],
     },
     "For nodes": {
         "register": _at_registry().described(
-            "Add a node to the list, or keep it there.",
+            "Register a node or renew its registration.",
             "ID NAME ADDRESS cluster? former? removed? secured?",
             "example n9 127.0.0.1:8059",
         ),
         "resolve": _at_registry().described(
-            "Ask whether a node's host name resolves at the registry.", "ID HOST", "example localhost"
+            "Check whether the registry can resolve a node's host name.", "ID HOST", "example localhost"
         ),
-        "unregister": _at_registry().described("Take a node off the list.", "ID", "example"),
+        "unregister": _at_registry().described("Unregister a node.", "ID", "example"),
         "bootstrap": _at_registry().described(
-            "Ask whether a node may found the cluster.", "ID CLUSTER expect?", "example proposed"
+            "Ask whether a node may create the cluster.", "ID CLUSTER expect?", "example proposed"
         ),
     },
     "Security": {
         "authority": OPERATIONS["authority"],
         "invite": _at_registry().described(
-            "Create a join code. Only the registry's Unix socket takes this.", "uses? cluster_of?", "uses=3"
+            "Create a join code (only over the registry's Unix socket).", "uses? cluster_of?", "uses=3"
         ),
         "join": _at_registry().described(
             "Exchange a join code for a certificate.",

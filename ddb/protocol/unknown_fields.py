@@ -41,7 +41,9 @@ def check_unknown(request: Request, operation: Operation) -> list[str]:
         refuse_foreign(request, names)
     if found := find_near_miss(names, request, operation):
         name, meant = found
-        raise BadRequest(f"This {request['op']} has no field `{name}`, so nothing was done. Did you mean `{meant}`?")
+        raise BadRequest(
+            f"The {request['op']} operation has no field `{name}`, so nothing was done. Did you mean `{meant}`?"
+        )
     return names
 
 

@@ -30,7 +30,7 @@ from ddb.protocol.spelling import suggestion
 from ddb.util.ranges import seconds_in
 
 ALIASES: Final = {"del": "delete"}
-QUOTING: Final = 'Write text in double quotes if it has spaces, quotes or `=`: put city "New York".'
+QUOTING: Final = 'Use double quotes around text that contains spaces, quotes or `=`, as in: put city "New York".'
 
 _SPACES: Final = re.compile(r"[ \t]*")
 _BARE: Final = re.compile(r"[^ \t]*")
@@ -56,7 +56,7 @@ def parse(line: bytes, operations: Mapping[str, Operation]) -> dict[str, Any]:
         fields.setdefault("prefix", b'""')
     for name in operations[op].required:
         if name not in fields:
-            raise BadRequest(f"`{name}` is missing. Write: {usage(op, operations[op])}")
+            raise BadRequest(f"`{name}` is missing. Usage: {usage(op, operations[op])}")
     return _decoded(op, fields)
 
 
@@ -74,7 +74,10 @@ def _text_of(line: bytes) -> str:
         raise BadRequest("The line is not UTF-8; set your terminal to UTF-8.") from None
     # At `nc`, an arrow key sends an escape sequence. It must not become a part of a key or a value.
     if _CONTROL.search(text):
-        raise BadRequest('The line has a control character, perhaps from an arrow key. To send one, write "\\u001b".')
+        raise BadRequest(
+            "The line contains a control character, perhaps from an arrow key. To send one, use an escape such as "
+            '"\\u001b".'
+        )
     return text
 
 
@@ -89,7 +92,7 @@ def _fields(text: str, at: int, op: str, operation: Operation) -> dict[str, byte
         elif not (name := next(positional, "")):
             raise _too_many(_match(_BARE, text, at), op, operation)
         if name in fields:
-            raise BadRequest(f"`{name}` is given twice, so nothing was done. {QUOTING}")
+            raise BadRequest(f"`{name}` was specified twice, so nothing was done. {QUOTING}")
         fields[name], at = _value(text, at, name, is_text(op, name))
     return fields
 
@@ -98,17 +101,17 @@ def _check_name(name: str, op: str, operation: Operation) -> None:
     known = operation.known_fields - {"op"}
     if name not in known:
         advice = suggestion(name, (*operation.fields, *sorted(known))) or f" `help {op}` lists its fields. {QUOTING}"
-        raise BadRequest(f"This {op} has no field `{name}`, so nothing was done.{advice}")
+        raise BadRequest(f"The {op} operation has no field `{name}`, so nothing was done.{advice}")
 
 
 def _too_many(word: str, op: str, operation: Operation) -> BadRequest:
     if word in operation.fields:
-        advice = f"Give a field with its value: {word}=…"
+        advice = f"To set this field, use {word}=…"
     elif operation.positional:
         advice = QUOTING
     else:
         advice = f"Write fields as name=value; `help {op}` lists them."
-    return BadRequest(f"`{word[:60]}` is a word too many for `{usage(op, operation)}`, so nothing was done. {advice}")
+    return BadRequest(f"Unexpected argument `{word[:60]}` for `{usage(op, operation)}`; nothing was done. {advice}")
 
 
 def _value(text: str, at: int, name: str, is_string: bool) -> tuple[bytes, int]:
@@ -116,11 +119,11 @@ def _value(text: str, at: int, name: str, is_string: bool) -> tuple[bytes, int]:
     if text.startswith('"', at) or (not is_string and text.startswith(("{", "["), at)):
         end = _end_of_json(text, at, name)
         if _match(_BARE, text, end):
-            raise BadRequest(f'A space must follow `{name}`. Inside double quotes, write a quote as \\".')
+            raise BadRequest(f'Expected a space after `{name}`. Inside double quotes, escape a quote as \\".')
         return text[at:end].encode(), end
     word = _match(_BARE, text, at)
     if not word:
-        raise BadRequest(f'A value must follow `{name}=`, without a space. The empty string is "".')
+        raise BadRequest(f'Expected a value directly after `{name}=`. For an empty string, use "".')
     if '"' in word or word.startswith(_OTHER_QUOTES):
         raise BadRequest(f"`{name}` has a stray quote, so nothing was done. {QUOTING}")
     if is_string or not _SCALAR.fullmatch(word):
@@ -136,7 +139,10 @@ def _refuse_altered_number(word: str) -> None:
     """Refuse a value that would not read back as it was typed, such as the version 3.10 or the hash 1234e56."""
     stored = wire.encode(wire.decode_value(word.encode())).decode()
     if stored != word:
-        raise BadRequest(f"`{word[:60]}` would be stored as the number {stored}. Write that, or text in double quotes.")
+        raise BadRequest(
+            f"`{word[:60]}` would be stored as the number {stored}. Enter it in that form, or use double quotes to "
+            "store it as text."
+        )
 
 
 def _end_of_json(text: str, at: int, name: str) -> int:
@@ -150,7 +156,7 @@ def _end_of_json(text: str, at: int, name: str) -> int:
             return token.end()
     if next(tokens, None):
         raise TooLarge(f"`{name}` has more than {wire.VALUES_MAX} values; split it.")
-    raise BadRequest(f"`{name}` lacks a closing bracket or quote. If it is text, write it in double quotes.")
+    raise BadRequest(f"`{name}` is missing a closing bracket or quote. If it is text, put it in double quotes.")
 
 
 def _decoded(op: str, fields: dict[str, bytes]) -> dict[str, Any]:
@@ -163,7 +169,7 @@ def _decoded(op: str, fields: dict[str, bytes]) -> dict[str, Any]:
             try:
                 wire.decode_value(value)
             except BadRequest as error:
-                raise BadRequest(f"`{name}`: {error.message.replace('The message', 'It')}") from None
+                raise BadRequest(f"`{name}`: {error.message.replace('The message', 'The value')}") from None
         raise
 
 

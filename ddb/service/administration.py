@@ -29,7 +29,7 @@ from ddb.security.tls import machine_of
 
 NODE_ID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}(\+[0-9a-f]{8})?")
 NOT_SECURED: Final = "Node {} has no certificate. To secure the cluster, start each node with --join CODE first."
-REMOVE_BY_ID: Final = "A machine that is no longer a member can be removed by its id, which the registry's log shows."
+REMOVE_BY_ID: Final = "To remove a machine that is no longer a member, specify its id from the registry's log."
 
 Request = dict[str, Any]
 
@@ -76,10 +76,11 @@ class Administration:
             # new id, but with the same certificate.
             config = replace(config, removed=(*config.removed, machine))
         if not config.voters:
-            raise BadRequest(f"{member.name!r} is the last voter; a cluster can't be without any.")
+            raise BadRequest(f"Can't remove {member.name!r} because it is the last voter.")
         if member.voter and self._lacks_majority(config):
             raise _NoMajority(
-                f"Without {member.name!r} no majority of the voters would be alive; first bring others up."
+                f"Removing {member.name!r} would leave the cluster without a live majority. Start the offline voters "
+                "first."
             )
         self._change(config, responder)
 
@@ -149,16 +150,19 @@ class Administration:
             return
         health = self._autopilot.health().get(member.id)
         if health is None or not health.caught_up:
-            raise BadRequest(f"{member.name!r} has not caught up with the log yet; wait until it has.")
+            raise BadRequest(f"{member.name!r} has not caught up with the log yet. Retry when it has.")
         config = config.with_member(replace(member, voter=True))
         count = len(config.voters)
         if count > 2 and count % 2 == 0:
             raise BadRequest(
-                f"{count} voters survive no more failures than {count - 1}, so {member.name!r} stays a spare. "
-                "It votes when a voter dies, or together with another spare."
+                f"{count} voters tolerate no more failures than {count - 1}, so {member.name!r} stays a spare. It "
+                "will be promoted when a voter fails or a second spare is available."
             )
         if self._lacks_majority(config):
-            raise _NoMajority(f"With {member.name!r} as a voter no majority would be alive; first bring others up.")
+            raise _NoMajority(
+                f"Promoting {member.name!r} would leave the cluster without a live majority. Start the offline voters "
+                "first."
+            )
         self._change(config, responder)
 
     def _lacks_majority(self, config: Configuration) -> bool:
@@ -192,14 +196,14 @@ class Administration:
         if not identity.has_certificate:
             raise BadRequest(NOT_SECURED.format(identity.name))
         if not any(user.rights.is_admin for user in self._replica.machine.users.by_id.values()):
-            raise BadRequest("The cluster would have no administrator; first run `ddb user add NAME --admin`.")
+            raise BadRequest("The cluster has no administrator. Run `ddb user add NAME --admin` first.")
         introductions = self._peers.introductions()
         certified = {id for id, introduction in introductions.items() if introduction.get("certified") is True}
         lacking = sorted(member.name for member in config.members if member.id not in {identity.id, *certified})
         if lacking:
             raise BadRequest(
-                f"These members have no certificate, or are not there: {', '.join(lacking)}. They could take no part "
-                "any more. Start each with --join CODE, or remove it."
+                f"These members are unreachable or have no certificate: {', '.join(lacking)}. Securing the cluster "
+                "would lock them out. Start each one with --join CODE, or remove it."
             )
         self._change(replace(config, secured=True), responder)
 
@@ -216,15 +220,15 @@ class Administration:
         is_named = request.get("to") is not None
         member = named_member(self._raft.config, request, "to") if is_named else autopilot.best_successor()
         if member is None:
-            raise BadRequest("There is no other voter that could lead.")
+            raise BadRequest("No other voter is available to take over as leader.")
         if member.id == self._identity.id:
             responder.reply(_leads(member))
             return
         health = autopilot.health().get(member.id)
         if member.voter and (health is None or health.silent_s >= autopilot.timeouts.dead_after_s):
-            raise BadRequest(f"{member.name!r} does not answer, so it can't lead.")
+            raise BadRequest(f"Can't transfer leadership to {member.name!r} because it is not responding.")
         if health is not None and health.stalled:
-            raise BadRequest(f"The disk of {member.name!r} has stalled, so it can't lead.")
+            raise BadRequest(f"Can't transfer leadership to {member.name!r} because its disk has stalled.")
         self._raft.transfer(member.id, self._now())
         self._transfers.append(responder)
 
@@ -242,7 +246,7 @@ class Administration:
             if leader is not None and leader.id != self._identity.id:
                 responder.reply(_leads(leader))
             elif responder.reply_by <= now or (leader is not None and self._raft.transfer_to is None):
-                responder.fail(NoLeader("The leadership did not move in time; look at `status`, and try again."))
+                responder.fail(NoLeader("The leadership transfer timed out. Check `status` and try again."))
             else:
                 self._transfers.append(responder)
 
@@ -252,14 +256,14 @@ def named_member(config: Configuration, request: Request, field: str, advice: st
     does, the message ends with `advice`."""
     name = request.get(field)
     if type(name) is not str or not name:
-        raise BadRequest(f"`{field}` is the name or the id of a member.")
+        raise BadRequest(f"`{field}` must be a member's name or id.")
     found = [m for m in config.members if m.id == name] or [m for m in config.members if m.name == name]
     if not found:
         known = ", ".join(sorted(m.name for m in config.members))
         raise BadRequest(f"No member is called {name[:60]!r}; the members are {known}. {advice}".rstrip())
     if len(found) > 1:
         same = " and ".join(f"{m.id} at {m.address}" for m in found)
-        raise BadRequest(f"Several members are called {name[:60]!r}: {same}. Give the id of one.")
+        raise BadRequest(f"Several members are called {name[:60]!r}: {same}. Specify an id instead.")
     return found[0]
 
 

@@ -34,10 +34,10 @@ from ddb.replica.replica import Replica
 from ddb.security.credentials import hash_token
 from ddb.state.users import REVOKED, User
 
-NEW: Final = f"This node is new, and {WAITS_TO_JOIN} a cluster. Its log says why if that takes long."
-LEADERLESS: Final = "The node at {} runs, but has no leader, so it can't check credentials. Start the other nodes."
+NEW: Final = f"This node can't serve requests while it {WAITS_TO_JOIN} a cluster. If this persists, check its log."
+LEADERLESS: Final = "The node at {} is running but has no leader, so it can't check credentials. Start the other nodes."
 LEADERLESS_METRICS: Final = (
-    "# HELP ddb_has_leader Whether this node knows a leader.\n# TYPE ddb_has_leader gauge\nddb_has_leader 0\n"
+    "# HELP ddb_has_leader Whether this node has a leader.\n# TYPE ddb_has_leader gauge\nddb_has_leader 0\n"
 )
 _BY_KEYS: Final = Who.BY_KEYS  # cached, because looking up an enum member on every request is slow
 
@@ -118,9 +118,9 @@ class Authentication:
     def authenticate(self, request: dict[str, Any], responder: Responder) -> None:
         """Handle `auth`: all later requests on this connection are made as the user who owns the `token`."""
         if type(responder) is HttpResponder:
-            raise BadRequest("Over HTTP, each request says who asks: send the header `Authorization: Bearer TOKEN`.")
+            raise BadRequest("Over HTTP, authenticate each request with the header `Authorization: Bearer TOKEN`.")
         if type(request.get("token")) is not str:
-            raise BadRequest("`token` is the secret in your credentials file.")
+            raise BadRequest("`token` must be a string. Copy it from your credentials file.")
 
         def known(user: User) -> None:
             responder.connection.set_user(user.id)
@@ -173,8 +173,9 @@ class Authentication:
             then(user)
         elif requires_tls:
             raise Unauthorized(
-                'Say first who you are: {"op":"auth","token":…}, in words `auth TOKEN`, or over HTTP '
-                "`Authorization: Bearer …`."
+                "Authentication required: credentials are missing or were revoked. With ddb, pass `--credentials "
+                "FILE`. Over HTTP, send `Authorization: Bearer TOKEN`. Over TCP, send `auth TOKEN` or "
+                '{"op":"auth","token":…}.'
             )
         else:
             then(None)
@@ -188,11 +189,11 @@ class Authentication:
             users = self._replica.machine.users
             user = users.with_token(hash_token(token))
             if not users.by_id and self._awaits_administrator:
-                raise NoLeader("This cluster is new, and its first node has yet to add the administrator; try again.")
+                raise NoLeader("This cluster is new and has not created its administrator yet; try again.")
             if user is None and not users.by_id:  # the cluster was created without security, so it has no first user
                 raise Unauthorized(
-                    "This cluster has no users yet. Make an administrator on the host of a node: "
-                    "ddb --server DATA-DIR/ddb.sock user add NAME --admin"
+                    "This cluster has no users yet. To create an administrator, run this on a node's host: ddb "
+                    "--server DATA-DIR/ddb.sock user add NAME --admin"
                 )
             if user is None:
                 raise Unauthorized(REVOKED)

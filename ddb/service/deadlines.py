@@ -36,13 +36,13 @@ class DeadlineClock:
         """
         if type(deadline_ms) is not int:
             raise BadRequest(
-                "`deadline` is a whole number: the `clock` in this node's reply to ping, plus milliseconds."
+                "`deadline` must be an integer: the `clock` from this node's ping reply plus a timeout in milliseconds."
             )
         now_ms = self._random_ms + int(1000 * now)
         if not now_ms < deadline_ms <= now_ms + AHEAD_MS_MAX:
             raise Overloaded(
-                "The write came after its deadline, or that is not of this node's clock, so nothing was done; "
-                "send it again.",
+                "The write was not applied because its deadline has passed or is not based on this node's clock. Send "
+                "it again.",
                 resend=True,
             )
         return (deadline_ms - self._random_ms) / 1000

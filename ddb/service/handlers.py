@@ -167,7 +167,7 @@ class NodeService:
         operation, fields, begin = known
         responder.tally = self._answered[op]
         if self._is_leaving:
-            raise ShuttingDown("This node is leaving; ask another.")
+            raise ShuttingDown("This node is shutting down; use another node.")
         # A member's introduction has other fields in each version, and the table does not list them.
         if not fields.issuperset(request) and op != "peer":
             responder.report_ignored(check_unknown(request, operation), operation)
@@ -175,7 +175,7 @@ class NodeService:
         if timeout_s is None:
             timeout_s = TIMEOUT_S
         elif timeout_s.__class__ not in (int, float) or not 0 < timeout_s <= TIMEOUT_MAX_S:
-            raise BadRequest(f"`timeout` is a number of seconds above 0 and up to {TIMEOUT_MAX_S:g}.")
+            raise BadRequest(f"`timeout` must be greater than 0 and at most {TIMEOUT_MAX_S:g} seconds.")
         if operation.action is _QUERY:
             responder.reply_by = self._now() + timeout_s
             # A client with heartbeats sets a short timeout in order to leave a node that is cut off. Leaving one that
@@ -218,7 +218,7 @@ class NodeService:
         """Send the client to another node if this is a follower whose disk has stalled. Such a follower falls behind,
         and may not even learn the leader's term. It can still serve stale reads."""
         if not self._state.is_leader and request.get("read") != "stale":
-            raise ShuttingDown("The disk of this node has stalled; ask another.")
+            raise ShuttingDown("This node's disk has stalled; use another node.")
 
     def _watch(self, request: Request, responder: Responder, user: int = 0) -> None:
         # Later requests on this connection wait: if the watch succeeds, the connection belongs to it.
@@ -281,9 +281,9 @@ class NodeService:
         try:
             begin = self._handler_between_members(call.request.get("op"))
             if self._is_leaving:
-                raise ShuttingDown("This node is leaving; ask another.")
+                raise ShuttingDown("This node is shutting down; use another node.")
             if reply_by <= now:
-                raise Overloaded("The request took too long to reach the leader, and nothing was done; try again.")
+                raise Overloaded("The request took too long to reach the leader and was not executed; try again.")
             user = {"user": call.user} if call.user else {}
             begin({**call.request, "forward": False}, responder, **user)
         except NotLeader:  # `"forward":false` was added above and not by the client, so tell the client just to retry
@@ -296,7 +296,7 @@ class NodeService:
             operation, _, begin = self._ops[op]
             if operation.between_members:
                 return begin
-        raise BadRequest("Members don't ask this of each other.")
+        raise BadRequest("This operation can't be forwarded between members.")
 
     def on_call_reply(self, reply: CallReply) -> None:
         """Another member answers a request that was passed on to it."""
@@ -340,5 +340,5 @@ def _answer(fields: Callable[..., Request]) -> Begin:
 
 def _timeout_max_s(given: Any) -> float:
     if given.__class__ not in (int, float) or not 0 < given <= TIMEOUT_MAX_S:
-        raise BadRequest(f"`timeout_max` is a number of seconds above 0 and up to {TIMEOUT_MAX_S:g}.")
+        raise BadRequest(f"`timeout_max` must be greater than 0 and at most {TIMEOUT_MAX_S:g} seconds.")
     return float(given)

@@ -38,7 +38,7 @@ class Forwarding:
         """Raise NotLeader or NoLeader if `request` forbids forwarding, and this member does not lead."""
         if request.get("forward") is False and not self._state.is_leader:
             leader = self._leader()
-            raise NotLeader(f"The leader is {leader.name!r}; ask it.", leader=leader.address)
+            raise NotLeader(f"This node is not the leader. Send the request to {leader.name!r}.", leader=leader.address)
 
     def at_leader(self, handler: Begin) -> Begin:
         """A handler that calls `handler` if this member leads, and otherwise passes the request on."""
@@ -48,7 +48,7 @@ class Forwarding:
             if not self._state.is_leader:
                 self.ask_leader(request, responder, **user)
             elif responder.reply_by <= self._now():
-                raise Overloaded("The request waited too long, and nothing was done; try again.")
+                raise Overloaded("The request was queued for too long and was not executed; try again.")
             else:
                 handler(request, responder, **user)
 
@@ -74,5 +74,5 @@ class Forwarding:
     def _leader(self) -> Member:
         leader = self._state.leader
         if leader is None:
-            raise NoLeader("This node knows no leader now; try again.")
+            raise NoLeader("This node currently has no leader; try again.")
         return leader

@@ -48,7 +48,10 @@ class LivePage:
         member = named_member(raft.config, request, "name")
         if "isolated" in request:
             if type(request["isolated"]) is not bool or "do" in request or member.id != raft.id:
-                raise BadRequest("`isolated` is true or false, takes the place of `do`, and goes to the node itself.")
+                raise BadRequest(
+                    "`isolated` must be true or false, can't be combined with `do`, and must be sent directly to the "
+                    "target node."
+                )
             self._faults.set_isolated(request["isolated"])
             responder.reply(b'{"ok":true}')
         elif member.id == raft.id or request.get("do") == "restart":

@@ -84,13 +84,13 @@ class Metrics:
         members = raft.config.members
         voters = raft.config.voters
         unreached = sum(member.id != raft.id and not state.reaches(member.id) for member in members)
-        yield "ddb_has_leader", "Whether this node knows a leader.", raft.leader is not None
-        yield "ddb_is_leader", "Whether this node leads.", state.is_leader
-        yield "ddb_term", "The term of the present or last leader.", raft.term
-        yield "ddb_leader_changes_total", "How often this node has learnt who leads.", state.leader_changes
-        yield "ddb_failure_tolerance", "How many more voters may fail; only the leader knows.", self._status.survives()
-        yield "ddb_voters", "Members that vote.", len(voters)
-        yield "ddb_learners", "Members that don't vote.", len(members) - len(voters)
+        yield "ddb_has_leader", "Whether this node has a leader.", raft.leader is not None
+        yield "ddb_is_leader", "Whether this node is the leader.", state.is_leader
+        yield "ddb_term", "Current Raft term.", raft.term
+        yield "ddb_leader_changes_total", "Leader changes seen by this node.", state.leader_changes
+        yield "ddb_failure_tolerance", "Voter failures the cluster can tolerate (leader only).", self._status.survives()
+        yield "ddb_voters", "Voting members.", len(voters)
+        yield "ddb_learners", "Non-voting members.", len(members) - len(voters)
         yield "ddb_unreached_members", "Members that this node can't reach.", unreached
 
     def _of_requests(self) -> Iterator[Metric]:
@@ -102,29 +102,29 @@ class Metrics:
             for op, tally in self._answered.items()
             for error, count in tally.items()
         }
-        yield "ddb_commit_seconds", "From the proposal of a batch of writes to its commit, at the leader.", commits
+        yield "ddb_commit_seconds", "Time from proposing a batch of writes to committing it (leader only).", commits
         yield "ddb_read_seconds", "How long linearizable reads wait for the leader's confirmation.", reads
-        yield "ddb_log_fsync_seconds", "How long the disk takes to save the log.", self._engine.log_writer.sync_times
-        yield "ddb_requests_total", "Requests that were answered, by operation and error.", requests
+        yield "ddb_log_fsync_seconds", "Time taken to fsync the log.", self._engine.log_writer.sync_times
+        yield "ddb_requests_total", "Completed requests, by operation and error.", requests
 
     def _of_data(self) -> Iterator[Metric]:
         replica = self._engine.replica
         machine = replica.machine
         store = self._engine.store
         unapplied = replica.raft.log.last_index - machine.applied
-        yield "ddb_applied_revision", "The last entry of the log that was applied here.", machine.applied
-        yield "ddb_apply_lag_entries", "Entries that are in the log here and not applied yet.", unapplied
-        yield "ddb_staleness_seconds", "How old the data here may be.", replica.reads.lag_s(self._loop.now())
-        yield "ddb_connections", "Open connections of clients.", len(self._server.connections)
+        yield "ddb_applied_revision", "Last revision applied on this node.", machine.applied
+        yield "ddb_apply_lag_entries", "Entries in this node's log that are not yet applied.", unapplied
+        yield "ddb_staleness_seconds", "Maximum staleness of local data.", replica.reads.lag_s(self._loop.now())
+        yield "ddb_connections", "Open client connections.", len(self._server.connections)
         yield "ddb_keys", "Keys in the database.", store.key_count
         expiry_lag_s = self._engine.key_expiry.lag_s()
-        yield "ddb_expiry_lag_seconds", "How far the leader is behind with deleting expired keys.", expiry_lag_s
+        yield "ddb_expiry_lag_seconds", "How far behind the leader is in deleting expired keys.", expiry_lag_s
         yield "ddb_sessions", "Open sessions.", len(machine.sessions)
-        yield "ddb_leases", "Leases that have not ended.", len(machine.leases)
-        yield "ddb_watchers", "Watches at this node.", self._watchers.count
-        yield "ddb_snapshot_bytes", "The size of the snapshot file.", store.disk.size(store.handle)
+        yield "ddb_leases", "Active leases.", len(machine.leases)
+        yield "ddb_watchers", "Open watches on this node.", self._watchers.count
+        yield "ddb_snapshot_bytes", "Size of the snapshot file.", store.disk.size(store.handle)
         yield "ddb_disk_free_bytes", "Free space for the data directory.", store.disk.free_bytes(self._engine.path)
-        yield "ddb_read_only", "Whether the disk here is full, so that writes are refused.", replica.state.read_only
+        yield "ddb_read_only", "Whether writes are rejected because the disk is full.", replica.state.read_only
 
     def _of_node(self) -> Iterator[Metric]:
         backup = self._engine.backup.last
@@ -133,12 +133,12 @@ class Metrics:
         is_data_exposed = bool(os.stat(self._engine.path).st_mode & 0o077)
         has_certificate = self._identity.has_certificate
         is_port_exposed = self._status.is_port_exposed
-        yield "ddb_warnings", "How many warnings `ddb status` has for this node.", len(self._status.warnings())
-        yield "ddb_longest_turn_seconds", "The longest time that one piece of work has kept the node busy.", longest_s
-        yield "ddb_last_backup_timestamp_seconds", "When the last backup of this node was complete.", backup_at
-        yield "ddb_data_exposed", "Whether other users of the host may look into the data directory.", is_data_exposed
-        yield "ddb_has_certificate", "Whether this node has a certificate of its cluster.", has_certificate
-        yield "ddb_port_exposed", "Whether everybody on the network may read and change everything.", is_port_exposed
+        yield "ddb_warnings", "Warnings that `ddb status` shows for this node.", len(self._status.warnings())
+        yield "ddb_longest_turn_seconds", "Longest time that the event loop was blocked.", longest_s
+        yield "ddb_last_backup_timestamp_seconds", "When this node's last backup completed.", backup_at
+        yield "ddb_data_exposed", "Whether other users on the host can access the data directory.", is_data_exposed
+        yield "ddb_has_certificate", "Whether this node has a cluster certificate.", has_certificate
+        yield "ddb_port_exposed", "Whether anyone on the network can read and modify all data.", is_port_exposed
 
 
 def _of_queues(by_name: Mapping[str, Work]) -> Iterator[Metric]:
@@ -149,12 +149,12 @@ def _of_queues(by_name: Mapping[str, Work]) -> Iterator[Metric]:
     waiting_s = {queue: work.oldest_waiting.seconds or 0 for queue, work in queues}
     running_s = {queue: work.longest_running.seconds or 0 for queue, work in queues}
     yield "ddb_queue_items", "Items that are waiting, running, delayed or failed, by queue and state.", items
-    yield "ddb_queue_failing_items", "Items that have needed three or more attempts, and may get more.", failing
-    yield "ddb_queue_oldest_waiting_seconds", "How long the oldest waiting item has been in line, or 0.", waiting_s
-    yield "ddb_queue_longest_running_seconds", "How long the oldest claim on an item has lasted, or 0.", running_s
+    yield "ddb_queue_failing_items", "Items with three or more attempts that are still being retried.", failing
+    yield "ddb_queue_oldest_waiting_seconds", "How long the oldest waiting item has been queued, or 0.", waiting_s
+    yield "ddb_queue_longest_running_seconds", "Age of the oldest claim on an item, or 0.", running_s
 
 
 def _of_jobs(by_name: Mapping[str, Work]) -> Iterator[Metric]:
     jobs = [(label("name", name), work) for name, work in by_name.items()]  # Prometheus sets the label `job` itself
     yield "ddb_jobs_failed", "Jobs whose last run did not succeed.", {job: work.failed_jobs for job, work in jobs}
-    yield "ddb_jobs_overdue", "Jobs without a success for too long.", {job: work.overdue_jobs for job, work in jobs}
+    yield "ddb_jobs_overdue", "Jobs overdue for a successful run.", {job: work.overdue_jobs for job, work in jobs}

@@ -65,7 +65,7 @@ class Reading:
         reader: Waiter = responder
         if op == "count" and asked[1] != ALL_KEYS and self._replica.machine.table.count() > COUNTED_AT_ONCE:
             if is_of_the_past:
-                raise TooLarge("There are too many keys here to count them as they were; ask without `rev`.")
+                raise TooLarge("The database has too many keys to count a range at a past revision. Omit `rev`.")
             command = ["count", {**ALL_KEYS, STANDS_FOR: asked[1]}]
             reader = Then(responder, partial(self._count, asked[1], responder))
         elif "brief" in request and is_brief(request):
@@ -95,13 +95,13 @@ class Reading:
         elif mode == "stale":
             self._read_stale(command, reader, request.get("max_lag"))
         else:
-            raise BadRequest('`read` is "linearizable" or "stale".')
+            raise BadRequest('`read` must be "linearizable" or "stale".')
 
     def _read_stale(self, command: Command, reader: Waiter, max_lag_s: Any) -> None:
         if max_lag_s is None:
             max_lag_s = math.inf
         elif max_lag_s.__class__ not in (int, float) or max_lag_s < 0:
-            raise BadRequest("`max_lag` is a number of seconds.")
+            raise BadRequest("`max_lag` is a number of seconds and must be 0 or greater.")
         self._reads.stale(command, reader, self._now(), max_lag_s)
 
     def _brief(self, key: str, body: bytes) -> bytes:
@@ -127,7 +127,7 @@ class Reading:
             if isinstance(error, CorruptStore):
                 self._replica.mark_corrupt(error.message)
             if isinstance(error, DdbError):
-                responder.fail(NoLeader("The keys could not be counted here; ask another node."))
+                responder.fail(NoLeader("This node could not count the keys; use another node."))
             elif error is not None:
                 raise error
             else:

@@ -168,22 +168,22 @@ class Status:
         name = self._identity.name
         if self._identity.has_certificate and self.is_port_exposed:
             yield (
-                "Everybody on the network may still read and change everything. When all nodes and clients are ready, "
-                "run `ddb secure`."
+                "Anyone on the network can still read and modify all data. When all nodes and clients are ready, run "
+                "`ddb secure`."
             )
         samples = self._health.samples
         fsync_ms = samples[-1]["fsync_ms"] if samples else None
         if fsync_ms is not None and fsync_ms > SLOW_MS:
             yield (
-                f"The disk of {name} is slow: lately, an fsync took {fsync_ms:.0f} ms. Use an SSD, or move away what "
-                "else keeps the disk busy."
+                f"The disk on {name} is slow: a recent fsync took {fsync_ms:.0f} ms. Use an SSD, or move other "
+                "workloads off the disk."
             )
         longest_s = self._loop.longest_turn_s
         timeout_s = self._state.raft.timing.election_timeout_s
         if longest_s > timeout_s:
             yield (
-                f"{name} was once busy for {longest_s:.1f} s without a break, so its clients had to wait. If "
-                "large writes did that, send smaller ones. If the leader keeps changing, start all nodes with an "
+                f"{name} was blocked for {longest_s:.1f} s at one point, which delayed its clients. If large writes "
+                "were the cause, split them up. If the leader keeps changing, start all nodes with an "
                 f"--election-timeout above {timeout_s:g} s."
             )
 

@@ -65,9 +65,9 @@ class Surveys:
         if self._waiting:
             steps, waiter = self._waiting[0]
             if is_corrupt:
-                waiter.fail(NoLeader("This node's data is being replaced by the leader's; ask another node."))
+                waiter.fail(NoLeader("This node is restoring its data from the leader; use another node."))
             elif waiter.reply_by < self._loop.now():
-                waiter.fail(Overloaded("This node is still counting the items of its queues; try again in a moment."))
+                waiter.fail(Overloaded("This node is still counting queue items; try again in a moment."))
             if waiter.done or (self.is_ready and not _advance(steps, waiter)):
                 self._waiting.popleft()
                 return True

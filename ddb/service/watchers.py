@@ -89,7 +89,7 @@ def prepare_watch(request: dict[str, Any]) -> WatchRequest:
         _, (_, queue) = prepare({"op": "queue_get", "queue": request["queue"]})
         return WatchRequest(queue_prefix(queue), False, None, queue)
     if (key is None) is (prefix is None):
-        raise BadRequest('Say what to watch: either a `key`, or a `prefix` ("" for all keys).')
+        raise BadRequest('Specify either a `key` or a `prefix` to watch (the prefix "" matches all keys).')
     name: str = key_range(request)["start"]
     keys_only = wire.optional(request, "keys_only", False)
     if type(keys_only) is not bool:
@@ -203,9 +203,9 @@ class Watchers:
         if user:
             self._check(user, wanted.command)
         if self._leaving:
-            raise ShuttingDown("This node is leaving; watch at another.")
+            raise ShuttingDown("This node is shutting down; use another node.")
         if self._replica.state.corrupt:
-            raise NoLeader("This node's data is being replaced by the leader's; watch at another.")
+            raise NoLeader("This node is restoring its data from the leader; use another node.")
         seen = self._applied if wanted.first is None else max(wanted.first, 1) - 1
         if seen < self._history.floor:
             raise self._history.compacted()
@@ -243,7 +243,7 @@ class Watchers:
 
     def _drop(self, watcher: Watcher, error: DdbError) -> None:
         """End a watch with an error event."""
-        log.info("the watch of %r ends at revision %d: %s", watcher.wanted.name, watcher.seen, error.message)
+        log.info("closing the watch on %r at revision %d: %s", watcher.wanted.name, watcher.seen, error.message)
         body = {"event": "error", "error": error.code, "message": error.message, **error.fields}
         watcher.stream.send([Event(b"error", wire.encode(body), None)])
         watcher.stream.close()
@@ -255,7 +255,7 @@ class Watchers:
         self.turn()
         for watcher in self._all:
             if not watcher.gone:
-                self._drop(watcher, ShuttingDown("This node is leaving; go on watching at another."))
+                self._drop(watcher, ShuttingDown("This node is shutting down; resume the watch on another node."))
         self._usual.clear()
         self._quick.clear()
 
@@ -342,7 +342,7 @@ class Watchers:
         cache_key = (wanted.name, wanted.is_prefix, wanted.keys_only, watcher.seen, applied)
         try:
             if self._replica.state.corrupt:
-                raise ShuttingDown("This node's data is being replaced; go on watching at another.")
+                raise ShuttingDown("This node is restoring its data; resume the watch on another node.")
             if watcher.seen < history.floor:
                 raise history.compacted()
             if cache_key not in self._cached_reads:

@@ -91,7 +91,7 @@ def prepare(
     op = request.get("op")
     prepare_op = _PREPARE.get(op) if type(op) is str else None
     if prepare_op is None:
-        raise BadRequest(f"{_shown(op)} is not a write; the writes are {_listed(sorted(WRITES))}.")
+        raise BadRequest(f"{_shown(op)} is not a write operation; expected {_listed(sorted(WRITES), 'or')}.")
     if op != "put" and not _RESTRICTED_FIELDS.isdisjoint(request):  # a put accepts all of these fields
         _refuse_useless(request)
     prepared = prepare_op(request, on_progress) if op in COMPOUND else prepare_op(request)
@@ -103,7 +103,10 @@ def prepare(
         prepared = entry, ["as", user, command]
     size = len(entry)
     if size > ENTRY_BYTES_MAX:
-        raise TooLarge(f"The write takes {size} bytes in the log, but the limit is {ENTRY_BYTES_MAX}; split it.")
+        raise TooLarge(
+            f"The write needs {size} bytes in the log, but the limit is {ENTRY_BYTES_MAX}. Split it into smaller "
+            "writes."
+        )
     return prepared
 
 
@@ -117,7 +120,7 @@ def prepare_read(request: dict[str, Any]) -> Command:
         return ["scan", _scan(request)]
     if op == "count":
         return ["count", _range(request)]
-    raise BadRequest(f"{_shown(op)} is not a read; the reads are {_listed(sorted(READS))}.")
+    raise BadRequest(f"{_shown(op)} is not a read operation; expected {_listed(sorted(READS), 'or')}.")
 
 
 def is_brief(request: dict[str, Any]) -> bool:
@@ -125,7 +128,7 @@ def is_brief(request: dict[str, Any]) -> bool:
     if request["op"] != "get" or not _flag(request, "brief"):
         return False
     if request.get("rev") is not None:
-        raise BadRequest("`brief` tells of a key as it is now, so it does not go with `rev`.")
+        raise BadRequest("`brief` can't be combined with `rev`; it applies only to a key's current value.")
     return True
 
 
@@ -178,7 +181,7 @@ def _refuse_unknown(part: dict[str, Any], known: frozenset[str], suggested: Sequ
     request would do something that the client did not mean. The error names the nearest of the `suggested` fields."""
     if not part.keys() <= known:
         name = min(part.keys() - known)
-        raise BadRequest(f"There is no field {_shown(name)} here.{suggestion(name, suggested)}")
+        raise BadRequest(f"Unknown field {_shown(name)}.{suggestion(name, suggested)}")
 
 
 def _once(request: dict[str, Any], prepared: Prepared, level: int) -> Prepared:
@@ -195,13 +198,13 @@ def _once(request: dict[str, Any], prepared: Prepared, level: int) -> Prepared:
         case [other, its_seq] as after if type(other) is type(its_seq) is int and other > 0 and its_seq > 0:
             entry = b'["once",%d,%d,[%d,%d],%b]' % (client, seq, other, its_seq, entry)
             return entry, ["once", client, seq, after, command]
-    raise BadRequest("`after` is a list of the `client` and the `seq` of the write that must come before this one.")
+    raise BadRequest("`after` must be a list containing the `client` and `seq` of the preceding write.")
 
 
 def _put(request: dict[str, Any]) -> Prepared:
     key = _key(request)
     if "value" not in request:
-        raise BadRequest("A put needs a `value`: any JSON value, null included.")
+        raise BadRequest("A put needs a `value`, which can be any JSON value, including null.")
     value = request["value"]
     data = encode_string(value) if type(value) is str else encode(value)
     if "if" in request or "lease" in request or "keep_ttl" in request:
@@ -213,11 +216,11 @@ def _put(request: dict[str, Any]) -> Prepared:
             options["lease"] = whole(request, "lease")
         if request.get("ttl") is not None:
             if "lease" in options:
-                raise BadRequest("A key ends with its `lease` or after its `ttl`; give only one of them.")
+                raise BadRequest("Specify either `lease` or `ttl`, not both.")
             options["ttl"] = _ttl_ms(request, "ttl")
         if _flag(request, "keep_ttl"):
             if "lease" in options:
-                raise BadRequest("A put sets a `lease`, or keeps the key's end with `keep_ttl`; give only one of them.")
+                raise BadRequest("Specify either `lease` or `keep_ttl`, not both.")
             options["keep_ttl"] = True
         if options:
             return b'["put",%b,%b,%b]' % (encode_string(key), data, encode(options)), ["put", key, data, options]
@@ -236,7 +239,7 @@ def _delete(request: dict[str, Any]) -> Prepared:
 
 def _delete_range(request: dict[str, Any]) -> Prepared:
     if all(request.get(name) is None for name in ("prefix", "start", "end")):
-        raise BadRequest('A delete_range needs a `prefix`, or `start` and `end`; `"prefix":""` stands for all keys.')
+        raise BadRequest('A delete_range needs a `prefix`, `start` or `end`. To delete all keys, use `"prefix":""`.')
     range = _range(request)
     command: Command = ["delete_range", range["start"], range["end"]]
     return encode(command), command
@@ -296,7 +299,9 @@ def _ttl_ms(request: dict[str, Any], field: str) -> int:
     ttl_s: Any = request.get(field)
     if ttl_s.__class__ not in (int, float) or not 0.001 <= ttl_s <= TTL_MS_MAX / 1000:
         what = "a lease lives without a keep-alive" if request["op"] == "lease_grant" else "the key lives"
-        raise BadRequest(f"`ttl` is how long {what}: 0.001 to {TTL_MS_MAX // 1000} seconds, not {_shown(ttl_s)}.")
+        raise BadRequest(
+            f"`ttl` is how long {what}. It must be 0.001 to {TTL_MS_MAX // 1000} seconds, not {_shown(ttl_s)}."
+        )
     return milliseconds(ttl_s)
 
 
@@ -308,14 +313,14 @@ def milliseconds(time_s: float) -> int:
 def _user_name(request: dict[str, Any], field: str) -> str:
     name: Any = request.get(field)
     if type(name) is not str or not 1 <= len(name) <= USER_NAME_MAX or not name.isprintable():
-        raise BadRequest(f"`name` is a user's name: 1 to {USER_NAME_MAX} printable characters.")
+        raise BadRequest(f"`name` must be a user name of 1 to {USER_NAME_MAX} printable characters.")
     return name
 
 
 def _token_hash(request: dict[str, Any], field: str) -> str:
     token_hash: Any = request.get(field)
     if type(token_hash) is not str or re.fullmatch("[0-9a-f]{64}", token_hash) is None:
-        raise BadRequest("`hash` is the SHA-256 of the user's token, in 64 hexadecimal digits.")
+        raise BadRequest("`hash` must be the SHA-256 of the user's token, as 64 lowercase hexadecimal digits.")
     return token_hash
 
 
@@ -323,13 +328,14 @@ def _allow(request: dict[str, Any], field: str) -> dict[str, str]:
     allow: Any = request.get(field)
     if type(allow) is not dict or len(allow) > PREFIXES_MAX:
         raise BadRequest(
-            f'`allow` is an object with a right for each prefix, {PREFIXES_MAX} at most: {{"jobs/":"rw"}}.'
+            f'`allow` must be an object that maps up to {PREFIXES_MAX} prefixes to permissions, like {{"jobs/":"rw"}}.'
         )
     for prefix, right in allow.items():
-        _check_key_size(prefix, "a prefix in `allow`")
+        _check_key_size(prefix, "A prefix in `allow`")
         if right not in RIGHTS and (prefix or right not in ("admin", "metrics")):
             raise BadRequest(
-                'A right is "r", "rw" or, to take it away, "". For the empty prefix it may be "admin" or "metrics".'
+                'A permission must be "r", "rw", or "" to revoke access. The empty prefix also accepts "admin" and '
+                '"metrics".'
             )
     return dict(allow)
 
@@ -345,9 +351,9 @@ def whole(request: dict[str, Any], name: str, least: int = 1, most: int = WHOLE_
 
 
 _ID_MEANS: Final = {
-    "lease": "`lease` is the number that lease_grant answered",
-    "client": "`client` is the number that session_open answered, and `seq` goes with it",
-    "seq": "`seq` is a whole number from 1 on that grows with each new write of the session, and `client` goes with it",
+    "lease": "`lease` must be an id returned by lease_grant",
+    "client": "In a session, `client` must be the id returned by session_open",
+    "seq": "With `client`, `seq` must be a positive integer that increases with each write",
 }
 
 
@@ -362,7 +368,9 @@ def _operations(
     if type(operations) is not list:
         raise BadRequest(f"`{field}` must be a list of operations, not {_shown(operations)}.")
     if len(operations) > OPERATIONS_MAX:
-        raise TooLarge(f"`{field}` has {len(operations)} operations, but the limit is {OPERATIONS_MAX}; split it.")
+        raise TooLarge(
+            f"`{field}` has {len(operations)} operations, but the limit is {OPERATIONS_MAX}; split the request."
+        )
     entries: list[bytes] = []
     commands: list[Command] = []
     for number, operation in enumerate(_paced(operations, on_progress)):
@@ -400,7 +408,10 @@ def _check_nested_fields(operation: dict[str, Any]) -> None:
     """Raise BadRequest if an operation within a batch or txn has a field that it must not have there."""
     if not _RESTRICTED_FIELDS.isdisjoint(operation):
         if any(operation.get(name) is not None for name in ("if", "client", "seq")):
-            raise BadRequest("`if`, `client` and `seq` belong to the whole request; use the `if` of a txn.")
+            raise BadRequest(
+                "`if`, `client` and `seq` are allowed only at the top level of a request. For conditions, use a txn "
+                "with `if`."
+            )
         _refuse_useless(operation)
     if not _NESTED_SETS[operation["op"]].issuperset(operation):
         check_unknown(operation, OPERATIONS[operation["op"]])
@@ -412,27 +423,27 @@ def _check_nested_fields(operation: dict[str, Any]) -> None:
 
 def _queue_name(request: dict[str, Any], field: str) -> str:
     name = _key(request, field)
-    _check_key_size(queue_prefix(name), "The prefix of this queue's keys", PREFIX_BYTES_MAX)
+    _check_key_size(queue_prefix(name), "This queue's key prefix", PREFIX_BYTES_MAX)
     return name
 
 
 def _queue_values(request: dict[str, Any], field: str) -> list[Any]:
     values = request.get(field)
     if ("value" in request) == (values is not None):
-        raise BadRequest("A queue_put needs either a `value`, or a list of `values`.")
+        raise BadRequest("A queue_put needs either a `value` or a list of `values`.")
     if values is None:
         return [request["value"]]
     if type(values) is not list or not values:
         raise BadRequest("`values` must be a list with at least one item.")
     if len(values) > OPERATIONS_MAX:
-        raise TooLarge(f"`values` has {len(values)} items, but the limit is {OPERATIONS_MAX}; split it.")
+        raise TooLarge(f"`values` has {len(values)} items, but the limit is {OPERATIONS_MAX}; split the request.")
     return values
 
 
 def _wait_s(request: dict[str, Any], field: str) -> Any:
     wait_s = optional(request, field, 0)
     if wait_s.__class__ not in (int, float) or not 0 <= wait_s <= TTL_MS_MAX / 1000:
-        raise BadRequest(f"`{field}` is a wait of 0 to {TTL_MS_MAX // 1000} seconds, not {_shown(wait_s)}.")
+        raise BadRequest(f"`{field}` must be between 0 and {TTL_MS_MAX // 1000} seconds, not {_shown(wait_s)}.")
     return wait_s
 
 
@@ -465,8 +476,8 @@ def _conditions(
     ranges = [(condition["start"], condition["end"]) for condition in checked if "start" in condition]
     if len(set(ranges)) > RANGES_MAX or len(ranges) > len(RANGE_SUBJECTS) * RANGES_MAX:
         raise TooLarge(
-            f"`if` may test {RANGES_MAX} ranges with {len(RANGE_SUBJECTS) * RANGES_MAX} conditions, but it tests "
-            f"{len(set(ranges))} with {len(ranges)}; join some of them."
+            f"`if` may test {RANGES_MAX} ranges with {len(RANGE_SUBJECTS) * RANGES_MAX} conditions at most, but this "
+            f"request has {len(set(ranges))} ranges and {len(ranges)} conditions. Merge some of the ranges."
         )
     return checked
 
@@ -478,7 +489,7 @@ def _condition(condition: Any, own_key: str | None) -> dict[str, Any]:
     subjects: tuple[str, ...] = SUBJECTS
     if any(condition.get(name) is not None for name in ("prefix", "start", "end")):
         if condition.get("key") is not None:
-            raise BadRequest("A condition is about a `key` or a range, not both.")
+            raise BadRequest("A condition can test a `key` or a range, not both.")
         where, subjects = _range(condition), RANGE_SUBJECTS
     elif own_key is None or condition.get("key") is not None:
         where = {"key": _key(condition, "key", "A condition's ")}
@@ -486,19 +497,23 @@ def _condition(condition: Any, own_key: str | None) -> dict[str, Any]:
         where = {"key": own_key}
     op = optional(condition, "op", "=")
     if type(op) is not str or op not in COMPARISONS:
-        raise BadRequest(f"A condition's `op` is {_listed(['=', '!=', '<', '>'], 'or')}, not {_shown(op)}.")
+        raise BadRequest(f"A condition's `op` must be {_listed(['=', '!=', '<', '>'], 'or')}, not {_shown(op)}.")
     tested = {*SUBJECTS, *RANGE_SUBJECTS}
     given = [name for name in tested if condition.get(name) is not None or (name == "value" and name in condition)]
     if len(given) != 1 or given[0] not in subjects:
         whose = "" if subjects is SUBJECTS else " on a range"
-        names = _listed([f"`{name}`" for name in subjects])
-        raise BadRequest(f"A condition{whose} tests exactly one of {names}; give a list of conditions to test more.")
+        names = _listed([f"`{name}`" for name in subjects], "or")
+        raise BadRequest(
+            f"A condition{whose} must test exactly one of {names}. To test several, use a list of conditions."
+        )
     (subject,) = given
     wanted = condition[subject]
     if subject in ("rev", "version", "count") and (type(wanted) is not int or wanted < 0):
-        raise BadRequest(f"A condition's `{subject}` is a whole number, 0 if there is no key, not {_shown(wanted)}.")
+        raise BadRequest(
+            f"A condition's `{subject}` must be a non-negative integer (0 if no key exists), not {_shown(wanted)}."
+        )
     if subject == "exists" and (type(wanted) is not bool or op not in ("=", "!=")):
-        raise BadRequest("A condition's `exists` is true or false, compared with `=` or `!=`.")
+        raise BadRequest("A condition's `exists` must be true or false, and supports only `=` and `!=`.")
     return {**where, "op": op, subject: wanted}
 
 
@@ -601,7 +616,7 @@ def _check_key_size(key: Any, name: str, bytes_max: int = KEY_BYTES_MAX) -> None
     try:
         size = len(key.encode())
     except UnicodeEncodeError:
-        raise BadRequest(f"{name} holds an unpaired surrogate.") from None
+        raise BadRequest(f"{name} contains an unpaired surrogate.") from None
     if size > bytes_max:
         raise TooLarge(f"{name} is {size} bytes long, but the limit is {bytes_max}.")
 
@@ -609,7 +624,7 @@ def _check_key_size(key: Any, name: str, bytes_max: int = KEY_BYTES_MAX) -> None
 def _shown(value: Any) -> str:
     """Describe `value` for an error message, in at most 60 characters."""
     if value is None:
-        return "null or nothing"
+        return "null or missing"
     if isinstance(value, dict | list):
         return "an object" if isinstance(value, dict) else "a list"
     text = encode(value).decode() if not isinstance(value, str) else encode_string(value[:60]).decode()
@@ -622,7 +637,7 @@ def _listed(names: list[str], word: str = "and") -> str:
 
 def _prepared_read(request: dict[str, Any]) -> Prepared:
     if request.get("rev") is not None:
-        raise BadRequest("A read within a transaction sees what is there now; ask for a `rev` outside of it.")
+        raise BadRequest("`rev` is not allowed on a read inside a transaction. Read past revisions separately.")
     command = prepare_read(request)
     return encode(command), command
 
@@ -665,13 +680,16 @@ _REPEATABLE: Final = ("delete_range", "user_add", "user_allow", "user_remove")
 _REFUSED_BY: Final = {
     "if": (
         {"incr", "batch", "delete_range", *_FIELDS},
-        "This op takes no `if`; put it into a txn, whose `if` guards it.",
+        "This operation does not support `if`. Wrap it in a txn and put the condition there.",
     ),
-    "lease": ({"delete", "incr", "batch", "delete_range", "txn"}, "Only a put takes a `lease`."),
-    "ttl": ({"batch", "txn"}, "Give the `ttl` to each put or incr inside, not to the whole request."),
-    "keep_ttl": ({"batch", "txn"}, "Give `keep_ttl` to each put inside, not to the whole request."),
-    "client": ({"session_open", *_REPEATABLE}, "This op works without `client`; it may be repeated."),
-    "seq": ({"session_open", "session_close", *_REPEATABLE}, "This op works without `seq`; it may be repeated."),
+    "lease": (
+        {"delete", "incr", "batch", "delete_range", "txn"},
+        "This operation does not support `lease`. Set it on a put instead.",
+    ),
+    "ttl": ({"batch", "txn"}, "Set `ttl` on each put or incr, not on the whole request."),
+    "keep_ttl": ({"batch", "txn"}, "Set `keep_ttl` on each put, not on the whole request."),
+    "client": ({"session_open", *_REPEATABLE}, "Omit `client`: this operation is safe to retry without it."),
+    "seq": ({"session_open", "session_close", *_REPEATABLE}, "Omit `seq`: this operation is safe to retry without it."),
 }
 """For each field: the writes that refuse it because it would have no effect there, and the error message."""
 _RESTRICTED_FIELDS: Final = frozenset(_REFUSED_BY)

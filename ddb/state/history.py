@@ -257,7 +257,7 @@ class History:
             raise self._without_file(error) from error
 
     def _without_file(self, damage: CorruptStore) -> Compacted:
-        log.error("%s What it holds of history is told no more.", damage.message)
+        log.error("%s The history stored in it is no longer available.", damage.message)
         self.stored = None
         return self.compacted()
 
@@ -276,7 +276,9 @@ class History:
     def compacted(self) -> Compacted:
         """The error that says which revision is the first one kept."""
         oldest = self.floor + 1
-        return Compacted(f"The history before revision {oldest} has been compacted; start there.", oldest=oldest)
+        return Compacted(
+            f"The history before revision {oldest} has been compacted. Use that revision or a later one.", oldest=oldest
+        )
 
     # --- answer -------------------------------------------------------------------------------------------------
 
@@ -333,7 +335,9 @@ class History:
             found.append(self._with_previous(change, record) if asked["previous"] else change)
             size += len(found[-1])
             if asked["previous"] and size > PAGE_BYTES_MAX:
-                raise TooLarge(f"Revision {rev} has replaced too much for one reply; ask for fewer keys.")
+                raise TooLarge(
+                    f"The values replaced by revision {rev} are too large for one reply. Request fewer keys."
+                )
         changes = b",".join(found)
         return b'{"ok":true,"changes":[%b],"more":%b,"oldest":%d,"rev":%d}' % (changes, more, floor + 1, applied)
 
@@ -366,7 +370,7 @@ class History:
     def _at(self, table: Table, rev: int, read: Command, applied: int) -> bytes:
         """Answer the get, scan or count `read` from the data as it was at the past revision `rev`."""
         if rev > applied:
-            raise BadRequest(f"Revision {rev} does not exist here yet; the latest is {applied}.")
+            raise BadRequest(f"Revision {rev} does not exist on this node yet; the latest is {applied}.")
         if read[OP] == "get":
             start = read[KEY]
             end = start + "\0"
@@ -403,7 +407,7 @@ class History:
         if changed:
             oldest = max(changed.values())
             raise Compacted(
-                f"The history no longer has a key's earlier value. Ask for revision {oldest} or later.",
+                f"An earlier value of a requested key is no longer in the history. Use revision {oldest} or later.",
                 oldest=oldest,
             )
         return rows
@@ -413,7 +417,7 @@ def _limited(records: Iterator[Record]) -> Iterator[Record]:
     """The `records`. Raises TooLarge after LOOKED_AT_MAX of them, so that other requests don't wait long."""
     for count, record in enumerate(records):
         if count == LOOKED_AT_MAX:
-            raise TooLarge(f"More than {LOOKED_AT_MAX} changes would have to be looked at; ask for fewer keys.")
+            raise TooLarge(f"This read would scan more than {LOOKED_AT_MAX} changes. Request fewer keys.")
         yield record
 
 
@@ -488,7 +492,7 @@ def key_range(request: dict[str, Any]) -> dict[str, Any]:
         range: dict[str, Any] = prepare_read({"op": "count", "prefix": prefix})[RANGE]
         return range
     if prefix is not None:
-        raise BadRequest("Give either a `key` or a `prefix`, not both.")
+        raise BadRequest("Specify either a `key` or a `prefix`, not both.")
     key = prepare_read({"op": "get", "key": key})[KEY]
     return {"start": key, "end": key + "\0"}
 

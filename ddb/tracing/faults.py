@@ -52,7 +52,7 @@ class Faults:
         """Apply `fault` to the node called `name`. `is_own` says whether that is this node. Raises BadRequest if
         `fault` is not in FAULTS."""
         if fault not in FAULTS:
-            raise BadRequest(f"`do` is one of {', '.join(FAULTS)}.")
+            raise BadRequest(f"`do` must be one of {', '.join(FAULTS)}.")
         if fault == "isolate":
             if not self._peers.isolated:
                 self.isolate()

@@ -43,10 +43,10 @@ def memory_bytes() -> int | None:
 def _of_process() -> Iterator[Metric]:
     """The standard metrics of a process, and the version."""
     yield "ddb_info", "The version of ddb.", {f'version="{__version__}"': 1}
-    yield "ddb_time_seconds", "The time of day here, in seconds since 1970.", time.time()
-    yield "ddb_stderr_dropped_lines_total", "Lines that were not logged, because nobody read them.", dropped_lines()
-    yield "process_start_time_seconds", "When the process started, in seconds since 1970.", STARTED_AT
-    yield "process_cpu_seconds_total", "Processor time used, in seconds.", time.process_time()
+    yield "ddb_time_seconds", "Current system time, in Unix seconds.", time.time()
+    yield "ddb_stderr_dropped_lines_total", "Log lines dropped because stderr was blocked.", dropped_lines()
+    yield "process_start_time_seconds", "Process start time, in Unix seconds.", STARTED_AT
+    yield "process_cpu_seconds_total", "CPU time used, in seconds.", time.process_time()
     yield "process_resident_memory_bytes", "Memory in use.", memory_bytes()
 
 

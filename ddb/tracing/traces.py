@@ -84,11 +84,13 @@ class Traces:
         if after is not None:
             revs = request.get("revs", [])
             if type(after) is not int or type(revs) is not list or not all(type(one) is int for one in revs):
-                raise BadRequest("`after` is the `last` of the earlier reply, and `revs` a list of revisions.")
+                raise BadRequest(
+                    "`after` must be the `last` value from the previous reply, and `revs` must be a list of revisions."
+                )
             responder.reply(wire.encode({"ok": True, **self._report(after, revs)}))
         elif rev is not None:
             if type(rev) is not int:
-                raise BadRequest("`rev` is the revision of a write.")
+                raise BadRequest("`rev` must be the revision of a write.")
             self._follow(rev)
             self._poll_at = 0.0
             responder.reply(b'{"ok":true}')

@@ -48,11 +48,11 @@ def test_a_server_says_where_nobody_reaches_it(stack: ExitStack, caplog: pytest.
         listen(stack, host)
     assert not caplog.text
     listen(stack, "partly.example")
-    assert f"also stands for {ELSEWHERE}, which this machine does not have" in caplog.text
+    assert f"also resolves to {ELSEWHERE}, which this machine can't bind to" in caplog.text
     listen(stack, "two.example")  # Debian maps the machine's own name to a loopback address like this
-    assert "two.example stands for 127.0.0.21, 127.0.0.22, so other machines can't reach this server" in caplog.text
+    assert "two.example resolves to 127.0.0.21, 127.0.0.22, so other machines can't reach this server" in caplog.text
     for name, cause in (("other.example", "Cannot assign|Can't assign"), ("no.example", "Name or service not known")):
-        with pytest.raises(StartupError, match=f"({cause}).* no address of this machine"):
+        with pytest.raises(StartupError, match=f"({cause}).* belongs to this machine"):
             listen(stack, name)
 
 

@@ -38,5 +38,5 @@ def test_the_log_tells_of_it_once_a_minute(caplog: pytest.LogCaptureFixture, is_
         wait(lambda: server.server.connections)
         for _ in range(0 if is_silent else 5):
             assert b"overloaded" in talk(server, frames({"op": "echo"}))
-        wait(lambda: "all 1 connections are taken" in caplog.text)
-    assert caplog.text.count("connections are taken") == 1
+        wait(lambda: "all 1 connection slots are in use" in caplog.text)
+    assert caplog.text.count("connection slots are in use") == 1

@@ -197,7 +197,7 @@ def test_a_line_over_the_limit_is_refused_before_it_ends() -> None:
 @pytest.mark.parametrize("stream", [b"20\n{", b"2", b"GET / HTTP/1.1\r\nHos"])
 def test_a_stream_that_ends_in_the_middle_gets_an_error(stream: bytes) -> None:
     with running() as server:
-        assert b"ended inside" in talk(server, stream)
+        assert b"in the middle of" in talk(server, stream)
 
 
 def test_a_bug_becomes_internal_with_a_reference_and_no_traceback(caplog: pytest.LogCaptureFixture) -> None:
@@ -354,7 +354,7 @@ def test_a_client_whose_replies_pile_up_unread_is_ended() -> None:
 
         server.call(reply_to_all)
         wait(lambda: server.call(lambda: not server.server.connections))
-        assert connection.output_bytes == 0 and "does not read" in connection.reason
+        assert connection.output_bytes == 0 and "not reading replies" in connection.reason
         assert b'"value":1' in talk(server, frames(ECHO))
 
 
@@ -424,7 +424,7 @@ def test_an_unfinished_message_that_stands_still_is_ended(monkeypatch: pytest.Mo
     with running(limits=Limits(idle_message_s=0.04)) as server, server.connect() as idle, server.connect() as stuck:
         idle.sendall(frames(ECHO))
         stuck.sendall(part)
-        assert b"did not come in time" in read_all(stuck)
+        assert b"Timed out waiting for the rest" in read_all(stuck)
         read_frames(idle, 1)
         idle.sendall(frames(ECHO))  # a connection that rests between messages is left alone
         read_frames(idle, 1)
@@ -531,7 +531,7 @@ def test_a_busy_port_is_one_clear_error() -> None:
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "no.such.host.invalid"])
 def test_a_host_of_another_machine_is_one_clear_error(host: str) -> None:
-    with Loop() as loop, pytest.raises(StartupError, match=rf"at {host}:0: .* choose another host"):
+    with Loop() as loop, pytest.raises(StartupError, match=rf"on {host}:0: .* belongs to this machine"):
         Server(loop, host, 0)
 
 

@@ -18,11 +18,12 @@ def test_help_has_every_operation_that_a_client_may_use() -> None:
 @pytest.mark.parametrize("topics", [TOPICS, REGISTRY_TOPICS], ids=["node", "registry"])
 def test_the_text_names_every_operation_and_field_and_fits_a_terminal(topics: Topics) -> None:
     help = Help(topics)
-    overview = as_text(help.reply({}))
-    assert set(help.entries) <= set(overview.split()) and max(map(len, overview.splitlines())) <= 100
+    overview = as_text(help.reply({}, needs_token=True))
+    assert set(help.entries) <= set(overview.split()) and max(map(len, overview.splitlines())) <= 80
     for op, entry in help.entries.items():
         text = as_text(help.reply({"about": op}))
         assert all(f"\n  {field['name']} " in text for field in entry["fields"])
+        assert max(map(len, text.splitlines()[:-2])) <= 80, op  # the two examples can't be wrapped
 
 
 def test_the_example_of_each_write_is_well_formed() -> None:

@@ -66,7 +66,7 @@ def test_unrelated_names_pass(write: dict[str, Any]) -> None:
     ],
 )
 def test_a_field_that_asks_a_write_to_do_less_refuses_it(write, name, restraining, harmless) -> None:
-    with pytest.raises(BadRequest, match=f"`{name}` has no effect"):
+    with pytest.raises(BadRequest, match=f"`{name}` is not supported"):
         ignored({**write, name: restraining})
     assert ignored({**write, name: harmless}) == ([] if harmless is None else [name])
 

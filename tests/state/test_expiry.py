@@ -208,9 +208,9 @@ def test_a_wrong_ttl_is_refused(write, ttl):
 @pytest.mark.parametrize(
     ("write", "message"),
     [
-        ({**PUT, "lease": 1}, "only one"),
-        ({"op": "batch", "ops": [], "ttl": 1}, "each put or incr inside"),
-        ({"op": "txn", "ttl": 1}, "each put or incr inside"),
+        ({**PUT, "lease": 1}, "not both"),
+        ({"op": "batch", "ops": [], "ttl": 1}, "on each put or incr"),
+        ({"op": "txn", "ttl": 1}, "on each put or incr"),
     ],
 )
 def test_a_ttl_that_would_have_no_effect_is_refused(write, message):

@@ -497,17 +497,17 @@ def _written(checkpoint: Checkpoint) -> Checkpoint:
 @pytest.mark.parametrize(
     ("statement", "part"),
     [
-        ("UPDATE history SET value = '7' WHERE id >> 20 = 3", "revision 3 is not what was written"),
-        ("UPDATE history SET value = NULL WHERE id >> 20 = 3", "revision 3 is not what was written"),
-        ("UPDATE history SET key = 'b' WHERE id >> 20 = 3", "revision 3 is not what was written"),
-        ("UPDATE history SET value = '' WHERE id >> 20 = 3", "revision 3 is not what was written"),
-        ("UPDATE history SET term = 9 WHERE id >> 20 = 3", "revision 3 is not what was written"),
-        ("UPDATE history SET client = 'x' WHERE id >> 20 = 3", "revision 3 is not what was written"),
-        ("UPDATE history SET created = NULL WHERE id >> 20 = 3", "revision 3 is not what was written"),
-        ("UPDATE history SET id = id + 1 WHERE id >> 20 = 3", "revision 3 is not what was written"),
-        ("UPDATE history SET crc = 'x' WHERE id >> 20 = 3", "revision 3 is not what was written"),
-        ("DELETE FROM history WHERE id >> 20 = 3", "holds 4 changes, but not the 5"),
-        ("DELETE FROM history", "holds 0 changes, but not the 5"),
+        ("UPDATE history SET value = '7' WHERE id >> 20 = 3", "revision 3 failed its integrity check"),
+        ("UPDATE history SET value = NULL WHERE id >> 20 = 3", "revision 3 failed its integrity check"),
+        ("UPDATE history SET key = 'b' WHERE id >> 20 = 3", "revision 3 failed its integrity check"),
+        ("UPDATE history SET value = '' WHERE id >> 20 = 3", "revision 3 failed its integrity check"),
+        ("UPDATE history SET term = 9 WHERE id >> 20 = 3", "revision 3 failed its integrity check"),
+        ("UPDATE history SET client = 'x' WHERE id >> 20 = 3", "revision 3 failed its integrity check"),
+        ("UPDATE history SET created = NULL WHERE id >> 20 = 3", "revision 3 failed its integrity check"),
+        ("UPDATE history SET id = id + 1 WHERE id >> 20 = 3", "revision 3 failed its integrity check"),
+        ("UPDATE history SET crc = 'x' WHERE id >> 20 = 3", "revision 3 failed its integrity check"),
+        ("DELETE FROM history WHERE id >> 20 = 3", "4 changes found, 5 written"),
+        ("DELETE FROM history", "0 changes found, 5 written"),
     ],
 )
 def test_a_damaged_history_is_refused(stored: StoredMachine, statement: str, part: str) -> None:
@@ -565,7 +565,7 @@ def test_a_sound_change_behind_the_state_is_refused(stored: StoredMachine) -> No
     with closing(sqlite3.connect(stored.path)) as connection:
         connection.execute("INSERT INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", forged)
         connection.commit()
-    with pytest.raises(CorruptStore, match="holds 6 changes, but not the 5"):
+    with pytest.raises(CorruptStore, match="6 changes found, 5 written"):
         Store.open(stored.path)
     stored.path.unlink()
     stored._open()
@@ -632,5 +632,5 @@ def test_a_watch_of_a_key_that_is_too_long_is_refused() -> None:
 
 def test_a_get_within_a_transaction_takes_no_revision() -> None:
     for field in ("then", "else"):
-        with pytest.raises(BadRequest, match="sees what is there now"):
+        with pytest.raises(BadRequest, match="not allowed on a read inside a transaction"):
             commands.prepare({"op": "txn", field: [{"op": "get", "key": "a", "rev": 1}]})

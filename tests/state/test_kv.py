@@ -108,55 +108,55 @@ def test_fields_that_a_command_does_not_need_are_not_logged() -> None:
         ({"op": "put", "key": "\ud800", "value": 1}, "surrogate"),
         ({"op": "put", "key": "k", "value": "\ud800"}, "surrogate"),
         ({"op": "put", "key": "k" * 2000 + "\ud800", "value": 1}, "surrogate"),
-        ({"op": "put", "key": "k", "value": 1, "client": "c", "seq": 1}, "`client` is the number"),
-        ({"op": "put", "key": "k", "value": 1, "seq": 1}, "`client` is the number"),
-        ({"op": "put", "key": "k", "value": 1, "client": 1}, "`seq` is a whole number"),
-        ({"op": "put", "key": "k", "value": 1, "client": 1, "seq": 0}, "`seq` is a whole number"),
-        ({"op": "put", "key": "k", "value": 1, "client": 1, "seq": 2**53 + 1}, "`seq` is a whole number"),
-        ({"op": "put", "key": "k", "value": 1, "client": True, "seq": 1}, "`client` is the number"),
-        ({"op": "delete", "key": "k", "client": 1, "seq": 1.0}, "`seq` is a whole number"),
-        ({"op": "incr", "key": "k", "client": 1, "seq": "1"}, "`seq` is a whole number"),
-        ({"op": "batch", "ops": [], "client": 1}, "`seq` is a whole number"),
-        ({"op": "txn", "client": 0, "seq": 1}, "`client` is the number"),
-        ({"op": "txn", "then": [{"op": "incr", "key": "k", "client": 1, "seq": 1}]}, "belong to the whole request"),
-        ({"op": "session_open", "client": 1}, "without `client`"),
-        ({"op": "session_close"}, "`client` is the number"),
-        ({"op": "session_close", "client": 1, "seq": 1}, "without `seq`"),
-        ({"op": "put", "key": "k", "value": 1, "lease": 0}, "`lease` is the number"),
-        ({"op": "put", "key": "k", "value": 1, "lease": "4"}, "`lease` is the number"),
-        ({"op": "delete", "key": "k", "lease": 4}, "Only a put takes a `lease`"),
-        ({"op": "incr", "key": "k", "lease": 4}, "Only a put takes a `lease`"),
-        ({"op": "batch", "lease": 4, "ops": []}, "Only a put takes a `lease`"),
-        ({"op": "txn", "then": [{"op": "put", "key": "k", "value": 1, "lease": []}]}, "`then`[0]: `lease` is"),
+        ({"op": "put", "key": "k", "value": 1, "client": "c", "seq": 1}, "`client` must be the id"),
+        ({"op": "put", "key": "k", "value": 1, "seq": 1}, "`client` must be the id"),
+        ({"op": "put", "key": "k", "value": 1, "client": 1}, "`seq` must be a positive"),
+        ({"op": "put", "key": "k", "value": 1, "client": 1, "seq": 0}, "`seq` must be a positive"),
+        ({"op": "put", "key": "k", "value": 1, "client": 1, "seq": 2**53 + 1}, "`seq` must be a positive"),
+        ({"op": "put", "key": "k", "value": 1, "client": True, "seq": 1}, "`client` must be the id"),
+        ({"op": "delete", "key": "k", "client": 1, "seq": 1.0}, "`seq` must be a positive"),
+        ({"op": "incr", "key": "k", "client": 1, "seq": "1"}, "`seq` must be a positive"),
+        ({"op": "batch", "ops": [], "client": 1}, "`seq` must be a positive"),
+        ({"op": "txn", "client": 0, "seq": 1}, "`client` must be the id"),
+        ({"op": "txn", "then": [{"op": "incr", "key": "k", "client": 1, "seq": 1}]}, "only at the top level"),
+        ({"op": "session_open", "client": 1}, "Omit `client`"),
+        ({"op": "session_close"}, "`client` must be the id"),
+        ({"op": "session_close", "client": 1, "seq": 1}, "Omit `seq`"),
+        ({"op": "put", "key": "k", "value": 1, "lease": 0}, "`lease` must be an id"),
+        ({"op": "put", "key": "k", "value": 1, "lease": "4"}, "`lease` must be an id"),
+        ({"op": "delete", "key": "k", "lease": 4}, "does not support `lease`"),
+        ({"op": "incr", "key": "k", "lease": 4}, "does not support `lease`"),
+        ({"op": "batch", "lease": 4, "ops": []}, "does not support `lease`"),
+        ({"op": "txn", "then": [{"op": "put", "key": "k", "value": 1, "lease": []}]}, "`then`[0]: `lease` must be"),
         ({"op": "lease_grant"}, "`ttl` is how long"),
         ({"op": "lease_grant", "ttl": 0}, "0.001 to 31536000 seconds"),
         ({"op": "lease_grant", "ttl": 0.0009}, "0.001 to 31536000 seconds"),
         ({"op": "lease_grant", "ttl": 31536001}, "0.001 to 31536000 seconds"),
         ({"op": "lease_grant", "ttl": True}, "`ttl` is how long"),
         ({"op": "lease_grant", "ttl": "5"}, "`ttl` is how long"),
-        ({"op": "lease_revoke"}, "`lease` is the number"),
+        ({"op": "lease_revoke"}, "`lease` must be an id"),
         ({"op": "put", "key": "k", "value": 1, "if": 3}, "A condition is an object"),
         ({"op": "put", "key": "k", "value": 1, "if": {}}, "exactly one"),
         ({"op": "put", "key": "k", "value": 1, "if": {"rev": 1, "version": 2}}, "exactly one"),
-        ({"op": "put", "key": "k", "value": 1, "if": {"rev": True}}, "whole number"),
-        ({"op": "put", "key": "k", "value": 1, "if": {"rev": 1.0}}, "whole number"),
-        ({"op": "put", "key": "k", "value": 1, "if": {"version": -1}}, "whole number"),
+        ({"op": "put", "key": "k", "value": 1, "if": {"rev": True}}, "non-negative integer"),
+        ({"op": "put", "key": "k", "value": 1, "if": {"rev": 1.0}}, "non-negative integer"),
+        ({"op": "put", "key": "k", "value": 1, "if": {"version": -1}}, "non-negative integer"),
         ({"op": "put", "key": "k", "value": 1, "if": {"exists": 1}}, "true or false"),
-        ({"op": "put", "key": "k", "value": 1, "if": {"exists": True, "op": "<"}}, "with `=` or `!=`"),
-        ({"op": "put", "key": "k", "value": 1, "if": {"rev": 1, "op": "=="}}, "`op` is =, !=, < or >"),
-        ({"op": "put", "key": "k", "value": 1, "if": {"rev": 1, "op": ["="]}}, "`op` is =, !=, < or >"),
+        ({"op": "put", "key": "k", "value": 1, "if": {"exists": True, "op": "<"}}, "only `=` and `!=`"),
+        ({"op": "put", "key": "k", "value": 1, "if": {"rev": 1, "op": "=="}}, "`op` must be =, !=, < or >"),
+        ({"op": "put", "key": "k", "value": 1, "if": {"rev": 1, "op": ["="]}}, "`op` must be =, !=, < or >"),
         ({"op": "txn", "if": {"rev": 1}}, "condition's `key` must be a string"),
         ({"op": "txn", "if": "x"}, "A condition is an object"),
         ({"op": "incr", "key": "k", "by": True}, "whole number, not true"),
         ({"op": "incr", "key": "k", "by": 1.5}, "whole number, not 1.5"),
-        ({"op": "incr", "key": "k", "if": {"rev": 1}}, "takes no `if`"),
+        ({"op": "incr", "key": "k", "if": {"rev": 1}}, "does not support `if`"),
         ({"op": "batch"}, "needs `ops`"),
         ({"op": "batch", "ops": {}}, "must be a list"),
         ({"op": "batch", "ops": [1]}, "`ops`[0] must be an object"),
         ({"op": "batch", "ops": [{"op": "get", "key": "a"}]}, "`op` is delete or put"),
-        ({"op": "batch", "ops": [{"op": "put", "key": "a", "value": 1, "if": {"rev": 1}}]}, "use the `if` of a txn"),
-        ({"op": "batch", "ops": [], "if": {"rev": 1}}, "takes no `if`"),
-        ({"op": "lease_revoke", "lease": 1, "if": {"key": "w", "exists": False}}, "takes no `if`"),
+        ({"op": "batch", "ops": [{"op": "put", "key": "a", "value": 1, "if": {"rev": 1}}]}, "use a txn with `if`"),
+        ({"op": "batch", "ops": [], "if": {"rev": 1}}, "does not support `if`"),
+        ({"op": "lease_revoke", "lease": 1, "if": {"key": "w", "exists": False}}, "does not support `if`"),
         ({"op": "batch", "ops": [{"op": "delete", "key": "a"}, {"op": "put", "key": "a"}]}, "`ops`[1]: A put needs"),
         ({"op": "batch", "ops": None}, "needs `ops`"),
         ({"op": "txn", "then": {}}, "must be a list"),
@@ -553,7 +553,7 @@ def test_a_transaction_notices_each_change_of_a_range(db: Database, change: dict
 def test_a_condition_is_about_a_key_or_a_range(db: Database) -> None:
     assert db("txn", **{"if": [{"prefix": "", "count": 0}, {"prefix": "", "rev": 0}]})["succeeded"]
     for condition in ({"prefix": "a", "value": 1}, {"prefix": "a"}, {"start": "a", "rev": 1, "count": 1}):
-        assert "on a range tests exactly one of `rev` and `count`" in error_of({"op": "txn", "if": condition})
+        assert "on a range must test exactly one of `rev` or `count`" in error_of({"op": "txn", "if": condition})
     assert "not both" in error_of({"op": "txn", "if": {"key": "a", "prefix": "a", "rev": 1}})
     assert "exactly one" in error_of({"op": "txn", "if": {"key": "a", "count": 1}})
     assert "exactly one" in error_of({"op": "txn", "if": {"key": "a", "exists": True, "count": 3}})
@@ -562,12 +562,12 @@ def test_a_condition_is_about_a_key_or_a_range(db: Database) -> None:
 
 def test_a_misspelt_field_within_a_request_is_refused(db: Database) -> None:
     put = {"op": "put", "key": "k", "value": 1}
-    assert 'no field "kye"' in error_of({**put, "if": {"kye": "a", "exists": False}})
+    assert 'Unknown field "kye"' in error_of({**put, "if": {"kye": "a", "exists": False}})
     for name in ("ops", "then", "else"):
         request = {"op": "batch" if name == "ops" else "txn", name: [put, {**put, "laese": 7}]}
         assert (
             error_of(request)
-            == f"`{name}`[1]: This put has no field `laese`, so nothing was done. Did you mean `lease`?"
+            == f"`{name}`[1]: The put operation has no field `laese`, so nothing was done. Did you mean `lease`?"
         )
 
 
