@@ -24,7 +24,8 @@ sys.path.insert(0, str(REPOSITORY))
 from ddb import config  # noqa: E402
 from ddb.protocol.help import Help  # noqa: E402
 from ddb.protocol.operations import REGISTRY_TOPICS, TOPICS  # noqa: E402
-from ddb.tools.cli.arguments import COMMANDS, explain, find  # noqa: E402
+from ddb.tools.cli.arguments import COMMANDS, find  # noqa: E402
+from ddb.tools.cli.help_text import explain  # noqa: E402
 from tests.compatibility.python_surface import classes_among, exported_by, members_of  # noqa: E402
 
 Lines = Iterator[str]

@@ -1,4 +1,4 @@
-"""Commands and their arguments: how they are described, parsed and explained.
+"""Commands and their arguments: how they are described and parsed.
 
 A function becomes a command with `@command(…)`, and an entry in GROUPS. Its name is the command's name, its docstring
 is the help, and the arguments are written as people type them. The parser, `--help`, completion and the shell all read
@@ -10,13 +10,14 @@ from __future__ import annotations
 import argparse
 import contextlib
 import importlib
+import inspect
 import keyword
 import os
 import re
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ddb.client.transport.dns import looking_up
 from ddb.client.transport.servers import OF_REGISTRY, VARIABLE
@@ -89,6 +90,33 @@ CREDENTIALS: Final = Argument("--credentials FILE", "credentials for a secured c
 Run = Callable[[Any, argparse.Namespace], int]
 
 
+class Action(NamedTuple):
+    """The help for a subcommand, such as `ddb queue work`. `arguments` are the options that apply to it, and `doc` is
+    written like a docstring. The parser ignores actions: each command checks its own combinations."""
+
+    name: str
+    operands: str
+    doc: str
+    arguments: tuple[Argument, ...] = ()
+    exit_codes: str = ""
+    note: str = ""
+
+    @property
+    def description(self) -> str:
+        """`doc` without its indentation. The first line is the summary."""
+        return inspect.cleandoc(self.doc).strip()
+
+    @property
+    def help(self) -> str:
+        """The description, followed by `note`."""
+        return f"{self.description}\n\n{self.note}".strip()
+
+
+def options_of(actions: Iterable[Action]) -> list[Argument]:
+    """The options of all `actions`, for the parser. Options with the same flag may differ only in their help."""
+    return list({one.usage: one for action in actions for one in action.arguments}.values())
+
+
 @dataclass(frozen=True, slots=True)
 class Command:
     """A command. `run` gets an open client and the arguments, and returns an exit code.
@@ -112,6 +140,7 @@ class Command:
     too_many: str = ""
     bare: bool = False
     note: str = ""  # a last paragraph of the help, which several commands share
+    actions: Sequence[Action] = ()
 
     @property
     def name(self) -> str:
@@ -119,10 +148,14 @@ class Command:
         return self.run.__name__.strip("_")
 
     @property
+    def description(self) -> str:
+        """The function's docstring without its indentation. The first line is the summary."""
+        return inspect.cleandoc(self.run.__doc__ or "").strip()
+
+    @property
     def help(self) -> str:
-        """The command's help text, which is its function's docstring and `note`. The first line is the summary."""
-        own = re.sub(r"^ {4}", "", (self.run.__doc__ or "").strip(), flags=re.MULTILINE)
-        return f"{own}\n\n{self.note}" if self.note else own
+        """The description, followed by `note`."""
+        return f"{self.description}\n\n{self.note}".strip()
 
     @property
     def summary(self) -> str:
@@ -131,7 +164,12 @@ class Command:
 
     @property
     def options(self) -> list[Argument]:
-        """The command's own options, plus the common ones for connecting (--server, …) and printing (--json, …)."""
+        """The command's own options, plus the common ones."""
+        return [one for one in self.arguments if one.flags] + self.common_options
+
+    @property
+    def common_options(self) -> list[Argument]:
+        """The options for connecting (--server, …) and printing (--json, …)."""
         timeout = f"give up if the cluster does not answer for this long (default: {self.timeout_s:g}s)"
         given = [
             Argument(
@@ -146,8 +184,7 @@ class Command:
             Argument(f"-o, --output {'|'.join(self.formats)}", "the output format"),
             Argument("--json", "print the result as JSON", sets={"output": None}),
         ]
-        own = [one for one in self.arguments if one.flags]
-        return own + given * self.online + printing * self.json
+        return given * self.online + printing * self.json
 
     @property
     def positionals(self) -> list[Argument]:
@@ -459,20 +496,3 @@ def suggestion(word: str, known: Iterable[str], likeness_min: float = 0.6) -> st
     names = {one.strip("-"): one for one in known}
     close = difflib.get_close_matches(word.strip("-"), names, 1, likeness_min)
     return f"Did you mean {names[close[0]]}?" if close else ""
-
-
-# ------------------------------------------------------------- explanation
-
-
-def explain(command: Command) -> str:
-    """The text of `ddb COMMAND --help`."""
-    own = [one for one in command.arguments if one.flags]
-    usage = ["ddb", command.name, *(["[OPTION …]"] if own else []), *(one.usage for one in command.positionals)]
-    lines = [command.help, "", f"  {' '.join(usage)}", ""]
-    listed = [*command.positionals, *command.options]
-    width = max((len(one.usage) for one in listed), default=0)
-    for one in listed:
-        lines += [f"  {one.usage:{width}}  {one.help}"]
-    lines += ["", "Examples:", "", *(f"  {example}" for example in command.examples)]
-    lines += ["", f"Exit code: {command.exit_codes}."] if command.exit_codes else []
-    return "\n".join(lines)

@@ -40,7 +40,6 @@ from ddb.tools.cli.console import (
     say_who_stops,
 )
 from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row, time_left
-from ddb.tools.cli.progress import Progress
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
 
@@ -279,6 +278,8 @@ def del_(client: Sender, args: argparse.Namespace) -> int:
 
 
 def _delete_prefix(client: Sender, args: argparse.Namespace) -> int:
+    from ddb.tools.cli.progress import Progress  # imported here because no other data command needs it
+
     prefix = args.prefix or ""
     is_for_person = sys.stdout.isatty() and sys.stderr.isatty() and not args.json
     # The hints below must know after which revision the deletion began, and whether it hits a recipe.
@@ -403,7 +404,7 @@ def _how_to_convert(args: argparse.Namespace, key: str, found: dict[str, Any]) -
         default="-",
     ),
     examples=(
-        """ddb txn '{"if":[{"key":"a","exists":true}],"then":[{"op":"delete","key":"a"}]}'""",
+        """ddb txn '{"if":[{"key":"a","rev":12}],"then":[{"op":"delete","key":"a"}]}'""",
         "ddb txn move.json",
     ),
     formats=ALL_FORMATS,

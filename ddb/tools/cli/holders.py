@@ -18,7 +18,7 @@ from ddb.client.values import to_wire
 from ddb.errors import BadRequest, Forbidden
 from ddb.state.recipe_lines import holders_among
 from ddb.tools.admin.recipes import briefly, prefixes
-from ddb.tools.cli.arguments import Argument, command, positive, utf8
+from ddb.tools.cli.arguments import Action, Argument, command, options_of, positive, utf8
 from ddb.tools.cli.confirmation import YES, confirm
 from ddb.tools.cli.console import (
     CONDITION_NOT_MET,
@@ -63,24 +63,42 @@ class Hold(NamedTuple):
         }
 
 
+_TOKEN: Final = Argument("--token N", "select the holder with this token", positive)
+_ACTIONS: Final = (
+    Action(
+        "list",
+        "[LOCK]",
+        """List holders and waiters (the default action).
+
+        Includes elections, semaphores and running jobs, but not Consul locks.
+        """,
+        (_TOKEN,),
+    ),
+    Action(
+        "free",
+        "LOCK",
+        """Force-release a lock and revoke its holder's lease.
+
+        The next waiter acquires the lock immediately, even if the old holder is still running.
+        """,
+        (_TOKEN, YES),
+        exit_codes="3 if no holder matches, 4 if the lock was released before you confirmed",
+        note=WHO_STOPS,
+    ),
+)
+
+
 @command(
     Argument("[list|free]", "the action (default: list)"),
     Argument("[LOCK]", "only the lock, election, semaphore or job with this name", utf8),
-    Argument("--token N", "only the hold with this token, from the list", positive),
-    YES,
+    *options_of(_ACTIONS),
+    actions=_ACTIONS,
     examples=("ddb locks", "ddb locks free backup", "ddb locks free backup --token 17 --yes"),
-    exit_codes="with free: 3 if there is no such hold, 4 if it ended before you agreed",
     discover=True,
     note=WHO_STOPS,
 )
 def locks(client: Client, args: argparse.Namespace) -> int:
-    """List who holds each lock, or free one whose holder hangs.
-
-    The list also has elections, semaphores and running jobs, but not the locks of `ddb consul`.
-
-    `free` shows the hold, asks, and ends that hold and its lease. The next waiter gets the lock immediately, even
-    while the old holder still runs.
-    """
+    """List lock holders, or force-release a stuck lock."""
     if args.choice == "free" and args.lock is None:
         raise UsageError("Say which lock to free: `ddb locks free NAME`. `ddb locks` lists them.")
     holds = [hold for hold in _holds(client, args.lock) if args.token in (None, hold.item.created)]

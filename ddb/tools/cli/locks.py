@@ -23,7 +23,7 @@ from ddb.client.values import to_wire
 from ddb.errors import BadRequest, DdbError
 from ddb.state.commands import TTL_MS_MAX
 from ddb.tools.cli import calls
-from ddb.tools.cli.arguments import Argument, command, positive, utf8
+from ddb.tools.cli.arguments import Action, Argument, command, options_of, positive, utf8
 from ddb.tools.cli.console import (
     CONDITION_NOT_MET,
     ERROR,
@@ -174,22 +174,46 @@ def _observe(election: Election, args: argparse.Namespace) -> int:
 # -------------------------------------------------------------------- lease
 
 
+_LEASE_ACTIONS: Final = (
+    Action(
+        "grant",
+        "TTL",
+        """Create a lease and print its ID.
+
+        TTL is a duration, such as 60 or 5m. Attach keys with `ddb put --lease ID`.
+        """,
+    ),
+    Action(
+        "keepalive",
+        "ID",
+        "Renew a lease until interrupted. Fails if the lease no longer exists.",
+        (Argument("--once", "renew once and exit"),),
+    ),
+    Action(
+        "revoke",
+        "ID",
+        """Revoke a lease and delete its keys.
+
+        The lease's owner loses any locks and queue items held with it.
+        """,
+        note=WHO_STOPS,
+    ),
+    Action("list", "", "List leases and their remaining time."),
+)
+
+
 @command(
     Argument("grant|keepalive|revoke|list", "the action"),
-    Argument("[NUMBER]", "with grant, the time to live, such as 60 or 5m; otherwise the lease's ID"),
-    Argument("--once", "with keepalive: renew the lease once and exit"),
+    Argument("[NUMBER]", "the TTL for grant; otherwise the lease ID"),
+    *options_of(_LEASE_ACTIONS),
+    actions=_LEASE_ACTIONS,
     examples=("ddb lease grant 60", "ddb lease keepalive 17", "ddb lease revoke 17", "ddb lease list"),
     formats=ALL_FORMATS,
     discover=True,
     note=WHO_STOPS,
 )
 def lease(client: Client, args: argparse.Namespace) -> int:
-    """Manage leases, which delete their keys when they expire.
-
-    `ddb put --lease ID` attaches a key to a lease. When the lease expires or is revoked, its keys are deleted.
-    `keepalive` renews the lease until Ctrl-C, and fails if it has already ended. Revoking a lease does not stop the
-    program that uses it, but takes away any lock or queue item that it holds with that lease.
-    """
+    """Manage leases, which delete their keys when they expire."""
     action = args.choice
     if (args.number is None) != (action == "list"):
         raise UsageError(

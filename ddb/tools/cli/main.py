@@ -28,13 +28,11 @@ from ddb.protocol.phrases import LEASE_GRANT, ONLY_ENCRYPTED, OP_MUST_BE
 from ddb.tools.cli.arguments import (
     COMMANDS,
     DEFAULT_SERVER,
-    GROUPS,
     NO_DISCOVER_VARIABLE,
     NODE_PORT,
     UNREACHABLE_S,
     Command,
     default_server,
-    explain,
     find,
     parse,
     runs_here,
@@ -97,22 +95,6 @@ SYNONYMS: Final = {
     "version": "--version",
 }
 """The names of commands in Redis, etcd and other tools, each with the ddb command to suggest instead."""
-
-OVERVIEW: Final = """\
-ddb {version}, a replicated key/value database
-
-  ddb COMMAND [OPTION …]
-
-{commands}
-
-`ddb COMMAND --help` explains a command. `ddb up` starts a local cluster to try.
-`ddb registry` and `ddb node` run the servers of a real deployment.
-
-Commands connect to {server} unless you set --server or $DDB_SERVER. For a
-secured cluster, pass --credentials FILE or set $DDB_CREDENTIALS.
-
-Exit codes: 0 ok, 1 error, 2 invalid arguments, 3 not found, 4 condition not met,
-5 no leader or no connection, 6 outcome unknown (the write may have been applied)."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -178,7 +160,9 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
     if not runs_here(name):  # the placeholder reports that the command needs Unix, before any parsing
         return one.run(None, argparse.Namespace())
     if wants_help:
-        say_verbatim(explain(one))
+        from ddb.tools.cli import help_text
+
+        say_verbatim(help_text.explain(one, own))
         return OK
     args = parse(one, words)
     if not one.bare and name not in SHORT:
@@ -272,7 +256,6 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace, ne
 
 def overview() -> str:
     """The text of `ddb --help`."""
-    groups = [
-        "\n".join(f"  {name:12}{find(name).summary}" for names in group.values() for name in names) for group in GROUPS
-    ]
-    return OVERVIEW.format(version=__version__, commands="\n\n".join(groups), server=DEFAULT_SERVER)
+    from ddb.tools.cli import help_text
+
+    return help_text.overview()

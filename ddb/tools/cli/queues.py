@@ -24,7 +24,7 @@ from ddb.tools.admin import queue_summary, recipes
 from ddb.tools.admin.queue_summary import ADVISED_ITEMS_MAX, Summary
 from ddb.tools.cli import console
 from ddb.tools.cli.advice import command_line
-from ddb.tools.cli.arguments import Argument, command, positive, utf8
+from ddb.tools.cli.arguments import Action, Argument, command, options_of, positive, utf8
 from ddb.tools.cli.confirmation import YES, confirm
 from ddb.tools.cli.console import ERROR, OK, WHO_STOPS, NotFound, UsageError, complain, say_json, say_who_stops
 from ddb.tools.cli.formats import ALL_FORMATS, show_row
@@ -38,38 +38,93 @@ from ddb.util.system import IS_UNIX, NEEDS_UNIX
 SHOWN_ITEMS: Final = 20
 PIPELINED_RETRIES: Final = 50  # before `ddb upgrade`; each is a commit, and together they have one timeout
 _NUMBER: Final = Argument("NUMBER", "an item's number", whole(1, WHOLE_MAX))
-_ACTIONS: Final = {  # the words that follow each action, and its options
-    "list": ("", ()),
-    "show": ("QUEUE [NUMBER]", ("limit",)),
-    "put": ("QUEUE VALUE", ("type", "priority", "delay")),
-    "retry": ("QUEUE [NUMBER …]", ("all",)),
-    "promote": ("QUEUE [NUMBER …]", ("all",)),
-    "drop": ("QUEUE NUMBER …", ("yes",)),
-    "clear": ("QUEUE", ("yes",)),
-    "work": ("QUEUE -- COMMAND …", ("limit", "attempts_max", "backoff", "ttl", "time_limit", "grace")),
-}
+_PUT_OPTIONS: Final = (
+    Argument("-t, --type text|json|bytes|base64", "the type of the value (default: text)"),
+    Argument("--priority N", f"0 runs first, {PRIORITY_MAX} last (default: {PRIORITY})", whole(0, PRIORITY_MAX)),
+    Argument("--delay TIME", "delay the item, e.g. by 90s, 5m or 7d", seconds(0, 1e9)),
+)
+_WORK_OPTIONS: Final = (
+    Argument("--limit N", "exit after N runs", positive),
+    Argument("--attempts-max N", "mark an item as failed after N attempts (default: unlimited)", whole(1, WHOLE_MAX)),
+    Argument("--backoff TIME", "initial retry delay, doubled after each failure (default: 1s)", seconds(0, 1e9)),
+    Argument("--ttl TIME", "how long before an unresponsive worker loses its item (default: 10s)", seconds(0.1, 86400)),
+    Argument("--time-limit TIME", "kill COMMAND after this long (default: unlimited)", seconds(0.001, 1e9)),
+    Argument("--grace TIME", "how long COMMAND has to finish after SIGTERM (default: 8s)", seconds(0, 1e9)),
+)
+_ACTIONS: Final = (
+    Action("list", "", "Show each queue's item counts and longest wait (the default action)."),
+    Action(
+        "show",
+        "QUEUE [NUMBER]",
+        """List items with their workers and errors.
 
+        With NUMBER, show that item in full, including its last traceback.
+        """,
+        (Argument("--limit N", f"show at most N items per state (default: {SHOWN_ITEMS})", positive),),
+        exit_codes="3 if the queue or item does not exist",
+    ),
+    Action(
+        "put",
+        "QUEUE VALUE",
+        """Add an item.
 
-_OPTIONS: Final = (
-    Argument("--limit N", f"show: N items of each state (default: {SHOWN_ITEMS}); work: stop after N runs", positive),
-    Argument("-t, --type text|json|bytes|base64", "put: the type of the value (default: text)"),
-    Argument("--priority N", f"put: 0 goes first, {PRIORITY_MAX} last (default: {PRIORITY})", whole(0, PRIORITY_MAX)),
-    Argument("--delay TIME", "put: hold the item back for this time: seconds, or 5m, 2h, 7d", seconds(0, 1e9)),
-    Argument("--all", "retry: all failed items; promote: all delayed items (the default)"),
-    YES,
-    Argument("--attempts-max N", "work: an item has failed after N attempts (default: no limit)", whole(1, WHOLE_MAX)),
-    Argument("--backoff TIME", "work: an item's pause after a failure, which doubles (default: 1s)", seconds(0, 1e9)),
-    Argument("--ttl TIME", "work: a worker counts as dead if silent for this long (default: 10s)", seconds(0.1, 86400)),
-    Argument("--time-limit TIME", "work: kill COMMAND after this time (default: no limit)", seconds(0.001, 1e9)),
-    Argument("--grace TIME", "work: after SIGTERM, let COMMAND go on for this long (default: 8s)", seconds(0, 1e9)),
+        VALUE can be - for standard input, or @FILE.
+        """,
+        _PUT_OPTIONS,
+    ),
+    Action(
+        "retry",
+        "QUEUE [NUMBER …]",
+        "Requeue failed items.",
+        (Argument("--all", "requeue all failed items"),),
+        exit_codes="3 if the queue or item does not exist",
+    ),
+    Action(
+        "promote",
+        "QUEUE [NUMBER …]",
+        "Make items available now, skipping their delay or backoff.",
+        (Argument("--all", "promote all delayed items (the default)"),),
+        exit_codes="3 if the queue or item does not exist",
+    ),
+    Action(
+        "drop",
+        "QUEUE NUMBER …",
+        "Remove items, even if they are running.",
+        (YES,),
+        exit_codes="3 if the queue or item does not exist",
+        note=WHO_STOPS,
+    ),
+    Action(
+        "clear", "QUEUE", "Remove all items that are not running.", (YES,), exit_codes="3 if the queue does not exist"
+    ),
+    Action(
+        "work",
+        "QUEUE -- COMMAND …",
+        """Run COMMAND for each item, one at a time, until interrupted.
+
+        COMMAND receives DDB_VALUE, DDB_QUEUE, DDB_ITEM (the item number), DDB_ATTEMPT and DDB_TOKEN in its environment.
+        DDB_VALUE is unset if the value exceeds 100,000 bytes or contains NUL. The exact value is also on standard
+        input, but without a trailing newline, so prefer "${DDB_VALUE?}" to `while read`.
+
+        Exit code 0 completes the item. Otherwise the attempt fails, and ddb saves the tail of standard error. COMMAND
+        is killed if ddb dies or may have lost its claim on the item. The worker survives cluster outages, but exits if
+        COMMAND can't be run.
+
+        On SIGTERM, the worker stops taking items. It forwards the signal to COMMAND after --grace or on a second
+        signal; Ctrl-C in a terminal reaches COMMAND immediately. An interrupted item is requeued without using up an
+        attempt, regardless of the exit code.
+        """,
+        _WORK_OPTIONS,
+        exit_codes="126 or 127 if COMMAND can't be run",
+    ),
 )
 
 
 @command(
-    Argument(f"[{'|'.join(_ACTIONS)}]", "the action (default: list)", default="list"),
+    Argument(f"[{'|'.join(one.name for one in _ACTIONS)}]", "the action (default: list)", default="list"),
     Argument("[QUEUE]", "the queue's name", utf8),
-    Argument("[ARGUMENT …]", "the VALUE, the NUMBERs or the COMMAND"),
-    *_OPTIONS,
+    Argument("[ARGUMENT …]", "the action's arguments"),
+    *options_of(_ACTIONS),
     examples=(
         "ddb queue",
         "ddb queue put mail ada@example.com",
@@ -77,36 +132,17 @@ _OPTIONS: Final = (
         """ddb queue work print -- sh -c 'lp -- "${DDB_VALUE?}"'""",
         "ddb queue show mail",
         "ddb queue retry mail 7",
+        "ddb queue promote mail",
+        "ddb queue drop mail 7 8",
+        "ddb queue clear mail --yes",
     ),
     formats=ALL_FORMATS,
-    exit_codes="3 if the queue or an item does not exist; with work, 126 or 127 if COMMAND can't be run",
+    actions=_ACTIONS,
     discover=True,
     note=WHO_STOPS,
 )
 def queue(client: Client, args: argparse.Namespace) -> int:
-    """List queues, repair their items, or run a command for each item.
-
-      ddb queue                        count each queue's items, and tell how long the oldest has been in line
-      ddb queue show QUEUE             show the items, with their workers and errors
-      ddb queue show QUEUE NUMBER      show one whole item, with the traceback of its last failure
-      ddb queue put QUEUE VALUE        add an item; - reads it from standard input, @FILE from a file
-      ddb queue retry QUEUE NUMBER …   let failed items wait again
-      ddb queue promote QUEUE          end all delays and backoffs now, or with NUMBERs only theirs
-      ddb queue drop QUEUE NUMBER …    remove items, even running ones; shows them, and asks
-      ddb queue clear QUEUE            remove all items that don't run; counts them, and asks
-      ddb queue work QUEUE -- COMMAND  run COMMAND for one item after another, until Ctrl-C
-
-    COMMAND gets the variables DDB_VALUE, DDB_QUEUE, DDB_ITEM (the number), DDB_ATTEMPT and DDB_TOKEN. Standard input
-    has the exact value, too. No newline follows it there, so `while read` would miss it: use "${DDB_VALUE?}" instead.
-    That variable is unset if the value has over 100,000 bytes, or a NUL character.
-
-    Exit code 0 completes the item. Any other fails the attempt, and the end of standard error is kept. COMMAND is
-    killed if ddb is, or if its claim on the item may be lost. The worker waits through outages of the cluster, but
-    stops if COMMAND can't be run at all.
-
-    After SIGTERM, the worker takes no more items. COMMAND gets the signal only after --grace, or at a second one. At a
-    terminal, it gets Ctrl-C at once. Its item then waits again and loses no attempt, whatever the exit code.
-    """
+    """Manage work queues, or run a command for each item."""
     _check(args)
     if args.choice == "list":
         return _list(client, args)
@@ -117,14 +153,16 @@ def queue(client: Client, args: argparse.Namespace) -> int:
 
 def _check(args: argparse.Namespace) -> None:
     """Raise UsageError if the words or the options don't fit the action."""
-    usage, options = _ACTIONS[args.choice]
+    action = next(one for one in _ACTIONS if one.name == args.choice)
+    usage, options = action.operands, [one.name for one in action.arguments]
     required = sum(word.isalpha() for word in usage.split())
     given = (args.queue is not None) + len(args.argument)
     if given < required or (given > len(usage.split()) and "…" not in usage):
         raise UsageError(f"Write it like this: ddb queue {args.choice} {usage}".rstrip())
-    for option in _OPTIONS:
+    for option in options_of(_ACTIONS):
         if option.name not in options and getattr(args, option.name) is not option.default:
-            raise UsageError(f"`ddb queue {args.choice}` has no option {option.flags[-1]}. See `ddb queue --help`.")
+            name = f"ddb queue {action.name}"
+            raise UsageError(f"`{name}` has no option {option.flags[-1]}. See `{name} --help`.")
 
 
 # ------------------------------------------------------------------ showing

@@ -13,7 +13,7 @@ from ddb.errors import DdbError
 from ddb.security.credentials import Credentials, hash_token, new_token
 from ddb.state.recipe_lines import ROOT
 from ddb.state.rights import Rights
-from ddb.tools.cli.arguments import Argument, command, servers_in, utf8
+from ddb.tools.cli.arguments import Action, Argument, command, options_of, servers_in, utf8
 from ddb.tools.cli.console import (
     OK,
     WHO_STOPS,
@@ -38,13 +38,47 @@ def _right(text: str) -> tuple[str, str]:
     return prefix, RIGHTS[right]
 
 
+_GRANTS: Final = (
+    Argument("--allow PREFIX:RIGHT …", 'grant r, rw or none on a prefix; ":r" covers all keys (repeatable)', _right),
+    Argument("--admin", "grant full administrator access"),
+    Argument("--metrics", "grant read access to metrics"),
+)
+_NEEDS_ADMIN: Final = (
+    "Requires administrator credentials. Alternatively, on a node's host, pass --server DIR/ddb.sock, where DIR is "
+    "the node's data directory."
+)
+_ACTIONS: Final = (
+    Action(
+        "add",
+        "NAME",
+        """Create a user and write its credentials file.
+
+        Only you can read the file. See docs/security.md for how to use it.
+        """,
+        (*_GRANTS, Argument("--file FILE", "where to write the credentials (default: NAME.ddb)", Path)),
+        note=_NEEDS_ADMIN,
+    ),
+    Action(
+        "allow",
+        "NAME",
+        """Change a user's rights on the specified prefixes.
+
+        Revocation takes effect immediately, even for open watches. Affected locks and queue items are lost when their
+        leases expire.
+        """,
+        _GRANTS,
+        note=f"{_NEEDS_ADMIN}\n\n{WHO_STOPS}",
+    ),
+    Action("remove", "NAME", "Remove a user, revoking its rights immediately.", note=f"{_NEEDS_ADMIN}\n\n{WHO_STOPS}"),
+    Action("list", "", "List users and their rights.", note=_NEEDS_ADMIN),
+)
+
+
 @command(
     Argument("add|allow|remove|list", "the action"),
     Argument("[NAME]", "the user's name", utf8),
-    Argument("--allow PREFIX:RIGHT …", 'grant r, rw or none on a prefix; ":r" covers all keys (repeatable)', _right),
-    Argument("--admin", "make the user an administrator, with full access"),
-    Argument("--metrics", "allow reading the metrics, for monitoring systems"),
-    Argument("--file FILE", "with add: where to write the credentials (default: NAME.ddb)", Path),
+    *options_of(_ACTIONS),
+    actions=_ACTIONS,
     examples=(
         "ddb user add app --allow jobs/:rw --allow config/:r",
         "ddb user add ada --admin",
@@ -53,18 +87,10 @@ def _right(text: str) -> tuple[str, str]:
         "ddb user remove app",
         "ddb user list",
     ),
-    note=WHO_STOPS,
+    note=f"{_NEEDS_ADMIN}\n\n{WHO_STOPS}",
 )
 def user(client: Client, args: argparse.Namespace) -> int:
-    """Manage the users of a secured cluster and their rights.
-
-    `add` writes a credentials file that only you can read. Hand it to the person or program that needs it;
-    docs/security.md explains how to use it. `allow` changes the rights on the prefixes you name. Revoked rights end
-    immediately, even for open watches. Locks and queue items that needed them are lost when their leases expire.
-
-    Run this with an administrator's credentials, or on a node's host with --server DIR/ddb.sock, where DIR is the
-    node's data directory.
-    """
+    """Manage users and their rights in a secured cluster."""
     action = args.choice
     allow = {"": "admin"} if args.admin else dict(args.allow) | ({"": "metrics"} if args.metrics else {})
     if (args.name is None) != (action == "list"):
