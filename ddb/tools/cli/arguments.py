@@ -83,7 +83,7 @@ class Argument:
             raise UsageError(f"{named}: {error}.".removeprefix(": ")) from None
 
 
-REGISTRY: Final = Argument("-ra, --registry ADDR", "ask the registry at HOST[:PORT] for the nodes")
+REGISTRY: Final = Argument("-ra, --registry ADDR", "look up nodes in the registry at HOST[:PORT]")
 NO_DISCOVER: Final = Argument("--no-discover", f"connect only to the given addresses (${NO_DISCOVER_VARIABLE}=1)")
 CREDENTIALS: Final = Argument("--credentials FILE", "credentials for a secured cluster (default: $DDB_CREDENTIALS)")
 
@@ -170,10 +170,10 @@ class Command:
     @property
     def common_options(self) -> list[Argument]:
         """The options for connecting (--server, …) and printing (--json, …)."""
-        timeout = f"give up if the cluster does not answer for this long (default: {self.timeout_s:g}s)"
+        timeout = f"how long to wait for a response (default: {self.timeout_s:g}s)"
         given = [
             Argument(
-                "--server HOST:PORT", f"nodes, comma-separated (default: $DDB_SERVER or {DEFAULT_SERVER})", non_empty
+                "--server HOST:PORT", f"comma-separated nodes (default: $DDB_SERVER or {DEFAULT_SERVER})", non_empty
             ),
             REGISTRY,
             NO_DISCOVER,
@@ -326,7 +326,7 @@ def integer(text: str) -> int:
     try:
         return int(text)
     except ValueError:
-        wrong = f"{text!r} is not a whole number" if len(text) < 1000 else "the number is too long"
+        wrong = f"{text!r} is not an integer" if len(text) < 1000 else "the number is too long"
         raise argparse.ArgumentTypeError(wrong) from None
 
 
@@ -344,7 +344,7 @@ def key_range(args: argparse.Namespace) -> dict[str, str]:
     """Turn the arguments PREFIX, --start and --end into the fields of a scan request. Raises UsageError if PREFIX is
     combined with one of the other two."""
     if args.prefix is not None and (args.start is not None or args.end is not None):
-        raise UsageError("Give a PREFIX, or --start and --end, not both.")
+        raise UsageError("PREFIX can't be combined with --start or --end.")
     return {name: getattr(args, name) for name in ("prefix", "start", "end") if getattr(args, name) is not None}
 
 
@@ -418,7 +418,7 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
         elif equals or (left and not (option.is_optional and left[0].startswith("-"))):
             value = option.convert(text if equals else left.popleft())
             if flag.startswith("--if-") and getattr(args, option.name) not in (None, value):
-                raise UsageError(f"{flag} is given twice with different values, which can't both hold.")
+                raise UsageError(f"{flag} is given twice with conflicting values.")
             setattr(args, option.name, [*getattr(args, option.name), value] if option.is_many else value)
             if option is REGISTRY:
                 args.server = OF_REGISTRY + value

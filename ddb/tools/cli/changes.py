@@ -63,11 +63,11 @@ def watch(client: Client, args: argparse.Namespace) -> int:
 
     COMMAND runs once per change, in order, without a shell. It receives the change as JSON on standard input, and in
     the environment variables DDB_EVENT (put or delete), DDB_KEY, DDB_VALUE, DDB_REV and DDB_VERSION. DDB_REASON is
-    "expired" if a key's time was over, and DDB_USER names who made the change in a secured cluster. A value that does
-    not fit in a variable is passed only on standard input.
+    "expired" if the key expired. In a secured cluster, DDB_USER identifies the writer. Values that don't fit in a
+    variable are passed only on standard input.
     """
     if args.key is not None and args.prefix is not None:
-        raise UsageError("Give a PREFIX or --key, not both.")
+        raise UsageError("Specify either PREFIX or --key, not both.")
     program = None if args.exec is None else _words(args.exec)
     client.call({"op": "ping"})  # fail fast if the cluster is down, because a watch would keep retrying
     sheet = sheet_for(args, ("rev", "event", "key", "value", "version"), "value")
@@ -105,9 +105,9 @@ def _words(program: str) -> list[str]:
     try:
         words = shlex.split(program)
     except ValueError as error:
-        raise UsageError(f"--exec {program!r} can't be split into words: {error}.") from None
+        raise UsageError(f"Can't parse --exec {program!r}: {error}.") from None
     if not words:
-        raise UsageError("--exec needs a command.")
+        raise UsageError("--exec requires a command.")
     return words
 
 
@@ -139,7 +139,7 @@ def variables(message: dict[str, Any]) -> dict[str, str]:
 @command(
     Argument("[KEY]", "only this key (default: all keys)", utf8),
     Argument("--prefix PREFIX", "only keys with this prefix", utf8),
-    Argument("--from R", "start at revision R (default: the oldest one kept)", revision),
+    Argument("--from R", "start at revision R (default: the oldest available)", revision),
     Argument("--to R", "stop after revision R (default: the latest)", revision),
     Argument("--limit N", "stop after about N changes (default: 100)", positive),
     Argument("--reverse", "show the newest change first"),
@@ -149,11 +149,11 @@ def variables(message: dict[str, Any]) -> dict[str, str]:
 def history(client: Client, args: argparse.Namespace) -> int:
     """Show past changes.
 
-    The nodes' --retain option determines how far back the history goes. In a secured cluster, the table and --json name
-    the user who made each change.
+    The nodes' --retain option sets how much history is kept. In a secured cluster, the default and JSON output include
+    who made each change.
     """
     if args.key is not None and args.prefix is not None:
-        raise UsageError("Give a KEY or --prefix, not both.")
+        raise UsageError("Specify either KEY or --prefix, not both.")
     fields = {"key": args.key, "prefix": args.prefix, "from": args.from_, "to": args.to, "reverse": args.reverse}
     pages = history_pages(client, given(**fields), args.limit or 100)
     if args.json:
@@ -175,7 +175,7 @@ def history(client: Client, args: argparse.Namespace) -> int:
         heading = ["REVISION", "TIME", "EVENT", "KEY", "VALUE", *(["USER"] if any(row[-1] for row in rows) else [])]
         show_table(heading, [row[: len(heading)] for row in rows])
         if page["more"] and args.limit is None:
-            complain("There are more changes. See --limit and --reverse.")
+            complain("More changes are available. Increase --limit, or use --reverse to see the newest first.")
     else:
         complain(f"No matching changes since revision {page['oldest']}, the oldest one kept.")
     return OK
@@ -223,10 +223,10 @@ def ask_about_the_past(client: Sender, request: dict[str, Any], timeout_s: float
 def diff(client: Client, args: argparse.Namespace) -> int:
     """Show which keys differ between two revisions.
 
-    Both revisions must still be in the history, whose length the nodes' --retain option determines.
+    Both revisions must still be in the history (see the nodes' --retain option).
     """
     if args.r1 > args.r2:
-        raise UsageError("Give the older revision first.")
+        raise UsageError("Specify the older revision first.")
     touched: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {}  # key -> its first and last change in the range
     for page in history_pages(client, {"from": args.r1 + 1, "to": args.r2, "prefix": args.prefix or ""}):
         if args.r2 > page["rev"]:

@@ -74,14 +74,14 @@ compdef _ddb ddb""",
 
 
 @command(
-    Argument("bash|zsh|keys", "print the script for this shell, or list the completions of a key"),
-    Argument("[LINE]", "with keys, the start of a key; with a shell, the command line typed so far"),
-    Argument("--server HOST:PORT", f"the nodes to ask for keys (default: $DDB_SERVER or {DEFAULT_SERVER})", non_empty),
+    Argument("bash|zsh|keys", "your shell, or `keys` to list key completions"),
+    Argument("[LINE]", "the partial command line or key to complete"),
+    Argument("--server HOST:PORT", f"the nodes to query (default: $DDB_SERVER or {DEFAULT_SERVER})", non_empty),
     NO_DISCOVER,  # has no effect here, but is accepted because a shell alias for ddb may include it
     CREDENTIALS,
     Argument(
         "--timeout TIME",
-        f"stop looking for keys after this time (default: {COMPLETION_S:g}s)",
+        f"timeout for key lookups (default: {COMPLETION_S:g}s)",
         seconds(0.001, 1e6),
         COMPLETION_S,
     ),
@@ -90,10 +90,12 @@ compdef _ddb ddb""",
     json=False,
 )
 def completion(_: None, args: argparse.Namespace) -> int:
-    """Print a script that completes commands, options and keys.
+    """Print a shell completion script for commands, options and keys.
 
-    For bash, add eval "$(ddb completion bash)" to ~/.bashrc.
-    For zsh, add eval "$(ddb completion zsh)" to ~/.zshrc, after compinit.
+    Add the line for your shell to its startup file:
+
+      eval "$(ddb completion bash)"  # ~/.bashrc
+      eval "$(ddb completion zsh)"   # ~/.zshrc, after compinit
     """
     if args.choice == "keys":
         _say_keys(args)

@@ -17,5 +17,7 @@ def confirm(args: argparse.Namespace, question: str) -> bool:
     if args.yes:
         return True
     if args.json or not (sys.stdin.isatty() and sys.stdout.isatty()):
-        raise UsageError("Nothing was changed, because ddb can't ask for confirmation here. To go ahead, add --yes.")
+        raise UsageError(
+            "Can't ask for confirmation in non-interactive mode. Nothing was changed. To proceed, add --yes."
+        )
     return agrees(question)

@@ -133,8 +133,8 @@ def complain(*lines: str) -> None:
 
 
 WHO_STOPS: Final = (
-    "Python code that loses its lock or item is not interrupted: it keeps running unless it checks for the loss.\n"
-    "`ddb lock`, `elect`, `once` and `queue work` kill their command within their --ttl, unless they are frozen."
+    "A Python program that loses its lock or queue item keeps running unless it checks for the loss.\n"
+    "`ddb lock`, `elect`, `once` and `queue work` kill their command within --ttl, unless ddb itself is suspended."
 )
 """For commands that take something from a running program. One text covers all kinds of holders, because the cluster
 can't tell them apart. web/words.js has a copy."""
@@ -318,7 +318,7 @@ def _content(argument: str, is_parsed: bool = False) -> bytes:
     if not _is_file_or_stdin(argument):
         return os.fsencode(argument.removeprefix("@") if argument.startswith("@@") else argument)
     if argument == "@":
-        raise UsageError("Put a file name after @. For text that starts with @, write @@.")
+        raise UsageError("Missing file name after @. Use @@ for a literal @.")
     with open(expanded(argument[1:]), "rb") as file:
         return _all_of(file, argument[1:], is_parsed)
 
@@ -344,9 +344,7 @@ def text(argument: str) -> str:
     argument itself. Raises UsageError if it is not UTF-8."""
     if not _is_file_or_stdin(argument):
         if not is_utf8(argument):
-            raise UsageError(
-                "A key or value on the command line is not UTF-8. To store other bytes as a value, use -t bytes."
-            )
+            raise UsageError("A key or value on the command line is not UTF-8. To store a binary value, use -t bytes.")
         return argument.removeprefix("@") if argument.startswith("@@") else argument
     try:
         return _content(argument).decode()

@@ -28,22 +28,22 @@ TOKEN: Final = re.compile(r"[!-~]{16,1000}")
 
 
 @command(
-    Argument("--port N", f"the port on this machine; 0 picks a free one (default: {PORT})", whole(0, 65535), PORT),
-    Argument("--token-file FILE", "require the token in FILE from callers; a missing FILE is created", Path),
-    Argument("--node NAME", "the node that sessions belong to (default: this machine's name)", non_empty),
-    Argument("--datacenter NAME", "the datacenter that callers may name (default: dc1)", non_empty, "dc1"),
-    Argument("--session-ttl-min TIME", "the shortest TTL of a session (default: 10s)", seconds(1, 86400), 10.0),
-    Argument("--allow-host NAME …", "also accept this name in the HTTP headers Host and Origin", host_names),
+    Argument("--port N", f"the port to listen on; 0 picks a free one (default: {PORT})", whole(0, 65535), PORT),
+    Argument("--token-file FILE", "require clients to send the token in FILE (created if missing)", Path),
+    Argument("--node NAME", "the node that sessions belong to (default: the host name)", non_empty),
+    Argument("--datacenter NAME", "the datacenter name to accept (default: dc1)", non_empty, "dc1"),
+    Argument("--session-ttl-min TIME", "the minimum session TTL (default: 10s)", seconds(1, 86400), 10.0),
+    Argument("--allow-host NAME …", "also accept this name in Host and Origin headers", host_names),
     examples=("ddb consul", "ddb consul --credentials consul.ddb --token-file consul.token"),
     json=False,
     timeout_s=TIMEOUT_S,
 )
 def consul(client: Client, args: argparse.Namespace) -> int:
-    """Serve Consul's key/value API, for programs like Patroni and OpenTofu.
+    """Serve Consul's key/value API for tools like Patroni and OpenTofu.
 
-    Run it on the host of each such program, where a Consul agent would run. It listens on loopback only, and offers
-    keys, blocking queries, sessions, locks and transactions. It keeps them below consul/ in the cluster, and has no
-    state of its own. In front of a secured cluster, it needs --token-file.
+    Run this on each client host, in place of a Consul agent. It listens only on loopback and supports keys, blocking
+    queries, sessions, locks and transactions. All state is stored in the cluster, under consul/. A secured cluster
+    requires --token-file.
     """
     import asyncio  # imported here because they are slow to load
 
@@ -58,8 +58,8 @@ def consul(client: Client, args: argparse.Namespace) -> int:
     is_privileged = os.environ.get(VARIABLE) or any(map(is_local, client.given))
     if is_privileged and args.token_file is None:
         raise UsageError(
-            "Every program on this machine would get this front's rights in the cluster. Add --token-file FILE, and "
-            "give the token in it to the programs that may use the front."
+            "Without a token, any program on this machine could access the cluster with your rights. "
+            "Add --token-file FILE, and share the token only with authorized programs."
         )
     raise_descriptor_limit()
     listeners = listen_on_loopback(args.port)
@@ -90,7 +90,7 @@ def _token_in(path: Path) -> str:
         say(f"Wrote a new token to {path}.")
     token = text.read(path, errors="replace").strip()
     if not TOKEN.fullmatch(token):
-        raise UsageError(f"{path} must hold only a token: one word of 16 or more ASCII characters.")
+        raise UsageError(f"{path} must contain only a token: one word of 16 or more ASCII characters.")
     if path.stat().st_mode & stat.S_IROTH:
-        complain(f"Every user of this machine may read the token in {path}. Run `chmod o-r` on it.")
+        complain(f"The token file {path} is world-readable. Restrict it with `chmod o-r`.")
     return token

@@ -46,7 +46,7 @@ from ddb.util.ranges import seconds
 _RECIPES: Final = "ddb/"  # as in state/recipe_lines.py, whose import would slow the start of these commands
 PAGE_ITEMS: Final = 1000  # the most keys that one scan request asks for
 WARNING_TIMEOUT_S: Final = 2.0  # how long a put that has succeeded may wait to learn what it replaced
-_KEYS: Final = "a key; - reads keys from standard input and @FILE from a file, one per line, as scan prints them"
+_KEYS: Final = "a key, or - (standard input) or @FILE to read one key per line, quoted as in scan output"
 _ITEM: Final = ("key", "value", "rev", "created", "version")
 _TYPE: Final = (
     Argument("-t, --type text|json|bytes|base64", "the type of the value (default: text)", default="text"),
@@ -66,12 +66,12 @@ _READING: Final = (
 
 
 @command(
-    Argument("KEY", "the key; - reads it from standard input, @FILE from a file"),
-    Argument("VALUE", "the value; - and @FILE work here too. Write @@ for a leading @"),
+    Argument("KEY", "the key, or - (standard input) or @FILE"),
+    Argument("VALUE", "the value, or - or @FILE; escape a leading @ as @@"),
     *_TYPE,
-    Argument("--ttl TIME", "delete the key after this time: seconds, or 5m, 2h, 7d", duration),
-    Argument("--keep-ttl", "a key that exists keeps its time or lease; --ttl is then only for a new key"),
-    Argument("--lease ID", "delete the key when this lease ends", positive),
+    Argument("--ttl TIME", "expire the key after TIME, e.g. 90s, 5m or 7d", duration),
+    Argument("--keep-ttl", "keep an existing key's TTL or lease; --ttl then applies only to new keys"),
+    Argument("--lease ID", "attach the key to this lease", positive),
     *_CONDITIONS,
     examples=(
         "ddb put city Oslo",
@@ -81,13 +81,13 @@ _READING: Final = (
     ),
     formats=ALL_FORMATS,
     bare=True,
-    exit_codes="4 if a condition does not hold",
+    exit_codes="4 if a condition fails",
 )
 def put(client: Sender, args: argparse.Namespace) -> int:
     """Set a key to a value.
 
-    The value is text unless you give --type. ddb warns if text that reads as JSON, such as false or 5, replaces a value
-    of another type.
+    The value is stored as text unless you pass --type. ddb warns if text that looks like JSON, such as false or 5,
+    replaces a value of another type.
     """
     _expect_one_input(args.key, args.value, args.if_value)
     key = console.key(args.key)
@@ -126,7 +126,7 @@ def _warn_of_new_type(client: Sender, key: str, rev: int) -> None:
         option = "-t bytes" if isinstance(old, bytes) else "-t json"
         complain(
             f"{key!r} held {kinds.get(type(old), 'a number')}, and now holds text. "
-            f"If you did not mean text, put it again with {option}."
+            f"If that was unintended, repeat the put with {option}."
         )
 
 
@@ -176,7 +176,7 @@ def _applied(reply: dict[str, Any], args: argparse.Namespace, key: str) -> bool:
 def get(client: Sender, args: argparse.Namespace) -> int:
     """Show the value of one or more keys.
 
-    If the key expires, ddb says at a terminal how many seconds are left. With --json, that is the field `ttl`.
+    A key's remaining TTL is shown in a terminal, and as `ttl` with --json.
     """
     keys = console.keys(args.key)
     past = {} if args.rev is None else {"rev": args.rev}
@@ -237,23 +237,23 @@ def _say_value(value: Any) -> None:
     examples=("ddb del city --if-rev 12", "ddb del --prefix tmp/", "ddb scan tmp/ --keys-only | ddb del -"),
     formats=ALL_FORMATS,
     bare=True,
-    exit_codes="3 if a key does not exist, 4 if a condition does not hold",
+    exit_codes="3 if a key does not exist, 4 if a condition fails",
     note=WHO_STOPS,
 )
 def del_(client: Sender, args: argparse.Namespace) -> int:
     """Delete keys.
 
-    After deleting a prefix, ddb tells a person at a terminal the `ddb undo` command that brings the keys back.
-    Locks, queues and jobs keep their keys below ddb/, so deleting those takes them away from running programs.
+    In a terminal, deleting a prefix prints the `ddb undo` command that restores it. Deleting keys under ddb/ removes
+    locks, queues and jobs, even if they are in use.
     """
     if args.if_value == "-":
         _expect_one_input(*args.key, args.if_value)
     conditions = _conditions(args)
     is_range = args.all or args.prefix is not None
     if is_range == bool(args.key) or (args.all and args.prefix is not None) or (is_range and conditions):
-        raise UsageError("Give keys to delete, or --prefix PREFIX alone, or --all alone.")
+        raise UsageError("Specify exactly one of KEY, --prefix or --all. Conditions apply only to KEY.")
     if args.prefix == "":
-        raise UsageError("The prefix is empty, so this would delete all keys. If you want that, use --all.")
+        raise UsageError("The prefix is empty, so this would delete all keys. To do that, use --all.")
     if is_range:
         return _delete_prefix(client, args)
     sheet = sheet_for(args, ("key", "rev", "deleted"), "rev")
@@ -312,7 +312,7 @@ def _delete_prefix(client: Sender, args: argparse.Namespace) -> int:
     END,
     Argument("--limit N", "show at most N keys", positive),
     Argument("--reverse", "list keys in descending order"),
-    Argument("--keys-only", "leave out the values"),
+    Argument("--keys-only", "omit values"),
     *_READING,
     examples=("ddb scan user/ --limit 10", "ddb scan --start b --end d --reverse", "ddb scan -o csv > all.csv"),
     formats=ALL_FORMATS,
@@ -321,8 +321,8 @@ def _delete_prefix(client: Sender, args: argparse.Namespace) -> int:
 def scan(client: Sender, args: argparse.Namespace) -> int:
     """List keys and values, sorted by key.
 
-    Text is printed as is, and other values as JSON. Text is quoted if it contains a control character such as a line
-    break, or could be mistaken for JSON. Keys with control characters are quoted too.
+    Text is printed as is, and other values as JSON. Keys and text containing control characters are quoted, as is text
+    that looks like JSON.
     """
     if args.json:
         console.say_pages(args, _pages(client, args), "items")
@@ -366,13 +366,13 @@ def count(client: Sender, args: argparse.Namespace) -> int:
 @command(
     Argument("KEY", "the key", utf8),
     Argument("[BY]", "the amount to add (default: 1)", integer, default=1),
-    Argument("--ttl TIME", "if this creates the key, delete it after this time: seconds, or 5m, 2h, 7d", duration),
+    Argument("--ttl TIME", "if the key is new, expire it after TIME", duration),
     examples=("ddb incr visits", "ddb incr visits 5", "ddb incr calls/ada --ttl 60"),
     formats=ALL_FORMATS,
     bare=True,
 )
 def incr(client: Sender, args: argparse.Namespace) -> int:
-    """Add to an integer and show the result."""
+    """Increment an integer and show the result."""
     key = console.key(args.key)
     try:
         reply = client.call({"op": "incr", "key": key, "by": args.by, **given(ttl=args.ttl)})
@@ -389,7 +389,7 @@ def _how_to_convert(args: argparse.Namespace, key: str, found: dict[str, Any]) -
     from ddb.tools.cli.advice import command_line  # imported here because only this failure needs it
 
     if key == "-" or "\0" in key or not re.fullmatch(r"0|-?[1-9][0-9]{0,99}", found["value"]):
-        return "To store a number, put it with -t json."
+        return "To store a number, use `ddb put` with -t json."
     options = ["-t", "json", "--if-rev", str(found["rev"])]
     if "ttl" in found or found.get("lease"):
         options.append("--keep-ttl")
@@ -400,7 +400,7 @@ def _how_to_convert(args: argparse.Namespace, key: str, found: dict[str, Any]) -
 @command(
     Argument(
         "[TXN]",
-        "the transaction as a JSON object, or a file that contains it (default: -, standard input)",
+        "a JSON object, a file name, or - for standard input (the default)",
         default="-",
     ),
     examples=(
@@ -409,7 +409,7 @@ def _how_to_convert(args: argparse.Namespace, key: str, found: dict[str, Any]) -
     ),
     formats=ALL_FORMATS,
     bare=True,
-    exit_codes="4 if the conditions do not hold",
+    exit_codes="4 if a condition fails",
 )
 def txn(client: Sender, args: argparse.Namespace) -> int:
     """Run several operations atomically if conditions hold.
@@ -419,7 +419,7 @@ def txn(client: Sender, args: argparse.Namespace) -> int:
     from ddb.tools.cli import txn_fields  # imported here to keep the start of all other commands fast
 
     if args.txn == "-" and sys.stdin.isatty():
-        complain("Type the transaction as a JSON object, then press Ctrl-D. `ddb txn --help` has an example.")
+        complain("Type the transaction as a JSON object, then press Ctrl-D. See `ddb txn --help` for an example.")
     is_name = args.txn != "-" and not args.txn.startswith("@") and not args.txn.lstrip().startswith("{")
     text = console.text_to_parse(f"@{args.txn}" if is_name else args.txn)
     reply = client.call(txn_fields.request_in(text))

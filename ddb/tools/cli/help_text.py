@@ -17,7 +17,7 @@ from ddb.util.version import __version__
 
 WIDTH: Final = 80
 TERM_MAX: Final = 22  # a longer option gets a line of its own
-_UNBROKEN: Final = re.compile(r"`[^`]*`|\[[^]]*\]|\(default: ")
+_UNBROKEN: Final = re.compile(r"`[^`]*`|\[[^]]*\]|\(default: [^)]{,20}\)")
 _GLUE: Final = "\N{NO-BREAK SPACE}"
 
 _AFTER_COMMANDS: Final = f"""\
@@ -61,6 +61,7 @@ def page(command: Command, action: Action | None, text: str, arguments: Sequence
     """Lay out the help for a command or one of its actions. The manual uses this to omit what commands share."""
     exit_codes = (action or command).exit_codes
     usage = _usage(command, action)
+    # An example without an action shows the default one.
     examples = [one for one in command.examples if _action_in(command, one.split()[2:] or ["list"]) is action]
     return _joined(
         wrapped(text),
@@ -114,7 +115,8 @@ def _columns(rows: Iterable[tuple[str, str]]) -> str:
         fits = len(term) <= width
         if not fits:
             lines.append(f"  {term}")
-        lines.append(_filled(meaning, f"  {term if fits else '':{width}}  ", width + 4))
+        indent = min(width + 4, WIDTH - max(map(len, meaning.split())))  # a very long word moves left
+        lines.append(_filled(meaning, f"  {term if fits else '':{width}}  ", indent))
     return "\n".join(lines)
 
 

@@ -16,7 +16,7 @@ def hidden(client: Client, what: str, *kinds: str) -> str:
     roots = [root for kind in kinds if not (root := f"{ROOT}{kind}/").startswith(allowed)]
     if not roots:
         return ""
-    return f"Your rights may hide some {what}. To see all, you need the right to read {', '.join(roots)}."
+    return f"Some {what} may be hidden. To see them all, you need read access to {', '.join(roots)}."
 
 
 def partial(warning: str) -> dict[str, bool]:

@@ -100,7 +100,7 @@ _ACTIONS: Final = (
 def locks(client: Client, args: argparse.Namespace) -> int:
     """List lock holders, or force-release a stuck lock."""
     if args.choice == "free" and args.lock is None:
-        raise UsageError("Say which lock to free: `ddb locks free NAME`. `ddb locks` lists them.")
+        raise UsageError("Missing lock name. Run `ddb locks` to list locks, then `ddb locks free NAME`.")
     holds = [hold for hold in _holds(client, args.lock) if args.token in (None, hold.item.created)]
     rows = briefly(client, [hold.item.key for hold in holds])
     by_key = {key: Age.from_reply(row) for key, row in rows.items()}
@@ -117,15 +117,15 @@ def locks(client: Client, args: argparse.Namespace) -> int:
         warn(args, warning)
         return OK
     if not holds:
-        token = "" if args.token is None else f" with the token {args.token}"
-        return _fail(args, NOT_FOUND, f"Nobody holds {args.lock!r}{token}, or you may not read it.")
+        token = "" if args.token is None else f" with token {args.token}"
+        return _fail(args, NOT_FOUND, f"{args.lock!r} is not held{token}, or you don't have permission to read it.")
     if len(holds) > 1:
         raise UsageError(f"{args.lock!r} has {len(holds)} holders. Choose one with --token.")
     say_who_stops(args)
-    if not confirm(args, "End this hold?"):
+    if not confirm(args, "Force-release this lock?"):
         return _fail(args, ERROR, "Nothing was changed.")
     if not _end(client, holds[0].item.key):
-        return _fail(args, CONDITION_NOT_MET, "That hold has ended meanwhile, so nothing was changed.")
+        return _fail(args, CONDITION_NOT_MET, "That holder no longer holds the lock. Nothing was changed.")
     return show(args, {"ok": True, "freed": shown[0]}, f"freed {one_key(args.lock)}")
 
 
@@ -169,5 +169,8 @@ def _end(client: Client, key: str) -> bool:
         with contextlib.suppress(BadRequest):  # it has ended meanwhile
             client.lease_revoke(lease["lease"])
     if leases is None:
-        complain("Its lease is not yours to revoke, so a holder with ddb 5.2.0 or older does not learn of this.")
+        complain(
+            "You don't have permission to revoke the holder's lease. "
+            "If the holder runs ddb 5.2.0 or older, it won't notice that it lost the lock."
+        )
     return True

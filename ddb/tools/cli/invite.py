@@ -21,18 +21,17 @@ from ddb.util.ranges import whole
     Argument("--uses N", "how many nodes may join with this code (default: 1)", whole(1, USES_MAX), 1),
     Argument(
         "--cluster-of ID",
-        "switch the registry to this node's cluster, after a restore, a recovery or losing registry.json",
+        "switch the registry to this node's cluster, after a restore, recovery or loss of registry.json",
     ),
     examples=("ddb invite --data-dir /var/lib/ddb-registry", "ddb invite --uses 3 > join.txt"),
     online=False,
 )
 def invite(_: None, args: argparse.Namespace) -> int:
-    """Create a code that lets a node join a secured cluster.
+    """Create a join code for a secured cluster.
 
-    Run this on the registry's host, as the user that runs the registry. It prints the command to run on the new node's
-    host. The code expires after one hour and works once, unless you give --uses. You can also save the output to a file
-    and pass it to the node with --join-file. A node whose name or address has changed needs a code to renew its
-    certificate.
+    Run this on the registry's host, as the user that runs the registry. Then run the printed command on the new node's
+    host, or save it to a file for --join-file. Codes expire after one hour. A node also needs a code to renew its
+    certificate after a name or address change.
     """
     from ddb.net.server import SOCKET  # imported here because they are slow to load
     from ddb.process.commands import join_command
@@ -52,5 +51,5 @@ def invite(_: None, args: argparse.Namespace) -> int:
         message = f"For the next ten minutes, the registry may switch to the cluster of {node} once the old nodes stop."
         return show(args, reply, message)
     if reply.get("uses", 1) != args.uses:
-        raise UsageError("The registry runs an older version, whose codes work only once. Upgrade it first.")
+        raise UsageError("The registry is too old to support --uses. Upgrade it first.")
     return show(args, reply, join_command(reply["address"], reply["code"]))

@@ -35,7 +35,10 @@ from ddb.util.clock import now
 
 NOT_EXECUTABLE, NOT_THERE, OF_SIGNAL = 126, 127, 128  # the exit codes that POSIX shells use
 KILLED: Final = OF_SIGNAL + signal.SIGKILL
-WHY_LOST: Final = "Somebody has freed it, or it could not be renewed in time. A longer --ttl outlasts a longer outage."
+WHY_LOST: Final = (
+    "Either another client released it, your rights were revoked, or it could not be renewed in time. "
+    "A longer --ttl helps only with late renewals, such as during an outage."
+)
 FROM_THE_TERMINAL: Final = (signal.SIGINT, signal.SIGQUIT, signal.SIGTSTP)
 PASSED_ON: Final = (*FROM_THE_TERMINAL, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 POLL_S: Final = 0.05  # how often to check that the lock is still held
@@ -48,7 +51,7 @@ class NoGuard(DdbError):
     """The guard did not start, so COMMAND was not run."""
 
     def __init__(self, reason: str) -> None:
-        super().__init__(f"The command was not run, because its guard did not start ({sys.executable}: {reason}).")
+        super().__init__(f"The command was not run because its guard did not start ({sys.executable}: {reason}).")
 
 
 class NotStarted(Exception):
@@ -179,7 +182,9 @@ class Job:
         while self._look() or self._look():
             if now() >= kill_at:
                 if not is_told:
-                    complain(f"{self._words[0]} has left processes behind for {LEFT_BEHIND_S:g} s, so ddb kills them.")
+                    complain(
+                        f"Killing child processes still running {LEFT_BEHIND_S:g} s after {self._words[0]} exited."
+                    )
                 is_told = True
                 self._pending.append(signal.SIGKILL)
             self._steer()
@@ -244,6 +249,6 @@ def _guard() -> Iterator[tuple[int, int]]:
             guard.stdin.write(source)
         if not select.select([guard.stdout], [], [], GUARD_START_S)[0] or guard.stdout.read(len(READY)) != READY:
             guard.kill()
-            raise NoGuard("no answer")
+            raise NoGuard("no response")
         yield guard.pid, guard.stdin.fileno()
         guard.kill()

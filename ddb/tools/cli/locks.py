@@ -55,12 +55,12 @@ POLL_S: Final = 0.05  # how often to check that the lock is still held
 _HOLDING: Final = (
     Argument(
         "--ttl TIME",
-        "if the holder dies, the next takes over after this time (default: 10s)",
+        "how long before a dead holder is replaced (default: 10s)",
         seconds(0.1, 86400),
         10.0,
     ),
     Argument("--wait TIME", "give up after waiting this long (default: wait forever)", seconds(0, 1e9)),
-    Argument("--value TEXT", "identify the holder to others (default: its host and process id)", utf8),
+    Argument("--value TEXT", "a label for this holder (default: host and PID)", utf8),
     Argument("[-- COMMAND …]", "the command to run (default: hold until Ctrl-C)"),
 )
 
@@ -70,16 +70,15 @@ _HOLDING: Final = (
     *_HOLDING,
     examples=("ddb lock backup -- ./backup.sh /data", "ddb lock backup --wait 0 -- make deploy"),
     formats=ALL_FORMATS,
-    exit_codes="that of COMMAND; 1 if the lock may have been lost, 4 if it did not become free in time",
+    exit_codes="that of COMMAND; 1 if the lock may have been lost, 4 if --wait timed out",
     discover=True,
 )
 def lock(client: Client, args: argparse.Namespace) -> int:
     """Run a command while holding a lock.
 
     COMMAND receives the environment variables DDB_LOCK (the name), DDB_TOKEN (a fencing token that increases with each
-    holder) and DDB_LOCK_KEY (a key that exists while the lock is held). If the cluster is unreachable for so long that
-    the lock may be lost, ddb kills COMMAND and its children. They are also killed if ddb is. See docs/recipes.md for
-    what a lock can't guarantee.
+    holder) and DDB_LOCK_KEY (a key that exists while the lock is held). COMMAND and its children are killed if ddb dies
+    or may have lost the lock, for example during an outage. See docs/recipes.md for what a lock can't guarantee.
     """
     return _hold(_named_lock(client.lock, args), args)
 
@@ -91,16 +90,16 @@ def lock(client: Client, args: argparse.Namespace) -> int:
     *_HOLDING,
     examples=("ddb elect scheduler --value host7 -- ./scheduler", "ddb elect scheduler --observe"),
     formats=ALL_FORMATS,
-    exit_codes="that of COMMAND; 1 if leadership may have been lost, 4 if it was not won in time",
+    exit_codes="that of COMMAND; 1 if leadership may have been lost, 4 if --wait timed out",
     discover=True,
 )
 def elect(client: Client, args: argparse.Namespace) -> int:
-    """Campaign in an election, and run a command while leader.
+    """Campaign in an election and run a command as the leader.
 
-    This works like `ddb lock`: one candidate leads, and when it exits, the next one takes over.
+    Works like `ddb lock`: when the leader exits, the next candidate takes over.
     """
     if args.observe and (args.command or args.value is not None):
-        raise UsageError("--observe only shows the leader. Leave out --value and COMMAND.")
+        raise UsageError("--observe can't be combined with --value or COMMAND.")
     election = _named_lock(client.election, args)
     return _observe(election, args) if args.observe else _hold(election, args)
 
@@ -121,8 +120,9 @@ def _hold(lock: Lock, args: argparse.Namespace) -> int:
     with Interrupts():
         try:
             if not lock.acquire(args.wait):
-                who = ", ".join(one_line(to_wire(holder.value)) for holder in lock.holders()) or "nobody now"
-                complain(f"{lock.name!r} did not become free within {args.wait:g} s. It is held by {who}.")
+                who = ", ".join(one_line(to_wire(holder.value)) for holder in lock.holders())
+                state = f"It is held by {who}." if who else "It has since been released."
+                complain(f"{lock.name!r} did not become free within {args.wait:g} s. {state}")
                 return CONDITION_NOT_MET
             code = job.run(args.command, lock) if args.command else _wait(lock, args)
             lost, lease = lock.lost, lock.lease
@@ -216,9 +216,8 @@ def lease(client: Client, args: argparse.Namespace) -> int:
     """Manage leases, which delete their keys when they expire."""
     action = args.choice
     if (args.number is None) != (action == "list"):
-        raise UsageError(
-            f"`ddb lease {action}` takes {'no' if action == 'list' else 'one'} number. See `ddb lease --help`."
-        )
+        rule = {"list": "takes no arguments", "grant": "requires a TTL"}.get(action, "requires a lease ID")
+        raise UsageError(f"`ddb lease {action}` {rule}. See `ddb lease {action} --help`.")
     try:
         if action == "grant":
             ttl_s = seconds(0.001, TTL_MS_MAX / 1000)(args.number)

@@ -68,6 +68,9 @@ WHERE_CREDENTIALS_ARE: Final = (
     "The administrator's credentials are in the registry's data directory (ddb-data-registry/admin.ddb by default)."
 )
 
+_PIPELINE_ADVICE: Final = r"`timeout_s` \([^)]*\) covers the whole pipeline[^.]*\."
+"""The client's advice after a pipeline times out. It applies only to Python programs."""
+
 SHORT: Final = ("status", "members", "ping", "history", "diff", "user", "invite", "completion")
 """These commands and the `bare` ones end soon, so they save the time that it takes to keep a copy of ddb's code."""
 
@@ -125,7 +128,7 @@ def guarded(work: Callable[[], int]) -> int:
         complain(error.message)
         return error.exit_code
     except MemoryError:
-        complain("This process has run out of memory. If its input is large, send it in smaller parts.")
+        complain("This process has run out of memory. If the input is large, send it in smaller parts.")
         return ERROR
     except BrokenPipeError:
         raise
@@ -219,6 +222,7 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace, ne
             client.call({"op": "status"})  # so that `client.servers` has the nodes
         return one.run(client, args)
     except DdbError as error:
+        error.message = re.sub(_PIPELINE_ADVICE, f"Increase --timeout (currently {args.timeout:g} s).", error.message)
         if ONLY_ENCRYPTED in error.message:
             raise type(error)(f"{error.message} {WHERE_CREDENTIALS_ARE}") from None
         if error.exit_code == UNREACHABLE or isinstance(error, Timeout):
@@ -236,7 +240,8 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace, ne
                 raise Unreachable(f"{error.message} {advice}") from None
         if isinstance(error, BadRequest) and error.message.startswith(OP_MUST_BE):
             raise BadRequest(
-                f"{args.server} does not know this command. If it is a registry, use --server registry={args.server}."
+                f"{args.server} does not support this command. "
+                f"If it is a registry, use --server registry={args.server}."
             ) from None
         if isinstance(error, BadRequest) and LEASE_GRANT in error.message:
             raise NotFound(error.message.replace(LEASE_GRANT, "`ddb lease grant`")) from None
@@ -245,9 +250,9 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace, ne
                 raise Unreachable(f"{error.message} If that host runs the registry, use -ra {args.server}.") from None
             if args.server == DEFAULT_SERVER:
                 raise Unreachable(
-                    f"{error.message} If other nodes are running, name them in DDB_SERVER or --server, as in "
-                    "`export DDB_SERVER=127.0.0.1:8050,127.0.0.1:8051,127.0.0.1:8052`. Otherwise start your nodes "
-                    "again, or try `ddb up`, which runs a cluster of its own."
+                    f"{error.message} If other nodes are running, list them in DDB_SERVER or --server, as in "
+                    "`export DDB_SERVER=127.0.0.1:8050,127.0.0.1:8051,127.0.0.1:8052`. Otherwise, restart your "
+                    "nodes, or run `ddb up` to start a separate local cluster."
                 ) from None
             if args.server == os.environ.get("DDB_SERVER"):
                 raise Unreachable(f"{error.message} These addresses come from DDB_SERVER.") from None

@@ -36,12 +36,19 @@ LIST_COLUMNS: Final = ("name", "every", "started", "result", "overdue", "error")
 
 @command(
     Argument("[NAME]", "the job's name (default: list all jobs)", utf8),
-    Argument("--every PERIOD", "the shortest gap between two scheduled runs: 90s, 5m, 1h, 1d or 1w", duration),
-    Argument("--overdue TIME", "the job is overdue after this long without a success (default: 1.5 periods)", duration),
-    Argument("--force", "run COMMAND even if it is not due, and leave the schedule as it is"),
-    Argument("--retry", "wait for the host that runs the job, and make another attempt if it dies"),
-    Argument("--ttl TIME", "a host counts as dead if silent for this long (default: 10s)", seconds(0.1, 86400)),
-    Argument("[-- COMMAND …]", "the command to run (default: show the last runs)"),
+    Argument("--every PERIOD", "the shortest gap between runs, e.g. 5m or 1d", duration),
+    Argument(
+        "--overdue TIME",
+        "report the job as overdue this long after its last success, or after its first start if it never "
+        "succeeded (default: 1.5 periods)",
+        duration,
+    ),
+    Argument("--force", "run even if not due, after any run in progress; the schedule is unaffected"),
+    Argument("--retry", "stand by, and rerun the job if its host dies"),
+    Argument(
+        "--ttl TIME", "how long before an unresponsive host is considered dead (default: 10s)", seconds(0.1, 86400)
+    ),
+    Argument("[-- COMMAND …]", "the command to run"),
     examples=(
         "ddb once backup --every 1d -- ./backup.sh /data",
         "ddb once report --every 8h --overdue 17h -- ./report.sh",
@@ -50,40 +57,34 @@ LIST_COLUMNS: Final = ("name", "every", "started", "result", "overdue", "error")
         "ddb once",
     ),
     formats=ALL_FORMATS,
-    exit_codes="that of COMMAND, 0 if it was not this host's turn, 1 if the lock may have been lost.\n"
+    exit_codes="that of COMMAND, 0 if skipped, 1 if the lock may have been lost.\n"
     "Without COMMAND: 3 if the job has never run, 4 if it is overdue. Without NAME: 4 if any job is overdue",
     discover=True,
     note=WHO_STOPS,
 )
 def once(client: Client, args: argparse.Namespace) -> int:
-    """Run a command on one host in each period, or show such jobs.
+    """Run a scheduled job on one host per period, or list jobs.
 
-    Put the same line into the crontab of several hosts. One of them runs COMMAND, and the others print nothing and exit
-    with 0. The cluster's clock decides, and a start may be a tenth of the period early or late. COMMAND never overlaps
-    itself: it runs under a lock, and ends with ddb, as under `ddb lock`. If its host dies, the run is missed, unless
-    the others have --retry. A COMMAND that fails by itself gets no other attempt.
+    Add the same crontab line on several hosts. One runs COMMAND; the others exit with 0, silently unless in a terminal.
+    A run may start a tenth of a period early or late by the cluster's clock. Runs hold a lock, as with `ddb lock`, so
+    they never overlap. If the host dies, the run is missed unless the others use --retry. A failing COMMAND is not
+    retried.
 
-    Give --every the shortest gap in the schedule, or runs are lost: 8h for 09:00 and 17:00, 28d for a monthly job, and
-    1h for every second hour if daylight saving applies. Give --overdue a little more than the longest gap.
+    Set --every to the shortest gap in the schedule, or runs will be skipped: 8h for 09:00 and 17:00, or 28d for a
+    monthly job. Set --overdue slightly above the longest gap. See docs/jobs.md for values that allow for daylight
+    saving time.
 
-    To make up for a failed or missed run, add --force to the job's line. It waits for a run that is under way, and the
-    next scheduled run still takes place. At a terminal, ddb says why it does not run COMMAND.
-
-    Without COMMAND, ddb shows the last 20 runs, and when a call was last turned away. Calls within 30 s of a start
-    don't count as that. Without NAME, it lists all jobs. `ddb del --prefix ddb/once/NAME/` forgets a job, and
-    takes the lock from a run in progress.
-
-    A job is overdue if no run has ended successfully within its --overdue. A run that has failed or is still under way
-    does not count. If no run has ever succeeded, that time counts from the first start.
+    Without COMMAND, show the last 20 runs and the last skipped call (ignoring calls within 30 s of a run's start). `ddb
+    del --prefix ddb/once/NAME/` deletes a job and releases its lock.
     """
     if any("\0" in text for text in (args.name or "", *args.command)):
         raise UsageError("Neither the name nor COMMAND can contain a NUL character.")
     if args.command and args.every is None:
-        raise UsageError("--every is missing. Give the shortest gap between two runs, as in --every 1h.")
+        raise UsageError("--every is missing. Specify the shortest gap between runs, such as --every 1h.")
     if args.command:
         return _run(client, args)
     if args.every or args.overdue or args.force or args.retry or args.ttl:
-        raise UsageError("COMMAND is missing. Put it after --, or leave out the options to see the last runs.")
+        raise UsageError("COMMAND is missing. Put it after --, or omit the options to see recent runs.")
     return _list(client, args) if args.name is None else _show(client, args)
 
 
@@ -117,7 +118,7 @@ class _OnceCommand(Once):
             raise _Interrupted from None
         if self.lock.lost:
             end = ", so the command was killed" if self.exit_code == job.KILLED else ""
-            raise LockLost(f"The lock of the job {self.name!r} may have been lost{end}. {job.WHY_LOST}")
+            raise LockLost(f"The lock for job {self.name!r} may have been lost{end}. {job.WHY_LOST}")
         if self.exit_code != OK:
             raise _Interrupted if signals & ENDING else _Failed
 
@@ -132,7 +133,7 @@ def _run(client: Client, args: argparse.Namespace) -> int:
         if args.force and sys.stderr.isatty():
             record, token, *_ = read_state(client, job.prefix)
             if record and periods.is_running(record, token):
-                complain(f"Waiting for the end of the run that {_start_of(record['runs'][-1])}.")
+                complain(f"Waiting for the current run to finish. It {_start_of(record['runs'][-1])}.")
         if not job.run(lambda: job.execute(args.command)) and sys.stderr.isatty():
             complain(f"The job {args.name!r} did not run. {_reason(read_state(client, job.prefix))}")
     return job.exit_code or OK
@@ -141,14 +142,14 @@ def _run(client: Client, args: argparse.Namespace) -> int:
 def _reason(state: State) -> str:
     """Say why a call was turned away, and what helps."""
     if state.record is None:
-        return "Its record has just been deleted. Try again."
+        return "Its record was just deleted. Try again."
     last = periods.marked_dead(state.record["runs"])[-1]
     if periods.is_running(state.record, state.token):
-        return f"The run that {_start_of(last)} is still under way. To run it again after that, add --force."
+        return f"The run that {_start_of(last)} is still in progress. To run the job again afterwards, add --force."
     allowed_at = periods.allowed_at(state.record, state.record["every_s"])
     return (
         f"It is not due before {moment(allowed_at)}. Its last run {_start_of(last)} (result: {last['result']}). "
-        "To run it now and keep the schedule, add --force."
+        "To run it now without affecting the schedule, add --force."
     )
 
 

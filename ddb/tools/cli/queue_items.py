@@ -32,4 +32,4 @@ def check_delays(target: Client, ops: list[dict[str, Any]]) -> None:
     """Raise BadRequest if `ops` put a delayed item that `target` would let expire."""
     key = next((op["key"] for op in ops if "ttl" in op and is_delayed(op["key"])), None)
     if key and not runs_queues(target):
-        raise BadRequest(f"The target cluster would lose the delayed item {key!r}. Run `ddb upgrade` there first.")
+        raise BadRequest(f"The target cluster would lose the delayed item {key!r}. Run `ddb upgrade` on it first.")

@@ -108,9 +108,9 @@ class _CommandWorker(Worker[Task]):
 
     def _not_done(self, claim: Claim, error: BaseException, is_cut_short: bool) -> None:
         if isinstance(error, Failure):
-            complain(f"Attempt {claim.attempt} at item {claim.number} has failed: {one_line(str(error))}")
+            complain(f"Attempt {claim.attempt} at item {claim.number} failed: {one_line(str(error))}")
             if self.exit_code != OK:
-                complain(f"The worker stops, because exit code {self.exit_code} means that a program can't be run.")
+                complain(f"Stopping the worker: exit code {self.exit_code} means that a program can't be run.")
         elif isinstance(error, LockLost):
             self._warn(error)
         elif self.exit_code == OK:

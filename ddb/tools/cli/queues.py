@@ -158,7 +158,7 @@ def _check(args: argparse.Namespace) -> None:
     required = sum(word.isalpha() for word in usage.split())
     given = (args.queue is not None) + len(args.argument)
     if given < required or (given > len(usage.split()) and "…" not in usage):
-        raise UsageError(f"Write it like this: ddb queue {args.choice} {usage}".rstrip())
+        raise UsageError(f"Usage: ddb queue {args.choice} {usage}".rstrip())
     for option in options_of(_ACTIONS):
         if option.name not in options and getattr(args, option.name) is not option.default:
             name = f"ddb queue {action.name}"
@@ -190,7 +190,7 @@ def _show(client: Client, queue: Queue, args: argparse.Namespace) -> int:
         return OK
     show_items(items, args.output)
     if more:
-        complain(f"These are {len(items):,} of {sum(summary.counts.values()):,} items. To see more, raise --limit.")
+        complain(f"Showing {len(items):,} of {sum(summary.counts.values()):,} items. To see more, increase --limit.")
     traced = next((item["number"] for item in items if item["traceback"]), None)
     if traced and args.output is None and sys.stdout.isatty():
         complain(f"To see a traceback, add the item's number, such as {traced}.")
@@ -213,7 +213,7 @@ def _show_one(client: Client, queue: Queue, args: argparse.Namespace) -> int:
 
 def _summary(client: Client, queue: Queue) -> Summary:
     if not client.scan(queue.prefix, limit=1, keys_only=True).items:
-        raise NotFound(f"There is no queue {queue.name!r}. `ddb queue` lists the queues.")
+        raise NotFound(f"There is no queue {queue.name!r}. Run `ddb queue` to list queues.")
     return queue_summary.summaries(client, {queue.name: queue.prefix})[0]
 
 
@@ -228,7 +228,7 @@ def _put(client: Client, queue: Queue, args: argparse.Namespace) -> int:
 
 def _retry(client: Client, queue: Queue, args: argparse.Namespace) -> int:
     if args.all == bool(args.argument):
-        raise UsageError("Give either the numbers of failed items, or --all.")
+        raise UsageError("Specify either item numbers or --all.")
     if args.all:
         return _retry_all(client, queue, args)
     return _each_number(args, queue.retry, "failed", "retried")
@@ -247,11 +247,11 @@ def _retry_all(client: Client, queue: Queue, args: argparse.Namespace) -> int:
             retried = _retry_each(client, queue, show)
     if count := len(backing_off):
         promote = command_line(args, "queue promote", [queue.name, *map(str, backing_off[:ADVISED_ITEMS_MAX])])
-        state = "1 item is backing off, and was" if count == 1 else f"{count:,} items are backing off, and were"
-        which = f" of the first {ADVISED_ITEMS_MAX}" if count > ADVISED_ITEMS_MAX else ""
+        state = "1 item is backing off and was" if count == 1 else f"{count:,} items are backing off and were"
+        which = f" for the first {ADVISED_ITEMS_MAX}" if count > ADVISED_ITEMS_MAX else ""
         others = counts["delayed"] - count
-        kept = f" That leaves the delay of {plural(others, 'other item')} as it is." if others > 0 else ""
-        complain(f"{state} not retried. To end the wait{which}, run `{promote}`.{kept}")
+        kept = f" This won't affect the {plural(others, 'other delayed item')}." if others > 0 else ""
+        complain(f"{state} not retried. To skip the backoff{which}, run `{promote}`.{kept}")
     return _done(args, "retried", retried)
 
 
@@ -269,7 +269,7 @@ def _retry_each(client: Client, queue: Queue, show: Callable[[int], None]) -> in
 
 def _promote(client: Client, queue: Queue, args: argparse.Namespace) -> int:
     if args.all and args.argument:
-        raise UsageError("Give either the numbers of delayed items, or --all.")
+        raise UsageError("Specify either item numbers or --all, not both.")
     if args.argument:
         return _each_number(args, queue.promote, "delayed", "promoted")
     with _progress("promoted", _summary(client, queue).counts["delayed"]) as show:
@@ -281,7 +281,7 @@ def _each_number(args: argparse.Namespace, change: Callable[[int], int], state: 
     numbers = _numbers(args)
     missing = [str(number) for number in numbers if not change(number)]
     if missing:
-        others = " The others wait again." if len(missing) < len(numbers) else ""
+        others = f" The other items were {verb}." if len(missing) < len(numbers) else ""
         raise NotFound(f"The queue {args.queue!r} has no {state} item {', '.join(missing)}.{others}")
     return _done(args, verb, len(numbers))
 
@@ -312,7 +312,7 @@ def _clear(client: Client, queue: Queue, args: argparse.Namespace) -> int:
     count = sum(summary.counts.values()) - summary.counts["running"]
     if not (args.json or (args.yes and args.output)):
         show_summaries([summary], None)
-    if count and not confirm(args, f"Drop {plural(count, 'item')}? Running ones stay."):
+    if count and not confirm(args, f"Drop {plural(count, 'item')}? Running items will be kept."):
         return _declined()
     return _done(args, "dropped", queue._in_steps("queue_clear", "dropped", upto=upto) if count else 0)
 

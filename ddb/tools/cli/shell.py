@@ -40,12 +40,13 @@ HISTORY_LINES: Final = 10_000
 LINE_CHARACTERS_MAX: Final = 64 << 20
 
 OWN_HELP: Final = r"""
-The shell's own commands:
+Shell commands:
 
-  \timing           toggle showing how long each command takes
-  \watch S COMMAND  run COMMAND every S seconds (or 500ms, 5m) until Ctrl-C
-  \o [FORMAT]       set the output format (table, json, csv or raw), or reset it
-  exit, \q          leave the shell, like Ctrl-D"""
+  \timing           toggle command timing
+  \watch S COMMAND  repeat COMMAND at interval S (e.g. 2 or 500ms) until Ctrl-C
+  \o [FORMAT]       set or reset the output format (table, json, csv or raw)
+  help [COMMAND]    list commands, or show help for one (alias: ?)
+  exit, \q          exit the shell (or press Ctrl-D)"""
 _OWN: Final = re.compile(r"\s*(\\watch\s+\S+|\\(?:timing|watch|o|q|\?)(?!\S)|)")
 """Matches one of the shell's own backslash commands at the start of a line. For any other line, the match is empty."""
 
@@ -302,15 +303,17 @@ def _write_history(lines: Sequence[str], mode: str) -> None:
 @command(
     examples=("ddb shell", "ddb shell < script"),
     json=False,
-    exit_codes="that of the last command that failed, or 0 on a terminal",
+    exit_codes="that of the last command that failed, or 0 in interactive mode",
 )
 def shell(client: Client, args: argparse.Namespace) -> int:
     """Run commands interactively, with completion and history.
 
-    Type commands without `ddb`, and quote as in any shell. JSON needs no quotes: put user/7 {"age": 41} -t json
+    Type commands without `ddb`, using normal shell quoting. JSON needs no quotes, and can span lines in a transaction
+    or after -t json:
 
-    In a transaction or after -t json, JSON can span several lines. A # starts a comment if it is a word by itself or
-    starts the line. `help` also lists the shell's own commands.
+      put user/7 {"age": 41} -t json
+
+    A # starts a comment if it stands alone or begins the line. Type `help` to list commands.
 
     Tab completes commands, options and keys. Ctrl-C cancels the current line or command, and Ctrl-D exits. History is
     saved in ~/.local/state/ddb/history, except for lines that start with a space.

@@ -37,7 +37,7 @@ def request_in(text: str) -> dict[str, Any]:
     if isinstance(request, dict):
         _check_transaction(json.loads(text, object_pairs_hook=_Fields))
     if not isinstance(request, dict) or request.keys().isdisjoint(TRANSACTION):
-        raise UsageError('A transaction is a JSON object like {"if":[…],"then":[…],"else":[…]}.')
+        raise UsageError('A transaction must be a JSON object like {"if":[…],"then":[…],"else":[…]}.')
     return {**request, "op": "txn"}
 
 
@@ -66,7 +66,7 @@ def _check(fields: _Fields, what: str, known: Sequence[str], unlisted: Sequence[
     seen = set()
     for name, _ in fields:
         if name in seen:
-            raise UsageError(f"{what} has the field `{name}` twice, so nothing was done. Merge the two.")
+            raise UsageError(f"{what} has the field `{name}` twice, so nothing was done. Merge the duplicates.")
         if name not in known and name not in unlisted:
             shown = printable_json(name)[1:-1]
             raise UsageError(f"{what} has the unknown field `{shown}`, so nothing was done. {_advice(name, known)}")

@@ -71,8 +71,8 @@ from ddb.util.plural import plural
 STEP_BYTES: Final = 8 << 20
 LATE_S: Final = 1.0  # if a step takes longer, its keys that expire get their time again
 SHOWN_MAX: Final = 20  # a person sees this many keys; --dry-run and --json show all
-SYNTAX: Final = "Write a revision like 12, a range like 12-40, or several like 12,15-17."
-FROM_BACKUP: Final = "`ddb import BACKUP --prefix PREFIX --dry-run` shows what a backup would bring back."
+SYNTAX: Final = "Specify a revision like 12, a range like 12-40, or a list like 12,15-17."
+FROM_BACKUP: Final = "`ddb import BACKUP --prefix PREFIX --dry-run` shows what you could restore from a backup."
 
 
 def _revisions(text: str) -> list[range]:
@@ -82,7 +82,7 @@ def _revisions(text: str) -> list[range]:
         ends = re.fullmatch(r"([0-9]{1,16})(?:-([0-9]{1,16}))?", part)
         first, last = (int(ends[1]), int(ends[2] or ends[1])) if ends else (0, 0)
         if not 1 <= first <= last <= WHOLE_MAX:
-            raise UsageError(f"{text!r} names no revisions. {SYNTAX}")
+            raise UsageError(f"Invalid revision {text!r}. {SYNTAX}")
         found.append(range(first, last + 1))
     return found
 
@@ -99,28 +99,27 @@ def _written(revisions: Iterable[int]) -> str:
 
 
 @command(
-    Argument("REVISIONS", "a revision like 12, a range like 12-40 with both its ends, or 12,15-17", _revisions),
+    Argument("REVISIONS", "a revision (12), inclusive range (12-40) or list (12,15-17)", _revisions),
     Argument("--prefix PREFIX", "only keys with this prefix", utf8, ""),
-    Argument("--skip-changed", "if some keys have changed since, undo the others"),
-    Argument("--dry-run", "list all that would be done, and change nothing"),
+    Argument("--skip-changed", "skip keys that were modified later"),
+    Argument("--dry-run", "list all changes without applying them"),
     YES,
     examples=("ddb undo 12", "ddb undo 12-40 --prefix config/ --dry-run", "ddb undo 12,15 --yes"),
     timeout_s=30.0,
-    exit_codes="3 if there is nothing that can be undone, 4 if keys have changed since",
+    exit_codes="3 if there is nothing to undo, 4 if keys were modified later",
     too_many=SYNTAX,
 )
 def undo(client: Client, args: argparse.Namespace) -> int:
-    """Put keys back as they were before some revisions.
+    """Revert the changes made in the specified revisions.
 
-    It shows what it would do, and asks. `ddb history` shows the revisions. The undo is a new write, which can be undone
-    in turn. If a key has changed since, ddb names it and changes nothing.
+    Find the revisions with `ddb history`. ddb previews the undo and asks for confirmation. If a key has been modified
+    since, nothing is changed. An undo can itself be undone.
 
-    Locks and keys with a lease are left out. A key whose old value has expired by now is deleted. Queues, counters,
-    jobs and replicated objects come back if they were deleted, but their other changes stay. An item that a worker has
-    completed stays completed, with its results.
+    Locks and leased keys are skipped. Keys whose old value would have expired are deleted. For queues, counters, jobs
+    and replicated objects, only deletions are reverted. Completed items stay completed and keep their results.
 
-    An undo of more than 10,000 keys or 8 MiB takes several steps. If interrupted, run the same command again. Until it
-    is complete, the old values are also in a temporary file for `ddb import`.
+    An undo larger than 10,000 keys or 8 MiB runs in steps, and first saves the old values to a temporary file for `ddb
+    import`. If interrupted, rerun the command.
     """
     reversals = _read_plan(client, args.revisions, args.prefix)
     if not args.json:
@@ -129,7 +128,7 @@ def undo(client: Client, args: argparse.Namespace) -> int:
     made: list[int] = []
     wanted = [one for one in reversals if not one.reason]
     if wanted and not args.dry_run and not _is_refused(reversals, args):
-        if not confirm(args, f"Undo this, with {_counted(wanted)}?"):
+        if not confirm(args, f"Apply this undo ({_counted(wanted)})?"):
             say("Nothing was changed.")
             return ERROR
         saved = _save(wanted, args)
@@ -262,18 +261,18 @@ def _conclude(reversals: Sequence[Reversal], made: Sequence[int], args: argparse
     elif made and not is_refused:
         say(f"{_counted(wanted)} at revision{'s' * (len(made) > 1)} {_written(made)}")
     if is_refused:
-        done = f"The undo has stopped after writing revision {_written(made)}." if made else "Nothing was changed."
+        done = f"The undo stopped after writing revision {_written(made)}." if made else "Nothing was changed."
         if wanted:
             done += " To undo the other keys, add --skip-changed."
         if latest := max((one.changed_at for one in reversals if one.reason == CHANGED), default=0):
             done += f" To undo the later changes too, name the revisions up to {latest}."
         else:
-            done += " `ddb scan PREFIX --rev N` shows the old keys."
+            done += " To see an old value, run `ddb get KEY --rev N`."
         complain(done)
     elif not wanted:
         complain("Nothing was changed." if code else "There is nothing left to undo.")
     elif args.dry_run:
-        complain(f"Nothing was changed. The undo would have {_counted(wanted)}.")
+        complain(f"Nothing was changed. The undo would result in {_counted(wanted)}.")
     return code
 
 
@@ -290,9 +289,10 @@ def _save(wanted: Sequence[Reversal], args: argparse.Namespace) -> str | None:
             if record.pop("op") == "put" and ("ttl" not in record or is_delayed(record["key"])):
                 file.write(wire.encode(record) + b"\n")
     complain(
-        "This takes several steps. If it stops halfway, and the history has lost the old values by then, "
-        f"`{command_line(args, 'import', [file.name], ['--dry-run'])}` shows those that don't expire. "
-        "Without --dry-run, it writes them, even over newer values."
+        "This undo takes several steps, so the old values of non-expiring keys were saved to a file. "
+        "If it is interrupted and they are no longer in the history, preview them with "
+        f"`{command_line(args, 'import', [file.name], ['--dry-run'])}`. "
+        "Omit --dry-run to restore them, overwriting any newer values."
     )
     return file.name
 
@@ -335,7 +335,7 @@ def _write(client: Client, wanted: Sequence[Reversal], skips_changed: bool, corr
                     left = left[left.index(step[-1]) + 1 :]
     except (DdbError, KeyboardInterrupt):
         if made:
-            complain(f"Revision {_written(made)} holds a part of the undo. For the rest, run the same command again.")
+            complain(f"The undo was partly applied (revision {_written(made)}). To finish, run the same command again.")
         raise
     return made
 
@@ -399,11 +399,11 @@ def hint(client: Sender, args: argparse.Namespace, after: int, replies: Sequence
         revisions = sorted({change["rev"] for change in own})
         reversals = plan(own, [range(after + 1, max(named) + 1)], {})
     except Compacted:
-        return f"This is more than the history keeps, so `ddb undo` can't undo it. {FROM_BACKUP}"
+        return f"This deletion is too large for the history, so `ddb undo` can't undo it. {FROM_BACKUP}"
     except DdbError:
         return ""  # the keys are deleted, so the command must not fail
     if len(own) != sum(reply["deleted"] for reply in replies) or any("repeated" in reply for reply in replies):
-        return f"To undo this, find its revisions with `ddb history --from {after + 1}`, and give them to `ddb undo`."
+        return f"To undo this, find its revisions with `ddb history --from {after + 1}` and pass them to `ddb undo`."
     if all(one.reason for one in reversals):
         return ""
     # A control character can't be pasted. A shorter prefix undoes the same, because the revisions are exact.

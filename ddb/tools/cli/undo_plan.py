@@ -41,7 +41,7 @@ REMEMBERED: Final = "the cluster remembers a queue's last number"
 HELD: Final = "part of a lock or a lease"
 EXPIRED: Final = "expired by now"
 MANAGED: Final = "part of a queue, counter, job or replicated object"
-ANEW: Final = "its recipe has begun anew since; `ddb scan PREFIX --rev N` shows the old keys"
+ANEW: Final = "its recipe has since been recreated; `ddb get KEY --rev N` shows the old value"
 USED: Final = "its replicated object was in use; to bring it back, undo only the deletion"
 COMPLETED: Final = "a worker has completed a queue's item with it"
 UNSURE: Final = "perhaps the result of a queue's item, which only a user who may read ddb/queue/ can tell"
@@ -243,8 +243,8 @@ def _reversal_of(change: Change) -> Reversal:
     key = change["key"]
     if "previous" not in change and change.get("version") != 1:
         raise DdbError(
-            f"Nothing was changed, because the history does not tell what {key!r} was before revision {change['rev']}. "
-            "An older version of ddb has recorded that revision, or it has replaced more than the history keeps. "
+            f"Nothing was changed: the history does not tell what {key!r} was before revision {change['rev']}. "
+            "That revision was written by an older version of ddb, or replaced more data than the history keeps. "
             f"`ddb get KEY --rev {change['rev'] - 1}` may still show the value."
         )
     old = change.get("previous")

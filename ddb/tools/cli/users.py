@@ -94,15 +94,17 @@ def user(client: Client, args: argparse.Namespace) -> int:
     action = args.choice
     allow = {"": "admin"} if args.admin else dict(args.allow) | ({"": "metrics"} if args.metrics else {})
     if (args.name is None) != (action == "list"):
-        raise UsageError(f"`ddb user {action}` takes {'no' if action == 'list' else 'a'} user name.")
+        raise UsageError(f"`ddb user {action}` {'does not accept' if action == 'list' else 'requires'} a user name.")
     if args.admin and (args.metrics or args.allow):
-        raise UsageError("Give only one of --admin, --metrics and --allow: an administrator has all rights.")
+        raise UsageError("--admin already grants all rights, so it can't be combined with --metrics or --allow.")
     if args.metrics and "" in dict(args.allow):
-        raise UsageError("With --metrics, --allow needs a prefix, such as ddb/queue/:r.")
+        raise UsageError("With --metrics, --allow requires a prefix, such as ddb/queue/:r.")
     if bool(allow) != (action in ("add", "allow")):
-        raise UsageError(f"`ddb user {action}` takes {'no rights' if allow else '--allow, --admin or --metrics'}.")
+        raise UsageError(
+            f"`ddb user {action}` {'does not accept' if allow else 'requires'} --allow, --admin or --metrics."
+        )
     if args.file is not None and action != "add":
-        raise UsageError(f"`ddb user {action}` takes no --file.")
+        raise UsageError(f"`ddb user {action}` does not accept --file.")
     if action == "list":
         return _list(client, args)
     if action == "add":

@@ -711,10 +711,22 @@ def test_every_command_explains_itself_with_examples_that_parse(run_here: Run, n
         assert parse(find(name), words)
 
 
+def test_a_pipeline_timeout_names_the_option(run_here: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    def time_out(client: Any, *_: object) -> None:
+        raise client.pipeline()._explained(
+            errors.Overloaded("Busy."), [mock.Mock(error=None, request={"op": "get"})], 60
+        )
+
+    monkeypatch.setattr("ddb.tools.cli.undo._read_plan", time_out)
+    said = run_here("undo", "7", "--timeout", "12").err
+    assert "Increase --timeout (currently 12 s)." in said and "Busy." in said
+    assert "timeout_s" not in said and "at a time" not in said
+
+
 def test_the_overview_has_every_command_and_fits_a_terminal(run_here: Run) -> None:
     shown = run_here("--help").out
     assert re.findall(r"^  ([a-z]+)  ", shown, re.MULTILINE) == list(COMMANDS)
-    assert all(len(line) <= 84 for line in shown.splitlines())
+    assert all(len(line) <= 80 for line in shown.splitlines())
     assert run_here() == Ran(2, "", shown)
 
 
