@@ -389,7 +389,7 @@ def _how_to_convert(args: argparse.Namespace, key: str, found: dict[str, Any]) -
     from ddb.tools.cli.advice import command_line  # imported here because only this failure needs it
 
     if key == "-" or "\0" in key or not re.fullmatch(r"0|-?[1-9][0-9]{0,99}", found["value"]):
-        return "To store a number, use `ddb put` with -t json."
+        return "To store a number, write it with -t json."
     options = ["-t", "json", "--if-rev", str(found["rev"])]
     if "ttl" in found or found.get("lease"):
         options.append("--keep-ttl")

@@ -46,9 +46,10 @@ def explain(command: Command, words: Sequence[str] = ()) -> str:
     common = _section("Common options", _arguments(command.common_options))
     if command.actions and action is None:
         return _joined(
-            wrapped(command.help),
+            wrapped(command.description),
             _usage(command, None),
             _section("Actions", "\n".join(map(_synopsis, command.actions))),
+            wrapped(command.note),
             common,
             _examples(command.examples),
             f"Run `ddb {command.name} ACTION --help` for details.",
@@ -127,7 +128,7 @@ def _examples(examples: Iterable[str]) -> str:
 def _filled(text: str, first: str = "", indent: int = 0) -> str:
     """Wrap `text` after the prefix `first`. A quoted command stays on one line if it fits."""
     glued = _UNBROKEN.sub(lambda one: one[0].replace(" ", _GLUE) if len(one[0]) < WIDTH - indent - 2 else one[0], text)
-    wrapper = textwrap.TextWrapper(WIDTH, first, " " * indent, break_on_hyphens=False)
+    wrapper = textwrap.TextWrapper(WIDTH, first, " " * indent, break_on_hyphens=False, break_long_words=False)
     return wrapper.fill(glued).replace(_GLUE, " ")
 
 

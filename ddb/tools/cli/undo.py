@@ -128,7 +128,7 @@ def undo(client: Client, args: argparse.Namespace) -> int:
     made: list[int] = []
     wanted = [one for one in reversals if not one.reason]
     if wanted and not args.dry_run and not _is_refused(reversals, args):
-        if not confirm(args, f"Apply this undo ({_counted(wanted)})?"):
+        if not confirm(args, f"Undo this, with {_counted(wanted)}?"):
             say("Nothing was changed.")
             return ERROR
         saved = _save(wanted, args)
