@@ -24,8 +24,9 @@ sys.path.insert(0, str(REPOSITORY))
 from ddb import config  # noqa: E402
 from ddb.protocol.help import Help  # noqa: E402
 from ddb.protocol.operations import REGISTRY_TOPICS, TOPICS  # noqa: E402
-from ddb.tools.cli.arguments import COMMANDS, find  # noqa: E402
-from ddb.tools.cli.help_text import explain  # noqa: E402
+from ddb.tools.cli.arguments import TIMEOUT_S, Argument, Command, find  # noqa: E402
+from ddb.tools.cli.formats import ALL_FORMATS  # noqa: E402
+from ddb.tools.cli.help_text import page, wrapped  # noqa: E402
 from tests.compatibility.python_surface import classes_among, exported_by, members_of  # noqa: E402
 
 Lines = Iterator[str]
@@ -35,9 +36,11 @@ source_of = functools.cache(inspect.getsource)  # it parses the whole file, and 
 
 def pages() -> dict[Path, str]:
     """The text of each page, by its path."""
-    makers = {"reference": operations, "python": python, "commands": commands, "settings": settings, "metrics": metrics}
+    makers = {"reference": operations, "python": python, "settings": settings, "metrics": metrics}
     note = "<!-- Generated from the code by bin/reference.py; do not edit. -->"
-    return {REPOSITORY / "docs" / f"{name}.md": "\n".join([note, "", *make()]) for name, make in makers.items()}
+    made = {REPOSITORY / "docs" / f"{name}.md": "\n".join([note, "", *make()]) for name, make in makers.items()}
+    cli = REPOSITORY / "docs" / "cli.md"
+    return made | {cli: with_help(cli.read_text(encoding="utf-8"))}
 
 
 def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> Lines:
@@ -188,13 +191,6 @@ def _meaning(cls: type, name: str, member: Any) -> str:
 
 # --- the commands and the servers -----------------------------------------------------------------------------------
 
-COMMANDS_HEAD = """\
-# All commands
-
-This page has the text of `ddb COMMAND --help` for each command. [The command line](cli.md) shows how they behave, and
-[Settings of the servers](settings.md) has the options of `ddb node` and `ddb registry`.
-"""
-
 SETTINGS_HEAD = """\
 # Settings of the servers
 
@@ -210,11 +206,35 @@ Each server exposes these Prometheus metrics, with their types, at `/metrics`. A
 """
 
 
-def commands() -> Lines:
-    """The page with the help of each command."""
-    yield from (COMMANDS_HEAD, ", ".join(f"[{name}](#ddb-{name})" for name in COMMANDS), "")
-    for name in COMMANDS:
-        yield from (f"## ddb {name}", "", "```", explain(find(name)), "```", "")
+def with_help(text: str) -> str:
+    """Refresh the plain fenced blocks that directly follow each heading `ddb NAME` in the command line's page."""
+    seen: dict[Argument, str] = {}
+    pattern = r"(?ms)^(### ddb (\w+)\n)(?:\n```\n.*?^```\n)*"
+    return re.sub(pattern, lambda found: found[1] + "".join(_help_blocks(find(found[2]), seen)), text)
+
+
+def _help_blocks(command: Command, seen: dict[Argument, str]) -> Lines:
+    """One block per action. `seen` maps each option to the first command that described it."""
+    for number, action in enumerate(command.actions or [None]):
+        subject = action or command
+        own, shared = [], {}
+        for one in subject.arguments:
+            if one.flags and one in seen:
+                shared.setdefault(seen[one], []).append(one.flags[-1])
+            else:
+                own.append(one)
+                seen[one] = f"{command.name} {action.name}" if action else command.name
+        notes = [f"Also {', '.join(flags)} (see {name})." for name, flags in shared.items()]
+        notes += _deviations(command) if number == 0 else []
+        yield f"\n```\n{page(command, action, subject.description, own, wrapped(' '.join(notes)))}\n```\n"
+
+
+def _deviations(command: Command) -> Lines:
+    """How the command differs from the page's table of common options."""
+    if command.json and tuple(command.formats) != ALL_FORMATS:
+        yield f"Formats: {', '.join(command.formats)}."
+    if command.timeout_s != TIMEOUT_S:
+        yield f"Default timeout: {command.timeout_s:g}s."
 
 
 def settings() -> Lines:
