@@ -250,7 +250,7 @@ def _retry_all(client: Client, queue: Queue, args: argparse.Namespace) -> int:
         state = "1 item is backing off and was" if count == 1 else f"{count:,} items are backing off and were"
         which = f" for the first {ADVISED_ITEMS_MAX}" if count > ADVISED_ITEMS_MAX else ""
         others = counts["delayed"] - count
-        kept = f" This won't affect the {plural(others, 'other delayed item')}." if others > 0 else ""
+        kept = f" This leaves {plural(others, 'other item')} delayed." if others > 0 else ""
         complain(f"{state} not retried. To skip the backoff{which}, run `{promote}`.{kept}")
     return _done(args, "retried", retried)
 
