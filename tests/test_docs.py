@@ -130,10 +130,10 @@ def test_each_guarantee_names_a_test_that_exists() -> None:
             assert f"def {test or 'test_'}" in (REPOSITORY / file).read_text(encoding="utf-8"), test
 
 
-def test_only_the_upgrade_guides_speak_of_earlier_releases() -> None:
+def test_only_the_upgrade_notes_speak_of_earlier_releases() -> None:
     for document in DOCUMENTS:
-        if not document.name.startswith("upgrade"):
-            assert not re.search(r"\b(4\.0|5\.[01])\.0\b", prose(document)), document.name
+        if document.name != "upgrade-notes.md":
+            assert not re.search(r"\b(4\.0|5\.[0-3])\.0\b", prose(document)), document.name
 
 
 def test_the_first_steps_send_nobody_to_the_node_that_they_have_killed() -> None:
