@@ -85,7 +85,7 @@ def _ask_in(clusters: Collection[Any], address: str, name: str, timeout_s: float
     """
     view = ask(address, name, timeout_s, credentials)
     if view.status is not None and view.status.get("cluster") not in (None, *clusters):
-        return View(address, name, None, WrongCluster(f"A node of another cluster answers at {address}."))
+        return View(address, name, None, WrongCluster(f"The node at {address} belongs to a different cluster."))
     return view
 
 
@@ -134,7 +134,7 @@ def ask_all(
         def ask_member(address: str) -> View:
             name = names[address]
             if not discover:
-                gone = Unreachable(f"The nodes that were asked have no connection to {name}.")
+                gone = Unreachable(f"None of the queried nodes is connected to {name}.")
                 return View(address, name, None, None if address in reached else gone)
             return _ask_in(clusters, address, name, timeout_s, credentials)
 
@@ -198,7 +198,7 @@ def _why_no_saves(views: Sequence[View]) -> str:
     able = [m for m in voters if m.get("alive") and not m.get("stalled")]
     if not stalled or 2 * len(able) > len(voters):
         return ""
-    return f"Writes have stopped, because a majority can't save them. Check the disk of {' and '.join(stalled)}."
+    return f"Writes have stopped because they can't be saved by a majority. Check the disk on {' and '.join(stalled)}."
 
 
 def _why_no_leader(views: Sequence[View]) -> str:
@@ -243,9 +243,9 @@ def _not_joined(views: Sequence[View]) -> str:
     silent = ", ".join(view.address for view in views if view.address not in new)
     return (
         f"These nodes are new and are waiting to join a cluster: {', '.join(new)}. "
-        + (f"No answer came from {silent}. " if silent else "")
+        + (f"No response from {silent}. " if silent else "")
         + "Start their registry and the nodes that have the data. If those are running, open each node's port to all "
-        "other nodes. A new node's log says what it is waiting for."
+        "other nodes. Each new node's log shows what it is waiting for."
     )
 
 
@@ -254,7 +254,7 @@ def why_no_node(registry: str, nodes: Sequence[str], failure: str) -> str:
     if not nodes:
         return (
             f"Start one with `ddb node -ra {registry}`, or with the command that the registry printed. If a node is "
-            "running, its log says why it can't register."
+            "already running, check its log to see why it can't register."
         )
     if all(map(_is_loopback, nodes)) and not _is_loopback(registry):
         fix = "They listen on loopback, so run this command on their host, or restart them with --host 0.0.0.0."
@@ -280,7 +280,7 @@ def warnings(views: Sequence[View]) -> list[str]:
         status = view.status or {}
         found.update(dict.fromkeys(status.get("warnings") or ()))
         if isinstance(view.error, WrongCluster):
-            found[f"{view.name} can't be asked from here. {view.error.message}"] = None
+            found[f"{view.name} can't be queried from this host. {view.error.message}"] = None
         if status.get("cluster"):
             clusters.setdefault(status["cluster"], []).append(view.name)
             namesakes.setdefault((status["cluster"], view.name), []).append(f"{status['id']} at {view.address}")
@@ -290,7 +290,7 @@ def warnings(views: Sequence[View]) -> list[str]:
     for (_, name), same in namesakes.items():
         if len(same) > 1:
             which = " and ".join(same)
-            found[f"{len(same)} members are called {name}: {which}. Start each with a --name of its own."] = None
+            found[f"{len(same)} members are called {name}: {which}. Restart each with a unique --name."] = None
     leader = unreached_leader(views)
     if leader and leader.error and not isinstance(leader.error, Unauthorized | WrongCluster):
         reason = leader.error.message.removeprefix(NO_SERVER)
@@ -299,8 +299,8 @@ def warnings(views: Sequence[View]) -> list[str]:
     refusing = ", ".join(view.name for view in views if view.wants_credentials)
     if asked and refusing:
         hint = (
-            f"Without credentials, {refusing} can't be asked. This status comes from {asked}. "
-            "Give --credentials FILE to see more."
+            f"Credentials are required to query {refusing}, so this status comes from {asked}. "
+            "Pass --credentials FILE to see more."
         )
         found[hint] = None
     return list(found)

@@ -95,32 +95,32 @@ def _quorum(views: Sequence[View]) -> Iterator[str]:
         if view.is_hidden or isinstance(view.error, WrongCluster):  # `cluster_status.warnings` reports these
             continue
         if view.lacks_leader:
-            yield f"{view.name} at {view.address} is running, but has no leader. Its log says why."
+            yield f"{view.name} at {view.address} is running but has no leader. Check its log for the reason."
         elif view.status is None and view.address in reached:
             yield (
-                f"{view.name} at {view.address} does not answer here, but others are connected to it. It may still "
-                "be fetching its data. If not, check whether it hangs, and check the firewalls and routes from this "
-                "host."
+                f"{view.name} at {view.address} is not responding to this host, but other members are connected to "
+                "it. It may still be downloading its data. Otherwise, check whether it has hung, and check the "
+                "firewalls and routes from this host."
             )
         elif view.status is None:
             # No command to paste: the member may only be restarting, and a removal is permanent.
             yield (
-                f"{view.name} at {view.address} does not answer. Restart it. If it will never return, see "
+                f"{view.name} at {view.address} is not responding. Restart it. If it is permanently lost, see "
                 "`ddb remove --help`."
             )
     if cluster_status.survives(cluster_status.leader_of(views)) == 0:
         if cluster_status.cuts(views):
-            yield "The cluster cannot survive another failure. Let all members reach each other."
+            yield "The cluster cannot survive another failure. Make sure that all members can reach each other."
         else:
             yield "The cluster cannot survive another failure. Run three nodes to survive one, or five to survive two."
 
 
 def _metrics(members: Sequence[Member]) -> Iterator[str]:
     if any("digest" not in member.status for member in members):
-        yield "These credentials show only part of the cluster, so an administrator may find more."
+        yield "Some checks were skipped because they require an administrator's credentials."
     for member in members:
         if member.refusal:
-            yield f"{member.name} does not show its metrics, so most checks skip it. {member.refusal}"
+            yield f"Most checks were skipped for {member.name} because its metrics are unavailable. {member.refusal}"
 
 
 def _digests(members: Sequence[Member]) -> Iterator[str]:
@@ -133,8 +133,8 @@ def _digests(members: Sequence[Member]) -> Iterator[str]:
     for names in groups.values():
         if len(names) > 1:
             yield (
-                f"The data of {' and of '.join(map(', '.join, names.values()))} differs at the same revision. Run "
-                "`ddb export` on each, compare the results, and remove the node that is wrong."
+                f"The data on {' and on '.join(map(', '.join, names.values()))} differs at the same revision. Run "
+                "`ddb export` on each node, compare the results, and remove the node with the incorrect data."
             )
 
 
@@ -149,8 +149,8 @@ def _clocks(members: Sequence[Member]) -> Iterator[str]:
     by_clock = sorted((member for member in members if member.metrics), key=lambda member: member.ahead_s)
     if by_clock and (apart_s := by_clock[-1].ahead_s - by_clock[0].ahead_s) > CLOCKS_S:
         yield (
-            f"The clock of {by_clock[-1].name} is {apart_s:.0f} s ahead of that of {by_clock[0].name}. Synchronise "
-            "both hosts with NTP, for example with chrony."
+            f"The clock on {by_clock[-1].name} is {apart_s:.0f} s ahead of the clock on {by_clock[0].name}. "
+            "Synchronize both hosts with NTP, for example with chrony."
         )
 
 
@@ -158,8 +158,9 @@ def _expiry(members: Sequence[Member]) -> Iterator[str]:
     for member in members:
         if (lag_s := member.metrics.get("ddb_expiry_lag_seconds", 0.0)) > EXPIRY_LAG_S:
             yield (
-                f"{member.name} is {lag_s:.0f} s behind with deleting expired keys, so requests that meet them wait or "
-                "fail. If that lasts, check the disks for space and speed, or let fewer keys end together."
+                f"{member.name} is {lag_s:.0f} s behind on deleting expired keys, so requests that touch those keys "
+                "may be delayed or fail. If this persists, check disk space and latency, or spread out the expiry "
+                "times."
             )
 
 
@@ -170,7 +171,7 @@ def _fsync(members: Sequence[Member]) -> Iterator[str]:
         count = member.metrics.get("ddb_log_fsync_seconds_count", 0.0)
         if count - quick > max(FSYNCS_SLOW, count / 100):
             yield (
-                f"The disk of {member.name} is slow: {count - quick:.0f} of {count:.0f} fsyncs took more than "
+                f"The disk on {member.name} is slow: {count - quick:.0f} of {count:.0f} fsyncs took more than "
                 f"{1000 * FSYNC_S:.0f} ms. Use an SSD, or move other work off this disk."
             )
 
@@ -181,7 +182,7 @@ def _space(members: Sequence[Member]) -> Iterator[str]:
         needed_bytes = FREE_BYTES + 1.25 * member.metrics.get("ddb_snapshot_bytes", 0.0)
         if free_bytes < needed_bytes:
             yield (
-                f"The disk of {member.name} has only {free_bytes / 2**20:,.0f} MiB left. It needs "
+                f"The disk on {member.name} has only {free_bytes / 2**20:,.0f} MiB left. It needs "
                 f"{needed_bytes / 2**20:,.0f} MiB to send its data to a new member. Free some space, or delete keys."
             )
 
@@ -190,23 +191,23 @@ def _backup(members: Sequence[Member]) -> Iterator[str]:
     last_at = max(((member.status.get("backup") or {"at": 0})["at"] / 1000 for member in members), default=0.0)
     age_s = time.time() - last_at
     if not last_at:
-        yield "No reachable member has a record of a backup. Take one each day with `ddb backup`."
+        yield "No reachable member has a record of a backup. Run `ddb backup` daily."
     elif age_s > BACKUP_S:
-        yield f"The last backup is {age_s / 86400:.0f} days old. Make one each day with `ddb backup`."
+        yield f"The last backup is {age_s / 86400:.0f} days old. Run `ddb backup` daily."
 
 
 def _files(members: Sequence[Member]) -> Iterator[str]:
     for member in members:
         if member.metrics.get("ddb_data_exposed"):
-            yield f"Other users on its host can read the data of {member.name}. Run `chmod 700` on its --data-dir."
+            yield f"{member.name}'s data is readable by other users on its host. Run `chmod 700` on its --data-dir."
 
 
 def _certificates(members: Sequence[Member]) -> Iterator[str]:
     without = [member.name for member in members if member.metrics.get("ddb_has_certificate") == 0]
     if without and any(member.metrics.get("ddb_has_certificate") for member in members):
         yield (
-            f"Some members have certificates, but not {', '.join(without)}. Until all have one, the cluster accepts "
-            "unencrypted connections. docs/security.md explains how a node gets its certificate."
+            f"Some members have no certificate: {', '.join(without)}. The cluster accepts unencrypted connections "
+            "until every member has one. See docs/security.md for how to issue certificates."
         )
 
 
@@ -215,7 +216,7 @@ def _ports(members: Sequence[Member]) -> Iterator[str]:
         if member.metrics.get("ddb_port_exposed"):
             yield (
                 f"Anyone who can reach {member.status['address']} can read and change everything. Secure the "
-                "cluster as docs/security.md describes. Until then, keep it behind a firewall."
+                "cluster as described in docs/security.md. Until then, keep it behind a firewall."
             )
 
 

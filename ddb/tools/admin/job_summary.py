@@ -76,17 +76,17 @@ def findings(client: Client, ddb: str = "ddb") -> list[tuple[str, str]]:
 
 def _advice(job: Job, ddb: str) -> str:
     last = job.runs[-1]
-    state = f"has been overdue since {moment(job.overdue_at)}" if job.overdue else "did not succeed in its last run"
+    state = f"has been overdue since {moment(job.overdue_at)}" if job.overdue else "did not succeed on its last run"
     said = f"The job {job.name!r} {state}."
     if last["result"] == "running":
         said += f" It is still running on {last['host']!r}."
     if job.name.startswith("-"):  # such a name reads as an option, so Python runs this job
-        return f"{said} See its runs with `ddb once --name={shlex.quote(job.name)}`."
+        return f"{said} View its history with `ddb once --name={shlex.quote(job.name)}`."
     once = f"ddb once {shlex.quote(job.name)}"
     if last["result"] == "running":  # a forced run would wait for this one, and then repeat its work
-        return f"{said} See its runs with `{once}`."
+        return f"{said} View its history with `{once}`."
     force = f"{ddb} once {shlex.quote(job.name)} --every {period_text(job.every_s)} --force -- COMMAND"
-    return f"{said} See its runs with `{once}`, and make up for one with `{force}`."
+    return f"{said} View its history with `{once}`, or run it now with `{force}`."
 
 
 def moment(at: float) -> str:

@@ -11,14 +11,14 @@ BEGINNING_BYTES: Final = 4096  # the first page of an SQLite file, which lists i
 _OUR_TABLES: Final = re.compile(rb"CREATE TABLE (kv \(key TEXT PRIMARY KEY, value TEXT, rev|ledger \(name TEXT)")
 _BINARY: Final = {
     rb"\Z": "It is empty.",
-    rb"SQLite format 3\0": "It is an SQLite database without the tables of ddb.",
-    rb"\x1f\x8b|BZh|\xfd7zXZ|\x28\xb5\x2f\xfd|PK\x03\x04|.{257}ustar": "It is packed. Unpack it first.",
-    rb".{16}\xed\xda\x0c\xed": "It is a snapshot of etcd. `ddb import` takes the output of `etcdctl get -w json`.",
+    rb"SQLite format 3\0": "It is an SQLite database without ddb's tables.",
+    rb"\x1f\x8b|BZh|\xfd7zXZ|\x28\xb5\x2f\xfd|PK\x03\x04|.{257}ustar": "It is packed. Decompress or extract it.",
+    rb".{16}\xed\xda\x0c\xed": "It is an etcd snapshot. Run `ddb import` on the output of `etcdctl get -w json`.",
 }
 _TEXT: Final = {
-    r'\s*\{\s*"ddb"\s*:\s*"export"': "It is an export. `ddb import` puts its keys into a running cluster.",
-    r".*-----BEGIN ": "It holds credentials or a certificate. Commands take credentials with --credentials.",
-    r"[^\0]*\Z": "It is text. `ddb import` puts the keys of JSON, CSV, TOML and .env files into a running cluster.",
+    r'\s*\{\s*"ddb"\s*:\s*"export"': "It is an export. `ddb import` can load it into a running cluster.",
+    r".*-----BEGIN ": "It holds credentials or a certificate. Pass a credentials file with --credentials.",
+    r"[^\0]*\Z": "It is text. `ddb import` can load JSON, CSV, TOML and .env files into a running cluster.",
 }
 
 
@@ -30,4 +30,4 @@ def what_else(beginning: bytes) -> str | None:
     decoded = text.decode(beginning, "replace")
     found = [said for pattern, said in _BINARY.items() if re.match(pattern, beginning, re.DOTALL)]
     found += [said for pattern, said in _TEXT.items() if re.match(pattern, decoded, re.DOTALL)]
-    return found[0] if found else "`ddb backup` did not write it, or its beginning is destroyed."
+    return found[0] if found else "`ddb backup` did not write it, or its header is corrupt."

@@ -179,7 +179,8 @@ def findings(client: Client, ddb: str = "ddb") -> list[tuple[str, str]]:
     for queue in listed:
         found += _troubles(client, queues[queue.name], queue, marks[queue.name]["items"], ddb)
     if any(queue.failing is None for queue in listed):
-        found.append(("work", "Ages and attempts were not checked: a node is older than 5.4.0, or still counts items."))
+        reason = "a node is older than 5.4.0 or is still counting queue items"
+        found.append(("work", f"Item ages and attempts were not checked because {reason}."))
     return found
 
 
@@ -188,16 +189,17 @@ def _troubles(client: Client, prefix: str, queue: Summary, marks: list[Json], dd
     quoted = shlex.quote(name)
     last, before_command = (f"-- {quoted}",) * 2 if name.startswith("-") else (quoted, f"{quoted} --")
     if counts["failed"]:
-        advice = f"See why with `ddb queue show {last}`, and then run `{ddb} queue retry --all {last}`."
+        advice = f"View the errors with `ddb queue show {last}`, then run `{ddb} queue retry --all {last}`."
         yield "failed_items", f"The queue {name!r} has {plural(counts['failed'], 'failed item')}. {advice}"
     elif queue.failing:
         items, verb = ("An item", "keeps") if queue.failing == 1 else (plural(queue.failing, "item"), "keep")
-        advice = f"See why with `ddb queue show {last}`."
+        advice = f"View the errors with `ddb queue show {last}`."
         if counts["delayed"] and (numbers := backing_off(client, prefix)):
             promote = f"{ddb} queue promote {last} {' '.join(map(str, numbers[:ADVISED_ITEMS_MAX]))}"
-            which = f"first {ADVISED_ITEMS_MAX} of {len(numbers):,} " if len(numbers) > ADVISED_ITEMS_MAX else ""
-            advice += f" After the repair, `{promote}` ends the {which}backoff{'s' * (len(numbers) > 1)}."
-        yield "failed_items", f"{items} of the queue {name!r} {verb} failing. {advice}"
+            is_cut = len(numbers) > ADVISED_ITEMS_MAX
+            which = f" for the first {ADVISED_ITEMS_MAX} of {len(numbers):,} items" if is_cut else ""
+            advice += f" After fixing the cause, run `{promote}` to skip the backoff{which}."
+        yield "failed_items", f"{items} in queue {name!r} {verb} failing. {advice}"
 
     hangs = _hangs(prefix, marks)
     for key, infos in hangs.items():
@@ -210,13 +212,13 @@ def _troubles(client: Client, prefix: str, queue: Summary, marks: list[Json], dd
             if any(key.number == item["number"] for key in hangs):
                 continue
             worker = f" on {item['worker']!r}" if item["worker"] else ""
-            state = f"Item {item['number']} of the queue {name!r} has run for {queue.longest_running}{worker}."
-            behind = f" The queue stands still. {backlog}" if queue.is_stalled else ""
-            yield "long_claim", f"{state}{behind} If the worker hangs, restart it, and give it a time limit."
+            state = f"Item {item['number']} in queue {name!r} has been running for {queue.longest_running}{worker}."
+            behind = f" The queue is stalled. {backlog}" if queue.is_stalled else ""
+            yield "long_claim", f"{state}{behind} If the worker has hung, restart it with a time limit."
     if queue.is_stalled and (not counts["running"] or (queue.idle_s or running_s) >= LONG_CLAIM_S):
         start = "Restart" if counts["running"] else "Start"
         advice = f"{start} its worker, or run `{ddb} queue work {before_command} COMMAND`."
-        yield "unserved_queue", f"Nobody serves the queue {name!r}. {backlog} {advice}"
+        yield "unserved_queue", f"No worker is processing the queue {name!r}. {backlog} {advice}"
 
 
 def _hangs(prefix: str, marks: list[Json]) -> dict[ItemKey, list[Info]]:
@@ -231,10 +233,10 @@ def _hangs(prefix: str, marks: list[Json]) -> dict[ItemKey, list[Info]]:
 
 def _hang_message(client: Client, name: str, key: ItemKey, infos: list[Info]) -> str:
     workers = ", ".join(sorted({repr(info.worker) for info in infos}))
-    state = f"Item {key.number} of the queue {name!r} hangs {plural(len(infos), 'worker')} on {workers}"
+    state = f"Item {key.number} in queue {name!r} hangs {plural(len(infos), 'worker')} on {workers}"
     claim = client.get(key.key)
     is_kept = claim is not None and any(info.token == claim.created for info in infos)
-    kept = " It is not handed out again while its latest attempt runs." if is_kept else ""
+    kept = " It is not handed out again while the latest attempt is still running." if is_kept else ""
     return f"{state}: {infos[-1].error!r}{kept} The function can't be stopped, so fix the cause and restart the worker."
 
 

@@ -159,8 +159,9 @@ class Recovery:
             status = ask(self._data.path, address, "status")  # the members refuse this request if our node was removed
             if status.get("id", member.id) == member.id and ask(self._data.path, address, "ready"):
                 raise StartupError(
-                    f"The cluster has a majority, or has already been recovered: {member.name} at {member.address} is "
-                    "serving. Start this node as before, or with an empty data directory to join a recovered cluster."
+                    f"The cluster has a majority or was already recovered: {member.name} at {member.address} "
+                    "is serving requests. Start this node normally or, to join a recovered cluster, with an empty "
+                    "data directory."
                 )
             if status.get("cluster") == self.configuration.cluster:
                 yield status
@@ -186,7 +187,7 @@ def _begin_cluster(data: DataDirectory, old: Configuration, last: int) -> None:
     that the data came from, and `last` is the data's last revision."""
     at_us = time.time_ns() // 1000
     if at_us <= max(last, EARLIEST_US):
-        raise StartupError("This machine's clock is behind: the data is newer than its time. Set the clock first.")
+        raise StartupError("This machine's clock is behind the timestamps in the data. Correct the clock and retry.")
     cluster = str(uuid.uuid4())
     own = (data.identity.id, machine_of(data.identity.id))
     removed = tuple(name for name in old.removed if name not in own)

@@ -51,10 +51,10 @@ def backup(client: Client, args: argparse.Namespace) -> int:
     """Back up a running cluster to a file.
 
     The backup contains every write that was acknowledged before the command started. If interrupted, run the same
-    command again to resume; the backup then holds the data as of the first attempt. The first node that answers does
-    the work.
+    command again to resume; the backup then holds the data as of the first attempt. It is taken from the first node
+    that responds.
 
-    Use `ddb restore` to create a cluster from the file, `ddb import FILE --prefix PREFIX` to bring back some of its
+    Use `ddb restore` to create a cluster from the file, `ddb import FILE --prefix PREFIX` to restore selected
     keys, or `sqlite3 FILE 'SELECT key, value FROM data'` to inspect it.
     """
     target = new_file(args)
@@ -81,7 +81,7 @@ def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: D
             node, request, reply = _fetch(client, disk, handle, number, offset, patience_s, show)
             disk.fdatasync(handle)
             if offset and request["copy"] == number:
-                complain(f"Resuming an earlier backup, which lacks later writes. To start over, remove {part} first.")
+                complain(f"Resuming an earlier backup; newer writes won't be included. To start over, delete {part}.")
             show("verifying")
             if sqlite_snapshot.size_and_hash(disk, part) == (reply["size"], reply["sha256"]):
                 break
@@ -152,7 +152,7 @@ def _fetch(
         except Compacted:
             if not offset:
                 raise
-            complain("The node has restarted, or the backup was interrupted for too long. Starting over.")
+            complain("Can't resume the backup: the node restarted or too much time has passed. Starting over.")
             node, number = None, 0
             continue
         if reply["size"] is None:
@@ -186,7 +186,7 @@ def restore(_: None, args: argparse.Namespace) -> int:
     from ddb.tools.admin import recovery  # imported here because it loads most of a node's code
 
     if Path(args.file).is_dir():
-        raise UsageError(f"{args.file} is a directory, not a backup. `ddb recover` takes a node's data directory.")
+        raise UsageError(f"{args.file} is a directory, not a backup. For a node's data directory, use `ddb recover`.")
     meta = recovery.restore(Path(args.file), _directory(args))
     if args.json:
         say_json({"ok": True, "rev": meta.applied, "keys": meta.count, "digest": f"{meta.digest:016x}"})
@@ -205,11 +205,11 @@ def restore(_: None, args: argparse.Namespace) -> int:
     json=False,
 )
 def recover(_: None, args: argparse.Namespace) -> int:
-    """Create a new cluster from one node, if the majority is lost for good.
+    """Create a new cluster from one node after losing the majority.
 
-    Writes that only the lost nodes had are gone. Stop all surviving nodes, and run this on the most up-to-date one: the
-    one with the highest term, then the highest revision. Start that node as before, and start the others with empty
-    data directories so that they join as new members.
+    Use this only if the loss is permanent: writes that never reached this node are lost. Stop all surviving nodes and
+    run this on the most up-to-date one (highest term, then highest revision). Then start that node normally, and the
+    others with empty data directories so that they join as new members.
     """
     from ddb.tools.admin import recovery  # imported here because it loads most of a node's code
 
@@ -217,7 +217,7 @@ def recover(_: None, args: argparse.Namespace) -> int:
         written = datetime.fromtimestamp(found.at_ms / 1000, UTC).strftime(" The last write was made at %F %T UTC.")
         voters = ", ".join(sorted(member.name for member in found.configuration.members if member.voter))
         say(f"The data goes up to revision {found.last} of term {found.term}.{written if found.at_ms else ''}")
-        say(f"The voters were {voters}. Writes that only the others had are lost.")
+        say(f"The voters were {voters}. Writes that never reached this node will be lost.")
         for other in found.others():
             last = other["log"]["last"]
             say(f"{other['node']} at {other['address']} is still running, at revision {last}. Stop it first.")
@@ -233,12 +233,12 @@ def recover(_: None, args: argparse.Namespace) -> int:
 def _warn_of_old_numbers(config: Configuration | None) -> None:
     if config is not None and config.level < QUEUE_REPAIR_LEVEL:
         complain(
-            "This data is from an older version. If you use queues, run `ddb upgrade` before their producers start. "
-            "Until then, new items may get the numbers of old ones."
+            "This data is from an older version. If you use queues, run `ddb upgrade` before starting producers. "
+            "Until then, new items may reuse old item numbers."
         )
 
 
 def _directory(args: argparse.Namespace) -> Path:
     if args.data_dir is None:
-        raise UsageError("--data-dir is missing. Give the node's data directory.")
+        raise UsageError("--data-dir is missing. Specify the node's data directory.")
     return Path(args.data_dir)

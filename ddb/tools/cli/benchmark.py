@@ -220,7 +220,7 @@ class Load:
                 key = b"%b%d" % (start, draw() * keys) if needs_key else b""
                 writer.write(wire.frame(before + key + behind))
                 if not (head := await reader.readline()):
-                    raise EOFError(f"{address} closed it")
+                    raise EOFError(f"closed by {address}")
                 reply = await reader.readexactly(int(head) + 1)
                 if reply.startswith(b'{"ok":true') or json.loads(reply)["ok"]:
                     figures.latencies_s.append(time.perf_counter() - sent_at)
@@ -229,6 +229,6 @@ class Load:
                 if time.perf_counter() >= end_at:  # checked last, so that even a very slow run measures one request
                     break
         except (ValueError, KeyError, TypeError):
-            raise DdbError(f"The answer of {address} is not ddb's protocol. Is it a ddb server?") from None
+            raise DdbError(f"Received an invalid response from {address}. Is it a ddb server?") from None
         finally:
             writer.close()

@@ -166,7 +166,7 @@ def members(client: Client, args: argparse.Namespace) -> int:
 
 @command(examples=("ddb ping --server 127.0.0.1:8051",), formats=ALL_FORMATS)
 def ping(client: Client, args: argparse.Namespace) -> int:
-    """Check whether a node answers, and how quickly."""
+    """Check whether a node responds, and how quickly."""
     began_at = time.perf_counter()
     reply = client.call({"op": "ping"})
     took_ms = (time.perf_counter() - began_at) * 1000
@@ -190,7 +190,7 @@ def transfer(client: Client, args: argparse.Namespace) -> int:
 def promote(client: Client, args: argparse.Namespace) -> int:
     """Promote a learner to voter.
 
-    The leader does this automatically whenever it lets the cluster survive more failures.
+    The leader does this automatically whenever it would improve fault tolerance.
     """
     reply = client.call({"op": "member_promote", "name": args.name})
     rev = reply["rev"]
@@ -226,8 +226,8 @@ def remove(client: Client, args: argparse.Namespace) -> int:
 def upgrade(client: Client, args: argparse.Namespace) -> int:
     """Enable a new version's features once all nodes run it.
 
-    Until you run this, nodes write nothing that the old version can't read, so you can roll back. Afterwards, nodes of
-    the old version can no longer take part. `ddb status` tells you when the cluster is ready.
+    Until you run this, nodes write nothing that the old version can't read, so you can roll back. Afterwards, nodes
+    running the old version can't rejoin. `ddb status` tells you when the cluster is ready.
     """
     reply = client.call({"op": "upgrade"})
     return show(args, reply, "all features of this version are enabled")
@@ -291,14 +291,14 @@ def entry_shown(entry: dict[str, Any]) -> str:
 
 
 @command(
-    Argument("--nodes N", "the number of nodes (default: as many as DIR holds, or 3)", whole(1, 99)),
+    Argument("--nodes N", "the number of nodes (default: the number already in DIR, or 3)", whole(1, 99)),
     Argument("--data-dir, --dir DIR", "the directory for data and logs (default: ddb-data)", Path, Path("ddb-data")),
     Argument("--host HOST", "the address to listen on (default: 127.0.0.1)", default="127.0.0.1"),
     Argument("--port P", "nodes listen on P, P+1, …; 0 picks free ports (default: 8050)", whole(0, 65535), 8050),
     Argument(
         "--registry-port P", "the registry's port; 0 picks a free one (default: one below --port)", whole(0, 65535)
     ),
-    Argument("--election bully|raft", "the election algorithm of a new cluster (default: bully)"),
+    Argument("--election bully|raft", "the election algorithm for a new cluster (default: bully)"),
     Argument(
         "--ready-timeout TIME", "how long to wait for the cluster to be ready (default: 30s)", seconds(0.001, 1e6), 30.0
     ),
@@ -309,7 +309,7 @@ def entry_shown(entry: dict[str, Any]) -> str:
 def up(_: None, args: argparse.Namespace) -> int:
     """Run a whole cluster on this machine until Ctrl-C.
 
-    With --json, it prints one line when the cluster is ready, and all else goes to standard error.
+    With --json, ddb prints one line when the cluster is ready and sends all other output to standard error.
     """
     # Imported here, because only this command needs the code that runs child processes.
     from ddb.tools.local import local_cluster

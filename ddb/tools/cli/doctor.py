@@ -20,9 +20,9 @@ from ddb.util.terminal import safe_command
 def doctor(client: Client, args: argparse.Namespace) -> int:
     """Check the cluster for problems and suggest fixes.
 
-    The checks cover the majority, data, versions, clocks, disks, the last backup, access control, and the connections
-    between all members. The doctor also names failed items, claims that last long, queues that nobody serves, and
-    overdue jobs. Those don't change the exit code.
+    The checks cover quorum, data consistency, versions, clocks, disks, the last backup, access control, and
+    connections between members. Failed or long-running queue items, queues without workers, and overdue jobs are also
+    reported, but don't affect the exit code.
     """
     from ddb.tools.admin.doctor import examine  # imported here because only this command needs it
 
@@ -42,12 +42,11 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
         for check, message in [*found, *stuck]:
             say(f"{check}: {safe_command(sys.stdout, message)}")
         if not found and any(view.is_hidden for view in views):
-            say(
-                f"Nothing is wrong with {', '.join(view.name for view in views if view.status)}. Others were not asked."
-            )
+            checked = ", ".join(view.name for view in views if view.status)
+            say(f"No problems found on {checked}. The other members were not checked.")
         elif not found:
-            verdict = "The nodes are well" if stuck else "Nothing is wrong"
-            say(f"{verdict}. All {len(views)} members answer, and the cluster survives the loss of {survives}.")
+            verdict = "The nodes are healthy" if stuck else "No problems found"
+            say(f"{verdict}. All {len(views)} members are responding, and the cluster can survive losing {survives}.")
         if warning:
             say(warning)
     return ERROR if found else OK

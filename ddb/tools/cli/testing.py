@@ -31,7 +31,7 @@ _ELECTION = Argument("--election bully|raft", "with --faults: the election algor
     Argument("--rate N", "at most N operations per second (default: 1000)", whole(1, 1_000_000), 1000),
     Argument("--mix OP=N", f"operation weights (default: {mix_shown(MIX)})", parse_mix, MIX),
     Argument("--seed N", "repeat the random choices of an earlier run", revision),
-    Argument("--html FILE", "if there is a counterexample, draw it in FILE", Path),
+    Argument("--html FILE", "write a diagram of any counterexample to FILE", Path),
     Argument(
         "--faults [LIST]", "start a new cluster and inject faults: kill, stop, restart (default: all)", parse_faults
     ),
@@ -51,7 +51,7 @@ def verify(client: Client, args: argparse.Namespace) -> int:
     from ddb.tools.verify import run  # imported here because it is slow to load
 
     if args.html is not None and not _can_be_written(args.html):
-        raise UsageError(f"{args.html} can't be written. Choose another file for --html.")
+        raise UsageError(f"Can't write to {args.html}. Choose another file for --html.")
     # Here --timeout also limits each operation of the check, so it may be too short for a first contact.
     if args.waits and args.timeout > run.UNREACHABLE_S and args.faults is None:
         calls.wait_for_leader(client)
@@ -85,7 +85,7 @@ def verify(client: Client, args: argparse.Namespace) -> int:
         say_verbatim("\n".join(findings.lines(wants_colour(sys.stdout))))
     if findings.refuted and args.html is not None:
         args.html.write_text(findings.to_html(), encoding="utf-8")
-        complain(f"The diagram is in {args.html}.")
+        complain(f"Saved the diagram to {args.html}.")
     if findings.trouble:
         complain(findings.trouble)
     return findings.exit_code
@@ -102,11 +102,11 @@ def _can_be_written(path: Path) -> bool:
     Argument("--jobs N", "the number of parallel processes (default: 1)", whole(1, 256), 1),
     Argument("--nodes N", "the number of nodes, 3 to 7 (default: chosen by the seed)", whole(3, 7)),
     Argument("--election bully|raft", "the election algorithm (default: chosen by the seed)"),
-    Argument("--steps N", "stop the faults after N steps (default: after 30 simulated seconds)", whole(1, 1 << 40)),
+    Argument("--steps N", "inject faults for N steps (default: 30 simulated seconds)", whole(1, 1 << 40)),
     Argument("--faults LIST", "the kinds of faults to inject, or none (default: chosen by the seed)"),
     Argument("--keep LIST", "inject only these scheduled faults, numbered from 0 (default: all)"),
     Argument("--trace", "print every event"),
-    Argument("--until STEP", "stop at this step and show every node", whole(1, 1 << 40)),
+    Argument("--until STEP", "stop at this step and show each node's state", whole(1, 1 << 40)),
     Argument("--minimize", "reduce a failing run to the faults that cause it"),
     examples=("ddb sim --seed 7 --nodes 3 --trace",),
     online=False,

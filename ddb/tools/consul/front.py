@@ -73,18 +73,18 @@ async def _check_rights(db: Client) -> None:
 
 async def _follow(db: Client, queries: Queries, reaper: Reaper, report: Callable[[str], None]) -> None:
     """Tell the `queries` and the `reaper` of every change, and `report` whether the cluster answers. Never returns."""
-    report("waits for the cluster")
+    report("waiting for the cluster")
     is_failing = False
     while True:
         try:
             async with db.watch(prefix=ROOT) as watch:
                 if is_failing:
-                    log.warning("The cluster answers again.")
+                    log.warning("The cluster is available again.")
                 is_failing = False
                 queries.wake_all()
                 reaper.sweep_soon()
                 while True:
-                    report("serves Consul's API")
+                    report("serving the Consul API")
                     event = await watch.wait(PROBE_EVERY_S)
                     if event is not None:
                         queries.wake(event.key)
@@ -95,9 +95,9 @@ async def _follow(db: Client, queries: Queries, reaper: Reaper, report: Callable
             pass  # the watch fell behind the cluster's history, so start a new one
         except DdbError as error:
             if not is_failing:
-                log.warning("The front can't use the cluster, and keeps trying. %s", explained(error))
+                log.warning("Can't access the cluster; retrying. %s", explained(error))
             is_failing = True
-            report(f"waits for the cluster. {explained(error)}")
+            report(f"waiting for the cluster. {explained(error)}")
             queries.wake_all(error)
             await asyncio.sleep(RETRY_S)
 

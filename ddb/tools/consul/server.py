@@ -209,7 +209,7 @@ class Connection(SharedBufferProtocol):
         try:
             response = await self._respond(request)
         except Exception:
-            log.exception("A bug has ended a request")
+            log.exception("Internal error while handling a request")
             response = text(500, f"{UNKNOWN} This is a bug in ddb, and the front's log has the details.")
         if not self._limiter.hold(self._transport, len(response.body or b"")):
             response = text(429, FULL) if request.method == "GET" else text(500, f"{UNKNOWN} {FULL}")

@@ -269,7 +269,7 @@ class Reaper:
             try:
                 await self._sessions.end(session)
             except DdbError as error:
-                log.warning("The expired session %s still holds its locks. %s", session, error.message)
+                log.warning("Failed to release the locks of expired session %s; retrying. %s", session, error.message)
                 await asyncio.sleep(RETRY_S)
                 self._expired[session] = None
 

@@ -179,7 +179,7 @@ def fault_kinds(text: str | None) -> tuple[str, ...] | None:
     kinds = tuple(kind.strip() for kind in text.split(",")) if text != "none" else ()
     for kind in kinds:
         if kind not in ALL_KINDS:
-            raise ValueError(f"There is no fault {kind!r}. Choose from {', '.join(ALL_KINDS)}, or none.")
+            raise ValueError(f"Unknown fault {kind!r}. Choose from {', '.join(ALL_KINDS)}, or none.")
     return kinds
 
 
@@ -190,4 +190,4 @@ def positions(text: str | None) -> tuple[int, ...] | None:
     try:
         return tuple(int(number) for number in text.split(",") if number) if text != "none" else ()
     except ValueError:
-        raise ValueError("--keep takes whole numbers with commas in between, or none.") from None
+        raise ValueError("--keep must be a comma-separated list of integers, or none.") from None

@@ -44,8 +44,8 @@ def expect_serialize() -> None:
     """Raise StartupError if this SQLite can't turn a database into bytes."""
     if not hasattr(sqlite3.Connection, "serialize"):
         raise StartupError(
-            f"The simulator needs `serialize`, which the SQLite {sqlite3.sqlite_version} of this Python lacks; use a "
-            "Python with SQLite 3.36 or later."
+            f"The simulator requires `serialize`, which this Python's SQLite {sqlite3.sqlite_version} lacks. Use a "
+            "Python built with SQLite 3.36 or later."
         )
 
 

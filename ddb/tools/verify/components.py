@@ -219,7 +219,7 @@ class _Reader:
             try:
                 moves.append(self._move(operation, reply))
             except (TypeError, ValueError, AttributeError, KeyError) as error:
-                raise BadHistory(f"{dict(operation.request)!r} can't be judged: {error!r}.") from None
+                raise BadHistory(f"Can't check {dict(operation.request)!r}: {error!r}.") from None
         _find_revisions(moves)
         return Component(self._keys, moves)
 
@@ -229,7 +229,7 @@ class _Reader:
         for name, value in (reply or {}).items():
             if name in JUDGED_FIELDS:
                 if name in NUMBERS and type(value) is not int:
-                    raise BadHistory(f"`{name}` is a whole number, not {value!r}.")
+                    raise BadHistory(f"`{name}` must be an integer, not {value!r}.")
                 observed[name] = self._saw(value) if name == "value" else value
         if reply and "results" in reply:
             observed["results"] = [self._observed(result) for result in _listed(reply["results"])]

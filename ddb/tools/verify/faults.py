@@ -54,8 +54,8 @@ class Nemesis:
     def __str__(self) -> str:
         if self._victim is None:
             return "all nodes up"
-        doing = {Fault.KILL: "killed", Fault.STOP: "frozen", Fault.RESTART: "told to leave"}[self._fault]
-        return f"{self._victim.name} {doing if self._faulty else 'on its way back'}"
+        doing = {Fault.KILL: "killed", Fault.STOP: "frozen", Fault.RESTART: "shutting down"}[self._fault]
+        return f"{self._victim.name} {doing if self._faulty else 'recovering'}"
 
     def tick(self) -> None:
         """Begin or end a fault if it is time."""
@@ -117,17 +117,17 @@ class Nemesis:
             victim.resume()
             return
         if self._fault is Fault.RESTART and not left:
-            self._report(f"{victim.name} was told to leave, and had not left after {LEAVE_TIMEOUT_S:g} s.")
+            self._report(f"{victim.name} did not shut down within {LEAVE_TIMEOUT_S:g} s.")
             victim.kill()
         elif self._fault is Fault.RESTART and victim.exit_code != 0:
-            self._report(f"{victim.name} was told to leave, and ended {_how(victim)}: {victim.last_message()}")
+            self._report(f"{victim.name} did not shut down cleanly; it {_how(victim)}: {victim.last_message()}")
         victim.start()
 
     def _check_processes(self) -> None:
         for node in self._nodes:
             faulty = node is self._victim and self._faulty and self._fault is not Fault.STOP
             if not faulty and not node.running:
-                self._report(f"{node.name} ended by itself, {_how(node)}: {node.last_message()}")
+                self._report(f"{node.name} stopped unexpectedly; it {_how(node)}: {node.last_message()}")
 
     def _report(self, trouble: str) -> None:
         self.trouble = self.trouble or trouble  # keep the first report, since later ones are often its consequences
@@ -135,7 +135,7 @@ class Nemesis:
 
 def _how(node: Child) -> str:
     status = node.exit_code or 0
-    return f"by {signal.Signals(-status).name}" if status < 0 else f"with exit code {status}"
+    return f"was killed by {signal.Signals(-status).name}" if status < 0 else f"exited with code {status}"
 
 
 def _is_back(node: Child) -> bool:

@@ -74,9 +74,9 @@ def validate(reply: Mapping[str, Any]) -> None:
     for name in ("items", "results"):
         parts = reply.get(name, ())
         if not isinstance(parts, list | tuple) or not all(isinstance(part, Mapping) for part in parts):
-            raise BadHistory(f"`{name}` is a list of objects.")
+            raise BadHistory(f"`{name}` must be a list of objects.")
         if name == "items" and not all(isinstance(part.get("key"), str) for part in parts):
-            raise BadHistory("An item has a `key`, a string.")
+            raise BadHistory("Each item must have a string `key`.")
         for part in parts:
             validate(part)
 

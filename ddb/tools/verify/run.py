@@ -256,7 +256,7 @@ class _Run:
 
     def _fail_silent(self, error: DdbError) -> None:
         self._findings.fail(
-            f"The cluster acknowledged nothing for {SILENCE_S:g} s. The last failure: {error.message}",
+            f"No operation was acknowledged for {SILENCE_S:g} s. Last error: {error.message}",
             Unreachable.exit_code,
         )
 
@@ -270,16 +270,18 @@ class _Run:
 
     def _heal(self) -> None:
         if self._nemesis is not None:
-            self._progress("waiting until all nodes are back")
+            self._progress("waiting for all nodes to recover")
             if not self._nemesis.heal(RETURN_S):
-                self._findings.fail(self._nemesis.trouble or f"Not all is well after {RETURN_S:g} s: {self._nemesis}.")
+                self._findings.fail(
+                    self._nemesis.trouble or f"The cluster did not recover within {RETURN_S:g} s: {self._nemesis}."
+                )
 
     def _read_all(self) -> list[Operation]:
         """Read back each key of the round, spread over all nodes. A node that fails is skipped until all have failed.
 
         If no node answers for `SILENCE_S`, which is longer than an election takes, the remaining keys stay unread.
         """
-        self._progress("reading all keys once more")
+        self._progress("reading the final values")
         keys = [key for family in self._keys.used for key in family.keys]
         history: list[Operation] = []
         addresses = list(self._addresses)
@@ -310,9 +312,7 @@ class _Run:
             verdict = check(history, configurations_max=CONFIGURATIONS_MAX)
         except BadHistory as error:
             self._findings.verdict = None  # the previous round's verdict would make this run look like a pass
-            self._findings.fail(
-                f"The cluster gave an answer that makes no sense: {error.message[:MESSAGE_CHARACTERS_MAX]}"
-            )
+            self._findings.fail(f"The cluster sent an invalid reply: {error.message[:MESSAGE_CHARACTERS_MAX]}")
         else:
             self._findings.judge(verdict, time.monotonic() - began_at)
 

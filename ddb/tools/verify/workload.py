@@ -185,7 +185,7 @@ def parse_mix(text: str) -> dict[str, int]:
     for part in text.split(","):
         name, given, weight = part.strip().partition("=")
         if name not in MIX or (given and not (weight.isascii() and weight.isdigit())):
-            raise ArgumentTypeError(f"{part!r} is not one of {', '.join(MIX)}, with a number, like get=5")
+            raise ArgumentTypeError(f"{part!r} must be OP=N, such as get=5, where OP is one of {', '.join(MIX)}")
         found[name] = int(weight[:6]) if given else 1
     if not any(found.values()):
         raise ArgumentTypeError(f"{text!r} gives every operation a weight of 0")
@@ -193,8 +193,8 @@ def parse_mix(text: str) -> dict[str, int]:
 
 
 def mix_shown(mix: Mapping[str, int]) -> str:
-    """Format the weights as `get=5,put=3`, which `parse_mix` can read."""
-    return ",".join(f"{name}={weight}" for name, weight in mix.items())
+    """Format the weights as `get=5, put=3`, which `parse_mix` can read."""
+    return ", ".join(f"{name}={weight}" for name, weight in mix.items())
 
 
 def parse_faults(text: str) -> tuple[Fault, ...]:
@@ -202,4 +202,5 @@ def parse_faults(text: str) -> tuple[Fault, ...]:
     try:
         return tuple(dict.fromkeys(Fault(name.strip()) for name in text.split(",")))
     except ValueError:
-        raise ArgumentTypeError(f"{text!r} is not a list of {', '.join(fault.value for fault in Fault)}") from None
+        names = ", ".join(fault.value for fault in Fault)
+        raise ArgumentTypeError(f"{text!r} must be a comma-separated list of faults ({names})") from None

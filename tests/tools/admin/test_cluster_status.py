@@ -54,7 +54,9 @@ def test_a_node_of_another_cluster_at_a_members_address_is_not_taken_for_that_me
     asked.update({"tunnel:1": status("n2"), "n1:1": status("n1", "near"), "n2:1": status("n2", "near")})
     views = cluster_status.ask_all(["tunnel:1"])
     assert table(views) == [["n1", "unreachable"], ["n2", "follower"], ["n3", "unreachable"]]
-    assert cluster_status.warnings(views) == ["n1 can't be asked from here. A node of another cluster answers at n1:1."]
+    assert cluster_status.warnings(views) == [
+        "n1 can't be queried from this host. The node at n1:1 belongs to a different cluster."
+    ]
 
 
 def test_an_address_from_the_registry_counts_only_if_its_cluster_answers_there(asked):
@@ -76,4 +78,4 @@ def test_status_says_that_writes_have_stopped_if_no_majority_can_save(asked, sta
     for member in asked["n1:1"]["members"]:
         member.update(alive=True, stalled=member["name"] in stalled)
     said = cluster_status.trouble(cluster_status.ask_all(["n1:1"]))
-    assert said.startswith("Writes have stopped") == has_stopped == said.endswith("the disk of n2 and n3.")
+    assert said.startswith("Writes have stopped") == has_stopped == said.endswith("the disk on n2 and n3.")

@@ -62,15 +62,15 @@ def _slow(member: Member) -> Member:
 
 
 FAULTS: dict[str, tuple[Callable[[Member], Member], str]] = {
-    "metrics": (lambda n1: replace(n1, refusal="Ask an administrator."), "skip it. Ask an administrator."),
-    "digests": (lambda n1: _with(n1, digest="00"), "The data of n1 and of n2, n3 differ"),
+    "metrics": (lambda n1: replace(n1, refusal="Ask an administrator."), "unavailable. Ask an administrator."),
+    "digests": (lambda n1: _with(n1, digest="00"), "The data on n1 and on n2, n3 differ"),
     "versions": (lambda n1: _with(n1, version="99.0.0"), "n1 99.0.0, n2"),
-    "clocks": (lambda n1: replace(n1, ahead_s=3600.0), "The clock of n1 is 3600 s ahead"),
-    "fsync": (_slow, "The disk of n1 is slow: 12 of 100"),
-    "space": (lambda n1: _measuring(n1, ddb_disk_free_bytes=2.0**20), "The disk of n1 has only 1 MiB left"),
-    "expiry": (lambda n1: _measuring(n1, ddb_expiry_lag_seconds=7), "n1 is 7 s behind with deleting expired keys"),
-    "files": (lambda n1: _measuring(n1, ddb_data_exposed=1), "Other users on its host can read the data of n1"),
-    "certificates": (lambda n1: _measuring(n1, ddb_has_certificate=1), "have certificates, but not n2, n3"),
+    "clocks": (lambda n1: replace(n1, ahead_s=3600.0), "The clock on n1 is 3600 s ahead"),
+    "fsync": (_slow, "The disk on n1 is slow: 12 of 100"),
+    "space": (lambda n1: _measuring(n1, ddb_disk_free_bytes=2.0**20), "The disk on n1 has only 1 MiB left"),
+    "expiry": (lambda n1: _measuring(n1, ddb_expiry_lag_seconds=7), "n1 is 7 s behind on deleting expired keys"),
+    "files": (lambda n1: _measuring(n1, ddb_data_exposed=1), "n1's data is readable by other users on its host"),
+    "certificates": (lambda n1: _measuring(n1, ddb_has_certificate=1), "have no certificate: n2, n3"),
     "ports": (lambda n1: _measuring(n1, ddb_port_exposed=1), "can read and change everything"),
     "connections": (_cut_off, "n1 can't reach n3"),
 }
@@ -108,7 +108,7 @@ def test_it_exits_with_0_if_nothing_is_wrong(
 ) -> None:
     monkeypatch.setattr(doctor, "examine", lambda views: [])
     assert main.main(["doctor", "--server", three.addresses]) == 0
-    assert "All 3 members answer, and the cluster survives the loss of 1." in capsys.readouterr().out
+    assert "All 3 members are responding, and the cluster can survive losing 1." in capsys.readouterr().out
     assert main.main(["doctor", "--server", three.addresses, "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == {"ok": True, "members": 3, "survives": 1, "findings": [], "work": []}
 
@@ -118,7 +118,7 @@ def test_a_member_that_only_this_host_does_not_reach_need_not_be_started(healthy
     silent = next(view for view in views if not view.leads)
     seen = [View(view.address, view.name, None, Unreachable("No.")) if view is silent else view for view in views]
     ((found, message),) = findings(seen, members)
-    assert found == "quorum" and message.startswith(f"{silent.name} at {silent.address} does not answer here")
+    assert found == "quorum" and message.startswith(f"{silent.name} at {silent.address} is not responding to this host")
 
 
 def test_there_is_a_planted_fault_for_each_check() -> None:
@@ -166,7 +166,7 @@ def test_it_speaks_of_nodes_that_are_gone_and_of_files_that_others_can_read(
 def test_the_advice_for_a_stopped_member_does_not_remove_it(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     def advice() -> list[str]:
         main.main(["doctor", "--server", cluster.addresses])
-        return re.findall(r"does not answer\. .*`ddb (.*)`", capsys.readouterr().out)
+        return re.findall(r"is not responding\. .*`ddb (.*)`", capsys.readouterr().out)
 
     with Cluster(tmp_path, 3) as cluster:
         cluster.nodes[2].kill()

@@ -58,7 +58,7 @@ def test_a_firewall_drops_one_direction_between_followers(tmp_path: Path, capsys
             for line, code, verdict in [
                 ("status", 0, "cannot survive"),
                 ("status --json", 0, '"survives":0'),
-                ("doctor", 1, "cannot survive another failure. Let all"),
+                ("doctor", 1, "cannot survive another failure. Make sure that all"),
             ]:
                 assert main.main([*line.split(), "--server", cluster.addresses]) == code
                 said = "".join(capsys.readouterr())

@@ -30,7 +30,7 @@ def test_a_hung_worker_does_not_serve_its_queue(client, monkeypatch, is_stalled,
         monkeypatch.setattr(queue_summary, "summaries", lambda *_: [aged])
         found = dict(queue_summary.findings(client))
     says = {
-        "long_claim": f"Item {first} of the queue 'mail'",
+        "long_claim": f"Item {first} in queue 'mail'",
         "unserved_queue": "`ddb queue work mail -- COMMAND`",
     }
     assert [*found] == checks and all(says[check] in message for check, message in found.items())

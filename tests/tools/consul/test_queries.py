@@ -137,7 +137,7 @@ def test_a_query_fails_if_the_cluster_is_gone_and_works_with_a_new_one(cluster, 
         node.wipe()
         assert answer.result().status == 500
         node.start()
-        wait(lambda: "answers again" in front.log, 30)
+        wait(lambda: "available again" in front.log, 30)
         _, answer = waiting(pool, front, "/v1/kv/k?")
         front.send("PUT", "/v1/kv/k", "new")
         assert answer.result().status == 200

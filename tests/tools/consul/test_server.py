@@ -203,7 +203,7 @@ def test_it_starts_before_the_cluster(cluster, tmp_path):
     node.address = f"127.0.0.1:{hold_port(node, '127.0.0.1')}"
     with Front(tmp_path, node.address, "--timeout", 1) as front:
         assert front.send("PUT", "/v1/kv/k?cas=0").status == 500
-        wait(lambda: "keeps trying" in front.log and node.address in front.log, 30)
+        wait(lambda: "cluster; retrying" in front.log and node.address in front.log, 30)
         one.start()
         wait(lambda: front.send("GET", "/v1/kv/k").status == 404, 30)
 

@@ -305,9 +305,9 @@ def test_the_command_runs_many_seeds_and_speaks_json(capsys: pytest.CaptureFixtu
 @pytest.mark.parametrize(
     ("arguments", "sentence"),
     [
-        (["--faults", "earthquake"], "There is no fault 'earthquake'"),
+        (["--faults", "earthquake"], "Unknown fault 'earthquake'"),
         (["--nodes", "2"], "--nodes"),
-        (["--keep", "a"], "--keep takes whole numbers"),
+        (["--keep", "a"], "--keep must be a comma-separated list of integers"),
         (["--seed", "-1"], "--seed"),
         (["--election", "king"], "--election"),
     ],

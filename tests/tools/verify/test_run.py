@@ -168,7 +168,7 @@ def test_a_stale_read_is_found_and_shown_on_the_terminal_and_as_a_page(
     assert "◀ can't be explained" in ran.out and "▶" in ran.out
     assert f"was sent to {fake.server.address}." in ran.out or "was sent to the node" in ran.out
     assert "verify/" not in ran.out, "the prefix that all keys share says nothing"
-    assert ran.err == f"ddb: The diagram is in {page}.\n"
+    assert ran.err == f"ddb: Saved the diagram to {page}.\n"
     assert_stands_alone(page.read_text(encoding="utf-8"))
 
 
@@ -242,7 +242,7 @@ def test_keys_that_can_not_be_read_at_the_end_are_no_pass(
         ran = ddb_verify(fake, *BRIEF, "--mix", "put", "--json")
     found = json.loads(ran.out)
     assert (ran.code, found["ok"], found["linearizable"]) == (5, False, None) and found["unread"] > 0
-    assert ran.err.endswith(" The last failure: The fake server says internal.\n")
+    assert ran.err.endswith(" Last error: The fake server says internal.\n")
 
 
 def test_two_writes_with_one_revision_are_a_contradiction(ddb_verify: Callable[..., Ran], tmp_path: Path) -> None:
@@ -471,7 +471,7 @@ def test_an_answer_that_makes_no_sense_is_one_sentence(
     with FakeDatabase(tamper) as fake:
         ran = ddb_verify(fake, *BRIEF)
     assert ran.code == 1 and ran.out.startswith("Nothing was checked.\n")
-    assert re.fullmatch(r"ddb: The cluster gave an answer that makes no sense: [^\n]+\n", ran.err)
+    assert re.fullmatch(r"ddb: The cluster sent an invalid reply: [^\n]+\n", ran.err)
 
 
 def test_an_answer_that_makes_no_sense_in_a_later_round_is_no_pass(
@@ -482,7 +482,7 @@ def test_an_answer_that_makes_no_sense_in_a_later_round_is_no_pass(
     with FakeDatabase(nonsense) as fake:
         ran = ddb_verify(fake, *BRIEF, "--mix", "put", "--json", rounds=UNTIL_FOUND)
     found = json.loads(ran.out)
-    assert ran.code == 1 and "makes no sense" in ran.err
+    assert ran.code == 1 and "invalid reply" in ran.err
     assert found["linearizable"] is None and found["judged"] > 0
 
 
@@ -504,7 +504,7 @@ def test_a_cluster_that_dies_meanwhile_ends_the_load_and_what_was_seen_is_judged
     ran = ddb_verify(fake, "--seconds", "60", "--seed", "7")
     assert ran.code == 5
     assert ran.out.startswith("Undecided: not all keys could be read at the end, ")
-    assert re.fullmatch(r"ddb: The cluster acknowledged nothing for 0\.3 s\. The last failure: [^\n]+\n", ran.err)
+    assert re.fullmatch(r"ddb: No operation was acknowledged for 0\.3 s\. Last error: [^\n]+\n", ran.err)
 
 
 @pytest.mark.slow
@@ -792,7 +792,7 @@ def test_a_node_that_ends_by_itself_is_a_flaw_and_its_log_stays(start: Callable[
     os.kill(victim, signal.SIGKILL)
     ran = running.end()
     assert ran.code == 1
-    assert re.search(r"^ddb: n2 ended by itself, by SIGKILL: ", ran.err, re.MULTILINE)
+    assert re.search(r"^ddb: n2 stopped unexpectedly; it was killed by SIGKILL: ", ran.err, re.MULTILINE)
     kept = re.search(r"^The nodes' data and logs are in (.+)\.$", ran.out, re.MULTILINE)
     assert kept is not None and (Path(kept[1]) / "n2.out").exists() and Path(kept[1]).parent == tmp_path
 

@@ -43,10 +43,10 @@ MARK: Final = "ddb"  # lines with this field describe the export itself, and hol
 MARKS: Final = (("export", "version"), ("changes", "to"), ("end", "crc32"))
 MISLEADING_SUFFIXES: Final = {
     ".csv .tsv .xls .xlsx": "For a table, use `ddb scan -o csv`.",
-    ".db .sqlite .sqlite3 .backup .snapshot": "For a file that `ddb restore` takes, use `ddb backup`.",
+    ".db .sqlite .sqlite3 .backup .snapshot": "To create a file for `ddb restore`, use `ddb backup`.",
     ".gz .tgz .bz2 .xz .zst .zip": "To compress it, use a pipe: ddb export - | gzip > FILE",
     ".json": "For a single JSON document, use `ddb scan --json`.",
-    ".toml .yaml .yml .env .ini .xml .sql .tar": "Its usual suffix is .jsonl.",
+    ".toml .yaml .yml .env .ini .xml .sql .tar": "The usual extension is .jsonl.",
 }
 """Names of files that promise another format, each with advice. Scripts use such names, so they get only a warning."""
 
@@ -67,9 +67,9 @@ def export(client: Client, args: argparse.Namespace) -> int:
     """Export keys and values to a file.
 
     Each line is a JSON object {"key":…,"value":…}, except for the first and last, which describe the export. The export
-    is a consistent snapshot: changes made while it runs are appended, and `ddb import` replays them. A key that expires
-    has "ttl", the seconds that it had left. Keys with a lease are exported as plain keys, but locks and other keys that
-    programs hold are left out.
+    is a consistent snapshot: changes made while it runs are appended, and `ddb import` replays them. Expiring keys have
+    a "ttl" field with their remaining seconds. Leased keys are exported as plain keys, but locks and other keys held by
+    running programs are skipped.
 
     The file is named FILE.part until it is complete. If interrupted, run the same command again to resume.
     """
@@ -331,12 +331,14 @@ def checked(record: dict[str, Any], into: str = "") -> dict[str, Any]:
     if is_about_export(record):
         if record[MARK] == "export" and record.get("version") != VERSION:
             raise BadRequest(
-                f"The line is from an export of version {record.get('version')!r}, which this ddb can't read."
+                f"The line is from an export of version {record.get('version')!r}, which this release can't read."
             )
         return record
     key = record.get("key")
     if not isinstance(key, str) or not key:
-        raise BadRequest('The line has no "key", or an empty one. Write it like {"key":"city","value":"Oslo"}.')
+        raise BadRequest(
+            'The line has no "key", or the key is empty. Expected a line like {"key":"city","value":"Oslo"}.'
+        )
     record["key"] = key = into + key
     if len(key) > KEY_BYTES_MAX // 4 and len(key.encode()) > KEY_BYTES_MAX:
         raise BadRequest(f"The line has a key of more than {KEY_BYTES_MAX:,} bytes{', with --into' if into else ''}.")

@@ -47,8 +47,8 @@ SESSION_IDLE_S: Final = 600.0  # replace a session that was idle this long, sinc
 
 @command(
     Argument("FILE", "the file to read, or - for standard input"),
-    Argument("--prefix PREFIX", "only the keys that have this prefix in FILE", utf8),
-    Argument("--all", "import every key of a backup"),
+    Argument("--prefix PREFIX", "import only keys with this prefix in FILE", utf8),
+    Argument("--all", "import all keys from a backup"),
     Argument("--into TEXT", "prepend TEXT to every key", utf8, ""),
     Argument(f"--format {'|'.join(FORMATS)}", "the format of FILE (default: detect it)"),
     Argument("--dry-run", "show what would be stored without changing anything"),
@@ -74,13 +74,13 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     named *.properties, or CSV with the columns key and value.
 
     Other keys in the database are left alone, but a replicated object is replaced as a whole. A JSON record with
-    "ttl" expires that many seconds after it is imported. The import leaves a queue's items and keys with a lease as
-    it finds them, and names what it has left out.
+    "ttl" expires that many seconds after it is imported. Existing queue items and leased keys are not overwritten;
+    skipped keys are reported.
 
-    FILE can also be a backup, from which you choose keys with --prefix or --all. Locks and keys with a lease are left
-    out. To look at old values without replacing today's, add --into.
+    FILE can also be a backup: select keys with --prefix or --all. Locks and leased keys are skipped. To inspect old
+    values without overwriting the current ones, add --into.
 
-    With JSON lines, the import stops at the first invalid line and reports it; earlier lines stay stored. Any other
+    With JSON lines, the import stops at the first invalid line and reports it; earlier lines remain imported. Any other
     file is validated in full before anything is stored.
 
     If interrupted, run the same command again to resume. Progress is saved in FILE.import until the import completes.
@@ -92,8 +92,8 @@ def import_(client: Client, args: argparse.Namespace) -> int:
         # A backup has every key of the cluster, so a forgotten --prefix would set them all back.
         if not (args.prefix or args.all or args.into or args.dry_run) and is_backup(stream, args.file):
             raise UsageError(
-                f"{args.file} looks like a backup, whose old values would replace today's. Choose the keys with "
-                "--prefix PREFIX, or take them all with --all."
+                f"{args.file} looks like a backup, so importing it would overwrite current values with old ones. "
+                "Select keys with --prefix PREFIX, or pass --all to import everything."
             )
         source = Source(stream, args.file, args.into, args.format, args.prefix or "")
         summary = _show(source) if args.dry_run else _store(client, source, args)
@@ -115,7 +115,7 @@ def _check_prefix(args: argparse.Namespace) -> None:
     if args.prefix is None:
         return
     if args.all:
-        raise UsageError("Give --prefix PREFIX or --all, not both.")
+        raise UsageError("Specify --prefix PREFIX or --all, not both.")
     if not args.prefix:
         raise UsageError("The prefix is empty, so this would import all keys. If you want that, use --all.")
     if part := re.match(f"({ROOT}object/[^/]+/).", args.prefix):

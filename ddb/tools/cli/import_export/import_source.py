@@ -176,7 +176,7 @@ class Source:
                 if bare := _bare(line):
                     yield bare
                 elif (blank_bytes := blank_bytes + len(line)) > BLANK_BYTES_MAX:
-                    raise Refused(f"This begins with more than {BLANK_BYTES_MAX >> 20} MiB of empty lines.")
+                    raise Refused(f"The input starts with more than {BLANK_BYTES_MAX >> 20} MiB of empty lines.")
 
         found = recognition.of_lines(first_lines(), asked)
         self._lines = itertools.chain(taken, self._lines)
@@ -190,7 +190,7 @@ class Source:
             if len(whole) > WHOLE_BYTES_MAX:
                 raise Refused(
                     f'A file of more than {WHOLE_BYTES_MAX >> 20} MiB must have lines like {{"key":"a","value":1}}. '
-                    "Split it, or convert it. For etcd: jq -c '.kvs[]' FILE | ddb import -"
+                    "Split or convert it. For etcd: jq -c '.kvs[]' FILE | ddb import -"
                 )
         return whole.decode(errors="surrogateescape")
 
@@ -259,5 +259,5 @@ class ExportCheck:
     def fault(self) -> str:
         """After the last line, describe what is wrong in words that follow the file's name. Empty if nothing is."""
         if self.is_open:
-            return "is incomplete: its last line is missing, so the export was cut off."
+            return "is incomplete: its last line is missing, so the export was truncated."
         return "has changed since it was exported: its checksum does not match." if self._is_changed else ""

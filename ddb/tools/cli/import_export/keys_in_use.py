@@ -25,7 +25,7 @@ from ddb.util.plural import plural
 Operation = dict[str, Any]
 
 LEASED: Final = "that a lease holds now"
-TAKEN: Final = "whose place in a queue another item has now"
+TAKEN: Final = "whose place in a queue is taken by another item"
 LISTING_SHARE: Final = 0.05  # an import lists the leases again and again, but for at most this share of its time
 SHOWN_MAX: Final = 3
 
@@ -47,7 +47,8 @@ class KeysInUse:
         for reason in (LEASED, TAKEN):
             if keys := [repr(key) for key, its in self._left_out.items() if its == reason]:
                 shown = ", ".join(keys[:SHOWN_MAX]) + (", …" if len(keys) > SHOWN_MAX else "")
-                notes.append(f"Left out {plural(len(keys), 'key')} {reason}: {shown}. --into stores a copy elsewhere.")
+                advice = "Use --into to import a copy under another prefix."
+                notes.append(f"Left out {plural(len(keys), 'key')} {reason}: {shown}. {advice}")
         return notes
 
     def sort_out(self, ops: Sequence[Operation]) -> tuple[list[Operation], list[dict[str, Any]]]:

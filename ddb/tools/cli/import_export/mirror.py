@@ -89,8 +89,8 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
 
     The mirror deletes any other keys under the prefix in the target, so don't write there. If such keys exist at the
     start, it requires --force. Once it prints "Following", the copy is always a consistent snapshot of the source.
-    Leases, locks and other keys that programs hold are not copied. A key that expires is copied with the time that it
-    has left, so it may end in the target first if the source is down for a while.
+    Leases, locks and other keys held by running programs are not copied. Expiring keys keep their remaining TTL, so
+    they may expire in the target first if the source is down for a while.
 
     If interrupted, run the same command again to resume. Progress is stored in the target under ddb.mirror/, so you can
     resume from any machine. Starting a second mirror of the same keys stops the first.
@@ -115,7 +115,7 @@ def mirror(client: Client, args: argparse.Namespace) -> int:
         work = Mirror(client, target, args.prefix or "", args.into, say, progress.show)
         if not args.force and (count := work.keys_in_the_way()):
             raise UsageError(
-                f"The copy would replace or delete {plural(count, 'existing key')}. Add --force to go ahead."
+                f"The copy would replace or delete {plural(count, 'existing key')}. Add --force to proceed."
             )
         work.run(once=args.once, anew=args.restart)
     return OK
@@ -138,11 +138,13 @@ class Mirror:
         try:
             theirs = str(target.status().get("cluster"))
         except Unauthorized as error:
-            raise Unauthorized(f"The target: {error.message} For the target, use --target-credentials FILE.") from None
+            raise Unauthorized(
+                f"Target cluster: {error.message} For the target, use --target-credentials FILE."
+            ) from None
         if ours == theirs and (into + prefix).startswith(prefix):
             raise UsageError(
-                "Source and target are the same cluster, so the copy would be copied again. Give a PREFIX, and an "
-                "--into that puts the copy outside it."
+                "Source and target are the same cluster, so the copy would be copied again. Specify a PREFIX, and "
+                "use --into to place the copy outside that prefix."
             )
         self._identity = {"source": ours, "prefix": prefix, "into": into}
         self._key = POSITIONS + hashlib.sha256(wire.encode(self._identity)).hexdigest()[:16]
@@ -359,7 +361,7 @@ class Mirror:
                 break
             if answered:
                 if stored.get("by") == self._run_id:
-                    raise Timeout("A step arrived late.")
+                    raise Timeout("An earlier write to the target was applied after a delay.")
                 raise Overtaken
         self._last = {**self._last, **fields}
         self._changes += len(ops)

@@ -68,4 +68,4 @@ def test_other_formats_are_read_as_before(name, text, values):
 def test_a_line_that_could_be_either_format_is_read_as_env_with_a_warning(value):
     values, source = read(f"plain=x\ntitle={value}\nTITLE={value}\n")
     assert values["title"] == values["TITLE"]
-    assert '.properties file, the values of "title" are wrong' in source.notes[0]
+    assert '.properties file, the values of "title" were misread' in source.notes[0]

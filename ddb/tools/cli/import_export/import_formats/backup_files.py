@@ -44,7 +44,7 @@ class Backup:
         self._disk = _ReadOnlyDisk()
         self._left_out: Counter[str] = Counter()
         if (newer := Path(f"{path.resolve()}-wal")).exists():  # as beside the snapshot of a running node
-            raise Refused(f"This database is in use, and {newer} belongs to it. Make a backup with `ddb backup`.")
+            raise Refused(f"This database is in use ({newer} exists). Run `ddb backup` and import that file instead.")
         try:
             self._meta = sqlite_snapshot.verify(self._disk, path)
         except CorruptStore:
@@ -76,7 +76,7 @@ class Backup:
                 if key in leased or is_held(key):  # without its lease, such a key would stay for ever
                     self._left_out["that belonged to a lock or a lease"] += 1
                 elif 0 < ends_ms <= clock_ms and not is_delayed(key):
-                    self._left_out["whose time was over"] += 1
+                    self._left_out["that had already expired"] += 1
                 else:
                     value = wire.decode_trusted(data)
                     if key.startswith(ROOT):

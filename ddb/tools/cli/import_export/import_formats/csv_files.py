@@ -19,7 +19,7 @@ from ddb.tools.cli.import_export.import_formats.documents import Document, Entry
 
 TITLE_LINES_MAX: Final = 100
 USUAL: Final = ",;\t|"
-EXAMPLE: Final = "Start the file with the line key,value and follow it with lines like city,Oslo."
+EXAMPLE: Final = "Start the file with the line key,value followed by rows like city,Oslo."
 # Finds the character after `key` or `value`. It does not match `key: ` and `key =`, which are YAML and TOML.
 _SEPARATOR: Final = re.compile(r'\b(?:key|value)"? *+(?!: )([^\w"=\r\n])', re.IGNORECASE)
 _HINT: Final = re.compile(r'"?sep=."?\s*', re.IGNORECASE)  # a first line like `sep=;` tells Excel the separator
@@ -53,9 +53,9 @@ def read(text: str) -> Document:
     the header is missing, a row is malformed, or a key has two different values."""
     heading = heading_of(text)
     if heading is None:
-        raise Refused(f"No header row names the key and value columns. {EXAMPLE}")
+        raise Refused(f"Missing a header row with key and value columns. {EXAMPLE}")
     if heading.cells.count("key") > 1 or heading.cells.count("value") > 1:
-        raise Refused(f"Several columns are called key or value. {EXAMPLE}", heading.line)
+        raise Refused(f"Several columns are named key or value. {EXAMPLE}", heading.line)
     key_at, value_at = heading.cells.index("key"), heading.cells.index("value")
     document = Document("csv", [], _title_notes(text, heading))
     left_out: set[int] = set()
@@ -68,7 +68,7 @@ def read(text: str) -> Document:
             raise Refused(f"The row has more cells than the header. Put a cell like {example} in quotes.", line)
         if len(row) <= max(key_at, value_at) or not row[key_at].strip():
             example = heading.separator.join(("city", "Oslo"))
-            raise Refused(f"The row {shown(row)} lacks its key or its value. Write it like {example}.", line)
+            raise Refused(f"The row {shown(row)} lacks its key or value. Write it like {example}.", line)
         document.entries.append(Entry({"key": row[key_at], "value": row[value_at]}, line))
         left_out.update(at for at, cell in enumerate(row) if cell.strip())
     if left_out := left_out - {key_at, value_at}:

@@ -34,11 +34,11 @@ def read(text: str) -> Document:
             name = NAME.match(text, at)
             if name is None:
                 found = text[at : at + 100].partition("\n")[0]
-                raise Refused(f"{shown(found)} does not set a variable. Write lines like CITY=Oslo.", line)
+                raise Refused(f"{shown(found)} does not set a variable. Expected a line like CITY=Oslo.", line)
             value = _QUOTED.match(text, name.end()) or _BARE.match(text, name.end())
             end = value and _COMMENT.match(text, value.end())
             if value is None or end is None:
-                raise Refused(f'The value of {name[1]} has mismatched quotes. Write {name[1]}="a \\"b\\" c".', line)
+                raise Refused(f'The value of {name[1]} has mismatched quotes. Example: {name[1]}="a \\"b\\" c".', line)
             written = value[0].strip(" \t")
             document.entries.append(Entry({"key": name[1], "value": _unquoted(written)}, line))
             if not written.startswith("'") and _VARIABLE.search(written):

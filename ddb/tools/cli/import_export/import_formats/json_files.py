@@ -50,7 +50,7 @@ def read(text: str, asked: str | None) -> Document:
     if len(values) > 1 or asked in ENCODED or (asked is None and _is_plainly_record(first)):
         return _of_records(values, asked)
     if not isinstance(first, dict):
-        raise Refused(f"The JSON has no keys. Write it like {EXAMPLES}.")
+        raise Refused(f"The JSON has no keys. Expected input like {EXAMPLES}.")
     if asked is None and (names := [name for name in first if name.lower() in ("key", "value")]):
         raise Refused(
             f"The object has a field {shown(names[0])}, so it could describe one key, or hold one key per field. "
@@ -75,12 +75,12 @@ def _of_records(values: list[tuple[Any, int]], asked: str | None) -> Document:
     origins = {origin_of(value) for value, _ in values if isinstance(value, dict)}
     if asked is None and len(origins) > 1:
         origin = min(filter(None, origins))
-        raise Refused(f"Only some entries look like base64 from {origin}. Add --format {origin}, or --format json.")
+        raise Refused(f"Only some entries look like base64 from {origin}. Add --format {origin} or --format json.")
     form = asked or next(iter(origins), None) or "json"
     if asked is None and form == "consul" and lacks_text(value for value, _ in values if isinstance(value, dict)):
         raise Refused(
-            'The entries have the fields of Consul, but no value is base64 text, like "T3Nsbw==" for "Oslo". If '
-            "they are base64, add --format consul. If not, add --format json."
+            'The entries look like a Consul export, but no value is base64-encoded text (such as "T3Nsbw==" for '
+            '"Oslo"). If the values are base64, add --format consul. If not, add --format json.'
         )
     records, entries = Records(form), []
     for number, (value, line) in enumerate(values, 1):
@@ -117,11 +117,11 @@ def _of_etcd(replies: list[dict[str, Any]], asked: str | None) -> Document:
     if records and asked is None and not any("value" in record for record in records):
         if len(records) > 1:
             raise Refused(
-                'No key has a value, as after --keys-only. Run `etcdctl get "" --prefix -w json` without that option. '
-                "If all values are empty, add --format etcd."
+                'None of the keys has a value. If you used --keys-only, rerun `etcdctl get "" --prefix -w json` '
+                "without it. If the values really are empty, add --format etcd."
             )
         document.notes.append(
-            "The key has no value, so it is stored as empty text. Was the file made with --keys-only?"
+            "The key has no value, so it is stored as an empty string. Was the file exported with --keys-only?"
         )
     return document
 
@@ -154,7 +154,7 @@ def _values(text: str) -> Iterator[tuple[Any, int]]:
             if error.msg.startswith("Unterminated") or not text[error.pos :].strip():
                 raise Refused("The JSON is incomplete. Was the file cut off?", error.lineno) from None
             cause = f"{error.msg.removesuffix(' at')} (character {error.colno})"
-            raise Refused(f"This is not valid JSON: {cause}. Write it like {EXAMPLES}.", error.lineno) from None
+            raise Refused(f"This is not valid JSON: {cause}. Expected input like {EXAMPLES}.", error.lineno) from None
         except RecursionError:
             raise Refused("The JSON is nested too deeply.") from None
         except ValueError:

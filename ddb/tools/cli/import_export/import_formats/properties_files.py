@@ -33,7 +33,7 @@ def read(text: str) -> Document:
             surprising.append(key)
     if surprising:
         document.notes.append(
-            f"Check the values of {listed(surprising)}. As in Java, quotes, # and trailing spaces belong to a value, "
+            f"Check the values of {listed(surprising)}. As in Java, quotes, # and trailing spaces are part of a value, "
             "and a backslash starts an escape. To read the file as .env instead, add --format env."
         )
     document.refuse_duplicates()
@@ -58,8 +58,8 @@ def check_lookalike(text: str, as_env: Document) -> None:
             doubtful.append(entry.record["key"])
     if doubtful:
         as_env.notes.append(
-            f"If this is a Java .properties file, the values of {listed(doubtful)} are wrong. Import it from a file "
-            "whose name ends in .properties. Otherwise, --format env turns off this warning."
+            f"If this is a Java .properties file, the values of {listed(doubtful)} were misread. Rename it to end "
+            "in .properties and import it again. Otherwise, add --format env to silence this warning."
         )
 
 
@@ -92,4 +92,4 @@ def _unescaped(written: str, line: int) -> str:
     try:  # Java writes an emoji as two escapes, a UTF-16 surrogate pair
         return _ESCAPE.sub(character, written).encode("utf-16", "surrogatepass").decode("utf-16")
     except UnicodeDecodeError:
-        raise Refused(f"{shown(written)} has only half of a surrogate pair.", line) from None
+        raise Refused(f"{shown(written)} contains an unpaired surrogate.", line) from None

@@ -37,9 +37,9 @@ FORMATS: Final = {
 DESCRIPTIONS: Final = {**FORMATS, "properties": "a .properties file"}  # only its name selects that format
 ENDINGS: Final = {"json": "json", "jsonl": "json", "toml": "toml", "env": "env", "csv": "csv", "tsv": "csv"}
 NO_TEXT: Final = {
-    "\x1f\udc8b": "It is compressed. Unpack it with gunzip, and import the result.",
+    "\x1f\udc8b": "It is compressed. Decompress it with gunzip and import the result.",
     "PK\x03\x04": "It is a workbook or an archive. Save the sheet as CSV UTF-8.",
-    "SQLite format 3": "It is a database. To import a ddb backup, give the name of its file, and no --format.",
+    "SQLite format 3": "It is a database. To import a ddb backup, give the name of its file and omit --format.",
 }
 SAMPLE_LINES: Final = 100
 _LIKE_RECORD: Final = re.compile(rb'\{\s*"key"\s*:.*\}')
@@ -133,8 +133,8 @@ def _refuse_other_bytes(text: str, converted_to: str) -> None:
         raise Refused("This is either binary data or UTF-16 without a byte order mark. Save it as UTF-8.")
     if found := re.search("[\udc80-\udcff]", text):
         raise Refused(
-            f"The byte 0x{ord(found[0]) & 0xFF:X} is not UTF-8, so ddb can't tell which character it means. Save the "
-            f"file as UTF-8 (in Excel: CSV UTF-8), or convert it: iconv -f windows-1252 -t utf-8 FILE {converted_to}",
+            f"The byte 0x{ord(found[0]) & 0xFF:X} is not UTF-8. Save the file as UTF-8 (in Excel: CSV UTF-8), "
+            f"or convert it: iconv -f windows-1252 -t utf-8 FILE {converted_to}",
             text.count("\n", 0, found.start()) + 1,
         )
 

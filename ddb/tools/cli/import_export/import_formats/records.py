@@ -66,8 +66,8 @@ def is_encoded(origin: str, sample: Sequence[dict[str, Any]]) -> bool:
     if kinds["plain"] > kinds["text"] or (origin == "consul" and not kinds["text"]):
         return False
     raise Refused(
-        f'The lines have the fields of {origin}, but it is not clear whether they are base64, like "T3Nsbw==" for '
-        f'"Oslo". If so, add --format {origin}. If not, add --format jsonl.'
+        f"The input looks like {origin} output, but ddb can't tell whether it is base64-encoded (such as "
+        f'"T3Nsbw==" for "Oslo"). If so, add --format {origin}. If not, add --format jsonl.'
     )
 
 
@@ -118,7 +118,7 @@ class Records:
         if self._form == "etcd":
             plain["key"] = _text_or_bytes(_decoded(plain.get("key"), "key"))
             if isinstance(plain["key"], bytes):
-                raise Refused(f"The key {plain['key'][:60]!r} is not UTF-8, as ddb's keys must be. {_AS_IT_IS}")
+                raise Refused(f"The key {plain['key'][:60]!r} is not UTF-8, which ddb requires for keys. {_AS_IT_IS}")
         if self._form in ENCODED:
             value = plain.get("value")
             plain["value"] = "" if value is None else to_wire(_text_or_bytes(_decoded(value, "value")))
@@ -132,7 +132,7 @@ class Records:
         if self._is_guessed and self._first_origin and self._form not in ENCODED:
             origin = self._first_origin
             notes.append(
-                f"The lines have the fields of {origin}. If they are base64, import them with --format {origin}."
+                f"The input looks like {origin} output. If it is base64-encoded, import it with --format {origin}."
             )
         if self._leased:
             notes.append(f"{plural(self._leased, 'key')} had a lease or a session. Imported keys never expire.")
@@ -159,7 +159,7 @@ _AS_IT_IS: Final = "If it is plain text, add --format jsonl, or --format json fo
 def _decoded(text: Any, field: str) -> bytes:
     data = _from_base64(text)
     if data is None:
-        raise Refused(f'The {field} {shown(text)} is not base64, like "T3Nsbw==". {_AS_IT_IS}')
+        raise Refused(f'The {field} {shown(text)} is not base64-encoded (like "T3Nsbw=="). {_AS_IT_IS}')
     return data
 
 

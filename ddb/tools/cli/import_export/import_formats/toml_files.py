@@ -36,7 +36,7 @@ def read(text: str) -> Document:
     except RecursionError:
         raise Refused("The TOML is nested too deeply.") from None
     except tomllib.TOMLDecodeError as error:
-        raise Refused(f'This is not valid TOML: {error}. Write lines like city = "Oslo".') from None
+        raise Refused(f'This is not valid TOML: {error}. Expected lines like city = "Oslo".') from None
     except ValueError:
         raise Refused("A number has too many digits. Put it in quotes.") from None
     notes = [f"Dates and times were stored as text in {listed(dict.fromkeys(dated))}."] if dated else []
