@@ -48,7 +48,7 @@ def routes(page: str, servers: Callable[[], Collection[str]] = tuple) -> Routes:
         name = request.path.removeprefix("/web/") if request.path != "/" else page
         body = contents.get(name)
         if body is None:
-            raise NotFound(404, f"Nothing is at {request.path[:200]}.")
+            raise NotFound(404, f"Not found: {request.path[:200]}.")
         if name.endswith(".html"):
             body = body.replace(b"</title>", b"</title><script>%b</script>" % REDIRECT, 1)
         members = " ".join(sorted(filter(_ADDRESS.fullmatch, servers())))

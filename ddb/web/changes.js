@@ -39,7 +39,7 @@ async function loadOlder(mine) {
   const hadFocus = document.activeElement === $("#older");
   const items = append(mine, reply.changes);
   $("#older").hidden = !reply.more;
-  say($("#past-note"), mine.last ? "" : "The history has no changes of this key. It keeps only recent ones.");
+  say($("#past-note"), mine.last ? "" : "No recent changes to this key. Older history is not kept.");
   if (hadFocus) (items[0] ?? $("#past").lastChild).focus();
 }
 
@@ -61,7 +61,7 @@ function append(mine, changes) {
   const { previous } = mine.last;
   if (previous) {
     const text = lines(previous).map((line) => `  ${cut(line)}\n`);
-    items.push(item(previous, "the value before that", text, () => mine.putBack(previous)));
+    items.push(item(previous, "earlier value", text, () => mine.putBack(previous)));
     items.at(-1).classList.add("replaced");
   }
   $("#past").append(...items);
@@ -77,8 +77,8 @@ export function title({ event, at, reason, user }) {
 function item({ rev }, details, text, putBack) {
   // A put back adds a change to the list. So the second click of a double click might hit another value's button.
   const click = (event) => event.detail < 2 && putBack();
-  const label = `Put back the value of revision ${number(rev)}`;
-  const button = putBack ? element("button", { type: "button", "aria-label": label, click }, "Put back") : null;
+  const label = `Restore the value from revision ${number(rev)}`;
+  const button = putBack ? element("button", { type: "button", "aria-label": label, click }, "Restore") : null;
   const heading = element("div", {}, element("small", {}, `Revision ${number(rev)}, ${details}`), button);
   return element("li", { tabindex: -1 }, heading, element("pre", {}, ...text));
 }

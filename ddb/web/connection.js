@@ -67,7 +67,7 @@ async function signIn(refused) {
   // Never send a token unencrypted: reload the page over HTTPS. The promise never resolves.
   if (location.protocol === "http:") await new Promise(() => (location.protocol = "https:"));
   const dialog = $("#sign-in");
-  say($("#sign-in p"), token ? "This token is not valid." : "This cluster is secured.");
+  say($("#sign-in p"), token ? "This token is not valid." : "This cluster requires you to sign in.");
   if (!isAsking) dialog.showModal();
   isAsking = true;
   await new Promise((done) => dialog.addEventListener("close", done, { once: true }));

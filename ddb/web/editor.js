@@ -63,10 +63,10 @@ export async function refresh() {
   isRefreshing = false;
   if (!now?.ok || open !== mine || isNew() || conflict || isWriting) return;
   mine.reported = now.found ? now.rev : 0;
-  if (!now.found && mine.ttl) tell("This key has expired, or was deleted.");
-  else if (!now.found && mine.lease) tell("This key was deleted, or its lease has ended.");
-  else if (!now.found) tell("Somebody has deleted this key.");
-  else if (isEdited() || isInHistory()) tell(`Somebody has changed this key: revision ${number(now.rev)}.`);
+  if (!now.found && mine.ttl) tell("This key has expired or been deleted.");
+  else if (!now.found && mine.lease) tell("This key was deleted, or its lease expired or was revoked.");
+  else if (!now.found) tell("Another client deleted this key.");
+  else if (isEdited() || isInHistory()) tell(`Another client changed this key at revision ${number(now.rev)}.`);
   else return load(now);
   if (!isInHistory()) showChanges(mine, putBack);
 }
@@ -85,7 +85,7 @@ async function read(key) {
   const reply = await ask({ op: "get", key }, true);
   if (mine !== choice) return false;
   if (!reply.ok) tell(reply.message);
-  else load(reply.found ? reply : { key, rev: 0, value: "" }, "There is no such key any more.");
+  else load(reply.found ? reply : { key, rev: 0, value: "" }, "This key no longer exists.");
   return true;
 }
 
@@ -147,7 +147,7 @@ async function write(op, rev) {
   [open, conflict] = [{ key, rev: reply.rev, text }, null];
   showChanges(open, putBack);
   showState();
-  tell(`Revision ${number(reply.rev)} is saved. Your later edits are not.`);
+  tell(`Saved as revision ${number(reply.rev)}. Your latest edits are still unsaved.`);
 }
 
 /** Write an old value of the open key, as if the visitor had typed and saved it. */
@@ -155,7 +155,7 @@ async function putBack({ value, ttl, leased }) {
   if (isWriting || !mayLeave()) return;
   // A key that is gone has no lease or time to keep. A lock that came back this way would be held for ever.
   const isGone = (open.reported ?? open.rev) === 0;
-  if (isGone && (ttl || leased) && !confirm("This key was meant to expire. Put it back as a permanent key?")) return;
+  if (isGone && (ttl || leased) && !confirm("This key was set to expire. Restore it as a permanent key?")) return;
   $("#key").value = keyText(open.key);
   const [mine, before, text] = [open, $("#value").value, valueText(value)];
   $("#value").value = text;
@@ -174,9 +174,9 @@ function showConflict(op, expected, { found, value, rev }) {
   conflict = { op, rev: found ? rev : 0 };
   showState();
   say($("#theirs"), found ? valueText(value) : "(deleted or expired)");
-  say($("#editor [value=anyway]"), op === "put" ? "Save mine anyway" : "Delete it anyway");
-  if (expected) tell(`Not ${DONE[op]}, because somebody else changed the key first.`);
-  else tell("Not created, because this key exists already.");
+  say($("#editor [value=anyway]"), op === "put" ? "Save mine anyway" : "Delete anyway");
+  if (expected) tell(`Not ${DONE[op]}: another client changed the key first.`);
+  else tell("Not created: this key already exists.");
   $("#conflict").scrollIntoView({ block: "nearest" });
 }
 
@@ -188,7 +188,7 @@ function act(action) {
     return confirm(`Delete ${$("#key").value}?${consequence}`) && write("delete", open.rev);
   }
   if (isNew()) return write("put", 0);
-  if (!isEdited()) return tell("Nothing was edited, so nothing was saved.");
+  if (!isEdited()) return tell("No changes to save.");
   if (isJson(open.text) && !isJson($("#value").value)) {
     return tell("This is not valid JSON, so nothing was saved. To save it as text, put it in quotes.");
   }

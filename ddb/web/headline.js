@@ -21,28 +21,28 @@ function judge(members, state) {
   const isolated = members.filter((member) => member.answers && member.isolated);
   if (margin(members) < 0) {
     const there = voters.filter(isThere).length;
-    const verb = isolated.length ? "can take part" : there === 1 ? "answers" : "answer";
+    const condition = isolated.length ? "reachable" : "responding";
     const facts = `Writes have stopped. Restart ${listed(members.filter((member) => !isThere(member)))}.`;
-    return { mood: "bad", headline: `No majority: ${there} of ${voters.length} ${verb}.`, facts };
+    return { mood: "bad", headline: `No majority: ${there} of ${voters.length} ${condition}.`, facts };
   }
   const leader = leaderOf(members);
   const cutOff = isolated.find((member) => member.role === "leader");
   if (!leader && cutOff) {
-    return { mood: "warn", headline: `${cutOff.name} leads, but is cut off.`, facts: "It can't commit anything." };
+    return { mood: "warn", headline: `Leader ${cutOff.name} is cut off.`, facts: "It can't commit writes." };
   }
-  if (!leader) return { mood: "warn", headline: "No leader.", facts: "The members are electing one." };
+  if (!leader) return { mood: "warn", headline: "No leader.", facts: "An election is in progress." };
   const lagOf = ({ answers, log, lag }) => (answers && log ? (lag ?? leader.log?.applied - log.applied) : 0);
   const last = members.reduce((a, b) => (lagOf(b) > lagOf(a) ? b : a));
   const lag = lagOf(last);
-  const absent = [about(silent, "does not answer", "do not answer"), about(isolated, "is cut off", "are cut off")];
-  const health = absent.some(Boolean) ? absent : ["all members answer", lag > 0 ? "" : "none is behind"];
-  const behind = lag > 0 && `${last.name} has not applied ${count(lag, "revision")} yet`;
+  const absent = [about(silent, "is unreachable", "are unreachable"), about(isolated, "is cut off", "are cut off")];
+  const health = absent.some(Boolean) ? absent : ["all members responding", lag > 0 ? "" : "no replication lag"];
+  const behind = lag > 0 && `${last.name} is ${count(lag, "revision")} behind`;
   const facts = [`Leader since ${clock(leader.since)}`, ...health, behind].filter(Boolean).join(", ");
   const reported = state?.members.find((member) => member.name === leader.name)?.status?.survives;
   const survives = Math.min(margin(members), reported ?? Infinity);
   const more = survives && count(survives, "more failure");
-  const safety = survives ? `The cluster survives ${more}` : "One more failure stops all writes";
-  return { mood: survives ? "good" : "warn", headline: `${leader.name} leads. ${safety}.`, facts: `${facts}.` };
+  const safety = survives ? `The cluster can survive ${more}` : "One more failure will stop writes";
+  return { mood: survives ? "good" : "warn", headline: `Leader: ${leader.name}. ${safety}.`, facts: `${facts}.` };
 }
 
 function show({ mood, headline, facts }) {
@@ -69,12 +69,12 @@ export function showWarnings({ members }) {
 /** Show why the page gets no trace: a node has refused it with the message `refusal`, or else no node answers. */
 export function showTrouble(refusal) {
   say($("#warnings"), "");
-  if (refusal) return show({ mood: "warn", headline: "You can only see keys and work here.", facts: refusal });
+  if (refusal) return show({ mood: "warn", headline: "Only the Keys and Work tabs are available.", facts: refusal });
   if ($("#facts a")) return; // the message is shown already; rebuilding its links would disturb a click
-  show({ mood: "bad", headline: "No member answers this page.", facts: "Still trying." });
+  show({ mood: "bad", headline: "The dashboard can't reach any member.", facts: "Retrying." });
   if (servers.length > 1) {
     // Link to the other members' pages. If the node that served this page was removed, they refuse its requests.
-    const open = location.protocol === "https:" ? " If your browser does not trust them yet, open " : " Or open ";
+    const open = location.protocol === "https:" ? " To accept a node's certificate, open " : " You can also try ";
     $("#facts").append(open, ...servers.map((host) => element("a", { href: `//${host}` }, host, " ")));
   }
 }

@@ -18,12 +18,12 @@ const amount = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 }).form
 const mean = (numbers) => (numbers.length ? numbers.reduce((a, b) => a + b) / numbers.length : null);
 const plots = [
   ["Requests", "per second, from clients", (sample) => sample.requests_per_s, RATE],
-  ["Writes", "time to commit, at the leader", (sample) => sample.commit_ms, TIME],
-  ["Disk", "time per fsync of the log", (sample) => sample.fsync_ms, TIME],
-  ["Network", "round trip to the other members", (sample) => mean(Object.values(sample.latency_ms)), TIME],
+  ["Writes", "commit latency on the leader", (sample) => sample.commit_ms, TIME],
+  ["Disk", "log fsync latency", (sample) => sample.fsync_ms, TIME],
+  ["Network", "round-trip time to the other members", (sample) => mean(Object.values(sample.latency_ms)), TIME],
   ["Leaders", "changes since startup", (sample) => sample.leader_changes, CHANGES],
   ["Memory", "used by the process", (sample) => sample.memory_bytes, BYTES],
-  ["Free disk", "left for data", (sample) => sample.disk_free_bytes, BYTES],
+  ["Free disk", "available for data", (sample) => sample.disk_free_bytes, BYTES],
 ];
 
 /** Fetch all members' samples and draw the plots. Repeats for as long as the view is visible. */
@@ -57,7 +57,7 @@ function draw(members, title, about, read, units) {
   const legend = members.map(({ name, samples }, index) => {
     const latest = measured[index].at(-1);
     const isTooOld = samples.length && read(samples.at(-1)) === undefined;
-    const absence = isTooOld ? ": missing, its ddb is too old" : !samples.length && " is silent";
+    const absence = isTooOld ? ": requires a newer ddb version" : !samples.length && ": no data";
     const value = latest ? `: ${text(read(latest))}` : absence;
     return value ? element("li", {}, swatch(index), element("b", {}, name), value) : null;
   });

@@ -94,7 +94,7 @@ function newLine({ name, isFolder }) {
 /** The button that opens `key` in the editor. */
 function keyButton(key) {
   const text = shortName(key);
-  const remark = key === folder() ? element("small", {}, " the folder's own key") : null;
+  const remark = key === folder() ? element("small", {}, " key with the same name as this folder") : null;
   return element("button", { click: () => choose(key) && mark(key), title: text }, text, remark);
 }
 
@@ -104,14 +104,14 @@ function mark(key) {
 }
 
 function summary({ prefix, rows, total, failure, isLoading, hasMore }) {
-  if (failure?.error === "forbidden") return `${failure.message} Or type a prefix that you may read.`;
+  if (failure?.error === "forbidden") return `${failure.message} You can also enter a prefix that you have access to.`;
   if (failure) return failure.message;
   if (isLoading) return "Loading …";
-  if (!rows.length) return prefix ? "No key begins with this." : "There are no keys yet.";
+  if (!rows.length) return prefix ? "No keys match this prefix." : "There are no keys yet.";
   const folders = rows.filter((row) => row.isFolder).length;
   const keys = rows.length - folders;
   const here = [folders && count(folders, "folder"), keys && count(keys, "key")].filter(Boolean).join(" and ");
-  const all = total !== null && (folders || hasMore) ? ` (${count(total, "key")} in all)` : "";
+  const all = total !== null && (folders || hasMore) ? ` (${count(total, "key")} in total)` : "";
   return `${here}${hasMore ? " so far" : ""}${all}`;
 }
 
@@ -119,7 +119,7 @@ setInterval(() => {
   const isReplaced = listed && listed !== cluster;
   listed = cluster;
   if (isReplaced) {
-    forget("The cluster was replaced by another one.");
+    forget("A different cluster is now running at this address.");
     forgetPreviews();
   }
   if (listing && (isReplaced || listing.isOutdated)) list(listing.prefix);

@@ -8,9 +8,9 @@ const COLUMNS = 8; // a member reports this many entries of its log (ENTRIES in 
 const KINDS = {
   write: "a write",
   noop: "a new leader's no-op",
-  config: "a change of the members",
-  clock: "the clock by which keys expire",
-  expiry: "the expiry of keys, leases or sessions",
+  config: "a membership change",
+  clock: "a clock update for key expiry",
+  expiry: "expiry of keys, leases or sessions",
 };
 
 let shown = "";
@@ -54,7 +54,7 @@ export function showLogs(members) {
     const { name, log } = member;
     const behind = log?.last < first && element("td", { colspan: COLUMNS }, `last seen at ${log.last}`);
     const cells = behind ? [behind] : indexes.map((index) => cell(log, index));
-    const sign = isThere(member) ? [] : [seen({}, " ✕"), spoken(member.answers ? ", cut off" : ", as last seen")];
+    const sign = isThere(member) ? [] : [seen({}, " ✕"), spoken(member.answers ? ", cut off" : ", last known state")];
     const label = labels.get(name) === name ? [name] : [spoken(name), seen({ title: name }, labels.get(name))];
     return element("tr", {}, element("th", { scope: "row" }, ...label, ...sign), ...cells);
   });

@@ -79,8 +79,8 @@ async function submit(form) {
     fields.if = value === fields.value ? { value } : { exists: false };
   }
   const reply = await write(fields);
-  if (reply.applied === false) return `Not written, because “${fields.key}” exists already. Type another key or value.`;
-  return reply.ok ? `Written as revision ${reply.rev}. Here it is in slow motion.` : reply.message;
+  if (reply.applied === false) return `Not written: “${fields.key}” already exists. Enter a different key or value.`;
+  return reply.ok ? `Written as revision ${reply.rev}. Replaying in slow motion.` : reply.message;
 }
 
 $("#write").addEventListener("submit", async (submitted) => {
@@ -149,7 +149,7 @@ update();
 if (old) {
   document.body.classList.add("old");
   $("#members").inert = true;
-  say($("#headline"), "A recording");
+  say($("#headline"), "Saved recording");
   say($("#facts"), `${new Date(old.rows[old.first]?.at).toLocaleString()}. Step through it with the arrow keys.`);
 } else {
   follow(take, lose);

@@ -24,7 +24,7 @@ export function showMembers(members) {
     if (head.className !== role) head.className = role;
     say(head.children[1], shown(role));
     const place = `term ${member.term ?? "?"}${member.isolated ? ", cut off" : ""}`;
-    say(head.children[2], member.answers ? place : "does not answer");
+    say(head.children[2], member.answers ? place : "not responding");
   }
 }
 
@@ -36,7 +36,7 @@ export function tellMember(state) {
   const member = members.find((one) => one.name === chosen);
   if (!member || !$("#member").open) return;
   const status = member.answers && member.status;
-  const about = status ? `version ${status.version}, ${count(status.keys, "key")}` : "does not answer";
+  const about = status ? `version ${status.version}, ${count(status.keys, "key")}` : "not responding";
   const sentTo = Object.entries(member.links).filter(([, now]) => now.appends);
   const sent = sentTo.map(([to, n]) => `, ${count(n.entries, "revision")} to ${to} in ${count(n.appends, "append")}`);
   say($("#member p"), `${member.address}, ${about}${sent.join("")}`);
@@ -85,7 +85,7 @@ $("#member").addEventListener("click", async (event) => {
   if (!event.target.matches("button") || action === "close") return;
   event.preventDefault();
   const output = $("#member output");
-  if (action === "remove" && $("#member input").value !== chosen) return say(output, `First type its name: ${chosen}.`);
+  if (action === "remove" && $("#member input").value !== chosen) return say(output, `Type ${chosen} to confirm.`);
   say(output, "…");
   const name = chosen;
   const reply = await act(action, name);

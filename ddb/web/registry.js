@@ -6,7 +6,7 @@ async function poll() {
   const reply = await fetch("nodes").then((response) => response.json()).catch(() => null);
   const nodes = reply?.nodes ?? [];
   $("#top").dataset.mood = nodes.length ? "good" : "bad";
-  say($("#headline"), reply ? `${nodes.length} registered` : "The registry does not answer.");
+  say($("#headline"), reply ? `${nodes.length} registered` : "The registry is not responding.");
   const links = nodes.map(({ name, address }) => {
     return element("li", {}, element("a", { href: `${location.protocol}//${address}/` }, `${name} at ${address}`));
   });

@@ -19,9 +19,9 @@ let asked = 0;
 
 function sentence(reply) {
   // A node of 5.3.0 does not have this operation.
-  if (!reply.ok) return reply.error === "bad_request" ? "" : "Can't tell now whether any work has failed.";
+  if (!reply.ok) return reply.error === "bad_request" ? "" : "Queue and job status is currently unavailable.";
   const found = Object.entries(TROUBLES).flatMap(([field, name]) => (reply[field] ? count(reply[field], name) : []));
-  return found.length ? `${found.join(", ")}${reply.partial ? " among those that you may read" : ""}.` : "";
+  return found.length ? `${found.join(", ")}${reply.partial ? " (your permissions may hide others)" : ""}.` : "";
 }
 
 /** Update the line now, and then regularly while the document is visible. After a repair, pass `isExact`. */

@@ -18,7 +18,7 @@ const FAULTS = ["kill", "heal", "partition"];
 const LABELS = {
   write: "Write",
   refusal: "Write",
-  play: "Play on",
+  play: "Continue",
   back: "Step back",
   transfer: "Make # the leader",
   kill: "Kill #",
@@ -168,7 +168,7 @@ export class Tour {
     const isBarred = FAULTS.includes(action) && !this.#state?.faults;
     const short = shortNames((this.#state?.members ?? []).map((member) => member.name));
     const listed = () => names.map((name) => short.get(name) ?? name).join(", ");
-    let label = isBusy ? "Watch …" : (LABELS[action]?.replace("#", listed) ?? "Wait …");
+    let label = isBusy ? "Playing …" : (LABELS[action]?.replace("#", listed) ?? "Waiting …");
     if (this.#isDone) label = this.#at + 1 < steps.length ? "Next" : "Finish";
     say($("#next"), label);
     $("#next").ariaDisabled = String(!this.#isDone && (!action || isBusy || isBarred));
@@ -184,5 +184,5 @@ export class Tour {
 /** Returns "" if `reply` is as expected: the given `error`, or a success if none is given. Otherwise a message. */
 function surprise(reply, error) {
   if (error ? reply.error === error : reply.ok) return "";
-  return reply.message ?? "The write succeeded, because the cluster has changed meanwhile.";
+  return reply.message ?? "The write succeeded unexpectedly because the cluster's state changed.";
 }

@@ -44,7 +44,7 @@ const bytesText = (bytes) => bytes.replace(/[^ -~]|["\\]/g, (one) => `\\x${hex(o
 
 /** A warning if `text` will be stored as a JSON number, object or the like, instead of as a string. Otherwise "". */
 export const hint = (text) =>
-  isJson(text) && !/^\s*"/.test(text) ? `Stored as ${typeof JSON.parse(text)}. For text, put it in quotes.` : "";
+  isJson(text) && !/^\s*"/.test(text) ? `Stored as ${typeof JSON.parse(text)}. Add quotes to store text.` : "";
 
 /**
  * A key as one line of text. It is quoted as JSON if it starts with a quote, has a space at either end, or has a

@@ -8,15 +8,15 @@ const revisions = (e) => `${e.first < e.last ? "revisions" : "revision"} ${range
 const kinds = {
   write: ["write", "writes"],
   noop: ["no-op", "no-ops", " (a new leader's no-op)"],
-  config: ["config", "configs", " (a change of the members)"],
-  expiry: ["expiry", "expiries", " (the expiry of keys, leases or sessions)"],
+  config: ["config", "configs", " (a membership change)"],
+  expiry: ["expiry", "expiries", " (expiry of keys, leases or sessions)"],
 };
 const entries = (e) => `${(kinds[e.kind] ?? ["entry", "entries"])[Number(e.first < e.last)]} ${range(e)}`;
 const content = (e) => kinds[e.kind]?.[2] ?? "";
 
 const answers = {
   leader: ["no, we have a leader", (to) => `tells ${to} that the leader is alive`],
-  alive: ["no, I go first", (to) => `tells ${to} to wait, because it has priority`],
+  alive: ["no, I have priority", (to) => `tells ${to} to wait because it has priority`],
   yield: ["yes", (to) => `lets ${to} campaign`],
 };
 
@@ -25,28 +25,29 @@ const messages = {
   append_reply: [(e) => `have ${e.last}`, (e, to) => `tells ${to} that revision ${e.last} is on its disk`],
   commit: [(e) => `${e.last} is committed`, (e, to) => `tells ${to} that revision ${e.last} is committed`],
   append_refused: [
-    (e) => (e.rejected ? `I lack entry ${e.rejected}` : `this is term ${e.term}`),
-    (e, to) => `tells ${to} that it ${e.rejected ? `lacks the leader's entry ${e.rejected}` : `is term ${e.term} now`}`,
+    (e) => (e.rejected ? `missing entry ${e.rejected}` : `term is now ${e.term}`),
+    (e, to) =>
+      `tells ${to} that ${e.rejected ? `it is missing the leader's entry ${e.rejected}` : `the term is now ${e.term}`}`,
   ],
-  forward: [() => "a client's write", (_, to) => `forwards a client's write to ${to}, the leader`],
-  forward_reply: [(e) => `done: ${range(e)}`, (e, to) => `tells ${to} that the write is done, as ${revisions(e)}`],
+  forward: [() => "client write", (_, to) => `forwards a client's write to ${to}, the leader`],
+  forward_reply: [(e) => `done: ${range(e)}`, (e, to) => `tells ${to} that the write was committed as ${revisions(e)}`],
   election_request: [() => "may I lead?", (_, to) => `asks ${to} whether it may campaign`],
   election_reply: [(e) => answers[e.answer]?.[0], (e, to) => answers[e.answer]?.[1](to)],
   vote_request: [() => "vote for me", (e, to) => `asks ${to} for its vote in term ${e.term}`],
   vote_reply: [
-    (e) => (e.granted ? "you have my vote" : "no vote"),
+    (e) => (e.granted ? "you have my vote" : "vote denied"),
     (e, to) => (e.granted ? `votes for ${to} in term ${e.term}` : `does not vote for ${to}`),
   ],
   timeout_now: [() => "take over", (_, to) => `hands leadership to ${to}`],
   install_snapshot: [() => "snapshot", (e, to) => `sends ${to} a snapshot up to revision ${e.index}`],
-  snapshot_reply: [() => "have the snapshot", (_, to) => `tells ${to} that it has the snapshot`],
+  snapshot_reply: [() => "snapshot received", (_, to) => `tells ${to} that it has the snapshot`],
 };
 
 const refusals = {
   leader: (e) => `ignores ${e.peer}: the leader ${e.leader} is alive`,
-  term: (e) => `refuses ${e.peer}: that term is over`,
-  voted: (e) => `refuses ${e.peer}: it has voted for ${e.vote}`,
-  log: (e) => `refuses ${e.peer}: its own log is newer`,
+  term: (e) => `rejects ${e.peer}: stale term`,
+  voted: (e) => `rejects ${e.peer}: already voted for ${e.vote}`,
+  log: (e) => `rejects ${e.peer}: its own log is newer`,
 };
 
 function leaderless({ term, was }) {
@@ -65,21 +66,21 @@ const marks = {
   appended: [(e) => `appends ${entries(e)}`, (e) => `appends ${revisions(e)} to its log${content(e)}`],
   saved: [(e) => `saved ${range(e)}`, (e) => `has ${revisions(e)} on disk`],
   committed: [(e) => `committed ${e.last}`, (e) => `commits revision ${e.last}: a majority has it on disk`],
-  applied: [(e) => `applied ${range(e)}`, (e) => `applies ${revisions(e)}, for readers to see`],
+  applied: [(e) => `applied ${range(e)}`, (e) => `applies ${revisions(e)} to its data`],
   role: [(e) => roles[e.role](e), (e) => roles[e.role](e)],
-  connected: [(e) => `reaches ${e.peer}`, (e) => `is connected to ${e.peer}`],
-  disconnected: [(e) => `lost ${e.peer}`, (e) => `has lost its connection to ${e.peer}`],
+  connected: [(e) => `connected to ${e.peer}`, (e) => `connects to ${e.peer}`],
+  disconnected: [(e) => `lost ${e.peer}`, (e) => `loses its connection to ${e.peer}`],
   replaced: [(e) => `replaces ${range(e)}`, (e) => `replaces its uncommitted ${entries(e)} with the leader's`],
   isolated: [() => "cut off", () => "is cut off from the others"],
   healed: [() => "reconnected", () => "is no longer cut off"],
-  silent: [() => "goes silent", () => "no longer answers"],
-  back: [() => "is back", () => "answers again"],
+  silent: [() => "goes silent", () => "stops responding"],
+  back: [() => "is back", () => "is responding again"],
   failed: [
-    (e) => (e.error === "timeout" ? "write timed out" : "write refused"),
-    (e) => (e.error === "timeout" ? "can't commit your write in time" : "refuses your write: it knows no leader"),
+    (e) => (e.error === "timeout" ? "write timed out" : "write rejected"),
+    (e) => (e.error === "timeout" ? "can't commit your write in time" : "rejects your write: no leader"),
   ],
-  restored: [() => "restored", (e) => `continues from the snapshot, at revision ${e.rev}`],
-  members: [() => "new members", (e) => `records the members: ${e.members.map((m) => m.name).join(", ")}`],
+  restored: [() => "restored", (e) => `restores the snapshot at revision ${e.rev}`],
+  members: [() => "members changed", (e) => `updates the member list: ${e.members.map((m) => m.name).join(", ")}`],
 };
 
 /** A few words for an arrow or a mark. */
@@ -101,7 +102,7 @@ export const shown = (role) => `${shapes[role] ?? "?"} ${role}`;
 
 /** The label for a period without events, in which the log has grown by `skipped` entries. */
 export function pause(seconds, members, skipped) {
-  if (skipped) return `${count(skipped, "revision")} not drawn`;
+  if (skipped) return `${count(skipped, "revision")} not shown`;
   return `${seconds} s ${members.some((one) => one.answers && one.leader) ? "of heartbeats" : "without a leader"}`;
 }
 export const clock = (at) => new Date(at).toTimeString().slice(0, 8);

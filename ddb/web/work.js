@@ -95,8 +95,8 @@ class Table {
     const found = new Map([...rows].filter(([, details]) => details));
     const notes = [
       next || this.#starts.length ? `Page ${this.#starts.length + 1}.` : !rows.size && "None.",
-      found.size < rows.size && `${number(rows.size - found.size)} left this list while it was read.`,
-      !this.kinds.every((kind) => mayReadAll(kind, search())) && "Your rights may hide some.",
+      found.size < rows.size && `${count(rows.size - found.size, "row")} disappeared while the list was loading.`,
+      !this.kinds.every((kind) => mayReadAll(kind, search())) && "Your permissions may hide some entries.",
     ];
     this.#show(found, notes.filter(Boolean).join(" "));
   }
@@ -145,7 +145,7 @@ const lists = [
     Token: (hold) => String(hold.item.created),
     "Held for": (hold) => age(hold.age),
     Waiters: ({ waiters, next }) => (waiters ? `${number(waiters)} (next: ${next})` : "0"),
-    "": (hold) => mayWrite(hold.prefix) && action("Free", free),
+    "": (hold) => mayWrite(hold.prefix) && action("Release", free),
   }),
   new Table($("#queues"), ["queue"], (start) => queues(search(), start), {
     Name: ({ name, counts }) => [
@@ -162,9 +162,9 @@ const lists = [
     Every: ({ record }) => record && period(record.every_s),
     "Last run": ({ run }) => run && `${ago(run.started_at)} on ${text(run.host ?? "?")}`,
     Result: result,
-    Succeeded: ({ record, isOverdue }) => record && [ago(record.succeeded_at), isOverdue && bad(" (overdue)")],
-    "Turned away": ({ record }) => record?.turned_away_at && ago(record.turned_away_at),
-    "": (job) => job.item && mayWrite(job.prefix) && action("Free", free),
+    "Last success": ({ record, isOverdue }) => record && [ago(record.succeeded_at), isOverdue && bad(" (overdue)")],
+    "Last skipped": ({ record }) => record?.turned_away_at && ago(record.turned_away_at),
+    "": (job) => job.item && mayWrite(job.prefix) && action("Release", free),
   }),
 ];
 
@@ -178,7 +178,7 @@ function countColumn(state) {
 }
 
 function result({ run, found }) {
-  if (!run) return found ? bad("The record is damaged.") : "not run yet";
+  if (!run) return found ? bad("The record is corrupt.") : "not run yet";
   if (["ok", "running"].includes(run.result)) return run.result;
   return [bad(text(run.result ?? "?")), run.error && `: ${text(run.error)}`];
 }
@@ -202,7 +202,7 @@ async function refresh() {
     for (const table of [itemTable, ...lists]) if (isWanted()) await table.refresh(isWanted);
     if (isWanted()) say($("#work-read"), `As of ${clock(Date.now())}`);
   } catch (failure) {
-    $("#work-read").replaceChildren(bad(`Not up to date. ${failure.error ? failure.message : "A read has failed."}`));
+    $("#work-read").replaceChildren(bad(`Refresh failed. ${failure.error ? failure.message : "Unexpected error."}`));
   }
   isReading = false;
   const endedAt = performance.now();
@@ -216,7 +216,7 @@ setInterval(refresh, CHECK_MS);
 function open(queue, state) {
   opened = { queue, state };
   itemTable.reset();
-  say($("#items h2"), `The ${state} items of ${keyText(queue.name)}`);
+  say($("#items h2"), `${keyText(queue.name)}: ${state} items`);
   $("#items").hidden = false;
   $("#retry-all").hidden = state !== "failed" || !mayWrite(queue.prefix);
   $("#items h2").focus();
@@ -251,7 +251,7 @@ async function showItem(listed) {
   };
   const whole = (fact) => element("dd", {}, element("pre", {}, typeof fact === "string" ? fact : valueText(fact)));
   const parts = Object.entries(facts).flatMap(([name, fact]) => (fact ? [element("dt", {}, name), whole(fact)] : []));
-  say($("#item h2"), `Item ${item.number} of ${keyText(item.queue.name)}`);
+  say($("#item h2"), `Item ${item.number} in ${keyText(item.queue.name)}`);
   $("#item dl").replaceChildren(...parts);
   $("#item").showModal();
   return "";
@@ -280,12 +280,12 @@ async function confirmed(verb, what, consequence, line) {
 
 async function retry({ queue, number }) {
   const { found } = await write({ op: "queue_retry", queue: queue.name, number });
-  return `Item ${number} ${found ? "waits again" : "is no longer among the failed ones"}.`;
+  return `Item ${number} ${found ? "was requeued" : "is no longer in the failed state"}.`;
 }
 
 async function retryAll({ name }) {
   let [retried, start, upto] = [0];
-  const progress = () => `Retried ${count(retried, "item")} of ${keyText(name)}`;
+  const progress = () => `Retried ${count(retried, "item")} in ${keyText(name)}`;
   isRetrying = $("#retry-all").disabled = true;
   view += 1;
   itemTable.reset(); // the items in it are the first to go
@@ -293,7 +293,7 @@ async function retryAll({ name }) {
     do {
       say($("#work-told"), `${progress()} so far …`);
       const reply = await ask({ op: "queue_retry_all", queue: name, start, upto });
-      if (!reply.ok) return retried ? `${progress()}, and then stopped. ${reply.message}` : reply.message;
+      if (!reply.ok) return retried ? `${progress()} before an error occurred. ${reply.message}` : reply.message;
       [retried, start, upto] = [retried + reply.retried, reply.next, reply.upto];
     } while (start !== null);
     return `${progress()}.`;
@@ -303,27 +303,27 @@ async function retryAll({ name }) {
 }
 
 async function drop({ queue, number, state, keys, unchanged }, line) {
-  const consequence = `The item is removed if it is still ${state}.${state === "running" ? ` ${WHO_STOPS}` : ""}`;
-  await confirmed("Drop", `this item of ${keyText(queue.name)}`, consequence, line);
+  const consequence = `The item will be deleted if it is still ${state}.${state === "running" ? ` ${WHO_STOPS}` : ""}`;
+  await confirmed("Drop", `this item from ${keyText(queue.name)}`, consequence, line);
   // `queue_drop` takes no condition. The claim goes first, or `ddb undo` would see a completion (queue_orders.py).
   const then = [keys.claim, keys.value, keys.info].map((key) => ({ op: "delete", key }));
   const { succeeded } = await write({ op: "txn", if: unchanged, then });
-  return `Item ${number} ${succeeded ? "was dropped" : "has changed or gone meanwhile, so nothing was dropped"}.`;
+  return `Item ${number} ${succeeded ? "was dropped" : "has changed or no longer exists, so nothing was dropped"}.`;
 }
 
 async function free({ name, item: { key, rev } }, line) {
-  const consequence = `The next waiter takes over immediately, even while the old holder still runs. ${WHO_STOPS}`;
-  await confirmed("Free", keyText(name), consequence, line);
+  const consequence = `The next waiter takes over immediately, even if the old holder is still running. ${WHO_STOPS}`;
+  await confirmed("Release", keyText(name), consequence, line);
   const listed = await ask({ op: "lease_list", key }, true);
   if (!listed.ok && listed.error !== "forbidden") throw listed;
   const { applied } = await write({ op: "delete", key, if: { rev } });
-  if (!applied) return "That hold has ended or changed meanwhile, so nothing was freed.";
+  if (!applied) return "The holder has changed or is already gone, so nothing was released.";
   // Clients up to 5.2.0 notice only the end of their lease. A lease that has ended meanwhile gives `bad_request`.
   const lease = listed.leases?.[0]?.lease;
   const reply = lease ? await ask({ op: "lease_revoke", lease }) : listed;
-  const freed = `Freed ${keyText(name)}.`;
+  const freed = `Released ${keyText(name)}.`;
   if (reply.ok || reply.error === "bad_request") return freed;
-  return `${freed} Its lease could not be revoked, so a holder with ddb 5.2.0 or older does not learn of this.`;
+  return `${freed} Its lease could not be revoked, so a holder running ddb 5.2.0 or older won't notice.`;
 }
 
 $("#retry-all").addEventListener("click", ({ detail: clicks }) => clicks > 1 || report(retryAll(opened.queue)));

@@ -65,7 +65,7 @@ def logs(page: Page) -> dict[str, dict[int, str]]:
 def assert_headline_fits_columns(page: Page) -> None:
     """A leader in the headline is one in the columns, and "No leader" means that none is there."""
     headline, columns = page.text("#headline"), page.text("#members")
-    if named := re.match(r"(n\d) leads", headline):
+    if named := re.match(r"Leader:? (n\d)", headline):
         assert re.search(rf"{named[1]}\W+leader", columns), (headline, columns)
     elif headline == "No leader.":
         assert not re.search(r"leader\s+term \d+\b(?!,)", columns), columns

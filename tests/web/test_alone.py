@@ -69,7 +69,7 @@ def keys(page: Page) -> Page:
 def test_a_page_whose_user_may_not_see_the_trace_stays_at_its_node(keys: Page) -> None:
     asked = keys.wait("fake.traced.length > 3 && fake.traced")
     assert len(set(asked)) == 1
-    keys.wait_text("#headline", "You can only see keys and work here.")
+    keys.wait_text("#headline", "Only the Keys and Work tabs are available.")
 
 
 @pytest.mark.slow

@@ -39,7 +39,7 @@ def five(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Cluster, Pa
     with Cluster(directory, 5) as cluster, Browser(directory) as browser:
         page = browser.open(f"http://{cluster.wait_ready().address}/", 390, 664, first=AN_HOUR)
         page.call("Emulation.setTimezoneOverride", timezoneId="Asia/Kolkata")
-        page.wait_text("#headline", "survives 2 more failures", 60)
+        page.wait_text("#headline", "can survive 2 more failures", 60)
         yield cluster, page
         assert not page.complaints
 
@@ -61,7 +61,7 @@ def test_each_plot_has_round_ticks_a_unit_times_and_a_legend(five: tuple[Cluster
     assert each(page, ".unit") == [["req/s"], ["s"], ["ms"], ["ms"], ["changes"], ["MiB"], ["GiB"]]
     ticks = [" ".join(labels) for labels in each(page, ".value")]
     assert ticks[0] == "0 50 100 150"
-    assert each(page, "li")[0] == [*(f"n{n}: 120 req/s" for n in range(1, 5)), "n5: missing, its ddb is too old"]
+    assert each(page, "li")[0] == [*(f"n{n}: 120 req/s" for n in range(1, 5)), "n5: requires a newer ddb version"]
     assert "NaN" not in page.run("document.querySelector('#health').outerHTML")
     assert ticks[1:] == ["0 1 2 3", "0 0.1 0.2 0.3", "0 10 20 30", "0 1", "0 50 100", "0 200 400 600 800"]
     assert each(page, ".time") == [["16:45", "17:00", "17:15", "17:30"]] * 7
@@ -84,7 +84,7 @@ def test_the_samples_of_all_members_are_plotted_and_a_silent_one_is_named(five: 
     dead = next(node for node in cluster.nodes if node.address != page.run("location.host"))
     dead.kill()
     page.run("window.made = false, location.hash = 'live', location.hash = 'health'")
-    for said in [f"{dead.name} is silent", *(f"{node.name}: " for node in cluster.running)]:
+    for said in [f"{dead.name}: no data", *(f"{node.name}: " for node in cluster.running)]:
         page.wait(f"[...document.querySelectorAll('#health section')].at(-1)?.innerText.includes('{said}')", 60)
     assert len(each(page, "h2")) == 7
     assert "NaN" not in page.run("document.querySelector('#health').outerHTML")

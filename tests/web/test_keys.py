@@ -73,7 +73,7 @@ def db(cluster: Cluster) -> Client:
 def page(cluster: Cluster, browser: Browser, db: Client) -> Iterator[Page]:
     """The keys, at a follower."""
     page = browser.open(f"http://{cluster.followers()[0].address}/#keys", first=NETWORK)
-    page.wait_text("#headline", "leads", 60)  # so it knows the other members
+    page.wait_text("#headline", "Leader: ", 60)  # so it knows the other members
     page.wait_text("#found", "There are no keys yet.")
     yield page
     assert not page.complaints
@@ -177,12 +177,12 @@ def test_a_huge_folder_is_not_read_to_list_its_siblings(db: Client, page: Page) 
     page.type("#find", "elsewhere")
     put(db, ["a", "z/1", "zz", *(f"many/{n:06}" for n in range(many))])
     page.type("#find", "")
-    page.wait_text("#found", f"2 folders and 2 keys ({many + 3:,} keys in all)")
+    page.wait_text("#found", f"2 folders and 2 keys ({many + 3:,} keys in total)")
     assert names(page) == ["a", "many/", "z/", "zz"]
     assert page.run("net.scanned") < 200
 
     click(page, "many/")
-    page.wait_text("#found", f"500 keys so far ({many:,} keys in all)")
+    page.wait_text("#found", f"500 keys so far ({many:,} keys in total)")
     page.click("#more")
     lists(page, [f"{n:06}" for n in range(1000)])
     page.type("#find", "many/00499")
@@ -201,7 +201,7 @@ def test_folders_appear_and_vanish_while_others_write(db: Client, page: Page) ->
     lists(page, ["a/", "c", "d/"])
     rev = db.call({"op": "put", "key": "c", "value": 2})["rev"]
     page.wait(f"document.querySelector('#list tr:nth-child(2)').cells[3].textContent === '{rev:,}'")
-    page.wait_text("#found", "2 folders and 1 key (3 keys in all)")
+    page.wait_text("#found", "2 folders and 1 key (3 keys in total)")
 
     put(db, ["e/1", "e/2"])
     db.delete("e/2")  # usually before the page has shown the folder
@@ -235,7 +235,7 @@ def test_the_list_survives_failed_reads_and_the_death_of_its_node(cluster: Clust
     db.delete("a/1")
     page.wait_text("#found", "No leader.")
     page.run("net.fails = false")
-    page.wait_text("#found", "1 folder (1 key in all)")
+    page.wait_text("#found", "1 folder (1 key in total)")
     next(node for node in cluster.nodes if node.address == page.run("location.host")).kill()
     put(db, ["c/1"])
     lists(page, ["b/", "c/"])
@@ -245,7 +245,7 @@ def test_the_list_survives_failed_reads_and_the_death_of_its_node(cluster: Clust
 def test_the_list_does_not_grow_without_limit(db: Client, page: Page) -> None:
     keys = [f"k{n:04}" for n in range(5050)]
     put(db, keys)
-    page.wait_text("#found", "5,000 keys so far (5,050 keys in all)", 60)
+    page.wait_text("#found", "5,000 keys so far (5,050 keys in total)", 60)
     put(db, ["a", "z"])
     lists(page, ["a", *keys[:4999]])
     page.click("#more")
@@ -281,7 +281,7 @@ def test_a_new_key_starts_in_its_folder_and_replaces_nothing_unasked(db: Client,
     for _ in range(2):
         page.run("told.textContent = ''")
         page.click("#editor .main")
-        page.wait_text("#told", "Not created, because this key exists already.")
+        page.wait_text("#told", "Not created: this key already exists.")
     assert (page.text("#theirs"), db.get("app/name").value) == ("old", "old")
     page.click("#editor [value=anyway]")
     page.wait_text("#past", "+ new")
@@ -311,9 +311,9 @@ def test_a_key_is_edited_without_overwriting_what_others_wrote(db: Client, page:
         page.click(button)
         assert page.run("[asked, (asked = '')][0]") == "Discard your unsaved changes?"
     page.type("#value", "9007199254740993")
-    assert page.text("#type") == "Stored as number. For text, put it in quotes."
+    assert page.text("#type") == "Stored as number. Add quotes to store text."
     page.click("#editor .main")
-    page.wait_text("#told", "Nothing was edited")
+    page.wait_text("#told", "No changes to save")
     page.type("#value", '{"exact": [9007199254740993, 1.0, -0.0, 1e300], "text": "<b>"}')
     page.click("#editor .main")
     page.wait_text("#past", "+     9007199254740993,")
@@ -324,7 +324,7 @@ def test_a_key_is_edited_without_overwriting_what_others_wrote(db: Client, page:
     page.wait_text("#told", "This is not valid JSON")
     page.type("#value", '"mine"')
     db.put(HOSTILE, "theirs")
-    page.wait_text("#told", "Somebody has changed this key")
+    page.wait_text("#told", "Another client changed this key")
     page.click("#editor .main")
     page.wait_text("#theirs", "theirs")
     assert db.get(HOSTILE).value == "theirs"
@@ -379,7 +379,7 @@ def test_an_edited_key_keeps_its_lease_and_is_followed_from_another_folder(db: C
     page.wait_text("#told", "The key expires with its lease.")
     page.type("#find", "elsewhere/")
     db.call({"op": "lease_revoke", "lease": lease})
-    page.wait_text("#told", "its lease has ended")
+    page.wait_text("#told", "its lease expired or was revoked")
     assert not db.get(several_lines)
 
 
@@ -486,7 +486,7 @@ def test_putting_back_loses_neither_an_edit_nor_what_others_wrote(db: Client, pa
     page.type("#value", "new")
     page.run("document.querySelector('#past button').focus()")
     write(db, "guarded", "theirs", lease=lease)
-    page.wait_text("#told", "Somebody has changed this key")
+    page.wait_text("#told", "Another client changed this key")
     press_enter(page)
     page.wait_text("#theirs", "theirs")
     assert db.get("guarded").value == "theirs"
@@ -541,8 +541,8 @@ def test_a_deleted_value_that_is_older_than_the_history_is_put_back_by_keyboard(
         page.wait_text("#gone-note", "1 deleted key")
         page.press("ArrowDown")
         press_enter(page)
-        page.wait_text("#past", f"Revision {rev}, the value before that")
-        for _ in ("key", "value", "Create", "Put back"):
+        page.wait_text("#past", f"Revision {rev}, earlier value")
+        for _ in ("key", "value", "Create", "Restore"):
             page.call("Input.dispatchKeyEvent", type="keyDown", key="Tab", windowsVirtualKeyCode=9)
         press_enter(page)
         page.wait_text("#doing", "Edit key")
@@ -594,7 +594,7 @@ def test_a_user_with_rights_to_one_prefix_works_there(tmp_path: Path, browser: B
         # Sign in just as another request is refused. That must not reopen the dialog, which would block all typing.
         click_now = "() => window.clicked ??= !document.querySelector('#sign-in button').click()"
         page.run(f"void import('./web/connection.js').then(({{ ask }}) => ask({{ op: 'status' }}, true, {click_now}))")
-        page.wait_text("#headline", "You can only see keys")
+        page.wait_text("#headline", "Only the Keys and Work tabs")
         page.run(f"location.hash = 'keys/{quote(folder)}'")
         lists(page, ["a/", "b"])
         db.delete(f"{folder}a/1")
@@ -613,7 +613,7 @@ def test_a_user_with_rights_to_one_prefix_works_there(tmp_path: Path, browser: B
         assert db.get(f"{folder}c").value == "later"
 
         page.click("#breadcrumb a")
-        page.wait_text("#found", "Or type a prefix that you may read.")
+        page.wait_text("#found", "enter a prefix that you have access to.")
         page.type("#find", folder)
         lists(page, ["b", "c"])
         db.call({"op": "user_allow", "name": "app", "allow": {folder: ""}})

@@ -25,7 +25,7 @@ def page(tmp_path: Path) -> Iterator[Page]:
         address = wait(lambda: LISTENING.search((tmp_path / "ddb-data" / "n1.out").read_bytes()), 30)
         page = browser.open(f"http://{address[1].decode()}/", prefers_reduced_motion="reduce")
         up.wait_ready()
-        page.wait_text("#headline", "The cluster survives 1 more failure.")
+        page.wait_text("#headline", "The cluster can survive 1 more failure.")
         yield page
         assert not page.complaints
         up.stop(signal.SIGTERM)
@@ -46,12 +46,12 @@ def test_a_visitor_breaks_members_by_hand_and_the_end_of_the_tour_heals_them(pag
     page.wait_text("#write output", "n2 has updated its snapshot")
     page.click("#guide")
     do(page, "kill", "n1")
-    page.wait_text("#facts", "n1 does not answer")
+    page.wait_text("#facts", "n1 is unreachable")
     do(page, "isolate", "n3")
     page.wait_text("#facts", "Restart n1 and n3")
     assert page.text("#members").count("cut off") == 1
     page.click("#leave")
-    page.wait_text("#headline", "The cluster survives 1 more failure.", 60)
+    page.wait_text("#headline", "The cluster can survive 1 more failure.", 60)
 
 
 def test_what_was_broken_heals_by_itself(tmp_path: Path) -> None:

@@ -34,7 +34,7 @@ def page(cluster: Cluster, browser: Browser) -> Iterator[Page]:
     cluster.start_nodes()
     cluster.wait_ready()
     page = browser.open(f"http://{cluster.followers()[0].address}/", prefers_reduced_motion="reduce")
-    page.wait_text("#headline", "survives 1 more failure")
+    page.wait_text("#headline", "can survive 1 more failure")
     yield page
     assert not page.complaints
     page.close()
@@ -65,7 +65,7 @@ def test_a_write_is_followed_from_the_click_until_all_have_applied_it(cluster: C
         f"{served_by}\thas revision {rev} on disk",
         f"{served_by}\ttells {leader} that revision {rev} is on its disk",
         f"{leader}\ttells {served_by} that revision {rev} is committed",
-        f"{served_by}\tapplies revision {rev}, for readers to see",
+        f"{served_by}\tapplies revision {rev} to its data",
     ]
     for part in (way[:5], way[:3] + way[5:]):  # a majority may have it before this follower
         assert [lines.index(step) for step in part] == sorted(lines.index(step) for step in part)
@@ -110,7 +110,7 @@ def test_the_readme_shows_the_page(cluster: Cluster, browser: Browser) -> None:
     if not picture.exists():
         cluster.start_nodes()
         page = browser.open(f"http://{cluster.wait_ready().address}/", 1100, 720)
-        page.wait_text("#headline", "survives 1 more failure")
+        page.wait_text("#headline", "can survive 1 more failure")
         write(page, "city", "Oslo")
         page.wait_text("#diagram", "3 s of heartbeats", 30)
         page.screenshot(picture)
@@ -136,7 +136,7 @@ def test_a_recording_goes_on_during_a_pause_and_opens_without_a_cluster(
     assert "<img src=x" not in file.read_text()
     offline = browser.open(f"file://{file}")
     offline.wait_text("#story tbody", f"applies revision {rev}")
-    assert offline.text("#headline") == "A recording"
+    assert offline.text("#headline") == "Saved recording"
     assert offline.run("document.querySelector('#members').inert")  # what is shown there is not the cluster of today
     before = offline.run("document.querySelector('#diagram').innerHTML")
     offline.press("ArrowLeft")
@@ -151,26 +151,26 @@ def test_the_election_after_the_leaders_death_is_seen_also_on_its_own_page(
 ) -> None:
     old = cluster.leader()
     its_own = browser.open(f"http://{old.address}/", prefers_reduced_motion="reduce")
-    its_own.wait_text("#headline", "survives 1 more failure")
+    its_own.wait_text("#headline", "can survive 1 more failure")
     old.kill()
     new = cluster.leader()
     other = next(node for node in cluster.running if node is not new)
     for one in (page, its_own):
-        one.wait_text("#headline", f"{new.name} leads. One more failure stops all writes.")
-        one.wait_text("#facts", f"{old.name} does not answer")
+        one.wait_text("#headline", f"Leader: {new.name}. One more failure will stop writes.")
+        one.wait_text("#facts", f"{old.name} is unreachable")
         one.wait_text("#story tbody", f"{other.name}\tvotes for {new.name}")
         one.wait_text("#members", "✕ silent")
     new.kill()
     for one in (page, its_own):
-        one.wait_text("#headline", "No majority: 1 of 3 answers.")
+        one.wait_text("#headline", "No majority: 1 of 3 responding.")
         one.wait_text("#facts", f"Restart {' and '.join(sorted([old.name, new.name]))}.")
     other.kill()
-    page.wait_text("#headline", "No member answers this page.")
+    page.wait_text("#headline", "The dashboard can't reach any member.")
     page.wait_text("#moment", "waiting")
     # The headline and the player react immediately, but the picture follows only after SETTLE_MS (recording.js).
     wait(lambda: page.text("#members").count("✕ silent") == 3, what="all three members are shown as silent")
     cluster.start_nodes()
-    page.wait_text("#headline", "survives 1 more failure")
+    page.wait_text("#headline", "can survive 1 more failure")
     its_own.close()
 
 
@@ -201,7 +201,7 @@ def test_a_write_is_seen_among_thousands(cluster: Cluster, page: Page) -> None:
         row = page.run("Number(document.querySelector('#scrub').max)")
         write(page, "during", "load")
         wait(is_in_the_next_rows, 30, "the story tells of my write")
-        assert "leads" in page.text("#headline")
+        assert "Leader: " in page.text("#headline")
     finally:
         stop.set()
         for thread in threads:
@@ -214,9 +214,9 @@ def test_the_tour_goes_on_where_nothing_can_be_killed(cluster: Cluster, page: Pa
     for step in (1, 4, 5, 7, 8, 9, 10, 11, 12, 14, 15):  # the others continue a step that was skipped
         assert page.text("#tour h2").startswith(f"Step {step} of 15")
         if step == 5:
-            page.wait_text("#tour", "Only a cluster of “ddb up” can be broken from here.")
+            page.wait_text("#tour", "Fault injection requires a cluster started with “ddb up”.")
             page.click("#members button")
-            assert "You can't inject faults here" in page.text("#member")
+            assert "Fault injection is only available" in page.text("#member")
             assert page.run("document.querySelector('#faults').hidden")
             page.click("#member [value=close]")
         page.click("#skip")
@@ -234,7 +234,7 @@ def test_the_log_of_a_node_of_5_0_is_shown_without_its_terms(tmp_path: Path, bro
         cluster.start_nodes()
         cluster.wait_ready()
         page = browser.open(f"http://{new.address}/", prefers_reduced_motion="reduce")
-        page.wait_text("#headline", "survives 1 more failure")
+        page.wait_text("#headline", "can survive 1 more failure")
         rev = write(page, HOSTILE, HOSTILE)
         wait(lambda: logs(page)[new.name][rev].endswith(", a write, saved, applied"), 30)
         wait(lambda: logs(page)[old.name][rev] == "unknown term, saved, applied", 30)
@@ -261,14 +261,14 @@ def test_a_secured_cluster_wants_a_token(tmp_path: Path, browser: Browser) -> No
         page = browser.open(f"https://{cluster.nodes[0].address}/", prefers_reduced_motion="reduce")
         for attempt in ("wrong", credentials):
             page.wait("document.querySelector('#sign-in').open")
-            assert page.text("#headline") == "Looking for the cluster …"
+            assert page.text("#headline") == "Connecting to the cluster …"
             page.type("#sign-in input", attempt)
             page.click("#sign-in button")
-        page.wait_text("#headline", "survives 1 more failure")
+        page.wait_text("#headline", "can survive 1 more failure")
         rev = write(page, "city", "Oslo")
         page.wait_text("#story tbody", f"applies revision {rev}")
         cluster.nodes[0].kill()
-        page.wait_text("#headline", "One more failure stops all writes.")
+        page.wait_text("#headline", "One more failure will stop writes.")
         assert write(page, "city", "Rome") > rev
         assert not page.complaints
         page.close()

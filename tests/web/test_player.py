@@ -127,7 +127,7 @@ def test_writes_that_are_not_drawn_are_counted_and_not_called_heartbeats(browser
         simulated.run(6.0)
         texts = page.run("[...document.querySelectorAll('#diagram text')].map((one) => one.textContent)")
         drawn = [at for at, text in enumerate(texts) if text.startswith("appends write")]
-        skipped = re.findall(r"(\d+) revisions? not drawn", json.dumps(texts))
+        skipped = re.findall(r"(\d+) revisions? not shown", json.dumps(texts))
         assert skipped and sum(map(int, skipped)) + len(drawn) == len(revs)
         assert "heartbeats" not in str(texts[drawn[0] : drawn[-1]])
 
@@ -171,7 +171,7 @@ def test_a_busy_cluster_shows_only_a_lag_that_is_real(browser: Browser, tmp_path
             simulated.run(0.3)
             return page.text("#facts")
 
-        assert all("none is behind" in facts for facts in [facts_under_load() for _ in range(10)][2:])
+        assert all("no replication lag" in facts for facts in [facts_under_load() for _ in range(10)][2:])
         slow = sim.followers[0]
         sim.node(slow).engine.replica._apply = lambda batch, now: None
-        assert f"{slow} has not applied" in [facts_under_load() for _ in range(5)][-1]
+        assert re.search(rf"{slow} is [\d,]+ revisions? behind", [facts_under_load() for _ in range(5)][-1])

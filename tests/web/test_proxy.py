@@ -67,13 +67,13 @@ def test_the_page_of_the_registry(cluster, browser, end):
 def test_the_page_of_a_node_writes_saves_and_fails_over_through_the_proxy(cluster, browser):
     with proxy(*cluster.nodes) as url, contextlib.closing(browser.open(f"{url}?a#live")) as page:
         page.wait_navigated("/ddb/?a")
-        page.wait_text("#headline", "survives 1 more failure")
+        page.wait_text("#headline", "can survive 1 more failure")
         assert page.run("location.href") == f"{url}/?a#live"
         page.click("#save")
         (saved,) = wait(lambda: list(browser.downloads.glob("*.html")))
         cluster.nodes[0].kill()
         cluster.leader()
-        page.wait_text("#members", "does not answer")
+        page.wait_text("#members", "not responding")
         page.type("#write [name=key]", "k")
         page.type("#write [name=value]", "v")
         page.click("#write button")

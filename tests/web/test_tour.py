@@ -27,15 +27,15 @@ pytestmark = needs_chromium
 STEPS = [
     ("had saved it on disk", "appends write, write, saved, have, committed"),
     ("The leader told the others", "committed, is committed, applied"),
-    ("went back with you", "committed"),
+    ("stepped back too", "committed"),
     ("a no-op", "take over, campaigns, vote for me, you have my vote, leads term, appends no-op"),
     ("connections broke", "goes silent, lost, has no leader"),
     ("won a majority", "may I lead, campaigns, vote for me, you have my vote, leads term"),
     ("its log falls behind", "appends write, have, committed, applied"),
-    ("Nobody leads now", "goes silent, steps down"),
-    ("The write was refused", "write refused"),
+    ("Now there is no leader", "goes silent, steps down"),
+    ("The write was rejected", "write rejected"),
     ("elected a leader", "is back, vote for me, you have my vote, leads term"),
-    ("the logs are equal again", "is back, entries, saved"),
+    ("the logs match again", "is back, entries, saved"),
     ("its messages were lost", "cut off, appends write, write, saved"),
     ("two logs differ", "vote for me, you have my vote, leads term, appends no-op"),
     ("The majority committed", "appends write, have, committed, applied"),
@@ -128,7 +128,7 @@ def test_a_double_click_counts_once_and_a_preparation_is_announced(browser: Brow
         assert not page.run("asked.some(({ request }) => request.do === 'kill')")
         for step in (5, 7, 8, 9, 10, 11, 12, 14, 15):
             assert page.text("#tour h2").startswith(f"Step {step} ")
-            assert ("The button prepares it first." in page.text("#tour")) == (step not in (5, 8, 12))
+            assert ("Click the button to prepare it." in page.text("#tour")) == (step not in (5, 8, 12))
             page.click("#skip")
 
 
@@ -160,7 +160,7 @@ def test_a_reader_takes_the_tour_under_ddb_up_with_one_button(browser: Browser, 
     with Up(tmp_path) as up:
         up.wait_ready()
         page = browser.open(re.findall(r"http://\S+", up.said)[0], *LAPTOP, prefers_reduced_motion="reduce")
-        page.wait_text("#headline", "The cluster survives 1 more failure.", 60)
+        page.wait_text("#headline", "The cluster can survive 1 more failure.", 60)
         page.click("#guide")
         for number, (said, _) in enumerate(STEPS, 1):
             if pictures:
@@ -172,7 +172,7 @@ def test_a_reader_takes_the_tour_under_ddb_up_with_one_button(browser: Browser, 
             if pictures:
                 look(page, picture=Path(pictures, f"{number:02}-done"))
             page.click("#next")
-        page.wait_text("#headline", "The cluster survives 1 more failure.", 60)
+        page.wait_text("#headline", "The cluster can survive 1 more failure.", 60)
         assert not page.complaints
         page.close()
         up.stop()

@@ -114,8 +114,8 @@ def test_free_asks_and_the_holder_learns_of_it(db, page):
     contend(db, "lock", HOSTILE, "second")
     [lease] = db.call({"op": "lease_list", "key": next(iter(db.scan_all("ddb/lock/"))).key})["leases"]
     shows(page, "locks", "Waiters", ["1 (next: second)"])
-    for answer, told in (("no", "Nothing was changed"), ("yes", f"Freed {HOSTILE}.")):
-        page.click("[value=free]")
+    for answer, told in (("no", "Nothing was changed"), ("yes", f"Released {HOSTILE}.")):
+        page.click("[value=release]")
         assert HOSTILE in page.wait_text("#destroy", "<i>hung")
         assert " ".join(WHO_STOPS.split()) in page.text("#destroy").replace("“", "`").replace("”", "`")
         page.click(f"#destroy [value={answer}]")
@@ -129,11 +129,11 @@ def test_free_asks_and_the_holder_learns_of_it(db, page):
 def test_free_ends_only_the_hold_that_it_showed(db, page):
     key, _ = contend(db, "lock", "a", "first")
     shows(page, "locks", "Holder", ["first"])
-    page.click("[value=free]")
+    page.click("[value=release]")
     db.call({"op": "put", "key": key, "value": "later", "lease": grant(db)})
     shows(page, "locks", "Holder", ["later"])
     page.click("#destroy .main")
-    page.wait_text("#work-told", "nothing was freed")
+    page.wait_text("#work-told", "nothing was released")
     assert db.get(key).value == "later"
 
 
@@ -165,7 +165,7 @@ def test_failed_items_are_retried_and_dropped(db, page):
         shows(page, "items", "Value", values)
     shows(page, "items", "Error", [HOSTILE, "full"])
     shows(page, "items", "Worker", ["<b>w"] * 2)
-    assert "rights" not in page.text("#work")
+    assert "permissions" not in page.text("#work")
     page.resize(360, 640)
     assert page.run("document.documentElement.scrollWidth") <= 360
     page.click("[value=retry]")
@@ -186,9 +186,9 @@ def test_jobs_show_whether_they_run_have_died_or_are_overdue(db, page):
         run = {"host": "h", "token": token, "started_at": at, "result": result, "error": name == "c" and HOSTILE}
         db.put(f"ddb/once/{name}/record", {"every_s": 3600.0, "created_at": at, "runs": [run], **more})
     db.put("ddb/once/d/record", {"runs": [None]})
-    shows(page, "jobs", "Result", ["running", "died", f"failed: {HOSTILE}", "The record is damaged."])
-    shows(page, "jobs", "Succeeded", ["never (overdue)", "never", "never (overdue)", ""])
-    shows(page, "jobs", "", ["Free", "", "", ""])
+    shows(page, "jobs", "Result", ["running", "died", f"failed: {HOSTILE}", "The record is corrupt."])
+    shows(page, "jobs", "Last success", ["never (overdue)", "never", "never (overdue)", ""])
+    shows(page, "jobs", "", ["Release", "", "", ""])
 
 
 @pytest.mark.release
@@ -242,15 +242,15 @@ def test_users_see_what_they_may_read_and_repair_what_they_may_write(tmp_path, b
         page.wait("document.querySelector('#sign-in').open")
         page.type("#sign-in input", token)
         page.click("#sign-in button")
-        shows(page, "locks", "", ["", "Free"])
-        page.click("[value=free]")
+        shows(page, "locks", "", ["", "Release"])
+        page.click("[value=release]")
         page.click("#destroy .main")
-        page.wait_text("#work-told", "Freed ab. Its lease could not be revoked")
+        page.wait_text("#work-told", "Released ab. Its lease could not be revoked")
         shows(page, "locks", "Name", ["a"])
-        page.wait_text("#stuck", "1 failed item among those that you may read.")
-        page.wait_text("#jobs", "None. Your rights may hide some.")
+        page.wait_text("#stuck", "1 failed item (your permissions may hide others).")
+        page.wait_text("#jobs", "None. Your permissions may hide some entries.")
         open_items(page, "failed", ["1"])
-        assert "Retry" not in page.text("#items") and "rights" in page.text("#locks")
+        assert "Retry" not in page.text("#items") and "permissions" in page.text("#locks")
         page.close()
 
 
@@ -280,7 +280,7 @@ def test_an_item_that_leaves_its_state_after_the_scan_is_not_shown(db, page):
     page.wait("!!window.release")
     db.call({"op": "queue_retry", "queue": "q", "number": first})
     page.run("release()")
-    assert page.wait_text("#items", "1 left this list").count("Drop") == 1
+    assert page.wait_text("#items", "1 row disappeared").count("Drop") == 1
 
 
 @pytest.mark.slow
@@ -356,13 +356,13 @@ def test_the_header_tells_of_stuck_work_on_any_tab_and_keeps_no_old_claim(db, pa
     fail(db, "q", [1, 2])
     with pytest.raises(ZeroDivisionError):
         db.once("job", lambda: 1 / 0, every_s=0.01)
-    page.wait_text("#top", "2 failed items, 1 failed job, 1 overdue job. See Work")
+    page.wait_text("#top", "2 failed items, 1 failed job, 1 overdue job. Open the Work tab")
     assert page.run(colour) != green
     polls = page.run("Object.defineProperty(document, 'hidden', {value: true, configurable: true}), polls")
     assert page.run(f"{changed}, polls") == polls
     page.run("window.intercept = ({ op }) => op === 'work_status' && { ok: false, error: 'overloaded' }, 0")
     page.run(f"delete document.hidden, {changed}")
-    assert "failed items" not in page.wait_text("#top", "Can't tell")
+    assert "failed items" not in page.wait_text("#top", "currently unavailable")
     stalled = "{ ok: true, waiting: 3, failing: 3, stalled: 1, oldest: 172, oldest_is_exact: true }"
     page.run(f"window.intercept = ({{ op }}) => op === 'work_status' && {stalled}, location.hash = 'work', {changed}")
     page.wait_text("#top", "3 failing items, 1 stalled queue.")
@@ -381,9 +381,9 @@ def test_retry_all_shows_its_progress_or_why_it_was_refused(db, page):
     hold(page, "request.upto")
     page.click("#retry-all")
     page.wait("!!window.release")
-    assert re.match(r"Retried [1-9][\d,]* items of q so far", page.text("#work-told"))
+    assert re.match(r"Retried [1-9][\d,]* items in q so far", page.text("#work-told"))
     assert "Drop" not in page.text("#items")
     page.run("release()")
-    page.wait_text("#work-told", "Retried 3,000 items of q.")
+    page.wait_text("#work-told", "Retried 3,000 items in q.")
     shows(page, "queues", "Waiting", ["3,000"])
     page.wait("stuck.hidden")
