@@ -8,9 +8,6 @@ from __future__ import annotations
 
 import argparse
 import ast
-import functools
-import importlib
-import inspect
 import json
 import re
 import sys
@@ -27,16 +24,13 @@ from ddb.protocol.operations import REGISTRY_TOPICS, TOPICS  # noqa: E402
 from ddb.tools.cli.arguments import TIMEOUT_S, Argument, Command, find  # noqa: E402
 from ddb.tools.cli.formats import ALL_FORMATS  # noqa: E402
 from ddb.tools.cli.help_text import page, wrapped  # noqa: E402
-from tests.compatibility.python_surface import classes_among, exported_by, members_of  # noqa: E402
 
 Lines = Iterator[str]
-
-source_of = functools.cache(inspect.getsource)  # it parses the whole file, and many classes share a base
 
 
 def pages() -> dict[Path, str]:
     """The text of each page, by its path."""
-    makers = {"reference": operations, "python": python, "settings": settings, "metrics": metrics}
+    makers = {"reference": operations, "settings": settings, "metrics": metrics}
     note = "<!-- Generated from the code by bin/reference.py; do not edit. -->"
     made = {REPOSITORY / "docs" / f"{name}.md": "\n".join([note, "", *make()]) for name, make in makers.items()}
     cli = REPOSITORY / "docs" / "cli.md"
@@ -83,110 +77,6 @@ def _operation(entry: dict[str, Any]) -> Lines:
 def _fields(fields: list[dict[str, Any]]) -> Lines:
     rows = [(f"`{one['name']}`{'' if one['required'] else '?'}", one["meaning"]) for one in fields]
     return table(("field", "meaning"), rows)
-
-
-# --- the Python API -------------------------------------------------------------------------------------------------
-
-PYTHON_HEAD = """\
-# Python: all names
-
-This page lists each public function and class with its own documentation. [First steps in Python](client.md) is the
-place to begin.
-
-`ddb.aio` has the same client for asyncio. There you await each method that talks to the cluster, and write `async with`
-and `async for`. In the examples, `db` is a connected client.
-"""
-
-
-def python() -> Lines:
-    """The page with all that the public modules offer."""
-    modules = {name: exported_by(importlib.import_module(name)) for name in ("ddb", "ddb.errors", "ddb.testing")}
-    errors = modules["ddb.errors"] | {name: one for name, one in modules["ddb"].items() if _is_error(one)}
-    own = {name: one for name, one in modules["ddb"].items() if callable(one) and name not in errors}
-    testing = {name: one for name, one in modules["ddb.testing"].items() if one.__module__ == "ddb.testing"}
-    returned = {one.__name__: one for one in classes_among([*own.values()])}
-    sections = {
-        "Functions": {name: one for name, one in own.items() if inspect.isfunction(one)},
-        "The client": {"Client": own["Client"]},
-        "Other classes": {name: one for name, one in returned.items() if name != "Client" and name not in errors},
-        "In ddb.testing": testing,
-    }
-    yield PYTHON_HEAD
-    for title, things in sections.items():
-        yield from (f"- {title}: " + ", ".join(f"[{name}](#{name.lower()})" for name in sorted(things)),)
-    yield from ("- [Errors](#errors)", "")
-    for title, things in sections.items():
-        yield from (f"## {title}", "")
-        for name, thing in sorted(things.items()):
-            yield from (f"### {name}", "")
-            yield from _function(name, thing) if inspect.isfunction(thing) else _class(thing)
-    yield from ("## Errors", "", "All are in `ddb.errors`, and those marked with * also in `ddb`.", "")
-    yield from table(
-        ("error", "is a", "meaning"),
-        (
-            (f"`{name}`{'*' * (name in modules['ddb'])}", _bases(one), " ".join(_text(one).split()))
-            for name, one in sorted(errors.items())
-            if _is_error(one)
-        ),
-    )
-
-
-def _is_error(thing: Any) -> bool:
-    return inspect.isclass(thing) and issubclass(thing, Exception)
-
-
-def _bases(cls: type) -> str:
-    return ", ".join(f"`{base.__name__}`" for base in cls.__bases__)
-
-
-def _text(thing: Any) -> str:
-    """The docstring as Markdown, with its examples in blocks."""
-    return re.sub(r"(?m)^>>> .*(?:\n.+)*", lambda found: f"```\n{found[0]}\n```", inspect.getdoc(thing) or "")
-
-
-def _function(name: str, function: Any) -> Lines:
-    signature = inspect.signature(function)
-    shown = [
-        one.replace(annotation=inspect.Parameter.empty, default=_default(one))
-        for one in signature.parameters.values()
-        if one.name != "self"
-    ]
-    returns = "" if signature.return_annotation in ("None", signature.empty) else f" -> {signature.return_annotation}"
-    yield from ("```", f"{name}{inspect.Signature(shown)}{returns}", "```", "", _text(function), "")
-
-
-def _default(parameter: inspect.Parameter) -> Any:
-    """The default, or `...` for a marker object, whose repr has an address."""
-    return _Dots() if parameter.default is ... or " at 0x" in repr(parameter.default) else parameter.default
-
-
-class _Dots:
-    def __repr__(self) -> str:
-        return "..."
-
-
-def _class(cls: type) -> Lines:
-    members = {name: one for name, one in sorted(members_of(cls).items()) if not name.startswith("__")}
-    methods = {name: getattr(cls, name) for name in members if inspect.isroutine(getattr(cls, name, None))}
-    if cls.__name__ in ("Cluster", "Migration"):  # the only ones that a program makes itself
-        yield from _function(cls.__name__, cls)
-    else:
-        yield from (_text(cls), "")
-    meanings = {f"`{name}`": _meaning(cls, name, one) for name, one in members.items() if name not in methods}
-    if plain := [name for name, meaning in meanings.items() if not meaning]:  # the docstring of the class has those
-        yield from (f"Attributes: {', '.join(plain)}.", "")
-    yield from table(("attribute", "meaning"), [row for row in meanings.items() if row[1]])
-    for name, method in methods.items():
-        yield from (f"#### {cls.__name__}.{name}", "", *_function(name, method))
-
-
-def _meaning(cls: type, name: str, member: Any) -> str:
-    """The docstring of a property, or the comment beside an attribute."""
-    if isinstance(member, property):
-        return " ".join(_text(member).split())
-    source = "".join(source_of(base) for base in cls.__mro__ if base.__module__.startswith("ddb"))
-    found = re.search(rf"(?m)^ +(?:self\.)?{name}(?::| =).*  # (.*)$", source)
-    return found[1] if found else ""
 
 
 # --- the commands and the servers -----------------------------------------------------------------------------------

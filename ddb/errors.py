@@ -233,7 +233,7 @@ class Removed(Fatal):
 
 
 class Superseded(Fatal):
-    """The cluster has moved on without this node's data. The process sets the data aside, and restarts as a new
+    """The cluster has moved on without this node's data. The process sets the data aside and restarts as a new
     member."""
 
 
@@ -242,6 +242,6 @@ BY_CODE: dict[str, type[DdbError]] = {cls.code: cls for cls in DdbError.__subcla
 
 
 def invariant(condition: object, rule: str) -> None:
-    """Raise InvariantError with the `rule` if `condition` does not hold, also under `python -O`."""
+    """Raise `InvariantError` with the message `rule` if `condition` is false, even under `python -O`."""
     if not condition:
         raise InvariantError(rule)

@@ -60,7 +60,7 @@ def test_the_bytecode_is_for_one_python_and_the_sources_for_all(tmp_path: Path, 
     assert done.stdout == f"{tmp_path}/renamed/ddb/__init__.{'pyc' if is_same_python else 'py'} def class\n", (
         done.stderr
     )
-    assert 'raise BadRequest("No server is named' in done.stderr
+    assert 'raise BadRequest("No server specified' in done.stderr
 
 
 @pytest.mark.slow

@@ -117,9 +117,9 @@ def test_the_reference_is_up_to_date() -> None:
 
 
 def test_the_reference_has_every_name_that_python_programs_can_import() -> None:
-    text = (REPOSITORY / "docs" / "python.md").read_text(encoding="utf-8")
+    text = "".join(page.read_text(encoding="utf-8") for page in REPOSITORY.glob("docs/python*.md"))
     for name in {*ddb.__all__} - {"aio", "__version__"}:
-        assert re.search(rf"^(### {name}$|\| `{name}`)", text, re.MULTILINE), name
+        assert re.search(rf"^\.\. auto\w+:: ddb\.{name}$", text, re.MULTILINE), name
 
 
 def test_each_guarantee_names_a_test_that_exists() -> None:

@@ -60,7 +60,7 @@ def test_status_warns_of_a_turn_that_was_longer_than_the_election_timeout(tmp_pa
         assert node.service.status.warnings() == []
         node.system.loop.longest_turn_s = 3.21
         (warning,) = node.service.status.warnings()
-        assert "n1 was once busy for 3.2 s" in warning and "0.75 s" in warning
+        assert "n1 was blocked for 3.2 s" in warning and "0.75 s" in warning
     finally:
         node.close()
 

@@ -208,7 +208,7 @@ def test_members_of_one_name_are_told_apart_by_id_and_address() -> None:
     raft.change(raft.config.with_member(a).with_member(b), 0)
     sim.cluster.ask({"op": "member_remove", "name": "twin"}, done=replies.append)
     sim.wait(lambda: replies)
-    assert "Several members are called 'twin': a at a:1 and b at b:1. Give the id of one." in str(replies[0])
+    assert "Several members are called 'twin': a at a:1 and b at b:1. Specify an id instead." in str(replies[0])
 
 
 def test_a_spare_is_not_promoted_by_hand_if_that_helps_nobody() -> None:
@@ -220,7 +220,7 @@ def test_a_spare_is_not_promoted_by_hand_if_that_helps_nobody() -> None:
     replies: list[Any] = []
     sim.cluster.ask({"op": "member_promote", "name": "n4"}, done=replies.append)
     sim.wait(lambda: replies)
-    assert "4 voters survive no more failures than 3" in str(replies[0])
+    assert "4 voters tolerate no more failures than 3" in str(replies[0])
 
 
 def test_a_newcomer_that_says_a_wrong_address_is_named_in_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -32,7 +32,11 @@ client adds this advice, because nodes of all versions must word these errors id
 
 class Condition(TypedDict, total=False):
     """A condition for `if_`, such as `{"rev": 12}`, `{"key": "a", "exists": False}`,
-    `{"key": "n", "op": "<", "value": 5}` or `{"prefix": "jobs/", "count": 0}`."""
+    `{"key": "n", "op": "<", "value": 5}` or `{"prefix": "jobs/", "count": 0}`.
+
+    The fields are `key`, `prefix`, `start`, `end`, `count`, `op`, `rev`, `version`, `value` and `exists`.
+    See docs/protocol-data.md for their meanings.
+    """
 
     key: str
     prefix: str
@@ -138,7 +142,7 @@ def ranged(
 
 
 def next_page(request: Mapping[str, Any], last_key: str) -> dict[str, Any]:
-    """The scan `request` for the rest of its range, after `last_key`."""
+    """Return a copy of the scan `request` that continues after `last_key`."""
     return {**request, **({"end": last_key} if request.get("reverse") else {"start": last_key + "\0"})}
 
 

@@ -111,5 +111,5 @@ export const count = (n, one) => `${number(n)} ${one}${n === 1 ? "" : "s"}`;
 
 // As in tools/cli/console.py.
 export const WHO_STOPS =
-  "Python code that loses its lock or item is not interrupted: it keeps running unless it checks for the loss. " +
-  "“ddb lock”, “elect”, “once” and “queue work” kill their command within their --ttl, unless they are frozen.";
+  "A Python program that loses its lock or queue item keeps running unless it checks for the loss. " +
+  "“ddb lock”, “elect”, “once” and “queue work” kill their command within --ttl, unless ddb itself is suspended.";

@@ -161,7 +161,7 @@ def test_a_handler_that_exits_lets_the_code_after_the_worker_run(run, handler, r
 )
 @pytest.mark.parametrize("has_remedy", [True, False])
 def test_the_upgrade_guide_protects_the_code_after_the_worker_from_a_handler(run, has_remedy, action, error):
-    page = (REPOSITORY / "docs/upgrade.md").read_text(encoding="utf-8")
+    page = (REPOSITORY / "docs/upgrade-notes.md").read_text(encoding="utf-8")
     (remedy,) = (block for _, block in blocks(page, "py") if "queue.work" in block)
     work = textwrap.indent(remedy, " " * 12).strip() if has_remedy else "await queue.work(send)"
     source = f"""

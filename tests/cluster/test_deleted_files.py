@@ -68,7 +68,7 @@ class Writes:
         assert {key: self.node.ask(op="get", key=key).get("value") for key in self.acknowledged} == self.acknowledged
 
 
-def warns(node: NodeServer, words: str = "has saved its data") -> bool:
+def warns(node: NodeServer, words: str = "saved its data") -> bool:
     return any(words in warning for warning in node.status()["warnings"])
 
 
@@ -112,7 +112,7 @@ def test_a_deleted_file_without_data_interrupts_nothing(tmp_path: Path) -> None:
         happen(node, "rm lock ballast ddb.sock")
         wait(lambda: warns(node, "deleted ballast and ddb.sock"))
         with pytest.raises(BlockingIOError):
-            wait(lambda: "locked it again" in node.log)
+            wait(lambda: "reacquired the lock" in node.log)
             Disk().lock(node.directory / "lock")
         assert "shutting down" not in node.log
 
@@ -125,7 +125,7 @@ def test_a_stop_right_after_the_accident_loses_nothing(tmp_path: Path, script: s
         assert node.wait_ended() == 0
         said = node.log
         writes.check_after_restart()
-        assert "has written its files again" in said
+        assert "has recreated its files" in said
 
 
 @pytest.mark.slow
@@ -269,7 +269,7 @@ def test_a_node_that_has_no_space_for_its_files_waits_for_some(small: Small) -> 
     disks[node.name].fill()
     happen(node, "mv state.db renamed")
     size_bytes = (node.directory / "renamed").stat().st_size
-    wait(lambda: "There is no space to save" in node.log)
+    wait(lambda: "No space left to save" in node.log)
     disks[node.name].free()
     wait(lambda: warns(node))
     writes.check_after_restart()
@@ -288,7 +288,7 @@ def test_a_secured_cluster_survives_the_same_accident_on_all_hosts(tmp_path: Pat
         happen(registry, "rm *.json *.pem")
         for node in cluster.nodes:
             happen(node, f"{ACCIDENTS[accident]}; rm *.json *.pem")
-        wait(lambda: writes.put() and all(warns(node, f"{node.name} has saved") for node in cluster.nodes))
+        wait(lambda: writes.put() and all(warns(node, f"{node.name} saved") for node in cluster.nodes))
         wait(lambda: "registry.json. The registry has recreated it" in registry.log)
         cluster.close()
         cluster.start()

@@ -288,7 +288,7 @@ def test_a_ballast_that_would_fill_the_disk_stays_small(small: Small, mib: int) 
     node.restart()
     assert cluster.leader().ask(op="put", key="k", value=1)["ok"]
     assert shutil.disk_usage(node.directory).free > 64 << 20
-    assert f"{mib:,} MiB would fill the disk of n1, so it reserves 32 MiB" in str(node.status()["warnings"])
+    assert f"{mib:,} MiB would fill the disk on n1, so only 32 MiB is" in str(node.status()["warnings"])
 
 
 @pytest.mark.slow

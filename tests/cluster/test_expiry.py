@@ -39,7 +39,7 @@ def test_python_sets_and_reads_the_time(source):
     assert times(source) == {**dict.fromkeys(["put", "incr", "pipe/put", "pipe/incr", "tx"], HOUR), "permanent": None}
     assert source.history(key="put").changes[-1].ttl_s == HOUR
     for wrong in (0, "5", object(), float("inf")):
-        with pytest.raises(library.BadRequest, match="`ttl_s` is"):
+        with pytest.raises(library.BadRequest, match=r"`ttl_s` (is|must be)"):
             source.put("wrong", 1, ttl_s=wrong)
 
 

@@ -75,7 +75,7 @@ def test_a_node_whose_log_fails_ends_and_takes_nothing_with_it(
     with judged(three, tmp_path) as load:
         node = three.leader() if role == "leader" else three.followers()[0]
         disks[node.name].order(f"{call} /log/ errno {errno.EIO}")
-        ended(node, "log can't be written any more", "Input/output error")
+        ended(node, "not write to the log", "Input/output error")
         load.wait_for(20, since_s=time.monotonic())
         disks[node.name].mend()
         node.start()
@@ -92,7 +92,7 @@ def test_when_every_disk_fails_at_once_nothing_acknowledged_is_lost(failing: Fai
             if node.alive:
                 node.kill()  # it waits for the others with nothing to write, and can't find out
             else:
-                ended(node, "log can't be written any more")
+                ended(node, "not write to the log")
         for disk in disks.values():
             disk.mend()
         three.start_nodes()

@@ -70,7 +70,7 @@ def test_a_node_without_a_majority_says_that_it_runs_and_no_more(tmp_path: Path)
         for token in ("new", "removed", "limited", "nobody"):
             assert get("/metrics", token) == (200, LEADERLESS_METRICS)
             status, body = get("/status", token)
-            assert status == 503 and f"{node.address} runs, but has no leader" in json.loads(body)["message"]
+            assert status == 503 and f"{node.address} is running but has no leader" in json.loads(body)["message"]
             assert json.loads(get("/kv/secret?read=stale&timeout=0.05", token)[1])["error"] == "no_leader"
 
         cluster.start_nodes()

@@ -74,7 +74,7 @@ def test_a_node_goes_on_and_ends_while_sqlite3_has_its_snapshot_open(cluster: Cl
     with closing(sqlite3.connect(node.directory / "state.db", isolation_level=None)) as other:
         other.execute("BEGIN IMMEDIATE")
         refused = node.ask(op="snapshot")
-        assert refused["error"] == "read_only" and "Another program writes" in refused["message"]
+        assert refused["error"] == "read_only" and "locked by another program" in refused["message"]
         assert node.ask(op="put", key="k", value=2)["ok"]
         other.execute("ROLLBACK")
         other.execute("BEGIN")

@@ -181,7 +181,7 @@ def test_a_follower_whose_checkpoints_stand_still_stops_applying_and_catches_up_
             rev = done(leader, op="put", key=f"k{n}", value=LARGE[: MIB // 16])["rev"]
             wait(lambda rev=rev: slow.status(PATIENCE_S)["log"]["commit"] >= rev, PATIENCE_S)
         status = slow.status(PATIENCE_S)
-        assert status["keys"] < 10 and any("falls behind" in warning for warning in status["warnings"])
+        assert status["keys"] < 10 and any("is falling behind" in warning for warning in status["warnings"])
     assert done(slow, op="count", prefix="k")["count"] == 10
 
 

@@ -107,7 +107,7 @@ def test_status_and_doctor_at_a_unix_socket_tell_what_that_node_knows(cluster: C
     leader, *others = cluster.leader(), *cluster.followers()
     for node in (leader, others[0]):
         closed = ", ".join(sorted(other.name for other in cluster.nodes if other is not node))
-        hint = f"Without credentials, {closed} can't be asked. This status comes from {node.name}."
+        hint = f"Credentials are required to query {closed}, so this status comes from {node.name}."
         status = processes.run("ddb.tools.cli.main", "--server", node.socket, "status")
         assert status.returncode == 0 and hint in status.stderr.decode()
         rows = [line.split()[:2] for line in status.stdout.decode().splitlines()[1:4]]
@@ -154,7 +154,7 @@ def test_strangers_and_impostors_are_refused_with_a_sentence(cluster: Cluster) -
             assert f"requires the certificate of node {ids[other]}" in refusal(cluster.registry, context, request)
     assert "only allowed locally" in refusal(cluster.registry, certificate_of(third), {"op": "invite"})
     for context in (known, certificate_of(third)):  # a member's certificate gives no right to the data
-        assert "Say first who you are" in refusal(leader, context, {"op": "get", "key": "a"})
+        assert "Authentication required" in refusal(leader, context, {"op": "get", "key": "a"})
     assert cluster.find_leader() is leader
 
 
@@ -171,7 +171,7 @@ def test_a_node_without_a_code_ends_and_one_that_can_not_listen_keeps_its_code(
     ended = processes.run(
         "ddb.node", "-ra", registry, "--port", taken, "--data-dir", tmp_path / "b", "--join", code
     )  # fmt: skip
-    assert ended.returncode == 1 and b"Nothing can listen" in ended.stderr
+    assert ended.returncode == 1 and b"Could not listen" in ended.stderr
     assert own_certificate(tmp_path / "b", parse_address(registry), code, "another", ["localhost"])
 
 
@@ -234,8 +234,8 @@ def test_a_copied_node_that_was_removed_stays_out_while_its_original_goes_on(clu
 
 @pytest.mark.slow
 def test_only_a_removal_explains_how_to_remove_a_machine_that_is_no_member(cluster: Cluster) -> None:
-    assert "removed by its id" in cluster.leader().ask(op="member_remove", name="n99")["message"]
-    assert "removed" not in cluster.leader().ask(op="member_promote", name="n99")["message"]
+    assert "specify its id" in cluster.leader().ask(op="member_remove", name="n99")["message"]
+    assert "remove" not in cluster.leader().ask(op="member_promote", name="n99")["message"]
 
 
 @pytest.mark.slow

@@ -144,19 +144,19 @@ def test_every_option_of_a_node_has_a_keyword_that_reaches_it(start: Start, chil
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ({"port": 70000}, "`port` can't be used: '70000' is not an integer from 0 to 65535"),
-        ({"expect": 3}, "`expect` needs a `registry`"),
+        ({"port": 70000}, "Invalid value for `port`: '70000' is not an integer from 0 to 65535"),
+        ({"expect": 3}, "`expect` requires a `registry`"),
         ({"timeout_s": None}, "`timeout_s` must be"),
-        ({"expect": True}, "`expect` can't be used: 'True' is not an integer"),
+        ({"expect": True}, "Invalid value for `expect`: 'True' is not an integer"),
         ({"election": "paxos"}, "'paxos': must be bully or raft"),
-        ({"registry": "host:port"}, "`registry` can't be used"),
-        ({"name": "two words"}, "`name` can't be used"),
+        ({"registry": "host:port"}, "Invalid value for `registry`"),
+        ({"name": "two words"}, "Invalid value for `name`"),
         ({"allow_hosts": ["http://a"]}, "is not a host name"),
-        ({"insecure": "no"}, "'no' is not True or False"),
+        ({"insecure": "no"}, "must be True or False, not 'no'"),
         ({"timeout_s": float("nan")}, "`timeout_s` must be"),
         ({"join": Path("code")}, "`join` must be a string"),
-        ({"data_dir": ""}, "'' is not a path"),
-        ({"data_dir": "a\0b"}, "is not a path"),
+        ({"data_dir": ""}, "'' is not a valid path"),
+        ({"data_dir": "a\0b"}, "is not a valid path"),
     ],
 )
 def test_a_wrong_option_is_refused_before_anything_is_created(
@@ -168,13 +168,13 @@ def test_a_wrong_option_is_refused_before_anything_is_created(
 
 
 def test_a_misspelt_option_is_a_type_error(start: Start) -> None:
-    with pytest.raises(TypeError, match="'cache' is not an option"):
+    with pytest.raises(TypeError, match="Unknown option 'cache'"):
         start(cache=1)
 
 
 def test_a_directory_with_other_files_is_refused_and_gets_no_log(start: Start, tmp_path: Path) -> None:
     (tmp_path / "notes").touch()
-    with pytest.raises(ddb.StartupError, match="holds other files, such as notes"):
+    with pytest.raises(ddb.StartupError, match="unrelated files, such as notes"):
         start(".")
     with pytest.raises(ddb.StartupError, match="can't be used"):
         start("notes/data")
@@ -185,17 +185,17 @@ def test_a_directory_with_other_files_is_refused_and_gets_no_log(start: Start, t
 def test_a_busy_port_a_directory_in_use_and_damaged_data_raise_the_message_of_the_node(start: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy, pytest.raises(ddb.StartupError) as raised:
         start(port=busy.getsockname()[1])
-    assert re.fullmatch(r"The node did not start: Nothing can listen at .* \(its log: .*ddb.log\)", str(raised.value))
+    assert re.fullmatch(r"The node did not start: Could not listen on .* \(its log: .*ddb.log\)", str(raised.value))
 
     node = start()
-    with pytest.raises(ddb.StartupError, match=f"this program has started earlier .* at {node.address}, or call"):
+    with pytest.raises(ddb.StartupError, match=f"this program started earlier .* at {node.address}, or call"):
         start("./data/../data")
     assert ask(node.address, PATIENCE_S, op="ready")["ok"]
     node.stop(0)
 
     for segment in (node.data_dir / "log").iterdir():
         segment.unlink()
-    with pytest.raises(ddb.StartupError, match=r"did not start: The log of .* is missing"):
+    with pytest.raises(ddb.StartupError, match=r"did not start: The log in .* is missing"):
         start()
 
 
@@ -206,7 +206,7 @@ def test_a_program_brings_up_its_whole_cluster_again_and_again(start: Start, sec
     for visit in (1, 2):
         with ddb.start_registry("the registry", secure=secure, timeout_s=PATIENCE_S) as registry:
             addresses.add(registry.address)
-            with pytest.raises(ddb.StartupError, match="in use by the registry that this program has started"):
+            with pytest.raises(ddb.StartupError, match="in use by a registry that this program started"):
                 ddb.start_registry("the registry")
             code = registry.invite(2) if secure and visit == 1 else None
             nodes = [start(name, registry.address, join=code, expect=2) for name in "ab"]
@@ -223,7 +223,7 @@ def test_a_program_brings_up_its_whole_cluster_again_and_again(start: Start, sec
 def test_a_registry_that_can_not_start_says_why(start: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy, pytest.raises(ddb.StartupError) as raised:
         ddb.start_registry("registry", port=busy.getsockname()[1], timeout_s=PATIENCE_S)
-    assert re.match(r"The registry did not start: .*Nothing can listen at", str(raised.value))
+    assert re.match(r"The registry did not start: .*Could not listen on", str(raised.value))
     for wrong in ({"port": "x"}, {"secure": "no"}, {"insecure": "no"}, {"timeout_s": 0}):
         with pytest.raises(ddb.StartupError, match=f"`{next(iter(wrong))}`"):
             ddb.start_registry("other", **wrong)
@@ -272,7 +272,7 @@ def test_ctrl_c_during_the_start_leaves_no_process(start: Start, children: list[
 
 def test_a_frozen_application_does_not_start_itself_again(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "frozen", True, raising=False)
-    with pytest.raises(ddb.StartupError, match="needs a Python interpreter"):
+    with pytest.raises(ddb.StartupError, match="is not a Python interpreter"):
         start()
 
 

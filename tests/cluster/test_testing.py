@@ -171,7 +171,7 @@ def test_a_killed_node_keeps_its_port_and_says_why_it_does_not_come_back() -> No
         address = ("127.0.0.1", int(node.address.rpartition(":")[2]))
         with socket.socket() as other, pytest.raises(OSError, match="in use"):
             other.bind(address)
-        with socket.create_server(address), pytest.raises(StartupError, match=r"n1 did not come back: .*in use"):
+        with socket.create_server(address), pytest.raises(StartupError, match=r"n1 did not recover: .*in use"):
             node.restart()
         assert node.fault == "killed"
 
@@ -212,7 +212,7 @@ def test_a_start_that_fails_says_why_and_leaves_nothing(monkeypatch: pytest.Monk
         Cluster(election="vote")
     command = local_cluster.server_command
     monkeypatch.setattr(local_cluster, "server_command", lambda *words: command(*words, "--wrong"))
-    with pytest.raises(StartupError, match=r"(?s)The end of registry's log:.*--wrong") as raised:
+    with pytest.raises(StartupError, match=r"(?s)Last lines of registry's log:.*--wrong") as raised:
         Cluster()
     assert not list(tmp_path.iterdir()) and str(tmp_path) not in str(raised.value)
 
@@ -224,7 +224,7 @@ def test_a_cluster_that_is_not_ready_in_time_quotes_its_logs(monkeypatch: pytest
     monkeypatch.setattr(
         local_cluster, "_await_ready", lambda settings, nodes: await_ready(replace(settings, ready_timeout_s=0), nodes)
     )
-    with pytest.raises(StartupError, match=r"(?s)not ready.*The end of n1's log:.*INFO") as raised:
+    with pytest.raises(StartupError, match=r"(?s)not ready.*Last lines of n1's log:.*INFO") as raised:
         Cluster()
     assert ".out" not in str(raised.value)
 

@@ -176,7 +176,9 @@ def test_nodes_of_4_0_0_are_refused_until_they_are_upgraded_too(cluster: Callabl
 
     def warnings() -> list[str]:
         found = [warning for status in three.statuses().values() for warning in status["warnings"]]
-        return [warning for warning in found if " was once busy " not in warning]  # a pause of the machine causes that
+        return [
+            warning for warning in found if " was blocked for " not in warning
+        ]  # a pause of the machine causes that
 
     wait(lambda: not warnings(), what="no warning is left")
 

@@ -23,6 +23,7 @@ NOT_PROVOKED = "where a session keeps|The log has a|There is (a|no) user"
 def refused_writes(full_lease):
     yield {"op": "incr", "key": NAME}
     yield {"op": "incr", "key": "huge"}
+    yield {"op": "incr", "key": "many/1", "by": 10**4300 - 1}
     yield {"op": "batch", "ops": [{"op": "put", "key": "a", "value": 1}, {"op": "incr", "key": NAME}]}
     yield {"op": "put", "key": "a", "value": 1, "lease": 2**50}
     yield {"op": "put", "key": "a", "value": 1, "lease": full_lease}

@@ -241,8 +241,8 @@ def test_doctor_checks_what_a_user_may_see(cluster: Cluster, tmp_path: Path, rig
     file = str(tmp_path / "low.ddb")
     command(cluster, "add", "low", "--file", file, *right)
     found = processes.ddb(cluster.nodes[0].address, "doctor", DDB_CREDENTIALS=file)
-    assert (found.returncode, found.stderr) == (1, "") and found.stdout.count("an administrator may find more.") == 1
-    assert "does not show" not in found.stdout and "has a record of a backup" in found.stdout
+    assert (found.returncode, found.stderr) == (1, "") and found.stdout.count("an administrator's credentials.") == 1
+    assert "metrics are unavailable" not in found.stdout and "has a record of a backup" in found.stdout
     command(cluster, "remove", "low")
 
 

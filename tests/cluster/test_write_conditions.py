@@ -61,7 +61,10 @@ def test_a_misnamed_condition_or_branch_is_refused_with_ddbs_word(alone: Cluster
     for request, name, word in MISNAMED:
         for reply in in_each_dialect(alone.addresses, request):
             assert reply.get("error") == "bad_request", request
-            assert f"`{name}` has no effect" in reply["message"] and f" is `{word}`" in reply["message"]
+            assert (
+                f"`{name}` is not supported" in reply["message"]
+                and f" `{word}`" in reply["message"].partition("done.")[2]
+            )
     assert talk.ask(op="get", key=KEY)["rev"] == rev
 
 

@@ -155,7 +155,8 @@ def _of_parameters(address: str, route: str) -> Iterator[str]:
 
     def outcome(query: str) -> object:
         response = _response(address, route + query)
-        if b"in the query has no effect" in response.body:  # refused as a misnamed condition, or as a typo
+        # Refused as a misnamed condition, or as a typo. Releases up to 5.5.0 use the first wording.
+        if b"in the query has no effect" in response.body or b"in the query is not supported" in response.body:
             return without
         listed = response.json if route in ("GET /kv", "GET /history") else {}
         found = listed.get("items", listed.get("changes", ()))

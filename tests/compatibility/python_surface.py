@@ -26,7 +26,7 @@ from types import ModuleType
 from typing import Any, TypeVar
 
 MODULES = ("ddb", "ddb.aio", "ddb.client", "ddb.errors", "ddb.testing")
-"""The public modules, as docs/client-details.md names them."""
+"""The public modules, as docs/python.md names them."""
 
 INTERNAL = {
     # The parts of the client call these on each other, mostly with objects of internal modules.

@@ -254,15 +254,15 @@ def execute(sql: str) -> Callable[[Path], None]:
 
 
 DAMAGE = {
-    "no valid record begins here": change_log,
-    "no leader has replaced what it lost": leave_in_doubt,
+    "invalid record": change_log,
+    "never restored from a leader": leave_in_doubt,
     "is missing": lambda data: shutil.rmtree(data / "log"),
-    "row of 'a/once' is not what was written": execute("UPDATE kv SET value = '1' WHERE key = 'a/once'"),
-    "its rows are not the": execute("DELETE FROM kv WHERE key = 'a/once'"),
+    "'a/once' failed its integrity check": execute("UPDATE kv SET value = '1' WHERE key = 'a/once'"),
+    "digest mismatch": execute("DELETE FROM kv WHERE key = 'a/once'"),
     "record 'lease/": execute("UPDATE ledger SET value = '1' WHERE name LIKE 'lease/%'"),
-    "what it tells of the revisions": execute("UPDATE history SET changes = changes || '1'"),
-    "its history is not the": execute("DELETE FROM history"),
-    "checksum of its table meta": execute("UPDATE meta SET value = '1' WHERE name = 'applied'"),
+    "the history of revisions": execute("UPDATE history SET changes = changes || '1'"),
+    "history checksum mismatch": execute("DELETE FROM history"),
+    "mismatch in the meta table": execute("UPDATE meta SET value = '1' WHERE name = 'applied'"),
     "not a database": lambda data: (data / "state.db").write_bytes(b"x" * 4096),
 }
 
@@ -275,7 +275,7 @@ def test_damaged_data_is_refused_and_stays_as_it_is(data: Path, cause: str) -> N
 
     DAMAGE[cause](data)
     damaged = files()
-    with pytest.raises(StartupError, match=f"{re.escape(cause)}.* was not migrated.* joins as a new member"):
+    with pytest.raises(StartupError, match=f"{re.escape(cause)}.* was not migrated.* join as a new member"):
         migrate(data)
     assert files() == damaged
 

@@ -14,7 +14,6 @@ from typing import Any
 import pytest
 
 import ddb
-from ddb.client import recipes
 from ddb.client.aio import operations
 from ddb.client.runtime import aio as aio_runtime
 from tests.compatibility import python_surface
@@ -52,7 +51,7 @@ BREAKS: dict[str, Callable[[pytest.MonkeyPatch], None]] = {
     "aio.Client.snapshot()": lambda patch: patch.delattr(operations.Operations, "snapshot"),
     "aio.Client.log(from_, limit)": lambda patch: patch.setattr(operations.Operations, "log", swapped),
     "aio.Client.__aiter__": lambda patch: patch.delattr(aio_runtime.Dictionary, "__aiter__"),
-    "Client.lock(wait_s=)": lambda patch: patch.setattr(recipes.Options, "__annotations__", {"value": Any}),
+    "Client.lock(wait_s=)": lambda patch: patch.setattr(ddb.Client, "lock", ddb.Client.party),
     "Client.lock(ttl_s=10.0)": lambda patch: patch.setattr(ddb.Client.lock.__wrapped__, "__defaults__", (5.0,)),
     "Client.lock(name)": lambda patch: patch.setattr(ddb.Client.lock.__wrapped__, "__defaults__", None),
     "Task.guard": lambda patch: patch.delattr(ddb.Task, "guard"),
@@ -71,5 +70,5 @@ def test_a_change_that_breaks_programs_is_noticed(monkeypatch: pytest.MonkeyPatc
 
 
 def test_the_documentation_names_the_public_modules() -> None:
-    text = (processes.REPOSITORY / "docs/client-details.md").read_text(encoding="utf-8")
+    text = (processes.REPOSITORY / "docs/python.md").read_text(encoding="utf-8")
     assert tuple(re.findall(r"^\| `(ddb[\w.]*)` \|", text, re.MULTILINE)) == python_surface.MODULES

@@ -75,7 +75,7 @@ def test_an_object_of_5_1_0_gets_lists_for_tuples_until_it_is_converted(client, 
         return pool.read().notes[-1][1]
 
     old("pool.call(Pool.mark, 'done', (1, 2))")
-    assert last_pair(1) == [1, 2] and "migrate this object of ddb 5.1.0" in caplog.text
+    assert last_pair(1) == [1, 2] and "migrate this ddb 5.1.0 object" in caplog.text
     assert old("print(pool.read().notes)") == "[[False, [1, 2]], [False, [1, 2]]]"
     assert last_pair(2, ddb.Migration(1)) == [1, 2]
     assert last_pair(3, ddb.Migration(2, convert=lambda state: state)) == (1, 2)

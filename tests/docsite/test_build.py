@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from docsite.libraries import LIBRARIES
 from docsite.links import Page
-from docsite.mermaid import VERSION
 from tests.support.processes import REPOSITORY
 
 TABLE = "\n\n| a | b |\n|---|---|\n"
@@ -42,7 +42,8 @@ def failure(root: Path) -> str:
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     root = tmp_path_factory.mktemp("a checkout")
-    for name, text in {**FILES, f"build/mermaid-{VERSION}/mermaid.min.js": ""}.items():
+    cached = {f"build/{name}-{version}/{Path(script).name}": "" for name, (version, script, _) in LIBRARIES.items()}
+    for name, text in (FILES | cached).items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text, errors="surrogateescape")
     result = build(root)
@@ -132,5 +133,5 @@ def test_a_missing_or_failing_npm_is_explained_and_nothing_is_cached(root: Path)
     (root / "bin").mkdir()
     (root / "bin/npm").write_text("#!/bin/sh\nexit 1\n")
     (root / "bin/npm").chmod(0o755)
-    assert "could not download Mermaid" in failure(root)
+    assert "could not download mermaid" in failure(root)
     assert list((root / "build").iterdir()) == []

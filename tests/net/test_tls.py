@@ -158,7 +158,7 @@ def test_a_client_that_sends_many_records_without_data_is_ended(
 
 
 def test_a_machine_that_is_at_the_address_of_another_is_named(server: Running, issuer: Issuer) -> None:
-    with server.connect() as client, pytest.raises(ConnectionAbortedError, match="registry answers there, not node 7"):
+    with server.connect() as client, pytest.raises(ConnectionAbortedError, match="belongs to registry, not node 7"):
         issuer.certificate.dial(client, "node 7")
 
 
@@ -196,7 +196,7 @@ def test_a_machine_that_dials_says_why_the_handshake_failed(issuer: Issuer, said
 
 def test_a_machine_refuses_a_server_of_another_authority(server: Running, tmp_path: Path) -> None:
     stranger = Issuer(tmp_path, ["127.0.0.1"], Authority.new())
-    with pytest.raises(ConnectionAbortedError, match="not from the authority of this cluster"):
+    with pytest.raises(ConnectionAbortedError, match="not from the authority that this cluster trusts"):
         stranger.certificate.dial(server.connect(), "registry")
     wait(lambda: is_alone(server), TIMEOUT_S)
 

@@ -124,7 +124,7 @@ def test_a_traceback_has_the_lines_of_the_old_file(installed):
     with installed.running("-c", code) as program:
         assert program.stdout.readline() == "kept\n"
         installed.replace()
-        assert 'raise BadRequest("No server is named' in program.communicate("\n", HANG_S)[0]
+        assert 'raise BadRequest("No server specified' in program.communicate("\n", HANG_S)[0]
 
 
 @pytest.mark.slow

@@ -103,4 +103,4 @@ def test_the_last_line_says_why_a_server_has_ended(tmp_path: Path, module: str) 
     with socket.create_server(("127.0.0.1", 0)) as taken:
         argv = [sys.executable, "-m", module, "--port", str(taken.getsockname()[1])]
         done = subprocess.run(argv, cwd=tmp_path, env=environment(), capture_output=True, text=True, timeout=60)
-    assert done.returncode == 1 and "Nothing can listen at" in done.stderr.splitlines()[-1]
+    assert done.returncode == 1 and "Could not listen on" in done.stderr.splitlines()[-1]

@@ -99,10 +99,10 @@ def test_a_registry_counts_its_nodes_and_a_front_waits_for_them(manager, tmp_pat
             assert "STATUS=0 nodes registered" in manager.lines()
             of_front.wait_for("READY=1")
             assert front.send("GET", "/v1/status/leader").status == 200
-            of_front.wait_for(r"STATUS=waits for the cluster\. .+")
+            of_front.wait_for(r"STATUS=waiting for the cluster\. .+")
             node.start()
             manager.wait_for("STATUS=1 node registered")
-            of_front.wait_for("STATUS=serves Consul's API")
+            of_front.wait_for("STATUS=serving the Consul API")
 
 
 def test_a_node_that_fails_to_start_is_never_ready(manager, tmp_path):

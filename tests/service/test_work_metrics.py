@@ -103,5 +103,5 @@ def test_a_name_appears_only_for_a_user_who_may_read_it(cluster, tmp_path, capsy
                 with pytest.raises(Forbidden):
                     db.call(request)
     for command in ("queue", "once", "locks", "doctor"):
-        assert "Your rights may hide" in str(run(file, command)) and "Your rights" not in str(run(admin, command))
+        assert "may be hidden" in str(run(file, command)) and "may be hidden" not in str(run(admin, command))
         assert json.loads(run(file, command, "--json").out)["partial"] is True

@@ -108,7 +108,7 @@ def test_the_documents_name_the_oldest_sqlite(document: str) -> None:
 @pytest.mark.slow
 def test_the_simulator_says_in_a_line_that_it_needs_serialize() -> None:
     done = with_sqlite("sqlite3.Connection = type('Connection', (), {}); sqlite3.connect = None", "sim")
-    assert done.returncode == 1 and done.stderr.count("\n") == 1 and "needs `serialize`" in done.stderr
+    assert done.returncode == 1 and done.stderr.count("\n") == 1 and "requires `serialize`" in done.stderr
 
 
 # -------------------------------------------------------------------- damage

@@ -28,7 +28,7 @@ class Barrier(Holdable):
 
     def __init__(self, db: Core, name: str, ttl_s: float | None = None) -> None:
         super().__init__(db, name)
-        self.ttl_s = ttl_s
+        self.ttl_s = ttl_s  #: The TTL of the holder's lease in seconds, or None.
 
     def hold(self) -> Coroutine[Any, Any, None]:
         """Hold the barrier. It opens once all holders have released it."""

@@ -68,12 +68,12 @@ async def outlast_outage(db: Core, prefix: str, deadline: Deadline) -> None:
 class Recipe:
     """The base of locks, barriers and queues: a name, and the keys below their prefix."""
 
-    kind: ClassVar[str]
+    kind: ClassVar[str]  #: The recipe type, as it appears in `prefix`.
     _prefetches: ClassVar[bool] = False  # whether it uses the client's prefetched leases
 
     def __init__(self, db: Core, name: str) -> None:
-        self.name = name
-        self.prefix = prefix_of(self.kind, name)
+        self.name = name  #: The name shared by all clients.
+        self.prefix = prefix_of(self.kind, name)  #: The prefix of the recipe's keys.
         self._db = db
         self._state = Monitor()
         self._waiting: dict[Deadline, Watch | None] = {}  # the waits in progress, which `cancel` ends
@@ -179,7 +179,7 @@ class ExactlyOnceRecipe(Recipe):
 
     def __init__(self, db: Core, name: str) -> None:
         super().__init__(db, name)
-        self.client: Final = db
+        self.client: Final = db  #: The `Client` that created this object.
 
     async def close(self) -> None:
         """Do nothing; the client owns and closes the sessions."""

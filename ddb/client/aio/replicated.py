@@ -67,12 +67,13 @@ class Replicated(Generic[S]):
     def __init__(
         self, db: Core, name: str, cls: type[S], version: int, migrations: Sequence[Migration], timeout_s: float
     ) -> None:
-        self.name = name
+        self.name = name  #: The name shared by all clients.
+        #: The version of this program's class.
         self.version = at_least_one(version, "version", "incremented whenever the class changes")
         self._db = db
         self._kind = ReplicatedClass(cls)
         self._log = CallLog(db, name, seconds(timeout_s, "timeout_s"))
-        self.prefix = self._log.prefix
+        self.prefix = self._log.prefix  #: The prefix of the object's keys.
         self._follower = Follower(self._log, self._kind, version, _by_version(migrations, version), self._keep_outcome)
         # The outcomes of this program's calls that are under way, by the call's key. None means not applied yet.
         self._outcomes: dict[str, Outcome | None] = {}

@@ -23,7 +23,7 @@ class Session(Numbering):
 
     def __init__(self, db: Operations, timeout_s: float | None = None) -> None:
         super().__init__(db._connections)
-        self.db = db
+        self.db = db  #: The `Client` that created this session.
         self._timeout_s = timeout_s
         self._window: Window | None = None  # None unless the session is open
 

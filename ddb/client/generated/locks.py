@@ -77,7 +77,7 @@ class Semaphore(Holdable):
     kind = "semaphore"
     _prefetches = True
     _stores_limit: ClassVar[bool] = True  # whether each contender stores its `limit`, so that others detect a mismatch
-    mark: ClassVar[str] = ""  # the letter before the lease id in its keys: "r" or "w" for read and write locks
+    mark: ClassVar[str] = ""  #: The letter before the lease ID in its keys: "r" or "w" for read-write locks.
 
     def __init__(
         self,
@@ -91,10 +91,10 @@ class Semaphore(Holdable):
         on_lost: Callable[[], object] | None = None,
     ) -> None:
         super().__init__(db, name)
-        self.limit = at_least_one(limit, "limit", "the maximum number of holders")
-        self.ttl_s = ttl_s
+        self.limit = at_least_one(limit, "limit", "the maximum number of holders")  #: The maximum number of holders.
+        self.ttl_s = ttl_s  #: The TTL of the holder's lease, in seconds.
         deferred.checked_value(value)
-        self.value = value
+        self.value = value  #: The value that identifies the holder to other clients.
         self._wait_s = wait_s
         self._on_lost = on_lost
 

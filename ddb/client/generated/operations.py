@@ -39,7 +39,7 @@ class Operations(Dictionary):
     """The methods that build a request and read its reply. They all send it through `call`."""
 
     def __init__(self, connections: Connections) -> None:
-        self.timeout_s = connections.timeout_s
+        self.timeout_s = connections.timeout_s  #: The default timeout for calls, in seconds.
         self._connections = connections
         self._cluster = connections.cluster
 

@@ -65,7 +65,9 @@ def status(client: Client, args: argparse.Namespace) -> int:
         say_verbatim("\n".join(cluster_status.status_lines(shown, wants_colour(sys.stdout))))
     if not answered:
         reasons = [view.error.message.removeprefix(NO_SERVER).rstrip(".") for view in views if view.error]
-        raise Unreachable(f"{NO_SERVER}{'; '.join(dict.fromkeys(reasons))}.")
+        # A server that rejects the request has answered.
+        is_silent = all(view.error.message.startswith(NO_SERVER) for view in views if view.error)
+        raise Unreachable(f"{NO_SERVER if is_silent else ''}{'; '.join(dict.fromkeys(reasons))}.")
     for warning in [*warnings, *filter(None, [trouble])]:
         complain(warning)
     return UNREACHABLE if trouble else OK

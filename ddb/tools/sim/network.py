@@ -374,9 +374,9 @@ class Connection:
                     self.on_payload(payload)
                 except (DdbError, OSError) as error:
                     self.network.failed(error)
-                    self.end("failed here")
+                    self.end("internal error")
             if self.parser.error is not None:
-                self.end("sent something that is no frame")
+                self.end("received an invalid frame")
 
     def close(self) -> None:
         self.end(CLOSED_HERE)

@@ -1,7 +1,7 @@
 """The previous release's tests that fail with today's code, each with its reason. This file is their `conftest.py`.
 
 A listed test must fail, and all others must pass. List a test only if no correct program can notice the difference,
-or if docs/upgrade.md names it. Empty the list after a release.
+or if docs/upgrade-notes.md names it. Empty the list after a release.
 """
 
 import pytest

@@ -115,7 +115,7 @@ def test_a_backup_under_load_restores_to_the_state_of_its_revision(busy: Simulat
     with secured():  # the old cluster was not
         new = started("n1", disk)
         assert new.node("n1").service.authentication.requires_tls()
-        assert "Make an administrator on the host of a node" in Talk(new, "n1", "of the registry").greeting["message"]
+        assert "To create an administrator, run this" in Talk(new, "n1", "of the registry").greeting["message"]
     assert state_of(new, "n1") == {**right, "k": (1, rev, 1)}
 
 

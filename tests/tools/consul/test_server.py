@@ -177,7 +177,7 @@ def test_a_file_without_a_good_token_is_refused(alone, tmp_path, content):
     done = run(
         "ddb.tools.cli.main", "consul", "--port", 0, "--server", alone.addresses, "--token-file", tmp_path / "token"
     )
-    assert done.returncode == 2 and b"must hold only a token" in done.stderr
+    assert done.returncode == 2 and b"must contain only a token" in done.stderr
 
 
 # --- starting and stopping ------------------------------------------------------------------------------------------

@@ -631,7 +631,7 @@ def test_what_is_no_frame_ends_the_connection(place: Place) -> None:
     caller, _ = peers(place)
     caller.channel.send(b"no frame at all\n")
     place.until(lambda: place.service.news)
-    assert place.service.news[0].startswith("sent something that is no frame")
+    assert place.service.news[0].startswith("received an invalid frame")
 
 
 def test_replies_leave_in_the_order_of_the_requests(place: Place) -> None:
@@ -674,4 +674,4 @@ def test_an_error_in_a_handler_ends_that_connection_and_no_other(place: Place) -
     place.until(lambda: place.service.news)
     other.say(b"still here")
     place.until(lambda: place.service.heard == [b"still here"] and bad.channel.reason)
-    assert place.service.news == ["failed here"] and bad.channel.reason == "closed by the other side"
+    assert place.service.news == ["internal error"] and bad.channel.reason == "closed by the other side"

@@ -123,7 +123,7 @@ MENDED = dict(
             "one-try-to-put-back", 48, recipes.ONCE,
             "the item of a failed `get` gets one try, with the timeout that has just been too short",
             CORE + "_undo", "while undo.is_pending and left_s():", "while False:",
-            CORE + "_undo", 'undo.give_up("No node has served it in time.")', "undo.answered(requests[-1], {})",
+            CORE + "_undo", 'undo.give_up("The cleanup request timed out.")', "undo.answered(requests[-1], {})",
             "ddb.client.aio.cleanup:try_undo", "max(undo.timeout_s, UNDO_MIN_S)", "undo.timeout_s",
         ),
         _mended(

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from tests.tools.sim.programs.mixed.workload import Mixed
 
 LEARNS = "however its key disappears, a holder learns of it by its next renewal (docs/guarantees.md)"
-TOLD = "a loss calls `on_lost`, and the end of the block raises LockLost (docs/recipe-details.md)"
+TOLD = "a loss calls `on_lost`, and the end of the block raises LockLost (docs/python-recipes.md)"
 NOT_TAKEN = "only `ddb del` and `ddb lease revoke` take a key from a holder that is served (docs/guarantees.md)"
 LEFT_ALONE = "undo and import neither revive the key of a holder nor take it away (docs/guarantees.md)"
 HELD = re.compile("ddb/[a-z]+/[^/]+/(claim/|limit/)?[rw]?[0-9a-f]{16}")

@@ -93,7 +93,7 @@ class Operator:
                 self._files.append(file)
             return
         prefix = rng.choice(["", rng.choice(self._prefixes)])
-        # "Don't call an object while it is being imported" (docs/replicated-details.md)
+        # "Don't call an object while it is being imported" (docs/python-replicated.md)
         if not (OBJECT.startswith(prefix) and self._workload.object_users):
             which = ["--prefix", prefix] if prefix else ["--all"]
             await self._do(Command(["import", rng.choice(self._files), "--restart", *which], prefix=prefix))
