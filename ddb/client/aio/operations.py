@@ -241,12 +241,15 @@ class Operations(Dictionary):
         rev: int | None = None,
         read: Consistency = "linearizable",
         max_lag_s: float | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
     ) -> int:
-        """Count the keys in a range. The arguments work as in `scan`.
+        """Count the keys in a range. Accepts the arguments of `scan`, but ignores `limit`, `reverse` and `keys_only`.
 
         >>> _ = await db.put("a/1", "x"), await db.put("a/2", "y"), await db.put("b", "z")
-        >>> await db.count("a/"), await db.count()
-        (2, 3)
+        >>> await db.count("a/"), await db.count(), await db.count(limit=1, reverse=True, keys_only=True)
+        (2, 3, 3)
         """
         request = requests.ranged("count", prefix, start, end, rev, read, max_lag_s)
         return await self._ask(request, lambda reply: int(reply["count"]), timeout_s)

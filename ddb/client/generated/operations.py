@@ -244,12 +244,15 @@ class Operations(Dictionary):
         rev: int | None = None,
         read: Consistency = "linearizable",
         max_lag_s: float | None = None,
+        limit: int | None = None,
+        reverse: bool = False,
+        keys_only: bool = False,
     ) -> int:
-        """Count the keys in a range. The arguments work as in `scan`.
+        """Count the keys in a range. Accepts the arguments of `scan`, but ignores `limit`, `reverse` and `keys_only`.
 
         >>> _ = db.put("a/1", "x"), db.put("a/2", "y"), db.put("b", "z")
-        >>> db.count("a/"), db.count()
-        (2, 3)
+        >>> db.count("a/"), db.count(), db.count(limit=1, reverse=True, keys_only=True)
+        (2, 3, 3)
         """
         request = requests.ranged("count", prefix, start, end, rev, read, max_lag_s)
         return self._ask(request, lambda reply: int(reply["count"]), timeout_s)
