@@ -3,7 +3,7 @@
 {
   const RESULTS_MAX = 30;
   const WORD = /[\p{L}\p{N}]+/gu; // so "dead-letter", "dead letter" and "dead_letter" are the same phrase
-  const CLASSES = { db: "Client", tx: "Transaction", pipe: "Pipeline" }; // of the variables in the examples
+  const CLASSES = { db: "Client", tx: "Attempt", pipe: "Pipeline" }; // of the variables in the examples
   const PAGE_WEIGHTS = { "CHANGELOG.html": 0.4, "docs/upgrade-notes.html": 0.6 };
   const stemmer = new Stemmer();
   const stems = new Map();

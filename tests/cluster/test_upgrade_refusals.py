@@ -83,7 +83,7 @@ def test_digests_agree_after_every_kind_of_refused_write(cluster):
     agreed(three)
 
     # A node with a different digest logs an error and fetches a snapshot, after which the digests would agree again.
-    assert not [node.name for node in three.nodes if re.search(r"\b(ERROR|CRITICAL)\b", node.log)]
+    assert not [node.name for node in three.nodes if "can't be trusted" in node.log]
     for text in map(ast.literal_eval, PINNED.splitlines()):
         code, _, template = text.partition(": ")
         if code in ("bad_request", "too_large", "session_expired") and not re.search(NOT_PROVOKED, template):

@@ -1,16 +1,19 @@
 """Uses the real site in Chromium, both from disk and from a subdirectory of a web server."""
 
 import json
+import traceback
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from pathlib import Path
 from typing import Any
-from urllib.parse import quote
 
 import pytest
 
+from tests.docsite.mistakes import provoke
 from tests.support.browser import Browser, Page, needs_chromium, served
 from tests.support.manual import examples
 from tests.support.processes import REPOSITORY
+from tests.support.troubleshooting import QUOTES
 
 pytestmark = needs_chromium
 
@@ -33,6 +36,23 @@ SEARCHES = {
     "remove member": "operations",
     "RBAC": "users",
     "prometheus metrics": "metrics",
+}
+METHODS = {
+    "db.put": "Client.put",
+    "db.get()": "Client.get",
+    "Client.scan": "Client.scan",
+    "db.lock": "Client.lock",
+    "db.watch": "Client.watch",
+    "delete_prefix": "Client.delete_prefix",
+    ".incr": "Client.incr",
+    "tx.items": "Attempt.items",
+    "queue.work": "Queue.work",
+    "lock.acquire": "Lock.acquire",
+    "ddb.connect": "connect",
+    "ddb.start_node": "start_node",
+    "db.semaph": "Client.semaphore",
+    "db.transacton": "Client.transaction",
+    "LockLost": "LockLost",
 }
 
 
@@ -85,10 +105,46 @@ def copied(page: Page, selector: str = "") -> list[str]:
     return texts
 
 
+@pytest.fixture(scope="module")
+def search(browser: Browser) -> Iterator[Page]:
+    with closing(browser.open(f"{SITE.as_uri()}/search.html")) as page:
+        page.wait("document.querySelector('#status')?.textContent")
+        yield page
+        assert page.complaints == []
+
+
+def top_three(search: Page, query: str) -> list[str]:
+    search.type("#query", query.replace("\n", " "))
+    return each(search, "#results a", "node.textContent.split(' › ').at(-1)")[:3]
+
+
 @pytest.mark.parametrize(("query", "expected"), SEARCHES.items())
-def test_a_standard_term_finds_its_page_in_the_top_three(browser: Browser, query: str, expected: str) -> None:
-    with visit(browser, f"search.html?q={quote(query)}") as page:
-        assert f"docs/{expected}.html" in results(page)[:3]
+def test_a_standard_term_finds_its_page_in_the_top_three(search: Page, query: str, expected: str) -> None:
+    search.type("#query", query)
+    assert f"docs/{expected}.html" in results(search)[:3]
+
+
+@pytest.mark.parametrize(("query", "expected"), METHODS.items())
+def test_a_method_name_finds_its_entry(search: Page, query: str, expected: str) -> None:
+    assert expected in top_three(search, query)
+
+
+def test_a_pasted_error_or_traceback_finds_its_fix(search: Page, tmp_path: Path) -> None:
+    for error in list(provoke(tmp_path)):
+        quotes = [one for one in QUOTES if one.matches(error.message) and one.error in ("", type(error).__name__)]
+        assert quotes, f"Troubleshooting does not quote {error!r}"
+        for pasted in (f"ddb: {error}", "".join(traceback.format_exception(error))):
+            assert quotes[0].heading in top_three(search, pasted), pasted
+
+
+def test_every_quoted_message_finds_its_section(search: Page) -> None:
+    assert [one.text for one in QUOTES if one.heading not in top_three(search, one.text)] == []
+
+
+def test_each_section_is_one_result(search: Page) -> None:
+    search.type("#query", "lease")
+    links = each(search, "#results a", "node.href")
+    assert len(links) == len(set(links)) > len(set(results(search)))
 
 
 def test_the_search_box_leads_to_excerpts_and_then_to_the_section(browser: Browser, base: str) -> None:
@@ -110,7 +166,7 @@ def test_search_tolerates_punctuation_inflections_and_unfinished_words(browser: 
         for length in range(8, 16):
             page.type("#query", "troubleshooting"[:length])
             assert results(page)[0] == "docs/troubleshooting.html", length
-        for query, status in {"<img src=xyzzy>": "No pages", "*": "Type a word", "the": "pages match"}.items():
+        for query, status in {"xyzzy": "No results", "<img src=xyzzy>": "result", "*": "Type a word", "the": "results."}.items():
             page.type("#query", query)
             assert status in page.text("#status")
 

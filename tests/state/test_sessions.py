@@ -38,13 +38,6 @@ def test_a_write_that_is_sent_twice_is_applied_once_and_gets_the_same_reply(db: 
     assert db.raw("incr", key="n", client=client, seq=1) == first
 
 
-def test_the_stored_text_of_an_incr_that_overflows_has_not_changed(db: MemoryMachine) -> None:
-    """This text comes from wire.py, which test_stored_texts.py does not scan."""
-    db.ask("put", key="n", value=1)
-    stored = db.raw("incr", key="n", by=10**4300 - 1, client=db.open(), seq=1)
-    assert decode(stored)["message"] == "An integer has more than 4300 digits; send it as a string."
-
-
 def test_another_write_with_a_used_seq_gets_the_first_reply_and_does_nothing(db: MemoryMachine) -> None:
     client = db.open()
     first = db.raw("put", key="a", value=1, client=client, seq=7)

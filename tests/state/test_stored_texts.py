@@ -11,48 +11,19 @@ import ast
 import importlib
 import inspect
 import pkgutil
-import re
 from pathlib import Path
 
 import pytest
 
 from ddb import state, wire
 from ddb.errors import BadRequest
+from tests.support.literals import texts
 
 PINNED = Path(__file__).with_name("stored_texts.txt")
 NEVER_STORED = {"commands", "history", "job_records"}  # they validate requests and answer reads
 MODULES = [f"ddb.state.{one.name}" for one in pkgutil.iter_modules(state.__path__) if one.name not in NEVER_STORED]
 MODULES.append("ddb.engine.migration")
 ADVICE = "Restore the old text. Only a text for a new feature level may be added to stored_texts.txt."
-
-
-def template(node, names):
-    """The text of a literal. Constants are filled in, since a changed limit changes the text; variables become `{}`."""
-    if isinstance(node, ast.Constant):
-        return node.value.decode("latin-1") if isinstance(node.value, bytes) else str(node.value)
-    if isinstance(node, ast.JoinedStr):
-        return "".join(template(part, names) for part in node.values)
-    inner = list(ast.walk(node.value))
-    if all(one.id.isupper() for one in inner if isinstance(one, ast.Name)):
-        return eval(ast.unparse(ast.JoinedStr([node])), dict(names))
-    words = "|".join(one.value for one in inner if isinstance(one, ast.Constant) and isinstance(one.value, str))
-    conversion = f"!{node.conversion:c}" if node.conversion > 0 else ""
-    return "{" + words + conversion + (f":{template(node.format_spec, names)}" if node.format_spec else "") + "}"
-
-
-def texts(node, names, error=""):
-    """All prose and pieces of JSON under `node`, each with the code of the error that it is passed to."""
-    match node:
-        case ast.Expr(ast.Constant()) | ast.Assert() | ast.Call(ast.Name("invariant")):
-            return
-        case ast.Constant(str() | bytes()) | ast.JoinedStr():
-            if re.search(r'[ "…]', text := template(node, names)):
-                yield error + text
-            return
-        case ast.Call(ast.Name(called)) if hasattr(names.get(called), "code"):
-            error = f"{names[called].code}: "
-    for child in ast.iter_child_nodes(node):
-        yield from texts(child, names, error)
 
 
 def texts_of(name, old="", new=""):
@@ -71,6 +42,13 @@ def test_no_stored_text_has_changed():
 def test_the_encoding_of_a_stored_error_has_not_changed():
     expected = r'{"ok":false,"error":"bad_request","message":"\"🙂\\","lease":7}'
     assert wire.failure(BadRequest('"🙂\\', lease=7)) == expected.encode()
+
+
+def test_the_error_of_an_incr_that_overflows_has_not_changed():
+    """It is the only stored text from outside the state machine, whose other numbers were validated earlier."""
+    with pytest.raises(BadRequest) as refused:
+        wire.encode(10**4300)
+    assert refused.value.message == "An integer has more than 4300 digits; send it as a string."
 
 
 @pytest.mark.parametrize(

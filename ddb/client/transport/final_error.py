@@ -45,8 +45,9 @@ def final_error(call: CallState) -> DdbError:
             return error
     if failures:
         failures += call.registry_failures.values()
-        prefix = "" if any(map(is_answer, reached)) else NO_SERVER  # a server that reports a timeout has answered
-        return Unreachable(f"{prefix}{'; '.join(error.message for error in failures)}.")
+        reasons = "; ".join(error.message for error in failures)
+        has_answer = any(map(is_answer, reached))  # a server that reports a timeout has answered
+        return Unreachable(f"{reasons}." if has_answer else f"{NO_SERVER}{reasons}.")
     if call.registry_failures:
         reasons = "; ".join(error.message for error in call.registry_failures.values())
         return Unreachable(f"Could not discover any nodes: {reasons}.")
