@@ -141,7 +141,7 @@ LIMITS: dict[str, list[float]] = {
     "Value or transaction body": [server.BODY_BYTES_MAX],
     "Operations in a transaction": [api.OPERATIONS_MAX],
     "Transaction results": [verbs.RESULTS_MAX, verbs.RESULT_BYTES_MAX],
-    "Sessions with a TTL, across all fronts": [leases.LEASES_MAX, leases.LEASES_MAX / 2],
+    "Sessions with a TTL, across all gateways": [leases.LEASES_MAX, leases.LEASES_MAX / 2],
     "Trees read or deleted per transaction": [
         commands.RANGES_MAX,
         conditions.TXN_ROWS_MAX,
@@ -155,7 +155,7 @@ LIMITS: dict[str, list[float]] = {
     "Prefix read": [queries.PAGES_MAX, queries.PAGE_KEYS, SCAN_BYTES_MAX],
     "Waiting queries": [queries.WAITING_MAX],
     "`wait`": [api.WAIT_DEFAULT_S, api.WAIT_MAX_S],
-    "Connections to the front": [server.CONNECTIONS_MAX],
+    "Connections to the gateway": [server.CONNECTIONS_MAX],
     "Bodies and unsent responses": [server.HELD_BYTES_MAX, server.SMALL_BYTES],
     "Stalled request or response": [server.STALL_S],
 }

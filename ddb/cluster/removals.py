@@ -80,6 +80,4 @@ class Removals:
 
     def _end(self) -> NoReturn:
         path = self._identity.data.path
-        raise Removed(
-            f"This node was removed from its cluster. To rejoin as a new member, delete {path} and restart the node."
-        )
+        raise Removed(f"This node was removed from its cluster. Before restarting it as a new member, remove {path}.")

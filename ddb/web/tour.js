@@ -28,7 +28,7 @@ const LABELS = {
 
 // The tour's writes go to a random key, so they replace nobody's value.
 const KEY = `tour/${crypto.getRandomValues(new Uint32Array(1))[0].toString(36)}`;
-const PUT = { key: KEY, value: "Written by the tour of the dashboard. You can delete it." };
+const PUT = { key: KEY, value: "Written by the dashboard tour. You can delete it." };
 const BRIEF = { ...PUT, timeout: 1 }; // for a write that is meant to fail, so that it fails quickly
 
 const texts = [...document.querySelectorAll("#tour li")];

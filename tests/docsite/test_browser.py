@@ -166,7 +166,12 @@ def test_search_tolerates_punctuation_inflections_and_unfinished_words(browser: 
         for length in range(8, 16):
             page.type("#query", "troubleshooting"[:length])
             assert results(page)[0] == "docs/troubleshooting.html", length
-        for query, status in {"xyzzy": "No results", "<img src=xyzzy>": "result", "*": "Type a word", "the": "results."}.items():
+        for query, status in {
+            "xyzzy": "No results",
+            "<img src=xyzzy>": "result",
+            "*": "Type a word",
+            "the": "results.",
+        }.items():
             page.type("#query", query)
             assert status in page.text("#status")
 
