@@ -136,7 +136,7 @@ def test_a_ttl_is_refused_until_the_upgrade_and_the_way_back_stays_open(cluster)
     replace(None, *three.nodes)
     three.wait_ready()
     for node in three.nodes:
-        assert "only after `ddb upgrade`" in node.ask(**put)["message"]
+        assert "requires running `ddb upgrade`" in node.ask(**put)["message"]
         assert node.ask(op="put", key="plain", value=1)["ok"] and node.ask(op="snapshot")["ok"]
     for release in ("5.1.0", None):
         replace(release, follower)

@@ -144,7 +144,7 @@ def test_strangers_and_impostors_are_refused_with_a_sentence(cluster: Cluster) -
     register = {"op": "register", "id": ids[other], "name": "x", "address": "127.0.0.1:1"}
 
     assert "only encrypted connections" in refusal(leader, None, peer(ids[other]))
-    assert "shown no certificate" in refusal(leader, known, peer(ids[other]))
+    assert "presented no certificate" in refusal(leader, known, peer(ids[other]))
     assert f"the certificate of node {ids[third]}" in refusal(leader, certificate_of(third), peer(ids[other]))
     assert "the certificate of registry" in refusal(leader, of_registry, peer(ids[other]))
     assert "unknown ca" in refusal(leader, Certificate(pem).client, peer(ids[other])).lower().replace("_", " ")

@@ -341,6 +341,11 @@ def test_taking_the_right_to_locks_says_who_stops(cluster: Cluster, capsys) -> N
         assert ("keeps running" in capsys.readouterr().err) == is_said
 
 
+def test_status_without_credentials_does_not_claim_that_no_server_answered(cluster: Cluster, capsys) -> None:
+    assert main(["status", "--server", cluster.leader().address, "--timeout", "30"]) == 5
+    assert capsys.readouterr().err.startswith("ddb: This server takes only encrypted connections")
+
+
 def test_the_list_of_locks_has_only_those_that_a_user_may_read(cluster: Cluster, tmp_path: Path, capsys) -> None:
     assert cluster.registry
     server, root = cluster.leader().address, cluster.registry.directory / "admin.ddb"

@@ -94,7 +94,7 @@ def test_a_secured_cluster_and_its_registry_explain_themselves(tmp_path: Path) -
         with Talk(one.nodes[0].address) as node, Talk(one.registry.address) as registry:
             for talk in (node, registry):
                 talk.socket = admin.context().wrap_socket(talk.socket, server_hostname=one.nodes[0].host)
-            assert "`auth TOKEN`" in text_until(node.send(b"help\n"), b"secured")
+            assert "`auth TOKEN`" in text_until(node.send(b"help\n"), b"credentials file.")
             assert json.loads(node.send(b"get a\n").line())["error"] == "unauthorized"
             node.send(f"auth {admin.token}\nget a\n".encode())
             assert json.loads(node.line())["ok"] and json.loads(node.line())["found"] is False

@@ -346,7 +346,7 @@ def test_writes_on_the_condition_of_a_misread_string_stay_done_and_doubtful_ones
     start(old, None)
     items = {item["key"]: item["value"] for item in ask_ok(old, op="scan")["items"]}
     assert items == {"path": path, "before the restart": 1, "equal": 1, "doubtful": 1}
-    assert f"(1 in all): 'path' at {doubtful}\n" in old.log
+    assert f"(1 in total): 'path' at {doubtful}\n" in old.log
 
 
 @pytest.mark.slow
@@ -401,7 +401,7 @@ def test_a_log_of_several_segments_is_read_whole_and_none_may_be_missing(old: No
     old.kill()
     with_gap = shutil.copytree(old.directory, tmp_path / "gap")
     (with_gap / "log" / "00000002.log").unlink()
-    with pytest.raises(StartupError, match=r"00000003\.log, byte 0: it follows"):
+    with pytest.raises(StartupError, match=r"00000003\.log, byte 0: the segment starts after"):
         migrate(with_gap)
 
     start(old, None)
