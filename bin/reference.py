@@ -82,7 +82,7 @@ def _fields(fields: list[dict[str, Any]]) -> Lines:
 # --- the commands and the servers -----------------------------------------------------------------------------------
 
 SETTINGS_HEAD = """\
-# Settings of the servers
+# Server settings
 
 An option on the command line overrides its environment variable. [Install on three hosts](install.md#settings) says
 where to put both under systemd.
@@ -99,12 +99,12 @@ Each server exposes these Prometheus metrics, with their types, at `/metrics`. A
 def with_help(text: str) -> str:
     """Refresh the plain fenced blocks that directly follow each heading `ddb NAME` in the command line's page."""
     seen: dict[Argument, str] = {}
-    pattern = r"(?ms)^(### ddb (\w+)\n)(?:\n```\n.*?^```\n)*"
+    pattern = r"(?ms)^(### ddb (\w+)\n)(?:(?:\n\*\*ddb [a-z ]+\*\*\n)?\n```\n.*?^```\n)*"
     return re.sub(pattern, lambda found: found[1] + "".join(_help_blocks(find(found[2]), seen)), text)
 
 
 def _help_blocks(command: Command, seen: dict[Argument, str]) -> Lines:
-    """One block per action. `seen` maps each option to the first command that described it."""
+    """One labelled block per action. `seen` maps each option to the first command that described it."""
     for number, action in enumerate(command.actions or [None]):
         subject = action or command
         own, shared = [], {}
@@ -116,6 +116,8 @@ def _help_blocks(command: Command, seen: dict[Argument, str]) -> Lines:
                 seen[one] = f"{command.name} {action.name}" if action else command.name
         notes = [f"Also {', '.join(flags)} (see {name})." for name, flags in shared.items()]
         notes += _deviations(command) if number == 0 else []
+        if action:
+            yield f"\n**ddb {command.name} {action.name}**\n"
         yield f"\n```\n{page(command, action, subject.description, own, wrapped(' '.join(notes)))}\n```\n"
 
 

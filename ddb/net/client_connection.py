@@ -52,7 +52,7 @@ from ddb.wire import VALUES_MAX, FrameBuffer, LineBuffer, decode, decode_trusted
 
 PLAIN_REFUSED: Final = (
     f"This server {ONLY_ENCRYPTED} and requires credentials. With ddb, pass `--credentials FILE`. With curl, use an "
-    "https:// address, `--cacert FILE` and a token."
+    "https:// address, `--cacert` and a token, as shown in docs/security.md."
 )
 INSTEAD_OF_NC: Final = " Instead of nc, use `openssl s_client -quiet -connect HOST:PORT` and send `help`."
 # Another member's first request starts with these bytes. A server admits members even when it is full.

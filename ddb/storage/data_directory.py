@@ -311,7 +311,8 @@ def lock_directory(path: Path, disk: Disk, main_file: str) -> int:
         lock = disk.lock(path / "lock")
     except BlockingIOError:
         raise StartupError(
-            f"The data directory {path} is in use by another process. Stop that process or choose another directory.",
+            f"The data directory {path} is in use by another process. Stop that process, or give this server its own "
+            "port and directory.",
             in_use=True,
         ) from None
     except OSError as error:

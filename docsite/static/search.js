@@ -2,9 +2,10 @@
 "use strict";
 {
   const RESULTS_MAX = 30;
+  const MESSAGE_WORDS_MIN = 6;
   const WORD = /[\p{L}\p{N}]+/gu; // so "dead-letter", "dead letter" and "dead_letter" are the same phrase
   const CLASSES = { db: "Client", tx: "Attempt", pipe: "Pipeline" }; // of the variables in the examples
-  const PAGE_WEIGHTS = { "CHANGELOG.html": 0.4, "docs/upgrade-notes.html": 0.6 };
+  const PAGE_WEIGHTS = { "docs/troubleshooting.html": 1.5, "CHANGELOG.html": 0.4, "docs/upgrade-notes.html": 0.6 };
   const stemmer = new Stemmer();
   const stems = new Map();
   const words = (text) => text.toLowerCase().match(WORD) ?? [];
@@ -24,13 +25,18 @@
   const vocabulary = new Set(stems.values());
 
   function search(query) {
-    const text = query
+    // The addresses, times and ids in a pasted message would match unrelated transcripts.
+    const tokens = query.split(" ");
+    const text = tokens
+      .filter((token) => tokens.length < MESSAGE_WORDS_MIN || !/\d/.test(token))
+      .join(" ")
       .replace(/^.*(?=ddb\.errors\.)/s, "") // of a traceback, only the last line matters
+      .replace(/^.*"message": ?"/s, "") // and of a JSON reply, only the message
       .replace(/\b(db|tx|pipe)\./g, (_, variable) => `${CLASSES[variable]}.`);
     const last = stem(words(text).at(-1) ?? ""); // it may be unfinished
     return index.search(text, {
       tokenize: (text) => [...new Set(terms(text))],
-      prefix: (term) => term === last,
+      prefix: (term) => term === last && term.length > 2, // not the "s" of wait_s
       fuzzy: (term) => /^\p{L}{5,30}$/u.test(term) && !vocabulary.has(term) && 0.2,
       boost: { heading: 2 },
       boostDocument: (id) => PAGE_WEIGHTS[SECTIONS[id].page] ?? 1,

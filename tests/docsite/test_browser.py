@@ -137,8 +137,22 @@ def test_a_pasted_error_or_traceback_finds_its_fix(search: Page, tmp_path: Path)
             assert quotes[0].heading in top_three(search, pasted), pasted
 
 
+def test_addresses_and_json_around_a_message_do_not_distract(search: Page) -> None:
+    nodes = "vm-8050-2a11 at 127.0.0.1:8050 and vm-8051-f063 at 127.0.0.1:8051"
+    assert "No leader" in top_three(
+        search, f"ddb: There is no majority: 2 of 3 voters don't answer. Start {nodes} again."
+    )
+    reply = '{"ok":false,"error":"bad_request","message":"Method POST is not allowed for /kv/city."}'
+    assert "An HTTP request fails" in top_three(search, reply)
+
+
 def test_every_quoted_message_finds_its_section(search: Page) -> None:
     assert [one.text for one in QUOTES if one.heading not in top_three(search, one.text)] == []
+
+
+def test_a_final_unit_is_not_taken_for_an_unfinished_word(search: Page) -> None:
+    search.type("#query", "wait_s")
+    assert {word for word in each(search, "#results mark", "node.textContent") if word.startswith("s")} == {"s"}
 
 
 def test_each_section_is_one_result(search: Page) -> None:
