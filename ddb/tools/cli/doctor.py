@@ -43,9 +43,9 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
             say(f"{check}: {safe_command(sys.stdout, message)}")
         if not found and any(view.is_hidden for view in views):
             checked = ", ".join(view.name for view in views if view.status)
-            say(f"No problems found on {checked}. The other members were not checked.")
+            say(f"Nothing is wrong with {checked}. The other members were not checked.")
         elif not found:
-            verdict = "The nodes are healthy" if stuck else "No problems found"
+            verdict = "The nodes are well" if stuck else "Nothing is wrong"
             say(f"{verdict}. All {len(views)} members are responding, and the cluster can survive losing {survives}.")
         if warning:
             say(warning)
