@@ -15,14 +15,6 @@ def caught(call, *arguments, **options):
     return raised.value
 
 
-def conflict(db):
-    for tx in db.transaction(timeout_s=1):
-        with tx:
-            tx.get("stock")
-            db.incr("stock")
-            tx.put("stock", 0)
-
-
 def lose_lock(db):
     with db.lock("printer"):
         db.delete_prefix("ddb/lock/")
@@ -37,7 +29,7 @@ def of_requests(db):
     yield caught(db.put, "a", 1, lease=123456)
     yield caught(db.get, "city", rev=10**9)
     yield caught(db.queue("mail").get, 0)
-    yield caught(conflict, db)
+    yield caught(db.batch, [{"op": "delete", "key": "a"}] * 10_001)
     yield caught(lose_lock, db)
     with db.lock("backup"):
         yield caught(db.lock("backup", wait_s=0).__enter__)

@@ -27,7 +27,7 @@ pytestmark = needs_chromium
 STEPS = [
     ("had saved it on disk", "appends write, write, saved, have, committed"),
     ("The leader told the others", "committed, is committed, applied"),
-    ("stepped back too", "committed"),
+    ("were rewound too", "committed"),
     ("a no-op", "take over, campaigns, vote for me, you have my vote, leads term, appends no-op"),
     ("connections broke", "goes silent, lost, has no leader"),
     ("won a majority", "may I lead, campaigns, vote for me, you have my vote, leads term"),

@@ -49,7 +49,7 @@ PLANTED = [
     (mutant(
         "import-replaces-item", "an import writes an old item over a new one with the same number",
         IN_USE + "_may_replace", "self._left_out[item.key] = TAKEN", "return True",
-    ), queues.STAYS, 14),
+    ), queues.STAYS, 74),
     (mutant(
         "import-takes-leased-key", "an import overwrites a key, and so takes it from its lease",
         IN_USE + "sort_out", "if key in self._leased:", "if False:",
