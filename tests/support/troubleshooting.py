@@ -19,6 +19,6 @@ class Quote(NamedTuple):
 PAGE = (REPOSITORY / "docs/troubleshooting.md").read_text(encoding="utf-8")
 QUOTES = [
     Quote(heading, error, text)
-    for heading, block in re.findall(r"(?m)^#+ (.*)\n(?:(?!#).*\n)*?```text\n((?:.*\n)*?)```", PAGE)
+    for heading, block in re.findall(r"(?m)^#+ (.*)\n(?:(?!#).*\n)*?```\n((?:.*\n)*?)```", PAGE)
     for error, text in re.findall(r"(?m)^(?:(\w+): )?(.+)$", block)
 ]
