@@ -9,7 +9,7 @@ python3 -m course.check raft mine.py STAGE ...   the same, combined with optiona
 python3 -m course.check raft mine.py speed       the stages up to saving, plus budgets for time, messages and fsyncs
 python3 -m course.check ddb ddb.node             the promises to clients, checked against ddb itself
 
---only NAME    run one scenario (a failure prints its name) and open pdb at any breakpoint()
+--only NAME    run one scenario (a failure prints its name) and open pdb at any breakpoint(); repeat it to run several
 --html FILE    write a page that steps through the failing scenario, or the last one if all pass
 --json         run all scenarios, even after a failure, and print the results as JSON
 --strict       for graders: don't count a skipped scenario as passed
@@ -111,13 +111,14 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("version", choices=["raft", *PROMISES])
     parser.add_argument("program")
     parser.add_argument("more", nargs="*")
-    parser.add_argument("--only")
+    parser.add_argument("--only", action="append", default=[], dest="names")
     parser.add_argument("--html", type=Path)
     parser.add_argument("--json", action="store_true")
     parser.add_argument("--strict", action="store_true")
     parser.add_argument("--seed", type=int)
     parser.add_argument("--seeds", type=int)
     options = parser.parse_intermixed_args(arguments)
+    options.only = options.names[-1] if options.names else None
     if (options.seed or 0) < 0 or (options.seeds is not None and options.seeds < 1):
         raise Misuse("--seed must be at least 0, and --seeds must be at least 1.")
     known = list(STAGES) if options.version == "raft" else ["extension"]
@@ -154,11 +155,19 @@ def choose(options: argparse.Namespace, program: str) -> Groups:
         groups = {heading: [one for one in group if needs(one) is Cluster] for heading, group in groups.items()}
     if options.only is None:
         return groups
-    named = {one.__name__: {heading: [one]} for heading, group in groups.items() for one in group}
-    if options.only not in named:
-        names = "\n  ".join([f"There is no scenario {options.only!r}. The available scenarios are:", *named])
-        raise Misuse(names + _did_you_mean(options.only, list(named)))
-    return named[options.only]
+    named = {one.__name__: (heading, one) for heading, group in groups.items() for one in group}
+    known = list(named)
+    if options.only not in known:
+        names = "\n  ".join([f"There is no scenario {options.only!r}. The available scenarios are:", *known])
+        raise Misuse(names + _did_you_mean(options.only, known))
+    for name in options.names:
+        if name not in known:
+            print(f"Skipping {name!r}: there is no such scenario.{_did_you_mean(name, known)}", file=sys.stderr)
+    chosen: Groups = {}
+    for name, (heading, scenario) in named.items():
+        if name in options.names:
+            chosen.setdefault(heading, []).append(scenario)
+    return chosen
 
 
 def version_of(options: argparse.Namespace) -> str:
@@ -179,6 +188,29 @@ def seeds_of(options: argparse.Namespace, groups: Groups) -> range:
     return range(first, first + (options.seeds or 1))
 
 
+def _report(options: argparse.Namespace, program: str, groups: Groups, seeds: Sequence[int]) -> text.Tally:
+    """Run scenarios up to the first failure, and print the verdict."""
+    tally = follow(program, version_of(options), groups, seeds)
+    if options.only:
+        stop_at_breakpoints(program, version_of(options), tally.results[0])
+    text.tell_the_end(options, tally.results[-1])
+    return tally
+
+
+def _report_each(options: argparse.Namespace, program: str, groups: Groups, seeds: Sequence[int]) -> list[Result]:
+    """Give each scenario a verdict of its own, even after a failure."""
+    results: list[Result] = []
+    without_page = argparse.Namespace(**vars(options) | {"html": None})  # there is only one page, written at the end
+    for heading, group in groups.items():
+        for scenario in group:
+            print(f"Scenario {scenario.__name__}:", flush=True)
+            tally = _report(options, program, {heading: [scenario]}, seeds)
+            text.advise(without_page, program, tally)
+            print()
+            results += tally.results
+    return results
+
+
 def main(arguments: list[str]) -> int:
     """Check what the command line names. Returns the exit code."""
     try:
@@ -192,17 +224,17 @@ def main(arguments: list[str]) -> int:
     version = version_of(options)
     if "pydevd" in sys.modules:  # the core of debugpy, and of PyCharm's debugger
         print(EDITOR, file=sys.stderr)
+    has_several = options.only and sum(map(len, groups.values())) > 1
     if options.json:
         results = list(run(program, version, groups, seeds))
         print(grading.as_json(program, results, options.strict))
         if note := text.about_breakpoints(options, results):
             print(note, file=sys.stderr)
+    elif has_several:
+        results = _report_each(options, program, groups, seeds)
     else:
-        tally = follow(program, version, groups, seeds)
+        tally = _report(options, program, groups, seeds)
         results = tally.results
-        if options.only:
-            stop_at_breakpoints(program, version, results[0])
-        text.tell_the_end(options, results[-1])
     result = grading.decisive(results)
     if options.html:
         story = record_story(program, version, result.scenario, result.record, result.failure)
@@ -211,7 +243,9 @@ def main(arguments: list[str]) -> int:
         except OSError as error:
             print(f"Can't write {options.html}: {error.strerror}.", file=sys.stderr)
             return 2
-    if not options.json:
+    if has_several and not options.json:
+        text.summarize(options, results)
+    elif not options.json:
         text.advise(options, program, tally)
     return grading.exit_code(results, options.strict)
 

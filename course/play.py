@@ -8,6 +8,7 @@ python3 -m course.play two-leaders    a puzzle
 --seed N                        seed for the program's random numbers (default: 1)
 --port N                        port to listen on at 127.0.0.1 (default: any free port)
 --check VERSION --only NAME     open a course.check scenario; the checker prints this command for each failure
+                                (repeat --only to add more scenarios to the page's menu)
 """
 
 import argparse
@@ -45,7 +46,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--port", type=_port, default=0)
     parser.add_argument("--check", choices=["raft", *PROMISES])
-    parser.add_argument("--only")
+    parser.add_argument("--only", action="append")
     options = parser.parse_args(arguments)
     options.opens_intro = options.program is None
     if options.opens_intro:
@@ -60,11 +61,15 @@ def _choose(options: argparse.Namespace, directory: Path) -> tuple[dict[str, Sou
     own = str(Path(options.program).resolve()) if Path(options.program).is_file() else None
     sources = sources_for(own, options.seed, directory)
     if options.check:
-        asked = check.parse([options.check, own or options.program, "--only", options.only])
-        [[scenario]] = check.choose(asked, own or DDB).values()
-        return {
-            "check": source_of_check(own or DDB, check.version_of(asked), scenario, options.seed)
-        } | sources, "check"
+        asked = check.parse([options.check, own or options.program, *(f"--only={name}" for name in options.only)])
+        checks = {}
+        for group in check.choose(asked, own or DDB).values():
+            for scenario in group:
+                key = "check" if scenario.__name__ == asked.only else f"check-{scenario.__name__}"
+                checks[key] = source_of_check(own or DDB, check.version_of(asked), scenario, options.seed)
+        if len(checks) > 1:
+            print(f"The page opens with {asked.only}. The other scenarios are in its menu.")
+        return checks | sources, "check"
     if not own and options.program not in (*CHAPTERS, *PUZZLES):
         raise check.Misuse(f"There is no file, chapter or puzzle named {options.program}.\n{CHOICES}")
     return sources, "own" if own else options.program

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from course.checker.machine import DDB
 from course.checker.scenario import Failure, Record, Scenario, rule_of
 from course.measuring.budget import Budget
-from course.reporting import outputs
+from course.reporting import grading, outputs
 from course.reporting.table import table
 from course.runners.results import Result, is_stage, name_of
 from course.runners.runner import needs_simulation
@@ -121,6 +121,18 @@ def advise(options: Namespace, program: str, tally: Tally) -> None:
         skipped = [one for one in tally.results if one.record.is_skipped]
         reasons = [why_skipped(one.scenario, one.record, result.unsimulated) for one in skipped]
         print(f"{held}{' '.join(dict.fromkeys(reasons))}{strict}")
+
+
+def summarize(options: Namespace, results: Sequence[Result]) -> None:
+    """List the outcomes of several named scenarios, so that a later pass doesn't hide a failure."""
+    for result in results:
+        if result.failure:
+            outcome = "failed" if result.failure.is_judged else "not judged"
+        else:
+            outcome = "skipped" if result.record.is_skipped else "passed"
+        print(f"{result.scenario.__name__}: {outcome}")
+    if options.html:
+        print(f"Open the diagram of {grading.decisive(results).scenario.__name__} in your browser: {options.html}")
 
 
 def why_skipped(scenario: Scenario, record: Record, unsimulated: str | None) -> str:
