@@ -19,11 +19,13 @@ import stat
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from io import FileIO
 from pathlib import Path
 from typing import Any, Literal
+
+from course.checker.restarts import FileAtRestart
 
 SQLITE = b"SQLite format 3\0"
 KEPT_BYTES_MAX = 4_000_000  # of one file, because the check holds the files of all scenarios in memory
@@ -39,6 +41,7 @@ class Disk:
         self.synced = synced
         self.synced.mkdir(exist_ok=True)
         self.before_cuts: list[dict[Path, bytes]] = []  # for each power cut: the files that it changed, as they were
+        self.restarts: list[list[FileAtRestart]] = []
         self.on_growth: Callable[[int], object] = bool  # gets the number of bytes by which a safe copy has grown
         self._numbers = itertools.count(1)  # of the syncs, in the order in which they begin
         self._latest: dict[int, tuple[int, int]] = {}  # by inode: the number and the size of its copy
@@ -71,6 +74,17 @@ class Disk:
     def size(self) -> int:
         """The bytes in those. SQLite gives space back when it likes."""
         return sum(map(len, self.data().values()))
+
+    @contextmanager
+    def watch_restart(self) -> Iterator[None]:
+        """Record the data files before and after this block, in which a node starts or fails to start."""
+        before = self.data()
+        try:
+            yield
+        finally:
+            after, databases = self._contents()
+            files = [FileAtRestart(path.name, data, after.get(path)) for path, data in before.items()]
+            self.restarts.append([] if databases else files)  # without SQLite's files, the others would mislead
 
     def copy_of(self, path: Path) -> Path:
         """The place for the safe content of a file, or the safe names of a directory."""

@@ -6,6 +6,7 @@ import socket
 import threading
 import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import cached_property
 from pathlib import Path
 from typing import Self, TypeVar
@@ -91,6 +92,11 @@ class Processes:
     def start(self, *names: str) -> None:
         """Start processes, and wait until they answer."""
         self.story.tell(f"{', '.join(names)} started.")
+        is_restart = any(name in self.processes for name in names)
+        with self.disk.watch_restart() if self.disk and is_restart else nullcontext():
+            self._start(names)
+
+    def _start(self, names: tuple[str, ...]) -> None:
         for name in names:
             with self._starting:
                 self._raise_if_cancelled()

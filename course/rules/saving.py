@@ -1,8 +1,7 @@
 """Rules for persistence: what a node must remember after a crash."""
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
 from functools import partial
 from itertools import permutations
 
@@ -14,26 +13,11 @@ from course.checker.raft_peers import RaftPeersAndDisk, value_of, vote
 from course.checker.story import Interrupted, Message, Wrong, setup, the_point
 
 EARLY_REPLY_S = 1.0  # so long the check waits for a reply that should not come
-SHOWN_BYTES = 200
 
 
 def _crashes(peers: RaftPeersAndDisk) -> list[tuple[int, Callable[[], None]]]:
     """The two kinds of crash, milder one first, each with the term to use for its round."""
     return [(20, peers.restart), (40, peers.cut_power)]
-
-
-@contextmanager
-def _after(crash: Callable[[], None], peers: RaftPeersAndDisk) -> Iterator[None]:
-    """A node that forgot something either didn't save it or didn't load it. Its file shows which."""
-    crash()
-    ends = [f"{path.name}: {repr(data[-SHOWN_BYTES:])[1:]}" for path, data in peers.disk.data().items()]
-    try:
-        yield
-    except Wrong as wrong:
-        if ends:
-            advice = "If this data is correct, check the code that loads it. If not, check the code that saves it."
-            wrong.args = ("\n".join([str(wrong), "After the restart, its data ended with:", *ends, advice]),)
-        raise
 
 
 def remembers_its_vote(peers: RaftPeersAndDisk) -> None:
@@ -44,9 +28,9 @@ def remembers_its_vote(peers: RaftPeersAndDisk) -> None:
     """
     for (term, crash), (chosen, rival) in zip(_crashes(peers), permutations(("n1", "n2")), strict=True):
         peers.get_vote(chosen, term)
-        with _after(crash, peers):
-            if peers.vote(rival, term)["granted"]:
-                raise Wrong(f"n3 voted for {chosen} in term {term}, restarted, and voted for {rival} in the same term.")
+        crash()
+        if peers.vote(rival, term)["granted"]:
+            raise Wrong(f"n3 voted for {chosen} in term {term}, restarted, and voted for {rival} in the same term.")
 
 
 def remembers_its_own_candidacy(peers: RaftPeersAndDisk) -> None:
@@ -71,9 +55,9 @@ def remembers_its_term(peers: RaftPeersAndDisk) -> None:
     """
     for term, crash in _crashes(peers):
         peers.replicate("n2", term, [])
-        with _after(crash, peers):
-            if peers.append("n1", term - 10, [term - 10])["matches"]:
-                raise Wrong(f"n3 had reached term {term}, but followed the leader of term {term - 10} after a restart.")
+        crash()
+        if peers.append("n1", term - 10, [term - 10])["matches"]:
+            raise Wrong(f"n3 had reached term {term}, but followed the leader of term {term - 10} after a restart.")
 
 
 def forgets_the_vote_of_an_old_term(peers: RaftPeersAndDisk) -> None:
@@ -102,8 +86,8 @@ def remembers_its_entries(peers: RaftPeersAndDisk) -> None:
     for term, crash in _crashes(peers):
         log += [term, term]
         peers.replicate("n1", term, log, start=len(log) - 2)
-        with _after(crash, peers):
-            peers.expect_log("n1", term, log, "It had acknowledged these entries.")
+        crash()
+        peers.expect_log("n1", term, log, "It had acknowledged these entries.")
 
 
 def remembers_what_was_replaced(peers: RaftPeersAndDisk) -> None:
