@@ -1,6 +1,7 @@
 """The output of the program's processes: their `print`s and tracebacks, with the steps of the story in between."""
 
 import re
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -10,12 +11,22 @@ from course.checker.launch import THREAD_HAS_CRASHED
 
 STEP = "[check] "  # begins each line that the check adds
 LAST_LINES = 10
+LOGGED_ERRORS_SHOWN = 3
 
-TRACEBACK = re.compile(r"Traceback \(most recent call last\):\n(?:[ \t].*\n)+\w.*\n")
+_HEADING = "Traceback (most recent call last):\n"
+_EXCEPTION = rf"{re.escape(_HEADING)}(?:[ \t].*\n)+\w.*\n"
+TRACEBACK = re.compile(rf"{_EXCEPTION}(?:\n(?:During handling of the|The) above exception.*\n\n{_EXCEPTION})*")
+# A traceback starts at the frame that caught the exception. These files catch what the program did not.
+_LAST_RESORT = re.compile(
+    r'[ |]+File ".*[/ ](?:checker/launch|course/simulation/\w+|runpy|threading|socketserver|asyncio/\w+'
+    r'|futures/_base|multiprocessing/process)(?:\.py|>)"'
+)
+# asyncio's tasks and `_thread` catch it in C, which leaves no frame. They print such a line before the traceback.
+_LAST_RESORT_IN_C = re.compile(r"(?:future|task|transport): <|Exception ignored in thread")
 _FRAME_OF_THE_LAUNCH = re.compile(
     r'  File ".*(?:launch\.py|runpy>|runpy\.py|threading\.py|/ast\.py|course/simulation/\w+\.py)", .*\n(?:    .*\n)*'
 )
-_HANG_UP = re.compile(r"^(?:BrokenPipe|Connection\w+)Error", re.MULTILINE)  # a server may print these, and go on
+_HANG_UP = re.compile(r"(?:BrokenPipe|Connection\w+)Error")  # a server may print these, and go on
 
 
 @dataclass(frozen=True)
@@ -68,16 +79,46 @@ class Output:
         """The end of the same."""
         return "\n".join(self.printed_by(name).strip().splitlines()[-LAST_LINES:])
 
-    def crash(self, of_a_thread: bool = False) -> Crash | None:
-        """The first traceback. With `of_a_thread`, only one that launch.py has marked as a crash."""
+    def crash(self, of_a_thread: bool = False, exited: Collection[str] = ()) -> Crash | None:
+        """The first unhandled exception. With `of_a_thread`, only one that launch.py has marked as a crash.
+
+        A process in `exited` also crashed if the last thing it did was to log an exception.
+        """
         for name in list(self._files):
             text = self.printed_by(name)
-            for found in TRACEBACK.findall(text.partition(THREAD_HAS_CRASHED)[2] if of_a_thread else text):
-                if not _HANG_UP.search(found):
-                    return Crash(self._place(name, found), _FRAME_OF_THE_LAUNCH.sub("", found).rstrip())
+            for found in _tracebacks(text.partition(THREAD_HAS_CRASHED)[2] if of_a_thread else text):
+                if _is_unhandled(found) or (name in exited and not found.string[found.end() :].strip()):
+                    return Crash(self._place(name, found[0]), _tidy(found[0]))
         return None
+
+    def logged_errors(self, crash: Crash | None) -> str:
+        """The exceptions that the program caught and printed, without repetitions, apart from `crash`."""
+        errors: dict[str, str] = {}
+        for name in list(self._files):
+            for found in _tracebacks(self.printed_by(name)):
+                traceback = _tidy(found[0])
+                is_routine = traceback.splitlines()[-1].startswith("TimeoutError")  # the check loses messages
+                if not (_is_unhandled(found) or is_routine or (crash and crash.traceback == traceback)):
+                    frames = traceback.rpartition("\n")[0]
+                    errors.setdefault(frames, f"{self._place(name, traceback)}\n\n{traceback}")
+        return "\n\n".join(list(errors.values())[-LOGGED_ERRORS_SHOWN:])
 
     def _place(self, name: str, traceback: str) -> str:
         """The innermost line of the traceback that is in the program."""
         frames = re.findall(rf'File "{re.escape(self._program)}", line (\d+)(.*)', traceback)
         return f"{name}, at line {frames[-1][0]} of {Path(self._program).name}{frames[-1][1]}" if frames else name
+
+
+def _tracebacks(text: str) -> list[re.Match[str]]:
+    return [found for found in TRACEBACK.finditer(text) if not _HANG_UP.match(found[0].splitlines()[-1])]
+
+
+def _is_unhandled(found: re.Match[str]) -> bool:
+    text, start = found.string, found.start()
+    line_before = text[text.rfind("\n", 0, max(start - 1, 0)) + 1 : start]
+    last_of_chain = found[0].rpartition(_HEADING)[2]
+    return bool(_LAST_RESORT.match(last_of_chain) or _LAST_RESORT_IN_C.match(line_before))
+
+
+def _tidy(traceback: str) -> str:
+    return _FRAME_OF_THE_LAUNCH.sub("", traceback).rstrip()

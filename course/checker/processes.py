@@ -150,14 +150,18 @@ class Processes:
     def crash(self) -> Crash | None:
         """The first exception that a process has not handled. After a missing reply, wait for it."""
         deadline = time.monotonic() + (TRACEBACK_S if self._has_missed_a_reply else 0.0)
-        while not (crash := self.output.crash()) and time.monotonic() < deadline and not self._is_cancelled:
+        while True:
+            crash = self.output.crash(exited=self._exited())
+            if crash or time.monotonic() >= deadline or self._is_cancelled:
+                return crash
             time.sleep(POLL_S)
-        return crash
 
     def last_words(self) -> str:
         """The last lines of the processes that have ended by themselves."""
-        ended = [name for name, process in self.processes.items() if process.poll() not in (None, -signal.SIGKILL)]
-        return "\n".join(map(self.output.last_lines_of, ended))
+        return "\n".join(map(self.output.last_lines_of, self._exited()))
+
+    def _exited(self) -> list[str]:
+        return [name for name, process in self.processes.items() if process.poll() not in (None, -signal.SIGKILL)]
 
     def stuck_node(self) -> str:
         """A sentence about a node that runs but no longer answers, and the places of its threads. Empty if none."""

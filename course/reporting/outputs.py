@@ -42,7 +42,7 @@ def printed(result: Result) -> str:
     failure, lines_of = result.failure, {}
     for name, text in result.record.output.items():
         text = re.sub("|".join(_NOT_THE_STUDENTS), "", text, flags=re.MULTILINE)
-        if failure and failure.crash:
+        if failure and (failure.crash or failure.logged_errors):
             text = TRACEBACK.sub("", text)
         if text.strip():
             lines_of[name] = text.strip("\n").splitlines()

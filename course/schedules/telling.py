@@ -56,9 +56,11 @@ def tell(cluster: SimulatedCluster, scenario: Scenario, seed: int, directory: Pa
         if obstacle := _obstacle(cluster, violation):
             failure.wrong, failure.is_blocked = _verdict(replace(violation, wrong=obstacle)), True
         failure.suspects = cluster.pauses.unfinished(violation.node)
-        if violation.guarantee in ("", guarantees.PROGRESS):  # otherwise a printed traceback is beside the point
-            failure.crash = output.crash(of_a_thread=True) or output.crash()
+        if violation.guarantee in ("", guarantees.PROGRESS):  # otherwise a crash is beside the point
+            exited = [] if violation.guarantee or cluster.is_running(violation.node) else [violation.node]
+            failure.crash = output.crash(of_a_thread=True) or output.crash(exited=exited)
             failure.suspects += cluster.machine.suspects() if violation.guarantee else []
+        failure.logged_errors = output.logged_errors(failure.crash)
         if violation.guarantee == guarantees.PROGRESS:
             failure.repetitions = story.traffic.repetitions(violation.at)
         if not violation.guarantee and not violation.is_stuck:
