@@ -1,7 +1,7 @@
 """The story of a run. Of its hundreds of messages, it has those that lead to the violation.
 
-It always has the faults, the requests of clients, and the messages that contradict each other. As far as there is room,
-it adds the elections, and the last messages of the node that went wrong.
+It always has the faults, the requests of clients, the snapshots that nodes received, and the messages that contradict
+each other. As far as there is room, it adds the elections, and the last messages of the node that went wrong.
 """
 
 from collections.abc import Iterator
@@ -10,6 +10,7 @@ from pathlib import Path
 
 from course.checker.differences import flaw_in_reply, flaw_in_request
 from course.checker.output import Output
+from course.checker.raft_messages import is_install
 from course.checker.raft_peers import is_vote, reply_in_words, request_in_words
 from course.checker.scenario import Failure, Outcome, Record, Scenario
 from course.checker.slips import slips_in
@@ -123,7 +124,7 @@ def _choose_steps(cluster: SimulatedCluster) -> dict[Event, list[tuple[str, Exch
             add(call, is_needed=True)
         elif call.sender == CLIENT and call.origin == "sender":
             add(call, is_needed=True, is_whole=False)
-    for call in violation.calls if violation else ():
+    for call in (*violation.calls, *_installs(calls)) if violation else ():
         add(call, is_needed=True)
     for term, call in reversed(cluster.invariants.leaders.items()):
         votes = cluster.invariants.votes_for(call.sender, term)
@@ -143,6 +144,19 @@ def _choose_steps(cluster: SimulatedCluster) -> dict[Event, list[tuple[str, Exch
                     (f"{vote.sender} started an election for term {term}.", None)
                 )
     return steps
+
+
+def _installs(calls: dict[Call, list[Event]]) -> list[Call]:
+    """The call that first brought each snapshot to each node. A mistake there may show much later, on any node."""
+    first: dict[tuple[str, int, int], Call] = {}
+    for call, events in calls.items():
+        is_rejected = call.reply is not None and not call.reply.get("matches")
+        if is_install(call.request) and not is_rejected and any(event.kind == "arrived" for event in events):
+            snapshot = call.request["snapshot"]
+            key = call.receiver, snapshot["base"], snapshot["base_term"]
+            if key not in first or (call.reply and not first[key].reply):  # a crash interrupted the earlier one
+                first[key] = call
+    return list(first.values())
 
 
 def _may_have_changed(node: str, call: Call, events: list[Event]) -> bool:
