@@ -9,6 +9,7 @@ from typing import Any
 
 from course.checker.logs import Log
 from course.checker.output import Crash
+from course.checker.raft_messages import is_install
 from course.checker.story import Step
 
 STEPS_SHOWN = 18
@@ -65,6 +66,8 @@ class Failure:
     is_blocked: bool = False  # the scenario has not got as far as testing its rule
     next_task: str = ""  # a sentence about a method that the student has yet to write
     repetitions: list[str] = field(default_factory=list)  # of a stall; see traffic.py
+    logged_errors: str = ""  # tracebacks of exceptions that the program handled
+    saved_data: str = ""  # of a node that restarted; see restarts.py
 
     def blames_its_rule(self) -> bool:
         """Whether the program has broken the rule. If not, the scenario has only come across another fault."""
@@ -89,6 +92,8 @@ class Failure:
             "Then this went wrong:" if crash else went_wrong: _wrap(self.wrong, "", ""),
             "This kept repeating:": "" if crash else "\n".join(_wrap(one, "- ", "  ") for one in self.repetitions),
             "This may be the cause:": _wrap("\n".join(self.suspects), "", ""),
+            "The program caught and logged this, which may be related:": self.logged_errors,
+            "The node's saved data:": self.saved_data,
             "Your next task:": _wrap(self.next_task, "", ""),
             "Why it matters:": "" if is_other_fault else _wrap(harm, "", ""),
             f"The rule that was {'being checked' if is_other_fault else 'broken'}:": rule,
@@ -98,7 +103,9 @@ class Failure:
     def __str__(self) -> str:
         steps = [step.text for step in self.steps]
         if len(steps) > STEPS_SHOWN and self.seed is None:  # a shrunk story has no step to spare
-            steps = [*steps[:4], "…", *steps[5 - STEPS_SHOWN :]]
+            middle = self.steps[4 : 5 - STEPS_SHOWN]  # its last snapshot may explain the log at the end
+            installs = [step.text for step in middle if step.exchange and is_install(step.exchange.request or {})]
+            steps = [*steps[:4], *(["…", installs[-1]] if installs else []), "…", *steps[5 - STEPS_SHOWN :]]
         parts = {"This happened:": "\n".join(_wrap(step, "- ", "  ") for step in steps), **self.verdict()}
         return "\n\n".join(f"{title}\n\n{textwrap.indent(text, '  ')}" for title, text in parts.items() if text)
 

@@ -58,4 +58,5 @@ def _figure_of(result: Result) -> dict[str, object]:
 
 
 def _what_went_wrong(failure: Failure) -> str | None:
-    return f"{failure.wrong}\n{failure.next_task}".strip() if failure.wrong else None
+    parts = failure.wrong, failure.logged_errors, failure.saved_data, failure.next_task
+    return "\n".join(filter(None, parts)).strip() if failure.wrong else None

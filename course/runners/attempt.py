@@ -5,6 +5,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
 
+from course.checker import restarts
 from course.checker.disk import files_to_keep
 from course.checker.inspected import Inspected
 from course.checker.machine import DDB
@@ -65,6 +66,9 @@ def _examine(failure: Failure, processes: Processes) -> Failure | None:
     elif processes.program != DDB:
         failure.crash = processes.crash()
         failure.last_words = processes.last_words()
+        failure.logged_errors = processes.output.logged_errors(failure.crash)
+        if processes.disk and (failure.last_words or not (failure.is_blocked or failure.crash)):
+            failure.saved_data = restarts.describe(processes.disk.restarts)
         if stuck := processes.stuck_node():
             failure.wrong, failure.is_stuck = stuck, True
         elif isinstance(processes.machine, VirtualMachine):
