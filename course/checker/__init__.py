@@ -31,6 +31,7 @@ One real node, whose peers the check plays:
     raft_peers.py        votes and appends, with the fields in raft_messages.py
     snapshot_peers.py    snapshots
     member_peers.py      changes of membership
+    contact.py           whether the node, as leader, was entitled to step down
 
 A whole cluster:
 

@@ -4,6 +4,7 @@ import json
 
 from course.checker.differences import flaw_in_reply
 from course.checker.processes import Processes
+from course.checker.raft_messages import NO_PRE_VOTE, is_pre_vote
 from course.checker.story import Message, show
 
 
@@ -18,7 +19,9 @@ class Inspected(Processes):
 
     def note_request(self, sender: str, request: Message, flaw: str) -> None:
         """A request is an obstacle if it has a flaw."""
-        if flaw:
+        if is_pre_vote(request):
+            self.note_obstacle(f"{sender} sent {show(request)}\n{NO_PRE_VOTE}")
+        elif flaw:
             self.note_obstacle(f"{sender} sent a malformed request. {flaw}\n{show(request)}")
 
     def note_reply(self, sender: str, request: Message, reply: object, flaw: str) -> None:

@@ -4,15 +4,16 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from pathlib import Path
 
+from course.checker.cluster import NOTHING_DONE
 from course.checker.differences import difference
-from course.checker.peers import Filter, everything, nothing
+from course.checker.peers import SOON_S, TIMEOUT_S_MAX, Filter, everything, nothing
 from course.checker.processes import NAMES, NEW_NAMES
 from course.checker.raft_messages import configured_by, members_in
 from course.checker.raft_peers import is_vote
 from course.checker.snapshot_peers import SnapshotPeers
 from course.checker.story import CLIENT, Blocked, Exchange, Interrupted, Message, Wrong, listed, setup, show
 
-TIMEOUT_S_MAX = 3.5  # longer than each election timeout that docs/course/messages.md allows
+NOT_YET = ("busy", *NOTHING_DONE)  # the errors after which a client retries a change
 
 
 def add(name: str) -> Message:
@@ -103,7 +104,8 @@ class MemberPeers(SnapshotPeers):
 
     def expect_no_candidacy(self, reason: str) -> None:
         """The node hears nothing, and must stay in its term."""
-        if self.poll(lambda: self.status()["term"] > self.term, TIMEOUT_S_MAX):
+        term = max([self.term, *self.terms_led()])
+        if self.poll(lambda: self.status()["term"] > term, TIMEOUT_S_MAX):
             raise Wrong(f"{self.node} started a new term, even though {reason}.")
 
     def begin_change(self, request: Message) -> Future[Message]:
@@ -112,18 +114,26 @@ class MemberPeers(SnapshotPeers):
         self.story.tell(step, Exchange(CLIENT, self.node, request), may_repeat=True)
         return self.begin(request)
 
+    def decision_on(self, request: Message) -> Message:
+        """The reply to a change. The leader may stay `busy` until it has applied its last entry."""
+        reply = self.reply_to(self.begin_change(request))
+        if reply.get("error") in NOT_YET:
+            self.pause(SOON_S)
+            reply = self.reply_to(self.begin_change(request))
+        return reply
+
     @setup()
     def begin_stored_change(self, request: Message) -> Future[Message]:
-        """The same, but the node must put the change into its log. While it is `busy`, the client asks again."""
+        """Send a change that the node must put into its log. While it is `busy`, the client asks again."""
         length, reply = self.status()["last"], self.begin_change(request)
 
         def is_stored() -> bool:
             nonlocal reply
             has_replied = reply.done()
-            if self.status()["last"] > length:
+            if self.undisturbed(self.status())["last"] > length:
                 return True
             if has_replied:
-                if self.reply_to(reply).get("error") != "busy":
+                if self.reply_to(reply).get("error") not in NOT_YET:
                     raise Interrupted(
                         f"{self.node} was the leader, so it should have appended this membership change to its log."
                     )
@@ -140,19 +150,30 @@ class MemberPeers(SnapshotPeers):
         if not reply.get("ok") or members_in(reply) != members.split():
             expected = {"ok": True, "members": members.split()}
             found = difference(expected, {**reply, "members": members_in(reply)} if members_in(reply) else reply)
-            raise Wrong(
+            raise (Interrupted if reply.get("error") == "timeout" else Wrong)(
                 f"A majority of the new configuration was accepting entries, so the reply should be {show(expected)}. "
                 f"{found}"
             )
 
     def expect_busy(self, request: Message, reason: str) -> None:
         """The node must refuse a change for now."""
-        length = self.status()["last"]
+        error = self.expect_no_change(request, reason).get("error")
+        if error not in NOT_YET:
+            raise (Interrupted if error == "timeout" else Wrong)(
+                f"{self.node} should have replied with the error `busy`, because {reason}."
+            )
+
+    def expect_no_change(self, request: Message, reason: str) -> Message:
+        """The node must not put this change into its log. Return its reply."""
+        before = self.status()
         reply = self.reply_to(self.begin_change(request))
-        if self.status()["last"] > length:
+        if self.entries_added_since(before) > 0 or members_in(before) != self.members():
             raise Wrong(f"{self.node} appended this membership change to its log, even though {reason}.")
-        if reply.get("error") not in ("busy", "not_leader"):
-            raise Wrong(f"{self.node} should have replied with the error `busy`, because {reason}.")
+        return reply
+
+    def entries_added_since(self, status: Message) -> int:
+        """How much the node's log has grown, apart from the `noop` of each election that it has won meanwhile."""
+        return int(self.status()["last"] - status["last"] - sum(term > status["term"] for term in self.terms_led()))
 
 
 class PeersOfNewNode(MemberPeers):

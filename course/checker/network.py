@@ -30,12 +30,14 @@ class Held:
     """A reply that stays in the network until it is `released`.
 
     Meanwhile the network sends spaces, which JSON ignores. To the node, that is a reply on a very slow link. So it goes
-    on waiting, even for as long as it takes to lose the lead and win it again.
+    on waiting, even for as long as it takes to lose the lead and win it again. A program may rely on its call timing
+    out, though, so the spaces stop once the link `is_silent`.
     """
 
     request: Message
     reply: Message | None
     released: threading.Event
+    is_silent: bool = False
 
 
 Answer = Callable[[Message], Message | Held | None]  # None: the request or its reply is lost
@@ -112,7 +114,8 @@ def _talk(connection: socket.socket, answer: Answer) -> None:
 def _trickle(connection: socket.socket, held: Held) -> Message | None:
     """Keep the sender waiting until the reply is released."""
     while not held.released.is_set():
-        connection.sendall(b" ")
+        if not held.is_silent:
+            connection.sendall(b" ")
         held.released.wait(TRICKLE_S)
     return held.reply
 
@@ -123,6 +126,7 @@ class Relay:
     def __init__(self, addresses: Mapping[str, str]) -> None:
         self.cuts: set[frozenset[str]] = set()
         self.dropped_ops: list[str] = []
+        self.delay_s = 0.0  # of each request, and again of its reply
         self.unreliability = 0.0  # this share of all requests and replies is dropped, and as many are held back
         self._addresses = addresses
 
@@ -149,6 +153,8 @@ class Relay:
         return reply if self._carries(receiver, sender) else None
 
     def _carries(self, sender: str, receiver: str) -> bool:
+        if self.delay_s:
+            time.sleep(self.delay_s)
         if random.random() < self.unreliability:
             time.sleep(random.uniform(0, HOLD_S_MAX))  # newer messages may overtake this one
         return frozenset((sender, receiver)) not in self.cuts and random.random() >= self.unreliability

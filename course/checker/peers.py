@@ -19,9 +19,25 @@ from course.checker.inspected import Inspected
 from course.checker.network import Held, Network
 from course.checker.processes import NAMES, Found
 from course.checker.raft_messages import Fields, as_append, missing_field
-from course.checker.story import CLIENT, Blocked, Exchange, Interrupted, Message, Stalled, Wrong, setup, show
+from course.checker.story import (
+    CLIENT,
+    Blocked,
+    Declined,
+    Exchange,
+    Interrupted,
+    Message,
+    Stalled,
+    Wrong,
+    listed,
+    setup,
+    show,
+)
 
 WAIT_S = 10.0  # for the next move of the node, which may be an election on a slow machine
+TIMEOUT_S_MIN = 0.15  # the shortest election timeout that docs/course/messages.md allows
+TIMEOUT_S_MAX = 3.5  # longer than the longest
+SOON_S = 1.0  # for work that a node may leave to another thread, such as applying entries
+QUEUED_S = 0.3  # a write that isn't in the log by then is waiting for the previous one
 ENDING_S = 3.0  # a process may have closed its connections, and not have ended yet
 KEY = "city"  # all writes of these scenarios go to it
 
@@ -55,6 +71,7 @@ class Peer:
         self.name = name
         self.log: list[Message] = []
         self.hears: Filter = nothing
+        self.gives_errors = False  # whether it answers each message with an error
         self.sent_to_it: list[Message] = []  # by the real node, whether it was heard or lost
         self.holds: Filter = nothing  # the reply to such a message is held back
         self.held: Held | None = None  # from then on, the peer hears nothing more
@@ -116,6 +133,20 @@ class Peers(Inspected):
         """A message between nodes and its reply in words. None if it is not worth telling."""
         raise NotImplementedError
 
+    def observe(self, peer: Peer, request: Message, reply: Message | None) -> None:
+        """Called for each of the node's requests. A lost or delayed reply is None."""
+
+    def has_lost_its_majority(self) -> bool:
+        """Whether the node stepped down as leader after the scenario cut it off."""
+        return False
+
+    def excuses(self, wrong: Wrong) -> bool:
+        """A leader that rightly stepped down can't finish the scenario. It must still do nothing unsafe."""
+        if isinstance(wrong, Stalled | Interrupted) and self.has_lost_its_majority():
+            self.tell(f"{self.node} lost contact with a majority and stepped down. That is allowed, so the run ended.")
+            return True
+        return False
+
     def _deliver(self, _sender: str, receiver: str, request: Message) -> Message | Held | None:
         peer = self.peers[receiver]
         if not self.knows(request):
@@ -137,6 +168,7 @@ class Peers(Inspected):
                 self._reject(request)
                 return None
             self.story.logs.saw(self.node, receiver, request, reply)
+            self.observe(peer, request, None if is_held else reply)
             exchange = Exchange(self.node, receiver, request, reply, is_lost=not is_heard, is_held=is_held)
             if is_held:
                 self.story.tell(f"{words}\nThis reply was delayed in the network.", exchange)
@@ -165,12 +197,23 @@ class Peers(Inspected):
         peer.holds = holds
         try:
             yield
-            if peer.held is not None:
+            if peer.held is not None and not peer.held.is_silent:
                 self.story.tell(
                     f"{name}'s delayed reply finally arrived.", Exchange(self.node, name, None, peer.held.reply)
                 )
         finally:
             peer.released.set()
+
+    def reconnect(self, name: str) -> None:
+        """After `holding`, let the peer hear messages again."""
+        with self._lock:
+            self.peers[name].holds, self.peers[name].held = nothing, None
+
+    def let_calls_time_out(self) -> None:
+        """Stop prolonging the calls whose replies are held back."""
+        for peer in self.peers.values():
+            if peer.held and not peer.released.is_set():
+                peer.held.is_silent = True
 
     @setup()
     def wait_until_held(self, *names: str, op: str = "append") -> Message:
@@ -180,9 +223,15 @@ class Peers(Inspected):
             with self._lock:  # so that the message is in `sent_to_it`, too
                 return next(filter(None, [self.peers[name].held for name in names]), None)
 
-        return self.wait(
-            held, f"{self.node} should have sent `{op}` to {' or '.join(names)} at this point, but did not."
-        ).request
+        otherwise = f"{self.node} should have sent `{op}` to {' or '.join(names)} at this point, but did not."
+        return self.wait(held, otherwise).request
+
+    def expect_parallel_calls(self, op: str) -> None:
+        """All peers hold their replies back. The node must call each of them without waiting for another."""
+        self.wait_until_held(*self.peers, op=op)
+        if not self.poll(lambda: all(peer.held for peer in self.peers.values()), WAIT_S):
+            self.expect_to_answer()
+            raise Stalled(f"{self.node} sent `{op}` to only one node, and then waited for the reply.")
 
     def expect_to_answer(self) -> None:
         """The node must answer `status`, whatever else it waits for."""
@@ -191,12 +240,15 @@ class Peers(Inspected):
 
     def wait(self, find: Callable[[], Found | None], otherwise: str) -> Found:
         """Wait until `find` returns something true. If it doesn't, the node is wrong as `otherwise` says."""
+        began_at = time.monotonic()
 
         def look() -> Found | None:
             if self._has_sent_nonsense:
                 raise Blocked(self.obstacle)
             if not self.is_running(self.node):
                 raise Blocked(f"{self.node} exited.")
+            if time.monotonic() - began_at > TIMEOUT_S_MAX:  # it isn't waiting for a timer, so perhaps for a reply
+                self.let_calls_time_out()
             return find()
 
         found = self.poll(look, WAIT_S)
@@ -209,7 +261,10 @@ class Peers(Inspected):
         """Wait until the node has sent a peer three more messages. By then, it has acted on the earlier replies."""
         sent = self.peers[name].sent_to_it
         count = len(sent) + 3
-        self.wait(lambda: len(sent) >= count, f"{self.node} should have kept sending {name} `append` requests.")
+        self.wait(
+            lambda: len(sent) >= count or self.has_lost_its_majority(),
+            f"{self.node} should have kept sending {name} `append` requests.",
+        )
 
     # --- messages to the node ------------------------------------------------------------------------------------
 
@@ -255,11 +310,22 @@ class Peers(Inspected):
         threading.Thread(target=lambda: future.set_result(self.call(self.node, request) or {}), daemon=True).start()
         return future
 
+    def _is_ready_for_a_retry(self, reply: Message) -> bool:
+        """A new leader may turn clients away until its `noop` is committed and applied. If it did, wait for that."""
+        if reply.get("error") not in NOTHING_DONE:
+            return False
+        self.let_calls_time_out()
+        self.pause(SOON_S)
+        status = self.status()
+        return bool(status["role"] == "leader" and status["commit"])
+
     @setup()
-    def do(self, request: Message) -> Message:
+    def do(self, request: Message, may_retry: bool = True) -> Message:
         """The reply to a client's request at the node, which leads and has a follower."""
         reply = self.begin(request).result()
         self.story.tell_of_client(self.node, request, reply)
+        if may_retry and self._is_ready_for_a_retry(reply):
+            return self.do(request, may_retry=False)
         if reply.get("error") in ("timeout", *NOTHING_DONE):
             raise Interrupted(
                 f"{self.node} was the leader and n1 was accepting all its entries, "
@@ -280,8 +346,37 @@ class Peers(Inspected):
         """The same for an `incr`."""
         return self._begin_entry(incr(key), f'add 1 to "{key}"')
 
+    def begin_incrs(self, key: str, count: int) -> list[Future[Message]]:
+        """Several clients send an `incr`, in order. A leader may keep each one waiting until the previous commits."""
+
+        def begin_another() -> Future[Message]:
+            last = self.status()["last"]
+            step = f'Another client asked {self.node} to add 1 to "{key}".'
+            self.story.tell(step, Exchange(CLIENT, self.node, incr(key)), may_repeat=True)
+            reply = self.begin(incr(key))
+            self.poll(lambda: self.status()["last"] > last, QUEUED_S)
+            return reply
+
+        length, first = self.status()["last"], self.begin_incr(key)
+        if self.status()["last"] == length:
+            raise Declined(f"{self.node} did not append the write to its log.")
+        return [first, *(begin_another() for _ in range(count - 1))]
+
+    def expect_counts(self, writes: list[Future[Message]]) -> None:
+        """Those clients must get 1, 2, and so on."""
+        replies, counts = [self.reply_to(write) for write in writes], list(range(1, len(writes) + 1))
+        if [reply.get("value") for reply in replies] == counts:
+            return
+        if (status := self.status())["commit"] < status["last"]:  # then the replies are not to blame
+            self.note_obstacle(
+                f"The checker waited for {self.node} to commit entry {status['last']}, but it never did."
+            )
+        is_unfinished = any(reply.get("error") in ("timeout", *NOTHING_DONE) for reply in replies)
+        values = listed([str(count) for count in counts])
+        raise (Interrupted if is_unfinished else Wrong)(f"The clients should have received {values}, in that order.")
+
     @setup()
-    def _begin_entry(self, request: Message, words: str) -> Future[Message]:
+    def _begin_entry(self, request: Message, words: str, may_retry: bool = True) -> Future[Message]:
         last = self.status()["last"]
         self.story.tell(f"A client asked {self.node} to {words}.", Exchange(CLIENT, self.node, request))
         reply = self.begin(request)
@@ -289,7 +384,9 @@ class Peers(Inspected):
             lambda: reply.done() or self.status()["last"] > last, f"{self.node} did not append the write to its log."
         )
         if reply.done() and reply.result().get("error") in NOTHING_DONE:
-            raise Interrupted(f"{self.node} should have been the leader, but it replied {show(reply.result())}.")
+            if may_retry and self._is_ready_for_a_retry(reply.result()):
+                return self._begin_entry(request, words, may_retry=False)
+            raise Declined(f"{self.node} should have been the leader, but it replied {show(reply.result())}.")
         return reply
 
     def reply_to(self, write: Future[Message]) -> Message:
@@ -316,13 +413,6 @@ class Peers(Inspected):
             raise Wrong(f"{self.node} forwarded the write {len(self.forwarded)} times.")
         if reply.get("ok") or (self.forwarded and reply.get("error") in NOTHING_DONE):
             raise Wrong(f"{self.node} could not know whether the write took effect, but it replied {show(reply)}.")
-
-    def note_if_uncommitted(self) -> None:
-        """A wrong reply to a write proves nothing about replies if the node has not committed its log."""
-        if (status := self.status())["commit"] < status["last"]:
-            self.note_obstacle(
-                f"The checker waited for {self.node} to commit entry {status['last']}, but it never did."
-            )
 
     def expect_committed_at_most(self, count: int, reason: str) -> None:
         """The node must not take more entries as committed."""

@@ -1,5 +1,6 @@
 """The messages between Raft's nodes, as docs/course/messages.md defines them: their fields, and their meaning."""
 
+import re
 from typing import Any
 
 Message = dict[str, Any]
@@ -20,6 +21,9 @@ REPLIES: dict[str, Fields] = {
     "install": {"term": int, "matches": bool},
     "status": {"role": str, "term": int, "last": int, "commit": int},
 }
+NO_PRE_VOTE = (
+    "The course's protocol doesn't support pre-vote: every `vote` request is a real one. See docs/course/messages.md."
+)
 
 
 def missing_field(message: Message, fields: Fields) -> str | None:
@@ -40,6 +44,14 @@ def is_install(request: Message) -> bool:
 def is_raft(request: Message) -> bool:
     """Whether a request is one that the check judges."""
     return request.get("op") in ("vote", "append") or is_install(request)
+
+
+def is_pre_vote(request: Message) -> bool:
+    """Whether a request calls itself a pre-vote, in its `op` or in an extra field of a `vote`."""
+    words = [request.get("op")]
+    if words == ["vote"]:
+        words = [word for field, value in request.items() if value for word in (field, value)]
+    return any(re.search(r"(?i)pre.?vot|^(is_)?pre$", str(word)) for word in words)
 
 
 def as_append(request: Message) -> Message:

@@ -11,17 +11,29 @@ from functools import partial
 from pathlib import Path
 
 from course.checker.cluster import put
+from course.checker.contact import Contact
 from course.checker.differences import flaw_in_request
 from course.checker.disk import Disk
-from course.checker.peers import KEY, WAIT_S, Filter, Peer, Peers, nothing
-from course.checker.raft_messages import REPLIES, REQUESTS, as_append, configured_by, is_install, is_raft
+from course.checker.peers import KEY, SOON_S, WAIT_S, Filter, Peer, Peers, nothing
+from course.checker.processes import NAMES, Found
+from course.checker.raft_messages import (
+    NO_PRE_VOTE,
+    REPLIES,
+    REQUESTS,
+    as_append,
+    configured_by,
+    is_install,
+    is_raft,
+    members_in,
+)
 from course.checker.story import Blocked, Interrupted, Message, Wrong, listed, setup, show_log
 
 PRELOADED_AT_ONCE = 100  # entries
 IGNORING_S_MAX = 4.0  # longer than an election timeout
-TIMEOUT_S_MIN = 0.3  # the shortest election timeout that docs/course/messages.md allows
 TRIAL_S_MIN = 1.5  # longer than the election timeout of the course's n3
 REPEAT_S = 0.08  # between two messages that try the node's timer
+HEARTBEAT_S = 0.05  # of a played leader
+FAR_AHEAD = 100_000  # longer than the log in any scenario
 
 Terms = Sequence[int]
 
@@ -61,7 +73,9 @@ def request_in_words(receiver: str, request: Message) -> str:
     term = request["term"]
     if is_vote(request):
         log = (
-            f"ended with entry {request['length']} of term {request['last_term']}" if request["length"] else "was empty"
+            f"ended with entry {request['length']} of term {request['last_term']}"
+            if request["length"] or request["last_term"]
+            else "was empty"
         )
         return f"{request['candidate']}, as candidate in term {term}, asked {receiver} for its vote. Its log {log}."
     sends = f"{request['leader']}, as leader of term {term}, sent {receiver}"
@@ -69,7 +83,11 @@ def request_in_words(receiver: str, request: Message) -> str:
         snapshot = request["snapshot"]
         return f"{sends} its snapshot, which ended with entry {snapshot['base']} of term {snapshot['base_term']}."
     news = f"the entries {show_log(terms_of(request['entries']))}" if request["entries"] else "a heartbeat"
-    before = f" after entry {request['start']} of term {request['term_before']}" if request["start"] else ""
+    before = (
+        f" after entry {request['start']} of term {request['term_before']}"
+        if request["start"] or request["term_before"]
+        else ""
+    )
     committed = f", with {request['committed']} committed" if request["committed"] else ""
     changes = [
         f"\nEntry {number} set the members to {listed(members)}."
@@ -100,7 +118,8 @@ class RaftPeers(Peers):
         self.term = 0  # the highest one that the scenario has meant the node to enter
         self.peers_term = 0  # the played peers refuse the messages of lower ones
         self.grants = True  # whether they vote for the node
-        self.gives_errors = False  # whether they answer each message with an error
+        self._leaders: dict[int, str] = {}  # the played ones, by term
+        self._contact = Contact()
 
     def command_of(self, number: int, term: int) -> Message:
         """The command in an entry of a played leader."""
@@ -125,7 +144,7 @@ class RaftPeers(Peers):
 
     def answer(self, peer: Peer, request: Message) -> Message:
         """The reply of a played peer that follows the rules."""
-        if self.gives_errors:
+        if peer.gives_errors:
             return {"ok": False, "error": "bad_request", "message": "This node does not understand the request."}
         self.story.logs.set(peer.name, terms_of(peer.log))
         is_current = request["term"] >= self.peers_term
@@ -157,13 +176,46 @@ class RaftPeers(Peers):
             return f"{words}\n{'No valid reply arrived.' if receiver == self.node else 'The message was lost.'}"
         return f"{words}\n{reply_in_words(receiver, request, reply)}"
 
+    def observe(self, peer: Peer, request: Message, reply: Message | None) -> None:
+        """Watch for pre-votes, and for a leader that gets no replies."""
+        if is_vote(request):
+            self.note_request(self.node, request, "")
+        else:
+            self._contact.note(peer.name, request["term"], reply)
+
+    def has_lost_its_majority(self) -> bool:
+        """Whether the node stepped down as leader after the scenario cut it off."""
+        status = self.call(self.node, {"op": "status"})
+        if not status or (status.get("role"), status.get("term")) == ("leader", self.term):
+            return False
+        return self._contact.was_lost(self.term, members_in(status) or NAMES)
+
     # --- the node as voter and follower --------------------------------------------------------------------------
 
     def offer(self, request: Message) -> Message | None:
         """Send the node a peer's message. The node must not have begun a term of its own meanwhile."""
         self.term = max(self.term, request["term"])
+        if "leader" in request:
+            self._leaders[request["term"]] = request["leader"]
         reply = super().offer(request)
         return reply and self.undisturbed(reply)
+
+    def settle(self, find: Callable[[], Found | None], limit_s: float = SOON_S) -> Found | None:
+        """Like `poll`, but the node's leader keeps sending heartbeats, so that even a short timer doesn't expire.
+
+        They fail the consistency check, so they can't change the node's log or cover up a mistake.
+        """
+        sent_at = time.monotonic()
+
+        def look() -> Found | None:
+            nonlocal sent_at
+            found = find()
+            if not found and self.term in self._leaders and time.monotonic() - sent_at > HEARTBEAT_S:
+                sent_at = time.monotonic()
+                self.begin(heartbeat(self._leaders[self.term], self.term, FAR_AHEAD, self.term))
+            return found
+
+        return self.poll(look, limit_s)
 
     @setup()
     def undisturbed(self, message: Message) -> Message:
@@ -271,6 +323,11 @@ class RaftPeers(Peers):
         )
         self.term = max(self.term, request["term"])
         self.tell(f"{self.node}'s election timer expired, and it started an election for term {request['term']}.")
+        if (term := self.status()["term"]) < request["term"]:
+            self.note_obstacle(
+                f"{self.node} asked for votes in term {request['term']}, but was still in term {term} itself. "
+                f"A candidate must enter the new term first. {NO_PRE_VOTE}"
+            )
         return request
 
     def terms_led(self) -> set[int]:

@@ -8,13 +8,11 @@ from collections.abc import Sequence
 from course.checker.clients import COUNTER
 from course.checker.cluster import incr
 from course.checker.differences import difference
-from course.checker.peers import everything, nothing
+from course.checker.peers import Filter, everything, nothing
 from course.checker.processes import NAMES
 from course.checker.raft_messages import configured_by
 from course.checker.raft_peers import RaftPeersAndDisk, Terms
 from course.checker.story import Blocked, Message, Wrong, setup, show
-
-APPLY_S = 0.25  # a node may apply entries a moment after its reply
 
 
 class SnapshotPeers(RaftPeersAndDisk):
@@ -49,7 +47,7 @@ class SnapshotPeers(RaftPeersAndDisk):
                 raise Blocked(f"{self.node} should have taken a snapshot and replied with `ok`.")
             return self.base() >= committed
 
-        if not self.poll(is_taken, APPLY_S):
+        if not self.settle(is_taken):
             raise Wrong(
                 f"{self.node}'s snapshot should cover all {committed} committed entries, "
                 f"but its `status` reported a `base` of {self.base()}."
@@ -77,20 +75,33 @@ class SnapshotPeers(RaftPeersAndDisk):
             )
 
     @setup()
-    def wait_for_snapshot(self, name: str) -> Message:
-        """From now on, a peer hears all. Return the next snapshot that the node sends it."""
-        sent, count = self[name].sent_to_it, len(self[name].sent_to_it)
+    def wait_for_snapshot(self, name: str, hears: Filter = everything) -> Message | None:
+        """Connect a peer that is behind, and return the next snapshot that the node sends it.
+
+        Return None if the node has kept the missing entries despite its snapshot, and sends those instead.
+        """
+        sent, count, length = self[name].sent_to_it, len(self[name].sent_to_it), len(self[name].log)
 
         def snapshots() -> list[Message]:
             return [request["snapshot"] for request in sent[count:] if "snapshot" in request]
 
-        self.hear(everything, name)
+        def has_the_next_entry() -> bool:
+            with self._lock:  # so that the message that brought it is in `sent`
+                return len(self[name].log) > length
+
+        self.hear(hears, name)
         self.wait_in_term(
-            snapshots,
+            lambda: snapshots() or has_the_next_entry(),
             f"{name} needs entries that {self.node} discarded during log compaction, "
             "but it never received an `install`.",
         )
-        return snapshots()[0]
+        if snapshots():
+            return snapshots()[0]
+        if any(one["term"] != other["term"] for one, other in zip(self[name].log, self["n1"].log, strict=False)):
+            raise Wrong(
+                f"{name} needed compacted entries, but {self.node} sent it different ones instead of `install`."
+            )
+        return None
 
     def expect_data(self, log: Terms) -> None:
         """The node's data must be that of this log. Only a leader has to tell, so it is elected first."""

@@ -41,6 +41,10 @@ class Interrupted(Wrong):
     """
 
 
+class Declined(Interrupted):
+    """The leader turned a write down. It may do so until its `noop` is committed."""
+
+
 @contextmanager
 def setup() -> Iterator[None]:
     """A failure in this block or function does not blame the scenario's rule."""

@@ -324,6 +324,8 @@ def sends_heartbeats_and_writes(peers: RaftPeers) -> None:
     """
     peers.vote("n1", 10)
     term = peers.elect(everything, everything)
+    with the_point():
+        peers.let_it_react("n1")
     peers.begin_write("Oslo")
     for peer in peers.peers.values():
         with the_point():
@@ -356,15 +358,29 @@ def repairs_logs_that_diverge(peers: RaftPeers) -> None:
 
 
 def waits_for_no_follower(peers: RaftPeers) -> None:
-    """A leader keeps working while it waits for a follower's reply, so it must not hold the lock in `ask` (§5.3).
+    """A leader calls its followers in parallel, and keeps working when one of them doesn't reply (§5.3).
 
     One slow follower would stall the whole cluster, even though a majority is healthy.
     """
     peers.vote("n1", 10)
+    began_at = time.monotonic()
     peers.elect(everything, everything)
+    timeout_s = time.monotonic() - began_at
+    sent = peers["n2"].sent_to_it
     with peers.holding("n1", is_append):
-        peers.wait_until_held("n1")
-        peers.expect_to_answer()
+        with peers.holding("n2", is_append):
+            peers.expect_parallel_calls("append")
+            peers.expect_to_answer()
+        peers.reconnect("n2")
+        peers.tell("n1's reply never arrived.")
+        peers.let_calls_time_out()
+        count = len(sent)
+        # A leader may wait for that call to time out, but not for so long that n2 starts an election.
+        if not peers.poll(lambda: len(sent) > count, 2 * timeout_s):
+            raise Interrupted(
+                f"n3 sent n2 nothing for {2 * timeout_s:.1f} seconds, which is twice its own election timeout. "
+                "If it waits for n1, that call must time out sooner."
+            )
         peers.begin_write("Oslo")
         with the_point():
             peers.wait_for_write("n2", "Oslo")
@@ -380,10 +396,10 @@ def keeps_trying(peers: RaftPeers) -> None:
     peers.begin_write("Oslo")
     with the_point():
         peers.let_it_react("n1")
-        peers.gives_errors = True
+        peers["n1"].gives_errors = True
         peers.hear(is_append, "n1")
         peers.let_it_react("n1")
-        peers.gives_errors = False
+        peers["n1"].gives_errors = False
         peers.wait_for_write("n1", "Oslo")
 
 
@@ -402,7 +418,7 @@ def does_not_flood(peers: RaftPeers) -> None:
     peers.vote("n1", 10)
     peers.elect(everything)
     expect_pauses("n1 already had every entry")
-    peers.gives_errors = True
+    peers["n1"].gives_errors = True
     peers.begin_write("Oslo")
     expect_pauses("n1 answered each one with an error")
 

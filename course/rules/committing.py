@@ -15,7 +15,6 @@ from course.checker.raft_peers import (
 )
 from course.checker.story import Interrupted, Message, Wrong, setup, show, the_point
 
-COMMIT_S = 1.0  # a follower may commit a moment after its reply
 REPLY_S_MAX = 1.8  # a node of the course stops waiting for a commit after two seconds
 LONG_LOG = [10] * 1200  # more than a leader of the course sends in one message
 STEPS_BACK_MAX = 10  # a leader may go back by one entry at a time, and the check can't wait for that in a long log
@@ -32,8 +31,14 @@ def applies_only_what_is_committed(peers: RaftPeers) -> None:
     peers.replicate("n1", 10, [10, 10, 10], committed=2)
     _wait_for_two_commits(peers)
     peers.expect_committed_at_most(2, "n1 had committed only 2")
-    reply = peers.read()
-    if reply.get("ok") and reply.get("value") != value_of(2, 10):
+
+    def has_applied_two() -> bool:
+        reply = peers.read()
+        if reply.get("value") == value_of(3, 10):
+            raise Wrong("n3 applied entry 3, but only two entries were committed.")
+        return not reply.get("ok") or reply.get("value") == value_of(2, 10)
+
+    if not peers.settle(has_applied_two):
         raise Wrong(f'Two entries were committed, so the value should have been "{value_of(2, 10)}".')
 
 
@@ -48,7 +53,7 @@ def learns_commits_from_heartbeats(peers: RaftPeers) -> None:
 
 
 def _wait_for_two_commits(peers: RaftPeers) -> None:
-    if not peers.poll(lambda: peers.status()["commit"] >= 2, COMMIT_S):
+    if not peers.settle(lambda: peers.status()["commit"] >= 2):
         raise Wrong(f"n3 should have committed 2 entries, but its `status` reported {peers.status()['commit']}.")
 
 
@@ -109,7 +114,7 @@ def commits_with_a_majority(peers: RaftPeers) -> None:
     number = peers.wait_for_write("n1", "Oslo")
     peers.wait_in_term(lambda: peers.status()["commit"] >= number, f"n3 did not commit entry {number}.")
     peers.wait_in_term(
-        lambda: peers["n1"].sent_to_it[-1].get("committed", 0) >= number,
+        lambda: any(request.get("committed", 0) >= number for request in peers["n1"].sent_to_it),
         f"n3 did not tell n1 that entry {number} was committed.",
     )
     for count in (1, 2):
@@ -301,10 +306,8 @@ def begins_to_lead_once(peers: RaftPeers) -> None:
     peers.vote("n1", 10)
     with peers.holding("n2", is_vote):
         peers.hear(lambda request: request["term"] > 10)
-        term = peers.wait_until_held("n2", op="vote")["term"]
-        with setup():
-            if peers.wait_until_elected("n1") != term:
-                raise Interrupted(f"n3 should have won the election in term {term}.")
+        peers.wait_until_held("n2", op="vote")
+        peers.wait_until_elected("n1")
         peers.let_it_react("n1")
         last = peers.status()["last"]
     peers.let_it_react("n1")
@@ -344,13 +347,9 @@ def gives_each_client_its_reply(peers: RaftPeers) -> None:
     """
     peers.vote("n1", 10)
     peers.elect(all_but("visits"))
-    writes = [peers.begin_incr("visits") for _ in range(2)]
+    writes = peers.begin_incrs("visits", 2)
     peers.hear(is_append, "n1")
-    replies = [peers.reply_to(write) for write in writes]
-    if [reply.get("value") for reply in replies] != [1, 2]:
-        peers.note_if_uncommitted()
-        is_late = any(reply.get("error") == "timeout" for reply in replies)
-        raise (Interrupted if is_late else Wrong)("The first client should have received 1, and the second 2.")
+    peers.expect_counts(writes)
 
 
 def gives_up_waiting(peers: RaftPeers) -> None:

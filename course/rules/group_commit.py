@@ -13,7 +13,7 @@ from course.checker.raft_peers import RaftPeersAndDisk
 from course.checker.story import CLIENT, Exchange, Interrupted, Message, Wrong, setup
 
 GAP_S = 0.05  # between two requests
-SLOW_S = 0.2  # an fsync that outlasts that gap, but no election timeout
+SLOW_S = 0.09  # an fsync that outlasts that gap, but no election timeout
 VERY_SLOW_S = 4.0  # one that outlasts an election
 EARLY_REPLY_S = 0.5  # the check waits this long for a reply that should not come
 
@@ -66,7 +66,7 @@ def _expect_durable_appends(peers: RaftPeersAndDisk, leader: str, log: list[int]
         for start, end in parts:
             replies.append((end, pool.submit(peers.offer, peers.append_request(leader, term, log, start, end))))
             peers.pause(GAP_S)
-        peers.pause(EARLY_REPLY_S)
+        peers.settle(lambda: False, EARLY_REPLY_S)
         peers.end(peers.node)
     peers.cut_power()
     confirmed = max((end for end, reply in replies if (reply.result() or {}).get("matches")), default=0)

@@ -2,11 +2,11 @@
 
 from course.checker.cluster import ELECTION_S, GrowingCluster, get, put
 from course.checker.load import BusyCluster
-from course.checker.member_peers import TIMEOUT_S_MAX, MemberPeers, PeersOfNewNode, add, no_change, remove
-from course.checker.peers import KEY, all_but, everything, nothing
+from course.checker.member_peers import MemberPeers, PeersOfNewNode, add, no_change, remove
+from course.checker.peers import KEY, TIMEOUT_S_MAX, all_but, everything, nothing
 from course.checker.raft_messages import members_in
 from course.checker.raft_peers import continues, terms_of, vote
-from course.checker.story import Wrong, setup, the_point
+from course.checker.story import Interrupted, Wrong, setup, the_point
 
 THREE, FOUR, FIVE = "n1 n2 n3", "n1 n2 n3 n4", "n1 n2 n3 n4 n5"
 RETRY_S = 5  # more than two election timeouts
@@ -165,7 +165,7 @@ def removes_a_dead_member(peers: MemberPeers) -> None:
     with the_point():
         peers.change(remove("n4"), THREE)
     for request in (remove("n4"), add("n2"), add("n3")):
-        if members_in(peers.reply_to(peers.begin_change(request))) != THREE.split():
+        if members_in(peers.decision_on(request)) != THREE.split():
             raise Wrong(
                 "There was nothing to change, so n3 should have replied `ok` and listed the three members, once each."
             )
@@ -212,8 +212,10 @@ def changes_one_at_a_time(peers: MemberPeers) -> None:
     peers.begin_with(FOUR)
     peers.lead_with("n1 n2")
     peers.hear(no_change, "n1", "n2")
-    peers.reply_to(peers.begin_stored_change(remove("n4")))
-    peers.expect_busy(remove("n2"), "the removal of n4 was not yet committed")
+    removal, reason = peers.begin_stored_change(remove("n4")), "the removal of n4 was not yet committed"
+    peers.expect_no_change(remove("n2"), reason)
+    peers.reply_to(removal)
+    peers.expect_busy(remove("n2"), reason)
     if peers.reply_to(peers.begin_change(remove("n4"))).get("ok"):
         raise Wrong("n3 acknowledged the removal of n4 before it was committed.")
     peers.hear(everything, "n1")
@@ -239,13 +241,13 @@ def decides_after_it_has_waited(peers: MemberPeers) -> None:
     if is_removed and "n2" in peers.members():
         raise Wrong("n3 removed n2, but made it a member again when adding n4.")
     peers.hear(no_change, "n1", "n2", "n4")
-    length = peers.status()["last"]
+    before = peers.status()
     replies = [peers.begin_change(add("n5")) for _ in range(2)]
     peers.pause(ARRIVAL_S)
     peers.hear(everything, "n5")
     for reply in replies:
         peers.reply_to(reply)
-    if peers.status()["last"] > max(length, peers.status()["commit"]) + 1:
+    if peers.entries_added_since(before) > max(0, peers.status()["commit"] - before["last"]) + 1:
         raise Wrong("n3 appended a second membership change before the first was committed.")
 
 
@@ -273,7 +275,7 @@ def keeps_a_cluster_that_works(peers: MemberPeers) -> None:
     peers.begin_with("n1 n3")
     peers.lead_with("n1")
     for name in ("n1", "n3"):
-        reply = peers.reply_to(peers.begin_change(remove(name)))
+        reply = peers.decision_on(remove(name))
         if reply.get("error") != "bad_request" and not (reply.get("ok") and peers.members()):
             raise Wrong("Fewer than two members would remain, so n3 should have returned the error `bad_request`.")
     with the_point():
@@ -296,11 +298,16 @@ def leads_until_its_removal_is_committed(peers: MemberPeers) -> None:
     peers.hear(no_change, "n2")
     reply = peers.begin_stored_change(remove("n3"))
     peers.wait_in_term(lambda: len(peers["n1"].log) > length, "n3 did not send n1 the entry that removed n3.")
+    has_given_up = peers.status()["role"] != "leader"
     peers.pause(ARRIVAL_S)
     peers.expect_committed_at_most(length, "only one of the two members, n1 and n2, had the last entry")
+    if has_given_up:
+        raise Wrong("n3 stepped down before its removal was committed.")
     peers.hear(everything, "n2")
     if not peers.reply_to(reply).get("ok"):
-        raise Wrong("n1 and n2 were accepting entries, so n3 should have committed the change and replied with `ok`.")
+        raise (Interrupted if reply.result().get("error") == "timeout" else Wrong)(
+            "n1 and n2 were accepting entries, so n3 should have committed the change and replied with `ok`."
+        )
     peers.wait(lambda: peers.status()["role"] != "leader", "n3 did not step down after its removal was committed.")
     peers.expect_no_candidacy("it knew that its removal was committed")
 
@@ -427,7 +434,10 @@ def can_be_added_again(cluster: GrowingCluster) -> None:
         cluster.pause(RETRY_S)
         if (cluster.ask_patiently("n2", add("n1")) or {}).get("ok"):
             return
-    raise Wrong("All three nodes were running and connected, but eight attempts to add n1 failed.")
+    raise Wrong(
+        "All three nodes were running and connected, but eight attempts to add n1 failed. "
+        "See the rules for removed nodes in docs/course/messages.md."
+    )
 
 
 def does_not_answer_for_another_node(cluster: GrowingCluster) -> None:

@@ -4,9 +4,12 @@ from course.checker.clients import history_under_faults
 from course.checker.cluster import SETTLE_S, NetworkedCluster, get, leader_in, put
 from course.checker.history import judge
 from course.checker.load import BusyCluster
-from course.checker.member_peers import TIMEOUT_S_MAX
-from course.checker.story import Wrong, show, the_point
+from course.checker.peers import TIMEOUT_S_MAX
+from course.checker.story import Interrupted, Stalled, Wrong, show, the_point
 from course.checker.virtual_machine import VirtualMachine
+from course.simulation.scheduler import scheduler
+
+TRAVEL_S = 0.015  # a hop and an fsync on the network of the stage `speed`
 
 
 def survives_the_return_of_an_old_leader(cluster: NetworkedCluster) -> None:
@@ -92,3 +95,26 @@ def elects_despite_a_stale_candidate(cluster: NetworkedCluster) -> None:
     with the_point():
         cluster.leader()
     cluster.expect(stale, get("town"), {"value": "Oslo"})
+
+
+def ends_split_votes(cluster: NetworkedCluster) -> None:
+    """Election timeouts differ between nodes, so that split votes don't repeat forever (§5.2).
+
+    Followers get the leader's last heartbeat at the same moment. With equal timeouts, they become candidates together
+    and each votes for itself, again and again.
+    """
+    if isinstance(cluster.machine, VirtualMachine):
+        scheduler.has_jitter = False  # otherwise luck would decide the verdict
+    cluster.relay.delay_s = TRAVEL_S
+    cluster.story.tell(f"Each message took {TRAVEL_S * 1000:.0f} ms, and all timers were equally punctual.")
+    try:
+        leader, _ = cluster.leader()
+        cluster.do(leader, put("town", "Oslo"))
+        cluster.kill(leader)
+        cluster.leader()
+    except Stalled as stall:
+        raise _SplitVotes(f"{stall} Does each election draw a new random timeout?") from None
+
+
+class _SplitVotes(Stalled, Interrupted):
+    """Nodes that draw their timeouts at startup may draw equal ones by chance, so the scenario gets more attempts."""

@@ -146,7 +146,7 @@ def _offer_while_the_disk_hangs(peers: RaftPeersAndDisk, request: Message, crash
             peers.wait(
                 lambda: reply.done() or not peers.disk.is_planned("hangs"), "n3 neither replied nor called fsync."
             )
-        peers.poll(reply.done, EARLY_REPLY_S)
+        peers.settle(reply.done, EARLY_REPLY_S)
         peers.end(peers.node)
     crash()
     return reply.result() or {}

@@ -12,11 +12,12 @@ from course.checker.disk import Fault
 from course.checker.load import BusyCluster
 from course.checker.peers import everything, nothing
 from course.checker.raft_peers import vote
-from course.checker.snapshot_peers import APPLY_S, SnapshotPeers
-from course.checker.story import Wrong, setup, show, the_point
+from course.checker.snapshot_peers import SnapshotPeers
+from course.checker.story import Declined, Message, Wrong, setup, show, the_point
 
 SNAPSHOT_EVERY_MAX = 1000  # applied entries; see docs/course/messages.md
 FSYNCS_MAX = 12  # of one snapshot; later ones meet no fault
+FSYNC_S = 0.25  # by then, a node has reached the fsync that a request needs
 CONFIRMED = "That is the log it had acknowledged."
 
 # --- taking a snapshot ----------------------------------------------------------------------------------------------
@@ -105,13 +106,16 @@ def takes_snapshots_by_itself(peers: SnapshotPeers) -> None:
     Without automatic snapshots, the disk fills up and every restart takes longer than the last.
     """
     log: list[int] = []
+
+    def has_a_new_snapshot() -> bool:
+        return peers.base() != base
+
     for _ in range(2):
         base = peers.base()
         for _ in range(3):
             start, log = len(log), log + [10] * (SNAPSHOT_EVERY_MAX // 3 + 10)
             peers.replicate("n1", 10, log, start, committed=len(log))
-        peers.pause(APPLY_S)
-        if peers.base() == base:
+        if not peers.settle(has_a_new_snapshot):
             raise Wrong(f"n3 had applied {len(log)} entries, but its base was still {base}.")
     peers.expect_data(log)
 
@@ -125,11 +129,12 @@ def answers_for_an_entry_that_is_gone(peers: SnapshotPeers) -> None:
     peers.preload(log)
     peers.give_log("n1", log)
     peers.elect()
-    writes = [peers.begin_incr("guests") for _ in range(3)]
+    try:
+        writes = peers.begin_incrs("guests", 3)
+    except Declined:
+        return
     peers.hear(everything, "n1")
-    if [peers.reply_to(write).get("value") for write in writes] != [1, 2, 3]:
-        peers.note_if_uncommitted()
-        raise Wrong("All three writes were committed, so their clients should have received the values 1, 2 and 3.")
+    peers.expect_counts(writes)
 
 
 # --- the disk -------------------------------------------------------------------------------------------------------
@@ -204,7 +209,7 @@ def frees_the_disk(peers: SnapshotPeers) -> None:
         peers.replicate("n1", 10, [10] * length, length - 100, committed=length)
         sizes.append(peers.disk.size())
         peers.take_snapshot()
-    if peers.disk.size() > 4 * sizes[0]:
+    if not peers.settle(lambda: peers.disk.size() <= 4 * sizes[0]):
         raise Wrong(f"n3's files took up {sizes[0]} bytes with 100 entries, and grew to {peers.disk.size()}.")
 
 
@@ -249,7 +254,7 @@ def _disturb_each_fsync(peers: SnapshotPeers, log: list[int], fault: Fault, then
         peers.tell(f"A client asked n3 for a snapshot. (Injected fault: fsync number {spared + 1} {fault}.)")
         peers.disk.plan(fault, spared)
         reply = peers.begin({"op": "snapshot"})
-        peers.poll(reply.done, APPLY_S)
+        peers.settle(reply.done, FSYNC_S)
         if peers.disk.withdraw(fault) or spared == FSYNCS_MAX:
             peers.tell("n3 needed fewer fsyncs than that.")
             with the_point():
@@ -280,6 +285,7 @@ def installs_a_snapshot(peers: SnapshotPeers) -> None:
     with the_point():
         peers.install("n1", 20, log[:2], sessions=[[2, 0, None]])
         peers.install("n1", 20, log[:4], sessions=[[2, 7, {"ok": True, "value": 3}]])
+    peers.settle(lambda: peers.base() == peers.status()["commit"] == 4)
     status = peers.undisturbed(peers.status())
     if (status["term"], status["leader"]) != (20, "n1"):
         raise Wrong("n3 should have adopted term 20 and reported n1 as its leader.")
@@ -310,7 +316,7 @@ def saves_a_snapshot_before_it_replies(peers: SnapshotPeers) -> None:
     peers.disk.plan("hangs")
     with ThreadPoolExecutor() as pool:
         reply = pool.submit(peers.offer, peers.install_request("n1", 10, log))
-        peers.poll(reply.done, APPLY_S)
+        peers.settle(reply.done, FSYNC_S)
         peers.end(peers.node)
     peers.cut_power()
     if not (reply.result() or {}).get("matches"):
@@ -351,6 +357,7 @@ def ignores_a_late_snapshot(peers: SnapshotPeers) -> None:
     log = [10] * 6
     peers.install("n1", 10, log[:2])
     peers.replicate("n1", 10, log, start=2, committed=5)
+    peers.settle(lambda: peers.status()["commit"] == 5)
     peers.tell("Old messages from n1 arrived after a delay in the network.")
     for base in (1, 2, 4):
         with the_point():
@@ -388,7 +395,7 @@ def drops_entries_that_conflict_with_the_snapshot(peers: SnapshotPeers) -> None:
     log = [10, 20, 20]
     peers.replicate("n1", 10, [10] * 5, committed=1)
     peers.install("n2", 20, log)
-    if peers.base() != len(log):
+    if not peers.settle(lambda: peers.base() == len(log)):
         raise Wrong(
             f"n3 had committed only one entry, so it should have installed the snapshot. Its base was {peers.base()}."
         )
@@ -405,7 +412,10 @@ def does_not_guess_what_a_snapshot_has(peers: SnapshotPeers) -> None:
     """
     peers.vote("n1", 10)
     term = peers.elect()
-    write = peers.begin_incr(COUNTER)
+    try:
+        write = peers.begin_incr(COUNTER)
+    except Declined:
+        return
     peers.install("n1", term + 10, [term] + [term + 10] * 3)
     peers.replicate("n1", term + 10, [term] + [term + 10] * 7, start=4, committed=8)
     reply = peers.reply_to(write)
@@ -454,6 +464,8 @@ def sends_the_state_at_the_base(peers: SnapshotPeers) -> None:
     for seq in (3, 5):
         peers.do(incr(COUNTER, client=1, seq=seq))
         snapshot = peers.wait_for_snapshot("n2")
+        if snapshot is None:
+            return
         covered = peers["n1"].log[: snapshot["base"]]
         visits = sum(COUNTER in show(entry) for entry in covered)
         session = [1, visits, {"ok": True, "value": visits}]
@@ -476,11 +488,9 @@ def counts_only_the_base(peers: SnapshotPeers) -> None:
     peers.do(incr(COUNTER))
     peers.hear(nothing)
     reply = peers.begin_write("Oslo")
-    peers.hear(lambda _: len(peers["n2"].log) == 2, "n2")
-    with setup():
-        peers.wait_in_term(lambda: len(peers["n2"].log) > 2, "n2 never got an `install`.")
-    peers.let_it_react("n2")
-    peers.expect_uncommitted("Oslo", reply)
+    if peers.wait_for_snapshot("n2", lambda _: len(peers["n2"].log) == 2):
+        peers.let_it_react("n2")
+        peers.expect_uncommitted("Oslo", reply)
 
 
 def steps_down_for_a_refused_snapshot(peers: SnapshotPeers) -> None:
@@ -490,15 +500,18 @@ def steps_down_for_a_refused_snapshot(peers: SnapshotPeers) -> None:
     adopts that term, the follower will reject the snapshot forever.
     """
     term = _lead_with_a_snapshot(peers) + 10
-    peers.hear(lambda request: "snapshot" not in request, "n2")
-    with setup():
-        peers.wait_in_term(
-            lambda: any("snapshot" in one for one in peers["n2"].sent_to_it), "n2 never got an `install`."
-        )
+    if not peers.wait_for_snapshot("n2", lambda request: "snapshot" not in request):
+        return
+
+    def rejects_the_next_snapshot(request: Message) -> bool:
+        """The leader may probe with `append` first. Only the reply to `install` reveals the new term."""
+        if "snapshot" in request and peers.peers_term < term:
+            peers.tell(f"n2 moved on to term {term}.")
+            peers.peers_term = term
+        return "snapshot" in request or peers.peers_term < term
+
     peers.hear(nothing)
-    peers.tell(f"n2 moved on to term {term}.")
-    peers.peers_term = term
-    peers.hear(lambda request: "snapshot" in request, "n2")
+    peers.hear(rejects_the_next_snapshot, "n2")
     peers.wait(lambda: peers.status()["term"] >= term, f"n3 should have resent its snapshot and adopted term {term}.")
 
 

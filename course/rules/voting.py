@@ -2,8 +2,8 @@
 
 import time
 
-from course.checker.peers import everything
-from course.checker.raft_peers import TIMEOUT_S_MIN, TRIAL_S_MIN, RaftPeers, vote
+from course.checker.peers import TIMEOUT_S_MAX, TIMEOUT_S_MIN, everything
+from course.checker.raft_peers import RaftPeers, vote
 from course.checker.story import Interrupted, Message, Wrong, setup, the_point
 
 # --- the voter ------------------------------------------------------------------------------------------------------
@@ -98,17 +98,19 @@ def restarts_the_timer_when_it_campaigns(peers: RaftPeers) -> None:
     Each new election discards the votes from the previous one, so a candidate that never waits may never win.
     """
     peers.candidacy(1)
-    began = time.monotonic()
-    first = peers.status()["term"]
+    seen_at: dict[int, float] = {}  # by term: the last time that the node was still in it
 
-    def hurries() -> bool:
-        return bool(peers.status()["term"] - first > 1 + (time.monotonic() - began) / TIMEOUT_S_MIN)
+    def expect_no_hurry() -> None:
+        asked_at, term = time.monotonic(), peers.status()["term"]
+        for earlier, earlier_at in seen_at.items():
+            if term - earlier > 2 + (taken_s := time.monotonic() - earlier_at) / TIMEOUT_S_MIN:
+                raise Wrong(
+                    f"n3 started {term - earlier} more elections in {taken_s:.1f} seconds. "
+                    f"It should wait at least {TIMEOUT_S_MIN} seconds between elections."
+                )
+        seen_at[term] = asked_at
 
-    if peers.poll(hurries, TRIAL_S_MIN):
-        raise Wrong(
-            f"n3 started {peers.status()['term'] - first} more elections in {time.monotonic() - began:.1f} seconds. "
-            f"It should wait at least {TIMEOUT_S_MIN} seconds between elections."
-        )
+    peers.poll(expect_no_hurry, TIMEOUT_S_MAX)
 
 
 # --- the candidate --------------------------------------------------------------------------------------------------
@@ -150,9 +152,8 @@ def asks_all_at_once(peers: RaftPeers) -> None:
     peers.hear(_is_after_term_10)
     with peers.holding("n1", everything), peers.holding("n2", everything):
         peers.vote("n1", 10)
-        peers.wait_until_held("n1", "n2", op="vote")
-        with the_point():
-            terms = {peers.wait_until_held(name, op="vote")["term"] for name in ("n1", "n2")}
+        peers.expect_parallel_calls("vote")
+        terms = {peers.wait_until_held(name, op="vote")["term"] for name in ("n1", "n2")}
         if len(terms) > 1:  # on a very busy machine, a thread may be that late
             raise Interrupted(f"In term {min(terms)}, n3 asked only one node and then waited for the reply.")
 

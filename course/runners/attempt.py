@@ -9,6 +9,7 @@ from course.checker import restarts
 from course.checker.disk import files_to_keep
 from course.checker.inspected import Inspected
 from course.checker.machine import DDB
+from course.checker.peers import Peers
 from course.checker.processes import NEW_NAMES, Processes
 from course.checker.scenario import Failure, Outcome, Record, Scenario, needs
 from course.checker.slips import slips_in
@@ -30,7 +31,7 @@ def attempt(scenario: Scenario, processes: Processes) -> Outcome:
             has_started = True
             scenario(processes)
         except Wrong as error:
-            wrong = error
+            wrong = None if isinstance(processes, Peers) and processes.excuses(error) else error
         steps = list(processes.story.steps)
         obstacle = processes.obstacle if wrong and isinstance(processes, Inspected) else ""
         is_blocked = bool(obstacle or isinstance(wrong, Blocked) or (wrong and wrong.is_in_setup) or not has_started)

@@ -18,7 +18,7 @@ ATTEMPTS = 10
 ATTEMPTS_S = 30.0  # no fourth attempt begins after this
 INTERRUPTIONS = 3  # on a machine that keeps up, so many are the program's fault
 SAMPLE_S = 0.02
-LATE_S_MAX = 0.15  # half the shortest election timeout
+LATE_S_MAX = 0.15  # the shortest election timeout
 WORK_S = 0.1  # of processor time, to find out which share of a core the check gets
 SHARE_MIN = 0.4
 

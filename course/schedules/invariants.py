@@ -14,7 +14,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from course.checker.raft_messages import REPLIES, REQUESTS, as_append, is_raft, missing_field
+from course.checker.raft_messages import NO_PRE_VOTE, REPLIES, REQUESTS, as_append, is_pre_vote, is_raft, missing_field
 from course.checker.raft_peers import is_vote
 from course.checker.story import Message, listed
 from course.schedules import guarantees
@@ -73,7 +73,8 @@ class Invariants:
         self.entries = Entries(trace)
         self.configurations = Configurations(members, names != members, self.entries, trace)
         self._candidacies: dict[tuple[str, int], Message] = {}  # by candidate and term: its request
-        self._fail = trace.fail
+        self._trace = trace
+        self._pre_vote: Call | None = None
         self._was_undisturbed = was_undisturbed
         self._at_arrival: dict[Call, Node] = {}
 
@@ -89,6 +90,8 @@ class Invariants:
                 self._count(call.receiver, term)
         if op != "status" and not is_raft(call.request):
             return
+        if is_pre_vote(call.request):  # the judge takes it for a real vote, so it can't blame a rule from here on
+            self._pre_vote = self._pre_vote or call
         if op != "status" and not is_well_formed(call):
             self._fail(guarantees.WELL_FORMED, event.node, "A field is missing or has the wrong type.", call)
         elif event.kind == "sent" and op != "status" and call.origin == "sender":
@@ -97,6 +100,12 @@ class Invariants:
             self._arrived(call)
         elif event.kind == "replied" and call.reply and call.reply.get("ok") and call in self._at_arrival:
             (self._status if op == "status" else self._replied)(call, call.reply, self._at_arrival.pop(call))
+
+    def _fail(self, guarantee: str, name: str, wrong: str, *calls: Call) -> None:
+        if self._pre_vote:
+            self._trace.fail(guarantees.WELL_FORMED, self._pre_vote.sender, NO_PRE_VOTE, self._pre_vote)
+        else:
+            self._trace.fail(guarantee, name, wrong, *calls)
 
     def restarted(self, name: str) -> None:
         """A node has lost its memory."""

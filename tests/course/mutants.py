@@ -226,6 +226,7 @@ ALONE = "index = len(self.log)\n", "index = self.committed = len(self.log)\n    
 
 add("3.1", "a leader commits alone", partitions.survives_the_return_of_an_old_leader, *ALONE)
 add("3.1", "a leader commits alone, under concurrent clients", partitions.writes_are_linearizable, *ALONE, "if index < self.committed:", "if False:")
+add("3.1 3.2 3.5", "all nodes have the same fixed timeout", partitions.ends_split_votes, "> self.patience_s", "> ELECTION_TIMEOUT_S")
 
 # --- saving ---------------------------------------------------------------------------------------------------------
 
