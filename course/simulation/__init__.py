@@ -11,6 +11,8 @@ in this order:
     connections.py   TCP, as the operating system sees it
     sockets.py       the same, as Python's `socket` and `select` show it
     program.py       compiles the program with a hook before each statement
+    probes.py        adds calls where a thread ends, and in the conditions that it waits for
+    activity.py      takes notes from those calls
     loops.py         lets time pass in a loop that never waits
     process.py       one running copy of the program, which can be frozen and killed
     files.py         takes the files away from a killed process

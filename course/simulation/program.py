@@ -22,6 +22,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from types import CodeType, FrameType
+from typing import NamedTuple
+
+from course.simulation.probes import Probes
 
 CHANGING_METHODS = {"add", "append", "clear", "discard", "extend", "insert", "pop", "popleft", "remove", "update"}
 CHANGING_METHODS |= {"setdefault", "write", "flush", "truncate", "seek", "execute", "sendall"}
@@ -43,6 +46,27 @@ class Statement:
     touches_file: bool
     path: str = ""
     last_line: int = 0
+
+
+class Line(NamedTuple):
+    """A line that a thread has reached."""
+
+    path: str
+    function: str
+    number: int
+
+    @classmethod
+    def of(cls, frame: FrameType) -> "Line":
+        """The line that a call is at."""
+        return cls(frame.f_code.co_filename, frame.f_code.co_name, frame.f_lineno or frame.f_code.co_firstlineno)
+
+    def place(self) -> str:
+        """Such as "line 212"."""
+        return program.place(self.path, self.number)
+
+    def source(self) -> str:
+        """Its code, without a comment."""
+        return program.lines[self.path][self.number - 1].partition("  #")[0].strip()
 
 
 class Program:
@@ -82,8 +106,10 @@ class Program:
                 source = Path(path).read_bytes()
                 tree = ast.parse(source, path)
                 nodes = list(ast.walk(tree))
+                probes = Probes(nodes, lambda line: self.place(path, line))
                 _Hooks(self, path, source, tree).add_below(tree, "")
                 self._add_more_hooks(path, tree)
+                probes.add()
                 self.codes[path] = compile(ast.fix_missing_locations(tree), path, "exec")
             self.strings |= {node.value for node in nodes if isinstance(node, ast.Constant) and type(node.value) is str}
             for node in nodes:

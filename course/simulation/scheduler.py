@@ -107,6 +107,7 @@ class Scheduler:
         self.suspend: Callable[[object], Any]  # hands that one a result, and returns the argument of its `resume`
         self.after_instant: Callable[[], object] | None = None  # is called before the clock moves, and must not wait
         self.before_waiting: Callable[[], object] | None = None  # is called in the task that passes the baton
+        self.after_waiting_with_a_lock: Callable[[Task, float], object] = lambda task, waited_s: None
         self._events: list[tuple[float, int, Task | Callable[[], object], int]] = []
         self._numbers = itertools.count()
         self._idle: list[Carrier] = []
@@ -180,6 +181,8 @@ class Scheduler:
         if self.now > began_at:
             task.rounds.clear()
             task.busy_loop = None
+            if task.locks:
+                self.after_waiting_with_a_lock(task, self.now - began_at)
         return found
 
     def pause(self, duration_s: float) -> None:

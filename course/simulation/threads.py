@@ -10,8 +10,10 @@ import itertools
 import sys
 import threading
 from collections.abc import Callable, Iterable, Mapping
+from types import CodeType, FrameType
 from typing import Any
 
+from course.simulation.program import Line, program
 from course.simulation.scheduler import Task, scheduler
 
 
@@ -50,6 +52,7 @@ class Lock(Signal):
     """`threading.Lock`. It notes who holds it and who wants it, so that a deadlock can be told."""
 
     holder: Task
+    taken_in: tuple[CodeType, int] | None = None  # an offset in the code, because a line number takes time to compute
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
         """Take it, and return whether that has worked."""
@@ -60,7 +63,19 @@ class Lock(Signal):
         if has_it:
             self.holder = task
             task.locks.append(self)
+            frame: FrameType | None = None if task.owner is scheduler.driver else sys._getframe(1)
+            while frame and frame.f_code.co_filename not in program.codes:
+                frame = frame.f_back
+            self.taken_in = (frame.f_code, frame.f_lasti) if frame else None
         return has_it
+
+    def taken(self) -> Line | None:
+        """The line of the program that took it last."""
+        if self.taken_in is None:
+            return None
+        code, offset = self.taken_in
+        number = next(number for _, end, number in code.co_lines() if offset < end)
+        return Line(code.co_filename, code.co_name, number or code.co_firstlineno)
 
     def release(self, *_: object) -> None:
         """Give it up."""

@@ -25,6 +25,7 @@ from select import select as real_select
 from typing import Any, BinaryIO, NoReturn
 
 from course.simulation import (
+    activity,
     breakpoints,
     clocks,
     files,
@@ -76,7 +77,7 @@ def _prepare(path: str, modules: list[str]) -> None:
         with suppress(ImportError):
             importlib.import_module(name)
     randomness.order_sets()
-    for part in (files, unsimulated, process, breakpoints):
+    for part in (files, unsimulated, process, breakpoints, activity):
         part.install()
     gc.disable()  # it would close forgotten sockets at moments that differ
 
