@@ -15,6 +15,7 @@ Finding the cause of a failure:
     source.py            reads the program's text for the next two
     tasks.py             names the method that the student should write next
     slips.py             finds slips in Python that raise no exception
+    threads.py           says where each thread waits, or how it ended
 
 Where the program runs:
 

@@ -14,6 +14,7 @@ from course.checker.story import Step
 
 STEPS_SHOWN = 18
 WIDTH = 116
+SAFETY = ("Election Safety", "Leader Append-Only", "Log Matching", "Leader Completeness", "State Machine Safety")
 
 Scenario = Callable[[Any], None]
 
@@ -66,6 +67,9 @@ class Failure:
     is_blocked: bool = False  # the scenario has not got as far as testing its rule
     next_task: str = ""  # a sentence about a method that the student has yet to write
     repetitions: list[str] = field(default_factory=list)  # of a stall; see traffic.py
+    threads: list[str] = field(default_factory=list)  # if something did not happen; see threads.py
+    lost_threads: dict[str, str] = field(default_factory=dict)  # by method: a sentence, if it ended too early
+    is_absence: bool = False  # something did not happen, and nothing forbidden did
     logged_errors: str = ""  # tracebacks of exceptions that the program handled
     saved_data: str = ""  # of a node that restarted; see restarts.py
 
@@ -85,17 +89,20 @@ class Failure:
         crash = self.crash
         rule, _, harm = (self.rule or inspect.getdoc(self.scenario) or "").partition("\n\n")
         is_other_fault = not self.blames_its_rule()
+        if self.is_absence and any(name in " ".join(harm.split()) for name in SAFETY):
+            harm = ""  # a node can't break a safety property by doing nothing
         went_wrong = "This went wrong before the rule could be tested:" if self.is_blocked else "This went wrong:"
         parts = {
             "The program crashed:": f"{crash.place}\n\n{crash.traceback}" if crash else "",
             "The program's last output:": "" if crash else self.last_words,
             "Then this went wrong:" if crash else went_wrong: _wrap(self.wrong, "", ""),
             "This kept repeating:": "" if crash else "\n".join(_wrap(one, "- ", "  ") for one in self.repetitions),
-            "This may be the cause:": _wrap("\n".join(self.suspects), "", ""),
+            "What the threads were doing:": "" if crash else "\n".join(_wrap(one, "- ", "  ") for one in self.threads),
+            "This may be the cause:": _wrap("\n".join([*self.lost_threads.values(), *self.suspects]), "", ""),
             "The program caught and logged this, which may be related:": self.logged_errors,
             "The node's saved data:": self.saved_data,
             "Your next task:": _wrap(self.next_task, "", ""),
-            "Why it matters:": "" if is_other_fault else _wrap(harm, "", ""),
+            "Why it matters:": "" if is_other_fault or self.lost_threads else _wrap(harm, "", ""),
             f"The rule that was {'being checked' if is_other_fault else 'broken'}:": rule,
         }
         return {title: text for title, text in parts.items() if text.strip()}

@@ -7,6 +7,7 @@ scenario calls the helper inside `with the_point():`.
 
 import json
 import threading
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -18,6 +19,7 @@ from course.checker.traffic import Traffic
 
 CLIENT = "client"  # in the place of a node's name
 SHOWN_MAX = 300  # characters of one message
+SILENCE_S = 1.0
 
 
 class Wrong(Exception):
@@ -94,6 +96,7 @@ class Story:
         self.logs = Logs()
         self.traffic = Traffic()
         self._on_step = on_step
+        self._told_at = time.monotonic()
         self._noted: set[str] = set()
         self._is_skipping = False
         self._lock = threading.Lock()
@@ -103,7 +106,19 @@ class Story:
         with self._lock:
             if not self._is_skipping and (may_repeat or not self.steps or self.steps[-1].text != step):
                 self.steps.append(Step(step, exchange, self.logs.now()))
+                self._told_at = time.monotonic()
                 self._on_step(step)
+
+    def ends_in_silence(self) -> bool:
+        """Whether nothing new has happened for a while."""
+        return time.monotonic() - self._told_at >= SILENCE_S
+
+    def left_a_client_waiting(self) -> bool:
+        """Whether the last client got no reply, or the error `timeout`."""
+        for step in reversed(self.steps):
+            if step.exchange and step.exchange.sender == CLIENT:
+                return step.text.endswith("no reply.") or (step.exchange.reply or {}).get("error") == "timeout"
+        return False
 
     @contextmanager
     def skipping(self) -> Iterator[None]:

@@ -5,6 +5,7 @@ the code, and says only what it has seen there. It explains a failure, and never
 """
 
 import ast
+from collections.abc import Collection
 from itertools import accumulate
 from typing import NamedTuple
 
@@ -117,6 +118,12 @@ def next_task(source: Source, last_needed: int, blames_a_rule: bool) -> str:
     return ""
 
 
+def task_before(source: Source, faulty: Collection[str]) -> str:
+    """The same, but only a task that comes before these methods. Later ones must wait until those work."""
+    first = next((number for number, task in enumerate(TASKS) if task.method in faulty), 0)
+    return next_task(source, first - 1, blames_a_rule=False)
+
+
 def _reached(lacks: list[str]) -> int:
     """The place that best divides done tasks from open ones. A student may have done a task in another way."""
     scores = list(accumulate((-1 if lack else 1 for lack in lacks), initial=0))
@@ -127,14 +134,14 @@ def _is_marked(source: Source, task: Task) -> bool:
     """Whether the method is as the skeleton left it, or still has the task's comment."""
     if task.method not in source.methods:
         return False
-    return _is_unwritten(source, task.method) or f"TODO {task.stage}" in source.text_of(task.method)
+    return is_unwritten(source, task.method) or f"TODO {task.stage}" in source.text_of(task.method)
 
 
 def _lack(source: Source, task: Task) -> str:
     """The sign that a task is open, or ""."""
     if task.method not in source.methods:
         return f"Your `Node` has no method `{task.method}` yet."
-    if _is_unwritten(source, task.method):
+    if is_unwritten(source, task.method):
         return f"`{task.method}` is still a TODO."
     known = {other.method for other in TASKS[: number_of(task.stage) + 1]}  # a later stage may move the code
     if task.word and task.word not in source.words_in(task.method, known):
@@ -142,7 +149,9 @@ def _lack(source: Source, task: Task) -> str:
     return ""
 
 
-def _is_unwritten(source: Source, method: str) -> bool:
+def is_unwritten(source: Source, method: str) -> bool:
+    """Whether a method does no more than it did in the skeleton."""
+
     def does_nothing(statement: ast.stmt) -> bool:
         match statement:
             case ast.Expr(ast.Constant()) | ast.Expr(ast.Call(ast.Name("print" | "breakpoint"))):

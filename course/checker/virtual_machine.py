@@ -12,6 +12,8 @@ from typing import Any
 
 from course.checker.disk import Disk, Syncs, watch_syncs
 from course.checker.launch import crash_report
+from course.checker.scenario import Failure
+from course.checker.threads import describe, lost_threads
 from course.simulation import files
 from course.simulation.connections import network
 from course.simulation.process import Process
@@ -72,6 +74,11 @@ class VirtualMachine:
         process = self.processes[name]
         places = {program.calls(task.frame()) for task in process.tasks if task.turn}
         return process.stuck_threads() or [f"A thread is waiting at {place}." for place in sorted(places) if place]
+
+    def add_threads_to(self, failure: Failure) -> None:
+        """Let a failure say what the threads of the running nodes are doing now."""
+        failure.threads = describe(self.processes.values())
+        failure.lost_threads = lost_threads(self.processes.values())
 
     def suspects(self) -> list[str]:
         """The threads that are in a deadlock or a busy loop, even if their process answers, and a hidden error."""

@@ -41,6 +41,7 @@ def as_json(program: str, results: Sequence[Result], is_strict: bool) -> str:
             "seed": result.failure and result.failure.seed,
             "judged": result.failure.is_judged if result.failure else not result.record.is_skipped,
             "repeating": result.failure.repetitions if result.failure else [],
+            "threads": result.failure.threads if result.failure else [],
             **_figure_of(result),
         }
         for result in results

@@ -15,7 +15,7 @@ from course.checker.scenario import Failure, Outcome, Record, Scenario, needs
 from course.checker.slips import slips_in
 from course.checker.source import Source
 from course.checker.story import Blocked, Interrupted, Stalled, Wrong
-from course.checker.tasks import next_task
+from course.checker.tasks import next_task, task_before
 from course.checker.virtual_machine import VirtualMachine
 from course.runners.stages import last_task_for
 from course.simulation import files
@@ -38,6 +38,7 @@ def attempt(scenario: Scenario, processes: Processes) -> Outcome:
         found = Failure(scenario, steps, obstacle or str(wrong or ""), is_blocked=is_blocked)
         if isinstance(wrong, Stalled) and not obstacle:
             found.repetitions = processes.story.traffic.repetitions(time.monotonic())
+        found.is_absence = isinstance(wrong, Stalled | Interrupted)
         failure = _examine(found, processes)
         record = Record(steps, processes.story.logs.now(), processes.output.texts())
         files.flush_all()
@@ -65,6 +66,7 @@ def _examine(failure: Failure, processes: Processes) -> Failure | None:
         if not failure.crash:
             return None
     elif processes.program != DDB:
+        _look_at_threads(failure, processes)  # first, because the other steps let time pass
         failure.crash = processes.crash()
         failure.last_words = processes.last_words()
         failure.logged_errors = processes.output.logged_errors(failure.crash)
@@ -72,9 +74,20 @@ def _examine(failure: Failure, processes: Processes) -> Failure | None:
             failure.saved_data = restarts.describe(processes.disk.restarts)
         if stuck := processes.stuck_node():
             failure.wrong, failure.is_stuck = stuck, True
+            _look_at_threads(failure, processes)
         elif isinstance(processes.machine, VirtualMachine):
             failure.suspects = processes.machine.suspects() + processes.machine.stray_files(processes.directory)
     source = Source(processes.program)
     failure.next_task = next_task(source, last_task_for(failure.scenario), failure.blames_its_rule())
+    if failure.lost_threads:
+        failure.next_task = task_before(source, failure.lost_threads)
     failure.suspects += slips_in(source)
     return failure
+
+
+def _look_at_threads(failure: Failure, processes: Processes) -> None:
+    """Add the threads to a failure in which something did not happen."""
+    machine, story = processes.machine, processes.story
+    has_waited = failure.is_absence or failure.is_stuck or story.ends_in_silence() or story.left_a_client_waiting()
+    if has_waited and isinstance(machine, VirtualMachine):
+        machine.add_threads_to(failure)

@@ -2,6 +2,7 @@
 
 import time
 
+from course.checker.threads import describe
 from course.checker.virtual_machine import VirtualMachine
 from course.simulation import clocks
 
@@ -18,6 +19,8 @@ def run_script(script, directory):
                 machine.processes[name].kill()
             case "jump", name, seconds:
                 clocks.jump(machine.processes[name], float(seconds))
+            case ["threads"]:
+                return "\n".join([*output, *describe(machine.processes.values())])
             case "sleep", seconds:
                 time.sleep(float(seconds))
     return "".join(output) + "\n".join(machine.suspects())

@@ -24,7 +24,7 @@ BY_NAME = {str(mutant): mutant for mutant in MUTANTS}
 def test_the_manual_has_the_story_of_a_commit_that_stands_still(tmp_path):
     mutant = BY_NAME["3.2: only the newest entry is committed"]
     story = str(Runner(mutant.write(tmp_path), "3.2").run(mutant.refused_by))
-    verdict = story[story.index("This went wrong:") : story.index("\nWhy it matters")]
+    verdict = story[story.index("This went wrong:") : story.index("\nWhat the threads")]
     assert "`committed` stayed at 2" in verdict
     assert verdict in (REPOSITORY / "docs/course/checker.md").read_text(encoding="utf-8")
 
@@ -35,6 +35,7 @@ def test_json_has_the_request_that_keeps_failing(tmp_path, capsys):
     assert check.main(["raft", mutant.write(tmp_path), "--json", "--only", mutant.refused_by.__name__]) == 1
     [result] = json.loads(capsys.readouterr().out)["scenarios"]
     assert result["repeating"][0].startswith("client to n3, `member_remove`: error `busy`, ")
+    assert any(text.startswith("n3: `replicate`") for text in result["threads"])
 
 
 @pytest.mark.slow
