@@ -122,7 +122,7 @@ class Recorder:
             if isinstance(cause, Leg) and cause in self.ids:
                 self._add_lines(self.ids[cause], lines)
         if self.tracer:
-            self.tracer.flush(self.ids)
+            self.tracer.flush(self.ids, self._machine.processes)
         for name, text in self._printed.items():
             self.recording.add("output", node=name, text=text)
         if (links := set(self.cuts())) != self._links:

@@ -17,6 +17,9 @@ caused it, if any, and these `items`:
     printed, text
     note, text
     sent, message
+    checked, text                 `wait_for` has evaluated its condition, and saw these values
+
+The last turn of a node in an instant also has the sentences about its `threads`, if they have changed.
 """
 
 import base64
@@ -31,10 +34,12 @@ from operator import itemgetter
 from types import BuiltinMethodType, FrameType, FunctionType, MethodType, MethodWrapperType
 from typing import Any, TypeVar
 
+from course.checker.threads import describe
 from course.recording.events import Json, Recording
 from course.recording.hooks import Hooks
 from course.recording.mirror import Copy, Mirror
-from course.simulation.process import current
+from course.simulation import activity
+from course.simulation.process import Process, current
 from course.simulation.program import program
 from course.simulation.scheduler import Owner, Task, scheduler
 from course.simulation.watchdog import resting
@@ -82,6 +87,7 @@ class Tracer:
         self._modules: dict[int, Copy] = {}  # by the id of their global variables
         self._calls: dict[int, _Call] = {}  # by the id of their frame, which the tracer must not keep alive
         self._item_count = 0
+        self._threads: dict[str, list[str]] = {}  # by node
         # Of the present instant:
         self._new_turns: list[Json] = []
         self._sent: list[list[Any]] = []
@@ -94,6 +100,7 @@ class Tracer:
         self._postponed: dict[Copy, tuple[int, int]] = {}  # with the call and the line that touched it last
         vars(builtins)["__tracer__"] = self
         scheduler.before_waiting = self._end_turn
+        activity.on_evaluation = lambda wait: self.tell("checked", wait.seen())
         program.compile_again(self._hooks.add_to)
 
     # --- the hooks -----------------------------------------------------------------------------------------------
@@ -196,14 +203,14 @@ class Tracer:
     # --- for the recorder ----------------------------------------------------------------------------------------
 
     def tell(self, kind: str, content: object) -> None:
-        """Add the item "printed", "note" or "sent" to the line that is running."""
+        """Add the item "printed", "note", "checked" or "sent" to the line that is running."""
         if call := self._call_around(sys._getframe(1)):
             self._switch_to(call)
             self._write(item := [kind, content])
             if kind == "sent":
                 self._sent.append(item)
 
-    def flush(self, ids: Mapping[Any, int]) -> None:
+    def flush(self, ids: Mapping[Any, int], processes: Mapping[str, Process]) -> None:
         """An instant has ended, so its messages have their ids."""
         for item in self._sent:
             item[1] = ids.get(item[1])
@@ -211,6 +218,9 @@ class Tracer:
             cause = turn["message"]  # a restarted process inherits the last message that the check has read
             turn["message"] = ids[cause] if cause in ids and cause.ends[1] == turn["node"] else None
             self._item_count += len(turn["items"])
+        for node, turn in {turn["node"]: turn for turn in self._new_turns}.items():
+            if (threads := describe([processes[node]])) != self._threads.get(node):
+                turn["threads"] = self._threads[node] = threads
         self.turns += self._new_turns
         self._new_turns, self._sent = [], []
         if self._item_count > ITEMS_MAX and self.ended_at is None:

@@ -35,7 +35,9 @@ function nodeDetails(view, name) {
     button(label, { ...does("move", kind, name), title, disabled: !isPossible || !view.mayMove });
   const left_s = state.timer ? state.timer[1] - view.now : -1;
   const variables = drawVariables(view, name);
-  const names = variables ? ["role"] : ["role", "term", "vote", "leader", "committed", "members", "data"];
+  const isPuzzle = Boolean(view.source.puzzle); // its player needs the diagram more than the variables
+  const isOpen = !isPuzzle || view.opened.get("variables") > 0;
+  const names = variables && isOpen ? ["role"] : ["role", "term", "vote", "leader", "committed", "members", "data"];
   const fields = names.map((field) => [field, state[field]]);
   return [
     heading(
@@ -61,8 +63,32 @@ function nodeDetails(view, name) {
         view.source.has_snapshots && move("Snapshot", "snapshot", "Ask it to take a snapshot"),
       ),
     drawFields([...fields, ["timer", left_s >= 0 ? `${left_s.toFixed(2)} s left` : null]]),
-    variables ?? (state.life !== "played" && drawWait(view)),
+    isPuzzle && drawFold("Threads and variables", "variables", isOpen),
+    isOpen && variables && !isDead && drawThreads(view, name),
+    isOpen && (variables ?? (state.life !== "played" && drawWait(view))),
   ];
+}
+
+function drawFold(label, key, isOpen) {
+  return h("button.fold", { ...does("unfold", key, Number(!isOpen)), key, "aria-expanded": `${isOpen}` }, label);
+}
+
+const withCode = (text) => text.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
+
+/** The same sentences as in a verdict. Their code and values are folded, to leave room for the variables. */
+function drawThreads({ values, now, opened }, node) {
+  const items = (lastUntil(values.threads[node] ?? [], now)?.texts ?? []).map((text) => {
+    const [sentence, source, ...more] = text.replace(`${node}: `, "").split("\n");
+    const key = asWord(["thread", sentence.split("`")[1]]);
+    const isOpen = opened.get(key) > 0;
+    return h(
+      "li",
+      {},
+      source ? drawFold(withCode(sentence.replace(/:$/, ".")), key, isOpen) : withCode(sentence),
+      source && isOpen && [h("pre", {}, source.trim()), more.map((line) => h("div", {}, withCode(line)))],
+    );
+  });
+  return items.length > 0 && [h("h3", {}, "Threads"), h("ul.threads", {}, items)];
 }
 
 function drawFields(fields) {
@@ -149,7 +175,7 @@ function helpDetails() {
     "match (●) is the number of entries the leader knows the follower has.",
     "next (▸) is the number of entries the leader assumes the follower has.",
     "Click a delivered message in the story or the diagram to see the code that handled it.",
-    "Click a node to see its variables. Click any value to jump to the line that last changed it.",
+    "Click a node to see its threads and variables. Click any value to jump to the line that last changed it.",
     "Playback slows down while a message is in flight, unless it is drawn as a dot.",
   ];
   const keys = {

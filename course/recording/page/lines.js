@@ -14,9 +14,7 @@ function lineDetails(view, row, deed) {
   const place = row.code.line
     ? `Line ${row.code.line}${row.code.file ? ` of ${row.code.file}` : ""}`
     : "An unknown line";
-  let first = row;
-  while (first.call?.caller) first = first.call.caller;
-  const thread = first.code.function === "top level" ? "in its main thread" : `in the thread ${first.code.function}`;
+  const thread = `in ${threadName(row)}`;
   return [
     heading(
       h(
@@ -36,6 +34,26 @@ function lineDetails(view, row, deed) {
     ),
     drawRows(view, node, message ? rowsOf(view, message) : row.turn.rows, row),
   ];
+}
+
+/** The line of the outermost call that has led to a row. That call stands for the thread. */
+const outermost = (row) => (row.call?.caller ? outermost(row.call.caller) : row);
+
+function threadName(row) {
+  const { code, call } = outermost(row);
+  if (code.function === "top level") return "its main thread";
+  const peer = call?.rows[0].changes.find(({ value }) => /^'.{1,24}'$/.test(value))?.value.slice(1, -1);
+  return `the thread ${code.function}${peer ? ` (for ${peer})` : ""}`;
+}
+
+/** Put a mark before each line that ran in another thread than the line above. */
+function withSwitches(rows) {
+  let last;
+  return rows.flatMap((row) => {
+    const before = last;
+    if (row.call) last = outermost(row).call;
+    return before && before !== last ? [{ code: {}, thread: threadName(row) }, row] : [row];
+  });
 }
 
 function drawReturn({ trail }) {
@@ -65,7 +83,8 @@ function drawRows(view, node, all, marked) {
   const place = marked ? all.indexOf(marked) : -Infinity;
   const fewer = essentialRows(all, place);
   const start = Math.max(0, place - ROWS_MAX / 2);
-  const rows = withBranches(view.showsCarriers || !fewer.length ? all.slice(start, start + ROWS_MAX) : fewer);
+  const chosen = view.showsCarriers || !fewer.length ? all.slice(start, start + ROWS_MAX) : fewer;
+  const rows = withBranches(withSwitches(chosen));
   const indents = new Map(); // by function
   for (const { code } of rows.filter((row) => row.code.source))
     indents.set(code.function, Math.min(indents.get(code.function) ?? Infinity, code.source.search(/\S|$/)));
@@ -90,6 +109,7 @@ function drawRows(view, node, all, marked) {
       {},
       rows.map((row, index) => [
         row.code.source && drawRow(view, row, rows[index - 1], indents.get(row.code.function), row === marked),
+        row.thread && h("tr.switch", {}, h("td", { colspan: 2 }, `⇄ ${node} switches to ${row.thread}`)),
         row.note && h("tr", {}, h("td.warning", { colspan: 2 }, row.note)),
         row.skipped && h("tr", {}, h("td", {}), h("td.minor", {}, `… ${row.skipped} repeated lines`)),
       ]),
@@ -166,7 +186,7 @@ function drawRow(view, row, above, indent, isMarked) {
       {},
       isFirst && place && h("small.function", {}, place),
       h("code", { class: code.is_entry && "entry-line" }, withoutIndent(code.source, indent)),
-      row.turn && h("span.values", {}, drawReads(row), drawChanges(row)),
+      row.turn && h("span.values", {}, drawReads(row, view), drawChanges(row)),
       row.printed && h("samp", {}, row.printed.trimEnd()),
     ),
   );
@@ -180,9 +200,10 @@ function withoutIndent(source, indent) {
 const isTelling = (name, value) =>
   name !== "self" && !isScope(value) && !/^</.test(value) && !(value?.base === "object" && value.parts.size > 8);
 
-function drawReads(row) {
+function drawReads(row, { now, source }) {
   const { code, call, began } = row;
-  const { tick } = began ?? row;
+  const check = lastUntil(row.checks ?? [], now); // `wait_for` reads its values again each time it wakes up
+  const { tick } = check ?? began ?? row;
   const paths = code.reads.map((labels) => pathInCall(labels, call, tick)).filter(Boolean);
   const shown = paths.filter((path) => isTelling(path.name, valueAt(path, tick)));
   return [
@@ -193,8 +214,9 @@ function drawReads(row) {
         `${path.name}: ${textOf(valueAt(path, tick), tick, 36)}`,
       ),
     ),
-    began && h("button.value.read", does("line", began.number, asWord("started waiting")), "…then it waited"),
-    row.calls.slice(-REPEATS_MAX).filter(isHelper).map(drawResult),
+    began && h("button.value.read", does("line", began.number, asWord("started waiting")), check ? "after waiting" : "…then it waited"),
+    !check?.text && row.calls.slice(-REPEATS_MAX).filter(isHelper).map(drawResult),
+    check?.text && h("small.check", {}, `Last check, at ${clockText(check.at, source)} s: `, withCode(check.text)),
   ];
 }
 

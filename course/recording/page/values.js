@@ -34,6 +34,7 @@ class Values {
   rows = []; // each is one line that ran once
   turns = [];
   processes = [];
+  threads = {}; // by node: its sentences over time
   rowsOfMessages = new Map();
   senders = new Map(); // by message: the row that sent it
   #code = [];
@@ -65,7 +66,8 @@ class Values {
     return (this.objects[number] ??= { number, parts: new Map(), holders: [], tick: this.#tick });
   }
 
-  #addTurn({ at, node, message, items }) {
+  #addTurn({ at, node, message, items, threads }) {
+    if (threads) (this.threads[node] ??= []).push({ at, texts: threads });
     const turn = { at, node, message, rows: [] };
     let call, late;
     const newRow = (code, more) => {
@@ -103,7 +105,10 @@ class Values {
       else if (kind === "late") [call, late] = [this.objects[first], { code: this.#code[second] ?? UNKNOWN_LINE }];
       else if (kind === "process") this.processes.push({ node, tick, modules: this.#object(first), instances: [] });
       else if (kind === "sent") this.senders.set(first, presentRow());
-      else if (presentRow()) presentRow()[kind] = (presentRow()[kind] ?? "") + first; // printed, or a note
+      else if (kind === "checked") {
+        const row = presentRow();
+        for (const one of new Set([row, row.began ?? row])) (one.checks ??= []).push({ at, tick, text: first });
+      } else if (presentRow()) presentRow()[kind] = (presentRow()[kind] ?? "") + first; // printed, or a note
     }
     turn.tick = this.#tick;
     this.turns.push(turn);

@@ -3,6 +3,7 @@
 const PARTS_SHOWN = 20; // of an open list or dictionary, at first
 const STEPS_BACK_MAX = 20; // in search of the latest changes
 const UNNAMED_MAX = 5; // objects that no global variable reaches
+const LAUNCHER = [".FIRST_PORT", ".PROCESSES", ".ERROR_THREADS"]; // global variables that no node uses
 
 const asWord = (thing) => encodeURIComponent(JSON.stringify(thing));
 const fromWord = (word) => JSON.parse(decodeURIComponent(word));
@@ -95,7 +96,7 @@ function groupsOf({ modules, instances }, tick) {
     ...files.map(([label, object]) => ({
       title: label === ".__main__" ? "Global variables" : `Global variables of ${label.slice(1)}`,
       object,
-      parts: partsAt(object, tick).filter(isListed),
+      parts: partsAt(object, tick).filter((part) => isListed(part) && !LAUNCHER.includes(part[0])),
     })),
   ].filter(({ parts }) => parts.length);
 }

@@ -181,3 +181,24 @@ def test_a_value_leads_to_the_line_that_changed_it(lab, name, line, shown):
     lab.press("r")
     lab.at_variable(name)
     assert line in lab.text(".marked code") and shown in lab.text(".marked .values")
+
+
+def test_a_wait_shows_its_last_values_in_the_panel_and_in_the_listing(browser, tmp_path):
+    page = page_of_failure(tmp_path, "3.2", "commits_with_a_majority", (">= index, W", "> index, W"))
+    with Player(browser, page) as player:
+        player.press("End", "3")
+        player.click_on("lead_write timed out")
+        assert "len(self.replies) was 3, index was 3" in player.text(".threads")
+        request = player.page.run("session.run.messages.findLast((one) => one.sender === 'client').id")
+        player.point_at(f'#story [data-do="message {request}"]')
+        player.wait()
+        assert "len(self.replies) was 3, index was 3" in player.text(".check")
+        assert "n3 switches to the thread replicate (for n1)" in player.text(".code")
+
+
+def test_a_puzzle_keeps_its_diagram_until_the_variables_are_opened(browser):
+    with serving("two-leaders") as url, Player(browser, url) as player:
+        player.click("node n1")
+        assert player.page.run("byId('diagram').clientWidth") and "NAMES" not in player.text("#details")
+        player.click_on("Threads and variables")
+        assert "NAMES" in player.text("#details") and "PROCESSES" not in player.text("#details")
