@@ -70,6 +70,8 @@ def tell(cluster: SimulatedCluster, scenario: Scenario, seed: int, directory: Pa
             source = Source(program.path)
             failure.next_task = next_task(source, number_of("committing"), blames_a_rule=False)
             failure.suspects += slips_in(source)
+        if violation.guarantee == guarantees.PROGRESS or violation.is_stuck:
+            cluster.machine.add_threads_to(failure)
     return Outcome(failure, Record(story.steps, story.logs.now(), output.texts(), files=cluster.files()))
 
 
