@@ -365,7 +365,7 @@ def waits_for_no_follower(peers: RaftPeers) -> None:
     peers.vote("n1", 10)
     began_at = time.monotonic()
     peers.elect(everything, everything)
-    timeout_s = time.monotonic() - began_at
+    limit_s = 1.5 * (time.monotonic() - began_at)  # its election timeout, with some room because that is random
     sent = peers["n2"].sent_to_it
     with peers.holding("n1", is_append):
         with peers.holding("n2", is_append):
@@ -376,9 +376,9 @@ def waits_for_no_follower(peers: RaftPeers) -> None:
         peers.let_calls_time_out()
         count = len(sent)
         # A leader may wait for that call to time out, but not for so long that n2 starts an election.
-        if not peers.poll(lambda: len(sent) > count, 2 * timeout_s):
+        if not peers.poll(lambda: len(sent) > count, limit_s):
             raise Interrupted(
-                f"n3 sent n2 nothing for {2 * timeout_s:.1f} seconds, which is twice its own election timeout. "
+                f"n3 sent n2 nothing for {limit_s:.1f} seconds, longer than its own election timeout. "
                 "If it waits for n1, that call must time out sooner."
             )
         peers.begin_write("Oslo")

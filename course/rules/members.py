@@ -1,5 +1,7 @@
 """Rules for single-server membership changes. "diss." is Ongaro's dissertation, which describes them in chapter 4."""
 
+import time
+
 from course.checker.cluster import ELECTION_S, GrowingCluster, get, put
 from course.checker.load import BusyCluster
 from course.checker.member_peers import MemberPeers, PeersOfNewNode, add, no_change, remove
@@ -293,19 +295,21 @@ def leads_until_its_removal_is_committed(peers: MemberPeers) -> None:
     This can break Leader Completeness (every later leader has every committed entry).
     """
     peers.begin_with()
+    began_at = time.monotonic()
     peers.lead_with("n1 n2")
-    length = peers.status()["last"]
+    length, cut_at = peers.status()["last"], time.monotonic()
     peers.hear(no_change, "n2")
     reply = peers.begin_stored_change(remove("n3"))
     peers.wait_in_term(lambda: len(peers["n1"].log) > length, "n3 did not send n1 the entry that removed n3.")
-    has_given_up = peers.status()["role"] != "leader"
     peers.pause(ARRIVAL_S)
     peers.expect_committed_at_most(length, "only one of the two members, n1 and n2, had the last entry")
-    if has_given_up:
+    is_brief = time.monotonic() - cut_at < (cut_at - began_at) / 4  # for its election timeout, and so for check-quorum
+    if is_brief and peers.status()["role"] != "leader":
         raise Wrong("n3 stepped down before its removal was committed.")
     peers.hear(everything, "n2")
     if not peers.reply_to(reply).get("ok"):
-        raise (Interrupted if reply.result().get("error") == "timeout" else Wrong)(
+        is_open = reply.result().get("error") == "timeout" and peers.undisturbed(peers.status())["commit"] == length
+        raise (Interrupted if is_open else Wrong)(
             "n1 and n2 were accepting entries, so n3 should have committed the change and replied with `ok`."
         )
     peers.wait(lambda: peers.status()["role"] != "leader", "n3 did not step down after its removal was committed.")

@@ -113,7 +113,10 @@ def ends_split_votes(cluster: NetworkedCluster) -> None:
         cluster.kill(leader)
         cluster.leader()
     except Stalled as stall:
-        raise _SplitVotes(f"{stall} Does each election draw a new random timeout?") from None
+        raise _SplitVotes(
+            f"{stall} Does each election draw a new random timeout? If a loop polls the timer, "
+            "the random range must be longer than that loop's sleep, or all timeouts end at the same tick."
+        ) from None
 
 
 class _SplitVotes(Stalled, Interrupted):

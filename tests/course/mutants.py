@@ -366,6 +366,8 @@ add("3.5", "a change before the noop", members.commits_its_noop_before_a_change,
 add("3.5", "any member may go", members.keeps_a_cluster_that_works, "if len(members) < 2:", "if False:", "self.match[name] for", "self.match.get(name, 0) for")
 add("3.5", "a removed leader counts itself", members.leads_until_its_removal_is_committed, LENGTHS, "[self.length(), *(self.match[name] for name in self.others())]")
 add("3.5", "a removed leader leads on", members.leads_until_its_removal_is_committed, "self.leader = None  # step down", "pass  # step down")
+add("3.5", "a removed leader drops its reply", members.leads_until_its_removal_is_committed, OWN_REPLY, f'{OWN_REPLY} if self.leader == self.name else failure("timeout", "")')
+add("3.5", "a leader steps down before its removal commits", members.leads_until_its_removal_is_committed, "is_silent = ", "    self.leader = self.name if self.name in self.members else None\n                is_silent = ")
 add("3.5", "a removed node gives up at once", members.campaigns_until_its_removal_is_committed, OUTSIDE, "")
 add("3.5", "a removed node counts its own vote", members.campaigns_until_its_removal_is_committed, " & set(self.members)", "")
 add("3.5", "a removed candidate ends the term", members.ignores_a_removed_candidate, HEEDS, "if True:")

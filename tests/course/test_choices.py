@@ -60,7 +60,7 @@ def test_each_design_passes_through_members(tmp_path, design):
     [
         ((ONE_ROUND, "list(map(self.replicate, others))"), "to only one node"),
         (("CALL_TIMEOUT_S = 0.5", "CALL_TIMEOUT_S = None"), "must time out sooner"),
-        (("CALL_TIMEOUT_S = 0.5", "CALL_TIMEOUT_S = 5"), "must time out sooner"),
+        (("CALL_TIMEOUT_S = 0.5", "CALL_TIMEOUT_S = 2"), "must time out sooner"),
     ],
 )
 def test_rounds_must_be_parallel_and_short(tmp_path, change, said):
