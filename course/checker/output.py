@@ -26,6 +26,7 @@ _LAST_RESORT_IN_C = re.compile(r"(?:future|task|transport): <|Exception ignored 
 _FRAME_OF_THE_LAUNCH = re.compile(
     r'  File ".*(?:launch\.py|runpy>|runpy\.py|threading\.py|/ast\.py|course/simulation/\w+\.py)", .*\n(?:    .*\n)*'
 )
+_FRAME_OF_A_LIBRARY = re.compile(r'  File ".*/lib/python3[^/]*/.*\n(?:    .*\n)*')
 _HANG_UP = re.compile(r"(?:BrokenPipe|Connection\w+)Error")  # a server may print these, and go on
 
 
@@ -100,7 +101,8 @@ class Output:
                 is_routine = traceback.splitlines()[-1].startswith("TimeoutError")  # the check loses messages
                 if not (_is_unhandled(found) or is_routine or (crash and crash.traceback == traceback)):
                     frames = traceback.rpartition("\n")[0]
-                    errors.setdefault(frames, f"{self._place(name, traceback)}\n\n{traceback}")
+                    own_part = _FRAME_OF_A_LIBRARY.sub("", traceback)
+                    errors.setdefault(frames, f"{self._place(name, traceback)}\n\n{own_part}")
         return "\n\n".join(list(errors.values())[-LOGGED_ERRORS_SHOWN:])
 
     def _place(self, name: str, traceback: str) -> str:

@@ -1,6 +1,7 @@
 """Scenarios, and their outcomes. A scenario is a function in course/rules, and its docstring is its rule."""
 
 import inspect
+import re
 import textwrap
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -92,10 +93,12 @@ class Failure:
         if self.is_absence and any(name in " ".join(harm.split()) for name in SAFETY):
             harm = ""  # a node can't break a safety property by doing nothing
         went_wrong = "This went wrong before the rule could be tested:" if self.is_blocked else "This went wrong:"
+        # The list of threads says more about their locks.
+        wrong = re.sub(r"\nA thread .*\block\b.*", "", self.wrong) if self.threads and not crash else self.wrong
         parts = {
             "The program crashed:": f"{crash.place}\n\n{crash.traceback}" if crash else "",
             "The program's last output:": "" if crash else self.last_words,
-            "Then this went wrong:" if crash else went_wrong: _wrap(self.wrong, "", ""),
+            "Then this went wrong:" if crash else went_wrong: _wrap(wrong, "", ""),
             "This kept repeating:": "" if crash else "\n".join(_wrap(one, "- ", "  ") for one in self.repetitions),
             "What the threads were doing:": "" if crash else "\n".join(_wrap(one, "- ", "  ") for one in self.threads),
             "This may be the cause:": _wrap("\n".join([*self.lost_threads.values(), *self.suspects]), "", ""),

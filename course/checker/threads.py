@@ -88,6 +88,8 @@ def _in_words(group: list[tuple[str, _Fact]]) -> str:
     which = f" ({len(group)} threads)" if len(group) > len(nodes) else ""
     if len(nodes) == 1 and len(arguments) == len(group) <= activity.KEYS_MAX:
         which = f" (for {listed(arguments)})"
+    elif which and len({fact.argument for _, fact in group}) == len(arguments) == 1:
+        which = f" ({len(group)} threads, all for {arguments[0]})"
     values = {fact.values: node + (fact.argument and f", for {fact.argument}") for node, fact in group if fact.values}
     details = [f"{who}: {text}" if len(values) > 1 else text for text, who in values.items()]
     details.sort(key=len, reverse=True)  # a leader's condition gets further than a follower's

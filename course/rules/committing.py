@@ -104,8 +104,7 @@ def forwards_a_write_once(peers: RaftPeers) -> None:
 def commits_with_a_majority(peers: RaftPeers) -> None:
     """Once a majority has a write, the leader commits it, applies it, and tells the client and the followers (§5.3).
 
-    The client is waiting for the commit. If the leader needed every follower, a single crashed node would stop the
-    cluster.
+    The client is waiting for its reply, and should get it promptly even if one follower is down.
     """
     peers.vote("n1", 10)
     peers.tell("n2 was down.")

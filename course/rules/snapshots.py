@@ -90,14 +90,15 @@ def counts_its_snapshot_in_elections(peers: SnapshotPeers) -> None:
     This can break Leader Completeness (every later leader has every committed entry).
     """
     log = [5, 10, 10]
+    advice = "Does the snapshot store that entry's index and term in `base` and `base_term`? Do elections use them?"
     peers.replicate("n1", 20, log, committed=3)
     peers.take_snapshot()
     for term, behind in ((30, [5, 10]), (40, [5, 6, 6, 6])):
         if peers.vote("n2", term, behind)["granted"]:
-            raise Wrong("n3's snapshot ended with entry 3 of term 10, but it voted for a candidate without that entry.")
+            raise Wrong(f"n3's last entry was entry 3 of term 10, but it voted for a candidate without it.\n{advice}")
     request = peers.candidacy(41)
     if (request["length"], request["last_term"]) != (3, 10):
-        raise Wrong(f"n3's snapshot ended with entry 3 of term 10, but it sent {show(request)}")
+        raise Wrong(f"n3's last entry was entry 3 of term 10, but it sent {show(request)}\n{advice}")
 
 
 def takes_snapshots_by_itself(peers: SnapshotPeers) -> None:

@@ -36,7 +36,7 @@ class Job:
     function: str
     argument: str = ""  # its first short string, which usually names a peer
     coroutine: Any = None  # while it runs
-    ending: str = "ran to its end"
+    ending: str = "finished"
     reason: str = ""
     has_failed: bool = False
     ended_at: float = 0.0

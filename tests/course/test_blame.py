@@ -165,8 +165,9 @@ def test_correct_programs_have_no_slips_and_no_open_tasks() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("old", "shown"), [("self.file.seek(0)", """{"term": 20, "vote": "n1"}\\n'"""), ("self.file.flush()", "n3.log: ''")]
+    ("old", "shown"),
+    [("self.file.seek(0)", """{"term": 20, "vote": "n1"}\\n"""), ("self.file.flush()", "n3.log was empty")],
 )
 def test_the_file_tells_a_mistake_in_load_from_one_in_save(tmp_path: Path, old: str, shown: str) -> None:
     text = program("3.2").read_text(encoding="utf-8").replace(old, "pass")
-    assert shown in first_failure(text, [saving.remembers_its_vote], tmp_path).wrong
+    assert shown in first_failure(text, [saving.remembers_its_vote], tmp_path).saved_data

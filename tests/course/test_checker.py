@@ -145,7 +145,7 @@ def test_a_deadlock_is_named_with_its_place_and_blames_no_rule(tmp_path: Path) -
     copy = changed(program("3.1"), [twice], tmp_path)
     line = Path(copy).read_text(encoding="utf-8").split("with self.lock: pass")[0].count("\n") + 1
     said = str(Runner(copy, "3.1").run(voting.wins_with_a_majority))
-    assert "n3 stopped responding" in said and f"line {line} in lead, called from line" in said
+    assert "n3 stopped responding" in said and f"`lead` (for n1) is blocked at line {line}, called from" in said
     assert "The rule that was being checked:" in said
 
 

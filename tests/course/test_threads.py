@@ -51,6 +51,7 @@ def test_a_wrong_reply_lists_no_threads(tmp_path):
         (schedules.survives_random_schedules, RETURN, "n1, n2, n3: `replicate` (6 threads) returned at line 170"),
         (COMMITS, ("]))\n        self.changed.notify_all()", "]))"), "no `notify` woke the thread"),
         (SENDS, (SKIP, SKIP.replace("continue", "break")), "`break` at line 170, because `self.leader != self.name`"),
+        (SENDS, ("self.replicate, args=(other,)", "lambda: self.replicate(other)"), "(2 threads, all for n2)"),
         (SENDS, ("(other), HEARTBEAT_S)", "(other))"), "is waiting at line 168, with no timeout"),
         (appending.waits_for_no_follower, (ASK, f"    {ASK}"), "181, while holding the lock that `replicate` took at line 167"),
         (COMMITS, ("applied = ", "time.sleep(2); applied = "), "waited earlier at line 127, while holding the lock"),
@@ -81,7 +82,7 @@ DUMPS = {
         def want(): plain.acquire()
         go(take); go(want)
         """,
-        ["`want` is blocked at line 5, on the lock that `take` took at line 4 and never released:", "`take` ran to its end."],
+        ["`want` is blocked at line 5, on the lock that `take` took at line 4 and never released:", "`take` finished."],
     ),
     "a pool's jobs are told apart, and its idle workers are left out (py-spy 853, debugpy 1572)": (
         """
@@ -97,7 +98,7 @@ DUMPS = {
         def tick(): threading.Timer(0.01, tick).start()
         tick()
         """,
-        ["`tick` ran to its end."],
+        ["`tick` finished."],
     ),
     "asyncio's tasks show, also outside the main thread (debugpy 1114, cpython 149230)": (
         """

@@ -42,6 +42,7 @@ const outermost = (row) => (row.call?.caller ? outermost(row.call.caller) : row)
 function threadName(row) {
   const { code, call } = outermost(row);
   if (code.function === "top level") return "its main thread";
+  if (code.function === "talk") return "a thread that handles a request";
   const peer = call?.rows[0].changes.find(({ value }) => /^'.{1,24}'$/.test(value))?.value.slice(1, -1);
   return `the thread ${code.function}${peer ? ` (for ${peer})` : ""}`;
 }
@@ -52,7 +53,8 @@ function withSwitches(rows) {
   return rows.flatMap((row) => {
     const before = last;
     if (row.call) last = outermost(row).call;
-    return before && before !== last ? [{ code: {}, thread: threadName(row) }, row] : [row];
+    if (!before || before === last) return [row];
+    return [{ code: {}, thread: threadName(row).replace(/^a thread/, "another thread") }, row];
   });
 }
 
@@ -200,6 +202,11 @@ function withoutIndent(source, indent) {
 const isTelling = (name, value) =>
   name !== "self" && !isScope(value) && !/^</.test(value) && !(value?.base === "object" && value.parts.size > 8);
 
+function checkLabel({ at }, { turn }, source) {
+  const waited = at > turn.at ? `, after waiting since ${clockText(turn.at, source)} s` : "";
+  return `Last check, at ${clockText(at, source)} s${waited}: `;
+}
+
 function drawReads(row, { now, source }) {
   const { code, call, began } = row;
   const check = lastUntil(row.checks ?? [], now); // `wait_for` reads its values again each time it wakes up
@@ -216,7 +223,7 @@ function drawReads(row, { now, source }) {
     ),
     began && h("button.value.read", does("line", began.number, asWord("started waiting")), check ? "after waiting" : "…then it waited"),
     !check?.text && row.calls.slice(-REPEATS_MAX).filter(isHelper).map(drawResult),
-    check?.text && h("small.check", {}, `Last check, at ${clockText(check.at, source)} s: `, withCode(check.text)),
+    check?.text && h("small.check", {}, checkLabel(check, began ?? row, source), withCode(check.text)),
   ];
 }
 

@@ -193,6 +193,7 @@ def test_a_wait_shows_its_last_values_in_the_panel_and_in_the_listing(browser, t
         player.point_at(f'#story [data-do="message {request}"]')
         player.wait()
         assert "len(self.replies) was 3, index was 3" in player.text(".check")
+        assert "after waiting since" in player.text(".check")
         assert "n3 switches to the thread replicate (for n1)" in player.text(".code")
 
 
