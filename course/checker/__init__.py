@@ -16,6 +16,7 @@ Finding the cause of a failure:
     tasks.py             names the method that the student should write next
     slips.py             finds slips in Python that raise no exception
     threads.py           says where each thread waits, or how it ended
+    restarts.py          shows what a restart did to a node's files
 
 Where the program runs:
 

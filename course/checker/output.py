@@ -27,7 +27,7 @@ _FRAME_OF_THE_LAUNCH = re.compile(
     r'  File ".*(?:launch\.py|runpy>|runpy\.py|threading\.py|/ast\.py|course/simulation/\w+\.py)", .*\n(?:    .*\n)*'
 )
 _FRAME_OF_A_LIBRARY = re.compile(r'  File ".*/lib/python3[^/]*/.*\n(?:    .*\n)*')
-_HANG_UP = re.compile(r"(?:BrokenPipe|Connection\w+)Error")  # a server may print these, and go on
+_HANG_UP = re.compile(r"(?:BrokenPipe|Connection\w+)Error")  # a server may print these and continue
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""What the threads of simulated nodes are doing, in sentences. The verdict and the page both show these.
+"""Describes the threads of simulated nodes. The verdict and the page show the same sentences.
 
 The sentences state facts and accuse nobody, because a thread may have every reason to wait or to end. The unusual ones
 come first. Threads that only serve connections or talk to the registry are left out, unless a lock is involved.

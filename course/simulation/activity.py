@@ -1,4 +1,4 @@
-"""What a stack can't show: how a thread ended, what `wait_for` last saw, and who kept a lock while waiting.
+"""Records what a stack can't show: how a thread ended, what `wait_for` last saw, and who kept a lock while waiting.
 
 The program calls this module through probes.py. The notes hold only text and numbers, because a reference to one of
 the program's objects could keep a socket open. They keep the latest case of each kind, so they stay small.
