@@ -125,12 +125,12 @@ class MemberPeers(SnapshotPeers):
     @setup()
     def begin_stored_change(self, request: Message) -> Future[Message]:
         """Send a change that the node must put into its log. While it is `busy`, the client asks again."""
-        length, reply = self.status()["last"], self.begin_change(request)
+        before, reply = self.status(), self.begin_change(request)
 
         def is_stored() -> bool:
             nonlocal reply
             has_replied = reply.done()
-            if self.undisturbed(self.status())["last"] > length:
+            if self.entries_added_since(before) > 0:
                 return True
             if has_replied:
                 if self.reply_to(reply).get("error") not in NOT_YET:
