@@ -3,7 +3,7 @@
 import pytest
 
 from course.rules import schedules, voting
-from course.runners.real_time import RealTime
+from course.runners.real_time import Pace, RealTime
 from course.runners.runner import Runner
 from tests.course.programs import changed, program
 
@@ -50,8 +50,9 @@ def with_line(line, directory, *changes):
 
 
 @pytest.fixture(params=["simulated", pytest.param("real", marks=pytest.mark.release)])
-def failure_of(request):
+def failure_of(request, monkeypatch):
     if request.param == "real":
+        monkeypatch.setattr(Pace, "has_kept_up", lambda pace: True)  # these failures don't depend on timing
         return lambda copy: RealTime(copy, "3.1").run(voting.votes_once).failure
     return lambda copy: Runner(copy, "3.1").run(voting.votes_once)
 
