@@ -21,7 +21,6 @@ LEFT_OUT = re.compile(rf"course/({RAFT}|handout|intro/.*|speedup|split)\.py|docs
 
 MARKED = re.compile(r"^ *(?:#|<!--) Not in the handout:.*?^ *(?:#|<!--) End\.(?: -->)?\n", re.MULTILINE | re.DOTALL)
 SECTIONS = re.compile(r"^## (?:The difference in the code|Exercises)\n.*?(?=^## |\Z)", re.MULTILINE | re.DOTALL)
-IN_DDB = re.compile(r"^## In ddb\n.*?(?=^## |\Z)", re.MULTILINE | re.DOTALL)
 LINK = re.compile(r"\[([^\[\]]+)\]\(([^)#:]+)(#[^)]*)?\)")
 
 EXPERIMENTS = {
@@ -98,7 +97,6 @@ def handout() -> dict[str, str]:
 def _page(path: str, text: str, paths: Collection[str]) -> str:
     """A page without the code of the solutions, and without links that lead out of the handout."""
     directory, name = posixpath.split(path)
-    text = IN_DDB.sub("", text)
     for old, new in WITHOUT_SPLIT.items():
         text = text.replace(old, new)
     if name in EXPERIMENTS:

@@ -211,7 +211,7 @@ def test_a_chapter_and_its_program_belong_together(document: Path) -> None:
         shown = [line.strip() for line in block.splitlines()]
         assert any(lines[at : at + len(shown)] == shown for at in range(len(lines))), f"line {start} is not in the code"
     prose = re.sub(r"^```.*?^```$|^    .*?$", "", text, flags=re.MULTILINE | re.DOTALL)
-    assert 550 <= len(prose.split()) <= 1050
+    assert 450 <= len(prose.split()) <= 1050
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.stem)

@@ -38,6 +38,16 @@ def test_an_excerpt_is_in_the_function_that_it_names(block: str) -> None:
     assert re.search(r"\n.*\n".join(map(re.escape, pieces)), without_comments(code), re.DOTALL)
 
 
+def test_the_table_of_parts_covers_every_program_and_names_what_is_in_it() -> None:
+    table = TOUR.partition("## Where each part lives")[2].partition("\n## ")[0]
+    chapters = re.findall(r"\((v\d_\d)\.md\)(.*\n(?:\| \|.*\n)*)", table)
+    programs = sorted((REPOSITORY / "course").glob("v?_?.py"))
+    assert [chapter for chapter, _ in chapters] == [program.stem for program in programs]
+    for program, (_, rows) in zip(programs, chapters, strict=True):
+        names = {name for row in rows.splitlines() for name in re.findall(r"`(\w+)`", row.split("|")[-3])}
+        assert names and names <= set(re.findall(r"\w+", program.read_text(encoding="utf-8"))), program.name
+
+
 def test_the_tour_ends_in_three_exercises() -> None:
     assert [number for number, *_ in EXERCISES] == ["1", "2", "3"]
 
