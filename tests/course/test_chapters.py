@@ -229,3 +229,13 @@ def test_what_a_chapter_names_is_there(document: Path) -> None:
         for name in re.findall(r"`([\w.]+)`", names):
             for part in name.split("."):
                 assert re.search(rf"(?:class|def) {part}\b", code), f"{file} has no {name}"
+
+
+@pytest.mark.parametrize(
+    ("chapter", "stage"),
+    [("v3_1", "voting"), ("v3_2", "saving"), ("v3_3", "sessions"), ("v3_4", "snapshots"), ("v3_5", "members")],
+)
+def test_a_chapter_sends_the_reader_to_its_stage_before_any_spoiler(chapter: str, stage: str) -> None:
+    text = (REPOSITORY / "docs" / "course" / f"{chapter}.md").read_text(encoding="utf-8")
+    parts = ["## The idea", f"`python3 -m course {stage}`", "**Spoilers", "```python", "## Exercises"]
+    assert sorted(parts, key=text.index) == parts
