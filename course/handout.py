@@ -17,6 +17,7 @@ PARTS = ("LICENSE*", "course/**/*.py", "course/recording/page/*", "docs/course/*
 PICTURE = "docs/course/play.png"
 RAFT = r"v3_[1-9]"  # the programs and chapters that have solutions
 PROGRAM = rf"course/{RAFT}\.py"
+MINE = "my-course/mine.py"  # where the guide keeps the student's Raft
 LEFT_OUT = re.compile(rf"course/({RAFT}|handout|intro/.*|speedup|split)\.py|docs/course/(reading|split|teaching)\.md")
 
 MARKED = re.compile(r"^ *(?:#|<!--) Not in the handout:.*?^ *(?:#|<!--) End\.(?: -->)?\n", re.MULTILINE | re.DOTALL)
@@ -33,9 +34,9 @@ EXPERIMENTS = {
 }
 """By page: the stage after which a student's own program can stand in for the page's."""
 
-NOTE = """This chapter's experiments use your own program. You'll [write it in stages](write.md), as `mine.py`. Read
-this page now, and come back to run the commands as soon as you pass the `{}` stage. Your error messages may be worded
-differently. [All steps](../../README.md)
+NOTE = """This chapter's experiments use your own program, which you [write in stages](write.md). Read this page now,
+and come back to run the commands as soon as you pass the `{}` stage. Your error messages may be worded differently.
+[All steps](README.md#the-chapters)
 
 """
 
@@ -52,19 +53,15 @@ comes from ddb, a real database built on Raft, but you don't need ddb to follow 
 
 README = f"""# Write your own Raft
 
-Open [Raft in five minutes](docs/course/intro.html) in a browser to see what you're going to build.
+Open [Raft in five minutes](docs/course/intro.html) in a browser to see what you're going to build. Then run:
+
+    python3 -m course
+
+This guide shows your next task and the page to read, and checks your work whenever you save. Your files are in
+`my-course/`. [The overview](docs/course/README.md) lists the guide's keys and all the chapters.
 
 All you need is Python 3.11 or later. Run every command in this directory, using WSL if you're on Windows. In GitHub
 Codespaces or a dev container, Python is already installed.
-
-1. Read [the overview](docs/course/README.md), then work through chapters 1.0 to 3.0.
-2. Read [3.1](docs/course/v3_1.md), [The five safety properties](docs/course/safety.md),
-   [Partitions](docs/course/partitions.md) and [3.2](docs/course/v3_2.md).
-3. [Write Raft](docs/course/write.md), starting from a skeleton.
-4. Read [3.3](docs/course/v3_3.md), [3.4](docs/course/v3_4.md) and [3.5](docs/course/v3_5.md). After each one, do its
-   stage in [Finish your Raft](docs/course/finish.md).
-5. If you like, [make it fast](docs/course/speed.md).
-6. Finish with [Where Raft stands](docs/course/beyond.md).
 
 {LACKS}"""
 
@@ -85,7 +82,7 @@ def handout() -> dict[str, str]:
     paths = [path.relative_to(ROOT).as_posix() for part in PARTS for path in sorted(ROOT.glob(part))]
     paths = [path for path in paths if not LEFT_OUT.fullmatch(path)]
     files = {path: MARKED.sub("", (ROOT / path).read_text(encoding="utf-8")) for path in paths}
-    files["course/network.py"] = re.sub(PROGRAM, "mine.py", files["course/network.py"])
+    files["course/network.py"] = re.sub(PROGRAM, MINE, files["course/network.py"])
     files |= {"README.md": README, f"course/{skeleton.BLANK.name}": skeleton.skeleton()}
     files = {path: text.replace("Stop `ddb up` or the last", "Stop the last") for path, text in files.items()}
     files[".devcontainer/devcontainer.json"] = DEVCONTAINER
@@ -101,9 +98,10 @@ def _page(path: str, text: str, paths: Collection[str]) -> str:
         text = text.replace(old, new)
     if name in EXPERIMENTS:
         text = re.sub(r"^The program: \S+ ", NOTE.format(EXPERIMENTS[name]), text, flags=re.MULTILINE)
-        text = re.sub(PROGRAM, "mine.py", SECTIONS.sub("", text)).rstrip() + "\n"
+        text = re.sub(PROGRAM, MINE, SECTIONS.sub("", text)).rstrip() + "\n"
     if path == "docs/course/README.md":
-        text = re.sub(r"\| .*\((split|reading)\.md\).*\n", "", text).replace("\n\n", f"\n\n{LACKS}\n", 1)
+        text = re.sub(r"\| .*\((split|reading)\.md\).*\n", "", text)
+        text = text.replace("## The chapters\n", f"## The chapters\n\n{LACKS}")
     return LINK.sub(lambda link: link[0 if posixpath.normpath(f"./{directory}/{link[2]}") in paths else 1], text)
 
 

@@ -48,7 +48,7 @@ def test_its_pages_name_only_files_and_commands_that_it_has():
         if path.endswith(".md"):
             links = re.findall(r"\]\(([^)#:]+)[)#]", text)
             named = [os.path.normpath(os.path.join(os.path.dirname(path), link)) for link in links]
-            named += re.findall(r"\b(?:course|ddb|tests|bench|examples)/[\w/]+\.py", text)
+            named += re.findall(r"(?<![\w-])(?:course|ddb|tests|bench|examples)/[\w/]+\.py", text)
             named += [f"course/{module}.py" for module in re.findall(r"-m course\.(\w+)", text)]
             assert set(named) <= {*FILES, handout.PICTURE}, path
 
@@ -57,6 +57,17 @@ def test_it_says_which_programs_it_has():
     versions = re.findall(r"course/v(\d_\d)\.py", " ".join(FILES))
     assert (len(versions), versions[0], versions[-1]) == (5, "1_0", "3_0")
     assert "five programs, 1.0 to 3.0" in FILES["docs/course/README.md"]
+
+
+@pytest.mark.parametrize("path", ["README.md", "docs/course/README.md"])
+def test_its_first_pages_lead_with_the_introduction_and_the_guide(path):
+    _title, opening, command, *_ = FILES[path].split("\n\n")
+    assert "intro.html" in opening and command == "    python3 -m course"
+
+
+def test_its_experiments_run_the_file_that_the_guide_creates():
+    for name in handout.EXPERIMENTS:
+        assert re.search(r"^\$ python3 .*my-course/mine\.py$", FILES[f"docs/course/{name}"], re.MULTILINE), name
 
 
 def test_each_previous_and_next_page_is_in_it():
