@@ -660,6 +660,10 @@ def serve(server, name, address):
         threading.Thread(target=talk, args=(server, connection), daemon=True).start()
 
 
+# ============================================================================
+# YOU CAN STOP READING HERE.
+# The rest is the launcher, which starts the processes and shows their output.
+# ============================================================================
 PROCESSES = {}  # name -> the process that `launch` started
 ERROR_THREADS = {}  # name -> the thread that relays that process's stderr
 

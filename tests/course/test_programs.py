@@ -18,6 +18,7 @@ from course.checker.scenario import needs
 from course.rules import appending, members, promises, saving, sessions, snapshots
 from course.runners.runner import Runner
 from course.runners.stages import EXTENSIONS
+from course.skeleton import skeleton
 from tests.course.programs import changed, program
 from tests.course.solutions import SOLUTIONS
 from tests.support.parallel import groups, in_parallel
@@ -82,6 +83,13 @@ def test_a_version_is_short_and_needs_nothing_but_python(version: str) -> None:
     text = program(version).read_text(encoding="utf-8")
     assert len(text.splitlines()) <= 1.15 * LINES[version]
     assert set(re.findall(r"^(?:import|from) (\w+)", text, re.MULTILINE)) <= sys.stdlib_module_names
+
+
+@pytest.mark.parametrize("version", [*list(LINES)[1:], "skeleton"])
+def test_a_reader_who_stops_at_the_mark_misses_only_the_launcher(version: str) -> None:
+    text = skeleton() if version == "skeleton" else program(version).read_text(encoding="utf-8")
+    _, rest = text.split("# YOU CAN STOP READING HERE.")
+    assert re.findall(r"^(?:def|class) (\w+)", rest, re.MULTILINE) == ["launch", "follow", "show", "skip_breakpoint"]
 
 
 @pytest.mark.parametrize("leads_again", [False, True])
