@@ -2,6 +2,7 @@
 
     GET  /play          the page
     GET  /intro         the introduction
+    GET  /v1_0.md       the chapter that the introduction links to, as plain text
     GET  /              the page if the command names a program or puzzle, and otherwise the introduction
     POST /run           a `source` and an order; see moves.py. The reply has the new events, or an `error`
     POST /values        the same. The reply has the values of the variables; see recording/tracer.py
@@ -30,6 +31,7 @@ from course.simulation.unsimulated import Unsimulated
 from course.simulation.worker import Died
 
 INTRO = Path(__file__).resolve().parents[2] / "docs/course/intro.html"
+FIRST_CHAPTER = INTRO.with_name("v1_0.md")
 OWN_HOST = re.compile(r"(127\.0\.0\.1|localhost)(:\d+)?")  # a tunnel may have another port
 BODY_BYTES_MAX = 2**22
 OPEN_SOURCES_MAX = 3
@@ -48,6 +50,8 @@ class Server(ThreadingTCPServer):
         if INTRO.exists():  # course/ also works without docs/
             intro = INTRO.read_bytes().replace(b'data-sources=""', f'data-sources="{" ".join(sources)}"'.encode())
             self.pages |= {"/intro": intro, "/": intro if opens_intro else self.page}
+        if FIRST_CHAPTER.exists():
+            self.pages[f"/{FIRST_CHAPTER.name}"] = FIRST_CHAPTER.read_bytes()
         self._sources = sources
         self._open: list[Source] = []  # the latest one first
         self._lock = threading.Lock()
@@ -109,7 +113,8 @@ class _Handler(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         if self._admits(*self.server.pages):
-            self._send(HTTPStatus.OK, self.server.pages[self.path.partition("?")[0]], "text/html")
+            path = self.path.partition("?")[0]
+            self._send(HTTPStatus.OK, self.server.pages[path], "text/plain" if path.endswith(".md") else "text/html")
 
     def do_POST(self) -> None:
         if not self._admits("/run", "/values", "/differences"):

@@ -148,15 +148,23 @@ function drawButtons({ question, choices, begins_at, ends_at }) {
   ];
 }
 
-/** The ways to continue. A file that was sent alone has nothing to link to, so it says where the course is. */
+/** The ways to continue. The file may have been sent alone, so it also says where the course is. */
 function drawEnding({ scene }) {
   return h(
     "div.ending",
     {},
-    sources.includes(scene) && h("p", {}, button("Take over", does("takeOver")), "Crash these nodes yourself."),
-    sources.length > 0 && h("p", {}, h("a", { href: PUZZLES }, "Try a puzzle"), "Break a program that skips a rule."),
-    h("p", {}, button("Watch again", does("go", 0))),
-    h("small", {}, "The course comes with ddb, a database written in Python. Start at docs/course/README.md."),
+    h("p", {}, "Continue in a terminal, from the project’s top directory:"),
+    h("p.command", {}, h("code", {}, "python3 -m course"), h("small", {}, "the whole course")),
+    h("p.command", {}, h("code", {}, "python3 -m course raft"), h("small", {}, "only Raft")),
+    h(
+      "p.ways",
+      {},
+      h("a", { href: document.body.dataset.next, rel: "next" }, "Read chapter 1.0"),
+      sources.length > 0 && h("a", { href: PUZZLES }, "Try a puzzle"),
+      sources.includes(scene) && button("Take over", does("takeOver")),
+      button("Watch again", does("go", 0)),
+    ),
+    h("small", {}, "The course comes with ddb, a database written in Python."),
   );
 }
 

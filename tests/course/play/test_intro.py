@@ -19,6 +19,7 @@ from course.player.sources import INTRO_TOWNS, Source, intro_sources
 from tests.course.play.playing import Player, serving
 from tests.course.programs import changed, program
 from tests.support.browser import needs_chromium
+from tests.support.processes import REPOSITORY
 
 CAPTIONS = [caption for captions in CHAPTERS.values() for caption in captions]
 PAGE = INTRO.read_text(encoding="utf-8")
@@ -27,7 +28,8 @@ DATA = json.loads(re.search(r'<script id="data".*?>(.*?)</script>', PAGE)[1])
 VISIBLE_TEXT = """[...document.querySelectorAll("#picture :is(text, .entry, .legend)")]
   .filter((one) => one.checkVisibility({ visibilityProperty: true }))
   .map((one) => one.innerText ?? one.textContent).join(" ")"""
-MISFITS = """[...document.querySelectorAll("#caption span, #picture text, .place .entry, button, a")].filter((one) => {
+MISFITS = """[...document.querySelectorAll("#caption span, #picture text, .place .entry, .ending *, button, a")
+].filter((one) => {
   const box = one.getBoundingClientRect();
   const frame = one.closest("body > *").getBoundingClientRect();
   return one.checkVisibility({ visibilityProperty: true }) && one.textContent && (
@@ -126,6 +128,26 @@ def test_each_caption_fits_the_screen_and_shows_no_term_before_its_explanation(b
             assert player.page.run("document.querySelectorAll('[data-focus]').length") == len(caption.focus.split())
             player.press("ArrowRight")
         assert f"{len(CAPTIONS)} / " in player.text("#buttons") and "Take over" not in player.text()
+
+
+@needs_chromium
+@pytest.mark.slow
+@pytest.mark.ci_cases(1)
+@pytest.mark.parametrize("is_handout", [False, True])
+def test_the_last_screen_fits_a_phone_and_leads_to_the_guide_and_the_first_chapter(browser, tmp_path, is_handout):
+    root = tmp_path / "class" if is_handout else REPOSITORY
+    if is_handout:
+        assert handout.main([str(root)]) == 0
+    with serving(cwd=root) as served:
+        for url in (served, (root / "docs/course/intro.html").as_uri()):
+            with Player(browser, f"{url}#{len(CAPTIONS)}") as player:
+                player.page.resize(360, 640)
+                player.page.wait("innerWidth === 360")
+                assert player.page.run(MISFITS.replace("WIDTH", "360").replace("HEIGHT", "640")) == []
+                assert {"python3 -m course", "python3 -m course raft"} < set(player.text(".ending").splitlines())
+                player.point_at(".ending [rel=next]")
+                player.page.wait_navigated("v1_0.md")
+                assert player.text().strip() == (root / "docs/course/v1_0.md").read_text(encoding="utf-8").strip()
 
 
 @needs_chromium
