@@ -266,6 +266,9 @@ def test_the_introduction_plays_and_leads_to_the_course(browser: Browser, base: 
         page.wait(f"document.querySelector('#caption').innerText !== {json.dumps(first)}")
         page.click("#site-links [rel=next]")
         page.wait_navigated("course/README.html")
+    with visit(browser, "docs/course/intro.html#999", base) as page:
+        page.click(".ending [rel=next]")
+        page.wait_navigated("course/v1_0.html")
 
 
 @pytest.mark.parametrize("name", ["index", "docs/guarantees", "docs/course/intro", "source/ddb/wire.py", "search"])

@@ -57,7 +57,17 @@ function drawBanner(view) {
     isPuzzle && tone !== "solved" && [button("Hint", does("hint")), button("Play a solution", does("solve"))],
     view.differences && button("Where the runs diverge", does("show", "differences")),
     sources && source.puzzle && !isPuzzle && button("Back to the puzzle", does("open", source.puzzle)),
+    sources && source.puzzle && (!isPuzzle || tone === "solved") && drawNextPuzzle(view),
   );
+}
+
+/** Shown once a puzzle is solved, and while its moves run on another program. The last puzzle leads to the guide. */
+function drawNextPuzzle({ source, sources }) {
+  const puzzles = Object.keys(sources).filter((key) => sources[key].task);
+  const next = puzzles[puzzles.indexOf(source.puzzle) + 1];
+  if (next) return button(`Next puzzle: ${sources[next].title} →`, does("open", next));
+  const guide = h("code", { style: "font: 700 1em ui-monospace, monospace; white-space: nowrap" }, "python3 -m course");
+  return h("p", {}, "That was the last puzzle. To write your own Raft, run ", guide);
 }
 
 /** A tone, a title and a sentence. */

@@ -1,9 +1,11 @@
 """Chromium solves each puzzle with the mouse, and the same moves don't break the correct program."""
 
 from contextlib import closing
+from itertools import pairwise
 
 import pytest
 
+from course import handout
 from course.player.moves import Move, Order
 from course.player.puzzles import PUZZLES, chapter
 from course.player.sources import sources_for
@@ -74,16 +76,33 @@ def figure_8(player):
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("name", PUZZLES)
 def test_clicks_solve_it_and_leave_the_correct_program_whole(browser, name):
+    following = dict(pairwise(PUZZLES)).get(name)
+    offer = f"Next puzzle: {PUZZLES[following].title}" if following else "python3 -m course"
     with serving(name) as url, Player(browser, url) as player:
         differences = globals()[name.replace("-", "_")](player)
-        assert SOLVED not in player.text("#banner")
+        assert SOLVED not in player.text("#banner") and offer not in player.text("#banner")
         player.step_until(SOLVED)
+        assert offer in player.text("#banner")
         player.click(f"compare {name}/correct")
+        assert offer in player.text("#banner")
         assert "The same moves don't break the correct program." in player.text("#banner")
         for sentence in differences:
             assert sentence in player.text("#details")
         player.press("End")
         assert "skipped" not in player.text("#story") and "breaks a rule" not in player.text("#story")
+
+
+@needs_chromium
+@pytest.mark.release
+def test_the_handout_leads_through_its_puzzles_to_the_guide(browser, tmp_path):
+    assert handout.main([str(tmp_path / "class")]) == 0
+    with serving("two-leaders", cwd=tmp_path / "class") as url, Player(browser, url) as player:
+        two_leaders(player)
+        player.step_until(SOLVED)
+        player.click("open lost-write")
+        lost_write(player)
+        player.step_until(SOLVED)
+        assert "python3 -m course" in player.text("#banner") and "Next puzzle" not in player.text("#banner")
 
 
 @needs_chromium
