@@ -55,21 +55,30 @@ BUGS = {
 }
 """For each version: the correct code, and the buggy code that replaces it in the copy."""
 
+THREADS = ("increment", "deadlock", "wakeup")  # these programs are already broken
+
+
+def buggy(version: str) -> str:
+    """The text of a version's program with its bug, or of an exercise on threads."""
+    if version in THREADS:
+        return (Path(__file__).with_name("threads") / f"{version}.py").read_text(encoding="utf-8")
+    program = Path(__file__).with_name(f"v{version.replace('.', '_')}.py").read_text(encoding="utf-8")
+    return program.replace(*BUGS[version])
+
 
 def main(arguments: list[str]) -> int:
     """Write the copy requested on the command line, and return the exit code."""
-    if len(arguments) != 2 or arguments[0] not in BUGS:
-        print(f"{__doc__}\nThe versions are {', '.join(BUGS)}.")
+    if len(arguments) != 2 or arguments[0] not in (*BUGS, *THREADS):
+        print(f"{__doc__}\nThe versions are {', '.join(BUGS)}.\nThe exercises on threads are {', '.join(THREADS)}.")
         return 2
     version, copy = arguments[0], Path(arguments[1])
     if copy.exists():
         print(f"{copy} already exists; choose another name for the copy.")
         return 2
-    right, wrong = BUGS[version]
-    program = Path(__file__).with_name(f"v{version.replace('.', '_')}.py").read_text(encoding="utf-8")
-    copy.write_text(program.replace(right, wrong), encoding="utf-8")
+    copy.write_text(buggy(version), encoding="utf-8")
     check = f"python3 -m course.check {version} {shlex.quote(str(copy))}"
-    print(f"{copy} is version {version} with one bug. To see what goes wrong, run: {check}")
+    what = "a program" if version in THREADS else f"version {version}"
+    print(f"{copy} is {what} with one bug. To see what goes wrong, run: {check}")
     return 0
 
 

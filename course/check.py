@@ -2,6 +2,7 @@
 
 python3 -m course.check 2.2 mine.py              the promises of version 2.2 and all earlier versions
 python3 -m course.check 2.2 mine.py extension    the same, plus that chapter's extension exercise
+python3 -m course.check increment mine.py        an exercise on threads: increment, deadlock or wakeup
 python3 -m course.check raft mine.py             the skeleton's stages: voting, appending, committing, saving
 python3 -m course.check raft mine.py STAGE       the stages up to STAGE. `reading` is an optional fifth stage,
                                                  followed by `sessions`, `snapshots` and `members`
@@ -43,7 +44,7 @@ from course.rules import probes
 from course.runners.debugging import debug
 from course.runners.results import Result, all_results, up_to_a_failure
 from course.runners.runner import Runner
-from course.runners.stages import PROMISES, STAGES, Groups, groups_of, stages_together, stages_up_to
+from course.runners.stages import PROMISES, STAGES, THREADS, Groups, groups_of, stages_together, stages_up_to
 from course.schedules.search import SEEDS, is_random
 
 FILES_NEEDED = 1024  # open at once, with the sockets; macOS allows 256 unless a program asks for more
@@ -108,7 +109,7 @@ class Parser(argparse.ArgumentParser):
 def parse(arguments: list[str]) -> argparse.Namespace:
     """The command line. Raises Misuse."""
     parser = Parser(add_help=False)
-    parser.add_argument("version", choices=["raft", *PROMISES])
+    parser.add_argument("version", choices=["raft", *PROMISES, *THREADS])
     parser.add_argument("program")
     parser.add_argument("more", nargs="*")
     parser.add_argument("--only", action="append", default=[], dest="names")
@@ -125,7 +126,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     for word in options.more:
         if word not in known:
             raise Misuse(f"{__doc__}\nThis check has no stage {word!r}.{_did_you_mean(word, known)}")
-    if options.program != DDB and not Path(options.program).is_file():
+    if (options.program != DDB or options.version in THREADS) and not Path(options.program).is_file():
         raise Misuse(f"There is no file {options.program}.")
     if options.html and (options.html.suffix.lower() not in (".html", ".htm") or not options.html.parent.is_dir()):
         raise Misuse(f"--html needs a file name ending in .html in an existing directory, but got {options.html}.")

@@ -23,7 +23,7 @@ from course.checker.machine import DDB
 from course.player.puzzles import PUZZLES
 from course.player.server import Server
 from course.player.sources import CHAPTERS, Source, source_of_check, sources_for
-from course.runners.stages import PROMISES
+from course.runners.stages import PROMISES, THREADS
 
 CHOICES = f"The chapters are {', '.join(CHAPTERS)}.\nThe puzzles are {', '.join(PUZZLES)}."
 
@@ -45,7 +45,7 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("program", nargs="?")
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--port", type=_port, default=0)
-    parser.add_argument("--check", choices=["raft", *PROMISES])
+    parser.add_argument("--check", choices=["raft", *PROMISES, *THREADS])
     parser.add_argument("--only", action="append")
     options = parser.parse_args(arguments)
     options.opens_intro = options.program is None

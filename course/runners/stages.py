@@ -20,6 +20,7 @@ from course.rules import (
     sessions,
     snapshots,
     speed,
+    threads,
     voting,
 )
 from course.runners.order import FIRST
@@ -80,6 +81,13 @@ EXTENSIONS: Groups = {
     "3.5": [extensions.shrinks_to_one_member],
 }
 
+THREADS: Groups = {
+    "increment": [threads.counts_both_increments],
+    "deadlock": [threads.finishes_both_payments],
+    "wakeup": [threads.gets_the_reply],
+}
+"""By program in course/threads. The commands take these names in place of a version."""
+
 
 def promises_of(version: str) -> list[Scenario]:
     """The promises of a version, and of those before it."""
@@ -112,10 +120,14 @@ WITH_READING: Groups = {
 
 def groups_of(version: str, extension: bool = False) -> Groups:
     """All that a version is held to."""
+    if version in THREADS:
+        return {"Threads": THREADS[version]}
     groups = {
         module.__name__.rpartition(".")[2].capitalize(): scenarios_in(module) for module in RULES.get(version, ())
     }
     groups["Promises to clients"] = promises_of(version) + SCHEDULES.get(version, [])
+    if version == "1.0":
+        groups["Promises to clients"].append(threads.loses_no_increment)
     if extension and version in EXTENSIONS:
         groups["The extension"] = EXTENSIONS[version]
     return groups

@@ -4,8 +4,9 @@ import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from course.checker.interleaving import INTERLEAVINGS, Script
 from course.checker.machine import environment
-from course.checker.scenario import Outcome, Scenario
+from course.checker.scenario import Outcome, Scenario, needs
 from course.measuring.budget import Budget
 from course.measuring.lab import SEED, Measurement, Situation, measure
 from course.rules.probes import starts
@@ -52,10 +53,26 @@ class VirtualTime:
         if is_random(scenario):
             self.run(starts)  # a schedule would take an unsimulated start for a crash
             return search(simulator, scenario, self._version, self._seeds, partial(self._on_seed, scenario))
+        if needs(scenario) is Script:
+            return self._try_interleavings(scenario, simulator)
         for seed in range(ATTEMPTS):
-            outcome = simulator.run(partial(attempt_in_simulation, scenario, self._version), seed)
-            outcome.record.seed = seed
+            outcome = self._attempt(scenario, simulator, seed)
             if not outcome.is_interrupted:
+                break
+        return outcome
+
+    def _attempt(self, scenario: Scenario, simulator: Simulator, seed: int) -> Outcome:
+        outcome = simulator.run(partial(attempt_in_simulation, scenario, self._version), seed)
+        outcome.record.seed = seed
+        return outcome
+
+    def _try_interleavings(self, scenario: Scenario, simulator: Simulator) -> Outcome:
+        for seed in range(INTERLEAVINGS):
+            try:
+                outcome = self._attempt(scenario, simulator, seed)
+            except Unsimulated as thing:  # as a real process, even the broken program would pass
+                return Outcome.unjudged(scenario, f"The checker can't simulate {thing}. Solve this without it.")
+            if outcome.failure:
                 break
         return outcome
 

@@ -46,6 +46,7 @@ class Statement:
     touches_file: bool
     path: str = ""
     last_line: int = 0
+    is_split: bool = False  # see `split_assignments`
 
 
 class Line(NamedTuple):
@@ -81,6 +82,7 @@ class Program:
         self.strings: set[str] = set()
         self.codes: dict[str, CodeType] = {}  # by file
         self.lines: dict[str, list[str]] = {}  # by file
+        self.splits_assignments = False
         self._add_more_hooks: Callable[[str, ast.Module], object] = lambda path, tree: None
 
     def load(self, path: str) -> None:
@@ -98,6 +100,17 @@ class Program:
     def before_each_statement(self, hook: Callable[[int], object]) -> None:
         """Let `hook` get the number of each statement of a function, in the thread that is about to run it."""
         self.hook = vars(builtins)["__statement__"] = hook
+
+    def split_assignments(self, hook: Callable[[int], object]) -> None:
+        """For this run, also call a hook between the read and the write of a statement such as `self.n += 1`."""
+
+        def midway(number: int, value: object) -> object:
+            hook(number)
+            return value
+
+        vars(builtins)["__midway__"], self.splits_assignments, statement_hook = midway, True, self.hook
+        self.compile_again(self._add_more_hooks)
+        self.before_each_statement(statement_hook)
 
     def code_of(self, path: str) -> CodeType:
         """A file of the program, with its hooks."""
@@ -179,6 +192,9 @@ class _Hooks:
         def call(hook: str) -> ast.stmt:
             return ast.copy_location(ast.Expr(ast.Call(ast.Name(hook, ast.Load()), [ast.Constant(number)], [])), node)
 
+        if isinstance(node, ast.Assign | ast.AugAssign) and self._program.statements[number].is_split:
+            midway = ast.Call(ast.Name("__midway__", ast.Load()), [ast.Constant(number), node.value], [])
+            node.value = ast.copy_location(midway, node.value)  # `+=` reads its target before it evaluates this
         if function:
             yield call("__statement__")
         if isinstance(node, ast.While | ast.For):
@@ -206,12 +222,19 @@ class _Hooks:
             touches_file=bool(uses & FILE_METHODS),
             path=self._path,
             last_line=max(node.lineno, body[0].lineno - 1 if body else node.end_lineno or 0),
+            is_split=self._program.splits_assignments and bool(function and changes - {""}) and self._reads_first(node),
         )
         if function not in ("", "__init__"):
             self._program.state |= statement.changes
         self._program.uses_of.setdefault(function, set()).update(statement.uses)
         self._program.statements.append(statement)
         return len(self._program.statements) - 1
+
+    def _reads_first(self, node: ast.stmt) -> bool:
+        """Whether it is an assignment whose value may depend on shared data."""
+        if isinstance(node, ast.Assign):
+            return any(isinstance(part, ast.Call) or self._name_of(part) for part in ast.walk(node.value))
+        return isinstance(node, ast.AugAssign)
 
     def _name_of(self, node: ast.AST) -> str:
         if isinstance(node, ast.Subscript):
