@@ -10,7 +10,7 @@ from string import Template
 from course.recording.events import Json
 
 PAGE = Path(__file__).with_name("page")
-DETAILS = ("values", "variables", "lines", "details")
+DETAILS = ("values", "variables", "lines", "details", "threads")
 SCRIPTS = ("dom", "run", "stage", "logs", "diagram", *DETAILS, "bars", "session", "main")
 
 

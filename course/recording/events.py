@@ -8,6 +8,8 @@
     cuts     these `links` are cut now
     output   `node` has printed `text`
     note     a sentence. Its `tone` is "plain", "move", "skipped" or "warning"
+    script   the `lines` of a program that has only threads, and no nodes
+    threads  the `name`, `line` and `state` of each of those `threads`
     end      a `summary`, whose `tone` is "failed", "warning", "solved" or "passed"
 
 The button Step stops at the events with `is_step`. Heartbeats that change nothing are no steps.

@@ -77,11 +77,13 @@ class Hooks:
         statement = None  # its number in the simulation
         for node in nodes:
             match node:
-                case ast.Expr(ast.Call(ast.Name(hook), [ast.Constant(number)])) if hook in SIMULATION_HOOKS:
+                case ast.Expr(ast.Call(ast.Name(hook), [ast.Constant(int(number))])) if hook in SIMULATION_HOOKS:
                     statement = number if hook == "__statement__" else statement
                     block.append(node)
                 case _:
                     block += self._with_hooks(node, function, self._register(node, function, id=statement))
+                    if statement is not None and program.statements[statement].is_split:
+                        block.append(_statement("tell", node, "note", ""))  # show the write even if it changes nothing
                     statement = None
         return block
 
@@ -140,6 +142,8 @@ class Hooks:
         is_definition = isinstance(node, Function | ast.ClassDef | ast.Import | ast.ImportFrom)
         uses = [] if is_definition else list(_uses_in(node, set()))
         line["reads"] = list(dict.fromkeys(path for path, is_read in uses if is_read))
+        if isinstance(node, ast.AugAssign) and program.splits_assignments:  # its read is a step of its own
+            line["reads"] = list(dict.fromkeys(path for path, _ in uses))
         line["writes"] = [path for path, is_read in uses if not is_read]
         self.lines.append(line | more | {"is_definition": is_definition})
         return len(self.lines) - 1

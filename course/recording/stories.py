@@ -9,11 +9,12 @@ from functools import partial, wraps
 from pathlib import Path
 
 from course.checker.cluster import NetworkedCluster
+from course.checker.interleaving import Script
 from course.checker.machine import environment
 from course.checker.output import STEP
 from course.checker.peers import Peers
 from course.checker.processes import NAMES, Processes
-from course.checker.scenario import Failure, Record, Scenario, rule_of
+from course.checker.scenario import Failure, Record, Scenario, needs, rule_of
 from course.checker.story import CLIENT, Exchange
 from course.checker.virtual_machine import VirtualMachine
 from course.measuring.budget import Budget
@@ -45,6 +46,9 @@ def record_story(
         traced = pool.submit(repeat, is_traced=True) if has_values else None
         replay = repeat(is_traced=False)
     recording, witnesses = (replay.recording, replay.witnesses) if replay else (_from_steps(record), [])
+    if needs(scenario) is Script:
+        lines = [line.decode(errors="replace") for line in Path(program).read_bytes().splitlines()]
+        recording.add("script", lines=lines)
     if failure:
         recording.end("failed", summary_of(failure), failure.verdict(), witnesses)
     elif record.is_skipped and record.figures:
@@ -139,6 +143,7 @@ class _Staged:
         self._scenario = scenario
         self._version = version
         self._steps_told = 0
+        self._threads: list[Json] = []
 
     def __call__(self, directory: Path, tracer: Tracer | None) -> _Replay:
         @wraps(self._scenario)
@@ -167,6 +172,8 @@ class _Staged:
         processes.machine.write = write_and_record
         if isinstance(processes, NetworkedCluster):
             recorder.cuts = lambda: processes.relay.cuts
+        if tracer:
+            tracer.names_threads = isinstance(processes, Script)
         Tap(processes, recorder.take)
         scheduler.after_instant = partial(self._flush, processes)
 
@@ -176,6 +183,11 @@ class _Staged:
             if step.exchange is None or step.exchange.receiver == "registry":
                 self._recorder.recording.note(step.text)
         self._steps_told = len(processes.story.steps)
+        if isinstance(processes, Script):
+            threads = [{"name": name, "line": line.number, "state": state} for name, line, state in processes.threads()]
+            if threads != self._threads:
+                self._threads = threads
+                self._recorder.recording.add("threads", True, threads=threads)
         self._recorder.flush(looks_at_all=True)
 
 

@@ -34,6 +34,7 @@ from operator import itemgetter
 from types import BuiltinMethodType, FrameType, FunctionType, MethodType, MethodWrapperType
 from typing import Any, TypeVar
 
+from course.checker.interleaving import thread_name
 from course.checker.threads import describe
 from course.recording.events import Json, Recording
 from course.recording.hooks import Hooks
@@ -80,6 +81,7 @@ class Tracer:
     def __init__(self) -> None:
         self.turns: list[Json] = []
         self.ended_at: float | None = None  # if the run has too many items
+        self.names_threads = False  # whether each turn has the name of its `thread`
         self._hooks = Hooks()
         self._numbers = itertools.count()
         self._described: set[int] = set()
@@ -308,6 +310,8 @@ class Tracer:
         if task is not self._task or task.cause is not self._cause:
             self._task, self._cause, self._call, self._items = task, task.cause, None, []
             turn = {"at": scheduler.now, "node": task.owner.name, "message": task.cause, "items": self._items}
+            if self.names_threads:
+                turn["thread"] = thread_name(task)
             self._new_turns.append(turn)
         if call is not self._call:
             self._call = call

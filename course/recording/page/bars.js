@@ -7,7 +7,7 @@ function drawTop(view) {
   const listed = Object.entries(sources ?? {}).filter(([, one]) => one.group);
   const groups = [...new Set(listed.map(([, one]) => one.group))];
   return [
-    h("h1", {}, "Play the network"),
+    h("h1", {}, view.run.script ? "Step through the threads" : "Play the network"),
     sources
       ? h(
           "select",
@@ -107,7 +107,7 @@ function drawControls(view) {
     button("Step ▸", {
       ...does("step"),
       class: "main",
-      title: "→ Go to the next event, skipping heartbeats",
+      title: run.script ? "→ Run the next line" : "→ Go to the next event, skipping heartbeats",
       "aria-disabled": isOver,
     }),
     button(view.isPlaying ? "Pause" : "Play", { ...does("play"), title: "P", "aria-disabled": isOver }),

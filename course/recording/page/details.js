@@ -5,6 +5,7 @@ const clockText = (at, source) => at.toFixed(source.travel_s < 0.001 ? 4 : 3);
 function drawDetails(view) {
   const { selection, run } = view;
   if (view.error) return [h("h2", {}, "The run can't continue"), h("pre", {}, view.error)];
+  if (run.script) return scriptDetails(view);
   if (selection?.row) return lineDetails(view, selection.row, selection.deed);
   if (selection?.node) return nodeDetails(view, selection.node);
   if (run.messages[selection?.message]) return messageDetails(view, run.messages[selection.message]);

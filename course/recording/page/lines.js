@@ -238,7 +238,7 @@ function drawChanges(row) {
     pathsOf(object, at, call).map((path, index) => ({ path: pathTo(path, label), tick: at, isAlias: index > 0 })),
   );
   const end = row.end ?? (call?.row === row && row.tick); // a line that still waits has assigned nothing
-  const unchanged = (end && !changes.length ? code.writes.filter((labels) => labels.length > 1) : [])
+  const unchanged = (end && !changes.length ? code.writes.filter((labels) => labels.length > 1 || row.turn.thread) : [])
     .map((labels) => ({ path: pathInCall(labels, call, row.tick), tick: row.tick }))
     .filter(({ path, tick }) => path && !isObject(valueAt(path, tick)));
   return [

@@ -66,9 +66,9 @@ const COMMANDS = {
   undo: () => session.history.length && session.undo(),
   reset: () => session.reset(),
   // Programs and puzzles
-  load: () => session.load(),
-  reload: () => session.load(true),
-  open: (key) => switchTo(key).load(),
+  load: () => session.load().then(rewindScript),
+  reload: () => session.load(true).then(rewindScript),
+  open: (key) => switchTo(key).load().then(rewindScript),
   nodes: (count) => Object.assign(session, { nodes: Number(count) }).load(),
   save,
   hint() {
@@ -113,6 +113,11 @@ function switchTo(key) {
   return session;
 }
 
+/** A script is short, so it opens at its first line. */
+function rewindScript() {
+  if (session.run.script) Object.assign(session, { now: 0, selection: null });
+}
+
 function select(selection) {
   session.selection = selection;
   settings.isLarge = false;
@@ -149,7 +154,7 @@ async function pauseThread(id) {
 /** Fetch the values that the details need. No command waits for this, except Save. */
 function collectValues(isForSaving = false) {
   const { selection, now, run } = session;
-  const isWanted = isForSaving || selection?.node || isKnown(selection?.message);
+  const isWanted = isForSaving || run.script || selection?.node || isKnown(selection?.message);
   if (collecting || !isWanted || !session.lacksValues(isForSaving ? run.until : Math.min(now, run.until)))
     return collecting;
   document.body.classList.add("collecting");
@@ -217,7 +222,9 @@ async function play() {
       run.messagesAt(now).some((message) => !message.is_routine && now < Math.min(message.held_at, message.due_at)) ||
       now - lastUntil(run.steps, now)?.at < source.travel_s / 2;
     const frame = await nextFrame();
-    const passed_s = (Math.min(frame - last, 100) / 1000) * settings.speed * (matters ? source.travel_s : QUIET_RATE);
+    let rate = matters ? source.travel_s : QUIET_RATE;
+    if (run.script) rate = (run.stepAfter(now) ?? run.until) - lastUntil(run.steps, now).at; // a line takes a second
+    const passed_s = (Math.min(frame - last, 100) / 1000) * settings.speed * rate;
     const to = await session.nextStop(now + passed_s);
     if (waiting.length) return; // the command is meant for the moment that is on the screen
     session.go(to);
@@ -263,6 +270,12 @@ function draw() {
   document.body.classList.toggle("large", view.isLarge);
   const parts = { top: drawTop, banner: drawBanner, controls: drawControls, stage: drawStage, details: drawDetails };
   for (const [id, drawPart] of Object.entries(parts)) patch(byId(id), drawPart(view));
+  document.body.classList.toggle("script", Boolean(run.script));
+  if (isStale("turns", run, run.script, selection, countUntil(run.steps, now), view.values.until, view.values.error)) {
+    patch(byId("source"), run.script && drawSource(view));
+    patch(byId("turns"), run.script && drawTurns(view));
+    if (run.script) byId("turns").scrollTop = byId("turns").scrollHeight;
+  }
   if (hadFocus && (document.activeElement === document.body || document.activeElement.disabled))
     byId("details").focus();
   const pause = [...byId("details").querySelectorAll("td.warning")].at(-1);

@@ -26,6 +26,9 @@ class Run {
   story = [];
   warnings = [];
   end = null;
+  script = null; // see threads.js, also for the next two
+  threads = [];
+  threadNames = new Set(["MainThread"]);
 
   constructor(events = [], until = -1) {
     this.extend(events, until);
@@ -125,9 +128,16 @@ class Run {
     else if (kind === "code") this.code.set(event.id, event);
     else if (kind === "cuts") this.cuts.push(event);
     else if (kind === "end") this.end = event;
+    else if (kind === "script") this.script = event;
+    else if (kind === "threads") this.#addThreads(event);
     else if (kind === "note") this.#tell(event);
     else if (kind === "output") this.#addOutput(event);
     if (event.tone === "warning") this.warnings.push(event);
+  }
+
+  #addThreads(event) {
+    this.threads.push(event);
+    for (const { name } of event.threads) this.threadNames.add(name);
   }
 
   #addOutput({ at, node, text }) {

@@ -66,9 +66,9 @@ class Values {
     return (this.objects[number] ??= { number, parts: new Map(), holders: [], tick: this.#tick });
   }
 
-  #addTurn({ at, node, message, items, threads }) {
+  #addTurn({ at, node, message, items, thread, threads }) {
     if (threads) (this.threads[node] ??= []).push({ at, texts: threads });
-    const turn = { at, node, message, rows: [] };
+    const turn = { at, node, message, thread, rows: [] };
     let call, late;
     const newRow = (code, more) => {
       const row = { number: this.rows.length, turn, call, code, tick: this.#tick, changes: [], calls: [], ...more };
