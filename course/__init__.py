@@ -9,6 +9,7 @@ The programs are v1_0.py to v3_5.py. Each stands alone. The other files here are
     nc.py         stands in for `nc`
 
 speedup.py is no command. It has the solution of the stage `speed`, for the last hint.
+threads/ has the three broken programs of the chapter on threads.
 
 Each package imports only from those before it in this list, and has a map of its own in its __init__.py:
 

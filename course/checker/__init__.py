@@ -25,6 +25,7 @@ Where the program runs:
     virtual_machine.py   simulated ones
     network.py           a network that can be cut
     disk.py              a disk that can lose its power
+    interleaving.py      threads that pause between their statements
 
 One real node, whose peers the check plays:
 

@@ -12,6 +12,7 @@ The stage `speed` has group_commit.py, and the table of budgets in speed.py.
     later_reading.py  `reading` together with snapshots and members
     partitions.py   whole clusters on an unreliable network
     promises.py     what each version promises its clients
+    threads.py      the exercises on threads, and the lock of version 1.0
     extensions.py   the exercise at the end of each chapter
     schedules.py    the random schedules
     probes.py       questions that decide how a program is checked
