@@ -12,6 +12,7 @@ from course.checker.logs import Log
 from course.checker.output import Crash
 from course.checker.raft_messages import is_install
 from course.checker.story import Step
+from course.checker.tasks import Task
 
 STEPS_SHOWN = 18
 WIDTH = 116
@@ -73,6 +74,7 @@ class Failure:
     is_absence: bool = False  # something did not happen, and nothing forbidden did
     logged_errors: str = ""  # tracebacks of exceptions that the program handled
     saved_data: str = ""  # of a node that restarted; see restarts.py
+    open_tasks: dict[Task, str] = field(default_factory=dict)  # each with its sentence; `next_task` is one of those
 
     def blames_its_rule(self) -> bool:
         """Whether the program has broken the rule. If not, the scenario has only come across another fault."""

@@ -85,6 +85,7 @@ TASKS = [
 """In the order of the text."""
 
 LATER_STAGES = ("sessions", "snapshots", "members")  # those of finish.md, which have no TODOs
+STILL_A_TODO = "is still a TODO"
 
 PLACEHOLDERS = {
     "give_vote": 'return {"ok": True, "term": self.term, "granted": False}',
@@ -101,11 +102,21 @@ def number_of(stage: str, method: str | None = None) -> int:
     return max(number for number, task in enumerate(TASKS) if task.stage == stage and method in (None, task.method))
 
 
+def open_tasks(source: Source) -> dict[Task, str]:
+    """The tasks that look undone, each with a sentence that says why."""
+    return {
+        task: f"{lack} See the {task.stage} stage in {_page_of(task)}."
+        for task in TASKS
+        if (lack := _lack(source, task))
+    }
+
+
 def next_task(source: Source, last_needed: int, blames_a_rule: bool) -> str:
     """A sentence about the first open task that may explain a failure. The scenario needs those up to `last_needed`."""
     if any(task.method not in source.methods for task in TASKS if task.stage not in LATER_STAGES):
         return ""  # the program was not made from the skeleton
-    lacks = [_lack(source, task) for task in TASKS]
+    sentences = open_tasks(source)
+    lacks = [sentences.get(task, "") for task in TASKS]
     reached = _reached(lacks)
     if reached < len(TASKS) and TASKS[reached].is_urgent:
         last_needed = max(last_needed, reached)
@@ -113,8 +124,7 @@ def next_task(source: Source, last_needed: int, blames_a_rule: bool) -> str:
         if blames_a_rule and number < reached and task.stage != TASKS[last_needed].stage:
             continue  # the setup has worked without it
         if lack and (number == reached or _is_marked(source, task)):
-            page = "finish" if task.stage in LATER_STAGES else "write"
-            return f"{lack} See the {task.stage} stage in docs/course/{page}.md."
+            return lack
     return ""
 
 
@@ -122,6 +132,10 @@ def task_before(source: Source, faulty: Collection[str]) -> str:
     """The same, but only a task that comes before these methods. Later ones must wait until those work."""
     first = next((number for number, task in enumerate(TASKS) if task.method in faulty), 0)
     return next_task(source, first - 1, blames_a_rule=False)
+
+
+def _page_of(task: Task) -> str:
+    return "docs/course/finish.md" if task.stage in LATER_STAGES else "docs/course/write.md"
 
 
 def _reached(lacks: list[str]) -> int:
@@ -142,7 +156,7 @@ def _lack(source: Source, task: Task) -> str:
     if task.method not in source.methods:
         return f"Your `Node` has no method `{task.method}` yet."
     if is_unwritten(source, task.method):
-        return f"`{task.method}` is still a TODO."
+        return f"`{task.method}` {STILL_A_TODO}."
     known = {other.method for other in TASKS[: number_of(task.stage) + 1]}  # a later stage may move the code
     if task.word and task.word not in source.words_in(task.method, known):
         return f"`{task.method}` does not use `{task.word}` yet."

@@ -15,7 +15,7 @@ from course.checker.scenario import Failure, Outcome, Record, Scenario, needs
 from course.checker.slips import slips_in
 from course.checker.source import Source
 from course.checker.story import Blocked, Interrupted, Stalled, Wrong
-from course.checker.tasks import next_task, task_before
+from course.checker.tasks import next_task, open_tasks, task_before
 from course.checker.virtual_machine import VirtualMachine
 from course.runners.stages import last_task_for
 from course.simulation import files
@@ -81,6 +81,8 @@ def _examine(failure: Failure, processes: Processes) -> Failure | None:
     failure.next_task = next_task(source, last_task_for(failure.scenario), failure.blames_its_rule())
     if failure.lost_threads:
         failure.next_task = task_before(source, failure.lost_threads)
+    if failure.next_task:
+        failure.open_tasks = open_tasks(source)
     failure.suspects += slips_in(source)
     return failure
 

@@ -1,0 +1,69 @@
+"""Tells a task that is not written yet from a mistake, and says what the student's last step achieved."""
+
+import re
+
+from course.checker.scenario import Failure
+from course.checker.tasks import STILL_A_TODO, TASKS, Task
+from course.runners.order import PASS_AFTER
+from course.runners.stages import last_task_for
+
+CRASHES_UNTIL = {
+    ("sessions", "apply_committed"): r"in apply\n.*KeyError: 'key'",
+    ("sessions", "write"): r"in apply_once\n.*(KeyError: 'seq'|TypeError)",
+    ("snapshots", "propose"): r"in lead_write\n.*KeyError: \d",
+    ("snapshots", "lead_write"): r"in lead_write\n.*KeyError: \d",
+    ("snapshots", "load"): r"in load\n.*KeyError: '(start|entries)'",
+    ("snapshots", "replicate"): r"in replicate\n.*(AssertionError|IndexError)",
+    ("members", "replicate"): r"in replicate\n.*KeyError: 'n\d'",
+    ("members", "ask"): r"Start this program without arguments",
+}
+"""By task: a pattern for the traceback or the last output of a correct program in which that task comes next."""
+
+
+def awaited_task(failure: Failure) -> Task | None:
+    """The task to write next, if that is all that the failure means. None if the student has a mistake to fix."""
+    task = next((task for task, sentence in failure.open_tasks.items() if sentence == failure.next_task), None)
+    if task is None or not failure.is_judged or _shows_a_mistake(failure, task):
+        return None
+    if may_be_done(failure) and _tested_after(failure, task) not in failure.open_tasks:
+        return None  # the student has moved on, and expects this scenario to pass
+    return task
+
+
+def may_be_done(failure: Failure) -> bool:
+    """Whether only a name is missing. The student may have done the task in another way, so show what went wrong."""
+    return STILL_A_TODO not in failure.next_task
+
+
+def acknowledgement(failure: Failure) -> str:
+    """A sentence about the step before the awaited one, or "". All earlier scenarios must have passed."""
+    task = awaited_task(failure)
+    if task is None:
+        return ""
+    before = TASKS[TASKS.index(task) - 1]
+    if before.stage != task.stage or before in failure.open_tasks:
+        return ""
+    if count := len(PASS_AFTER.get((before.stage, before.method), ())):
+        return f"`{before.method}` passes its {f'{count} scenarios' if count > 1 else 'scenario'}."
+    if (last := _tested_after(failure, task)) not in failure.open_tasks:
+        last = task
+    done, do = "updated" if before.word else "written", "update" if last.word else "write"
+    return f"`{before.method}` is {done}, but can't be tested until you {do} `{last.method}`."
+
+
+def _tested_after(failure: Failure, task: Task) -> Task:
+    """The task after which the scenario should pass."""
+    return TASKS[max(last_task_for(failure.scenario), TASKS.index(task))]
+
+
+def _shows_a_mistake(failure: Failure, task: Task) -> bool:
+    has_slip = failure.suspects or failure.logged_errors or "malformed" in failure.wrong
+    if has_slip or failure.is_stuck or failure.lost_threads:
+        return True
+    expected = [
+        f"'Node' object has no attribute '{one.method}'" for one in failure.open_tasks if one.stage == task.stage
+    ]
+    if pattern := CRASHES_UNTIL.get((task.stage, task.method)):
+        expected.append(pattern)
+    output = failure.crash.traceback if failure.crash else failure.last_words
+    return failure.has_ended() and not re.search("|".join(expected), output, re.DOTALL)
