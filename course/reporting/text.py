@@ -1,18 +1,23 @@
 """The verdict for a student: what has passed, the first failure, and what to do next."""
 
 import shlex
+import textwrap
 from argparse import Namespace
 from collections.abc import Callable, Sequence
 
 from course.checker.machine import DDB
-from course.checker.scenario import Failure, Record, Scenario, rule_of
+from course.checker.scenario import WIDTH, Failure, Record, Scenario, rule_of
+from course.checker.tasks import Task
 from course.measuring.budget import Budget
 from course.reporting import grading, outputs
+from course.reporting.briefs import BRIEFS
+from course.reporting.ending import ending
 from course.reporting.table import table
 from course.runners.results import Result, is_stage, name_of
 from course.runners.runner import needs_simulation
 from course.runners.stages import Groups
-from course.schedules.search import is_random
+from course.runners.steps import acknowledgement, awaited_task, may_be_done
+from course.schedules.search import SEEDS, is_random
 
 UNSIMULATED = (
     "The program uses {}, which the checker does not simulate.\n"
@@ -89,7 +94,36 @@ def tell_the_end(options: Namespace, result: Result) -> None:
     if (result.failure or options.only) and (printed := outputs.printed(result)):
         print(f"\nThe program printed:\n\n{printed}")
     if result.failure:
-        print(f"\n{result.failure}", flush=True)
+        task = _awaited(options, result.failure)
+        print(f"\n{_next_step(result.failure, task) if task else result.failure}", flush=True)
+
+
+def _awaited(options: Namespace, failure: Failure) -> Task | None:
+    """The task to print instead of the failure's story."""
+    return awaited_task(failure) if options.version == "raft" and not options.only else None
+
+
+def _next_step(failure: Failure, task: Task) -> str:
+    def indented(*texts: str) -> str:
+        return textwrap.indent(_filled("\n".join(filter(None, texts))), "  ")
+
+    parts = [acknowledgement(failure), "Your next task:", indented(failure.next_task, BRIEFS[task.stage, task.method])]
+    if may_be_done(failure):
+        crash = failure.crash
+        end = (
+            f"The program crashed on {crash.place}: {crash.traceback.splitlines()[-1]}" if crash else failure.last_words
+        )
+        parts += [
+            "If you have already done this in another way, here is what went wrong:",
+            indented(end, failure.wrong),
+        ]
+    return "\n\n".join(filter(None, parts))
+
+
+def _filled(text: str) -> str:
+    """Wrap each line, except an indented one, which may be a command."""
+    lines = text.splitlines()
+    return "\n".join(line if line[:1] == " " else textwrap.fill(line, WIDTH, break_long_words=False) for line in lines)
 
 
 def advise(options: Namespace, program: str, tally: Tally) -> None:
@@ -102,6 +136,8 @@ def advise(options: Namespace, program: str, tally: Tally) -> None:
     if not (failure or options.only or program == DDB):
         _point_to_output(options, program, tally.results)
     is_complete = not any(one.record.is_skipped for one in tally.results)
+    if options.version == "raft" and not options.only and grading.exit_code(tally.results, options.strict) == 0:
+        _congratulate(options, program, tally)
     if not failure and is_complete:
         print("All of this holds.")
     if not failure and options.only and isinstance(result.scenario, Budget):
@@ -156,6 +192,12 @@ def about_breakpoints(options: Namespace, results: Sequence[Result]) -> str:
     return f"The checker skipped breakpoint(). To stop there, run one scenario: {_command(options)} {_only(result)}"
 
 
+def _congratulate(options: Namespace, program: str, tally: Tally) -> None:
+    seeds = range(options.seeds or (len(SEEDS) if options.seed is None else 1))  # only their number matters
+    if program != DDB and (text := ending(name_of(tally.passed()[-1]), options.program, tally.results, seeds)):
+        print(f"{_filled(text)}\n")
+
+
 def _point_to_output(options: Namespace, program: str, results: Sequence[Result]) -> None:
     """After a pass, show and keep the output of the first scenario that has any."""
     if result := next(filter(outputs.has_debugging_output, results), None):
@@ -172,7 +214,8 @@ def _suggest_next_steps(options: Namespace, tally: Tally, failure: Failure) -> N
     if not options.html:
         print(f"Run only this scenario and draw it: {_command(options)} {_only(result)} --html story.html")
     print(f"Step through it in your browser: python3 -m course.play {file} --check {options.version} {_only(result)}")
-    if failure.crash:
+    task = _awaited(options, failure)
+    if failure.crash and not task:
         print(f"First fix the crash on {failure.crash.place}.")
     elif failure.seed is not None:
         print("The bug may be in code from any stage. docs/course/checker.md explains how to read this kind of story.")
@@ -181,7 +224,7 @@ def _suggest_next_steps(options: Namespace, tally: Tally, failure: Failure) -> N
             print(f"Check the earlier stages in full: {_command(options)} {name_of(unfinished[-1])}")
         passed = ", ".join(map(name_of, tally.passed())) or "no stage"
         print("" if options.only else f"Passed so far: {passed}. ", end="")
-        print(f"For a hint: python3 -m course.hint {name_of(result.heading)}")
+        print(f"For a hint: python3 -m course.hint {task.stage if task else name_of(result.heading)}")
 
 
 def _command(options: Namespace) -> str:

@@ -3,7 +3,7 @@
 import re
 
 from course.checker.scenario import Failure
-from course.checker.tasks import STILL_A_TODO, TASKS, Task
+from course.checker.tasks import LATER_STAGES, STILL_A_TODO, TASKS, Task
 from course.runners.order import PASS_AFTER
 from course.runners.stages import last_task_for
 
@@ -48,7 +48,8 @@ def acknowledgement(failure: Failure) -> str:
     if (last := _tested_after(failure, task)) not in failure.open_tasks:
         last = task
     done, do = "updated" if before.word else "written", "update" if last.word else "write"
-    return f"`{before.method}` is {done}, but can't be tested until you {do} `{last.method}`."
+    tested = "fully tested" if task.stage in LATER_STAGES else "tested"  # the earlier stages may run the new code
+    return f"`{before.method}` is {done}, but can't be {tested} until you {do} `{last.method}`."
 
 
 def _tested_after(failure: Failure, task: Task) -> Task:
