@@ -177,13 +177,13 @@ HINTS = {
         """
         save      write the record as JSON plus a newline, flush, and fsync; on an OSError, call `stop`
         vote_for  set the vote, and save it along with the term
-        store     change the log, and save start and entries
         load      fsync the file, rewind it, and read all the lines
                   a line is broken if it has no newline or isn't valid JSON
                   a broken line before the last: exit with an error message
                   a broken last line: truncate the file just before it
                   a record with a vote: restore the term and the vote
                   any other record: keep the first `start` entries of the log, then add the record's entries
+        store     change the log, and save start and entries
         """,
     ],
     "reading": [

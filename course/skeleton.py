@@ -41,8 +41,8 @@ STAGES = {
     "saving": {
         "save": "Write the record to disk.",
         "vote_for": "Save the term and the vote. The line below only keeps the vote in memory.",
-        "store": "Save the entries. The line below only keeps them in memory.",
         "load": "Restore the term, the vote and the log.",
+        "store": "Save the entries. The line below only keeps them in memory.",
     },
 }
 """By stage: the methods of `Node` that it is about, and the task in each. Some methods grow over several stages."""

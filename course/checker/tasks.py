@@ -33,15 +33,15 @@ TASKS = [
     Task("appending", "lead_write"),
     Task("appending", "give_vote", "last_term"),
     Task("committing", "apply_committed"),
+    Task("committing", "append", "committed"),
     Task("committing", "commit"),
     Task("committing", "replicate", "commit"),
     Task("committing", "lead", "noop"),
-    Task("committing", "append", "committed"),
     Task("committing", "lead_write", "replies"),
     Task("saving", "save"),
     Task("saving", "vote_for", "save"),
-    Task("saving", "store", "save"),
     Task("saving", "load"),
+    Task("saving", "store", "save"),
     Task("sessions", "apply_once"),
     Task("sessions", "apply_committed", "apply_once"),
     Task("sessions", "write", "seq"),
@@ -123,7 +123,9 @@ def next_task(source: Source, last_needed: int, blames_a_rule: bool) -> str:
     for number, (task, lack) in enumerate(zip(TASKS[: last_needed + 1], lacks, strict=False)):
         if blames_a_rule and number < reached and task.stage != TASKS[last_needed].stage:
             continue  # the setup has worked without it
-        if lack and (number == reached or _is_marked(source, task)):
+        # Within the stage in progress, a student may do the tasks in any order.
+        is_left_for_later = number == last_needed and number < reached <= number_of(task.stage)
+        if lack and (number == reached or is_left_for_later or _is_marked(source, task)):
             return lack
     return ""
 

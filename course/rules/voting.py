@@ -4,7 +4,7 @@ import time
 
 from course.checker.peers import TIMEOUT_S_MAX, TIMEOUT_S_MIN, everything
 from course.checker.raft_peers import RaftPeers, vote
-from course.checker.story import Interrupted, Message, Wrong, setup, the_point
+from course.checker.story import Interrupted, Message, Stalled, Wrong, setup, the_point
 
 # --- the voter ------------------------------------------------------------------------------------------------------
 
@@ -97,7 +97,12 @@ def restarts_the_timer_when_it_campaigns(peers: RaftPeers) -> None:
 
     Each new election discards the votes from the previous one, so a candidate that never waits may never win.
     """
-    peers.candidacy(1)
+    try:
+        peers.candidacy(1)
+    except Stalled:
+        if peers.status()["term"] == 0:  # otherwise it starts elections, but `ask_for_vote` may not be written yet
+            with setup():
+                raise Stalled("n3 heard nothing from a leader, but did not start an election in a new term.") from None
     seen_at: dict[int, float] = {}  # by term: the last time that the node was still in it
 
     def expect_no_hurry() -> None:

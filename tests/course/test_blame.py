@@ -13,6 +13,7 @@ from course.checker.source import Source
 from course.checker.tasks import TASKS, next_task, number_of
 from course.rules import appending, committing, partitions, promises, saving, schedules, voting
 from course.runners.stages import STAGES, in_running_order, last_task_for
+from course.runners.steps import acknowledgement, awaited_task
 from tests.course.programs import VARIANTS, program
 from tests.course.slips import SLIPS, THREAD, VOTE, Slip
 from tests.course.student import SECTIONS, STEPS, file_before, first_failure, staged, with_all_todos
@@ -50,11 +51,17 @@ def test_the_tasks_and_the_scenarios_are_in_the_order_of_the_text() -> None:
 @pytest.mark.parametrize("stage", few(SECTIONS))
 def test_each_failure_points_to_the_method_that_comes_next(tmp_path: Path, stage: str) -> None:
     """Only the long form repeats the scenarios that passed at the step before."""
-    scenarios = staged(stage)
+    scenarios, failed = staged(stage), None
     for method in [method for its_stage, method in STEPS if its_stage == stage]:
         failure = first_failure(file_before(stage, method), scenarios, tmp_path)
         expect_no_blame(failure, f"See the {stage} stage")
         assert method_in(failure.next_task) == method and not failure.suspects, str(failure)
+        assert awaited_task(failure) == TASKS[number_of(stage, method)], str(failure)
+        said = acknowledgement(failure)
+        assert bool(said) == bool(failed)
+        if failed and stage in skeleton.STAGES:
+            assert ("can't be tested" if failure.scenario is failed else "passes its") in said
+        failed = failure.scenario
         scenarios = size(scenarios[scenarios.index(failure.scenario) :], scenarios)
     assert first_failure(file_before(stage), size(scenarios[:1], scenarios), tmp_path) is None
 
