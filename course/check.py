@@ -27,7 +27,7 @@ import re
 import resource
 import signal
 import sys
-from collections.abc import Generator, Sequence
+from collections.abc import Callable, Generator, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import NoReturn
@@ -251,7 +251,8 @@ def main(arguments: list[str]) -> int:
     return grading.exit_code(results, options.strict)
 
 
-if __name__ == "__main__":
+def run_command(command: Callable[[list[str]], int]) -> NoReturn:
+    """Prepare this process for checking, call `command` with the arguments, and exit with its result."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft < FILES_NEEDED:
         with suppress(ValueError, OSError):  # the check usually gets by with fewer
@@ -259,6 +260,10 @@ if __name__ == "__main__":
     for number in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C, they end the program's processes, too
         signal.signal(number, signal.default_int_handler)
     try:
-        sys.exit(main(sys.argv[1:]))
+        sys.exit(command(sys.argv[1:]))
     except (KeyboardInterrupt, BrokenPipeError):
         sys.exit(130)
+
+
+if __name__ == "__main__":
+    run_command(main)

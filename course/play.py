@@ -15,6 +15,7 @@ import argparse
 import signal
 import sys
 import tempfile
+from collections.abc import Callable
 from pathlib import Path
 from typing import NoReturn
 
@@ -75,8 +76,8 @@ def _choose(options: argparse.Namespace, directory: Path) -> tuple[dict[str, Sou
     return sources, "own" if own else options.program
 
 
-def main(arguments: list[str]) -> int:
-    """Serve the page until Ctrl-C. Returns the exit code."""
+def main(arguments: list[str], on_ready: Callable[[str], object] = bool) -> int:
+    """Serve the page until Ctrl-C. `on_ready` gets its URL. Returns the exit code."""
     with tempfile.TemporaryDirectory(prefix="course-puzzles-") as directory:
         try:
             options = _parse(arguments)
@@ -91,6 +92,7 @@ def main(arguments: list[str]) -> int:
             return 2
         with server:
             print(f"Open {server.url} in your browser. Press Ctrl-C to stop.", flush=True)
+            on_ready(server.url)
             while True:
                 server.handle_request()
 

@@ -73,13 +73,18 @@ def skeleton(left_out: Collection[str] = LEFT_OUT) -> str:
     return "".join([TITLE, *lines[1:]])
 
 
+def blank() -> str:
+    """The file that a student starts with."""
+    return skeleton() if PROGRAM.exists() else BLANK.read_text(encoding="utf-8")
+
+
 def main(arguments: list[str]) -> int:
     """Write the skeleton into the file that the command line names. Returns the exit code."""
     if len(arguments) != 1 or arguments[0].startswith("-"):
         print(__doc__)
         return 2
     [path] = arguments
-    text = skeleton() if PROGRAM.exists() else BLANK.read_text(encoding="utf-8")
+    text = blank()
     try:
         with open(path, "x", encoding="utf-8") as file:
             file.write(text)

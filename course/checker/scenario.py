@@ -85,7 +85,7 @@ class Failure:
         """Whether the program has crashed, or has given up with a message."""
         return bool(self.crash or self.last_words)
 
-    def verdict(self) -> dict[str, str]:
+    def verdict(self, width: int = WIDTH) -> dict[str, str]:
         """All that follows the story, by its titles."""
         if not self.is_judged:
             return {"The checker could not judge this rule:": rule_of(self.scenario), "The reason:": self.wrong}
@@ -100,25 +100,29 @@ class Failure:
         parts = {
             "The program crashed:": f"{crash.place}\n\n{crash.traceback}" if crash else "",
             "The program's last output:": "" if crash else self.last_words,
-            "Then this went wrong:" if crash else went_wrong: _wrap(wrong, "", ""),
-            "This kept repeating:": "" if crash else "\n".join(_wrap(one, "- ", "  ") for one in self.repetitions),
-            "What the threads were doing:": "" if crash else "\n".join(_wrap(one, "- ", "  ") for one in self.threads),
-            "This may be the cause:": _wrap("\n".join([*self.lost_threads.values(), *self.suspects]), "", ""),
+            "Then this went wrong:" if crash else went_wrong: _wrap(wrong, width),
+            "This kept repeating:": "" if crash else "\n".join(_wrap(one, width, "- ") for one in self.repetitions),
+            "What the threads were doing:": "" if crash else "\n".join(_wrap(one, width, "- ") for one in self.threads),
+            "This may be the cause:": _wrap("\n".join([*self.lost_threads.values(), *self.suspects]), width),
             "The program caught and logged this, which may be related:": self.logged_errors,
             "The node's saved data:": self.saved_data,
-            "Your next task:": _wrap(self.next_task, "", ""),
-            "Why it matters:": "" if is_other_fault or self.lost_threads else _wrap(harm, "", ""),
+            "Your next task:": _wrap(self.next_task, width),
+            "Why it matters:": "" if is_other_fault or self.lost_threads else _wrap(harm, width),
             f"The rule that was {'being checked' if is_other_fault else 'broken'}:": rule,
         }
         return {title: text for title, text in parts.items() if text.strip()}
 
     def __str__(self) -> str:
+        return self.report()
+
+    def report(self, width: int = WIDTH) -> str:
+        """The story and the verdict."""
         steps = [step.text for step in self.steps]
         if len(steps) > STEPS_SHOWN and self.seed is None:  # a shrunk story has no step to spare
             middle = self.steps[4 : 5 - STEPS_SHOWN]  # its last snapshot may explain the log at the end
             installs = [step.text for step in middle if step.exchange and is_install(step.exchange.request or {})]
             steps = [*steps[:4], *(["…", installs[-1]] if installs else []), "…", *steps[5 - STEPS_SHOWN :]]
-        parts = {"This happened:": "\n".join(_wrap(step, "- ", "  ") for step in steps), **self.verdict()}
+        parts = {"This happened:": "\n".join(_wrap(step, width, "- ") for step in steps), **self.verdict(width)}
         return "\n\n".join(f"{title}\n\n{textwrap.indent(text, '  ')}" for title, text in parts.items() if text)
 
 
@@ -137,6 +141,6 @@ class Outcome:
         return cls(Failure(scenario, [], reason, is_judged=False))
 
 
-def _wrap(text: str, first: str, further: str) -> str:
-    lines = [part for line in text.splitlines() for part in textwrap.wrap(line, WIDTH, break_long_words=False)]
-    return first + f"\n{further}".join(lines)
+def _wrap(text: str, width: int, bullet: str = "") -> str:
+    lines = [part for line in text.splitlines() for part in textwrap.wrap(line, width, break_long_words=False)]
+    return bullet + ("\n" + " " * len(bullet)).join(lines)
