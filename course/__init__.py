@@ -6,7 +6,7 @@ The programs are v1_0.py to v3_5.py. Each stands alone. The other files here are
     play.py       steps through a cluster     hint.py       gives hints for it
     network.py    cuts a real cluster apart   bug.py        makes a copy with a bug to find
     split.py      shows a split vote          handout.py    copies the course without its solutions
-    nc.py         stands in for `nc`
+    nc.py         stands in for `nc`          __main__.py   guides you through the course with these tools
 
 speedup.py is no command. It has the solution of the stage `speed`, for the last hint.
 threads/ has the three broken programs of the chapter on threads.
@@ -23,6 +23,7 @@ Each package imports only from those before it in this list, and has a map of it
     recording/    records a run, and draws it as a page
     player/       lets you control a run from that page
     intro/        records "Raft in five minutes". It is also a command
+    guide/        shows the next task, and checks it after each save
 
 Each `python3 -m course.X` reads this file first, so older Pythons must understand it.
 """

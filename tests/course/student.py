@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Sequence
 from contextlib import closing
+from itertools import pairwise
 from pathlib import Path
 
 from course import hint, skeleton
@@ -84,6 +85,15 @@ def file_before(stage: str, method: str | None = None) -> str:
         for pattern, replacement in UNTIL.get(step, ()):
             text = re.sub(pattern, replacement, text)
     return text
+
+
+def edits(last_stage: str) -> list[tuple[str, str, str]]:
+    """Each step through a stage, with the program after it."""
+    done = []
+    for stage in list(SECTIONS)[: list(SECTIONS).index(last_stage) + 1]:
+        methods = [method for its_stage, method in STEPS if its_stage == stage]
+        done += [(stage, method, file_before(stage, following)) for method, following in pairwise([*methods, None])]
+    return done
 
 
 def with_all_todos(text: str) -> str:

@@ -42,10 +42,12 @@ class _Kind(Protocol):
 class Terminal:
     """`argv` in a terminal. A context manager."""
 
-    def __init__(self, argv: Sequence[str], directory: Path, env: dict[str, str], tmux: bool | None = None) -> None:
+    def __init__(
+        self, argv: Sequence[str], directory: Path, env: dict[str, str], tmux: bool | None = None, size=(COLUMNS, LINES)
+    ) -> None:
         env = {**env, "TERM": "screen" if TMUX else "xterm"}
         with_tmux = TMUX is not None if tmux is None else tmux
-        self._kind: _Kind = _Tmux(argv, directory, env) if with_tmux else _Pty(argv, directory, env)
+        self._kind: _Kind = (_Tmux if with_tmux else _Pty)(argv, directory, env, *size)
 
     def type(self, keys: str) -> None:
         """What a person types."""
@@ -93,12 +95,12 @@ class Terminal:
 
 
 class _Tmux:
-    def __init__(self, argv: Sequence[str], directory: Path, env: dict[str, str]) -> None:
+    def __init__(self, argv: Sequence[str], directory: Path, env: dict[str, str], columns: int, lines: int) -> None:
         self._directory = directory
         self._env = env
         settings = [f"{name}={value}" for name, value in env.items()]
         command = shlex.join(["exec", "env", "-i", *settings, *argv])
-        size = ["-x", str(COLUMNS), "-y", str(LINES)]
+        size = ["-x", str(columns), "-y", str(lines)]
         self._tmux("-f", os.devnull, "new-session", "-d", "-c", str(directory), *size, command)
 
     def _tmux(self, *argv: str, check: bool = True) -> subprocess.CompletedProcess[str]:
@@ -126,9 +128,9 @@ class _Tmux:
 
 
 class _Pty:
-    def __init__(self, argv: Sequence[str], directory: Path, env: dict[str, str]) -> None:
+    def __init__(self, argv: Sequence[str], directory: Path, env: dict[str, str], columns: int, lines: int) -> None:
         ours, theirs = pty.openpty()
-        fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", LINES, COLUMNS, 0, 0))
+        fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", lines, columns, 0, 0))
         self._process = subprocess.Popen(
             argv, cwd=directory, env=env, stdin=theirs, stdout=theirs, stderr=theirs,
             preexec_fn=lambda: os.login_tty(0),  # its controlling terminal, so that Ctrl-C becomes a signal

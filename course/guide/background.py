@@ -1,0 +1,76 @@
+"""Work in a forked process, which starts quickly because the checker is already imported."""
+
+import multiprocessing
+import os
+import signal
+import threading
+import traceback
+from collections.abc import Callable
+from multiprocessing.connection import Connection
+
+from course.runners.runner import ENDING_SIGNALS
+
+CLEANUP_S = 3.0
+
+Send = Callable[[object], object]
+
+
+class Background:
+    """Calls `work` with a function that sends messages back. It ends with this process, even at `kill -9`."""
+
+    def __init__(self, work: Callable[[Send], object]) -> None:
+        self.messages, writer = multiprocessing.Pipe(duplex=False)
+        self._process = multiprocessing.get_context("fork").Process(target=_run, args=(work, writer), daemon=True)
+        signal.pthread_sigmask(signal.SIG_BLOCK, ENDING_SIGNALS)  # until the child has left the terminal
+        try:
+            self._process.start()
+        finally:
+            writer.close()
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)
+
+    def receive(self) -> list[object]:
+        """The messages that have arrived. If `work` raised an exception, the last one is a RuntimeError."""
+        received = []
+        try:
+            while not self.messages.closed and self.messages.poll():
+                received.append(self.messages.recv())
+        except (EOFError, OSError):
+            self.messages.close()
+        return received
+
+    def cancel(self) -> None:
+        """Interrupt the work, without waiting for it to clean up."""
+        if not self.messages.closed:
+            self._process.terminate()
+            self.messages.close()
+
+
+def wait_for_all() -> None:
+    """Wait until all cancelled work has ended."""
+    for process in multiprocessing.active_children():
+        process.join(CLEANUP_S)
+        process.kill()
+
+
+def _run(work: Callable[[Send], object], writer: Connection) -> None:
+    sending = threading.Lock()
+
+    def send(message: object) -> None:
+        with sending:
+            writer.send(message)
+
+    os.setsid()
+    for descriptor in (0, 1, 2):
+        os.dup2(os.open(os.devnull, os.O_RDWR), descriptor)
+    threading.Thread(target=_end_with_parent, daemon=True).start()
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)
+    try:
+        work(send)
+    except Exception:
+        send(RuntimeError(traceback.format_exc()))
+
+
+def _end_with_parent() -> None:
+    if parent := multiprocessing.parent_process():
+        parent.join()
+        os.kill(os.getpid(), signal.SIGTERM)

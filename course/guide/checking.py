@@ -1,0 +1,176 @@
+"""Checks a lesson in two passes, and turns the results into verdicts.
+
+The first pass starts with the scenario that failed last and continues with the current task, so it answers quickly.
+The second is the full check. Its verdict replaces the first one, and only it can finish a lesson.
+"""
+
+import io
+import re
+import sys
+import traceback
+import warnings
+from argparse import Namespace
+from collections.abc import Callable
+from contextlib import closing, redirect_stdout
+from dataclasses import dataclass, field, replace
+from itertools import count
+from pathlib import Path
+from textwrap import indent
+from typing import NamedTuple
+
+from course import check
+from course.checker.scenario import Failure, Scenario
+from course.checker.tasks import TASKS, Task
+from course.guide.background import Send
+from course.guide.lessons import Lesson
+from course.reporting import outputs, text
+from course.reporting.ending import ending
+from course.runners.results import Result, all_results, name_of, up_to_a_failure
+from course.runners.runner import Runner, needs_simulation
+from course.runners.stages import EXTENSIONS, STAGES, in_running_order, last_task_for
+from course.runners.steps import acknowledgement, awaited_task, may_be_done
+from course.schedules.search import SEEDS, is_random
+
+PROGRESS_EVERY = 5  # scenarios or seeds
+ONLY_IN_DETAILS = ("Your next task:", "Why it matters:")
+
+
+class Rerun(NamedTuple):
+    """Enough to repeat a failure."""
+
+    scenario: str
+    seed: int
+
+
+@dataclass
+class Verdict:
+    """What the guide knows about the saved program."""
+
+    praise: str = ""
+    problem: str = ""
+    notes: list[str] = field(default_factory=list)
+    details: str = ""
+    score: str = ""
+    stage: str = ""  # that needs work; it may come before the lesson's
+    task: Task | None = None
+    line: int | None = None  # of a crash or a syntax error
+    rerun: Rerun | None = None
+    is_final: bool = False
+    is_finished: bool = False
+
+
+def judge(lesson: Lesson, file: Path, last: Rerun | None, send: Send) -> None:
+    """Send verdicts up to a final one. In between, send the percentage of the full check that is done."""
+    if verdict := _unreadable(file):
+        send(verdict)
+        return
+    options = check.parse([lesson.version, "--", str(file)])
+    program, version = str(file.resolve()), check.version_of(options)
+    if first := _first_scenarios(lesson, last):
+        runner = Runner(program, version, [last.seed] if last else SEEDS)
+        with closing(all_results(runner, {"": first})) as results:
+            failed = next((result for result in results if result.failure), None)
+            if failed and failed.failure:
+                send(_explain(lesson, file, failed, failed.failure))
+            else:
+                send(Verdict(praise="That works so far. Running the full check."))
+    runner = Runner(program, version)
+    runner.on_progress = _counter(lesson, send)
+    send(_check_in_full(lesson, runner, options))
+
+
+def _unreadable(file: Path) -> Verdict | None:
+    try:
+        with warnings.catch_warnings(action="ignore"):
+            compile(file.read_bytes(), str(file), "exec")
+    except OSError as error:
+        advice = "If you moved it, run `python3 -m course NEW_PATH`. To start again from a fresh copy, press Enter."
+        notes = [advice] if isinstance(error, FileNotFoundError) else []
+        return Verdict(problem=f"Can't read {file}: {error.strerror}.", notes=notes, is_final=True)
+    except (SyntaxError, ValueError) as error:
+        message = "".join(traceback.format_exception_only(error)).rstrip()
+        line = getattr(error, "lineno", None)
+        return Verdict(problem=f"Python can't run your file:\n{message}", line=line, is_final=True)
+    return None
+
+
+def _first_scenarios(lesson: Lesson, last: Rerun | None) -> list[Scenario]:
+    """The last failure, followed by the quick scenarios from its task onward."""
+    scenarios = [one for group in lesson.groups.values() for one in group]
+    failed = [one for one in scenarios if last and one.__name__ == last.scenario]
+    if lesson.is_stage:
+        reached = last_task_for(failed[0]) if failed else 0
+        ahead = [one for one in in_running_order(STAGES[lesson.name]) if last_task_for(one) >= reached]
+    else:
+        ahead = [one for one in EXTENSIONS.get(lesson.version, []) if one in scenarios]
+    return failed + [one for one in ahead if one not in failed and not needs_simulation(one)]
+
+
+def _counter(lesson: Lesson, send: Send) -> Callable[[Scenario], object]:
+    total = sum(len(SEEDS) if is_random(one) else 1 for group in lesson.groups.values() for one in group)
+    counts = count(1)
+
+    def add_one(_: Scenario) -> None:
+        if (done := next(counts)) % PROGRESS_EVERY == 0:
+            send(min(99, 100 * done // total))
+
+    return add_one
+
+
+def _check_in_full(lesson: Lesson, runner: Runner, options: Namespace) -> Verdict:
+    file, scores = Path(options.program), list[str]()
+    tally = text.Tally(lesson.groups, scores.append)
+    with closing(up_to_a_failure(runner, lesson.groups)) as results:
+        for result in results:
+            tally.add(result)
+    with redirect_stdout(io.StringIO()) as advice:
+        text.advise(options, str(file.resolve()), tally)
+    last = tally.results[-1]
+    verdict = _explain(lesson, file, last, last.failure) if last.failure else _finish(lesson, file, tally.results)
+    verdict.notes.append(text.about_breakpoints(options, tally.results))
+    if lesson.is_stage:
+        stage = name_of(last.heading) if last.failure else lesson.name
+        passed = [one for one in tally.results if not (one.failure or one.record.is_skipped)]
+        score = sum(name_of(one.heading) == stage for one in passed)
+        verdict.score = f"{stage}: {score} of {len(STAGES[stage])} scenarios passed."
+    details = "\n\n".join(filter(None, ["\n".join(scores), verdict.details, advice.getvalue().strip()]))
+    return replace(verdict, details=details, is_final=True)
+
+
+def _finish(lesson: Lesson, file: Path, results: list[Result]) -> Verdict:
+    skipped = [one for one in results if one.record.is_skipped]
+    notes = list(dict.fromkeys(text.why_skipped(one.scenario, one.record, one.unsimulated) for one in skipped))
+    if lesson.is_stage:
+        notes.append(ending(lesson.name, str(file), results))
+    subject = f"The {lesson.name} stage" if lesson.is_stage else "This exercise"
+    return Verdict(praise=f"{subject} is finished.", notes=notes, is_finished=True)
+
+
+def _explain(lesson: Lesson, file: Path, result: Result, failure: Failure) -> Verdict:
+    printed = outputs.printed(result)
+    printed = printed and f"Your program printed:\n{printed}"
+    verdict = Verdict(
+        notes=[printed],
+        details=f"{failure.report(width=sys.maxsize)}\n\n{printed}".strip(),
+        rerun=Rerun(result.scenario.__name__, failure.seed or SEEDS[0]),
+    )
+    if lesson.is_stage and (task := awaited_task(failure)):
+        if may_be_done(failure):
+            evidence = failure.next_task.partition(" See ")[0]
+            verdict.notes.insert(0, f"{evidence} If you've done this another way, press d to see what still fails.")
+        return replace(verdict, praise=acknowledgement(failure), stage=task.stage, task=task)
+    verdict.problem = _in_short(failure)
+    if failure.crash and (place := re.search(rf"line (\d+) of {re.escape(file.name)}", failure.crash.place)):
+        verdict.line = int(place[1])
+    if lesson.is_stage:
+        verdict.stage = next(name_of(heading) for heading, group in lesson.groups.items() if result.scenario in group)
+        task = TASKS[last_task_for(result.scenario)]
+        verdict.task = task if task.stage == verdict.stage and not is_random(result.scenario) else None
+    return verdict
+
+
+def _in_short(failure: Failure) -> str:
+    if failure.crash:
+        return f"Your program crashed on {failure.crash.place}:\n{failure.crash.traceback.splitlines()[-1]}"
+    parts = failure.verdict(width=sys.maxsize)  # the screen does the wrapping
+    return "\n".join(f"{title}\n{indent(part, '  ')}" for title, part in parts.items() if title not in ONLY_IN_DETAILS)

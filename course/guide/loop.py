@@ -1,0 +1,235 @@
+"""The guide's event loop. It waits for a key, a save, or a message from the background, and redraws the screen."""
+
+import os
+import select
+from dataclasses import replace
+from functools import partial
+from typing import Literal
+
+from course.guide import background, browser, screens
+from course.guide.background import Background
+from course.guide.checking import Rerun, Verdict, judge
+from course.guide.lessons import LESSONS, Lesson
+from course.guide.terminal import Terminal, wrap
+from course.guide.watching import Fingerprint, fingerprint
+from course.guide.workspace import Workspace
+
+POLL_S = 0.1
+SETTLE_S = 0.02  # an editor may save in several steps, so the files must stay unchanged for this long
+
+View = Literal["welcome", "question", "task", "hints", "details", "list"]
+
+
+class Guide:
+    """The state behind the screen. At most one check runs, and it is always about the latest save."""
+
+    def __init__(self, workspace: Workspace) -> None:
+        self._workspace = workspace
+        self._view: View = "welcome"
+        self._position = 0  # the first visible row; in the list, the selected lesson
+        self._height = 1  # the number of visible rows
+        self._verdict = Verdict()
+        self._last_failure: Rerun | None = None
+        self._percent: int | None = None  # of the full check, once the first pass is over
+        self._hint_counts: dict[str, int] = {}  # by lesson
+        self._files: Fingerprint = {}
+        self._is_check_due = False
+        self._jobs: dict[str, Background] = {}  # the "check" and the "page"
+
+    def run(self) -> None:
+        """Guide the student until they quit."""
+        try:
+            with Terminal() as terminal:
+                if not self._workspace.is_new:
+                    self._enter(self._workspace.lesson)
+                while True:
+                    self._draw(terminal)
+                    for key in self._wait(terminal):
+                        if key == "q":
+                            return
+                        self._press(key)
+        finally:
+            for job in self._jobs.values():
+                job.cancel()
+            background.wait_for_all()
+
+    # --- saves and verdicts ------------------------------------------------------------------------------------------
+
+    def _wait(self, terminal: Terminal) -> list[str]:
+        """Wait until the screen may need redrawing. Return the keys that were pressed."""
+        size = terminal.size()
+        while True:
+            pipes = [job.messages.fileno() for job in self._jobs.values() if not job.messages.closed]
+            ready = select.select([0, *pipes], [], [], SETTLE_S if self._is_check_due else POLL_S)[0]
+            self._watch()  # first, so that a verdict on an older save is never shown
+            for job in self._jobs.values():
+                for message in job.receive():
+                    self._receive(message)
+            if "check" in self._jobs and self._jobs["check"].messages.closed and not self._verdict.is_final:
+                self._verdict = Verdict(problem="The check was killed. Press Enter to run it again.", is_final=True)
+            if ready or self._is_check_due or size != terminal.size() or terminal.is_blank():
+                return terminal.read_keys() if 0 in ready else []
+
+    def _watch(self) -> None:
+        workspace = self._workspace
+        if workspace.is_new:
+            return
+        if fingerprint(workspace.file) != self._files:
+            workspace.notice = ""
+            self._check_again()
+        elif self._is_check_due:
+            self._is_check_due = False
+            self._jobs["check"] = Background(partial(judge, workspace.lesson, workspace.file, self._last_failure))
+
+    def _check_again(self) -> None:
+        self._cancel("check")
+        self._files, self._is_check_due, self._percent = fingerprint(self._workspace.file), True, None
+        self._verdict = Verdict() if self._verdict.is_finished else replace(self._verdict, is_final=False)
+        self._show("task")
+
+    def _cancel(self, name: str) -> None:
+        if job := self._jobs.pop(name, None):
+            job.cancel()
+
+    def _receive(self, message: object) -> None:
+        match message:
+            case Verdict(rerun=None) if message.problem:  # the program could not run, so the task is still the same
+                self._verdict = replace(message, stage=self._verdict.stage, task=self._verdict.task)
+            case Verdict():
+                self._verdict, self._percent = message, 0
+                self._last_failure = message.rerun or self._last_failure
+                if message.is_final:
+                    self._workspace.record(message.is_finished)
+            case int():
+                self._percent = message
+            case str():
+                self._workspace.notice = message
+            case RuntimeError():
+                self._verdict = Verdict(problem=f"The course's own code failed:\n{message}", is_final=True)
+
+    def _enter(self, lesson: Lesson) -> None:
+        self._workspace.enter(lesson)
+        self._verdict, self._last_failure = Verdict(), None
+        self._check_again()
+        if self._workspace.needs_prediction():
+            self._show("question")
+
+    # --- keys --------------------------------------------------------------------------------------------------------
+
+    def _press(self, key: str) -> None:
+        workspace = self._workspace
+        moves = {"up": -1, "down": 1, "page up": -self._height, " ": self._height}
+        if key in moves:
+            self._position = max(0, self._position + moves[key])
+            if self._view == "list":
+                self._position = min(self._position, len(LESSONS) - 1)
+            return
+        workspace.notice = ""
+        match self._view, key:
+            case _, "paste":
+                workspace.notice = "This window takes single keys. Run commands in another terminal."
+            case _, "o":
+                self._open_page()
+            case "list", "enter":
+                self._enter(list(LESSONS.values())[self._position])
+            case ("list", "l") | ("details", "d") | ("question" | "hints" | "details", "enter") | (_, "escape"):
+                self._show("welcome" if workspace.is_new else "task")
+            case _, "l":
+                self._show("list")
+            case "welcome", "enter" | "r":
+                self._enter(workspace.choose("raft") if key == "r" else workspace.lesson)
+            case "welcome" | "list", _:
+                pass
+            case _, "enter" if not os.path.exists(workspace.file):
+                workspace.forget_own_file()
+                self._enter(workspace.lesson)
+            case _, "enter":
+                self._check_again()
+            case _, "h":  # coming back to the hints after a save doesn't reveal another one
+                name = self._topic().name
+                self._hint_counts[name] = self._hint_counts.get(name, 1) + (self._view == "hints")
+                self._show("hints")
+            case _, "d":
+                self._show("details")
+            case _, "n":
+                self._move_on()
+
+    def _show(self, view: View) -> None:
+        self._view = view
+        self._position = list(LESSONS).index(self._workspace.lesson.name) if view == "list" else 0
+
+    def _topic(self) -> Lesson:
+        return LESSONS.get(self._verdict.stage, self._workspace.lesson)
+
+    def _move_on(self) -> None:
+        workspace = self._workspace
+        if not (following := workspace.following()):
+            self._show("list")
+            return
+        if workspace.lesson.name not in workspace.finished:
+            workspace.notice = f"Skipped {workspace.lesson.title}. Press l to go back."
+        self._enter(following)
+
+    def _open_page(self) -> None:
+        workspace, lesson, rerun = self._workspace, self._workspace.lesson, self._verdict.rerun
+        file = str(workspace.file.absolute())
+        if workspace.is_new:
+            arguments = []
+        elif rerun:
+            arguments = [file, "--check", lesson.version, "--only", rerun.scenario, "--seed", str(rerun.seed)]
+        elif self._verdict.is_finished and (lesson.is_stage or lesson.exercise.puzzle):
+            arguments = [lesson.exercise.puzzle or file]
+        else:
+            workspace.notice = "There is no failing scenario to show."
+            return
+        self._cancel("page")
+        workspace.notice = "Preparing the page…"
+        self._jobs["page"] = Background(partial(browser.serve, arguments))
+
+    # --- the screen --------------------------------------------------------------------------------------------------
+
+    def _text(self) -> str:
+        workspace, verdict = self._workspace, self._verdict
+        match self._view:
+            case "welcome":
+                return screens.WELCOME
+            case "question":
+                question = f"Predict: {workspace.lesson.exercise.question}"
+                return screens.task(workspace, Verdict(notes=[question, "Press Enter to see what happens."]))
+            case "hints":
+                return screens.hints(self._topic(), self._hint_counts.get(self._topic().name, 1))
+            case "details":
+                return verdict.details or verdict.problem or "The check is still running."
+            case "list":
+                return screens.progress(workspace, self._position)
+        return screens.task(workspace, verdict) + (f"\n\n{screens.onward(workspace)}" if verdict.is_finished else "")
+
+    def _footer(self) -> list[str]:
+        verdict = self._verdict
+        if self._view == "welcome":
+            return ["l list   q quit"]
+        if self._view == "list":
+            return ["↑↓ select   Enter go there   Esc back   q quit"]
+        status = "Checking…" if self._percent is None else f"Running the other scenarios… {self._percent}%"
+        if verdict.is_final:
+            status = f"{verdict.score} Save to check again."
+        back = "Esc back   " if self._view in ("hints", "details") else ""
+        onward = "next" if self._workspace.lesson.name in self._workspace.finished else "skip"
+        return [status.strip(), f"{back}h hint   o open in browser   d details   l list   n {onward}   q quit"]
+
+    def _draw(self, terminal: Terminal) -> None:
+        workspace, (width, height) = self._workspace, terminal.size()
+        footer = wrap("\n".join(filter(None, [workspace.notice, *self._footer()])), width)
+        self._height = max(1, height - len(footer) - 3)  # the title, a blank row, and the rule
+        if self._view == "list":
+            rows = [row[: width - 1] for row in self._text().split("\n")]
+            top = max(0, min(self._position - self._height // 2, len(rows) - self._height))
+        else:
+            rows = wrap(self._text(), width)
+            top = self._position = max(0, min(self._position, len(rows) - self._height))
+        visible = (rows[top:] + [""] * self._height)[: self._height]
+        rule = ("── ↓ or Space for more " if len(rows) > top + self._height else "").ljust(width, "─")[: width - 1]
+        title = screens.WELCOME_TITLE if workspace.is_new else screens.title(workspace.lesson, self._verdict)
+        terminal.draw(
+            f" {title}  {workspace.summary():>{max(1, width - len(title) - 4)}}", ["", *visible, rule, *footer]
+        )

@@ -1,0 +1,166 @@
+"""The guide's path, its files, and its verdicts, without a terminal."""
+
+import ast
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from course import bug, skeleton
+from course.guide import screens
+from course.guide.checking import Rerun, Verdict, judge
+from course.guide.exercises import BUGS
+from course.guide.lessons import LESSONS
+from course.guide.terminal import wrap
+from course.guide.watching import fingerprint
+from course.guide.workspace import DIRECTORY, PROGRESS, Workspace
+from course.runners.stages import EXTENSIONS, STAGES
+from tests.course.student import file_before
+from tests.support.processes import REPOSITORY, run
+
+
+@pytest.fixture(autouse=True)
+def _in_an_empty_directory(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+
+
+def verdicts(name, text, last=None):
+    Path("mine.py").write_text(text, encoding="utf-8")
+    messages = []
+    judge(LESSONS[name], Path("mine.py"), last, messages.append)
+    return [message for message in messages if isinstance(message, Verdict)]
+
+
+def command(*arguments):
+    ran = run("course", *arguments, cwd=Path.cwd())
+    assert ran.stderr == b"" and b"\x1b" not in ran.stdout
+    return ran.returncode, ran.stdout.decode()
+
+
+def test_the_path_has_every_stage_and_exercise_and_no_solution_comes_early():
+    checked = {one for lesson in LESSONS.values() for group in lesson.groups.values() for one in group}
+    assert checked >= {one for group in (*STAGES.values(), *EXTENSIONS.values()) for one in group}
+    assert set(bug.BUGS) <= {lesson.version for lesson in LESSONS.values()}
+    path = list(LESSONS.values())
+    for number, lesson in enumerate(path):
+        if lesson.version.startswith("3."):
+            assert not [later.name for later in path[number:] if later.is_stage and later.chapter <= lesson.version]
+
+
+@pytest.mark.parametrize("name", LESSONS)
+def test_a_lesson_points_to_pages_and_code_that_exist(name):
+    lesson = LESSONS[name]
+    for page in lesson.pages:
+        file, _, anchor = page.partition("#")
+        headings = re.findall(r"^#+ (.*)", (REPOSITORY / "docs/course" / file).read_text("utf-8"), re.MULTILINE)
+        assert anchor in ["", *(heading.lower().replace(":", "").replace(" ", "-") for heading in headings)]
+    assert f"def {lesson.exercise.function}" in lesson.template()
+
+
+@pytest.mark.parametrize("version", BUGS)
+def test_the_last_hint_names_the_function_with_the_bug(version):
+    text = bug.buggy(version)
+    line = text[: text.index(bug.BUGS[version][1])].count("\n") + 1
+    functions = [part for part in ast.walk(ast.parse(text)) if isinstance(part, ast.FunctionDef)]
+    [name] = [one.name for one in functions if one.lineno <= line <= one.end_lineno]
+    assert BUGS[version].hints[-1].endswith(f"{name}`.")
+
+
+def test_a_solution_comes_only_after_a_warning():
+    before, last = (screens.hints(LESSONS["voting"], count) for count in (4, 5))
+    assert "see the solution" in before and "def " not in before and "def give_vote" in last
+
+
+@pytest.mark.parametrize("progress", [b"", b"[]", b"\xff", b'{"finished": 3}', b'{"finished": [], "files": []}'])
+def test_damaged_progress_costs_no_work(progress):
+    DIRECTORY.mkdir()
+    PROGRESS.write_bytes(progress)
+    (DIRECTORY / "mine.py").write_text("my work")
+    workspace = Workspace()
+    assert "Can't read" in workspace.notice
+    workspace.enter(workspace.choose("raft"))
+    assert Workspace().file.read_text() == "my work"
+
+
+def test_a_stage_finishes_those_it_builds_on_and_the_direct_route_skips_exercises():
+    workspace = Workspace()
+    workspace.choose("raft")
+    workspace.enter(LESSONS["sessions"])
+    workspace.record(has_passed=True)
+    resumed = Workspace()
+    assert resumed.finished == {*skeleton.STAGES, "sessions"}
+    assert resumed.following().name == "snapshots"
+    resumed.enter(resumed.choose("2.0"))
+    assert resumed.following().name == "2.0-bug"
+
+
+@pytest.mark.parametrize(
+    ("program", "lesson"),
+    [
+        (skeleton.skeleton, "voting"),
+        (lambda: file_before("committing", "lead"), "committing"),
+        (lambda: file_before("saving"), "saving"),
+        (lambda: "def broken(:", "voting"),
+        (LESSONS["2.1-build"].template, "2.1-build"),
+    ],
+)
+def test_an_existing_file_continues_where_it_is(program, lesson):
+    file = Path("my 'raft' 🚢.py")
+    file.write_text(program(), encoding="utf-8")
+    workspace = Workspace()
+    workspace.enter(workspace.adopt(file))
+    assert (Workspace().lesson.name, Workspace().file) == (lesson, file)
+    assert list(DIRECTORY.iterdir()) == [PROGRESS]
+
+
+def test_only_a_change_to_the_program_or_its_modules_is_a_save():
+    program, module = Path("mine.py"), Path("parts/log.py")
+    module.parent.mkdir()
+    program.write_text("import os, mine, helper\n")
+    Path("helper.py").write_text("from parts.log import Log\n")
+    module.write_text("Log = 1")
+    before = fingerprint(program)
+    Path("other.py").touch()
+    assert fingerprint(program) == before
+    times = module.stat()
+    module.write_text("Log = 2")
+    os.utime(module, ns=(times.st_atime_ns, times.st_mtime_ns))  # some file systems count whole seconds
+    assert fingerprint(program) != before
+
+
+def test_wide_characters_count_twice():
+    assert [row.count("🚢") for row in wrap("🚢" * 50, 81)] == [40, 10]
+
+
+@pytest.mark.slow
+def test_the_last_failure_runs_first_and_the_full_check_has_the_last_word():
+    broken = file_before("voting").replace('"granted": granted}', '"granted": True}')
+    first, final = verdicts("voting", broken, Rerun("refuses_old_candidates", 1))
+    assert (first.rerun.scenario, final.rerun.scenario) == ("refuses_old_candidates", "votes_once")
+
+
+@pytest.mark.release
+def test_a_race_that_only_random_schedules_find_keeps_the_stage_open():
+    racy = file_before("committing").replace("        if granted:\n", "    with self.lock:\n            if granted:\n")
+    first, final = verdicts("committing", racy)
+    assert first.praise and not first.is_finished and not final.is_finished
+    assert final.rerun.scenario == "survives_random_schedules"
+
+
+@pytest.mark.slow
+def test_without_a_terminal_it_prints_the_task_and_moves_on_when_that_is_finished():
+    Path("mine.py").write_text(file_before("voting"), encoding="utf-8")
+    code, output = command()
+    assert code == 0 and re.search(r"voting stage is finished.*appending, step 1.*Edit  mine.py:\d", output, re.DOTALL)
+    assert "voting, which needs work first" not in output
+    Path("mine.py").write_text(skeleton.skeleton(), encoding="utf-8")
+    assert "voting, which needs work first" in command("saving")[1]
+
+
+@pytest.mark.slow
+def test_a_wrong_start_gets_a_sentence():
+    DIRECTORY.touch()
+    for arguments, said in [(["vote"], "voting"), (["check", "raft"], "course.check"), ([], "Can't create")]:
+        code, output = command(*arguments)
+        assert code == 2 and said in output

@@ -1,0 +1,210 @@
+"""`python3 -m course`, started from a shell in a real terminal of 80 by 24."""
+
+import os
+import re
+import shlex
+import signal
+import sys
+from contextlib import suppress
+from pathlib import Path
+from urllib.request import ProxyHandler, build_opener
+
+import pytest
+
+from course import handout
+from tests.course.solutions import SOLUTIONS
+from tests.course.student import edits, file_before
+from tests.support.harness import wait
+from tests.support.processes import HAS_PROC, environment
+from tests.support.terminal import CTRL_C, ENTER, TMUX, UP, Terminal
+
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(not (TMUX and HAS_PROC), reason="needs tmux and /proc")]
+
+IDLE = "Save to check again"
+PATIENCE_S = 240
+
+
+class Student:
+    def __init__(self, terminal, directory):
+        self.directory, self.type, self.screen = directory, terminal.type, terminal.screen
+        self.mine = directory / "my-course" / "mine.py"
+
+    def start(self, *arguments):
+        self.type(f"clear; MARK={self.directory} {shlex.join([sys.executable, '-m', 'course', *arguments])}\n")
+        self.sees("q quit")
+
+    def sees(self, *texts):
+        """Wait until all texts are on the screen together. Return that screen as one line."""
+        screens = []
+
+        def has_all():
+            screens.append(" ".join(self.screen().split()))
+            return all(text in screens[-1] for text in texts)
+
+        try:
+            wait(has_all, PATIENCE_S, repr(texts))
+        finally:
+            print(self.screen())
+        return screens[-1]
+
+    def save(self, text, file=None):
+        """Save by renaming, as many editors do."""
+        draft = self.directory / "draft"
+        draft.write_text(text, encoding="utf-8")
+        draft.replace(file or self.mine)
+
+    def processes(self):
+        """The pids of the guide and its descendants."""
+        found = []
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if f"MARK={self.directory}\0".encode() in (process / "environ").read_bytes():
+                    found.append(int(process.name))
+        return found
+
+    def quit(self):
+        self.type("q")
+        self.sees("To continue", "ready>")
+
+    def settings(self):
+        self.type("stty -g > settings.tmp; mv settings.tmp settings\n")
+        file = self.directory / "settings"
+        wait(file.exists, PATIENCE_S)
+        settings = file.read_text()
+        file.unlink()
+        return settings
+
+
+@pytest.fixture
+def student(tmp_path):
+    browser = tmp_path / "browser"
+    browser.write_text('#!/bin/sh\necho "$1" > url.tmp; mv url.tmp url\n')
+    browser.chmod(0o755)
+    variables = environment(PS1="ready> ", BROWSER=str(browser), LC_ALL="C.UTF-8")
+    with Terminal(["/bin/sh"], tmp_path, variables, size=(80, 24)) as terminal:
+        student = Student(terminal, tmp_path)
+        student.sees("ready>")
+        yield student
+    wait(lambda: not student.processes(), 60, "closing the window ends all processes")
+
+
+def test_from_a_fresh_start_through_saving_each_edit_is_acknowledged(student):
+    student.start()
+    student.sees("Raft in five minutes")
+    student.type("r")
+    steps = edits("saving")
+    assert len(steps) == 20
+    for finished, stage in enumerate(("voting", "appending", "committing", "saving")):
+        own = [step[1:] for step in steps if step[0] == stage]
+        for number, (method, text) in enumerate(own):
+            screen = student.sees(f"{stage}, step {number + 1} of {len(own)}", f"{finished} of 9 finished")
+            assert "✗" not in screen and "for more" not in screen and f"write.md#stage-{finished + 1}" in screen
+            assert number == 0 or re.search(rf"✓[^.]*`{own[number - 1][0]}`", screen)
+            line = int(re.search(r"Edit my-course/mine.py:(\d+)", screen)[1])
+            assert f"def {method}(" in student.mine.read_text("utf-8").splitlines()[line - 1]
+            student.save(text)
+        screen = student.sees(f"The {stage} stage is finished", "Press n to continue")
+        student.type("n")
+    assert "survived" in screen and "python3 my-course/mine.py" in screen
+
+
+def test_an_exercise_its_keys_and_a_restart(student):
+    student.start()
+    student.type(ENTER)
+    student.sees("build delete", "✗", IDLE)
+    for key, text in [("h", "Hint 1 of 2"), ("h", "Hint 2 of 2"), ("d", "This happened"), ("o", "http://127.0.0.1")]:
+        student.type(key)
+        student.sees(text)
+    wait((student.directory / "url").exists, 60)
+    with build_opener(ProxyHandler({})).open((student.directory / "url").read_text().strip()) as page:
+        assert b"deletes" in page.read()
+    file = student.mine.with_name("build_1_0.py")
+    text = file.read_text("utf-8")
+    for change in SOLUTIONS["1.0"]:
+        text = text.replace(*change)
+    file.write_text(text, encoding="utf-8-sig", newline="\r\n")
+    student.sees("This exercise is finished")
+    student.type("n")
+    student.sees("1.0: find the bug", "✗")
+    student.type("n")
+    assert "✗" not in student.sees("Skipped", "Predict", IDLE)
+    student.type(ENTER)
+    student.sees("✗")
+    student.quit()
+    assert not student.processes()
+
+    student.start()
+    student.sees("a lost increment")
+    student.type("l")
+    assert student.sees("✓ Chapter 1.0: build delete").count("✓") == 1
+    student.type(UP + UP + ENTER)
+    student.sees("This exercise is finished")
+    assert file.read_text("utf-8-sig") == text
+
+
+def test_accidents_with_the_file_and_a_regression(student):
+    student.start("raft")
+    correct = file_before("voting", "hold_election")
+    student.save(correct.replace("if term > self.term:", "if term > self.term"))
+    line = correct.splitlines().index("        if term > self.term:") + 1
+    student.sees("SyntaxError", f"mine.py:{line}")
+    student.mine.unlink()
+    student.sees("Can't read")
+    assert not student.mine.exists()
+    student.save(correct)
+    student.sees("step 3 of 5", IDLE)
+    student.save(correct.replace("self.term = term\n", "print('\\x1b[2J🚢'); self.term = trem\n"))
+    assert "✓" not in student.sees("NameError", f"mine.py:{line + 1}", r"\x1b[2J🚢", IDLE)
+
+
+@pytest.mark.ci_cases(2)
+@pytest.mark.parametrize("end", [CTRL_C, signal.SIGKILL, signal.SIGTERM, "q"], ids=repr)
+def test_an_endless_loop_is_cancelled_by_a_save_and_ends_with_the_guide(student, end):
+    settings = student.settings()
+    correct = file_before("voting", "hold_election")
+    looping = student.directory / "looping"
+    endless = correct.replace(
+        "self.term = term\n", f"os.makedirs({str(looping)!r}, exist_ok=True); sum(range(9**15))\n"
+    )
+    student.start("raft")
+    student.sees(IDLE)
+    student.save(endless)
+    wait(looping.exists, PATIENCE_S)
+    student.save(correct)
+    student.sees("step 3 of 5", IDLE)
+    wait(lambda: len(student.processes()) == 1, 60)
+    [guide] = student.processes()
+    looping.rmdir()
+    student.save(endless)
+    wait(looping.exists, PATIENCE_S)
+    if isinstance(end, str):
+        student.type(end)
+    else:
+        os.kill(guide, end)
+    wait(lambda: not student.processes(), 60)
+    if end != signal.SIGKILL:
+        assert "Traceback" not in student.sees("To continue", "ready>")
+        assert student.settings() == settings
+
+
+def test_ctrl_z_hands_the_terminal_back(student):
+    settings = student.settings()
+    student.start()
+    student.type("\x1a")
+    student.sees("ready>")
+    assert student.settings() == settings
+    student.type("fg\n")
+    student.sees("Start at the beginning")
+    student.quit()
+
+
+def test_the_handout_has_the_guide_without_spoilers(student):
+    assert handout.main([str(student.directory / "handout")]) == 0
+    student.type("unset PYTHONPATH; cd handout\n")
+    student.start("raft")
+    student.sees("step 1 of 5", IDLE)
+    student.type("h" * 6)
+    student.sees("Hint 4 of 4", "no more hints")
+    student.type("l ")
+    assert not re.search(r"Chapter 3\.[1-5]", student.sees("> Raft, stage 9"))
+    assert "give_vote" not in (student.directory / "handout/course/guide/exercises.py").read_text("utf-8")
