@@ -14,7 +14,7 @@ from course.guide.terminal import Terminal, wrap
 from course.guide.watching import Fingerprint, fingerprint
 from course.guide.workspace import Workspace
 
-POLL_S = 0.1
+POLL_S = 0.05
 SETTLE_S = 0.02  # an editor may save in several steps, so the files must stay unchanged for this long
 
 View = Literal["welcome", "question", "task", "hints", "details", "list"]
