@@ -16,6 +16,8 @@ def deletes(cluster: Cluster) -> None:
     cluster.expect("n1", {"op": "delete", "key": "city"}, {"ok": True, "deleted": 1}, settle_s=0)
     cluster.expect("n1", {"op": "delete", "key": "city"}, {"ok": True, "deleted": 0})
     cluster.expect("n1", get("city"), {"found": False})
+    cluster.do("n1", put("mayor", None))
+    cluster.expect("n1", {"op": "delete", "key": "mayor"}, {"ok": True, "deleted": 1}, settle_s=0)
 
 
 def knows_the_members(cluster: Cluster) -> None:
