@@ -14,6 +14,9 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+if not __package__:
+    sys.exit("Add -m, and run this in the directory that contains course/: python3 -m course")
+
 from course import check
 from course.guide import screens, terminal
 from course.guide.checking import Verdict, judge
@@ -30,9 +33,10 @@ def _starting_point(workspace: Workspace, name: str | None) -> Lesson | None:
     if name and os.path.isfile(name):
         return workspace.adopt(Path(name))
     if workspace.is_new and os.path.isfile(RAFT_FILE) and not os.path.exists(DIRECTORY / RAFT_FILE):
-        workspace.lesson = workspace.adopt(Path(RAFT_FILE))
-        workspace.notice = f"Found your {RAFT_FILE}, and will use it for {workspace.lesson.title}."
-        workspace.is_new = False
+        with suppress(check.Misuse):  # it has nothing to do with the course
+            workspace.lesson = workspace.adopt(Path(RAFT_FILE))
+            workspace.notice = f"Found your {RAFT_FILE}, and will use it for {workspace.lesson.title}."
+            workspace.is_new = False
     if name is None:
         return None if workspace.is_new else workspace.lesson
     if os.path.isfile(DIRECTORY / name):

@@ -119,7 +119,10 @@ class Script(Processes):
         if results[-1] != expected:
             raise Wrong(f'The program printed "{textwrap.shorten(results[-1], 30)}" instead of "{expected}".\n{advice}')
         if not self._has_overlapped:
-            raise Wrong("The two threads did not run at the same time.\nStart both before you sleep or call `join`.")
+            raise Wrong(
+                "The two threads did not run at the same time.\nStart both before you sleep or call `join`.\n"
+                "Pass the function as `target` without calling it."
+            )
 
     def _describe_hang(self) -> str:
         threads = self.threads()

@@ -32,6 +32,7 @@ from course.runners.steps import acknowledgement, awaited_task, may_be_done
 from course.schedules.search import SEEDS, is_random
 
 PROGRESS_EVERY = 5  # scenarios or seeds
+EVIDENCE = ("This kept repeating:", "What the threads were doing:", "The node's saved data:")
 ONLY_IN_DETAILS = ("Your next task:", "Why it matters:")
 
 
@@ -81,6 +82,8 @@ def judge(lesson: Lesson, file: Path, last: Rerun | None, send: Send) -> None:
 
 def _unreadable(file: Path) -> Verdict | None:
     try:
+        if not file.read_bytes().strip():
+            return Verdict(problem=f"{file} is empty. Undo in your editor, or delete it to start again.", is_final=True)
         with warnings.catch_warnings(action="ignore"):
             compile(file.read_bytes(), str(file), "exec")
     except OSError as error:
@@ -155,11 +158,14 @@ def _explain(lesson: Lesson, file: Path, result: Result, failure: Failure) -> Ve
         rerun=Rerun(result.scenario.__name__, failure.seed or SEEDS[0]),
     )
     if lesson.is_stage and (task := awaited_task(failure)):
-        if may_be_done(failure):
-            evidence = failure.next_task.partition(" See ")[0]
-            verdict.notes.insert(0, f"{evidence} If you've done this another way, press d to see what still fails.")
+        if task.is_urgent:
+            verdict.notes.insert(0, "Scenarios that passed before may fail until you finish this step.")
+        elif may_be_done(failure):
+            sign = failure.next_task.partition(" See ")[0]
+            verdict.notes.insert(0, f"{sign} If you've done this another way, press d for the first failing scenario.")
         return replace(verdict, praise=acknowledgement(failure), stage=task.stage, task=task)
-    verdict.problem = _in_short(failure)
+    verdict.problem, evidence = _in_short(failure)
+    verdict.notes.append(evidence)
     if failure.crash and (place := re.search(rf"line (\d+) of {re.escape(file.name)}", failure.crash.place)):
         verdict.line = int(place[1])
     if lesson.is_stage:
@@ -169,8 +175,11 @@ def _explain(lesson: Lesson, file: Path, result: Result, failure: Failure) -> Ve
     return verdict
 
 
-def _in_short(failure: Failure) -> str:
+def _in_short(failure: Failure) -> tuple[str, str]:
+    """The diagnosis, and the longer evidence, which may not fit on the screen."""
     if failure.crash:
-        return f"Your program crashed on {failure.crash.place}:\n{failure.crash.traceback.splitlines()[-1]}"
+        return f"Your program crashed ({failure.crash.place}):\n{failure.crash.traceback.splitlines()[-1]}", ""
     parts = failure.verdict(width=sys.maxsize)  # the screen does the wrapping
-    return "\n".join(f"{title}\n{indent(part, '  ')}" for title, part in parts.items() if title not in ONLY_IN_DETAILS)
+    shown = {title: f"{title}\n{indent(part, '  ')}" for title, part in parts.items() if title not in ONLY_IN_DETAILS}
+    evidence = [shown.pop(title) for title in EVIDENCE if title in shown]
+    return "\n".join(shown.values()), "\n".join(evidence)

@@ -62,12 +62,12 @@ class Guide:
             pipes = [job.messages.fileno() for job in self._jobs.values() if not job.messages.closed]
             ready = select.select([0, *pipes], [], [], SETTLE_S if self._is_check_due else POLL_S)[0]
             self._watch()  # first, so that a verdict on an older save is never shown
-            for job in self._jobs.values():
-                for message in job.receive():
-                    self._receive(message)
+            messages = [message for job in self._jobs.values() for message in job.receive()]
+            for message in messages:
+                self._receive(message)
             if "check" in self._jobs and self._jobs["check"].messages.closed and not self._verdict.is_final:
                 self._verdict = Verdict(problem="The check was killed. Press Enter to run it again.", is_final=True)
-            if ready or self._is_check_due or size != terminal.size() or terminal.is_blank():
+            if ready or messages or self._is_check_due or size != terminal.size() or terminal.is_blank():
                 return terminal.read_keys() if 0 in ready else []
 
     def _watch(self) -> None:
@@ -126,6 +126,8 @@ class Guide:
             return
         workspace.notice = ""
         match self._view, key:
+            case "question", _ if key != "enter":  # the letters of a typed answer are not commands
+                workspace.notice = "There's no need to type your answer. Just press Enter."
             case _, "paste":
                 workspace.notice = "This window takes single keys. Run commands in another terminal."
             case _, "o":
@@ -180,7 +182,7 @@ class Guide:
         elif self._verdict.is_finished and (lesson.is_stage or lesson.exercise.puzzle):
             arguments = [lesson.exercise.puzzle or file]
         else:
-            workspace.notice = "There is no failing scenario to show."
+            workspace.notice = "No scenario has failed so far."
             return
         self._cancel("page")
         workspace.notice = "Preparing the page…"
@@ -195,7 +197,7 @@ class Guide:
                 return screens.WELCOME
             case "question":
                 question = f"Predict: {workspace.lesson.exercise.question}"
-                return screens.task(workspace, Verdict(notes=[question, "Press Enter to see what happens."]))
+                return screens.task(workspace, Verdict(notes=[question, "Answer out loud, then press Enter."]))
             case "hints":
                 return screens.hints(self._topic(), self._hint_counts.get(self._topic().name, 1))
             case "details":
@@ -208,14 +210,17 @@ class Guide:
         verdict = self._verdict
         if self._view == "welcome":
             return ["l list   q quit"]
+        if self._view == "question":
+            return ["Enter see what happens   q quit"]
         if self._view == "list":
             return ["↑↓ select   Enter go there   Esc back   q quit"]
         status = "Checking…" if self._percent is None else f"Running the other scenarios… {self._percent}%"
         if verdict.is_final:
             status = f"{verdict.score} Save to check again."
+        page = "open in browser" if verdict.is_finished else "open failure"
         back = "Esc back   " if self._view in ("hints", "details") else ""
         onward = "next" if self._workspace.lesson.name in self._workspace.finished else "skip"
-        return [status.strip(), f"{back}h hint   o open in browser   d details   l list   n {onward}   q quit"]
+        return [status.strip(), f"{back}h hint   o {page}   d details   l list   n {onward}   q quit"]
 
     def _draw(self, terminal: Terminal) -> None:
         workspace, (width, height) = self._workspace, terminal.size()

@@ -5,12 +5,12 @@ import re
 
 from course import hint
 from course.checker.source import Source
-from course.checker.story import listed
 from course.checker.tasks import TASKS, Task, is_unwritten
 from course.guide.checking import Verdict
 from course.guide.lessons import LESSONS, Lesson
 from course.guide.workspace import DIRECTORY, Workspace
 from course.reporting.briefs import BRIEFS
+from course.runners.order import PASS_AFTER
 
 WELCOME_TITLE = "Build a database that survives failures"
 WELCOME = f"""\
@@ -23,7 +23,7 @@ Your files go into {DIRECTORY}/.
 
   Enter   Start at the beginning
 
-  r       Go straight to Raft, if you already know threads and locks"""
+  r       Go straight to Raft"""
 
 SUSPECTS_MAX = 6
 FIX = "Fix the failure below. Its cause may be in any method that you've written."
@@ -42,11 +42,15 @@ def task(workspace: Workspace, verdict: Verdict) -> str:
     if not verdict.is_finished:
         source, lesson = Source(str(workspace.file)), LESSONS.get(verdict.stage, workspace.lesson)
         if lesson is not workspace.lesson:
-            parts.append(f"This stage builds on {lesson.name}, which needs work first.")
+            parts.append(
+                f"The {lesson.name} stage passed before, so check your latest changes."
+                if lesson.name in workspace.finished
+                else f"This stage builds on {lesson.name}, which needs work first."
+            )
         line = verdict.line or _line(source, lesson, verdict.task)
         pages = "\n      ".join(f"docs/course/{page}" for page in _pages(lesson, verdict.task))
         parts += [_brief(source, lesson, verdict), f"Read  {pages}\nEdit  {workspace.file}{f':{line}' if line else ''}"]
-    parts += [verdict.problem and f"✗ {verdict.problem}", *verdict.notes]
+    parts += [verdict.problem and f"✗ {verdict.problem}", *verdict.notes, _reminder(verdict)]
     return "\n\n".join(filter(None, parts))
 
 
@@ -62,7 +66,19 @@ def _brief(source: Source, lesson: Lesson, verdict: Verdict) -> str:
     methods = [one.method for one in TASKS[TASKS.index(verdict.task) :: -1] if one.stage == stage]
     written = [name for name in methods if name in source.methods and not is_unwritten(source, name)]
     places = [f"`{name}` (line {source.methods[name].lineno})" for name in written[:SUSPECTS_MAX]]
-    return f"Fix the failure below. Start by looking at {listed(places)}." if places else FIX
+    return f"Fix the failure below. Likely places: {', '.join(places)}." if places else FIX
+
+
+def _reminder(verdict: Verdict) -> str:
+    """Repeat a task that may be only half done, because it fails or hasn't been tested."""
+    if not (verdict.task and verdict.rerun):
+        return ""
+    if verdict.problem:
+        return f"The task in `{verdict.task.method}`: {BRIEFS[verdict.task.stage, verdict.task.method]}"
+    before = TASKS[TASKS.index(verdict.task) - 1]
+    if not verdict.praise or (before.stage, before.method) in PASS_AFTER:
+        return ""
+    return f"Did you finish all of the previous step? {BRIEFS[before.stage, before.method]}"
 
 
 def _pages(lesson: Lesson, task: Task | None) -> tuple[str, ...]:

@@ -84,9 +84,9 @@ class Terminal:
 def wrap(text: str, width: int) -> list[str]:
     """Rows that fit the screen. Control characters in a program's output become visible and harmless."""
     rows = []
-    for line in text.expandtabs().split("\n"):
+    for line in text.expandtabs().replace(": python3 ", ":\n  python3 ").split("\n"):
         line = "".join(map(_printable, line))
-        if re.search(r"(^ +|: )(python3|echo) ", line):
+        if line.lstrip().startswith(("python3 ", "echo ")):
             rows += [line[start : start + width] for start in range(0, len(line) + 1, width)]
         else:
             indent = " " * min(len(line) - len(MARGIN.sub("", line)), width // 2)

@@ -2,13 +2,17 @@
 
 import json
 import re
+import shlex
 from contextlib import suppress
 from pathlib import Path
 
+from course.check import Misuse
 from course.checker.source import Source
 from course.checker.tasks import TASKS, is_unwritten
 from course.guide.lessons import LESSONS, Lesson
+from course.guide.watching import fingerprint
 from course.runners.stages import stages_before
+from course.skeleton import PROGRAM
 
 DIRECTORY = Path("my-course")
 PROGRESS = DIRECTORY / "progress.json"
@@ -57,12 +61,14 @@ class Workspace:
             self.notice = f"Can't create {self.file}: {error.strerror}."
 
     def adopt(self, file: Path) -> Lesson:
-        """Use a program that the student already has. Return the lesson that it has reached."""
-        lesson = _lesson_of(file)
-        if file.resolve() != self._file_of(lesson).resolve():  # the earlier results are about another program
+        """Use a program that the student already has. Return the lesson that it has reached. Raises Misuse."""
+        lesson = _lesson_of(file, self.lesson)
+        old = self._file_of(lesson)
+        if old.exists() and not old.samefile(file):  # the earlier results are about another program
+            self.notice = f"To switch back to your other file: python3 -m course {shlex.quote(str(old))}"
             self.finished -= {name for name, one in LESSONS.items() if one.file == lesson.file}
         elif self.lesson.file == lesson.file:
-            return self.lesson
+            lesson = self.lesson
         self._own_files[lesson.file] = str(file)
         return lesson
 
@@ -77,9 +83,9 @@ class Workspace:
         return False
 
     def summary(self) -> str:
-        """Such as "2 of 9 finished"."""
+        """Such as "2 of 9 stages finished"."""
         route = {name for name, lesson in LESSONS.items() if lesson.is_stage or not self.is_raft_only}
-        return f"{len(route & self.finished)} of {len(route)} finished"
+        return f"{len(route & self.finished)} of {len(route)} {'stages ' if self.is_raft_only else ''}finished"
 
     def record(self, has_passed: bool) -> None:
         """Note the result of a full check. That of a stage includes the stages it builds on."""
@@ -134,14 +140,29 @@ def _create(path: Path, text: str) -> None:
             raise
 
 
-def _lesson_of(file: Path) -> Lesson:
-    """Judge by the file's name, by the title of a chapter's program, or by the Raft methods that are written."""
-    for lesson in LESSONS.values():
-        if file.name == lesson.file and not lesson.is_stage:
-            return lesson
-    title = re.search(rb'"""ddb ([12]\.\d|3\.0):', file.read_bytes())
-    if title and (name := f"{title[1].decode()}-build") in LESSONS:
-        return LESSONS[name]
+def _lesson_of(file: Path, current: Lesson) -> Lesson:
+    """Recognize an exercise by its file name or first line, and Raft by its votes. Raises Misuse."""
+    if file.resolve().is_relative_to(PROGRAM.resolve().parent):
+        raise Misuse(f"{file} belongs to the course. Make a copy, or run this without a file name to get one.")
+    texts = [content for _, content in fingerprint(file).values()] if file.suffix == ".py" else []
+    is_raft = any(re.search(rb"""["']vote["']""", text) for text in texts)
+    exercises = [one for one in (current, *LESSONS.values()) if not one.is_stage]
+    matches = [one for one in exercises if one.file == file.name]
+    # A copy of a finished Raft counts as the student's own, unless they are doing its chapter's exercise.
+    matches += [
+        one
+        for one in exercises
+        if texts and (one is current or not is_raft) and one.template().partition("\n")[0].encode() in texts[0]
+    ]
+    if matches:
+        return matches[0]
+    if not is_raft:
+        raise Misuse(f"{file} doesn't look like Raft or one of the exercises. Run this without a file name.")
+    return _stage_of(file)
+
+
+def _stage_of(file: Path) -> Lesson:
+    """The last stage for which a new method is written."""
     source, reached = Source(str(file)), "voting"
     for stage in dict.fromkeys(task.stage for task in TASKS):
         methods = [task.method for task in TASKS if task.stage == stage and not task.word]

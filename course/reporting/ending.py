@@ -18,6 +18,14 @@ FAULTS: dict[Scenario, str] = {
 }
 """By scenario: a fault that a program has survived if it passes."""
 
+ADDITIONS = {
+    "reading": " with linearizable reads",
+    "sessions": " with exactly-once writes",
+    "snapshots": " with snapshots",
+    "members": " with snapshots and membership changes",
+    "speed": " and made it fast",
+}
+
 HOW_TO_RUN = """Now run it as a real cluster. It prints the pid of each node:
     python3 {file}
 In another terminal, write a key and kill n3, the first leader:
@@ -34,7 +42,7 @@ def ending(stage: str, file: str, results: Sequence[Result], seeds: Sequence[int
     passed = {result.scenario for result in results if not result.record.is_skipped}
     kinds = sum(map(is_random, passed))
     counts = {"scenario": len(passed) - kinds, "random schedule": kinds * len(seeds)}
-    sentences = ["Congratulations, you have written Raft!"]
+    sentences = [f"Congratulations, you have written Raft{ADDITIONS.get(stage, '')}!"]
     if runs := [f"{count} {noun}{'s' * (count > 1)}" for noun, count in counts.items() if count]:
         sentences.append(f"Your program passed {listed(runs)}.")
     if faults := [fault for scenario, fault in FAULTS.items() if scenario in passed]:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from course import bug, skeleton
+from course.check import Misuse
 from course.guide import screens
 from course.guide.checking import Rerun, Verdict, judge
 from course.guide.exercises import BUGS
@@ -16,6 +17,7 @@ from course.guide.terminal import wrap
 from course.guide.watching import fingerprint
 from course.guide.workspace import DIRECTORY, PROGRESS, Workspace
 from course.runners.stages import EXTENSIONS, STAGES
+from tests.course.solutions import SOLUTIONS
 from tests.course.student import file_before
 from tests.support.processes import REPOSITORY, run
 
@@ -101,7 +103,8 @@ def test_a_stage_finishes_those_it_builds_on_and_the_direct_route_skips_exercise
         (skeleton.skeleton, "voting"),
         (lambda: file_before("committing", "lead"), "committing"),
         (lambda: file_before("saving"), "saving"),
-        (lambda: "def broken(:", "voting"),
+        (lambda: skeleton.skeleton() + "def broken(:", "voting"),
+        (LESSONS["increment"].template, "increment"),
         (LESSONS["2.1-build"].template, "2.1-build"),
     ],
 )
@@ -112,6 +115,52 @@ def test_an_existing_file_continues_where_it_is(program, lesson):
     workspace.enter(workspace.adopt(file))
     assert (Workspace().lesson.name, Workspace().file) == (lesson, file)
     assert list(DIRECTORY.iterdir()) == [PROGRESS]
+
+
+@pytest.mark.parametrize(
+    "file", [Path("mine.py"), REPOSITORY / "docs/course/write.md", skeleton.PROGRAM], ids=["notes", "page", "original"]
+)
+def test_a_file_that_is_not_the_students_program_is_refused(file):
+    Path("mine.py").write_text('print("my notes")')
+    with pytest.raises(Misuse, match=file.name):
+        Workspace().adopt(file)
+
+
+@pytest.mark.parametrize("name", ["deadlock", "2.0-bug", "3.2-build", "appending"])
+def test_a_moved_file_keeps_its_lesson_and_its_progress(name):
+    workspace = Workspace()
+    workspace.enter(LESSONS[name])
+    workspace.record(has_passed=True)
+    assert workspace.adopt(workspace.file.rename("moved.py")).name == name
+    assert name in workspace.finished and workspace.file == Path("moved.py")
+
+
+@pytest.mark.slow
+def test_the_cause_comes_before_the_threads_and_the_task_stays_in_sight():
+    verdict = verdicts("voting", file_before("voting").replace("self.leader = self.name", "self.leeder = self.name"))[
+        -1
+    ]
+    assert "Did you mean `self.leader`" in verdict.problem and "threads" not in verdict.problem
+    assert re.search("threads were doing.*The task in `lead`", screens.task(Workspace(), verdict), re.DOTALL)
+
+
+@pytest.mark.slow
+def test_delete_must_count_a_key_whose_value_is_null():
+    text = LESSONS["1.0-build"].template()
+    for change in [*SOLUTIONS["1.0"], ("int(key in self.data)", "int(self.data.get(key) is not None)")]:
+        text = text.replace(*change)
+    assert "`deleted` should be 1" in verdicts("1.0-build", text)[-1].problem
+
+
+@pytest.mark.release
+@pytest.mark.parametrize("name", [name for name in LESSONS if name.endswith(("-build", "-bug"))])
+def test_an_exercise_fails_until_it_is_solved(name):
+    lesson = LESSONS[name]
+    text = lesson.template()
+    assert verdicts(name, text)[-1].problem
+    for change in SOLUTIONS[lesson.version] if name.endswith("build") else [bug.BUGS[lesson.version][::-1]]:
+        text = text.replace(*change)
+    assert verdicts(name, text)[-1].is_finished
 
 
 def test_only_a_change_to_the_program_or_its_modules_is_a_save():
@@ -153,9 +202,8 @@ def test_without_a_terminal_it_prints_the_task_and_moves_on_when_that_is_finishe
     Path("mine.py").write_text(file_before("voting"), encoding="utf-8")
     code, output = command()
     assert code == 0 and re.search(r"voting stage is finished.*appending, step 1.*Edit  mine.py:\d", output, re.DOTALL)
-    assert "voting, which needs work first" not in output
     Path("mine.py").write_text(skeleton.skeleton(), encoding="utf-8")
-    assert "voting, which needs work first" in command("saving")[1]
+    assert "voting stage passed before" in command("saving")[1]
 
 
 @pytest.mark.slow

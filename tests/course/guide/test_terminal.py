@@ -97,7 +97,7 @@ def test_from_a_fresh_start_through_saving_each_edit_is_acknowledged(student):
     for finished, stage in enumerate(("voting", "appending", "committing", "saving")):
         own = [step[1:] for step in steps if step[0] == stage]
         for number, (method, text) in enumerate(own):
-            screen = student.sees(f"{stage}, step {number + 1} of {len(own)}", f"{finished} of 9 finished")
+            screen = student.sees(f"{stage}, step {number + 1} of {len(own)}", f"{finished} of 9 stages finished")
             assert "✗" not in screen and "for more" not in screen and f"write.md#stage-{finished + 1}" in screen
             assert number == 0 or re.search(rf"✓[^.]*`{own[number - 1][0]}`", screen)
             line = int(re.search(r"Edit my-course/mine.py:(\d+)", screen)[1])
@@ -127,27 +127,31 @@ def test_an_exercise_its_keys_and_a_restart(student):
     student.type("n")
     student.sees("1.0: find the bug", "✗")
     student.type("n")
-    assert "✗" not in student.sees("Skipped", "Predict", IDLE)
+    assert "✗" not in student.sees("Skipped", "Predict")
+    student.type("one")
+    student.sees("no need to type")
     student.type(ENTER)
-    student.sees("✗")
+    student.sees("a lost increment", "✗")
     student.quit()
     assert not student.processes()
 
     student.start()
     student.sees("a lost increment")
-    student.type("l")
+    student.type(ENTER + "l")
     assert student.sees("✓ Chapter 1.0: build delete").count("✓") == 1
     student.type(UP + UP + ENTER)
     student.sees("This exercise is finished")
     assert file.read_text("utf-8-sig") == text
 
 
-def test_accidents_with_the_file_and_a_regression(student):
+def test_accidents_with_the_file_are_explained(student):
     student.start("raft")
     correct = file_before("voting", "hold_election")
     student.save(correct.replace("if term > self.term:", "if term > self.term"))
     line = correct.splitlines().index("        if term > self.term:") + 1
     student.sees("SyntaxError", f"mine.py:{line}")
+    student.save("")
+    student.sees("is empty")
     student.mine.unlink()
     student.sees("Can't read")
     assert not student.mine.exists()
