@@ -53,6 +53,9 @@ class Workspace:
         self.lesson, self.is_new = lesson, False
         if not lesson.is_stage and lesson.chapter != "threads":
             self.is_raft_only = False
+            stages = {one.name for one in LESSONS.values() if one.is_stage and one.chapter == lesson.chapter}
+            if stages - self.finished - {"reading"}:
+                self.notice = "Spoilers: this exercise's file solves a Raft stage that you haven't finished."
         self._save()
         try:
             if lesson.file not in self._own_files:
@@ -101,7 +104,7 @@ class Workspace:
         if not named:
             raise KeyError(name)
         self.is_raft_only |= name == "raft"
-        if self.lesson in named:
+        if self.lesson in named and (name == "raft" or self.lesson.name not in self.finished):
             return self.lesson
         return min(named, key=lambda one: one.name in self.finished)
 

@@ -94,7 +94,9 @@ def test_a_stage_finishes_those_it_builds_on_and_the_direct_route_skips_exercise
     assert resumed.finished == {*skeleton.STAGES, "sessions"}
     assert resumed.following().name == "snapshots"
     resumed.enter(resumed.choose("2.0"))
-    assert resumed.following().name == "2.0-bug"
+    assert resumed.following().name == "2.0-bug" and not resumed.notice
+    resumed.enter(LESSONS["3.4-build"])
+    assert "Spoilers" in resumed.notice
 
 
 @pytest.mark.parametrize(

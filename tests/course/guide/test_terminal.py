@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(not (TMUX and HAS_PROC), reas
 
 IDLE = "Save to check again"
 PATIENCE_S = 240
+NO_WATCHDOG = "sys.modules['course.simulation.watchdog'].real_setitimer(signal.ITIMER_PROF, 0)"  # it would end the loop
 
 
 class Student:
@@ -35,11 +36,12 @@ class Student:
 
     def sees(self, *texts):
         """Wait until all texts are on the screen together. Return that screen as one line."""
-        screens = []
+        screens = [""]
 
         def has_all():
             screens.append(" ".join(self.screen().split()))
-            return all(text in screens[-1] for text in texts)
+            is_drawn = screens[-1] == screens[-2]
+            return is_drawn and all(text in screens[-1] for text in texts)
 
         try:
             wait(has_all, PATIENCE_S, repr(texts))
@@ -168,7 +170,7 @@ def test_an_endless_loop_is_cancelled_by_a_save_and_ends_with_the_guide(student,
     correct = file_before("voting", "hold_election")
     looping = student.directory / "looping"
     endless = correct.replace(
-        "self.term = term\n", f"os.makedirs({str(looping)!r}, exist_ok=True); sum(range(9**15))\n"
+        "self.term = term\n", f"{NO_WATCHDOG}; os.makedirs({str(looping)!r}, exist_ok=True); sum(range(9**15))\n"
     )
     student.start("raft")
     student.sees(IDLE)
