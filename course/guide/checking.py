@@ -45,7 +45,7 @@ class Rerun(NamedTuple):
 
 @dataclass
 class Verdict:
-    """What the guide knows about the saved program."""
+    """The result of checking the saved program."""
 
     praise: str = ""
     problem: str = ""

@@ -1,4 +1,4 @@
-"""What the guide says about each chapter's exercises. Spoilers ahead: this file has their hints."""
+"""The text of each chapter's exercises. Spoilers ahead: this file has their hints."""
 
 from typing import NamedTuple
 

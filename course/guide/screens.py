@@ -30,7 +30,7 @@ FIX = "Fix the failure below. Its cause may be in any method that you've written
 
 
 def title(lesson: Lesson, verdict: Verdict) -> str:
-    """Where the student is."""
+    """The lesson, and the step within it."""
     tasks = [task for task in TASKS if task.stage == lesson.name]
     step = f", step {tasks.index(verdict.task) + 1} of {len(tasks)}" if verdict.task in tasks else ""
     return lesson.title + step
@@ -97,7 +97,7 @@ def _line(source: Source, lesson: Lesson, task: Task | None) -> int | None:
 
 
 def onward(workspace: Workspace) -> str:
-    """What follows a finished lesson."""
+    """The next steps after a finished lesson."""
     if following := workspace.following():
         words = f"Press n to continue. Next is {following.title}."
     else:
