@@ -166,7 +166,8 @@ def test_a_print_is_shown_with_the_name_of_its_node(tmp_path, capsys, arguments)
 @pytest.mark.release
 def test_a_pass_does_not_show_what_a_node_says_about_its_broken_disk(tmp_path, capsys):
     assert check.main(["raft", changed(program("3.2"), [], tmp_path), "--seeds", "1"]) == 0
-    assert capsys.readouterr().out.endswith(" passed\n\nAll of this holds.\n")
+    output = capsys.readouterr().out
+    assert " passed\n\nCongratulations" in output and output.endswith(" 8051\n\nAll of this holds.\n")
 
 
 LOGGING = "import logging; logging.basicConfig(filename='debug.log'); logging.warning('🚢 %s', request)"
