@@ -21,7 +21,8 @@ from tests.support.terminal import CTRL_C, ENTER, TMUX, UP, Terminal
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not (TMUX and HAS_PROC), reason="needs tmux and /proc")]
 
 IDLE = "Save to check again"
-PATIENCE_S = 240
+PATIENCE_S = 120  # below pytest's limit for a whole test, so that a hang shows the screen
+SCHEDULES_PATIENCE_S = 600  # from `committing` on, a full check includes the random schedules
 NO_WATCHDOG = "sys.modules['course.simulation.watchdog'].real_setitimer(signal.ITIMER_PROF, 0)"  # it would end the loop
 
 
@@ -34,7 +35,7 @@ class Student:
         self.type(f"clear; MARK={self.directory} {shlex.join([sys.executable, '-m', 'course', *arguments])}\n")
         self.sees("q quit")
 
-    def sees(self, *texts):
+    def sees(self, *texts, timeout_s=PATIENCE_S):
         """Wait until all texts are on the screen together. Return that screen as one line."""
         screens = [""]
 
@@ -44,7 +45,7 @@ class Student:
             return is_drawn and all(text in screens[-1] for text in texts)
 
         try:
-            wait(has_all, PATIENCE_S, repr(texts))
+            wait(has_all, timeout_s, repr(texts))
         finally:
             print(self.screen())
         return screens[-1]
@@ -90,14 +91,13 @@ def student(tmp_path):
     wait(lambda: not student.processes(), 60, "closing the window ends all processes")
 
 
-def test_from_a_fresh_start_through_saving_each_edit_is_acknowledged(student):
+def write_raft(student, stages, full_check_s=PATIENCE_S):
+    """Start from nothing, and check the screen after each edit. Return the screen that ends the last stage."""
     student.start()
     student.sees("Raft in five minutes")
     student.type("r")
-    steps = edits("saving")
-    assert len(steps) == 20
-    for finished, stage in enumerate(("voting", "appending", "committing", "saving")):
-        own = [step[1:] for step in steps if step[0] == stage]
+    for finished, stage in enumerate(stages):
+        own = [step[1:] for step in edits(stage) if step[0] == stage]
         for number, (method, text) in enumerate(own):
             screen = student.sees(f"{stage}, step {number + 1} of {len(own)}", f"{finished} of 9 stages finished")
             assert "✗" not in screen and "for more" not in screen and f"write.md#stage-{finished + 1}" in screen
@@ -105,8 +105,20 @@ def test_from_a_fresh_start_through_saving_each_edit_is_acknowledged(student):
             line = int(re.search(r"Edit my-course/mine.py:(\d+)", screen)[1])
             assert f"def {method}(" in student.mine.read_text("utf-8").splitlines()[line - 1]
             student.save(text)
-        screen = student.sees(f"The {stage} stage is finished", "Press n to continue")
+        screen = student.sees(f"The {stage} stage is finished", "Press n to continue", timeout_s=full_check_s)
         student.type("n")
+    return screen
+
+
+def test_from_a_fresh_start_through_appending_each_edit_is_acknowledged(student):
+    assert "2 of 9 stages finished" in write_raft(student, ["voting", "appending"])
+    student.sees("committing, step 1 of 6")
+
+
+@pytest.mark.release  # beside other tests, this can exceed the time limit of the other tiers
+def test_from_a_fresh_start_through_saving_each_edit_is_acknowledged(student):
+    assert len(edits("saving")) == 20
+    screen = write_raft(student, ["voting", "appending", "committing", "saving"], SCHEDULES_PATIENCE_S)
     assert "survived" in screen and "python3 my-course/mine.py" in screen
 
 
