@@ -1,320 +1,41 @@
-"""Bytes on the wire: JSON in and out, frames and lines, addresses.
+r"""Frames: how messages travel over a connection.
+
+A *frame* is the payload's length in bytes, a line feed, the payload (a JSON object), and another line feed:
+
+    >>> frame(b'{"op":"get","key":"city"}')
+    b'25\n{"op":"get","key":"city"}\n'
+
+TCP delivers a stream of bytes, so one read may return half a message, or several. The length shows where each one ends:
+
+    >>> buffer = FrameBuffer(payload_bytes_max=1000)
+    >>> buffer.feed(b'25\n{"op":"get",')
+    []
+    >>> buffer.feed(b'"key":"city"}\n13\n{"op":"ping"}\n')
+    [b'{"op":"get","key":"city"}', b'{"op":"ping"}']
+
+A person at a terminal can leave out the length, and send one request per line (`LineBuffer`).
 
 Invariants:
-- `decode` accepts exactly the JSON that docs/protocol.md allows. `encode(decode(encode(x))) == encode(x)`, so replicas
-  that encode a value again agree.
 - A message that is too long is refused as soon as its length is known, before it is stored.
 - No input takes more than linear time, however the network splits it into pieces.
-
-Python's JSON decoder accepts deep nesting and unpaired surrogates (RFC 8259 §9 and §8.2), so this module checks for
-both. Those checks are slow, so they run only when a quick test says that they could fail. For example, only JSON with a
-backslash can hold an unpaired surrogate.
 """
 
 from __future__ import annotations
 
-import json
-import math
 import re
-from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, Final, TypeVar
+from typing import Final
 
 from ddb.errors import BadFrame, BadRequest, DdbError, TooLarge
+from ddb.strict_json import *  # noqa: F403 (re-exports `encode`, `decode` and the other helpers for payloads)
+from ddb.strict_json import LF as LF
 
-# A request is refused if its arrays and objects are nested more deeply than this.
-DEPTH_MAX: Final = 128
-WRAPPING_LEVELS: Final = 8  # how many more levels of nesting a log entry may add around a client's value
-# A request is refused if an integer in it has more digits than this. It is Python's default limit, which each server
-# sets explicitly when it starts.
-DIGITS_MAX: Final = 4300
-SHORT_STRING: Final = 64  # for strings of up to this many characters, the standard encoder is the fastest
-# In a longer string, a search for each character that needs an escape is faster than one pass that looks at every byte.
-LONG_STRING_BYTES: Final = 4096
-
-VALUES_MAX: Final = 250_000
-"""A request with more JSON values than this is refused as too large. Their number is estimated by counting `,`, `:`,
-`[` and `{` outside of strings. A node can do nothing else while it decodes and encodes them, which takes up to a third
-of a second on a busy machine."""
-
+LENGTH_DIGITS_MAX: Final = 20  # a longer length field is malformed
 SHORT_INPUT_BYTES: Final = 4096  # input up to this size is probably a single frame, so `feed` tries that first
-
-LENGTH_DIGITS_MAX: Final = 20
-"""A frame whose length field has more digits than this is refused as malformed."""
-
-# These are integers because `LF in data` is several times as fast as `b"\n" in data`.
-LF: Final = ord("\n")
-BACKSLASH: Final = ord("\\")
-
-_WHITESPACE: Final = " \t\n\r"
-# Matches the escape of a high surrogate that no low one follows, or of a low one that no high one precedes.
-_UNPAIRED_SURROGATE = re.compile(
-    rb"\\u[dD](?:[89abAB]..(?!\\u[dD][c-fC-F])|(?<!\\u[dD][89abAB]..\\u[dD])[c-fC-F])", re.DOTALL
-)
-_STRING = re.compile(rb'"[^"]*"')  # matches a JSON string, once its escaped quotes have been removed
-_NOT_BRACKETS: Final = bytes(set(range(256)) - set(b"[]{}"))
-_NOT_OPENING: Final = bytes(set(range(256)) - set(b"[{"))
-_NOT_STRUCTURE: Final = bytes(set(range(256)) - set(b'[]{},:"'))
-_SQUARE: Final = bytes.maketrans(b"{}", b"[]")
-_ESCAPED: Final = b'"\\\n' + bytes(range(32)).replace(b"\n", b"")  # the most frequent ones first
-_ESCAPED_AS_SPACES: Final = bytes.maketrans(_ESCAPED, b" " * len(_ESCAPED))
-
-_TOO_DEEP = f"The JSON is nested more than {DEPTH_MAX} levels deep; make it flatter."
-# An `incr` can fail with this text while it is applied, so sessions store it. Never reword it (state/kv.py).
-_TOO_LONG = f"An integer has more than {DIGITS_MAX} digits; send it as a string."
-_TOO_MANY = f"The JSON has too many values (more than {VALUES_MAX} separators). Split it or send it as a string."
-_UNPAIRED = "A string holds an unpaired surrogate escape; write characters beyond U+FFFF as a pair."
-
-_Function = TypeVar("_Function")
-_SAMPLE_TEXT: Final = '"\\/\n\0\x7fé\u2028😀'
-_SAMPLE: Final[object] = {"z": [None, True, -1.5, 1e100, 10**30, (), {}], _SAMPLE_TEXT: _SAMPLE_TEXT, 1: ""}
-
-
-def _faster(public: _Function, find: Callable[[Any], _Function], *probes: Callable[[_Function], object]) -> _Function:
-    """The undocumented function that `find` takes from `json`, if it exists and each probe gives the same result or the
-    same kind of error with it as with `public`. Otherwise `public`, which has more overhead in each call."""
-
-    def outcome(probe: Callable[[_Function], object], function: _Function) -> object:
-        try:
-            return probe(function)
-        except Exception as error:
-            return type(error)
-
-    try:
-        internal = find(json)
-    except Exception:
-        return public
-    return internal if all(outcome(probe, internal) == outcome(probe, public) for probe in probes) else public
-
-
-# ---------------------------------------------------------------- JSON in
-
-
-def _refuse_constant(name: str) -> Any:
-    raise BadRequest(f"{name} is not JSON; send a finite number, a string or null.")
-
-
-def _finite(text: str) -> float:
-    value = float(text)
-    if math.isinf(value):
-        raise BadRequest("A number is too large for a double; send it as a string.")
-    return value
-
-
-_DECODER: Final = json.JSONDecoder(parse_float=_finite, parse_constant=_refuse_constant)
-_scan: Callable[[str, int], tuple[Any, int]] = _faster(
-    lambda text, zero: _DECODER.raw_decode(text),
-    lambda _: _DECODER.scan_once,  # type: ignore[attr-defined]
-    lambda scan: scan(json.dumps(_SAMPLE), 0),
-    lambda scan: scan("NaN", 0),
-    lambda scan: scan("1e999", 0),
-)
-
-
-def decode(payload: bytes) -> dict[str, Any]:
-    """The JSON object in `payload`, checked as docs/protocol.md demands of a request.
-
-    Raises BadRequest with a message that says what is wrong, or TooLarge if there are more than VALUES_MAX values.
-    """
-    value = decode_value(payload)
-    if type(value) is not dict:
-        raise BadRequest('The message is not a JSON object; send one like {"op":"ping"}.')
-    return value
-
-
-def decode_value(payload: bytes) -> Any:
-    """Like `decode`, with the same checks and errors, but `payload` may be any JSON value, and not only an object."""
-    size = len(payload)
-    if size > VALUES_MAX:
-        _check_count(payload)
-    value = decode_trusted(payload)
-    if BACKSLASH in payload:  # searching for b"\\u" would be more exact, but ten times as slow
-        _check_surrogates(payload)
-    # Deep nesting needs two bytes for each level, and a "[" (byte 91) or a second "{".
-    if size > 2 * DEPTH_MAX and (91 in payload or payload.find(b"{", 1) > 0):
-        _check_depth(payload)
-    return value
-
-
-def optional(request: dict[str, Any], name: str, default: Any) -> Any:
-    """The field `name`, or `default` if it is absent or null."""
-    value = request.get(name)
-    return default if value is None else value
-
-
-def decode_trusted(payload: bytes) -> Any:
-    """Decode JSON that ddb itself has encoded: a log record, a peer's message, a reply.
-
-    Such JSON may wrap a client's value a few levels deeper than a client may go, so its depth is not checked. Raises
-    BadRequest if the bytes are not JSON.
-    """
-    try:
-        text = payload.decode()
-        value, end = _scan(text, 0)
-        if end == len(text):
-            return value
-    except (ValueError, StopIteration, RecursionError):
-        pass
-    return _decode_slowly(payload)
-
-
-def _decode_slowly(payload: bytes) -> Any:
-    """The slow path of `decode_trusted`: allow whitespace around the value, or raise BadRequest with the reason."""
-    try:
-        text = payload.decode()
-        rest = text.lstrip(_WHITESPACE)
-        start = len(text) - len(rest)
-        value, end = _DECODER.raw_decode(rest)
-    except UnicodeDecodeError:
-        raise BadRequest("The message is not UTF-8; send JSON in UTF-8.") from None
-    except json.JSONDecodeError as error:
-        reason = "" if error.msg == "Expecting value" else ": " + re.sub("( starting)? at$", "", error.msg)
-        raise BadRequest(f"The message is not valid JSON{reason} (character {start + error.pos + 1}).") from None
-    except RecursionError:
-        raise BadRequest(_TOO_DEEP) from None
-    except ValueError:
-        raise BadRequest(_TOO_LONG) from None
-    if rest[end:].strip(_WHITESPACE):
-        raise BadRequest(f"Unexpected data after the JSON value, at character {start + end + 1}.")
-    return value
-
-
-def check_own(payload: bytes, flat: bool = False) -> None:
-    """Check JSON from another node before it enters the log. Raises BadRequest if ddb can't have encoded `payload`.
-
-    `decode_trusted` lets three faults pass. A line feed would break the log file, which has one record per line. An
-    unpaired surrogate or very deep nesting could not be encoded again. With `flat`, the caller knows that the nesting
-    is shallow, and that check is skipped.
-    """
-    if LF in payload:
-        raise BadRequest("JSON from another node contains an unexpected line feed.")
-    if BACKSLASH in payload:
-        _check_surrogates(payload)
-    if not flat and len(payload) > 2 * DEPTH_MAX:
-        _check_depth(payload, DEPTH_MAX + WRAPPING_LEVELS)
-
-
-def _check_count(payload: bytes) -> None:
-    """Raise TooLarge if there are more than VALUES_MAX separators outside of strings."""
-    if len(payload.translate(None, _NOT_STRUCTURE)) <= VALUES_MAX:
-        return
-    if _count_separators(_outside_strings(payload)) > VALUES_MAX:
-        raise TooLarge(_TOO_MANY)
-
-
-def _outside_strings(payload: bytes) -> bytes:
-    """The brackets, commas and colons of the JSON in `payload` that are not part of a string."""
-    if BACKSLASH in payload:
-        payload = payload.replace(b"\\\\", b"").replace(b'\\"', b"")
-    # Most strings hold none of those characters and shrink to "", which is much faster to remove than with `_STRING`.
-    return _STRING.sub(b"", payload.translate(None, _NOT_STRUCTURE).replace(b'""', b""))
-
-
-def _count_separators(payload: bytes) -> int:
-    return sum(map(payload.count, (b",", b":", b"[", b"{")))
-
-
-def _check_surrogates(payload: bytes) -> None:
-    """Raise BadRequest if the valid JSON in `payload` has a \\u escape that is an unpaired surrogate (RFC 8259
-    §8.2)."""
-    if _UNPAIRED_SURROGATE.search(payload.replace(b"\\\\", b"__")):
-        raise BadRequest(_UNPAIRED)
-
-
-def _check_depth(payload: bytes, levels: int = DEPTH_MAX) -> None:
-    """Raise BadRequest if the valid JSON in `payload` is nested deeper than `levels`.
-
-    The JSON is first reduced to its brackets, so `{"a":[1],"b":[]}` becomes `[[][]]`. Each round then removes the
-    innermost pairs. If brackets remain after `levels` rounds, the nesting is deeper. This is fast because
-    bytes.replace does all the work.
-    """
-    if len(payload.translate(None, _NOT_OPENING)) <= levels:
-        return
-    brackets = _outside_strings(payload).translate(_SQUARE, _NOT_BRACKETS)
-    for _ in range(levels):
-        if not brackets:
-            return
-        brackets = brackets.replace(b"[]", b"")
-    if brackets:
-        raise BadRequest(_TOO_DEEP)
-
-
-# --------------------------------------------------------------- JSON out
-
-
-def _refuse_type(value: Any) -> Any:
-    hint = " Keys must be strings: use key.decode()." if isinstance(value, bytes) else ""
-    raise BadRequest(f"A value of type {type(value).__name__} is not JSON serializable.{hint}")
-
-
-_ENCODER: Final = json.JSONEncoder(
-    ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":"), default=_refuse_type
-)
-_quote: Callable[[str], str] = _faster(
-    _ENCODER.encode, lambda module: module.encoder.c_encode_basestring, lambda quote: quote(_SAMPLE_TEXT)
-)
-# The C encoder is created once and reused. JSONEncoder.encode creates a new one for each call.
-_encode_chunks: Callable[[Any, int], Any] = _faster(
-    lambda value, zero: (_ENCODER.encode(value),),
-    lambda module: module.encoder.c_make_encoder(None, _refuse_type, _quote, None, ":", ",", False, False, False),
-    lambda chunks: "".join(chunks(_SAMPLE, 0)),
-    lambda chunks: "".join(chunks(math.nan, 0)),
-    lambda chunks: "".join(chunks({(): 0}, 0)),
-    lambda chunks: "".join(chunks(b"", 0)),
-)
-
-
-def encode(value: Any) -> bytes:
-    """`value` as compact JSON in UTF-8. Raises BadRequest if it has no such form: NaN, Infinity, an unpaired
-    surrogate, an integer of too many digits, a type that JSON lacks, or a circular reference."""
-    try:
-        return "".join(_encode_chunks(value, 0)).encode()
-    except UnicodeEncodeError:
-        raise BadRequest(_UNPAIRED) from None
-    except RecursionError:
-        raise BadRequest(_TOO_DEEP) from None
-    except TypeError as error:
-        raise BadRequest(f"Not a JSON value: {error}.") from None
-    except ValueError as error:
-        raise BadRequest(_TOO_LONG if "digits" in str(error) else "NaN and Infinity are not JSON.") from None
-
-
-def encode_string(text: str) -> bytes:
-    """`text` as a JSON string. Raises BadRequest if it holds an unpaired surrogate."""
-    try:
-        if len(text) > SHORT_STRING:  # fast path: a long string with nothing to escape only needs quotes
-            data = text.encode()
-            if len(data) > LONG_STRING_BYTES:
-                if not any(map(data.__contains__, _ESCAPED)):
-                    return b"".join((b'"', data, b'"'))
-            elif data.translate(_ESCAPED_AS_SPACES) == data:
-                return b'"%b"' % data
-        return _quote(text).encode()
-    except UnicodeEncodeError:
-        raise BadRequest(_UNPAIRED) from None
-
-
-def splice(reply: bytes, field: bytes) -> bytes:
-    """Add the encoded `field`, such as b'"id":7', to the end of `reply`, which is an encoded, non-empty JSON object."""
-    # `reply` may be large, so it is kept out of the `%`, which allocates a quarter more memory than it needs.
-    return reply[:-1] + b",%b}" % field
-
-
-def failure(error: DdbError) -> bytes:
-    """The reply that tells a client of `error`."""
-    return encode({"ok": False, "error": error.code, "message": printable(error.message), **error.fields})
-
-
-def printable(text: str) -> str:
-    """`text` with backslash escapes for characters that UTF-8 can't encode. File names in errors may have those."""
-    return text.encode(errors="backslashreplace").decode()
-
-
-# ------------------------------------------------- one message after another
 
 
 def frame(payload: bytes) -> bytes:
-    """`payload` as a frame: its length in decimal, LF, the payload, LF."""
+    """Wrap `payload` in a frame."""
     return b"%d\n%b\n" % (len(payload), payload)
 
 
@@ -330,7 +51,7 @@ class FrameBuffer:
     def __init__(self, payload_bytes_max: int) -> None:
         self.payload_bytes_max = payload_bytes_max
         self.error: DdbError | None = None
-        self._rest = b""  # the start of the next frame, up to the end of its length field; all of it if it is refused
+        self._rest = b""  # the length field of an incomplete frame, or all unread input after a frame was too large
         # The incomplete payload is kept in parts, and copied only once, when its end arrives.
         self._parts: list[bytearray | memoryview] = []
         self._length = 0  # the length of that payload
@@ -349,14 +70,50 @@ class FrameBuffer:
             data = self._rest + data
             self._rest = b""
         elif len(data) <= SHORT_INPUT_BYTES:
+            # Fast path: a short read is usually exactly one frame. `_split` handles the general case.
             head, _, tail = data.partition(b"\n")
             length = len(tail) - 1
             if head == b"%d" % length and 0 < length <= self.payload_bytes_max and tail[length] == LF:
-                return [tail[:length]]  # the common case: `data` is exactly one frame
+                return [tail[:length]]
         return self._split(data, 0, [])
 
+    def _split(self, data: bytes, start: int, payloads: list[bytes]) -> list[bytes]:
+        """Add the payloads of the frames in `data[start:]` to `payloads`, and keep an incomplete frame for later."""
+        end = len(data)
+        while start < end:
+            # 1. Read the length, which ends at the first line feed.
+            lf = data.find(b"\n", start, start + LENGTH_DIGITS_MAX + 1)
+            head = data[start:lf] if lf >= 0 else data[start : start + LENGTH_DIGITS_MAX + 1]
+            if not head.isdigit() or data[start] == 48 or len(head) > LENGTH_DIGITS_MAX:  # 48 is a leading "0"
+                self.error = _bad_length(head)
+                return payloads
+            if lf < 0:  # more digits may follow
+                self._rest = head
+                break
+            # 2. Check it before waiting for the payload. Otherwise one client could fill the server's memory.
+            length = int(head)
+            stop = lf + 1 + length
+            if length > self.payload_bytes_max:
+                self._rest = data[start:]  # keep the frame, because `raise_limit` may still allow it
+                self.error = too_large(length, self.payload_bytes_max)
+                return payloads
+            # 3. If part of the frame is still missing, save what has arrived and wait for more.
+            if stop >= end:
+                self._rest = data[start : lf + 1]
+                self._length = length
+                self.missing_bytes = length + 1
+                self._keep(data, lf + 1)
+                break
+            # 4. Check the closing line feed. It catches a sender that counted characters instead of bytes.
+            if data[stop] != LF:
+                self.error = _no_line_feed(length)
+                return payloads
+            payloads.append(data[lf + 1 : stop])
+            start = stop + 1
+        return payloads
+
     def _continue_payload(self, data: bytes) -> list[bytes]:
-        """`feed`, while a payload is incomplete."""
+        """Add `data` to the incomplete payload. If that completes it, also read the frames that follow."""
         missing = self.missing_bytes
         if len(data) < missing:
             self._keep(data, 0)
@@ -382,39 +139,8 @@ class FrameBuffer:
         else:
             self._parts.append(bytearray(part))
 
-    def _split(self, data: bytes, start: int, payloads: list[bytes]) -> list[bytes]:
-        """Add the payloads of the frames in `data[start:]` to `payloads`, and keep an incomplete frame for later."""
-        end = len(data)
-        while start < end:
-            lf = data.find(b"\n", start, start + LENGTH_DIGITS_MAX + 1)
-            head = data[start:lf] if lf >= 0 else data[start : start + LENGTH_DIGITS_MAX + 1]
-            if not head.isdigit() or data[start] == 48 or len(head) > LENGTH_DIGITS_MAX:  # 48 is a leading "0"
-                self.error = _bad_length(head)
-                return payloads
-            if lf < 0:
-                self._rest = head
-                break
-            length = int(head)
-            stop = lf + 1 + length
-            if length > self.payload_bytes_max:
-                self._rest = data[start:]  # keep the frame, because `raise_limit` may still allow it
-                self.error = too_large(length, self.payload_bytes_max)
-                return payloads
-            if stop >= end:
-                self._rest = data[start : lf + 1]
-                self._length = length
-                self.missing_bytes = length + 1
-                self._keep(data, lf + 1)
-                break
-            if data[stop] != LF:
-                self.error = _no_line_feed(length)
-                return payloads
-            payloads.append(data[lf + 1 : stop])
-            start = stop + 1
-        return payloads
-
     def finish(self) -> list[bytes]:
-        """The stream has ended. A frame that lacks its end is an error."""
+        """Handle the end of the stream. An incomplete frame sets `error`."""
         if self._rest and self.error is None:
             self.error = BadFrame(
                 "The stream ended in the middle of a frame. Check that the length is in bytes and that the frame ends "
@@ -439,9 +165,12 @@ def _bad_length(head: bytes) -> BadFrame:
 
 
 def too_large(size: int | None, limit: int) -> TooLarge:
-    """The error for a message of `size` bytes (None: not known) where `limit` bytes are allowed."""
+    """Build the error for a message that exceeds `limit` bytes. `size` is None if its length is unknown."""
     what = "The message" if size is None else f"A message of {size} bytes"
     return TooLarge(f"{what} exceeds the limit of {limit} bytes. Send it in smaller parts.")
+
+
+# --- lines -------------------------------------------------------------------------------------------------------
 
 
 class LineBuffer:
@@ -474,7 +203,7 @@ class LineBuffer:
         return self._checked(lines)
 
     def finish(self) -> list[bytes]:
-        """The stream has ended. A last line without a line feed counts, because people forget it after `printf`."""
+        """Handle the end of the stream. The last line needs no line feed, which is easy to forget with `printf`."""
         last = bytes(self._rest)
         self._rest.clear()
         return self._checked([last])
@@ -493,7 +222,7 @@ class LineBuffer:
         return taken
 
 
-# --------------------------------------------------------------- addresses
+# --- addresses ---------------------------------------------------------------------------------------------------
 
 
 @lru_cache(1024)
@@ -519,5 +248,5 @@ def parse_address(text: str) -> tuple[str, int]:
 
 
 def format_address(host: str, port: int) -> str:
-    """The inverse of `parse_address`: `HOST:PORT`, an IPv6 host in brackets."""
+    """Format `HOST:PORT`, with brackets around an IPv6 host. This is the inverse of `parse_address`."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"

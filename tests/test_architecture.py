@@ -26,6 +26,7 @@ SHIPPED = [*FILES, *sorted((REPOSITORY / "bench").rglob("*.py")), *sorted((REPOS
 
 LAYERS = (
     "errors util",
+    "strict_json",
     "wire",
     "config protocol",
     "election net raftlog read_index state",
@@ -59,6 +60,7 @@ PURE = (
     "cluster/voters",
     "protocol/messages",
     "protocol/codec",
+    "strict_json",
     "wire",
     "state/kv",
 )

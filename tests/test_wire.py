@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import doctest
 import itertools
 import json
 import time
@@ -23,6 +24,11 @@ JSON = st.recursive(
     lambda inner: st.lists(inner) | st.dictionaries(TEXT, inner),
     max_leaves=25,
 )
+
+
+def test_the_opening_example_works() -> None:
+    results = doctest.testmod(wire, verbose=False)
+    assert results.attempted and not results.failed
 
 
 # --- decode

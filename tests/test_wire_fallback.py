@@ -1,4 +1,4 @@
-"""wire gives the same bytes and errors on a Python whose undocumented parts of `json` are missing or different."""
+"""strict_json gives the same bytes and errors if the undocumented parts of `json` are missing or different."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from ddb import wire
+from ddb import strict_json
 from ddb.errors import BadRequest
 
 MAKE = json.encoder.c_make_encoder
@@ -70,19 +70,19 @@ def test_other_internals_change_nothing(monkeypatch: pytest.MonkeyPatch, kind: s
         return SimpleNamespace(raw_decode=json.JSONDecoder(**options).raw_decode, **INTERNALS[kind])
 
     public = {name: getattr(json, name) for name in json.__all__} | {"JSONDecoder": decoder}
-    other = importlib.util.module_from_spec(wire.__spec__)
+    other = importlib.util.module_from_spec(strict_json.__spec__)
     if not has_c:
         monkeypatch.setattr(json.encoder, "c_make_encoder", None)
         monkeypatch.setattr(json.encoder, "encode_basestring", json.encoder.py_encode_basestring)
     with monkeypatch.context() as patch:
         patch.setitem(sys.modules, "json", SimpleNamespace(**public, encoder=SimpleNamespace(**INTERNALS[kind])))
-        wire.__spec__.loader.exec_module(other)
-    assert outcomes(other.encode, VALUES) == outcomes(wire.encode, VALUES)
-    assert outcomes(other.encode_string, TEXTS) == outcomes(wire.encode_string, TEXTS)
-    assert outcomes(other.decode_value, PAYLOADS) == outcomes(wire.decode_value, PAYLOADS)
+        strict_json.__spec__.loader.exec_module(other)
+    assert outcomes(other.encode, VALUES) == outcomes(strict_json.encode, VALUES)
+    assert outcomes(other.encode_string, TEXTS) == outcomes(strict_json.encode_string, TEXTS)
+    assert outcomes(other.decode_value, PAYLOADS) == outcomes(strict_json.decode_value, PAYLOADS)
 
 
 def test_this_python_takes_the_fast_paths() -> None:
-    assert type(wire._encode_chunks) is MAKE
-    assert wire._quote is json.encoder.c_encode_basestring
-    assert wire._scan is wire._DECODER.scan_once
+    assert type(strict_json._encode_chunks) is MAKE
+    assert strict_json._quote is json.encoder.c_encode_basestring
+    assert strict_json._scan is strict_json._DECODER.scan_once
