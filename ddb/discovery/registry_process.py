@@ -1,0 +1,88 @@
+"""The registry's process: it reads the options, opens the data directory and the port, and runs the event loop."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import logging
+import sys
+from typing import Final
+
+from ddb import wire
+from ddb.config import end_on_signals, registry_settings
+from ddb.discovery.founder_grant import GrantFile
+from ddb.discovery.registry_service import RegistryService
+from ddb.errors import StartupError
+from ddb.net.access import Access
+from ddb.net.limits import Limits, raise_descriptor_limit
+from ddb.net.loop import Loop
+from ddb.net.server import SOCKET, Server
+from ddb.process import own_code, parent, standard_error, systemd
+from ddb.protocol.phrases import LISTENING_ON
+from ddb.security.joining import AUTHORITY, hosts_of, is_exposed
+from ddb.storage.rescue import CHECK_EVERY_S
+from ddb.util.plural import plural
+
+log = logging.getLogger("ddb.registry")
+
+# Unused, but still importable from registry.py. `Instructions.not_secured` has the current message.
+NOT_SECURED: Final = (
+    "Other machines reach {}, and the cluster here is not secured. To secure it without a break, begin with:"
+)
+
+
+def run(registry_class: type[RegistryService], arguments: list[str] | None) -> int:
+    """Run the registry until SIGTERM or SIGINT. Returns the exit code."""
+    settings = registry_settings(arguments)
+    standard_error.never_wait()
+    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    sys.set_int_max_str_digits(wire.DIGITS_MAX)
+    raise_descriptor_limit()
+    try:
+        with contextlib.ExitStack() as stack:
+            loop = stack.enter_context(Loop())
+            end_on_signals(lambda *_: loop.stop())
+            parent.follow()
+            own_code.keep()
+            file = GrantFile(settings.data_dir)
+            stack.callback(file.close)
+            registry = registry_class(file, settings.ttl)
+            limits = Limits(frame_bytes_max=settings.frame_bytes_max, allow_hosts=settings.allow_hosts)
+            server = Server(loop, settings.host, settings.port, limits, settings.data_dir / SOCKET)
+            stack.callback(server.close)
+            instructions = registry.security.instructions
+            instructions.listens_on(settings.host, server.address[1], arguments)
+            access = _secure(registry, settings, server)
+            if not parent.exists():
+                instructions.started(access.encrypt is not None, settings.insecure)
+            files = registry.watch_files()
+            server.serve(registry, access)
+            where = wire.format_address(settings.host or server.address[0], server.address[1])
+            log.info("registry %s %s, data in %s", LISTENING_ON, where, settings.data_dir)
+            if registry.cluster is not None:
+                log.info("serving cluster %s", registry.cluster)
+            if parent.exists():
+                log.info("%s", parent.started_message(instructions.address, "serves nodes"))
+            loop.every(min(0.1, settings.ttl / 10), registry.tick)
+            loop.every(CHECK_EVERY_S, files.check)
+            systemd.Notifier().follow(loop, lambda: f"{plural(len(registry.nodes), 'node')} registered")
+            loop.run()
+            if settings.data_dir.is_dir():  # `kill PID; rm -r DIR` must leave nothing behind
+                files.check(is_last=True)
+    except StartupError as error:
+        sys.stderr.write(f"ddb-registry: {error.message}\n")
+        return error.exit_code
+    log.info("stopped")
+    return 0
+
+
+def _secure(registry: RegistryService, settings: argparse.Namespace, server: Server) -> Access:
+    """Secure the registry if it was secured before, has --secure, or listens beyond loopback without --insecure."""
+    security = registry.security
+    if not settings.secure and not (settings.data_dir / AUTHORITY).exists():
+        if settings.insecure or not is_exposed(settings.host):
+            return Access()
+        if registry.cluster is not None:
+            raise StartupError(security.instructions.not_secured())
+    issuer = security.begin(hosts_of(*security.instructions.hosts, *server.addresses, *settings.allow_hosts))
+    return Access(encrypt=issuer.certificate.accept, requires_tls=lambda: security.requires_tls, admits=security.admits)
