@@ -54,9 +54,9 @@ def from_wire(value: Any) -> Any:
                     return value
             if name != "$b64" and _looks_like_bytes(name):
                 return {name[1:]: from_wire(inner)}
-        return {name: from_wire(inner) for name, inner in value.items()}
+        return {name: inner if type(inner) in JSON_SCALARS else from_wire(inner) for name, inner in value.items()}
     if isinstance(value, list):
-        return [from_wire(inner) for inner in value]
+        return [inner if type(inner) in JSON_SCALARS else from_wire(inner) for inner in value]
     return value
 
 
