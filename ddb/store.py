@@ -1,7 +1,7 @@
 """The store holds a node's rows: the latest changes in memory, and all older data in an SQLite file.
 
 The store implements the `Table` (state/table.py) that the state machine reads and writes. Without a snapshot, the log
-would grow for ever, and each start would replay all of it (Raft §7). The file is that snapshot. A *checkpoint* brings
+would grow forever, and each start would replay all of it (Raft §7). The file is that snapshot. A *checkpoint* brings
 it up to date by writing only the rows that have changed (Raft dissertation §5.2).
 
 A read looks in four places, the newest first:
@@ -11,9 +11,8 @@ A read looks in four places, the newest first:
     cache       copies of rows in the file that were written or read recently
     file        all rows as of the last checkpoint (storage/snapshot_file.py)
 
-A put without options needs only the *header* of the row that it replaces: `created`, the version and the checksum.
-Headers are much smaller than rows, so they have a cache of their own (storage/header_cache.py). The changed rows and
-both caches share one memory budget, and the row cache shrinks as the others grow.
+`Store.row` does this for one key, and storage/range_scan.py for a range. The rows in memory share one budget, so the
+cache shrinks as the changes grow.
 
 The file always holds the whole state at one index of the log, and the log holds what came later. A checkpoint commits
 the rows and that index in one transaction. Suppose that the file had the rows of entry 100, but still named index 90.
@@ -27,8 +26,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager, suppress
-from heapq import merge
-from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
@@ -38,7 +35,7 @@ from ddb.state.expiry import has_ended, was_ttl_used
 from ddb.state.history import Extract, Record
 from ddb.state.system_records import SystemRecords
 from ddb.state.table import PROGRESS_ROWS, VALUE, Row, Rows
-from ddb.storage import checkpoint_writer, snapshot_file, sqlite_snapshot
+from ddb.storage import checkpoint_writer, range_scan, snapshot_file, sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk, pause, remove_database
 from ddb.storage.expiry_index import KEYS_MAX, ExpiryIndex
@@ -52,10 +49,6 @@ from ddb.storage.sqlite_snapshot import Meta
 PREFETCHED_AT_ONCE: Final = 512
 HEADERS_PART: Final = 4  # the header cache may take 1/4 of the store's memory budget
 PREFETCHED_PART: Final = 4  # `prefetch` stops once the values that it read exceed 1/4 of the memory budget
-# A scan reads its range in sections. The first has this many changed keys, and later ones grow up to the maximum.
-SECTION_KEYS_MIN: Final = 64
-SECTION_KEYS_MAX: Final = 1024
-SECTION_KEYS_PER_ROW: Final = 16  # a section may have this many changed keys for each row that the last one yielded
 SHORT_RANGE_KEYS: Final = 20_000  # in a longer range, the index of the ends finds an ended key sooner
 REPLAY_PAUSE_FACTOR: Final = 200  # a worker pauses this many times as long while the node replays its log
 
@@ -74,6 +67,7 @@ class Store:
         self.key_count = 0  # the number of keys that exist, whether in the file or only in memory
         self.cold = False
         self.on_progress: Callable[[], None] = lambda: None
+        self.changed = Memtable()
         self.flushing: Memtable | None = None
         self.verified = False  # whether all checksums in the file have been compared since it was opened
         self.ending = False  # set at shutdown, so that worker threads stop their work on the file
@@ -86,9 +80,287 @@ class Store:
         self._file = SnapshotFile(path, disk)
         self._file_has_rows = False
         self._rows_read = 0  # from the file, one by one
-        self._prefetched: Rows = {}
         self._gaps: Gaps = Gaps()
         self._checkpoint: Checkpoint | None = None
+
+    # --- reading and writing one key ----------------------------------------------------------------------------
+
+    def row(self, key: str) -> Row | None:
+        """The row of `key`, or None if the key does not exist. Raises CorruptStore if the row in the file is
+        damaged."""
+        # UNKNOWN means "look in the next place", and None means "this key does not exist". If both were None, a key
+        # that was just deleted would be looked up in the file, which still has its old row.
+        row = self.changed.rows.get(key, UNKNOWN)
+        # The rows of a running checkpoint have left `changed`, but may not be in the file yet. Without this step, a
+        # client that has put x=2 would read x=1 until the checkpoint ends.
+        if row is UNKNOWN and self.flushing is not None:
+            row = self.flushing.rows.get(key, UNKNOWN)
+        if row is UNKNOWN:
+            row = self._cache.get(key)
+        if row is UNKNOWN:
+            row = self._read_from_file(key) if self._file_has_rows else None
+        return row
+
+    def _read_from_file(self, key: str) -> Row | None:
+        self.cold = True
+        row = self._file.row(key)
+        self._cache.add(key, row)
+        self._rows_read += 1
+        if not self._rows_read % PROGRESS_ROWS:
+            self.on_progress()
+        return row
+
+    def put(self, key: str, row: Row, old: Row | None) -> None:
+        """Store `row` under `key`. `old` is the row that it replaces, or None for a new key."""
+        if old is None:
+            self.key_count += 1
+            if self._gaps.bounds:
+                self._gaps.split(key, self._has_many_changes)
+        self.changed.put(key, row, old)
+
+    def remove(self, key: str, old: Row) -> None:
+        """Remove `key`, whose current row is `old`."""
+        self.key_count -= 1
+        # The None is a *tombstone*: it hides the row in the file until a checkpoint deletes that row.
+        self.changed.put(key, None, old)
+
+    # --- checkpoints --------------------------------------------------------------------------------------------
+
+    @property
+    def checkpointing(self) -> bool:
+        """Whether a checkpoint has begun and is neither finished nor abandoned."""
+        return self._checkpoint is not None
+
+    def begin_checkpoint(
+        self, applied: int, term: int, configuration: Configuration | None, extract: Extract | None = None
+    ) -> Checkpoint:
+        """Begin a checkpoint of the state after the log entry `applied`, and return it for a worker thread to write.
+
+        The snapshot replaces the log up to `applied`, so it must record what Raft still needs from there (Raft §7).
+        Without the entry's `term`, a follower could not check that the leader's next entry follows it. Without the
+        `configuration`, a restarted node would not know the members. `extract` is the history to keep; by default,
+        none.
+        """
+        # A second checkpoint would replace `flushing`, and reads would miss the rows that the first has not written
+        # yet.
+        invariant(self._checkpoint is None, "one checkpoint at a time")
+        # The log up to the last checkpoint may be gone. An older snapshot would leave a gap that no replay can fill.
+        invariant(applied >= self.meta.applied, "a checkpoint doesn't go back")
+        # Later writes go to a new table of changed rows, so the node keeps serving while the worker writes the old one.
+        # If they shared one, the effect of entry 101 could slip into the snapshot of entry 100.
+        self.flushing = self.changed
+        self.changed = Memtable()
+        if self.flushing.rows:
+            self._file_has_rows = True
+        format = ENDS_FORMAT if was_ttl_used(self.system_records) else self.meta.format
+        self._checkpoint = Checkpoint(
+            self._file,
+            Meta(applied, term, configuration, self.digest, self.key_count, format=format),
+            self.flushing.rows,
+            self.system_records.take_changes(),
+            extract or Extract([], applied, 0),
+            times=self.times_to_save(),
+            headers=self._headers,
+            pause_or_cancel=self.pause_or_cancel,
+            lend_space=self.lend_space,
+        )
+        return self._checkpoint
+
+    def finish_checkpoint(self, checkpoint: Checkpoint) -> None:
+        """Call this when `checkpoint.write()` has returned. Its rows move from `flushing` to the cache."""
+        memtable = self._end_checkpoint(checkpoint)
+        if checkpoint.new is not None:
+            self._file.replace_with(checkpoint.new, self._is_changed)
+        self._file.meta = checkpoint.meta
+        self._gaps.prune(self._has_many_changes)
+        self._expiry_index = ExpiryIndex(self._file.ends_after)
+        # If x=1 was prefetched or cached before x=2 was put, only `flushing` has hidden the old row from reads. So drop
+        # the prefetched rows (`fit_memory` does that), and let the written rows override those in the cache.
+        self.fit_memory()
+        self._cache.absorb(memtable)
+
+    def abandon_checkpoint(self, checkpoint: Checkpoint) -> None:
+        """Call this when `checkpoint.write()` has raised. Its rows stay in memory for the next checkpoint.
+
+        If the failure came after the commit, the checkpoint counts as finished.
+        """
+        remove_database(self.disk, Path(f"{self.path}.new"))
+        checkpoint.new = None
+        committed = self.meta
+        with suppress(CorruptStore):  # the next read of the file reports the damage
+            committed = self._file.read_meta()
+        if committed == checkpoint.meta:
+            # The file has the rows. If they also stayed among the changes, `count` would count each new key twice.
+            checkpoint.meta = committed  # the file's copy also says how much history was kept
+            self.finish_checkpoint(checkpoint)
+        else:
+            # A checkpoint writes only changed rows. If these rows did not count as changed again, the next checkpoint
+            # would leave them out, and they would be lost when the log is dropped.
+            self.changed = self._end_checkpoint(checkpoint).under(self.changed)
+            self.system_records.give_back(checkpoint.records)
+
+    def write_last_checkpoint(self, applied: int, term: int, configuration: Configuration) -> None:
+        """Write a checkpoint without history on this thread, after the worker threads have ended."""
+        if self._checkpoint is not None:
+            self.abandon_checkpoint(self._checkpoint)
+        self.ending = False
+        checkpoint = self.begin_checkpoint(applied, term, configuration)
+        checkpoint.write()
+        self.finish_checkpoint(checkpoint)
+
+    def _end_checkpoint(self, checkpoint: Checkpoint) -> Memtable:
+        """Forget the running checkpoint, and return its rows."""
+        memtable = self.flushing
+        self.flushing = None
+        invariant(checkpoint is self._checkpoint and memtable is not None, "only the checkpoint under way ends")
+        assert memtable is not None
+        self._checkpoint = None
+        return memtable
+
+    # --- ranges -------------------------------------------------------------------------------------------------
+
+    def rows(
+        self, start: str = "", end: str | None = None, reverse: bool = False, expected: int = 1
+    ) -> Iterator[tuple[str, Row]]:
+        """The keys in the range with their rows, in order or backwards. The caller expects to take `expected` rows.
+
+        The iterator reads the file lazily, so exhaust or drop it before the next change. Raises CorruptStore at a
+        damaged row.
+        """
+        if end == start + "\0":  # each renewal of a lock scans its one key, and must not sort all new keys for that
+            row = self.row(start)
+            return iter([(start, row)] if row else [])
+        scan = range_scan.RangeScan(self._memtables, self._cache, self._file, self._gaps, reverse)
+        return scan.rows(start, end, expected)
+
+    def _has_many_changes(self, start: str, end: str) -> bool:
+        return range_scan.has_many_changes(self._memtables, start, end)
+
+    @property
+    def _memtables(self) -> list[Memtable]:
+        return [self.changed] if self.flushing is None else [self.changed, self.flushing]
+
+    def count(self, start: str = "", end: str | None = None, most: int | None = None) -> int:
+        """The number of keys in the range. Counting may stop early: if the range has more than `most` keys, the result
+        is some number above `most`. SQLite counts a million rows in about 0.1 s."""
+        if start == "" and end is None:
+            return self.key_count
+        if end is not None and end <= start:
+            return 0
+        return self._begin_count(start, end, most, for_worker=False)()
+
+    def counting(self, start: str, end: str | None) -> Callable[[], int]:
+        """Prepare a count that is too slow for the event loop. Returns a function that a worker thread must call
+        exactly once. Its result is the number of keys that the range has now, even if writes follow."""
+        return self._begin_count(start, end, None, for_worker=True)
+
+    def _begin_count(self, start: str, end: str | None, most: int | None, *, for_worker: bool) -> Callable[[], int]:
+        """Count the changes in memory now. Returns a function that adds the keys in the file."""
+        start, end = self._gaps.trim(start, end)
+        applied, count_in_file = self._file.begin_count(start, end, for_worker=for_worker)
+        growth = self.changed.growth(start, end)
+        hidden = len(self.changed.removed)
+        # A worker may commit the running checkpoint at any moment. If it has, the count in the file includes the rows
+        # in `flushing`, and adding them here would count each new key twice.
+        if self.flushing is not None and applied == self.meta.applied:
+            growth += self.flushing.growth(start, end)
+            hidden += len(self.flushing.removed)
+        # The file may still have `hidden` keys that are deleted, so SQLite must count that many beyond `most`.
+        limit = -1 if most is None else most + hidden + 1
+        return lambda: count_in_file(limit) + growth
+
+    def ended(self, clock_ms: int, keys_max: int = KEYS_MAX) -> tuple[list[str], int | None]:
+        """The first keys whose time is over when the expiry clock shows `clock_ms`; see `ExpiryIndex.ended`."""
+        heaps = [memtable.ends for memtable in self._memtables]
+        return self._expiry_index.ended(clock_ms, heaps, self.row, keys_max)
+
+    def has_ended(self, start: str, end: str | None, earliest_ms: int, clock_ms: int) -> bool:
+        """Whether the time of a key in the range is over at `clock_ms`, given that none ends before `earliest_ms`.
+        This costs about as much as a count."""
+        for memtable in self._memtables:
+            rows = map(self.row, memtable.may_have_ended(start, end, clock_ms))
+            if any(row is not None and has_ended(row, clock_ms) for row in rows):
+                return True
+        is_long = self.count(start, end, SHORT_RANGE_KEYS) > SHORT_RANGE_KEYS
+        return self._file.has_ended(start, end, earliest_ms, clock_ms, by_ends=is_long)
+
+    def _is_changed(self, key: str) -> bool:
+        """Whether memory has something newer for `key` than the file has."""
+        return key in self.changed.rows or (self.flushing is not None and key in self.flushing.rows)
+
+    # --- reading less from the file -----------------------------------------------------------------------------
+
+    def header(self, key: str) -> Row | None:
+        """Like `row`, but the result may be only a *header*: the few fields that a plain put needs from the row that
+        it replaces. Headers are much smaller than rows, so they have their own cache (storage/header_cache.py)."""
+        # Only checkpoints update the header cache. If a key went from version 3 to 4 since then, the cache still says
+        # 3, and the next put would create version 4 again.
+        return self.changed.rows.get(key) or (not self._is_changed(key) and self._headers.get(key)) or self.row(key)
+
+    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
+        """Read the rows of `keys` with a few large queries, which is faster than one query for each key.
+
+        The cache keeps them only until the next call of `prefetch` or `fit_memory`, because most of them are about to
+        be replaced. A key in `overwritten` is skipped if its header is cached, because a put needs no more (see
+        `header`). Raises CorruptStore if a row is damaged.
+        """
+        if not self._file_has_rows:
+            return
+        wanted = set(keys).difference(self.changed.rows)
+        if self.flushing is not None:
+            wanted = wanted.difference(self.flushing.rows)
+        wanted.difference_update(self._headers.cached(wanted.intersection(overwritten)))
+        self._cache.prefetched = self._cache.pick(wanted)
+        unknown = sorted(wanted.difference(self._cache.prefetched))
+        self.cold = bool(unknown)
+        bytes_left = self.memory_bytes // PREFETCHED_PART
+        for first in range(0, len(unknown), PREFETCHED_AT_ONCE):
+            some = unknown[first : first + PREFETCHED_AT_ONCE]
+            rows = self._file.rows_of(some, bytes_left)
+            self._cache.prefetched |= rows
+            if len(some) >= PROGRESS_ROWS:
+                self.on_progress()
+            bytes_left -= sum([len(row[VALUE]) for row in rows.values() if row])
+            if bytes_left < 0:
+                break
+
+    @property
+    def memory_for_changes(self) -> int:
+        """The bytes that `changed` and the row cache share: the memory budget, less the header cache and the rows that
+        the running checkpoint writes."""
+        return self.memory_bytes - self._headers.size_bytes - (0 if self.flushing is None else self.flushing.bytes)
+
+    def fit_memory(self) -> None:
+        """Drop the prefetched rows, and shrink the row cache so that the store stays within its memory budget."""
+        self._cache.prefetched = {}
+        self._cache.limit_to(self.memory_for_changes - self.changed.bytes)
+
+    # --- the stored history (see state/history.py) --------------------------------------------------------------
+
+    @property
+    def history_span(self) -> tuple[int, int]:
+        """Two revisions `(after, upto)`. The file has the history of all changes with `after < revision <= upto`."""
+        return self.meta.kept.floor, self.meta.applied
+
+    def history(
+        self, after: int, upto: int, start: str = "", end: str | None = None, reverse: bool = False
+    ) -> Iterator[Record]:
+        """The changes to the keys in the range, after the revision `after` and up to `upto`."""
+        return self._file.history(after, upto, start, end, reverse)
+
+    def replaced(self, rev: int, key: str) -> Row | None:
+        """The row that the put of `key` at `rev` has replaced, if that put has seen only its header."""
+        return self._file.replaced(rev, key)
+
+    def saved_times(self) -> tuple[int, dict[str, Any]]:
+        """The revision of the last checkpoint that has saved `times_to_save()`, and those times."""
+        return self._file.read_times()
+
+    def times_in_history(self, after: int) -> list[tuple[int, int]]:
+        """Each revision after `after` that the stored history has, with its time."""
+        return self._file.times_in_history(after)
+
+    # --- opening and closing ------------------------------------------------------------------------------------
 
     @classmethod
     def open(
@@ -156,325 +428,6 @@ class Store:
         yield
         self._file.open(self._is_changed)
 
-    # --- the table (see state/table.py) -------------------------------------------------------------------------
-
-    def row(self, key: str) -> Row | None:
-        """The row of `key`, or None if the key does not exist. Raises CorruptStore if the row in the file is
-        damaged."""
-        # UNKNOWN means "look in the next place", and None means "this key does not exist". If both were None, a key
-        # that was just deleted would be looked up in the file, which still has its old row.
-        row = self.recent.get(key, UNKNOWN)
-        if row is UNKNOWN:
-            # The rows of a running checkpoint have left `recent`, but may not be in the file yet. Without this step, a
-            # client that has put x=2 would read x=1 until the checkpoint ends.
-            if self.flushing is not None:
-                row = self.flushing.rows.get(key, UNKNOWN)
-            if row is UNKNOWN and (row := self._prefetched.get(key, UNKNOWN)) is UNKNOWN:
-                row = self._cache.get(key)
-                if row is UNKNOWN:
-                    if not self._file_has_rows:
-                        return None
-                    self.cold = True
-                    row = self._file.row(key)
-                    self._cache.add(key, row)
-                    self._rows_read += 1
-                    if not self._rows_read % PROGRESS_ROWS:
-                        self.on_progress()
-        return row
-
-    def header(self, key: str) -> Row | None:
-        """Like `row`, but the result may be only a header (state/table.py). That often saves reading the file."""
-        # Only checkpoints update the header cache. If a key went from version 3 to 4 since then, the cache still says
-        # 3, and the next put would create version 4 again.
-        return self.recent.get(key) or (not self._is_changed(key) and self._headers.get(key)) or self.row(key)
-
-    def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
-        """Read the rows of `keys` with a few large queries, which is faster than one query for each key.
-
-        The rows are kept until the next call of `prefetch` or `fit_memory`. They don't go into the cache, because most
-        of them are about to be replaced. A key in `overwritten` is skipped if its header is cached, because a put needs
-        no more (see `header`). Raises CorruptStore if a row is damaged.
-        """
-        if not self._file_has_rows:
-            return
-        wanted = set(keys).difference(self.recent)
-        if self.flushing is not None:
-            wanted = wanted.difference(self.flushing.rows)
-        wanted.difference_update(self._headers.cached(wanted.intersection(overwritten)))
-        still_wanted = {key: self._prefetched[key] for key in wanted.intersection(self._prefetched)}
-        self._prefetched = self._cache.pick(wanted) | still_wanted
-        unknown = sorted(wanted.difference(self._prefetched))
-        self.cold = bool(unknown)
-        bytes_left = self.memory_bytes // PREFETCHED_PART
-        for first in range(0, len(unknown), PREFETCHED_AT_ONCE):
-            some = unknown[first : first + PREFETCHED_AT_ONCE]
-            rows = self._file.rows_of(some, bytes_left)
-            self._prefetched |= rows
-            if len(some) >= PROGRESS_ROWS:
-                self.on_progress()
-            bytes_left -= sum([len(row[VALUE]) for row in rows.values() if row])
-            if bytes_left < 0:
-                break
-
-    @property
-    def memory_for_changes(self) -> int:
-        """The bytes that `changed` and the row cache share: the memory budget, less the header cache and the rows that
-        the running checkpoint writes."""
-        return self.memory_bytes - self._headers.size_bytes - (0 if self.flushing is None else self.flushing.bytes)
-
-    def fit_memory(self) -> None:
-        """Drop the prefetched rows, and shrink the row cache so that the store stays within its memory budget."""
-        self._prefetched = {}
-        self._cache.limit_to(self.memory_for_changes - self.changed.bytes)
-
-    def put(self, key: str, row: Row, old: Row | None) -> None:
-        """Store `row` under `key`. `old` is the row that it replaces, or None for a new key."""
-        if old is None:
-            self.key_count += 1
-            if self._gaps.bounds:
-                self._gaps.split(key, self._has_many_changes)
-        self.changed.put(key, row, old)
-
-    def remove(self, key: str, old: Row) -> None:
-        """Remove `key`, whose current row is `old`."""
-        self.key_count -= 1
-        # The None is a *tombstone*: it hides the row in the file until a checkpoint deletes that row.
-        self.changed.put(key, None, old)
-
-    def rows(self, start: str = "", end: str | None = None, reverse: bool = False) -> Iterator[tuple[str, Row]]:
-        """The keys in the range with their rows, in order or backwards.
-
-        The iterator reads the file lazily, so exhaust or drop it before the next change. It raises CorruptStore at a
-        damaged row.
-        """
-        if end == start + "\0":  # each renewal of a lock scans its one key, and must not sort all new keys for that
-            if row := self.row(start):
-                yield start, row
-            return
-        # A merge needs the first unchanged row of the file before it yields anything. If 100,000 neighbours were
-        # rewritten, SQLite would pass them all for a page of ten. So merge one short section after another.
-        changed_max = SECTION_KEYS_MIN
-        while True:
-            start, end = self._gaps.trim(start, end)
-            cut = self._cut(start, end, reverse, changed_max)
-            if cut is None:
-                break
-            low, high = (cut, end) if reverse else (start, cut)
-            start, end = (start, cut) if reverse else (cut, end)
-            found = 0
-            for item in self._merged(low, high, reverse):
-                found += 1
-                yield item
-            if not found and high is not None:
-                self._gaps.add(low, high)
-            # Each section costs a query, so they grow. But among few live keys, only short sections find the gaps.
-            wanted = SECTION_KEYS_PER_ROW * found if found else 2 * changed_max
-            changed_max = min(max(wanted, SECTION_KEYS_MIN), SECTION_KEYS_MAX)
-        rest = self._merged(start, end, reverse)
-        if first := next(rest, None):
-            yield first
-            yield from rest
-        elif end is not None and self._has_many_changes(start, end):
-            self._gaps.add(start, end)
-
-    def _cut(self, start: str, end: str | None, reverse: bool, changed_max: int) -> str | None:
-        """The end of a scan's next section: at a gap, or after `changed_max` keys of a memtable. None if the
-        range ends first."""
-        cuts = [memtable.cut(start, end, reverse, changed_max) for memtable in self._memtables]
-        cuts.append(self._gaps.cut(start, end, reverse))
-        nearest = max if reverse else min
-        return nearest(filter(None, cuts), default=None)
-
-    def _has_many_changes(self, start: str, end: str) -> bool:
-        """Whether passing the changed keys of the range costs a scan more than the query that jumps over them."""
-        return sum([memtable.sorted_between(start, end) for memtable in self._memtables]) >= SECTION_KEYS_MIN
-
-    @property
-    def _memtables(self) -> list[Memtable]:
-        return [self.changed] if self.flushing is None else [self.changed, self.flushing]
-
-    def _merged(self, start: str, end: str | None, reverse: bool) -> Iterator[tuple[str, Row]]:
-        """The rows of one section of a scan, from memory and the file."""
-        # Each source leaves out the keys that a newer source has. Otherwise a scan would return an overwritten key
-        # twice, and would still return a deleted key.
-        streams = [self.changed.ordered(start, end, reverse, {})]
-        if self.flushing is not None:
-            streams.append(self.flushing.ordered(start, end, reverse, self.changed.rows))
-        if self._file_has_rows:
-            has_changes = bool(self.changed.rows or self.flushing)
-            streams.append(self._file.rows(start, end, reverse, skip_changed=has_changes))
-        return merge(*streams, key=itemgetter(0), reverse=reverse)
-
-    def count(self, start: str = "", end: str | None = None, most: int | None = None) -> int:
-        """The number of keys in the range. Counting may stop early: if the range has more than `most` keys, the result
-        is some number above `most`. SQLite counts a million rows in about 0.1 s."""
-        if start == "" and end is None:
-            return self.key_count
-        if end is not None and end <= start:
-            return 0
-        return self._begin_count(start, end, most, for_worker=False)()
-
-    def counting(self, start: str, end: str | None) -> Callable[[], int]:
-        """Prepare a count that is too slow for the event loop. Returns a function that a worker thread must call
-        exactly once. Its result is the number of keys that the range has now, even if writes follow."""
-        return self._begin_count(start, end, None, for_worker=True)
-
-    def _begin_count(self, start: str, end: str | None, most: int | None, *, for_worker: bool) -> Callable[[], int]:
-        """Count the changes in memory now. Returns a function that adds the keys in the file."""
-        start, end = self._gaps.trim(start, end)
-        applied, count_in_file = self._file.begin_count(start, end, for_worker=for_worker)
-        growth = self.changed.growth(start, end)
-        hidden = len(self.changed.removed)
-        # A worker may commit the running checkpoint at any moment. If it has, the count in the file includes the rows
-        # in `flushing`, and adding them here would count each new key twice.
-        if self.flushing is not None and applied == self.meta.applied:
-            growth += self.flushing.growth(start, end)
-            hidden += len(self.flushing.removed)
-        # The file may still have `hidden` keys that are deleted, so SQLite must count that many beyond `most`.
-        limit = -1 if most is None else most + hidden + 1
-        return lambda: count_in_file(limit) + growth
-
-    def ended(self, clock_ms: int, keys_max: int = KEYS_MAX) -> tuple[list[str], int | None]:
-        """The first keys whose time is over when the expiry clock shows `clock_ms`; see `ExpiryIndex.ended`."""
-        heaps = [memtable.ends for memtable in (self.changed, self.flushing) if memtable is not None]
-        return self._expiry_index.ended(clock_ms, heaps, self.row, keys_max)
-
-    def has_ended(self, start: str, end: str | None, earliest_ms: int, clock_ms: int) -> bool:
-        """Whether the time of a key in the range is over at `clock_ms`, given that none ends before `earliest_ms`.
-        This costs about as much as a count."""
-        for memtable in self._memtables:
-            rows = map(self.row, memtable.may_have_ended(start, end, clock_ms))
-            if any(row is not None and has_ended(row, clock_ms) for row in rows):
-                return True
-        is_long = self.count(start, end, SHORT_RANGE_KEYS) > SHORT_RANGE_KEYS
-        return self._file.has_ended(start, end, earliest_ms, clock_ms, by_ends=is_long)
-
-    def _is_changed(self, key: str) -> bool:
-        """Whether memory has something newer for `key` than the file has."""
-        return key in self.recent or (self.flushing is not None and key in self.flushing.rows)
-
-    def _set_changed(self, memtable: Memtable) -> None:
-        self.changed = memtable
-        self.recent: Rows = memtable.rows
-
-    # --- the stored history (see state/history.py) --------------------------------------------------------------
-
-    @property
-    def history_span(self) -> tuple[int, int]:
-        """Two revisions `(after, upto)`. The file has the history of all changes with `after < revision <= upto`."""
-        return self.meta.kept.floor, self.meta.applied
-
-    def history(
-        self, after: int, upto: int, start: str = "", end: str | None = None, reverse: bool = False
-    ) -> Iterator[Record]:
-        """The changes to the keys in the range, after the revision `after` and up to `upto`."""
-        return self._file.history(after, upto, start, end, reverse)
-
-    def replaced(self, rev: int, key: str) -> Row | None:
-        """The row that the put of `key` at `rev` has replaced, if that put has seen only its header."""
-        return self._file.replaced(rev, key)
-
-    def saved_times(self) -> tuple[int, dict[str, Any]]:
-        """The revision of the last checkpoint that has saved `times_to_save()`, and those times."""
-        return self._file.read_times()
-
-    def times_in_history(self, after: int) -> list[tuple[int, int]]:
-        """Each revision after `after` that the stored history has, with its time."""
-        return self._file.times_in_history(after)
-
-    # --- checkpoints --------------------------------------------------------------------------------------------
-
-    @property
-    def checkpointing(self) -> bool:
-        """Whether a checkpoint has begun and is neither finished nor abandoned."""
-        return self._checkpoint is not None
-
-    def begin_checkpoint(
-        self, applied: int, term: int, configuration: Configuration | None, extract: Extract | None = None
-    ) -> Checkpoint:
-        """Begin a checkpoint of the state after the log entry `applied`, and return it for a worker thread to write.
-
-        The snapshot replaces the log up to `applied`, so it must record what Raft still needs from there (Raft §7).
-        Without the entry's `term`, a follower could not check that the leader's next entry follows it. Without the
-        `configuration`, a restarted node would not know the members. `extract` is the history to keep; by default,
-        none.
-        """
-        # A second checkpoint would replace `flushing`, and reads would miss the rows that the first has not written
-        # yet.
-        invariant(self._checkpoint is None, "one checkpoint at a time")
-        # The log up to the last checkpoint may be gone. An older snapshot would leave a gap that no replay can fill.
-        invariant(applied >= self.meta.applied, "a checkpoint doesn't go back")
-        # Later writes go to a new table of changed rows, so the node keeps serving while the worker writes the old one.
-        # If they shared one, the effect of entry 101 could slip into the snapshot of entry 100.
-        self.flushing = self.changed
-        self._set_changed(Memtable())
-        if self.flushing.rows:
-            self._file_has_rows = True
-        format = ENDS_FORMAT if was_ttl_used(self.system_records) else self.meta.format
-        self._checkpoint = Checkpoint(
-            self._file,
-            Meta(applied, term, configuration, self.digest, self.key_count, format=format),
-            self.flushing.rows,
-            self.system_records.take_changes(),
-            extract or Extract([], applied, 0),
-            times=self.times_to_save(),
-            headers=self._headers,
-            pause_or_cancel=self.pause_or_cancel,
-            lend_space=self.lend_space,
-        )
-        return self._checkpoint
-
-    def finish_checkpoint(self, checkpoint: Checkpoint) -> None:
-        """Call this when `checkpoint.write()` has returned. Its rows move from `flushing` to the cache."""
-        memtable = self._end_checkpoint(checkpoint)
-        if checkpoint.new is not None:
-            self._file.replace_with(checkpoint.new, self._is_changed)
-        self._file.meta = checkpoint.meta
-        self._gaps.prune(self._has_many_changes)
-        self._expiry_index = ExpiryIndex(self._file.ends_after)
-        # If x=1 was prefetched or cached before x=2 was put, only `flushing` has hidden the old row from reads. So drop
-        # the prefetched rows (`fit_memory` does that), and let the written rows override those in the cache.
-        self.fit_memory()
-        self._cache.absorb(memtable)
-
-    def abandon_checkpoint(self, checkpoint: Checkpoint) -> None:
-        """Call this when `checkpoint.write()` has raised. Its rows stay in memory for the next checkpoint.
-
-        If the failure came after the commit, the checkpoint counts as finished.
-        """
-        remove_database(self.disk, Path(f"{self.path}.new"))
-        checkpoint.new = None
-        committed = self.meta
-        with suppress(CorruptStore):  # the next read of the file reports the damage
-            committed = self._file.read_meta()
-        if committed == checkpoint.meta:
-            # The file has the rows. If they also stayed among the changes, `count` would count each new key twice.
-            checkpoint.meta = committed  # the file's copy also says how much history was kept
-            self.finish_checkpoint(checkpoint)
-        else:
-            # A checkpoint writes only changed rows. If these rows did not count as changed again, the next checkpoint
-            # would leave them out, and they would be lost when the log is dropped.
-            self._set_changed(self._end_checkpoint(checkpoint).under(self.changed))
-            self.system_records.give_back(checkpoint.records)
-
-    def write_last_checkpoint(self, applied: int, term: int, configuration: Configuration) -> None:
-        """Write a checkpoint without history on this thread, after the worker threads have ended."""
-        if self._checkpoint is not None:
-            self.abandon_checkpoint(self._checkpoint)
-        self.ending = False
-        checkpoint = self.begin_checkpoint(applied, term, configuration)
-        checkpoint.write()
-        self.finish_checkpoint(checkpoint)
-
-    def _end_checkpoint(self, checkpoint: Checkpoint) -> Memtable:
-        """Forget the running checkpoint, and return its rows."""
-        memtable = self.flushing
-        self.flushing = None
-        invariant(checkpoint is self._checkpoint and memtable is not None, "only the checkpoint under way ends")
-        assert memtable is not None
-        self._checkpoint = None
-        return memtable
-
     # --- the whole file -----------------------------------------------------------------------------------------
 
     def install(self, received: str | Path) -> None:
@@ -500,12 +453,11 @@ class Store:
         self.key_count = self.meta.count
         self._file_has_rows = self.meta.count > 0
         self.flushing = None
-        self._set_changed(Memtable())
+        self.changed = Memtable()
         self._expiry_index = ExpiryIndex(self._file.ends_after)
         self._gaps = Gaps()
         self._cache = RowCache(self.memory_bytes)
         self._headers = HeaderCache(self.memory_bytes // HEADERS_PART)
-        self._prefetched = {}
 
     def verify(self) -> Meta:
         """Read the whole file and compare every checksum; for a worker thread.
@@ -535,3 +487,14 @@ class Store:
         # The replay and a worker both give up the global lock for each row that they read from SQLite. Side by side,
         # they take twice as long as one after the other.
         pause(REPLAY_PAUSE_FACTOR if self.is_replaying() else 1)
+
+    @property
+    def recent(self) -> Rows:
+        """The name under which earlier releases offered `changed.rows`."""
+        return self.changed.rows
+
+
+# Earlier releases defined these here.
+SECTION_KEYS_MIN: Final = range_scan.SECTION_KEYS_MIN
+SECTION_KEYS_MAX: Final = range_scan.SECTION_KEYS_MAX
+SECTION_KEYS_PER_ROW: Final = range_scan.SECTION_KEYS_PER_ROW

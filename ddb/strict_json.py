@@ -246,13 +246,13 @@ def _refuse_type(value: Any) -> Any:
 _ENCODER: Final = json.JSONEncoder(
     ensure_ascii=False, check_circular=False, allow_nan=False, separators=(",", ":"), default=_refuse_type
 )
-_quote: Callable[[str], str] = _faster(
+quote_string: Callable[[str], str] = _faster(
     _ENCODER.encode, lambda module: module.encoder.c_encode_basestring, lambda quote: quote(_SAMPLE_TEXT)
 )
 # The C encoder is created once and reused. JSONEncoder.encode creates a new one for each call.
 _encode_chunks: Callable[[Any, int], Any] = _faster(
     lambda value, zero: (_ENCODER.encode(value),),
-    lambda module: module.encoder.c_make_encoder(None, _refuse_type, _quote, None, ":", ",", False, False, False),
+    lambda module: module.encoder.c_make_encoder(None, _refuse_type, quote_string, None, ":", ",", False, False, False),
     lambda chunks: "".join(chunks(_SAMPLE, 0)),
     lambda chunks: "".join(chunks(math.nan, 0)),
     lambda chunks: "".join(chunks({(): 0}, 0)),
@@ -285,7 +285,7 @@ def encode_string(text: str) -> bytes:
                     return b"".join((b'"', data, b'"'))
             elif data.translate(_ESCAPED_AS_SPACES) == data:
                 return b'"%b"' % data
-        return _quote(text).encode()
+        return quote_string(text).encode()
     except UnicodeEncodeError:
         raise BadRequest(_UNPAIRED) from None
 

@@ -24,11 +24,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-import ddb.store
 from ddb.errors import CorruptStore, InvariantError, ReadOnly, StartupError
 from ddb.state.kv import StateMachine
 from ddb.state.table import Row
-from ddb.storage import checkpoint_writer, memtable, sqlite_snapshot
+from ddb.storage import checkpoint_writer, memtable, range_scan, sqlite_snapshot
 from ddb.storage import disk as disks
 from ddb.storage import sqlite_rows as stored_rows
 from ddb.storage.checkpoint_writer import Checkpoint
@@ -69,7 +68,7 @@ def small_step_patches() -> list[tuple[Any, str, Any]]:
         (checkpoint_writer, "COPIED_AT_ONCE", 3),
         (checkpoint_writer, "RUN_KEYS", 4),
         (checkpoint_writer, "SAMPLED_EVERY", 2),
-        (ddb.store, "SECTION_KEYS_MIN", 1),
+        (range_scan, "SECTION_KEYS_MIN", 1),
         (memtable, "SLICE_KEYS", 3),
         (disks, "PAUSE_S", 0),
         (sqlite_snapshot, "SYNCHRONOUS", "OFF"),  # only power failures would show the difference
@@ -212,7 +211,7 @@ def test_a_file_is_little_larger_than_its_data_and_shrinks_when_they_are_deleted
 
 
 def test_a_scan_reads_no_row_from_the_file_that_was_deleted_or_replaced_since(path: Path) -> None:
-    with Store.open(path) as target:
+    with Store.open(path, cache_bytes_max=0) as target:
         keys = ["a\x00b", "a\x00c", *(f"k{number:03}" for number in range(500)), "ключ"]
         for key in keys:
             put(target, key, b"1", 1)
@@ -855,7 +854,7 @@ def test_prefetching_large_values_stops_at_its_budget_and_hides_none(path: Path)
         checkpoint(target, 5)
     with Store.open(path, cache_bytes_max=400_000) as target:
         target.prefetch([*rows, "none"])
-        assert len(target._prefetched) == 4
+        assert len(target._cache.prefetched) == 4
         assert {key: target.row(key) for key in rows} == rows and target.row("none") is None
         fill(target, 10, rev=6)
         checkpoint(target, 10)

@@ -1,12 +1,18 @@
 """A scan costs what it returns, however many keys were rewritten or deleted, and its shortcuts hide no key."""
 
+import json
 import random
+import tracemalloc
 from itertools import islice
 
 import pytest
 
+from ddb.errors import CorruptStore
+from ddb.state import queries
+from ddb.state.table import checksum
 from ddb.storage import sqlite_snapshot
 from ddb.storage.memtable import Memtable
+from ddb.storage.snapshot_file import SnapshotFile
 from ddb.store import Store
 from tests.support.proving import few
 from tests.support.stores import checkpoint, fill, put, remove, row_of
@@ -40,7 +46,14 @@ def work(monkeypatch):
         passed.extend(["query"] * 10)
         return select(*args, **options)
 
+    def counted_keys(*args, keys=SnapshotFile.keys):
+        passed.extend(["query"] * 10)
+        for found in keys(*args):
+            passed.extend(found)
+            yield found
+
     is_changed = Store._is_changed
+    monkeypatch.setattr(SnapshotFile, "keys", counted_keys)
     monkeypatch.setattr(Store, "_is_changed", lambda self, key: passed.append(key) or is_changed(self, key))
     monkeypatch.setattr(Memtable, "_bounds", counted_bounds)
     monkeypatch.setattr(sqlite_snapshot, "select_rows", counted_select)
@@ -49,8 +62,8 @@ def work(monkeypatch):
 
 @pytest.fixture
 def store(tmp_path, work, monkeypatch):
-    monkeypatch.setattr("ddb.store.SECTION_KEYS_MIN", 16)  # to scale with KEYS
-    monkeypatch.setattr("ddb.store.SECTION_KEYS_PER_ROW", 4)
+    monkeypatch.setattr("ddb.storage.range_scan.SECTION_KEYS_MIN", 16)  # to scale with KEYS
+    monkeypatch.setattr("ddb.storage.range_scan.SECTION_KEYS_PER_ROW", 4)
     monkeypatch.setattr(sqlite_snapshot, "SYNCHRONOUS", "OFF")
     with Store.open(tmp_path / "state.db") as opened:
         yield opened
@@ -71,6 +84,24 @@ def arrange(store, layers, change=lambda key: None):
 
 def page(store, count, reverse=False):
     return [key for key, _ in islice(store.rows("key", "kez", reverse), count)]
+
+
+def listing(store, **options):
+    everything = {"start": "", "end": None, "reverse": False, "limit": 10_000, "keys_only": False}
+    return queries.answer(store, ["scan", everything | options], 7, lambda: 0)
+
+
+def as_item(key, row, keys_only):
+    value, rev, created, version, _, ends_ms = row
+    item = {"key": key} if keys_only else {"key": key, "value": json.loads(value)}
+    return item | {"rev": rev, "created": created, "version": version} | ({"ttl": ends_ms / 1000} if ends_ms else {})
+
+
+def restart(store, cache_bytes):
+    """Write a checkpoint, and start again with an empty cache of this size."""
+    checkpoint(store, 0)
+    store.memory_bytes = cache_bytes
+    store._load()
 
 
 @both_ways
@@ -170,14 +201,18 @@ def test_a_scan_after_a_few_hundred_new_keys_does_not_compare_all_others():
         compared.clear()
         for number in numbers:
             changes.put(Key(number), row_of("k", b"1", 1), None)
-        assert next(changes.ordered("", None, False, {}))[0] == "0"
+        assert changes.keys("", None)[0] == "0"
     assert len(compared) < 300 * 20
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("cache_bytes", [0, 8000, 1 << 20])
 @pytest.mark.parametrize("seed", few(range(12)))
-def test_scans_and_counts_agree_with_a_dict(store, seed, monkeypatch):
-    monkeypatch.setattr("ddb.store.SECTION_KEYS_MIN", 1 + seed % 3)
+def test_scans_and_counts_agree_with_a_dict(store, seed, cache_bytes, monkeypatch):
+    restart(store, cache_bytes)
+    monkeypatch.setattr("ddb.storage.snapshot_file.LISTED_KEYS_MAX", 2 + seed)
+    monkeypatch.setattr("ddb.storage.range_scan.SECTION_KEYS_MIN", 1 + seed % 3)
+    monkeypatch.setattr("ddb.store.was_ttl_used", lambda records: True)
     monkeypatch.setattr("ddb.storage.memtable.REMOVALS_MIN", 30)
     monkeypatch.setattr("ddb.storage.memtable.INSERTED_MAX", 8)
     monkeypatch.setattr("ddb.storage.memtable.MOVES_PER_COMPARISON", 1)
@@ -199,6 +234,14 @@ def test_scans_and_counts_agree_with_a_dict(store, seed, monkeypatch):
         reverse, limit = chance.random() < 0.5, chance.choice([1, 3, None])
         inside = [item for item in rows.items() if start <= item[0] and (end is None or item[0] < end)]
         assert list(islice(store.rows(start, end, reverse), limit)) == sorted(inside, reverse=reverse)[:limit]
+        limit, keys_only = chance.choice([1, 2, 7, 100]), chance.random() < 0.3
+        items = [as_item(*item, keys_only) for item in sorted(inside, reverse=reverse)]
+        reply = {"ok": True, "items": items[:limit], "more": len(items) > limit, "rev": 7}
+        text = json.dumps(reply, ensure_ascii=False, separators=(",", ":"))
+        assert listing(store, start=start, end=end, reverse=reverse, limit=limit, keys_only=keys_only) == text.encode()
+        store.prefetch(chance.sample(keys, 2))
+        key = chance.choice(keys)
+        assert store.row(key) == rows.get(key)
         assert store.count(start, end) == len(inside)
         assert min(store.count(start, end, 2), 3) == min(len(inside), 3)
         assert store._gaps.bounds == sorted(set(store._gaps.bounds))
@@ -210,7 +253,9 @@ def test_scans_and_counts_agree_with_a_dict(store, seed, monkeypatch):
             some = keys[chance.randrange(len(keys)) :][: chance.choice([1, 1, 8, 25])]
             deletes = chance.random() < 0.55
             for key in some:
-                change(key, None if deletes else row_of(key, b"%d" % rev, rev))
+                value = json.dumps([key, "%b", 10**30 + rev], ensure_ascii=False, separators=(",", ":")).encode()
+                fields, ends_ms = (value, rev, 1, rev + 2), chance.choice([0, 0, 1000 * rev + 250])
+                change(key, None if deletes else (*fields, checksum(key, *fields, ends_ms), ends_ms))
             check()
             for key in reversed(some) if step == "undo" else ():
                 change(key, before.get(key))
@@ -229,3 +274,107 @@ def test_scans_and_counts_agree_with_a_dict(store, seed, monkeypatch):
         check()
         jumps += bool(store._gaps.bounds)
     assert jumps > 20
+
+
+# ------------------------------------------------------------ the row cache
+
+
+@pytest.fixture
+def read(monkeypatch):
+    """The keys whose rows were read from the file."""
+    keys, is_intact = [], sqlite_snapshot.is_intact
+    monkeypatch.setattr(sqlite_snapshot, "is_intact", lambda key, row: keys.append(key) or is_intact(key, row))
+    return keys
+
+
+@both_ways
+def test_a_listing_reads_only_its_page_from_the_file_and_only_once(store, work, read, reverse):
+    keys = sorted(fill(store, 500), reverse=reverse)
+    restart(store, 1 << 20)
+    work.clear()
+    assert listing(store, limit=20, reverse=reverse) == listing(store, limit=20, reverse=reverse)
+    assert read == keys[:21] and len(work) < 100
+
+
+@pytest.mark.parametrize("earlier_gets", [0, 100, 1000])
+def test_exports_do_not_evict_the_hot_keys(store, read, earlier_gets):
+    rows = fill(store, 1500)
+    restart(store, 200_000)
+    hot = list(rows)[::10]
+    for key in [*list(rows)[:earlier_gets], *hot]:
+        store.row(key)
+    for _ in range(3):
+        assert dict(store.rows()) == rows
+    read.clear()
+    assert all(store.row(key) == rows[key] for key in hot)
+    assert read == [] and store._cache.bytes <= 200_000
+
+
+def test_a_full_cache_makes_room_for_a_listing_after_an_export(store, read):
+    rows = fill(store, 1500)
+    restart(store, 200_000)
+    listing(store)
+    for key in rows:
+        store.row(key)
+    listing(store, limit=20)
+    read.clear()
+    listing(store, limit=20)
+    assert read == [] and store._cache.bytes <= 200_000
+
+
+@pytest.mark.slow
+@both_ways
+@pytest.mark.parametrize(("keys_only", "count"), [(False, 3), (True, 40)])
+def test_a_listing_holds_few_large_values_at_a_time(store, reverse, keys_only, count):
+    for number in range(40):
+        put(store, str(number), b'"%b"' % (b"x" * (1 << 20)), 1)
+    restart(store, 16 << 20)
+    tracemalloc.start()
+    try:
+        reply = listing(store, reverse=reverse, keys_only=keys_only)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert len(json.loads(reply)["items"]) == count and peak < 12 << 20
+
+
+def damage(store, old, new):
+    with store.file_closed():
+        data = store.path.read_bytes()
+        assert data.count(old) == 1
+        store.path.write_bytes(data.replace(old, new))
+
+
+@both_ways
+@pytest.mark.parametrize("is_cached", [False, True])
+@pytest.mark.parametrize("key", [b"key00002", b"key00008", b"key00010", b"key00017", b"key0000x", b"key0000\xff"])
+def test_no_page_hides_a_damaged_key(store, reverse, is_cached, key):
+    fill(store, 20)
+    pages = {limit: listing(store, limit=limit, reverse=reverse) for limit in range(1, 21)}
+    if is_cached:
+        checkpoint(store, 1)
+    else:
+        restart(store, 0)
+    assert store.row("key0000x") is None
+    damage(store, b"key00009", key)
+    with pytest.raises(CorruptStore):
+        for limit, right in pages.items():
+            assert listing(store, limit=limit, reverse=reverse) == right
+
+
+def test_a_damaged_value_is_neither_listed_nor_cached(store):
+    fill(store, 20)
+    restart(store, 1 << 20)
+    damage(store, b'"1 9"', b'"1 8"')
+    for _ in range(2):
+        with pytest.raises(CorruptStore, match="key00009"):
+            listing(store)
+
+
+def test_a_page_leaves_no_statement_open_that_would_hide_the_next_checkpoint(store):
+    fill(store, 100)
+    restart(store, 0)
+    listing(store, limit=5)
+    row = put(store, "key00050", b"2", 2)
+    checkpoint(store, 2)
+    assert store.row("key00050") == row

@@ -84,5 +84,5 @@ def test_other_internals_change_nothing(monkeypatch: pytest.MonkeyPatch, kind: s
 
 def test_this_python_takes_the_fast_paths() -> None:
     assert type(strict_json._encode_chunks) is MAKE
-    assert strict_json._quote is json.encoder.c_encode_basestring
+    assert strict_json.quote_string is json.encoder.c_encode_basestring
     assert strict_json._scan is strict_json._DECODER.scan_once

@@ -123,7 +123,7 @@ class Census:
         """Count the next few keys. Raises CorruptStore."""
         end, following = (folder_end(JOBS), QUEUES) if self._unread < QUEUES else (_END, _END)
         size = 0
-        for seen, (key, row) in enumerate(self._table.rows(self._unread, end), 1):
+        for seen, (key, row) in enumerate(self._table.rows(self._unread, end, expected=READ_ROWS), 1):
             self._count(key, row, 1)
             self._unread = key + "\0"
             size += len(row[VALUE])

@@ -432,8 +432,10 @@ class PastRows:
     def row(self, key: str) -> Row | None:
         return self._before[key] if key in self._before else self._table.row(key)
 
-    def rows(self, start: str = "", end: str | None = None, reverse: bool = False) -> Iterator[tuple[str, Row]]:
-        same = ((key, row) for key, row in self._table.rows(start, end, reverse) if key not in self._before)
+    def rows(
+        self, start: str = "", end: str | None = None, reverse: bool = False, expected: int = 1
+    ) -> Iterator[tuple[str, Row]]:
+        same = ((key, row) for key, row in self._table.rows(start, end, reverse, expected) if key not in self._before)
         before = [(key, row) for key, row in self._before.items() if row is not None]
         return merge(same, sorted(before, reverse=reverse), key=itemgetter(0), reverse=reverse)
 

@@ -9,10 +9,12 @@ from ddb.protocol.grammar import KEY, OP, RANGE, Command
 from ddb.state.commands import SCAN_LIMIT_MAX
 from ddb.state.expiry import ReadClock, ttl_field
 from ddb.state.table import ReadableTable, Row
-from ddb.wire import encode_string
+from ddb.strict_json import encode_string, quote_string
 
 # A scan stops with `more: true` before its items exceed this many bytes. It returns its first item at any size.
 SCAN_BYTES_MAX: Final = 4 << 20
+ITEM: Final = b'{"key":%b,"value":%b,"rev":%d,"created":%d,"version":%d%b}'
+ITEM_WITHOUT_VALUE: Final = ITEM.replace(b'"value":%b,', b"%.0b")  # takes the value, but prints 0 bytes of it
 
 
 def answer(table: ReadableTable, command: Command, rev: int, clock_ms: ReadClock) -> bytes:
@@ -55,24 +57,22 @@ def scan_reply(
 ) -> tuple[bytes, int]:
     """Answer a scan with at most `most` rows. Returns the reply and the number of rows in it."""
     limit = min(range["limit"], most)
-    keys_only = range["keys_only"]
+    template = ITEM_WITHOUT_VALUE if range["keys_only"] else ITEM
     items: list[bytes] = []
     size = 0
     more = b"false"
-    for key, row in table.rows(range["start"], range["end"], range["reverse"]):
-        data, row_rev, created, version, _, ends_ms = row
-        value = b"" if keys_only else b'"value":%b,' % data
-        item = b'{"key":%b,%b"rev":%d,"created":%d,"version":%d%b}' % (
-            encode_string(key),
-            value,
-            row_rev,
-            created,
-            version,
-            ttl_field(ends_ms, clock_ms) if ends_ms else b"",
-        )
+    for key, row in table.rows(range["start"], range["end"], range["reverse"], limit + 1):
+        value, row_rev, created, version, _, ends_ms = row
+        ttl = ttl_field(ends_ms, clock_ms) if ends_ms else b""
+        item = template % (quote_string(key).encode(), value, row_rev, created, version, ttl)
         size += len(item)
-        if len(items) == limit or (items and size > SCAN_BYTES_MAX):
+        if len(items) == limit or (size > SCAN_BYTES_MAX and items):
             more = b"true"
             break
         items.append(item)
-    return b'{"ok":true,"items":[%b],"more":%b,"rev":%d}' % (b",".join(items), more, rev), len(items)
+    count = len(items)
+    # One `join` builds the whole reply, because each further copy of a few megabytes costs a millisecond.
+    items = items or [b""]
+    items[0] = b'{"ok":true,"items":[' + items[0]
+    items[-1] += b'],"more":%b,"rev":%d}' % (more, rev)
+    return b",".join(items), count

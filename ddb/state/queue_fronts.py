@@ -61,7 +61,7 @@ class Fronts:
     def _read_more(self, front: _Front, end: str) -> bool:
         """Fill the empty heap of `front` from the table. Returns whether there was an item."""
         size = 0
-        for key, row in self._table.rows(front.unread, end) if front.unread < end else ():
+        for key, row in self._table.rows(front.unread, end, expected=READ_ROWS) if front.unread < end else ():
             if item := parse(key):
                 front.places.append(item.place)
                 front.unread = key + "\0"

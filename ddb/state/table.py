@@ -56,8 +56,11 @@ class ReadableTable(Protocol):
     def row(self, key: str) -> Row | None:
         """The row of `key`, or None if the key does not exist."""
 
-    def rows(self, start: str = "", end: str | None = None, reverse: bool = False) -> Iterator[tuple[str, Row]]:
-        """The keys in the range with their rows. The iterator is valid until the next change."""
+    def rows(
+        self, start: str = "", end: str | None = None, reverse: bool = False, expected: int = 1
+    ) -> Iterator[tuple[str, Row]]:
+        """The keys in the range with their rows. The iterator is valid until the next change. `expected` is how many
+        rows the caller will probably take, and affects only the speed."""
 
     def count(self, start: str = "", end: str | None = None, most: int | None = None) -> int:
         """The number of keys in the range. Counting may stop early: if the range has more than `most` keys, the result

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import threading
 from bisect import bisect_left
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from heapq import heapify, heappush
 from itertools import chain, filterfalse, groupby, islice
 from typing import Any, Final
@@ -31,6 +31,7 @@ MOVED_MAX: Final = 10_000
 GENERATIONS_MAX: Final = 4
 # The row cache may always use 1/16 of its `bytes_max`, even if changed rows take the whole memory budget.
 KEPT_PART: Final = 16
+SCANNED_PART: Final = 8  # scans may add 1/8 of the cache's limit to each generation
 SLACK_PART: Final = 1024  # a cache that is over its limit shrinks to 1/1024 below it
 # A dropped dict with more rows than this is freed on a background thread. That thread frees this many rows, in about
 # 0.3 ms, and then pauses so that the event loop can run.
@@ -102,17 +103,11 @@ class Memtable:
         heapify(both.ends)
         return both
 
-    def ordered(self, start: str, end: str | None, reverse: bool, newer: Rows) -> Iterator[tuple[str, Row]]:
-        """The keys that exist from `start` up to `end` (None: to the last) and their rows, in order or backwards. Keys
-        in `newer` are left out."""
+    def keys(self, start: str, end: str | None) -> list[str]:
+        """The keys that exist from `start` up to `end` (None: to the last), in order."""
         first, last = self._bounds(start, end)
-        indexes = range(last - 1, first - 1, -1) if reverse else range(first, last)
-        keys: Iterator[str] = map(self._order.__getitem__, indexes)
-        for hidden in (self.removed, newer):
-            if hidden:  # `filterfalse` skips keys in C, which matters if very many were deleted
-                keys = filterfalse(hidden.__contains__, keys)
-        rows: dict[str, Any] = self.rows
-        return ((key, rows[key]) for key in keys)
+        keys = self._order[first:last]
+        return list(filterfalse(self.removed.__contains__, keys)) if self.removed else keys
 
     def cut(self, start: str, end: str | None, reverse: bool, count: int) -> str | None:
         """The key at which a scan of the range has passed `count` changed keys, or None if it has no more."""
@@ -151,7 +146,6 @@ class Memtable:
         if self._removals > REMOVALS_MIN + len(order) // REMOVALS_PART:
             self._removals = 0
             self._dropped |= self.created & self.removed.intersection(order)
-            # Build a new list, because a running scan may still read the old one.
             self._order = order = list(filterfalse(self._dropped.__contains__, order))
         return bisect_left(order, start), len(order) if end is None else bisect_left(order, end)
 
@@ -181,14 +175,16 @@ class RowCache:
     key in an older one.
     """
 
-    __slots__ = ("_generations", "_limit", "_share", "_sizes", "bytes_max")
+    __slots__ = ("_limit", "_scanned_bytes", "_share", "_sizes", "bytes_max", "generations", "prefetched")
 
     def __init__(self, bytes_max: int) -> None:
         self.bytes_max = bytes_max
         self._limit = bytes_max
         self._share = bytes_max // GENERATIONS_MAX
-        self._generations: list[Rows] = [{}]
+        self.generations: list[Rows] = [{}]
         self._sizes: list[int] = [0]
+        self._scanned_bytes = 0  # how much scans have added to the newest generation
+        self.prefetched: Rows = {}  # rows that are kept only briefly, outside the generations (`Store.prefetch`)
 
     @property
     def bytes(self) -> int:
@@ -198,14 +194,16 @@ class RowCache:
     def pick(self, keys: Collection[str]) -> Rows:
         """The cached rows among `keys`. Unlike `get`, this does not mark them as recently used."""
         found: Rows = {}
-        for generation in reversed(self._generations):
+        for generation in (*reversed(self.generations), self.prefetched):
             for key in filter(generation.__contains__, keys):
                 found[key] = generation[key]
         return found
 
     def get(self, key: str) -> Any:
         """The cached row of `key`, None if the key is known not to exist, or UNKNOWN if it is not in the cache."""
-        generations = self._generations
+        if key in self.prefetched:
+            return self.prefetched[key]
+        generations = self.generations
         row = generations[0].get(key, UNKNOWN)
         if row is UNKNOWN:
             for generation in generations[1:]:
@@ -217,9 +215,21 @@ class RowCache:
 
     def add(self, key: str, row: Row | None) -> None:
         """Cache `row` as the current row of `key`. None records that the key does not exist."""
-        self._generations[0][key] = row
+        self.generations[0][key] = row
         self._sizes[0] += row_bytes(key, row)
         self._grown()
+
+    def add_scanned(self, key: str, row: Row) -> bool:
+        """Cache a row that a scan has read, unless scans have used up their part of the newest generation. Returns
+        whether it was cached. Scans never begin a generation, so an export can evict only the oldest few rows."""
+        size = row_bytes(key, row)
+        if self._scanned_bytes + size > self._limit // SCANNED_PART:
+            return False
+        self._scanned_bytes += size
+        self.generations[0][key] = row
+        self._sizes[0] += size
+        self._shrink()
+        return True
 
     def absorb(self, memtable: Memtable) -> None:
         """Cache all rows of `memtable`, which a checkpoint has just written. They override older rows of the same
@@ -227,7 +237,7 @@ class RowCache:
         if len(memtable.rows) > MOVED_MAX:
             self._begin(memtable.rows, memtable.bytes)
         else:
-            self._generations[0].update(memtable.rows)
+            self.generations[0].update(memtable.rows)
             self._sizes[0] += memtable.bytes
         self._grown()
 
@@ -243,15 +253,16 @@ class RowCache:
 
     def _begin(self, rows: Rows, size: int) -> None:
         """Make `rows` the newest of the cache's dicts. If there are then more than GENERATIONS_MAX, drop the oldest."""
-        self._generations.insert(0, rows)
+        self.generations.insert(0, rows)
         self._sizes.insert(0, size)
+        self._scanned_bytes = 0
         if len(self._sizes) > GENERATIONS_MAX:
             self._drop_oldest()
 
     def _shrink(self) -> None:
         """Evict old rows until the cache is a little below its limit, so that the next few additions evict nothing."""
         while (excess := sum(self._sizes) - self._limit) > 0:
-            oldest = self._generations[-1]
+            oldest = self.generations[-1]
             share = (excess + self._limit // SLACK_PART) / max(1, self._sizes[-1])
             count = math.ceil(share * len(oldest))
             if count >= len(oldest) or count > MOVED_MAX:
@@ -260,7 +271,7 @@ class RowCache:
                 self._sizes[-1] -= sum([row_bytes(*oldest.popitem()) for _ in range(count)])
 
     def _drop_oldest(self) -> None:
-        dropped = self._generations.pop()
+        dropped = self.generations.pop()
         self._sizes.pop()
         if not self._sizes:
             self._begin({}, 0)

@@ -14,6 +14,7 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
+from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
@@ -36,6 +37,7 @@ ENDS_AFTER: Final = "SELECT ends, key FROM kv WHERE (ends, key) > (?, ?) AND end
 # SQLite's page cache for reads. It holds the inner B-tree pages of about two million rows. With 2 MiB, a look-up takes
 # twice as long.
 READER_CACHE_KIB: Final = 8 << 10
+LISTED_KEYS_MAX: Final = 1024  # a scan fetches at most this many keys at a time
 
 
 def prepare(disk: Disk, path: Path) -> None:
@@ -166,6 +168,41 @@ class SnapshotFile:
             raise translated(error, self.path) from error
         return dict.fromkeys(keys) | rows
 
+    def keys(self, start: str, end: str | None, reverse: bool, expected: int) -> Iterator[list[str]]:
+        """Yield the keys in the range as lists: first the `expected` number, and then more at a time. The keys of a
+        running checkpoint may be missing.
+
+        No checksum is compared. But a damaged key is either out of order, which raises CorruptStore here, or it has no
+        cached row, so that the scan reads its row and compares the checksum then.
+        """
+        if not self.meta.count:
+            return
+        where, bounds = _in_range(start, end)
+        order = "DESC" if reverse else "ASC"
+        keys: list[str] = []
+        count = 0
+        try:
+            cursor = self._connection.execute(f"SELECT key FROM kv WHERE {where} ORDER BY key {order}", bounds)
+            while True:
+                count = min(expected if expected > 0 else 4 * count + 1, LISTED_KEYS_MAX)
+                expected -= count
+                # One extra key is held back, so that each key is compared with both of its neighbours.
+                keys += [key for (key,) in islice(cursor, count + 1 - len(keys))]
+                if not keys:
+                    return
+                self._check_order(keys, reverse)
+                yield keys[:count]
+                del keys[:count]
+        except sqlite_snapshot.FAILURES as error:
+            raise translated(error, self.path) from error
+
+    def _check_order(self, keys: list[str], reverse: bool) -> None:
+        previous = None
+        for key in reversed(keys) if reverse else keys:
+            if type(key) is not str or (previous is not None and previous >= key):
+                raise sqlite_snapshot.damaged_row(self.path, key)
+            previous = key
+
     def rows(self, start: str, end: str | None, reverse: bool, *, skip_changed: bool) -> Iterator[tuple[str, Row]]:
         """The rows in the range, read lazily. With `skip_changed`, keys with a newer row in memory are left out."""
         return sqlite_snapshot.select_rows(
@@ -200,7 +237,7 @@ class SnapshotFile:
     def _checked(self, key: str, fields: tuple[Any, ...]) -> Row:
         """`fields` as a row. Raises CorruptStore if their checksum, which also covers `key`, is wrong."""
         if not sqlite_snapshot.is_intact(key, fields):
-            raise corrupt(self.path, f"the row for key {key!r} failed its integrity check")
+            raise sqlite_snapshot.damaged_row(self.path, key)
         return fields
 
     def begin_count(self, start: str, end: str | None, *, for_worker: bool) -> tuple[int, Callable[[int], int]]:
@@ -219,8 +256,7 @@ class SnapshotFile:
             # The first read pins the version of the database that this transaction sees.
             applied = sqlite_snapshot.read_meta(connection, self.path).applied
             transaction = opened.pop_all()
-        where = "key >= ?" if end is None else "key >= ? AND key < ?"
-        bounds = [start] if end is None else [start, end]
+        where, bounds = _in_range(start, end)
         sql = f"SELECT count(*) FROM (SELECT 1 FROM kv WHERE {where} LIMIT ?)"
 
         def count(limit: int) -> int:
@@ -281,3 +317,8 @@ class SnapshotFile:
                 return sqlite_history.read(connection, self.meta.format, kept.origin, low, high, start, end, reverse)
             finally:
                 connection.execute("ROLLBACK")
+
+
+def _in_range(start: str, end: str | None) -> tuple[str, list[str]]:
+    """The SQL condition for the keys in a range, and its parameters."""
+    return ("key >= ?", [start]) if end is None else ("key >= ? AND key < ?", [start, end])

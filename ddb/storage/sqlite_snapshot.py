@@ -339,6 +339,11 @@ def is_intact(key: Any, row: tuple[Any, ...]) -> bool:
         return False  # damage has changed the type of a field
 
 
+def damaged_row(path: Path, key: Any) -> CorruptStore:
+    """The error for a row that has the wrong checksum, or is in the wrong place."""
+    return corrupt(path, f"the row for key {key!r} failed its integrity check")
+
+
 def select_rows(
     connection: sqlite3.Connection,
     path: Path,
@@ -367,7 +372,7 @@ def select_rows(
             key = fields[0]
             row: Row = fields[1:]
             if not is_intact(key, row) or (last is not None and (last >= key) is not reverse):
-                raise corrupt(path, f"the row for key {key!r} failed its integrity check")
+                raise damaged_row(path, key)
             last = key
             yield key, row
 

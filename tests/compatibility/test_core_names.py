@@ -1,4 +1,4 @@
-"""wire.py and registry.py still offer every public name that they defined in 5.5.0, wherever its code is now."""
+"""wire.py, registry.py and store.py still offer every public name that they defined in 5.5.0."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from ddb import registry, wire
+from ddb import registry, store, wire
 from tests.support import releases
 
 # Some attributes exist only on instances, so each class is called with these arguments.
@@ -38,8 +38,9 @@ def defined_in(scope: ast.Module | ast.ClassDef) -> Iterator[str]:
     [
         (wire, {"DEPTH_MAX", "decode", "FrameBuffer.__len__", "LineBuffer.error"}),
         (registry, {"Request", "RegisteredNode.cluster", "Registry.tick", "Registry.security"}),
+        (store, {"SECTION_KEYS_MIN", "Store.recent"}),
     ],
-    ids=["wire", "registry"],
+    ids=["wire", "registry", "store"],
 )
 def test_every_released_name_is_still_there(module: ModuleType, examples: set[str], tmp_path: Path) -> None:
     file = module.__name__.replace(".", "/") + ".py"
@@ -48,6 +49,8 @@ def test_every_released_name_is_still_there(module: ModuleType, examples: set[st
     public = {name for name in names if name.endswith("__") or "._" not in f".{name}"}
     assert examples <= public
     instances = {name: getattr(module, name)(*ARGUMENTS[name]) for name in public & ARGUMENTS.keys()}
+    with store.Store.open(tmp_path / "state.db") as opened:
+        instances["Store"] = opened
     today = SimpleNamespace(**vars(module) | instances)
     for name in sorted(public):
         attrgetter(name)(today)

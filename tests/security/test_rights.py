@@ -63,7 +63,7 @@ class Touched(MemoryTable):
         self.read.add(key)
         return super().row(key)
 
-    def rows(self, start: str = "", end: str | None = None, reverse: bool = False) -> Any:
+    def rows(self, start: str = "", end: str | None = None, reverse: bool = False, expected: int = 1) -> Any:
         for key, row in super().rows(start, end, reverse):
             self.read.add(key)
             yield key, row

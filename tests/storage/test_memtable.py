@@ -77,8 +77,8 @@ def with_new(keys, **ends):
     return changes
 
 
-def scan(changes, start="", end=None, reverse=False):
-    return [key for key, _ in changes.ordered(start, end, reverse, {})]
+def scan(changes, start="", end=None):
+    return changes.keys(start, end)
 
 
 def test_the_size_follows_the_latest_value_of_a_key():
@@ -110,7 +110,7 @@ def test_the_changes_of_a_failed_checkpoint_merge_with_later_ones():
 
 def test_a_range_is_scanned_counted_and_cut_in_both_directions():
     changes = with_new("hgfedcba")
-    assert scan(changes, "b", "g", reverse=True) == list("fedcb")
+    assert scan(changes, "b", "g") == list("bcdef")
     assert changes.sorted_between("b", "g") == 5
     assert [changes.cut("b", "g", reverse, 2) for reverse in (False, True)] == ["d", "e"]
     assert changes.cut("b", "g", False, 5) is None

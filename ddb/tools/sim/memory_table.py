@@ -37,7 +37,9 @@ class MemoryTable:
         del self._rows[key]
         del self._order[bisect_left(self._order, key)]
 
-    def rows(self, start: str = "", end: str | None = None, reverse: bool = False) -> Iterator[tuple[str, Row]]:
+    def rows(
+        self, start: str = "", end: str | None = None, reverse: bool = False, expected: int = 1
+    ) -> Iterator[tuple[str, Row]]:
         keys = self._order[self._slice(start, end)]
         if reverse:
             keys.reverse()
