@@ -31,6 +31,7 @@ from bench import (
     idle,
     interpreter,
     join,
+    listings,
     lists,
     load,
     locks,
@@ -40,6 +41,8 @@ from bench import (
     overload,
     queues,
     throughput,
+    transactions,
+    watches,
 )
 from bench.cluster import numbers, progress
 from bench.comparison import Comparison
@@ -47,10 +50,13 @@ from bench.servers import run_command
 
 PARTS: dict[str, Callable[[Comparison], Iterator[str]]] = {
     "small": throughput.small,
+    "transactions": transactions.part,
     "idle": idle.part,
     "locks": locks.part,
     "client": client.part,
     "command": command.part,
+    "watches": watches.part,
+    "listings": listings.part,
     "lone": lone.part,
     "many": throughput.many,
     "checkpoint": checkpoint.part,
@@ -66,7 +72,7 @@ PARTS: dict[str, Callable[[Comparison], Iterator[str]]] = {
     "lists": lists.part,
     "costs": costs.part,
 }
-"""In this order, the first five share their clusters, and so do those from `many` to `quiet`."""
+"""In this order, the parts up to `watches` share their clusters, and so do those from `many` to `quiet`."""
 DRAWN = ("small", "many", "large")
 
 Options = argparse.Namespace
@@ -139,6 +145,8 @@ def has_work(name: str, comparison: Comparison) -> bool:
         "locks": comparison.makers(locks.names()),
         "command": comparison.makers(command.names()),
         "overload": any(overload.makers(comparison, name) for name in options.loads),
+        "watches": comparison.makers(watches.NAMES),
+        "listings": comparison.makers(listings.NAMES),
         "failover": options.failovers,
         **dict.fromkeys(("client", "lone", "checkpoint", "join", "quiet", "batches", "memory"), ours),
         **dict.fromkeys(("features", "queues", "lists", "costs"), "ddb" in options.databases),
@@ -176,8 +184,8 @@ def main() -> None:
         failed = [name for name in options.only if not print_part(name, comparison)]
     finally:
         comparison.stop()
-    if options.chart and comparison.ratios:
-        options.chart.write_text(chart.draw(comparison.ratios), encoding="utf-8")
+        if options.chart and comparison.ratios:  # also after Ctrl-C
+            options.chart.write_text(chart.draw(comparison.ratios), encoding="utf-8")
     if failed:
         raise RuntimeError(f"these parts failed: {', '.join(failed)}")
 

@@ -61,7 +61,7 @@ class Workload:
     pipeline: int = 1
     value_bytes: int = 256
     keys: int = 10_000
-    batch_keys: int = 100
+    batch_keys: int = 100  # of a batch or a listing
     seconds: float = 5.0
     warm_up_s: float = 1.0
     processes: int = 1
@@ -176,16 +176,29 @@ class Clients:
     """Connections that one thread serves. They are closed at the end of the `with` block."""
 
     def __init__(self, workload: Workload, count: int) -> None:
-        _allow_descriptors(count + SPARE_DESCRIPTORS)
         self._clients: dict[int, Client] = {}
         # `selectors` makes an object for each event, which costs as much as a request.
         self._poller = select.epoll() if hasattr(select, "epoll") else select.poll()
+        self.connect(workload, count)
+
+    def connect(self, workload: Workload, count: int) -> list[Client]:
+        """Add `count` connections, and return them."""
+        _allow_descriptors(len(self._clients) + count + SPARE_DESCRIPTORS)
+        added = []
         for number in range(count):
             address = workload.servers[number % len(workload.servers)]
-            codec = databases.codec(workload.database, workload.value_bytes)
+            codec = databases.codec(workload.database, workload.value_bytes, workload.op)
             client = Client(address, codec, workload.credentials, workload.tls)
             self._clients[client.socket.fileno()] = client
             self._poller.register(client.socket.fileno(), select.POLLIN)
+            added.append(client)
+        return added
+
+    def receive(self, result: Result, timeout_s: float) -> None:
+        """Wait up to `timeout_s` for data, and add any replies to `result`."""
+        ready = self._poller.poll(timeout_s if hasattr(select, "epoll") else 1000 * timeout_s)
+        for descriptor, _ in ready:
+            self._clients[descriptor].receive(result)
 
     def run(self, pipeline: int, make: Callable[[Codec], bytes | None]) -> Result:
         """Keep `pipeline` requests of each client open until `make` returns None, and then await the last replies."""
@@ -278,7 +291,7 @@ def run(workload: Workload) -> Result:
 
 def run_until(workload: Workload, ended: threading.Event) -> Result:
     """Like `run`, in this process and without a warm-up, but it stops early when `ended` is set."""
-    make = _requests(workload, workload.seconds)
+    make = requests_of(workload, workload.seconds)
     with Clients(workload, workload.clients) as connected:
         return connected.run(workload.pipeline, lambda codec: None if ended.is_set() else make(codec))
 
@@ -287,15 +300,15 @@ def _measure(workload: Workload, clients: int, start_at: float) -> Result:
     """Measure with `clients` in this process, from `start_at` on."""
     with Clients(workload, clients) as connected:
         time.sleep(max(0.0, start_at - time.time()))
-        warm_up = connected.run(workload.pipeline, _requests(workload, workload.warm_up_s))
+        warm_up = connected.run(workload.pipeline, requests_of(workload, workload.warm_up_s))
         before_s = processes_cpu_s(workload.node_pids)
-        result = connected.run(workload.pipeline, _requests(workload, workload.seconds))
+        result = connected.run(workload.pipeline, requests_of(workload, workload.seconds))
         result.nodes_cpu_s = processes_cpu_s(workload.node_pids) - before_s
     result.warm_up_requests = len(warm_up.latencies_s)
     return result
 
 
-def _requests(workload: Workload, seconds: float) -> Callable[[Codec], bytes | None]:
+def requests_of(workload: Workload, seconds: float) -> Callable[[Codec], bytes | None]:
     """A function that makes the next request, for `seconds` from now."""
     draw = random.random
     keys = workload.keys
@@ -304,10 +317,13 @@ def _requests(workload: Workload, seconds: float) -> Callable[[Codec], bytes | N
     def make(codec: Codec) -> bytes | None:
         if time.perf_counter() >= end:
             return None
-        if workload.op == "batch":
-            return codec.batch(int(draw() * (keys - workload.batch_keys + 1)), workload.batch_keys)
-        request: bytes = getattr(codec, workload.op)(int(draw() * keys))
-        return request
+        request: Callable[..., bytes] = getattr(codec, workload.op)
+        if workload.op in {"batch", "listing"}:
+            return request(int(draw() * (keys - workload.batch_keys + 1)), workload.batch_keys)
+        number = int(draw() * keys)
+        if workload.op == "transaction":
+            return request(number, (number + keys // 2) % keys)  # etcd refuses to put the same key twice
+        return request(number)
 
     return make
 

@@ -14,7 +14,7 @@ import contextlib
 import threading
 import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, replace
 from itertools import product
@@ -40,6 +40,9 @@ class Work:
     title: str
     workload: Workload
     at_follower: bool = False
+
+
+Turn = Callable[[Cluster, Work], dict[str, Any]]
 
 
 def warm_up(clusters: Sequence[Cluster], workload: Workload, seconds: float) -> None:
@@ -102,6 +105,19 @@ def _take_turn(cluster: Cluster, workload: Workload, at_follower: bool = False) 
         return figures
 
 
+def checked_turn(cluster: Cluster, work: Work) -> dict[str, Any]:
+    """Measure `work`. Raises RuntimeError if any request fails."""
+    figures = measure(cluster, work.workload, work.at_follower)
+    require_success(cluster, figures["errors"])
+    return figures
+
+
+def require_success(cluster: Cluster, errors: Mapping[str, int]) -> None:
+    """Raise RuntimeError if there are any `errors`."""
+    if errors:
+        raise RuntimeError(f"requests to {cluster.title} failed: {dict(errors)}")
+
+
 class Rounds:
     """The figures of `measure` for each work and cluster, one for each round."""
 
@@ -118,11 +134,15 @@ class Rounds:
     def measure(self, clusters: Sequence[Cluster], works: Sequence[Work], count: int) -> None:
         """Add `count` rounds."""
         with without_lulls(clusters):
-            for number, work in product(range(count), works):
-                for cluster in in_turn(clusters, number):
-                    figures = _take_turn(cluster, work.workload, work.at_follower)
-                    self.add(work.title, cluster.title, figures)
-                    progress(f"round {number + 1}: {work.title}: {cluster.title} {figures['ops_per_s']:,.0f}/s")
+            self.take_turns(clusters, works, count, lambda one, work: _take_turn(one, work.workload, work.at_follower))
+
+    def take_turns(self, clusters: Sequence[Cluster], works: Sequence[Work], count: int, turn: Turn) -> None:
+        """Add `count` rounds, measured by `turn`. The caller must prevent lulls."""
+        for number, work in product(range(count), works):
+            for cluster in in_turn(clusters, number):
+                figures = turn(cluster, work)
+                self.add(work.title, cluster.title, figures)
+                progress(f"round {number + 1}: {work.title}: {cluster.title} {figures['ops_per_s']:,.0f}/s")
 
     def add(self, work: str, cluster: str, figures: dict[str, Any]) -> None:
         """Record one turn."""
@@ -161,6 +181,17 @@ class Rounds:
                 rows.append(["MiB of memory", *(f"{max(turn['memory_mib'] for turn in t):,}" for t in turns)])
         columns = ["a second (p50 / p99 in ms)", *clusters, "ratio", *(f"of plain {title}" for title in plain)]
         return table(columns, [row + [""] * (len(columns) - len(row)) for row in rows])
+
+    def rates(self, heading: str, clusters: Sequence[str], more: Mapping[str, str]) -> str:
+        """Like `table`, without latencies. `more` maps the headings of further columns to their figures."""
+        rows = []
+        for work, by_cluster in self._figures.items():
+            turns = [by_cluster[cluster] for cluster in clusters]
+            first, *others = rates = [_median(of_one, "ops_per_s") for of_one in turns]
+            ratios = ", ".join(f"{first / other:.2f}×" if other else "-" for other in others)
+            cells = [" / ".join(f"{_median(of_one, figure):,.0f}" for of_one in turns) for figure in more.values()]
+            rows.append([work, *(f"{rate:,.0f}" for rate in rates), ratios, *cells])
+        return table([heading, *clusters, "ratio", *more], rows)
 
     def tls_costs(self, plain_of: Mapping[str, str]) -> str:
         """The median processor time for a request, for each cluster with TLS and its plain twin. The generator's part

@@ -19,6 +19,9 @@ from bench.servers import Cluster
 NAMES = ("ddb", "etcd", "zookeeper")
 OPS = ("put", "get", "stale", "batch")
 """The methods of a `Codec` that make a request. `get` is linearizable, `stale` reads what one node has."""
+SPECIAL_CODECS = {"listing": "ListingCodec", "transaction": "TransactionCodec", "watch": "WatchCodec"}
+"""These operations need a closer look at their replies, so each has its own codec. ZooKeeper has only transactions."""
+MARK_BYTES = 32
 
 
 class Codec(Protocol):
@@ -53,9 +56,25 @@ class Codec(Protocol):
         """
 
 
-def codec(database: str, value_bytes: int) -> Codec:
-    """A codec for one new connection."""
-    return cast(Codec, importlib.import_module(f"bench.databases.{database}").Codec(value(value_bytes)))
+class EventCounter:
+    """Counts the events of a watch without decoding them, by searching for the start of their encoded value."""
+
+    def __init__(self, encoded_value: bytes) -> None:
+        self.count = 0
+        self._mark = encoded_value[:MARK_BYTES]
+        self._tail = b""  # a mark may be split between two reads
+
+    def feed(self, data: bytes) -> None:
+        """Count the events in the next bytes of the stream."""
+        data = self._tail + data
+        self.count += data.count(self._mark)
+        self._tail = data[1 - len(self._mark) :]
+
+
+def codec(database: str, value_bytes: int, op: str = "put") -> Codec:
+    """A codec for one new connection that sends `op`."""
+    kind = getattr(importlib.import_module(f"bench.databases.{database}"), SPECIAL_CODECS.get(op, "Codec"))
+    return cast(Codec, kind(value(value_bytes)))
 
 
 def cluster(database: str) -> type[Cluster]:

@@ -17,7 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import ddb
-from bench import interpreter, servers
+from bench import databases, interpreter, servers
 from bench.servers import READY_TIMEOUT_S, REPOSITORY, Server, free_ports
 from ddb import wire
 from ddb.net.server import SOCKET
@@ -28,6 +28,8 @@ from ddb.tools.admin import cluster_status
 BATCH_KEYS_MAX = 1000
 BATCH_BYTES_MAX = 1 << 20
 SHORT_TTL_S = 10
+FIELDS_BYTES_MAX = 256  # of a row without its value, together with the end of its reply
+ROW_BYTES_MIN = len(b'{"key":"k0000000","value":"","rev":1,"created":1,"version":1},')
 
 
 class Codec:
@@ -35,9 +37,11 @@ class Codec:
 
     goodbye = b""
     due = b""
+    _success = b'{"ok":true'
 
     def __init__(self, value: bytes) -> None:
         self._value = value
+        self._dropped_bytes = 0
         # All keys are of one length, so the frames are made once.
         self._put_head, _, self._put_tail = wire.frame(self._put(0)).partition(b"0000000")
         self._ttl_head, _, self._ttl_tail = wire.frame(self._put(0)[:-1] + b',"ttl":3600}').partition(b"0000000")
@@ -83,11 +87,97 @@ class Codec:
         while (line_feed := data.find(b"\n", start)) >= 0:
             end = line_feed + int(data[start:line_feed]) + 2
             if end > len(data):
-                break
-            ok = data.startswith(b'{"ok":true', line_feed + 1)
-            found.append("" if ok else json.loads(data[line_feed + 1 : end]).get("error", ""))
+                return found, self._shorten(data, start, line_feed)
+            ok = data.startswith(self._success, line_feed + 1)
+            found.append("" if ok else self._error(data[line_feed + 1 : end]))
             start = end
         return found, data[start:]
+
+    def _error(self, reply: bytes) -> str:
+        return str(json.loads(reply).get("error", ""))
+
+    def _shorten(self, data: bytes, start: int, line_feed: int) -> bytes:
+        """Return the incomplete frame at `start`. A long, successful one loses its middle but keeps its last row.
+        Otherwise every read would copy all that came before it."""
+        middle = line_feed + 1 + len(self._success)
+        dropped = len(data) - middle - len(self._value) - FIELDS_BYTES_MAX
+        if dropped <= 0 or not data.startswith(self._success, line_feed + 1):
+            return data[start:]
+        self._dropped_bytes += dropped
+        return b"%d\n%b%b" % (int(data[start:line_feed]) - dropped, self._success, data[middle + dropped :])
+
+
+class ListingCodec(Codec):
+    """Sends one listing at a time and follows its pages. It checks their total size and the last key."""
+
+    def listing(self, first: int, count: int) -> bytes:
+        """The request for a linearizable read of `count` keys from `first` on."""
+        self._end = first + count
+        self._missing_bytes = count * (ROW_BYTES_MIN + len(self._value))
+        self._dropped_bytes = 0
+        return self._page(first)
+
+    def _page(self, first: int) -> bytes:
+        scan = b'{"op":"scan","start":"k%07d","end":"k%07d","limit":%d}'
+        return wire.frame(scan % (first, self._end, self._end - first))
+
+    def replies(self, data: bytes) -> tuple[list[str], bytes]:
+        line_feed = data.find(b"\n")
+        if line_feed < 0:
+            return [], data
+        if len(data) < line_feed + int(data[:line_feed]) + 2:
+            return [], self._shorten(data, 0, line_feed)
+        if not data.startswith(self._success, line_feed + 1):
+            return [self._error(data[line_feed + 1 :]) or "incomplete"], b""
+        self._missing_bytes -= len(data)
+        _, has_row, last_row = data[-len(self._value) - FIELDS_BYTES_MAX :].rpartition(b'"key":"k')
+        if not has_row:
+            return ["incomplete"], b""
+        following = int(last_row[:7]) + 1
+        if following < self._end and b'"more":true' in last_row:
+            self.due = self._page(following)
+            return [], b""
+        is_complete = following == self._end and self._missing_bytes <= self._dropped_bytes
+        return ["" if is_complete else "incomplete"], b""
+
+
+class TransactionCodec(Codec):
+    """Sends transactions. A condition that doesn't hold is an error."""
+
+    _success = b'{"ok":true,"succeeded":true'
+
+    def __init__(self, value: bytes) -> None:
+        super().__init__(value)
+        txn = b'{"op":"txn","if":[{"key":"k0000000","op":">","rev":0}],"then":[%b,%b]}' % (self._put(0), self._put(0))
+        self._template = wire.frame(txn).replace(b"k0000000", b"k%07d")
+
+    def transaction(self, first: int, second: int) -> bytes:
+        """The request that puts two keys if the first exists."""
+        return self._template % (first, first, second)
+
+    def _error(self, reply: bytes) -> str:
+        return super()._error(reply) or "condition_failed"
+
+
+class WatchCodec(Codec):
+    """Opens one watch and counts its `events`. If the watch fails later, the node closes the connection."""
+
+    def __init__(self, value: bytes) -> None:
+        super().__init__(value)
+        self.events = databases.EventCounter(b'"value":"' + value)
+        self._is_open = False
+
+    def watch(self) -> bytes:
+        """The request to watch the first million keys."""
+        return wire.frame(b'{"op":"watch","prefix":"k0"}')
+
+    def replies(self, data: bytes) -> tuple[list[str], bytes]:
+        if self._is_open:
+            self.events.feed(data)
+            return [], b""
+        found, rest = super().replies(data)
+        self._is_open = bool(found)
+        return found[:1], rest  # a progress event may follow the reply
 
 
 class Cluster(servers.Cluster):

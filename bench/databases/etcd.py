@@ -17,6 +17,7 @@ import shutil
 import socket
 import struct
 import subprocess
+from abc import ABC, abstractmethod
 from dataclasses import dataclass
 from typing import Any
 
@@ -31,6 +32,7 @@ INITIAL_WINDOW_SIZE = 4
 FRAME_BYTES_MAX = 16_384
 KEY_BYTES_MAX = 32  # with what stands around it in a transaction
 KEY = b"k%07d"
+ROW_BYTES_MIN = 20  # of a listed row without its value
 QUOTA_BYTES = 8 << 30  # etcd keeps every old value, and large ones fill its default of 2 GiB within a minute
 STATUS_TIMEOUT_S = 5.0
 _HEAD = struct.Struct(">IBI")  # length and type share four bytes
@@ -76,12 +78,22 @@ def field(number: int, data: bytes) -> bytes:
     return varint(number << 3 | 2) + varint(len(data)) + data
 
 
+def grpc(message: bytes) -> bytes:
+    """A message behind gRPC's five bytes."""
+    return b"\0" + struct.pack(">I", len(message)) + message
+
+
+def after_header(body: bytes) -> bytes:
+    """The fields that follow the header in the `body` of a reply. A header's length always fits into one byte."""
+    return body[7 + body[6] :] if len(body) > 6 else b""
+
+
 class Call:
     """A call whose message holds the key `number`. Another key can take its place."""
 
     def __init__(self, method: bytes, message: bytes, number: int = 0) -> None:
         self.block = headers(b"/etcdserverpb.KV/" + method)
-        body = b"\0" + struct.pack(">I", len(message)) + message
+        body = grpc(message)
         self.body_bytes = len(body)
         self._first = _HEAD.pack(len(self.block) << 8 | HEADERS, END_HEADERS, 0)[:5]
         self._second = self.block + _HEAD.pack(len(body) << 8 | DATA, END_STREAM, 0)[:5]
@@ -207,6 +219,144 @@ class Codec:
             settings = dict(struct.iter_unpack(">HI", payload))
             self._initial_window = settings.get(INITIAL_WINDOW_SIZE, self._initial_window)
             self._control += frame(SETTINGS, ACK, 0, b"")
+
+
+class CheckingCodec(Codec, ABC):
+    """Has one call open at a time, and passes the pieces of its reply to a subclass."""
+
+    _received_bytes = 0  # since the windows were last reopened
+
+    @abstractmethod
+    def _on_data(self, data: bytes, start: int, end: int) -> None:
+        """Take `data[start:end]`, the next piece of the reply."""
+
+    @abstractmethod
+    def _on_end(self) -> str:
+        """Return the error code of the finished reply, or "" for a success."""
+
+    def _request(self, block: bytes, body: bytes) -> bytes:
+        self._stream += 2
+        head = frame(HEADERS, END_HEADERS, self._stream, block)
+        if self._control:
+            head, self._control = self._control + head, b""
+        if len(body) > min(self._window, FRAME_BYTES_MAX):
+            self._uploads[self._stream] = Upload(memoryview(body))
+            return head + self._upload()
+        self._window -= len(body)
+        return head + frame(DATA, END_STREAM, self._stream, body)
+
+    def replies(self, data: bytes) -> tuple[list[str], bytes]:
+        found = []
+        start = 0
+        while len(data) - start >= 9:
+            head, flags, stream = _HEAD.unpack_from(data, start)
+            end = start + 9 + (head >> 8)
+            if end > len(data):
+                break
+            kind = head & 255
+            if kind == DATA:
+                self._received_bytes += head >> 8
+                self._on_data(data, start + 9, end)
+            elif kind != HEADERS:
+                self._on_control(kind, flags, stream, data[start + 9 : end])
+            elif flags & END_STREAM:
+                found.append(self._on_end())
+            start = end
+        if self._received_bytes > WINDOW // 2:  # a long turn would exhaust even the widest window
+            self._reopen(self._received_bytes.to_bytes(4, "big"))
+            self._received_bytes = 0
+        if self._uploads:
+            self.due += self._upload()
+        return found, data[start:]
+
+    def _reopen(self, increment: bytes) -> None:
+        self.due += frame(WINDOW_UPDATE, 0, 0, increment)
+
+
+class ListingCodec(CheckingCodec):
+    """Checks the size of each listing, and the count at its end. Without a limit, etcd never cuts a reply short."""
+
+    _block = headers(b"/etcdserverpb.KV/Range")
+    _template = grpc(field(1, KEY % 0) + field(2, KEY % 0)).replace(KEY % 0, KEY)
+
+    def __init__(self, value: bytes) -> None:
+        super().__init__(value)
+        self._row_bytes_min = ROW_BYTES_MIN + len(value)
+
+    def listing(self, first: int, count: int) -> bytes:
+        """The request for a linearizable read of `count` keys from `first` on. It names the end of the range, because
+        with only a limit, etcd would count all later keys."""
+        self._missing_bytes = count * self._row_bytes_min
+        self._count = b"\x20" + varint(count)  # field 4
+        self._tail = b""
+        return self._request(self._block, self._template % (first, first + count))
+
+    def _on_data(self, data: bytes, start: int, end: int) -> None:
+        self._missing_bytes -= end - start
+        kept = len(self._count)
+        self._tail = self._tail[-kept:] + data[max(start, end - kept) : end]
+
+    def _on_end(self) -> str:
+        if not self._tail:
+            return "grpc_error"
+        return "" if self._missing_bytes <= 0 and self._tail.endswith(self._count) else "incomplete"
+
+
+class TransactionCodec(CheckingCodec):
+    """Sends transactions. A condition that doesn't hold is an error."""
+
+    _block = headers(b"/etcdserverpb.KV/Txn")
+
+    def __init__(self, value: bytes) -> None:
+        super().__init__(value)
+        condition = field(1, b"\x08\x01\x10\x02" + field(3, KEY % 0) + b"\x30\x00")  # GREATER, MOD, key, revision 0
+        put = field(2, field(2, field(1, KEY % 0) + self._value))
+        self._template = grpc(condition + put + put).replace(b"%", b"%%").replace(KEY % 0, KEY)
+
+    def transaction(self, first: int, second: int) -> bytes:
+        """The request that puts two keys if the first exists."""
+        self._reply = b""
+        return self._request(self._block, self._template % (first, first, second))
+
+    def _on_data(self, data: bytes, start: int, end: int) -> None:
+        self._reply += data[start:end]
+
+    def _on_end(self) -> str:
+        if not self._reply:
+            return "grpc_error"
+        return "" if after_header(self._reply).startswith(b"\x10\x01") else "condition_failed"  # succeeded: true
+
+
+class WatchCodec(CheckingCodec):
+    """Opens one watch and counts its `events`. The first message is the reply."""
+
+    def __init__(self, value: bytes) -> None:
+        super().__init__(value)
+        self.events = databases.EventCounter(field(5, value))
+        self._is_open = False
+
+    def watch(self) -> bytes:
+        """The request to watch the first million keys. Its stream stays open."""
+        body = grpc(field(1, field(1, b"k0") + field(2, b"k1")))
+        return frame(HEADERS, END_HEADERS, 1, headers(b"/etcdserverpb.Watch/Watch")) + frame(DATA, 0, 1, body)
+
+    def replies(self, data: bytes) -> tuple[list[str], bytes]:
+        was_open = self._is_open
+        _, rest = super().replies(data)
+        if self._control:  # no further request will carry these frames
+            self.due, self._control = self.due + self._control, b""
+        return [] if self._is_open == was_open else [""], rest
+
+    def _on_data(self, data: bytes, start: int, end: int) -> None:
+        self._is_open = True
+        self.events.feed(data[start:end])
+
+    def _on_end(self) -> str:
+        raise ConnectionError("etcd ended a watch")
+
+    def _reopen(self, increment: bytes) -> None:
+        super()._reopen(increment)
+        self.due += frame(WINDOW_UPDATE, 0, 1, increment)
 
 
 class Cluster(servers.Cluster):

@@ -23,10 +23,11 @@ VERSION = "org.apache.zookeeper.Version"
 HEAP = "-Xmx3g"  # by default each node takes a quarter of the memory, and large values fill that with garbage
 STATUS_TIMEOUT_S = 5.0
 SESSION_MS = 30_000
-CREATE, GET, SET, SYNC, CLOSE = 1, 4, 5, 9, -11
+CREATE, GET, SET, SYNC, CHECK, MULTI, CLOSE = 1, 4, 5, 9, 13, 14, -11
 NODE_EXISTS = -110
 SYNC_XID, XID = 1, 2
 _REPLY = struct.Struct(">iiqi")
+_STEP = struct.Struct(">i?i")  # precedes each step of a `multi`: its type, whether it ends the list, and its error
 
 
 def record(kind: int, xid: int, body: bytes) -> bytes:
@@ -92,6 +93,31 @@ class Codec:
                 found.append("" if error in (0, NODE_EXISTS) else f"zookeeper_{error}")
             start = end
         return found, data[start:]
+
+
+class TransactionCodec(Codec):
+    """Sends one `multi` at a time. A condition that doesn't hold is an error."""
+
+    _success = _STEP.pack(CHECK, False, 0)
+
+    def __init__(self, value: bytes) -> None:
+        super().__init__(value)
+        path = text(b"/k0000000")
+        any_version = struct.pack(">i", -1)
+        check = _STEP.pack(CHECK, False, -1) + path + any_version
+        put = _STEP.pack(SET, False, -1) + path + text(value) + any_version
+        request = record(MULTI, XID, check + put + put + _STEP.pack(-1, True, -1))
+        self._template = request.replace(b"%", b"%%").replace(b"/k0000000", b"/k%07d")
+
+    def transaction(self, first: int, second: int) -> bytes:
+        """The request that puts two keys if the first exists."""
+        return self._template % (first, first, second)
+
+    def replies(self, data: bytes) -> tuple[list[str], bytes]:
+        found, rest = super().replies(data)
+        if found == [""] and not data.startswith(self._success, _REPLY.size):
+            return ["condition_failed"], rest
+        return found, rest
 
 
 class Cluster(servers.Cluster):

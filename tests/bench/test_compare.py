@@ -27,7 +27,7 @@ on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells 
 
 def measured(directory: Path, part: str, names: str = "ddb", *more: str) -> dict[str, list[str]]:
     """The cells of each row that a tiny run of `part` prints, by the row's title."""
-    forked = part not in ("client", "lone", "command", "queues,lists", "overload")
+    forked = part not in ("client", "lone", "command", "queues,lists", "overload", "listings")
     output = output_of("compare", directory, *TINY, "--databases", names, "--only", part, *more, forked=forked)
     return {title: cells for title, *cells in rows_of(output)}
 
@@ -64,6 +64,21 @@ def test_the_part_overload_counts_large_requests_beside_locks(tmp_path: Path) ->
     rows = measured(tmp_path, "overload", "ddb", "--loads", "scan,forwarded")
     for row in (rows["ddb, 64 × scan"], rows["ddb, 30 × forwarded"]):
         assert number(row[1]) > 0 and row[5].endswith(" of 6")
+
+
+@pytest.mark.release
+def test_the_part_listings_measures_each_state_and_the_python_client(tmp_path: Path) -> None:
+    rows = measured(tmp_path, "listings", "ddb,etcd" if shutil.which("etcd") else "ddb")
+    assert rows["listings a second"][-1] == "puts"
+    titles = ("list 10 keys, 16 clients", "list 30 keys, 4 clients", "`db.items`", "first load of a view")
+    assert all(number(rows[title][0]) > 0 for title in titles)
+
+
+@pytest.mark.release
+def test_the_parts_transactions_and_watches_measure_each_row(tmp_path: Path) -> None:
+    rows = measured(tmp_path, "transactions,watches", "ddb,etcd" if shutil.which("etcd") else "ddb")
+    titles = ("transaction, 64 clients", "300 watchers, 1 writer", "30 watchers, 64 writers")
+    assert all(number(rows[title][0].split()[0]) > 0 for title in titles)
 
 
 def test_bulk_writes_are_compared_by_speed() -> None:
