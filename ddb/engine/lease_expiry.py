@@ -42,8 +42,8 @@ from typing import Any, Final
 from ddb.errors import BadRequest, DdbError, Forbidden, NoLeader, Overloaded
 from ddb.protocol.grammar import LEASE_TIME_LEVEL, Command, timed
 from ddb.protocol.messages import FreeSpace
+from ddb.protocol.request_size import SMALL_ROWS
 from ddb.protocol.waiter import Waiter
-from ddb.replica.fair_queue import SMALL_ROWS
 from ddb.replica.replica import Replica
 from ddb.state.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole
 from ddb.state.leases import KEYS_MAX, seconds, unknown_lease

@@ -48,7 +48,8 @@ from ddb.protocol import unknown_fields, words
 from ddb.protocol.help import as_text
 from ddb.protocol.operations import Action, Operation, Ordering, properties
 from ddb.protocol.phrases import CLOSED_BY_PEER, ONLY_ENCRYPTED
-from ddb.wire import VALUES_MAX, FrameBuffer, LineBuffer, decode, decode_trusted, encode, failure, splice
+from ddb.protocol.request_size import LONG_BYTES, values_in
+from ddb.wire import FrameBuffer, LineBuffer, decode, decode_trusted, encode, failure, splice
 
 PLAIN_REFUSED: Final = (
     f"This server {ONLY_ENCRYPTED} and requires credentials. With ddb, pass `--credentials FILE`. With curl, use an "
@@ -71,7 +72,6 @@ ID_BYTES_MAX: Final = 8192  # the longest `id` of a request; it stays in memory 
 # milliseconds if the messages are tiny.
 PIECE_BYTES: Final = 1 << 13
 HTTP_PIECE_BYTES: Final = 1 << 10  # takes the place of PIECE_BYTES if the input is HTTP
-LONG_BYTES: Final = 128 << 10  # a longer request may be slow to decode, so it waits for its turn (`Loop.defer`)
 REQUEST_BYTES: Final = 500  # the estimated memory of a waiting request, not counting its message
 VALUE_BYTES: Final = 100  # the estimated memory of each decoded JSON value in a request
 # A connection reports its memory to the limiter again once its waiting requests exceed the last report by this much.
@@ -336,9 +336,10 @@ class ClientConnection(Connection):
         for message in messages:
             if message is not None:
                 body = message.body if type(message) is http.Request else message
+                # A long request may be slow to decode, so it waits for its turn (`Loop.defer`).
                 if len(body) > LONG_BYTES and not self._long_bytes and not self.ended:
                     self._long_bytes = len(body)
-                    self._long_cost = len(body) + _values_bytes(body)
+                    self._long_cost = len(body) + VALUE_BYTES * values_in(body)
                     self._pause(chain([message], messages))
                     self._account()
                     return
@@ -548,7 +549,7 @@ class ClientConnection(Connection):
         size += len(message)
         # A request that has not begun is kept as decoded JSON, so estimate the memory of its values.
         if self._awaited is responder:
-            size += _values_bytes(message)
+            size += VALUE_BYTES * values_in(message)
         responder.request_bytes = size
         self._waiting_bytes += size
         if self._waiting_bytes > self.held_bytes + UNCOUNTED_BYTES:
@@ -880,8 +881,3 @@ def internal() -> Internal:
     """Log the exception that is being handled. Returns the error for the client."""
     reference = log_exception("a request failed")
     return Internal(f"Internal error. For details, search the server's log for reference {reference}.")
-
-
-def _values_bytes(message: bytes) -> int:
-    """Estimate how much memory the JSON values in `message` need beyond their text."""
-    return VALUE_BYTES * min(message.count(b",") + message.count(b"["), VALUES_MAX)

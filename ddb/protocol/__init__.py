@@ -5,5 +5,5 @@ person types, and help.py explains them. unknown_fields.py decides about a field
 the guesses of spelling.py and foreign_fields.py.
 
 grammar.py lists the commands of the log. messages.py has the messages between members, and codec.py turns those into
-bytes. waiter.py describes how a request waits for its reply.
+bytes. waiter.py describes how a request waits for its reply, and request_size.py says how large it is.
 """

@@ -124,9 +124,6 @@ TAKE_LEASE: Final = 2
 TRACEBACK: Final = 5  # in a queue_give_back that has one
 PLAIN_PUT_LENGTH: Final = 3
 
-RANGE_COST: Final = 4096  # `cost` counts a command on a range of keys as this many puts
-ITEM_COST: Final = 8  # and one on an item of a queue, which reads and writes several keys
-
 
 def unwrapped(command: Command) -> Command:
     """The command inside all wrappers of `command`."""
@@ -244,28 +241,6 @@ def removes(command: Command) -> bool:
     """Whether `command` only removes or reads data, or changes a user's rights, so that a full disk is no reason to
     refuse it."""
     return {part[OP] for part in with_parts([command])} <= COMPOUND | READS | REMOVALS
-
-
-def cost(command: Command) -> int:
-    """Estimate how long it takes to apply `command`. The unit is the time of one put without options."""
-    command = unwrapped(command)
-    match command:
-        case ["put", _, _, options] | ["delete", _, options]:
-            return cost(["txn", options.get("if", ()), (), ()]) + 1
-        case ["batch", commands]:
-            return len(commands)
-        case ["txn", conditions, commands, others]:
-            parts = [*conditions, *commands, *others]
-            has_range = any("start" in part if type(part) is dict else part[OP] in ON_RANGES for part in parts)
-            of_queues = sum(cost(part) for part in (*commands, *others) if part[OP] in ON_QUEUES)
-            return len(parts) + of_queues + RANGE_COST * has_range
-        case ["queue_put", _, values, *_]:
-            return ITEM_COST + len(values)
-        case ["queue_release" | "queue_retry" | "queue_drop" | "queue_clear" | "queue_retry_all" | "queue_promote", *_]:
-            return RANGE_COST
-        case [op, *_] if op in ON_QUEUES:
-            return ITEM_COST
-    return RANGE_COST if command[OP] in ON_RANGES else 1
 
 
 def named_keys(command: Command) -> list[str]:

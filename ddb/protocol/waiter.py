@@ -6,14 +6,26 @@ callback instead uses a `Continuation`.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from typing import Protocol
 
 from ddb.errors import DdbError
 
 
+class Pipeline(Protocol):
+    """A client's connection, as fair queuing sees it (replica/fair_queue.py)."""
+
+    @property
+    def pending(self) -> Sized:
+        """The requests whose replies have not been sent yet."""
+
+
 class Waiter(Protocol):
     """The receiver of the reply to one request."""
+
+    @property
+    def connection(self) -> Pipeline | None:
+        """The client connection that sent the request, or None if it came from a node."""
 
     @property
     def reply_by(self) -> float:
@@ -38,6 +50,7 @@ class Continuation:
     """A `Waiter` that calls `then` with the reply, or `give_up` with the error."""
 
     is_writable = True
+    connection = None
 
     def __init__(
         self,

@@ -3,9 +3,7 @@
 A member serves nobody else while it scans or writes 10,000 keys. If all requests shared one queue, the renewal of a
 lock would wait behind every such request, and the lock could expire. So reads.py and writes.py put large requests into
 a `FairQueue`, and alternate: first the small requests that wait, then one turn of that queue.
-
-A request is *large* if it touches more than SMALL_ROWS rows, where each KiB counts as another row. The requests of a
-pipeline share that allowance, because a thousand puts are as much work as a batch of a thousand.
+protocol/request_size.py defines which requests are large.
 
 Invariants:
 - A connection keeps its order: while it has requests in a `FairQueue`, its small ones join them there.
@@ -15,19 +13,11 @@ Invariants:
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from itertools import chain, islice
-from typing import Any, Final, Generic, TypeVar
+from collections.abc import Callable, Iterator
+from itertools import chain
+from typing import Generic, TypeVar
 
-from ddb.errors import CorruptStore
-from ddb.protocol.grammar import OP, Command, conditions_in, cost, unwrapped
-from ddb.state.kv import StateMachine
-from ddb.state.queue_keys import folder_end, queue_prefix
-from ddb.state.table import VALUE, Table
 from ddb.util.turn_order import turn_order
-
-SMALL_ROWS: Final = 128
-ROW_BYTES: Final = 1024
 
 T = TypeVar("T")
 
@@ -75,53 +65,3 @@ class FairQueue(Generic[T]):
         kept = {connection: deque(filter(is_wanted, requests)) for connection, requests in self.by_connection.items()}
         self.by_connection = {connection: requests for connection, requests in kept.items() if requests}
         self.count = sum(map(len, kept.values()))
-
-
-def rows_touched(machine: StateMachine, command: Command) -> int:
-    """Estimate how many rows a read or write touches. Counting stops soon after SMALL_ROWS.
-
-    Ranges are looked up, because the command alone can't tell a scan of a lock's three waiters from one of all keys.
-    """
-    command = unwrapped(command)
-    table = machine.table
-    parts: list[Command] = [["count", condition] for condition in conditions_in(command) if "start" in condition]
-    rows = 1
-    match command:
-        case ["txn", conditions, then, otherwise]:
-            rows = len(conditions)
-            parts += then + otherwise
-        case ["at", _, read]:
-            parts = [read]
-        case ["get", key]:
-            rows = _rows_in(table, {"start": key, "end": key + "\0"})
-        case ["scan", range]:
-            rows = _rows_in(table, range)
-        case ["count", range] if range["start"] or range["end"]:  # the table knows the number of all keys
-            rows = _rows_in(table, {**range, "keys_only": True})
-        case ["delete_range", start, end]:
-            rows = _rows_in(table, {"start": start, "end": end})
-        case ["lease_revoke", lease] | ["queue_release", _, lease]:
-            rows += machine.leases.key_count(lease)
-        case ["queue_retry" | "queue_drop" | "queue_clear" | "queue_retry_all" | "queue_promote", name, *_]:
-            rows = _rows_in(table, {"start": queue_prefix(name), "end": folder_end(queue_prefix(name))})
-        case ["history", _]:
-            rows += SMALL_ROWS  # even a short reply may need a long search
-        case _ if command[OP] not in ("put", "delete", "count"):
-            rows = cost(command)
-    for part in parts:
-        if rows > SMALL_ROWS:
-            break
-        rows += rows_touched(machine, part)
-    return rows
-
-
-def _rows_in(table: Table, range: Mapping[str, Any]) -> int:
-    rows = 0
-    try:
-        for _, row in islice(table.rows(range["start"], range["end"], range.get("reverse", False)), range.get("limit")):
-            rows += 1 if range.get("keys_only") else 1 + len(row[VALUE]) // ROW_BYTES
-            if rows > SMALL_ROWS:
-                break
-    except CorruptStore:
-        pass  # the request itself will find the damage, and report it
-    return max(rows, 1)

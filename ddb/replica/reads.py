@@ -26,8 +26,9 @@ from typing import Final
 from ddb import wire
 from ddb.errors import CorruptStore, DdbError, NoLeader, Overloaded
 from ddb.protocol.grammar import OP, Command, unwrapped
+from ddb.protocol.request_size import SMALL_ROWS, rows_touched
 from ddb.protocol.waiter import Waiter
-from ddb.replica.fair_queue import SMALL_ROWS, FairQueue, rows_touched
+from ddb.replica.fair_queue import FairQueue
 from ddb.replica.replica_state import ReplicaState
 from ddb.state.expiry import BEHIND
 from ddb.state.kv import StateMachine
@@ -240,7 +241,7 @@ class Reads:
 
     def _queue_if_large(self, command: Command, reader: Waiter, max_lag_s: float | None = None) -> bool:
         """Put a read into the queue `large` if it must wait for its connection's turn. Returns whether it must."""
-        connection = getattr(reader, "connection", None)
+        connection = reader.connection
         if connection not in self.large.by_connection and command is not NOTHING_LARGE:
             pipelined = max(len(connection.pending), 1) if connection else 1
             if self._state.corrupt or not (self._is_busy or pipelined > SMALL_ROWS):
@@ -407,7 +408,7 @@ class Then:
     def __init__(self, reader: Waiter, then: Callable[[bytes], bytes | None]) -> None:
         self.reply_by = reader.reply_by
         self.fail = reader.fail
-        self.connection = getattr(reader, "connection", None)
+        self.connection = reader.connection
         self._reader = reader
         self._then = then
 

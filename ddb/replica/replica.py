@@ -37,6 +37,7 @@ from ddb.protocol.messages import (
     RaftMessage,
     ReadReply,
 )
+from ddb.protocol.request_size import LONG_BYTES
 from ddb.raft import NOTHING
 from ddb.raft_state import Ready
 from ddb.replica.digests import Digests
@@ -45,7 +46,7 @@ from ddb.replica.reads import LookUp, Reads
 from ddb.replica.replica_state import ReplicaState
 from ddb.replica.running_clock import RunningClock
 from ddb.replica.write_queue import Write
-from ddb.replica.writes import SLOW_BYTES, Writes
+from ddb.replica.writes import Writes
 from ddb.state.expiry import was_ttl_used
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
@@ -179,7 +180,7 @@ class Replica:
             # Refuse entries that this version of ddb can't apply. In the log, they would stop it at every start.
             for batch in m.batches:
                 self.machine.check(batch)
-                if len(batch.data) > SLOW_BYTES:
+                if len(batch.data) > LONG_BYTES:
                     self.keep_alive()
             question = m.digest  # the leader asks for the digest of this member's rows (digests.py)
             self.raft.digest = None if question is None or self.state.corrupt else self.digests.answer(question)
@@ -302,7 +303,7 @@ class Replica:
     def _apply_some(self, committed: Sequence[Batch], now: float) -> None:
         """Apply the `committed` batches in log order (§5.3), as many as one turn has time for. Raft hands out the rest
         again in the next turn, so that a long backlog does not hold up heartbeats."""
-        is_slow = len(committed[-1].data) > SLOW_BYTES  # a large batch always comes last
+        is_slow = len(committed[-1].data) > LONG_BYTES  # a large batch always comes last
         if is_slow and len(committed) > 1:  # the replies to the batches before it go out first
             self.raft.put_back(committed[-1])
             committed, is_slow = committed[:-1], False
@@ -350,7 +351,7 @@ class Replica:
             batch.commands.clear()  # frees memory: the log still has the encoded batch
         self.digests.applied(batch.last, self.machine.table.digest)
         self._callbacks.on_applied(batch)
-        if len(batch.data) > SLOW_BYTES:
+        if len(batch.data) > LONG_BYTES:
             self.keep_alive()
 
     # --- time, connections and leader changes ---------------------------------------------------------------------

@@ -42,7 +42,7 @@ class Write:
 
 
 class WriteQueue:
-    """The waiting writes, within `bounds`. `cost` estimates the work of applying a command, counted in puts."""
+    """The waiting writes, within `bounds`. `cost` estimates the work of applying a command, in rows."""
 
     def __init__(self, bounds: Bounds, cost: Callable[[Command], int]) -> None:
         self.small: deque[Write] = deque()

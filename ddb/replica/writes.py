@@ -35,12 +35,10 @@ from ddb.protocol import codec
 from ddb.protocol.grammar import (
     EXPIRY_LEVEL,
     LEVELS,
-    OP,
     PLAIN_PUT_LENGTH,
     PUT_VALUE,
     Command,
     at_level,
-    cost,
     has_traceback,
     has_ttl,
     is_sure_put,
@@ -51,8 +49,8 @@ from ddb.protocol.grammar import (
 )
 from ddb.protocol.messages import Batch, Configuration, Forward, ForwardReply, FreeSpace
 from ddb.protocol.phrases import UPGRADE
+from ddb.protocol.request_size import LONG_BYTES, ROW_BYTES, SMALL_ROWS, rows_touched, values_in
 from ddb.protocol.waiter import Waiter
-from ddb.replica.fair_queue import ROW_BYTES, SMALL_ROWS, rows_touched
 from ddb.replica.full_disks import WorkerBudget, space_needed
 from ddb.replica.replica_state import ReplicaState
 from ddb.replica.running_clock import RunningClock
@@ -72,9 +70,8 @@ Further writes wait in its own, bounded queue."""
 NOT_DONE: Final = b"null"
 """The reply to a forwarded write that had no effect and never will. The follower may safely send that write again."""
 NEEDS_UPGRADE: Final = f"This write requires a newer feature level and was not applied. Run {UPGRADE} first."
-DECODED_VALUE_BYTES: Final = 32  # the size that `_size` counts for each decoded JSON value
+DECODED_VALUE_BYTES: Final = 32  # each decoded JSON value counts this much towards the queue's memory limit
 SMALL_BYTES: Final = 256  # a shorter entry counts only with its length: the limit on the number of writes suffices
-SLOW_BYTES: Final = 128 << 10  # an entry or batch of this size may have thousands of keys
 CONFIGURATION: Final[Command] = ["configuration"]  # the `command` of a Write that changes the cluster's configuration
 
 
@@ -131,7 +128,8 @@ class Writes:
         self._clear_way = clear_way
         self.keep_alive = keep_alive
         self._wall_ms = wall_ms
-        self.queue = WriteQueue(state.raft.bounds, self._cost)
+        # A batch assumes the worst of each range, because earlier writes may fill it before the batch is applied.
+        self.queue = WriteQueue(state.raft.bounds, lambda command: rows_touched(self._machine, command, look_up=False))
         self._last_number = 0  # the `number` of the newest write
         self._budgeted_number = 0  # and of the newest one that `worker_budget` has counted
         self._proposed: deque[_Proposal] = deque()  # the oldest first
@@ -165,8 +163,10 @@ class Writes:
         """
         inner = unwrapped(command)
         is_sure = is_sure_put(inner)
-        size = len(entry) if is_sure and type(inner[PUT_VALUE]) is bytes else _size(entry)
-        if size > SLOW_BYTES:
+        size = len(entry)
+        if size >= SMALL_BYTES and not (is_sure and type(inner[PUT_VALUE]) is bytes):
+            size += DECODED_VALUE_BYTES * values_in(entry)
+        if size > LONG_BYTES:
             self.keep_alive()
         self._last_number += 1
         with_ttl = len(inner) > PLAIN_PUT_LENGTH if is_sure else has_ttl(inner)
@@ -177,7 +177,7 @@ class Writes:
             write.connection = forward.src
             write.may_overtake = forward.small
             pipelined = len(forward.entries)
-        elif connection := getattr(waiter, "connection", None):
+        elif connection := waiter.connection:
             write.connection = connection
             pipelined = len(connection.pending) or 1
         if not write.may_overtake:
@@ -327,7 +327,7 @@ class Writes:
         leads_that_term = self._state.is_leader and m.term == raft.term
         commands = m.commands or [wire.decode_trusted(entry) for entry in m.entries]
         for position, (entry, command) in enumerate(zip(m.entries, commands, strict=True)):
-            if len(entry) > SLOW_BYTES:
+            if len(entry) > LONG_BYTES:
                 self.keep_alive()
             part = _ForwardedPart(group, position)
             if not leads_that_term:
@@ -512,13 +512,7 @@ class Writes:
         fields = {"resend": True} if self._state.is_leader else {}
         return Overloaded("The write timed out in the node's queue and was not applied; try again later.", **fields)
 
-    # --- limits: a costly batch, full disks -----------------------------------------------------------------------
-
-    def _cost(self, command: Command) -> int:
-        """The work of applying `command`, counted in puts. Revoking a lease also deletes each of the lease's keys."""
-        command = unwrapped(command)
-        leases = self._machine.leases
-        return 1 + leases.key_count(command[1]) if command[OP] == "lease_revoke" else cost(command)
+    # --- full disks -----------------------------------------------------------------------------------------------
 
     def _propose_to_full_disks(self, space: FreeSpace, now: float) -> None:
         """Propose the queued writes that the leader and a majority have `space` for (full_disks.py). A write that may
@@ -597,18 +591,6 @@ def _time_out(writes: list[Write], message: str) -> None:
         write.waiter.fail(Timeout(message))
 
 
-def _size(entry: bytes) -> int:
-    """The bytes that a write counts towards the queue's limit, unless it is a sure put.
-
-    That is the length of its JSON, plus an allowance for each value in it, which the commas estimate. Without the
-    allowance, a transaction of many tiny operations would count too little: decoded, it takes ten times more memory
-    than its JSON.
-    """
-    if len(entry) < SMALL_BYTES:
-        return len(entry)
-    return len(entry) + DECODED_VALUE_BYTES * min(entry.count(b","), wire.VALUES_MAX)
-
-
 class _ForwardedGroup:
     """At the leader: collects the replies to the writes of one Forward, and sends them in one ForwardReply."""
 
@@ -645,6 +627,7 @@ class _ForwardedPart:
 
     __slots__ = ("done", "group", "position", "reply_by")
     is_writable = True
+    connection = None
 
     def __init__(self, group: _ForwardedGroup, position: int) -> None:
         self.group = group

@@ -19,7 +19,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace
 from typing import Any, Final
 
@@ -51,7 +51,7 @@ from ddb.state.conditions import TXN_ROWS_MAX, ConditionReader, holds
 from ddb.state.expiry import EXPIRED, LoggedClock, has_ended, ttl_field
 from ddb.state.leases import Leases, seconds
 from ddb.state.queries import answer, count_reply, scan_reply
-from ddb.state.queue_keys import QUEUES, Write, queue_prefix
+from ddb.state.queue_keys import QUEUES, Write, folder_end, queue_prefix
 from ddb.state.queues import NOT_FOUND, Queues
 from ddb.state.rights import Rights
 from ddb.state.sessions import REPLIES_BYTES_MAX, Sessions, check_reply
@@ -548,6 +548,19 @@ class StateMachine:
     def _owner(self) -> int:
         """The id of the user whose write is being applied, or 0. That user owns the sessions and leases it creates."""
         return 0 if self._user is None else self._user.id
+
+    def value_lengths(self, start: str, end: str | None, reverse: bool) -> Iterator[int]:
+        """The length in bytes of each value in a range (for protocol/request_size.py, like the next two methods)."""
+        return (len(row[VALUE]) for _, row in self.table.rows(start, end, reverse))
+
+    def lease_key_count(self, lease: int) -> int:
+        """The number of keys that are attached to `lease`."""
+        return self.leases.key_count(lease)
+
+    def queue_range(self, name: str) -> dict[str, str]:
+        """The range that holds all keys of a queue."""
+        prefix = queue_prefix(name)
+        return {"start": prefix, "end": folder_end(prefix)}
 
     def lease_owner(self, user: int) -> int | None:
         """Whose leases `user` may see, renew and revoke: its own (the result is `user`), or everybody's (None) if it

@@ -238,6 +238,7 @@ class _Member:
     """The polls of one member, and its latest answer. This object is also the `Waiter` that gets each poll's reply."""
 
     is_writable = True
+    connection = None
 
     def __init__(self, collect: Callable[[_Member, dict[str, Any], float], None], now: Callable[[], float]) -> None:
         self.last = 0  # the number of the last event that the member has reported

@@ -7,7 +7,7 @@ import pytest
 
 from ddb import aio
 from ddb.config import Bounds
-from ddb.replica.fair_queue import SMALL_ROWS
+from ddb.protocol.request_size import SMALL_ROWS
 from ddb.tools.sim import overload
 from ddb.tools.sim.overload import BULK, REQUESTS
 from ddb.tools.sim.run import Options, run

@@ -7,7 +7,7 @@ import pytest
 from ddb.config import Bounds
 from ddb.errors import BadRequest, CorruptStore
 from ddb.protocol.messages import Append, ReadRequest
-from ddb.replica.fair_queue import ROW_BYTES, SMALL_ROWS
+from ddb.protocol.request_size import ROW_BYTES, SMALL_ROWS
 from ddb.replica.reads import BUSY_S, GETS_PER_TIME_CHECK, LARGE_REPLY_BYTES, SLOW_S, TURN_S
 from ddb.state.commands import prepare_read
 from ddb.state.expiry import BEHIND

@@ -4,16 +4,15 @@ import pytest
 
 from ddb.config import Bounds, Timing
 from ddb.protocol.messages import AppendReply, Forward, FreeSpace, ReadReply, ReadRequest
-from ddb.replica.fair_queue import ROW_BYTES, SMALL_ROWS
+from ddb.protocol.request_size import LONG_BYTES
 from ddb.replica.replica import SLOW_APPLY_KEPT_S, SLOW_APPLY_S, TURN_S
-from ddb.replica.writes import SLOW_BYTES
 from ddb.state.kv import StateMachine
 from ddb.tools.sim.memory_table import MemoryTable
 from ddb.tracing.observer import hook
 from tests.support.scripted_member import KEY, PUT, ScriptedReplica
 
 INCR = {"op": "incr", "key": KEY}
-LARGE_PUT = {**PUT, "value": "x" * max(SLOW_BYTES, SMALL_ROWS * ROW_BYTES)}
+LARGE_PUT = {**PUT, "value": "x" * LONG_BYTES}
 
 
 @pytest.fixture

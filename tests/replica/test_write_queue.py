@@ -6,7 +6,8 @@ import math
 import pytest
 
 from ddb.config import Bounds
-from ddb.protocol.grammar import cost, is_sure_put
+from ddb.protocol.grammar import is_sure_put
+from ddb.protocol.request_size import rows_touched
 from ddb.replica.write_queue import RESERVED_PART, Write, WriteQueue
 from tests.support.replica_cluster import Asked
 
@@ -23,7 +24,7 @@ def write(connection=None, command=PUT, user=0, **fields):
 
 
 def queue_of(*writes, **bounds):
-    queue = WriteQueue(Bounds(**bounds), cost)
+    queue = WriteQueue(Bounds(**bounds), lambda command: rows_touched(None, command, look_up=False))
     assert all(map(queue.add, writes))
     return queue
 

@@ -10,10 +10,10 @@ from ddb.config import Bounds, Timing
 from ddb.errors import BadRequest
 from ddb.protocol.grammar import EXPIRY_LEVEL, LEVELS, LIMITS_LEVEL, OP, QUEUE_LEVEL
 from ddb.protocol.messages import DiskFull, Forward, ForwardReply, FreeSpace
-from ddb.replica.fair_queue import ROW_BYTES, SMALL_ROWS
+from ddb.protocol.request_size import LONG_BYTES, ROW_BYTES, SMALL_ROWS
 from ddb.replica.full_disks import PATIENCE_S, SPENT_SHARE, WorkerBudget
 from ddb.replica.replica_state import DISK_REPORT_S
-from ddb.replica.writes import NOT_DONE, SLOW_BYTES, Writes
+from ddb.replica.writes import NOT_DONE, Writes
 from ddb.state.commands import prepare
 from ddb.state.kv import StateMachine
 from ddb.tools.sim.memory_table import MemoryTable
@@ -164,7 +164,7 @@ def test_heartbeats_get_a_chance_before_each_slow_step_of_a_huge_write(leader):
     leader.use_callbacks(keep_alive=lambda: chances.append(1))
     leader.receive_forward(PUT)
     assert not chances
-    leader.receive_forward({**PUT, "value": "x" * SLOW_BYTES})
+    leader.receive_forward({**PUT, "value": "x" * LONG_BYTES})
     assert len(chances) == 2, "one before checking it, and one before counting its rows"
 
 

@@ -16,6 +16,7 @@ from ddb.protocol import grammar
 from ddb.protocol.codec import decode_batch
 from ddb.protocol.grammar import written_keys
 from ddb.protocol.messages import Batch, Configuration
+from ddb.protocol.request_size import MANY_ROWS, rows_touched
 from ddb.state import commands, kv, queries
 from ddb.state.commands import prefix_end, prepare, prepare_read
 from ddb.state.conditions import ConditionReader, holds
@@ -574,15 +575,15 @@ def test_a_misspelt_field_within_a_request_is_refused(db: Database) -> None:
 @pytest.mark.parametrize(
     ("request_", "least"),
     [
-        ({"op": "put", "key": "k", "value": 1, "if": {"prefix": "a", "count": 1}}, grammar.RANGE_COST),
-        ({"op": "delete", "key": "k", "if": [{"rev": 1}, {"prefix": "a", "count": 1}]}, grammar.RANGE_COST),
-        ({"op": "txn", "if": {"prefix": "a", "count": 1}}, grammar.RANGE_COST),
+        ({"op": "put", "key": "k", "value": 1, "if": {"prefix": "a", "count": 1}}, MANY_ROWS),
+        ({"op": "delete", "key": "k", "if": [{"rev": 1}, {"prefix": "a", "count": 1}]}, MANY_ROWS),
+        ({"op": "txn", "if": {"prefix": "a", "count": 1}}, MANY_ROWS),
         ({"op": "put", "key": "k", "value": 1, "lease": 1}, 1),
     ],
 )
 def test_what_takes_long_to_apply_shares_its_batch_with_few_others(request_: dict[str, Any], least: int) -> None:
     for user in (0, 7):
-        assert least <= grammar.cost(prepare(request_, user)[1]) <= least + 3
+        assert least <= rows_touched(None, prepare(request_, user)[1], look_up=False) <= least + 3
 
 
 def test_the_conditions_of_one_batch_compare_only_so_much(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -33,6 +33,7 @@ class Asked:
     """Somebody who waits for a reply, and keeps it."""
 
     is_writable = True
+    connection = None
 
     def __init__(self, reply_by: float) -> None:
         self.reply_by = reply_by

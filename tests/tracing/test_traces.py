@@ -22,6 +22,7 @@ from tests.support.trace_reader import Reader
 class Writer:
     """Waits for a write."""
 
+    connection = None
     reply_by = 1e6
     done = False
 

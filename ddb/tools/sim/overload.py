@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from ddb import wire
-from ddb.replica.fair_queue import SMALL_ROWS
+from ddb.protocol.request_size import SMALL_ROWS
 from ddb.state.table import Row
 from ddb.store import Store
 from ddb.tools.sim.clients import Request
