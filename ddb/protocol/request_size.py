@@ -46,8 +46,8 @@ FIXED_ROWS: Final = {
 class StoredData(Protocol):
     """The facts about stored data that a size can depend on. The state machine supplies them."""
 
-    def value_lengths(self, start: str, end: str | None, reverse: bool) -> Iterator[int]:
-        """The length in bytes of each value in a range."""
+    def value_lengths(self, start: str, end: str | None, reverse: bool, expected: int) -> Iterator[int]:
+        """The length in bytes of each value in a range. The caller takes about `expected` of them."""
 
     def lease_key_count(self, lease: int) -> int:
         """The number of keys that are attached to `lease`."""
@@ -109,9 +109,10 @@ def _rows_of_parts(data: StoredData, command: Command, parts: list[Command], loo
 
 def _rows_in(data: StoredData, range: Mapping[str, Any]) -> int:
     rows = 0
+    most = min(range.get("limit", MANY_ROWS), SMALL_ROWS + 1)
     try:
-        lengths = data.value_lengths(range["start"], range["end"], range.get("reverse", False))
-        for length in islice(lengths, range.get("limit")):
+        lengths = data.value_lengths(range["start"], range["end"], range.get("reverse", False), most)
+        for length in islice(lengths, most):
             rows += 1 if range.get("keys_only") else 1 + length // ROW_BYTES
             if rows > SMALL_ROWS:
                 break

@@ -549,9 +549,9 @@ class StateMachine:
         """The id of the user whose write is being applied, or 0. That user owns the sessions and leases it creates."""
         return 0 if self._user is None else self._user.id
 
-    def value_lengths(self, start: str, end: str | None, reverse: bool) -> Iterator[int]:
+    def value_lengths(self, start: str, end: str | None, reverse: bool, expected: int) -> Iterator[int]:
         """The length in bytes of each value in a range (for protocol/request_size.py, like the next two methods)."""
-        return (len(row[VALUE]) for _, row in self.table.rows(start, end, reverse))
+        return (len(row[VALUE]) for _, row in self.table.rows(start, end, reverse, expected))
 
     def lease_key_count(self, lease: int) -> int:
         """The number of keys that are attached to `lease`."""
