@@ -362,6 +362,17 @@ def test_no_page_hides_a_damaged_key(store, reverse, is_cached, key):
             assert listing(store, limit=limit, reverse=reverse) == right
 
 
+@pytest.mark.parametrize(("reverse", "key"), [(False, b"zey00013"), (True, b"aey00013")])
+@pytest.mark.parametrize("cache_bytes", [0, 1 << 20])
+def test_a_key_that_damage_moved_out_of_the_range_does_not_end_the_listing(store, reverse, key, cache_bytes):
+    fill(store, 20)
+    restart(store, cache_bytes)
+    listing(store)
+    damage(store, b"key00013", key)
+    with pytest.raises(CorruptStore, match="out of order"):
+        listing(store, start="key", end="kez", reverse=reverse)
+
+
 def test_a_damaged_value_is_neither_listed_nor_cached(store):
     fill(store, 20)
     restart(store, 1 << 20)

@@ -14,7 +14,9 @@ import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
-from itertools import islice
+from functools import partial
+from itertools import islice, takewhile
+from operator import gt, le
 from pathlib import Path
 from typing import Any, Final
 
@@ -172,29 +174,44 @@ class SnapshotFile:
         """Yield the keys in the range as lists: first the `expected` number, and then more at a time. The keys of a
         running checkpoint may be missing.
 
-        No checksum is compared. But a damaged key is either out of order, which raises CorruptStore here, or it has no
-        cached row, so that the scan reads its row and compares the checksum then.
+        No checksum is compared here, but a key that is out of order raises CorruptStore. Any other damaged key in the
+        range has no cached row, so the scan reads its row and compares the checksum then.
         """
         if not self.meta.count:
             return
-        where, bounds = _in_range(start, end)
-        order = "DESC" if reverse else "ASC"
         keys: list[str] = []
         count = 0
         try:
-            cursor = self._connection.execute(f"SELECT key FROM kv WHERE {where} ORDER BY key {order}", bounds)
+            cursor, is_inside = self._keys_from(start, end, reverse)
+            inside = takewhile(is_inside, cursor)
             while True:
                 count = min(expected if expected > 0 else 4 * count + 1, LISTED_KEYS_MAX)
                 expected -= count
                 # One extra key is held back, so that each key is compared with both of its neighbours.
-                keys += [key for (key,) in islice(cursor, count + 1 - len(keys))]
-                if not keys:
-                    return
+                keys += [key for (key,) in islice(inside, count + 1 - len(keys))]
                 self._check_order(keys, reverse)
+                if len(keys) <= count:
+                    break
                 yield keys[:count]
                 del keys[:count]
+            # If a flipped bit turns "p/150" into "q/150", the prefix "p/" seems to end there. But "p/151" follows.
+            if (following := cursor.fetchone()) and is_inside(following):
+                raise corrupt(self.path, f"the key next to {following[0]!r} is out of order")
+        except TypeError:
+            raise corrupt(self.path, "a key is not text") from None
         except sqlite_snapshot.FAILURES as error:
             raise translated(error, self.path) from error
+        if keys:
+            yield keys
+
+    def _keys_from(self, start: str, end: str | None, reverse: bool) -> tuple[sqlite3.Cursor, Callable[[Any], bool]]:
+        """A cursor that begins where a scan does and runs past its range, and a test for the results in the range."""
+        where, bounds = _in_range("", end) if reverse else _in_range(start, None)
+        order = "DESC" if reverse else "ASC"
+        cursor = self._connection.execute(f"SELECT key FROM kv WHERE {where} ORDER BY key {order}", bounds)
+        if reverse:
+            return cursor, partial(le, (start,))
+        return cursor, bool if end is None else partial(gt, (end,))
 
     def _check_order(self, keys: list[str], reverse: bool) -> None:
         previous = None
