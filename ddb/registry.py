@@ -43,7 +43,8 @@ class Registry(RegistryService):
         notices = self._gatekeeper.admit(node, request, connection, self.nodes)  # raises if the node is refused
         known = self.nodes.get(node.id)
         # Only one process can listen at an address. Say A loses its data, and restarts there with a new id. Its old
-        # entry must go, or the list would show two nodes where only one is running.
+        # entry must go, or the list would show two nodes where only one is running. But every host has its own
+        # 127.0.0.1, and a secured registry limits who may replace whom.
         for other in [other for other in self.nodes.values() if other.address == node.address]:
             if not node.is_hidden_from(other) and self.security.may_replace(node.id, other.id):
                 del self.nodes[other.id]

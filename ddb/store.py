@@ -49,7 +49,7 @@ from ddb.storage.sqlite_snapshot import Meta
 PREFETCHED_AT_ONCE: Final = 512
 HEADERS_PART: Final = 4  # the header cache may take 1/4 of the store's memory budget
 PREFETCHED_PART: Final = 4  # `prefetch` stops once the values that it read exceed 1/4 of the memory budget
-SHORT_RANGE_KEYS: Final = 20_000  # in a longer range, the index of the ends finds an ended key sooner
+SHORT_RANGE_KEYS: Final = 20_000  # in a longer range, the expiry index finds an expired key sooner
 REPLAY_PAUSE_FACTOR: Final = 200  # a worker pauses this many times as long while the node replays its log
 
 
@@ -63,10 +63,10 @@ class Store:
         self.path = path
         self.disk = disk
         self.memory_bytes = cache_bytes_max  # the budget that changed rows and both caches share
-        self.digest = 0
+        self.digest = 0  # a checksum of all rows, which members compare
         self.key_count = 0  # the number of keys that exist, whether in the file or only in memory
-        self.cold = False
-        self.on_progress: Callable[[], None] = lambda: None
+        self.cold = False  # whether recent reads needed the file, so that `prefetch` would help
+        self.on_progress: Callable[[], None] = lambda: None  # lets the node send heartbeats during long work
         self.changed = Memtable()
         self.flushing: Memtable | None = None
         self.verified = False  # whether all checksums in the file have been compared since it was opened
@@ -80,7 +80,7 @@ class Store:
         self._file = SnapshotFile(path, disk)
         self._file_has_rows = False
         self._rows_read = 0  # from the file, one by one
-        self._gaps: Gaps = Gaps()
+        self._gaps: Gaps = Gaps()  # ranges of deleted keys, which scans skip
         self._checkpoint: Checkpoint | None = None
 
     # --- reading and writing one key ----------------------------------------------------------------------------
@@ -212,7 +212,7 @@ class Store:
         """Forget the running checkpoint, and return its rows."""
         memtable = self.flushing
         self.flushing = None
-        invariant(checkpoint is self._checkpoint and memtable is not None, "only the checkpoint under way ends")
+        invariant(checkpoint is self._checkpoint and memtable is not None, "only the running checkpoint ends")
         assert memtable is not None
         self._checkpoint = None
         return memtable
@@ -270,12 +270,12 @@ class Store:
         return lambda: count_in_file(limit) + growth
 
     def ended(self, clock_ms: int, keys_max: int = KEYS_MAX) -> tuple[list[str], int | None]:
-        """The first keys whose time is over when the expiry clock shows `clock_ms`; see `ExpiryIndex.ended`."""
+        """The first keys that have expired when the expiry clock shows `clock_ms`; see `ExpiryIndex.ended`."""
         heaps = [memtable.ends for memtable in self._memtables]
         return self._expiry_index.ended(clock_ms, heaps, self.row, keys_max)
 
     def has_ended(self, start: str, end: str | None, earliest_ms: int, clock_ms: int) -> bool:
-        """Whether the time of a key in the range is over at `clock_ms`, given that none ends before `earliest_ms`.
+        """Whether a key in the range has expired at `clock_ms`, given that none expires before `earliest_ms`.
         This costs about as much as a count."""
         for memtable in self._memtables:
             rows = map(self.row, memtable.may_have_ended(start, end, clock_ms))
@@ -440,7 +440,7 @@ class Store:
         StartupError or OSError; the store can't be used after that.
         """
         # A running checkpoint would write its older rows, and its older index, over the new state.
-        invariant(self._checkpoint is None, "no checkpoint is under way when a snapshot is installed")
+        invariant(self._checkpoint is None, "no checkpoint is running when a snapshot is installed")
         self._file.replace_with(Path(received), self._is_changed)
         self._load()
 

@@ -16,7 +16,7 @@ TCP delivers a stream of bytes, so one read may return half a message, or severa
 A person at a terminal can leave out the length, and send one request per line (`LineBuffer`).
 
 Invariants:
-- A message that is too long is refused as soon as its length is known, before it is stored.
+- A message that is too long is refused as soon as its length is known, without waiting for the rest.
 - No input takes more than linear time, however the network splits it into pieces.
 """
 

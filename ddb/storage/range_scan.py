@@ -1,13 +1,13 @@
 """Range scans: the rows between two keys, merged from memory and the snapshot file.
 
-A scan first finds the keys: SQLite lists those in the file, and the memtables add the new keys and hide the deleted
-ones. Then it looks up their rows in the same places as `Store.row`, so it reads a row from the file only if memory
-has no copy. Both steps work on lists, which keeps the loops over single rows in C.
+A scan first finds the keys. SQLite lists those in the file. The *memtables* (the store's `changed` and `flushing`) add
+the new keys and hide the deleted ones. Then the scan looks up the rows in the memtables and the cache, and reads the
+file only if some are missing. Both steps work on lists, which keeps most loops over single rows in C.
 
-The range is scanned one *section* at a time, each with a limited number of changed keys. Otherwise a page of ten rows
-would have to pass 100,000 rewritten neighbours to find the first unchanged key in the file.
+The range is scanned one *section* at a time, each with a limited number of changed keys, so that a page of ten rows
+doesn't copy 100,000 of them. A section with only deleted keys becomes a *gap*, which later scans skip (gaps.py).
 
-Invariant: values are read from the file one at a time, as the caller asks for them, because each may have 1 MiB.
+Invariant: values are read from the file one at a time, as the caller asks for them, because each may be up to 1 MiB.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ SECTION_KEYS_PER_ROW: Final = 16  # a section may have this many changed keys fo
 
 
 def has_many_changes(memtables: list[Memtable], start: str, end: str) -> bool:
-    """Whether passing the changed keys of the range costs a scan more than the query that jumps over them."""
+    """Whether the range has enough changed keys to be worth skipping, which costs a scan one more query."""
     return sum([memtable.sorted_between(start, end) for memtable in memtables]) >= SECTION_KEYS_MIN
 
 
@@ -57,7 +57,7 @@ class RangeScan:
         while True:
             start, end = self.gaps.trim(start, end)
             cut = self._cut(start, end, changed_max)
-            low, high = start, end
+            low, high = start, end  # this section; `start` and `end` become the rest of the range
             if cut is not None and self.reverse:
                 low = end = cut
             elif cut is not None:
@@ -70,8 +70,9 @@ class RangeScan:
                 self.gaps.add(low, high)
             if cut is None:
                 return
-            expected = expected - found if expected > found else found
-            # Each section costs a query, so they grow. But among few live keys, only short sections find the gaps.
+            expected = expected - found if expected > found else found  # if the caller wants more, guess
+            # Each section costs a query, so they grow. They stay short where live keys are rare, because one live key
+            # keeps a whole section from becoming a gap.
             wanted = SECTION_KEYS_PER_ROW * found if found else 2 * changed_max
             changed_max = min(max(wanted, SECTION_KEYS_MIN), SECTION_KEYS_MAX)
 
