@@ -116,20 +116,23 @@ def test_a_node_whose_snapshot_fails_ends_and_takes_nothing_with_it(
 
 
 @pytest.mark.slow
-def test_a_leader_that_can_not_read_its_log_leaves_the_lead_to_one_that_can(failing: Failing, tmp_path: Path) -> None:
-    three, disks = failing
-    down = three.followers()[0]
-    down.kill()
-    flood(three.leader(), 500)
-    for node in three.running:  # so that what the one that was down needs is on disk only
-        node.restart()
-    leader = three.leader()
-    with judged(three, tmp_path):
-        disks[leader.name].order(f"read /log/ errno {errno.EIO}")
-        down.start()
-        ended(leader, "Input/output error")
-        disks[leader.name].mend()
-        leader.start()
+def test_a_leader_that_can_not_read_its_log_leaves_the_lead_to_one_that_can(shim: Path, tmp_path: Path) -> None:
+    # This cluster keeps its whole log. Otherwise the leader might send a snapshot, and never read the log.
+    three = Cluster(tmp_path, 3, checkpoint_every=10**6, retain=10**6)
+    disks = {node.name: FailingDisk(node, shim) for node in three.nodes}
+    with three:
+        down = three.followers()[0]
+        down.kill()
+        flood(three.leader(), 500)
+        for node in three.running:  # so that the entries that `down` needs are only on disk
+            node.restart()
+        leader = three.leader()
+        with judged(three, tmp_path):
+            disks[leader.name].order(f"read /log/ errno {errno.EIO}")
+            down.start()
+            ended(leader, "Input/output error")
+            disks[leader.name].mend()
+            leader.start()
 
 
 @pytest.mark.slow
