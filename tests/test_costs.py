@@ -215,15 +215,15 @@ RECORDED_IN_BULK = {
     overwrites: {"calls in nodes": 24_300, "SQL statements": 38.5},
     overwrites_with_ttl: {"calls in nodes": 36_300, "SQL statements": 39},
     deletes: {"calls in nodes": 32_400, "SQL statements": 1034},
-    delete_range: {"calls in nodes": 15_300, "SQL statements": 32.5},
+    delete_range: {"calls in nodes": 18_500, "SQL statements": 35},
     lease_revoke: {"calls in nodes": 22_300, "SQL statements": 68.5},
-    lease_expiry: {"calls in nodes": 25_500, "SQL statements": 95},
+    lease_expiry: {"calls in nodes": 26_800, "SQL statements": 95},
     key_expiry: {"calls in nodes": 34_200, "SQL statements": 1022},
     queue_put_all: {"calls in nodes": 43_400, "SQL statements": 1030},
-    queue_clear: {"calls in nodes": 58_100, "SQL statements": 2040},
-    queue_delete_range: {"calls in nodes": 27_300, "SQL statements": 32.5},
-    queue_delays_end: {"calls in nodes": 116_000, "SQL statements": 3083},
-    queue_promote: {"calls in nodes": 113_100, "SQL statements": 3058},
+    queue_clear: {"calls in nodes": 51_900, "SQL statements": 1047},
+    queue_delete_range: {"calls in nodes": 30_500, "SQL statements": 35},
+    queue_delays_end: {"calls in nodes": 122_400, "SQL statements": 3083},
+    queue_promote: {"calls in nodes": 113_100, "SQL statements": 2064},
 }
 
 
