@@ -148,7 +148,7 @@ def test_the_readme_shows_the_figures_of_the_page_on_performance() -> None:
         r"^\|.*", prose(REPOSITORY / "README.md").partition("## Performance")[2].partition("##")[0], re.MULTILINE
     )
     figures = re.findall(r"\| (\d[\d,.]*(?: m?s)?) (?=\|)", "\n".join(table))
-    assert len(figures) == 15
+    assert len(figures) == 20
     for figure in figures:
         assert figure in prose(REPOSITORY / "docs" / "performance.md")
 
