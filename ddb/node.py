@@ -44,6 +44,7 @@ from ddb.net.ticker import Ticker
 from ddb.process import own_code, parent, standard_error, systemd
 from ddb.process.commands import own_command
 from ddb.process.operating_system import OperatingSystem
+from ddb.process.process_list import hide_join_code
 from ddb.protocol.messages import Call, CallReply, Configuration, Message
 from ddb.protocol.phrases import LISTENING_ON
 from ddb.service.handlers import NodeService
@@ -308,6 +309,8 @@ def main(arguments: list[str] | None = None) -> int:
     settings = node_settings(arguments)
     standard_error.never_wait()
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", stream=sys.stderr)
+    if isinstance(settings.join, str):
+        hide_join_code(settings.join)
     sys.set_int_max_str_digits(wire.DIGITS_MAX)
     raise_descriptor_limit()
     node: Node | None = None
