@@ -1,7 +1,8 @@
 """Credentials: the file with which programs and people prove who they are, like `app.ddb`.
 
 It is a JSON object with the addresses of the `servers`, the certificate of the cluster's `authority`, by which a client
-knows that it talks to the right servers, and a secret `token`. Only its owner may read the file.
+knows that it talks to the right servers, and a secret `token`. Only its owner may read the file. The registry's
+admin.ddb also names the `cluster` and its `members` (discovery/admin_file.py).
 
 A token has 256 random bits, so nobody can guess it or recover it from its SHA-256 hash. The cluster stores only that
 hash.
@@ -11,8 +12,8 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import TYPE_CHECKING, Final
 
@@ -54,13 +55,17 @@ class Credentials:
     servers: Sequence[str]
     authority: str  # a certificate, in PEM
     token: str = field(repr=False)
+    cluster: str | None = None
+    members: Mapping[str, str] = field(default_factory=dict, hash=False)  # addresses by id, oldest first
 
     @classmethod
     def load(cls, path: str | os.PathLike[str]) -> Credentials:
         """Load the credentials in the file `path`. Raises BadRequest if it is unreadable or malformed."""
         try:
             found = json.loads(text.read(expanded(path)))
-            credentials = cls(tuple(found["servers"]), found["authority"], found["token"])
+            servers = tuple(found["servers"])
+            listed = (str(found.get("cluster")), found["members"]) if type(found.get("members")) is dict else ()
+            credentials = cls(servers, found["authority"], found["token"], *listed)
             fields = [*credentials.servers, credentials.authority, credentials.token]
             if not credentials.servers or not all(type(one) is str for one in fields):
                 raise ValueError
@@ -70,12 +75,15 @@ class Credentials:
         except (ValueError, LookupError, TypeError):
             raise BadRequest(f"{path} is not a valid credentials file. Create one with `ddb user add`.") from None
 
+    def as_json(self) -> str:
+        """The content of a new credentials file."""
+        return json.dumps({"servers": self.servers, "authority": self.authority, "token": self.token}, indent=1) + "\n"
+
     def save(self, path: str | os.PathLike[str]) -> None:
         """Write the credentials to a new file that only its owner may read. Raises OSError, also if `path` exists."""
         handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with open(handle, "w", encoding="utf-8") as file:
-            json.dump(asdict(self), file, indent=1)
-            file.write("\n")
+            file.write(self.as_json())
             file.flush()
             os.fsync(handle)
 

@@ -87,7 +87,7 @@ def ask_registry(call: CallState) -> Steps[None]:
         except Failed as failure:
             failures[address] = clearer(call, failures.get(address), unreachable(name, failure))
             if call.now() >= call.deadline_at:
-                return
+                break
             continue
         if isinstance(reply, dict) and reply.get("ok") is True:
             failures.clear()
@@ -103,6 +103,7 @@ def ask_registry(call: CallState) -> Steps[None]:
         if isinstance(error, Unauthorized) and not cluster.servers:
             raise error
         failures[address] = Unreachable(f"{name} failed to list the nodes ({error.message.rstrip('.')})")
+    cluster.recall_members()
 
 
 def _ask(call: CallState, address: str, op: str, timeout_s: float) -> Steps[Answer]:

@@ -161,6 +161,15 @@ class ClusterView:
             self.ids = [cluster_id, *(node.get("id") for node in listed)]
             self.learnt = addresses
 
+    def recall_members(self) -> None:
+        """The registry has failed. If no node is known yet, use the members that it listed in the credentials file."""
+        saved = self.credentials
+        if saved is not None and not self.servers and f"{OF_REGISTRY}{self.registry}" in saved.servers:
+            self.learn(saved.cluster, [{"id": id, "address": address} for id, address in saved.members.items()])
+            hosts = {wire.parse_address(address)[0] for address in self.registries}
+            # A node on the registry's host has probably died with it.
+            self.learnt = sorted(self.learnt, key=lambda address: wire.parse_address(address)[0] in hosts)
+
     def introduce(self, address: str, pong: Mapping[str, Any]) -> None:
         """Record what the node at `address` has said in the handshake: its own address, the number of members, and its
         election timeout."""

@@ -238,6 +238,11 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace, ne
             if registry and isinstance(error, Unreachable) and not any(view.status or view.is_hidden for view in views):
                 advice = cluster_status.why_no_node(registry, client.servers, error.message)
                 raise Unreachable(f"{error.message} {advice}") from None
+            if isinstance(error, Unreachable) and not client.servers:
+                raise Unreachable(
+                    f"{error.message} The nodes keep working without the registry. To reach one directly, use "
+                    f"--server HOST:{NODE_PORT}."
+                ) from None
         if isinstance(error, BadRequest) and error.message.startswith(OP_MUST_BE):
             raise BadRequest(
                 f"{args.server} does not support this command. "
