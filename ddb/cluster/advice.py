@@ -15,7 +15,7 @@ from ddb.net.addresses import ALL_ADDRESSES, is_numeric
 from ddb.net.server import SOCKET
 from ddb.net.this_host import is_loopback, own_ips, resolve
 from ddb.process.commands import at_terminal, command_of, own_command, secure_or_not, starting_over
-from ddb.security.joining import CERTIFICATE, is_exposed
+from ddb.security.joining import CERTIFICATE, is_exposed, saved_certificates
 
 log = logging.getLogger("ddb.node")
 
@@ -79,6 +79,16 @@ def as_new_node(settings: NodeSettings, is_secured: bool, moves_data: bool) -> s
         security = ["--insecure"] if host or not is_loopback(settings.host) else []
     command = own_command("node", settings.arguments, *host, *security, without=(*JOIN_OPTIONS, "--insecure"))
     return starting_over(settings.data_dir, command) if moves_data else command
+
+
+def previous_certificate(settings: NodeSettings) -> str:
+    """How to go back to each certificate that this node had from another registry, or "" if it had none."""
+    start = own_command("node", settings.arguments, without=JOIN_OPTIONS)
+    current = str(settings.data_dir / CERTIFICATE)
+    commands = [f"{shlex.join(['cp', str(one), current])} && {start}" for one in saved_certificates(settings.data_dir)]
+    if not commands:
+        return ""
+    return f" To go back to an earlier registry and its credentials, stop this node and run: {' or: '.join(commands)}"
 
 
 def secure(directory: Path) -> str:

@@ -11,6 +11,7 @@
 | incarnations.py | Does a member still have the data that it acknowledged? |
 | admission.py | May a node that introduces itself be heard? |
 | founding.py | Should this node found a cluster? |
+| fence.py | Was it restored while the old cluster still works? |
 | mistakes.py | Do its options keep it, or others, from joining? |
 | waiting.py | What does it wait for, if it can't serve? |
 | departure.py | How does it leave? |
@@ -23,7 +24,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any, Final
 
@@ -33,13 +34,16 @@ from ddb.cluster.admission import Admission
 from ddb.cluster.autopilot import Autopilot, timeouts_for
 from ddb.cluster.contacts import Contacts
 from ddb.cluster.departure import Departure
+from ddb.cluster.fence import Fence
 from ddb.cluster.founding import Founder
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.incarnations import Incarnations
+from ddb.cluster.leftovers import is_unused
 from ddb.cluster.mistakes import Mistakes
 from ddb.cluster.removals import Removals
 from ddb.cluster.waiting import Waiting
 from ddb.config import NodeSettings
+from ddb.discovery.registered_node import Holdings
 from ddb.errors import ShuttingDown, Timeout
 from ddb.net.addresses import Encrypt
 from ddb.net.peers import Peers
@@ -69,6 +73,10 @@ class Application:
     """Called as `configured(before, config)` when the configuration changes. `before` is None at the start."""
     stop_serving: Callable[[], None]
     """Refuses the requests of clients from now on."""
+    disconnect_clients: Callable[[], None]
+    """Closes the connections of network clients."""
+    key_count: Callable[[], int]
+    """How many keys this node has applied."""
     can_answer: Callable[[], bool]
     """Whether this node has caught up with a leader since its start, and can serve clients."""
     is_idle: Callable[[], bool]
@@ -100,9 +108,13 @@ class Cluster:
         self._now = loop.now
         self._config: Configuration | None = None  # the configuration that `_on_config` last acted on
         self._membership_at = 0.0
+        self._is_used = False  # remembered, because `is_unused` reads the log
         self.peers = Peers(loop, self, identity.id, bind_host)
         self.removals = Removals(identity, state, self.peers, loop)
-        self.contacts = Contacts(identity, state, self.peers, self.removals, loop, settings.registry)
+        self.contacts = Contacts(
+            identity, state, self.peers, self.removals, loop, settings.registry, self._registration
+        )
+        self.fence = Fence(identity, settings, system, self.contacts.is_registered, application.disconnect_clients)
         self.autopilot = Autopilot(state, timeouts_for(settings), self.peers.send, loop.now, system.wall_ms)
         self._incarnations = Incarnations(
             identity,
@@ -155,6 +167,7 @@ class Cluster:
         """Look for the other members, or found a cluster. From here on, the functions of `Application` may be
         called."""
         self._incarnations.start()
+        self.fence.start(self._state.raft.config)
         self.contacts.start()
         self._founder.start()
         self._on_config(self._state.raft.config)
@@ -168,6 +181,24 @@ class Cluster:
         """Close all connections. May be called twice."""
         self.contacts.unregister()
         self.peers.close()
+
+    def _registration(self) -> dict[str, Any]:
+        """The fields of this node's `register` request."""
+        raft = self._state.raft
+        fields = self.contacts.describe()
+        if self.fence.needs_consent:
+            fields.pop("former", None)  # without it, no registry switches clusters by itself
+        if raft.config.members and not self._is_used:
+            self._is_used = not is_unused(raft, self._identity.data)
+        holdings = Holdings(
+            members=len(raft.config.members),
+            rev=raft.log.last_index,
+            keys=self._application.key_count() if self._application.can_answer() else None,
+            unused=bool(raft.config.members) and not self._is_used,
+            restored=self.fence.is_active,
+            fenced=self.fence.verdict,
+        )
+        return {**fields, "holds": asdict(holdings)}
 
     # --- time passes --------------------------------------------------------------------------------------------
 
@@ -292,6 +323,7 @@ class Cluster:
         """A sentence for each problem that keeps a node from taking part, with its remedy."""
         state = self._state
         yield from self.contacts.warnings()
+        yield from self.fence.warnings()
         yield from self._mistakes.warnings()
         yield from self._identity.certificate_warnings
         for member in state.raft.config.members:

@@ -7,7 +7,7 @@ may not reach the registry. So followers tell the leader of the newcomers that t
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -31,7 +31,7 @@ TOO_OLD_MAX: Final = 100  # at most this many nodes of version 4.0.0 are remembe
 
 class Contacts:
     """The addresses that this node knows, and its choice of the nodes to connect to. `registry` is the address of its
-    registry, if it has one."""
+    registry, if it has one, and `registration()` returns the fields with which it registers there."""
 
     def __init__(
         self,
@@ -41,6 +41,7 @@ class Contacts:
         removals: Removals,
         loop: Loop,
         registry: tuple[str, int] | None,
+        registration: Callable[[], dict[str, Any]],
     ) -> None:
         self._identity = identity
         self._state = state
@@ -55,7 +56,7 @@ class Contacts:
         self.discovery: Discovery | None = None
         if registry is not None:
             encrypt = partial(identity.certificate.dial, machine=REGISTRY) if identity.certificate else None
-            self.discovery = Discovery(loop, registry, self.describe, self._on_listed, self._end_replaced, encrypt)
+            self.discovery = Discovery(loop, registry, registration, self._on_listed, self._end_replaced, encrypt)
             self.discovery.settle_address = identity.settle_address
 
     def start(self) -> None:
@@ -115,6 +116,10 @@ class Contacts:
             fields["secured"] = True
         return fields
 
+    def is_registered(self) -> bool:
+        """Whether the registry has accepted this node."""
+        return self.discovery is not None and self.discovery.registered
+
     @property
     def awaits_registry(self) -> bool:
         """Whether this node has just started, and waits for the registry to say who was removed."""
@@ -155,7 +160,7 @@ class Contacts:
 
     def strangers(self) -> list[Contact]:
         """The nodes that the registry lists now, and that this node has not met and would not refuse."""
-        if self.discovery is None or not self.discovery.registered:
+        if not self.is_registered():
             return []
         met = {*self._identity.data.identity.seen, *self._peers.introduced(), *self._recently_too_old()}
         return [node for node in self.others() if node.id not in met and not self._removals.is_removed(node.id)]

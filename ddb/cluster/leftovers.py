@@ -34,13 +34,16 @@ class Unused(Superseded):
 
 
 def is_unused(raft: Raft, data: DataDirectory) -> bool:
-    """Whether this node founded a cluster that has never had a write or a second member."""
+    """Whether this node founded a cluster that has never had a write or a second member. The first
+    administrator doesn't count, because the founder of a secured cluster adds that user by itself."""
     log = raft.log
     if log.base_index or data.identity.seen or raft.config.voters != (raft.id,):
         return False
     for summary in log.batches(0):
         batch = wire.decode_trusted(summary.data or log.bytes_of(summary.first))
-        if len(raft.config_at(summary.first).members) > 1 or any(entry != NOOP for entry in batch.get("entries", ())):
+        config = raft.config_at(summary.first)
+        writes = [entry for entry in batch.get("entries", ()) if entry != NOOP]
+        if len(config.members) > 1 or not all(config.secured and one[:2] == ["user_add", "admin"] for one in writes):
             return False
     return True
 

@@ -17,7 +17,7 @@ from ddb.cluster.contacts import Contacts
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.leftovers import Unused, is_unused
 from ddb.config import NodeSettings
-from ddb.discovery.registration import CHECK_ADDRESS
+from ddb.discovery.registration import CHECK_ADDRESS, GIVE_WAY
 from ddb.errors import BadRequest, Fatal, Unauthorized, WrongCluster
 from ddb.protocol.messages import Contact
 from ddb.raft import Raft
@@ -26,9 +26,8 @@ from ddb.security.tls import NO_TLS, OTHER_AUTHORITY
 log = logging.getLogger("ddb.node")
 
 CONNECT_S: Final = 3.0  # a registered node has this long to connect to a member
-KEEP_WITH_NEW_CODE: Final = (
-    " If the registry has lost its files, restore them, or restart every node with a new join code to keep the data."
-)
+ORIGINAL_REGISTRY: Final = " If you have the original registry's data directory, restart the registry with that."
+KEEP_WITH_NEW_CODE: Final = " If it is lost, restart every node with a new join code to keep the data."
 
 
 class Mistakes:
@@ -93,6 +92,10 @@ class Mistakes:
         """Return advice for `cause`, which is the registry's error code or the reason why no connection opened. Raises
         Fatal or Unused instead if this node has nothing to serve."""
         identity = self._identity
+        if cause == GIVE_WAY:
+            if is_unused(self._raft, identity.data):  # a write may have arrived since this node told the registry
+                raise Unused
+            return ""
         if cause == WrongCluster.code:
             is_secured = identity.has_certificate
             what = "The registry serves a different cluster."
@@ -109,7 +112,8 @@ class Mistakes:
         else:
             return ""
         is_new = identity.cluster_id is None
-        if is_new or (not self._has_registered and is_unused(self._raft, identity.data)):
+        # A secured node waits for GIVE_WAY, with which the registry confirms that the other cluster is secured too.
+        if is_new or (not (self._has_registered or self._raft.config.secured) and is_unused(self._raft, identity.data)):
             if cause == WrongCluster.code:
                 raise Unused
             command = advice.as_new_node(self._settings, is_secured, moves_data=identity.has_certificate)
@@ -117,11 +121,16 @@ class Mistakes:
         saved = identity.data.identity
         if cause == WrongCluster.code and (saved.seen or "former" in (saved.founding or ())):
             return ""  # the registry's data may be outdated, and its message says how to correct that
+        keep = f" This node will keep using its own database in {identity.data.path}."
+        if cause != WrongCluster.code and (saved.seen or identity.has_certificate):
+            keep += ORIGINAL_REGISTRY
+            if OTHER_AUTHORITY in cause:
+                keep += KEEP_WITH_NEW_CODE + advice.previous_certificate(self._settings)
+            if saved.seen or OTHER_AUTHORITY in cause:
+                return keep
         command = advice.as_new_node(self._settings, is_secured, moves_data=True)
-        keep = KEEP_WITH_NEW_CODE if OTHER_AUTHORITY in cause else ""
         return (
-            f" This node will keep using its own database in {identity.data.path}.{keep} If you are sure you no "
-            f"longer need that database, stop the node and join as a new one: {command}"
+            f"{keep} If you are sure you no longer need that database, stop the node and join as a new one: {command}"
         )
 
     # --- nodes register, but don't connect --------------------------------------------------------------------------

@@ -115,12 +115,13 @@ class Bootstrap:
                 replaced=True,
             )
         elif grant.cluster != cluster:
-            raise WrongCluster(
-                f"This registry serves cluster {grant.cluster}, not {cluster}. Use a separate registry for the node, "
-                "or start it with an empty data directory to join."
-            )
+            raise WrongCluster(f"This registry serves cluster {grant.cluster}, not {cluster}.")
         elif not grant.seen:
             self.change(seen=True)
+
+    def postpone(self, until: float) -> None:
+        """Let no node found a cluster before the time `until`, because one with data may be about to register."""
+        self._may_grant_at = until
 
     def may_found(self, id: str, proposed: str, expect: int, waiting: Collection[str], now: float) -> bool:
         """Whether the node `id` may found the cluster. The first node that may do so gives the cluster the id

@@ -3,8 +3,10 @@
 A registry serves one cluster, because clients expect the same data at every node on its list. So it refuses members of
 other clusters, and clones of a listed node (clones.py). Its replies then carry a warning for a while.
 
-Another cluster may replace the current one, for example after `ddb restore`, but only once the current one has stopped.
-A secured registry also needs its operator's consent (secured_registry.py).
+Another cluster replaces the current one in three cases:
+- The current one is a lone node that was never written to, and the other has data.
+- The current one has stopped, and the operator has consented (secured_registry.py).
+- The current one has stopped, the registry is open, and the other was just restored (cluster/fence.py).
 """
 
 from __future__ import annotations
@@ -15,7 +17,7 @@ from typing import Final
 
 from ddb.discovery.clones import Clones
 from ddb.discovery.founder_grant import Bootstrap
-from ddb.discovery.registered_node import NODES_MAX, RegisteredNode, Request
+from ddb.discovery.registered_node import NODES_MAX, Holdings, RegisteredNode, Request
 from ddb.discovery.secured_registry import SecuredRegistry
 from ddb.errors import Outdated, Overloaded, WrongCluster
 from ddb.net.client_connection import ClientConnection
@@ -25,6 +27,7 @@ log = logging.getLogger("ddb.registry")
 # A node that has been silent for this many times --ttl counts as stopped, and not just paused. Only then may a restored
 # cluster replace that node's cluster.
 GONE_AFTER_TTLS: Final = 20
+RUNNING_S: Final = 3.0  # a refused node retries every second, so it counts as running for this long
 SECOND_CLUSTER_WARNING_S: Final = 60.0  # how long replies carry a warning after a node of another cluster was refused
 
 Nodes = Mapping[str, RegisteredNode]
@@ -40,7 +43,8 @@ class Gatekeeper:
         self._now = now
         self._started_at = now()
         self._clones = Clones()
-        self._has_met_members = False  # whether a member of the cluster has registered since the registry started
+        self._member: RegisteredNode | None = None  # the member that registered last
+        self._rival: RegisteredNode | None = None  # the latest refused node that an unused cluster would give way to
         # The nodes that dropped off the list without unregistering. They may only be paused.
         self._silent: dict[str, RegisteredNode] = {}
         self._second_cluster_warning = ""  # the latest warning about a node of another cluster, or a clone
@@ -53,6 +57,11 @@ class Gatekeeper:
     def _cluster(self) -> str | None:
         return self._bootstrap.grant.cluster
 
+    @property
+    def is_new(self) -> bool:
+        """Whether this registry has no cluster, or one that was never used."""
+        return not self._bootstrap.grant.seen or (self._member is not None and self._member.holds.unused)
+
     def admit(self, node: RegisteredNode, request: Request, connection: ClientConnection, nodes: Nodes) -> Request:
         """Accept `node`, and return any notices for it as fields of the reply.
 
@@ -63,9 +72,11 @@ class Gatekeeper:
         if known is None and len(nodes) >= NODES_MAX:
             raise Overloaded(f"The registry has reached its limit of {NODES_MAX} nodes.")
         if node.cluster is not None:
+            self._give_way(node, connection)
             self._serve_cluster(node.cluster, node, request, nodes)
-            self._has_met_members = True
-            self._security.has_registered(request, was_waiting=known is not None and known.cluster is None)
+            if self._member is None or node.holds.members != 0:  # a node that is still joining has no data to report
+                self._member = node
+            self._security.has_registered(node, request, was_waiting=known is not None and known.cluster is None)
         elif self._refused_from == (node.address, node.source):  # the refused node has returned as a new one
             self._second_cluster_seen_at = float("-inf")
         self._clones.accept(node.id, connection)
@@ -107,30 +118,81 @@ class Gatekeeper:
                 # The warning predates this node's restart. A clone that still runs will trigger it again.
                 self._second_cluster_seen_at = float("-inf")
 
+    def _give_way(self, node: RegisteredNode, connection: ClientConnection) -> None:
+        """Make a lone node that was never written to give way to another cluster, whichever of them registered first.
+        Raises WrongCluster if `node` is that lone node."""
+        if not node.holds.unused:
+            is_other = node.cluster not in (self._cluster, *self._bootstrap.grant.replaced) and node.holds.members != 0
+            # An older node can't report that it is unused. But such a node leaves after its first refusal.
+            has_data = node.holds.members is not None or node.id in self._warned_of
+            is_trusted = connection.is_encrypted or not self._security.has_authority
+            if is_other and has_data and is_trusted and not node.holds.is_suspect:
+                self._rival = node
+            return
+        other = self._rival if node.cluster == self._cluster else self._member
+        if other is None or self._now() - other.given_at > max(self._ttl_s, RUNNING_S):
+            return
+        if self._security.has_authority and not other.is_secured:
+            return
+        # Switch only while the lone node registers, because an earlier report may predate its first write.
+        if node.cluster == self._cluster:
+            self._bootstrap.change(cluster=other.cluster, founder=None, seen=True)
+            self._switched(other, is_adoption=True)
+        raise WrongCluster(f"This registry serves cluster {self._cluster}, not {node.cluster}.", give_way=True)
+
     def _serve_cluster(self, cluster: str, node: RegisteredNode, request: Request, nodes: Nodes) -> None:
         """Make sure that the registry serves `cluster`, to which `node` belongs. Raises WrongCluster if it may not."""
-        # A cluster may replace the current one if it was made from a backup or from a node's data (its nodes then
-        # name a `former` cluster), or if the operator has agreed.
-        replaces = self._cluster not in (None, cluster) and (
-            request.get("former") is not None or self._security.wants_cluster_of(node.id)
-        )
-        if replaces or self._security.is_lost:
+        before = self._cluster
+        is_other = before not in (None, cluster)
+        has_consent = self._security.wants_cluster_of(node.id)
+        if before != cluster and node.holds.is_suspect and not has_consent:
+            self._check_restored(node, nodes)
+        # A node names a `former` cluster if its data comes from `ddb restore` or `ddb recover`.
+        replaces = is_other and (request.get("former") is not None or has_consent)
+        is_lost = self._security.is_lost
+        if replaces or is_lost:
             self._security.expect_consent(node)
         if replaces:
             self._expect_end_of_cluster(node, nodes)
-        if self._cluster is None and self._security.requires_tls and not self._security.is_lost:
-            self._security.instructions.adopted(node.name, request.get("secured") is True)
         try:
             self._bootstrap.has_registered(cluster, replaces)
         except WrongCluster as error:
+            choice = self._choice(node)
             # If the error has a field (`replaced`), the node's cluster was replaced on purpose, so don't warn.
             if not error.fields:
-                self._warn_of_second_cluster(node)
-            way_back = (
-                f"To switch the registry to cluster {cluster}, run `{self._security.consent_command(node.id)}` on its "
-                "host."
-            )
-            raise WrongCluster(f"{error.message} {way_back}", **error.fields) from None
+                self._warn(node, f"Detected a second cluster at {node.address}. {choice}")
+            raise WrongCluster(f"{error.message} {choice}", **error.fields) from None
+        if before != cluster:
+            is_restored = node.holds.restored or request.get("former") is not None
+            is_stranger = self._security.is_newly_certified(node.id) and not is_restored
+            self._switched(node, is_adoption=not is_lost and (before is None or is_stranger))
+
+    def _check_restored(self, node: RegisteredNode, nodes: Nodes) -> None:
+        """Raise WrongCluster if the restored `node` has found that its old cluster still works. A new registry can't
+        see that for itself, so it waits until the node knows."""
+        if self._cluster is None:
+            self._bootstrap.postpone(self._now() + RUNNING_S)
+            if node.holds.fenced is None:
+                raise WrongCluster("It is waiting for this node to check whether the old cluster has stopped.")
+        elif not node.holds.fenced or not any(other.cluster for other in nodes.values()):
+            return
+        self._warn(
+            node,
+            f"Node {node.name} at {node.address} refuses clients because it was restored while its cluster was still "
+            "working. Its log says what to do.",
+        )
+        raise WrongCluster(
+            "The old cluster was still working after the restore. If you do want to discard its newer writes, stop all "
+            f"its nodes and run `{self._security.consent_command(node.id)}` on the registry's host."
+        )
+
+    def _switched(self, member: RegisteredNode, is_adoption: bool) -> None:
+        """The registry now serves the cluster of `member`. In an adoption, that cluster is older than the registry."""
+        self._member = member
+        self._rival = None
+        self._second_cluster_seen_at = float("-inf")
+        if is_adoption:
+            self._security.instructions.adopted(member, self._security.requires_tls)
 
     def _expect_end_of_cluster(self, successor: RegisteredNode, nodes: Nodes) -> None:
         """Raise WrongCluster unless the current cluster has stopped, so that the cluster of `successor` may replace it.
@@ -150,21 +212,28 @@ class Gatekeeper:
                 "this node."
             )
         # Just after a start, an empty list proves nothing: the current cluster's nodes may not have registered yet.
-        if self._now() - self._started_at < self._ttl_s * (1 if self._has_met_members else GONE_AFTER_TTLS):
+        if self._now() - self._started_at < self._ttl_s * (1 if self._member else GONE_AFTER_TTLS):
             raise WrongCluster(
                 f"This registry has just started and is still waiting for nodes of cluster {self._cluster} to register."
             )
 
     # --- warnings ------------------------------------------------------------------------------------------------
 
-    def _warn_of_second_cluster(self, node: RegisteredNode) -> None:
-        """Warn that `node` belongs to another cluster."""
-        warning = (
-            f"Detected a second cluster: node {node.name} at {node.address} belongs to cluster {node.cluster}, but "
-            f"tried to register with the registry for {self._cluster}. If you want a single cluster, export any data "
-            "you need from the second one, then restart its nodes with empty data directories."
+    def _choice(self, node: RegisteredNode) -> str:
+        """Say what the registry's cluster and that of `node` hold, and how to keep either one."""
+        ours = self._member.holds if self._member else Holdings()
+        if node is self._rival and ours.unused and (node.is_secured or not self._security.has_authority):
+            return (
+                f"Keep node {node.name} and its data. The registry's own cluster was never written to, and will give "
+                "way when its only node next registers. If that node is gone, run this on the registry's host: "
+                f"{self._security.consent_command(node.id)}"
+            )
+        return (
+            f"The registry's cluster ({ours}) and the cluster of node {node.name} at {node.address} ({node.holds}) "
+            f"can't be merged, so choose one. To keep {node.name}'s, stop the other cluster's nodes and run "
+            f"`{self._security.consent_command(node.id)}` on the registry's host. Either way, move the data "
+            "directories of the cluster that you give up aside, and restart its nodes empty."
         )
-        self._warn(node, warning)
 
     def _warn(self, node: RegisteredNode, warning: str) -> None:
         """Warn about the refused `node`: once in the log, and for a while in the replies to all nodes."""
@@ -176,7 +245,10 @@ class Gatekeeper:
         self._refused_id = node.id
         self._second_cluster_seen_at = self._now()
 
-    def warning(self) -> Request:
-        """Return the `warning` field for a reply, or no field if no node was refused recently."""
-        is_recent = self._now() - self._second_cluster_seen_at < SECOND_CLUSTER_WARNING_S
-        return {"warning": self._second_cluster_warning} if is_recent else {}
+    def warning(self, is_brief: bool = False) -> Request:
+        """Return the `warning` field for a reply, or no field if no node was refused recently. If it `is_brief`, it has
+        only the first sentence, which reveals nothing about the data."""
+        if self._now() - self._second_cluster_seen_at >= SECOND_CLUSTER_WARNING_S:
+            return {}
+        warning = self._second_cluster_warning
+        return {"warning": f"{warning.partition('. ')[0]}." if is_brief else warning}

@@ -11,12 +11,14 @@ import os
 import shlex
 import socket
 import sys
+from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
 
 from ddb import wire
 from ddb.config import REGISTRY_DATA_DIR
+from ddb.discovery.registered_node import RegisteredNode
 from ddb.errors import BadRequest
 from ddb.net.addresses import ALL_ADDRESSES
 from ddb.net.this_host import name_or_ip, own_ips
@@ -34,6 +36,13 @@ from ddb.security.joining import Issuer, is_exposed
 from ddb.util.plural import plural
 
 FIRST_USES: Final = 3
+# A node retries five times a second, so it makes this many attempts in this time even on a slow link.
+ATTEMPTS: Final = 5
+ATTEMPTS_S: Final = 5.0
+OLD_DIRECTORY: Final = (
+    "If you have the previous registry's data directory or a copy of it, stop this registry and start it with that "
+    "directory (--data-dir) and its previous options"
+)
 OLD_NODES: Final = (
     "Stop the old cluster's nodes and move their data aside (for the default --data-dir: mv ddb-data-8050 "
     "ddb-data-8050.old)"
@@ -54,6 +63,8 @@ class Instructions:
         self._shown = ""  # the address in the printed commands
         self._code = ""  # the join code that was printed last
         self._has_adopted = False  # whether the cluster is older than admin.ddb
+        self._mismatches: deque[tuple[str, float]] = deque(maxlen=100)  # recent hosts and times
+        self._has_reported_mismatch = False
 
     def listens_on(self, host: str, port: int, arguments: Sequence[str] | None) -> None:
         """Find the addresses of this registry, which was started with `arguments`."""
@@ -70,9 +81,10 @@ class Instructions:
     @property
     def invite_command(self) -> str:
         """The command that creates a join code."""
+        invite = f"{command_of() if at_terminal() else 'ddb'} invite"
         if self._directory == Path(REGISTRY_DATA_DIR):
-            return "ddb invite"
-        return f"ddb invite --data-dir {shlex.quote(str(self._directory))}"
+            return invite
+        return f"{invite} --data-dir {shlex.quote(str(self._directory))}"
 
     def _start_over(self, *without: str) -> str:
         """How to replace this registry's cluster with an empty one, leaving out the options `without`."""
@@ -118,10 +130,9 @@ class Instructions:
             self._code = issuer.invite(uses)
             wildcard = "::" if ":" in self._host else "0.0.0.0"
             host = wildcard if self._is_exposed and at_terminal() else ITS_ADDRESS
-            invite = self.invite_command.replace("ddb", command_of(), 1) if at_terminal() else self.invite_command
             say(
                 f"{news} To add {whom}, run this on its host (the code is valid for one hour and works "
-                f"{'once' if uses == 1 else f'{uses} times'}; `{invite}` creates another):\n"
+                f"{'once' if uses == 1 else f'{uses} times'}; `{self.invite_command}` creates another):\n"
                 f"  {join_command(self._shown, self._code, host)}"
             )
 
@@ -149,15 +160,40 @@ class Instructions:
             check = f"status -ra {shlex.quote(self._shown)}"
         say(f"Node {id} has joined. To check the cluster, run:\n  {command_of()} {check}")
 
-    def adopted(self, name: str, is_secured: bool) -> None:
-        """Warn that the first node of a new secured registry has brought a cluster of its own."""
-        self._has_adopted = True
-        risk = "" if is_secured else " That cluster is NOT SECURED until you run `ddb secure`."
+    def mismatched(self, host: str, now: float, is_secured: bool) -> None:
+        """Say once that an existing cluster is looking for its registry, if `host` keeps connecting with other security
+        settings. Anybody could do that, so it changes nothing else."""
+        self._mismatches.append((host, now))
+        attempts = sum(other == host and now - at <= ATTEMPTS_S for other, at in self._mismatches)
+        if self._has_reported_mismatch or attempts < ATTEMPTS:
+            return
+        self._has_reported_mismatch = True
+        first = "" if is_secured else "start a new registry without --insecure in an empty directory. Then "
         say(
-            f"Node {wire.printable(name)} belongs to an existing cluster, for which {ADMIN} is not valid.{risk} To "
-            f"keep that cluster, create credentials on the node's host: {command_of()} --server DATA-DIR/ddb.sock "
-            "user add NAME --admin\n"
-            f"You can also start over with an empty cluster. {self._start_over()}"
+            f"{host} keeps connecting with another registry's security settings, so it seems to belong to an "
+            f"existing cluster. This registry's directory, {self._directory.resolve()}, does not know that cluster.\n"
+            f"- {OLD_DIRECTORY}. All credentials will keep working.\n"
+            f"- Otherwise, adopt that cluster: {first}stop each of its nodes, and paste the registry's line in the "
+            "same directory. They keep their data, but everyone will need new credentials. To adopt an unsecured "
+            "cluster, start a new registry with --insecure in an empty directory instead."
+        )
+
+    def adopted(self, member: RegisteredNode, is_secured: bool) -> None:
+        """Say that this new registry now serves the existing cluster of `member`."""
+        if not self.address:  # a simulated registry
+            return
+        self._has_adopted = True
+        say(f"Node {member.name} belongs to an existing cluster ({member.holds}), which this registry has adopted.")
+        if not is_secured:
+            say(f"{OLD_DIRECTORY}. Otherwise, keep using this one, and pass its address to every node.")
+            return
+        risk = "" if member.is_secured else " It is NOT SECURED until you run `ddb secure`."
+        say(
+            f"- {OLD_DIRECTORY}. The nodes will then say how to restore their previous certificates.\n"
+            "- Otherwise, restart the cluster's other nodes with a join code too, and keep their data directories. "
+            f"{ADMIN} is not valid for that cluster, and neither are its old credentials.{risk} Once a majority is "
+            f"back, create new ones on a node's host (DATA-DIR is ddb-data-8050 by default):\n"
+            f"  {command_of()} --server DATA-DIR/ddb.sock user add NAME --admin"
         )
 
 

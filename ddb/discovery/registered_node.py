@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Any, Final
 
 from ddb import wire
 from ddb.errors import BadRequest, DdbError
 from ddb.net.this_host import is_loopback
 from ddb.protocol.messages import Contact
+from ddb.util.plural import plural
 
 NODES_MAX: Final = 1000
 NAME_CHARACTERS_MAX: Final = 128
@@ -18,11 +19,39 @@ Request = dict[str, Any]
 
 
 @dataclass(frozen=True, slots=True)
+class Holdings:
+    """A node's summary of its data, which helps to choose between two clusters. Nodes before 5.7.0 send none."""
+
+    members: int | None = None
+    rev: int | None = None
+    keys: int | None = None  # unknown until the node has a leader, because only then does it apply its log
+    unused: bool = False  # the cluster has never had a write or a second member
+    restored: bool = False  # it comes from `ddb restore` or `ddb recover`, and no registry has accepted it yet
+    # Whether it refuses clients because its old cluster still worked (cluster/fence.py). None until it has found out.
+    fenced: bool | None = None
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether this may be an old copy of a cluster that still works."""
+        return self.restored and self.fenced is not False
+
+    def __str__(self) -> str:
+        if self.members is None:
+            return "contents unknown; `ddb count` shows them"
+        if self.unused:
+            return "1 member, no writes when it last registered"
+        keys = "keys uncounted until it has a leader" if self.keys is None else plural(self.keys, "key")
+        return f"{plural(self.members, 'member')}, {keys}, {'restored' if self.restored else f'revision {self.rev}'}"
+
+
+@dataclass(frozen=True, slots=True)
 class RegisteredNode(Contact):
     """A node that has registered, and its cluster, if it has one."""
 
     cluster: str | None = None
     source: str = ""  # the IP address from which it connects
+    holds: Holdings = Holdings()
+    is_secured: bool = False  # whether its cluster requires TLS and credentials
 
     @property
     def label(self) -> str:
@@ -44,7 +73,8 @@ def parse_node(request: Request, source: str, now: float) -> RegisteredNode:
     cluster = None if request.get("cluster") is None else short_string(request, "cluster")
     id = short_string(request, "id")
     name = short_string(request, "name")
-    return RegisteredNode(id, name, _address(request), now, cluster, source)
+    is_secured = request.get("secured") is True
+    return RegisteredNode(id, name, _address(request), now, cluster, source, _holdings(request), is_secured)
 
 
 def describe(nodes: Iterable[RegisteredNode], now: float) -> list[Request]:
@@ -61,6 +91,13 @@ def short_string(request: Request, field: str) -> str:
     if type(value) is not str or not 1 <= len(value) <= NAME_CHARACTERS_MAX or not value.isprintable():
         raise BadRequest(f"`{field}` must be a string of 1 to {NAME_CHARACTERS_MAX} printable characters.")
     return value
+
+
+def _holdings(request: Request) -> Holdings:
+    given = wire.optional(request, "holds", {})
+    if type(given) is not dict:
+        raise BadRequest("`holds` must be an object.")
+    return Holdings(**{one.name: given[one.name] for one in fields(Holdings) if isinstance(given.get(one.name), int)})
 
 
 def _address(request: Request) -> str:

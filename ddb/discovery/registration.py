@@ -8,6 +8,7 @@ begin a new one.
 from __future__ import annotations
 
 import logging
+import re
 import socket
 from collections.abc import Callable
 from functools import partial
@@ -28,6 +29,7 @@ log = logging.getLogger(__name__)
 RETRY_S: Final = 0.2
 REPLY_TIMEOUT_S: Final = 2.0  # if the registry does not reply within this time, the node reconnects
 REGISTER_EVERY_S_MAX: Final = 60.0
+GIVE_WAY: Final = "give_way"  # in a refusal: the node should leave its unused cluster for the registry's
 CHECK_ADDRESS: Final = "Set -ra to the address that the registry logs at startup (port 8080 by default)."
 NOT_A_REGISTRY: Final = f"it sent an unexpected response. {CHECK_ADDRESS}"
 IS_A_NODE: Final = f"it is a node. {CHECK_ADDRESS}"
@@ -171,7 +173,8 @@ class Discovery:
             return
         if reply.get("ok") is not True:
             is_our_registry = reply.get("error") not in (None, BadRequest.code, WrongCluster.code)
-            advice = "" if reply.get("replaced") or self._closed else self.advise(str(self.refusal))
+            cause = GIVE_WAY if reply.get(GIVE_WAY) is True else str(self.refusal)
+            advice = "" if reply.get("replaced") or self._closed else self.advise(cause)
             self._refused(f"{reply.get('message', NOT_A_REGISTRY)}{advice}", is_our_registry)
             if reply.get("replaced") is True and self._on_replaced is not None:
                 self._on_replaced(str(reply["message"]))
@@ -223,8 +226,9 @@ class Discovery:
     def _warn(self, message: str, is_new: bool = True) -> None:
         """Make `message` the current warning. Log it too if `is_new` is true and it was not the last message logged."""
         self.warning = message
-        if is_new and self._logged != message:
-            self._logged = message
+        gist = re.sub(r"[\d,]+ keys|revision \d+", "", message)  # these change with every write
+        if is_new and self._logged != gist:
+            self._logged = gist
             log.warning("%s", message)
         if not self.was_asked:
             self.was_asked = True

@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import logging
 import sys
+from dataclasses import replace
 from typing import Final
 
 from ddb import wire
@@ -56,7 +57,7 @@ def run(registry_class: type[RegistryService], arguments: list[str] | None) -> i
             if not parent.exists():
                 instructions.started(access.encrypt is not None, settings.insecure)
             files = registry.watch_files()
-            server.serve(registry, access)
+            server.serve(registry, replace(access, on_mismatch=registry.on_mismatch))
             where = wire.format_address(settings.host or server.address[0], server.address[1])
             log.info("registry %s %s, data in %s", LISTENING_ON, where, settings.data_dir)
             if registry.cluster is not None:

@@ -100,6 +100,11 @@ class RegistryService(ABC):
     def tick(self) -> None:
         """Forget the nodes whose registrations have expired."""
 
+    def on_mismatch(self, peer: str) -> None:
+        """The client at `peer` is set up for another cluster. That matters while this registry's has no data."""
+        if self._gatekeeper.is_new:
+            self.security.instructions.mismatched(peer.rpartition(":")[0], self._now(), self.security.requires_tls)
+
     def watch_files(self) -> MissingFiles:
         """Return a watcher that restores this registry's files if they are deleted."""
         return MissingFiles(
@@ -157,5 +162,5 @@ class RegistryService(ABC):
             "ttl": self._ttl_s,
             "uptime": round(self._now() - self._started_at, 3),
             "version": __version__,
-            **self._gatekeeper.warning(),
+            **self._gatekeeper.warning(is_brief=self.security.requires_tls),
         }

@@ -3,7 +3,7 @@
 Invariants:
 - A machine may register or unregister only its own node, and proves who it is with its certificate.
 - A machine that was removed from the cluster is refused.
-- Only the operator of the registry can have it serve another cluster.
+- Once its cluster has data, only the operator of the registry can have it serve another one.
 """
 
 from __future__ import annotations
@@ -15,13 +15,15 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb import wire
+from ddb.discovery.admin_file import AdminFile
 from ddb.discovery.founder_grant import Bootstrap
 from ddb.discovery.instructions import Instructions, say
+from ddb.discovery.registered_node import RegisteredNode
 from ddb.errors import BadRequest, Forbidden, ReadOnly, Unauthorized, WrongCluster
 from ddb.net.client_connection import ClientConnection
 from ddb.protocol.messages import Contact
 from ddb.security.certificates import Authority
-from ddb.security.credentials import ADMIN, USES_MAX, Credentials, hash_token, new_token
+from ddb.security.credentials import ADMIN, USES_MAX, hash_token, new_token
 from ddb.security.joining import AUTHORITY, Issuer
 from ddb.security.tls import TlsSocket, machine_of
 
@@ -46,6 +48,7 @@ class SecuredRegistry:
         self._bootstrap = bootstrap
         self._directory = directory
         self._issuer: Issuer | None = None
+        self._admin_file: AdminFile | None = None
         self._successor = ""  # the node whose cluster the operator lets replace the present one
         self._consent_ends_at = 0.0
 
@@ -54,6 +57,7 @@ class SecuredRegistry:
         are the names and addresses at which clients reach this registry. Raises StartupError if the authority's files
         can't be used."""
         directory = self._directory
+        self._admin_file = AdminFile(directory / ADMIN, self.instructions.addresses)
         is_new = not (directory / AUTHORITY).exists()
         authority = Authority.new() if is_new else None
         if authority is not None:
@@ -61,10 +65,7 @@ class SecuredRegistry:
                 self._bootstrap.change(open=True)
             else:
                 token = new_token()
-                (directory / ADMIN).unlink(missing_ok=True)  # an interrupted start may have left this file
-                # Clients try the last address first, and those before 5.6.0 try no other.
-                servers = [f"registry={address}" for address in reversed(self.instructions.addresses)]
-                Credentials(servers, authority.certificate, token).save(directory / ADMIN)
+                self._admin_file.create(authority.certificate, token)
                 self._bootstrap.change(admin=hash_token(token))
         self._issuer = issuer = Issuer(directory, hosts, authority)
         try:
@@ -76,7 +77,17 @@ class SecuredRegistry:
             say("Until then, the cluster is not secured. Create an administrator first: `ddb user add NAME --admin`.")
         else:
             self.instructions.show_credentials()
+        if is_new:
+            say(
+                f"Once the nodes have joined, copy {directory} to a private place on another host, because without it "
+                "you would have to replace all certificates and credentials."
+            )
         return issuer
+
+    @property
+    def has_authority(self) -> bool:
+        """Whether this registry issues certificates. While its cluster is being secured, it doesn't require them."""
+        return self._issuer is not None
 
     @property
     def requires_tls(self) -> bool:
@@ -149,14 +160,15 @@ class SecuredRegistry:
                 f"{self.consent_command(node.id)}"
             )
 
-    def has_registered(self, request: Request, was_waiting: bool) -> None:
+    def is_newly_certified(self, id: str) -> bool:
+        """Whether the node `id` has just received its first certificate from this registry."""
+        return id in self._newly_certified
+
+    def has_registered(self, node: RegisteredNode, request: Request, was_waiting: bool) -> None:
         """Learn from a member's `register` request whether its cluster is secured, and who was removed from it.
         `was_waiting` says that the node had no cluster when it last registered."""
-        if was_waiting or request["id"] in self._newly_certified:
-            self._newly_certified.discard(request["id"])
-            self.instructions.joined(request["id"], self.requires_tls)
         grant = self._bootstrap.grant
-        if request.get("secured") is True and grant.open:
+        if node.is_secured and grant.open:
             grant = replace(grant, open=False)
             log.info("The cluster is now secured. Unencrypted connections will be rejected.")
         if request["id"] == self._successor:
@@ -170,6 +182,11 @@ class SecuredRegistry:
                 raise BadRequest("`removed` must be a list of ids.")
             grant = replace(grant, removed=(*grant.removed, *sorted(set(ids).difference(grant.removed))))
         self._bootstrap.learn(grant)
+        if self._admin_file is not None and not grant.open:
+            self._admin_file.add(node, grant.removed)
+        if was_waiting or self.is_newly_certified(node.id):
+            self._newly_certified.discard(node.id)
+            self.instructions.joined(node.id, self.requires_tls)
 
     # --- operations ---------------------------------------------------------------------------------------------
 

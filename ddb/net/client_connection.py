@@ -47,7 +47,7 @@ from ddb.net.streams import LAST_CHUNK, Event, Stream, as_frame, as_line, as_sse
 from ddb.protocol import unknown_fields, words
 from ddb.protocol.help import as_text
 from ddb.protocol.operations import Action, Operation, Ordering, properties
-from ddb.protocol.phrases import CLOSED_BY_PEER, ONLY_ENCRYPTED
+from ddb.protocol.phrases import CLOSED_BY_PEER, ONLY_ENCRYPTED, UNKNOWN_AUTHORITY
 from ddb.protocol.request_size import LONG_BYTES, values_in
 from ddb.wire import FrameBuffer, LineBuffer, decode, decode_trusted, encode, failure, splice
 
@@ -58,6 +58,7 @@ PLAIN_REFUSED: Final = (
 INSTEAD_OF_NC: Final = " Instead of nc, use `openssl s_client -quiet -connect HOST:PORT` and send `help`."
 # Another member's first request starts with these bytes. A server admits members even when it is full.
 MEMBER: Final = b'{"op":"peer",'
+REGISTRATION: Final = b'{"op":"register",'
 TRUE: Final = ord("t")  # every successful reply starts with `{"ok":true`, so its seventh byte tells it from an error
 BRACE: Final = ord("{")
 
@@ -212,11 +213,15 @@ class ClientConnection(Connection):
             self._make_responder = HttpResponder  # for the error, if the rest of the line never comes
             return b""
         if dialect is Dialect.UNKNOWN:
+            if data[0] == TLS_HANDSHAKE:
+                self.access.on_mismatch(self.peer)
             self.send(dialects.UNKNOWN)
             self.close_when_flushed()
             return b""
         self._speak(dialect)
         if not self.is_encrypted and self.access.requires_tls():
+            if REGISTRATION in data[:32]:
+                self.access.on_mismatch(self.peer)
             self._refuse(Unauthorized(PLAIN_REFUSED + (INSTEAD_OF_NC if dialect is Dialect.LINES else "")))
             return b""
         is_member = dialect is Dialect.FRAMES and MEMBER in data[:32]
@@ -627,6 +632,8 @@ class ClientConnection(Connection):
 
     def end(self, reason: str) -> None:
         if not self.reason:
+            if reason == UNKNOWN_AUTHORITY:
+                self.access.on_mismatch(self.peer)
             self.limiter.remove(self)
             self.held_bytes = 0
             self._interrupted = True

@@ -202,6 +202,12 @@ class Server:
             elif connection.parser is not None:  # a client that has sent nothing yet may still start TLS
                 connection.finish()
 
+    def end_network_clients(self) -> None:
+        """Close the connections of all clients, except those on the Unix socket."""
+        for connection in list(self.connections):
+            if not connection.is_local:
+                connection.close()
+
     def stop_accepting(self) -> None:
         """Close the listening sockets. Open connections stay open."""
         if not self._closed:

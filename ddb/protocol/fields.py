@@ -21,6 +21,7 @@ _TEXT: Final = {
     "address": "the node's HOST:PORT",
     "cluster": "the id of the node's cluster",
     "former": "the cluster from which the node's data was restored",
+    "holds": "a summary of the node's data",
     "secret": "the secret of a join code, in hexadecimal",
     "cluster_of": "switch to this node's cluster instead of creating a code",
     "queue": "the queue's name",

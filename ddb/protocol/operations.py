@@ -318,7 +318,7 @@ REGISTRY_TOPICS: Final[Topics] = {
     "For nodes": {
         "register": _at_registry().described(
             "Register a node or renew its registration.",
-            "ID NAME ADDRESS cluster? former? removed? secured?",
+            "ID NAME ADDRESS cluster? former? removed? secured? holds?",
             "example n9 127.0.0.1:8059",
         ),
         "resolve": _at_registry().described(

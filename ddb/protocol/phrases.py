@@ -31,6 +31,7 @@ REFUSED_BY_REGISTRY: Final = "because this is the registry"
 NO_SERVER: Final = "No server answered: "
 
 # Why a connection ended.
+UNKNOWN_AUTHORITY: Final = "it rejected this machine's certificate, which is from a different authority"
 CLOSED_HERE: Final = "closed here"
 CLOSED_BY_PEER: Final = "closed by the other side"
 

@@ -14,6 +14,8 @@ The files:
 - authority.pem, at the registry: the authority's key and certificate. Only joining needs it.
 - codes.json, at the registry: the hashes of the secrets, what each was used for, and the machines' public keys.
 - certificate.pem, at every machine: its key, its certificate, and the authority's certificate.
+- certificate-FINGERPRINT.pem, at a node: that file as it was under an earlier authority. Only the operator puts it
+  back, because that authority may have been replaced on purpose.
 """
 
 from __future__ import annotations
@@ -39,7 +41,7 @@ from ddb import wire
 from ddb.errors import BadRequest, Forbidden, ReadOnly, StartupError
 from ddb.net.addresses import ALL_ADDRESSES, dial, why
 from ddb.security.certificates import Authority, Key, fingerprint, is_for, is_host, is_of
-from ddb.security.tls import BEGIN, NO_TLS, Certificate, machine_of, name_in, reason_of
+from ddb.security.tls import BEGIN, NO_TLS, Certificate, machine_of, name_in, reason_of, unverified
 from ddb.storage.disk import Disk, replace_durably
 from ddb.util import text
 
@@ -239,9 +241,12 @@ def own_certificate(
     prefix, secret = _parts(_code_in(code) if isinstance(code, Path) else code)
     hosts = [host for host in hosts if host not in ALL_ADDRESSES and is_host(host)]
     known = None
+    saved_as = None
     with contextlib.suppress(StartupError, ValueError):  # it is missing or damaged
         found = Certificate(path)
-        if fingerprint(found.authority).startswith(prefix) and is_of(_issued(path), machine_of(id)):
+        if not fingerprint(found.authority).startswith(prefix):
+            saved_as = directory / f"certificate-{fingerprint(found.authority).hex()[:8]}.pem"
+        elif is_of(_issued(path), machine_of(id)):
             known = found
     if known is not None and all(is_for(_issued(path), host) for host in hosts):
         return known
@@ -254,6 +259,14 @@ def own_certificate(
         issued, authority = _join(registry, prefix, lambda: {**request, "key": _own_key(path).public.hex()})
         if known is not None and not all(is_for(issued, host) for host in hosts):
             raise StartupError("This join code has already been used and can't add names to the certificate.")
+        if saved_as is not None:
+            _save_own(saved_as, _content(path))
+            log.warning(
+                "This node has switched to another registry's certificate authority, so credentials from the previous "
+                "one no longer work here. To go back, stop the node, copy %s to %s, and start it without a join code.",
+                saved_as,
+                path,
+            )
         _save_own(path, _own_key(path).pem + issued + authority)
     except StartupError as error:
         if known is None:
@@ -262,6 +275,16 @@ def own_certificate(
         # whether the old certificate is good enough.
         log.warning("Keeping the existing certificate. %s", error.message)
     return Certificate(path)
+
+
+def saved_certificates(directory: Path) -> list[Path]:
+    """The node's certificates from earlier authorities, oldest first."""
+    try:
+        current = _content(directory / CERTIFICATE)
+        others = [path for path in directory.glob("certificate-*.pem") if _content(path) != current]
+        return sorted(others, key=os.path.getmtime)
+    except (OSError, StartupError):
+        return []
 
 
 def covers(directory: Path, host: str) -> bool:
@@ -340,10 +363,8 @@ def _join(registry: tuple[str, int], prefix: bytes, request: Callable[[], dict[s
     logged = ""
     while True:
         try:
-            context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-            context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
             try:
-                pem = str(ask(registry, context, {"op": "authority"})["authority"])
+                pem = str(ask(registry, unverified(), {"op": "authority"})["authority"])
             except StartupError:  # a registry answers this to anybody
                 raise StartupError(
                     f"The server at {where} is not a registry. Set -ra to the registry's address."

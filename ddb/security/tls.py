@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb.errors import StartupError
+from ddb.protocol.phrases import UNKNOWN_AUTHORITY
 from ddb.security.certificates import key_in
 from ddb.security.credentials import CURVE
 from ddb.util import clock, text
@@ -39,7 +40,7 @@ CLOSED_EARLY: Final = "it closed the connection during the TLS handshake"
 BEGIN: Final = "-----BEGIN CERTIFICATE-----"
 _REASONS: Final = {
     "CERTIFICATE_VERIFY_FAILED": OTHER_AUTHORITY,
-    "TLSV1_ALERT_UNKNOWN_CA": "it rejected this machine's certificate, which is from a different authority",
+    "TLSV1_ALERT_UNKNOWN_CA": UNKNOWN_AUTHORITY,
     "WRONG_VERSION_NUMBER": NO_TLS,
     "UNEXPECTED_EOF_WHILE_READING": CLOSED_EARLY,
 }
@@ -243,17 +244,30 @@ class Certificate:
     def dial(self, sock: socket.socket, machine: str) -> TlsSocket:
         """Do the TLS handshake as the client, and check that the server's certificate names `machine`. Blocks for up to
         the timeout of `sock`, which must have one. Raises OSError if the handshake or that check fails."""
-        timeout_s = sock.gettimeout()
-        assert timeout_s is not None
-        encrypted = TlsSocket(sock, self.client, is_server=False)
-        try:
-            encrypted.shake_hands(timeout_s)
-            if (found := encrypted.machine) != machine:
-                raise ConnectionAbortedError(errno.ECONNABORTED, f"its certificate belongs to {found}, not {machine}")
-        except BaseException:
-            encrypted.close()
-            raise
-        return encrypted
+        return dial(sock, self.client, machine)
+
+
+def dial(sock: socket.socket, context: ssl.SSLContext, machine: str | None = None) -> TlsSocket:
+    """Like `Certificate.dial`, with the given `context`. Without a `machine`, any name is accepted."""
+    timeout_s = sock.gettimeout()
+    assert timeout_s is not None
+    encrypted = TlsSocket(sock, context, is_server=False)
+    try:
+        encrypted.shake_hands(timeout_s)
+        if machine not in (None, found := encrypted.machine):
+            raise ConnectionAbortedError(errno.ECONNABORTED, f"its certificate belongs to {found}, not {machine}")
+    except BaseException:
+        encrypted.close()
+        raise
+    return encrypted
+
+
+def unverified() -> ssl.SSLContext:
+    """A client's context that accepts any server. Never send a secret with it."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    return context
 
 
 @contextlib.contextmanager

@@ -90,6 +90,7 @@ class NodeService:
         self._clock = DeadlineClock(loop.now, first_call_id)
         self._has_certificate = identity.has_certificate
         self._is_leaving = False
+        self._fence = cluster.fence
         self.order = RequestOrder()
         self._calls = Calls(identity.id, cluster.peers.send, first_call_id)
         self._forwarding = Forwarding(state, self._calls, loop.now)
@@ -168,6 +169,8 @@ class NodeService:
         responder.tally = self._answered[op]
         if self._is_leaving:
             raise ShuttingDown("This node is shutting down; use another node.")
+        if self._fence.is_active and not self._fence.admits(request, responder, self.request):
+            return
         # A member's introduction has other fields in each version, and the table does not list them.
         if not fields.issuperset(request) and op != "peer":
             responder.report_ignored(check_unknown(request, operation), operation)

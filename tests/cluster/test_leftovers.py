@@ -24,6 +24,7 @@ def test_a_node_that_was_only_read_joins_and_keeps_its_files(cluster):
 @pytest.mark.parametrize("use", ["a deleted key", "a lease", "a compacted log", "a former member"])
 def test_a_node_without_keys_stays_if_it_was_used(cluster, use):
     ours, theirs = cluster(1), cluster(2 if use == "a former member" else 1)
+    assert ours.leader().ask(op="put", key="k", value=1)["ok"]
     node = theirs.leader()
     if use == "a former member":
         (other,) = (one for one in theirs.nodes if one is not node)

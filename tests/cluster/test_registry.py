@@ -134,7 +134,7 @@ def test_a_node_may_move_and_leave(fresh: Service) -> None:
     [
         {"id": None}, {"id": ""}, {"id": 7}, {"id": "x" * 129}, {"id": "a\nb"}, {"name": ["n"]}, {"name": "\x1b[2J"},
         {"address": None}, {"address": "nowhere"}, {"address": "h:0"}, {"address": "h:99999"}, {"address": 8050},
-        {"cluster": 7}, {"cluster": ""},
+        {"cluster": 7}, {"cluster": ""}, {"holds": 7},
     ],
 )  # fmt: skip
 def test_a_field_that_does_not_fit_is_refused(fresh: Service, change: dict[str, Any]) -> None:
@@ -241,6 +241,67 @@ def test_a_cluster_that_was_made_of_old_data_replaces_one_that_has_ended(empty: 
     assert empty.file.load() == Grant("old", None, True, replaced=("new", "newer"))
     with pytest.raises(BadRequest, match="Invalid node id"):
         empty.ask("invite", cluster_of="n3")
+
+
+UNUSED = {"members": 1, "rev": 2, "keys": 0, "unused": True}
+USED = {"members": 3, "rev": 90, "keys": 1234}
+
+
+def refusal(service: Service, number: int, cluster: str, **fields: Any) -> WrongCluster:
+    with pytest.raises(WrongCluster) as refused:
+        service.register(number, cluster, **fields)
+    return refused.value
+
+
+@pytest.mark.parametrize("holds", [USED, None])
+@pytest.mark.parametrize("is_first", [True, False])
+def test_an_unused_node_gives_way_whichever_registers_first(empty: Service, is_first: bool, holds: Any) -> None:
+    if is_first:
+        empty.register(1, "empty", holds=UNUSED)
+        refusal(empty, 2, "real", holds=holds)
+        assert "Keep node n2 and its data" in refusal(empty, 2, "real", holds=holds).message
+    else:
+        empty.register(2, "real", holds=holds)
+    assert refusal(empty, 1, "empty", holds=UNUSED).fields == {"give_way": True}
+    assert "warning" not in empty.register(2, "real", holds=holds)
+
+
+def test_a_first_write_keeps_a_node_from_giving_way(empty: Service) -> None:
+    empty.register(1, "small", holds=UNUSED)
+    refusal(empty, 2, "real", holds=USED)
+    empty.register(1, "small", holds={"members": 1, "rev": 3, "keys": 1})
+    message = refusal(empty, 2, "real", holds=USED).message
+    assert "(1 member, 1 key, revision 3)" in message and "(3 members, 1,234 keys, revision 90)" in message
+
+
+@pytest.mark.parametrize(
+    ("holds", "later_s"),
+    [(USED, 4), (UNUSED, 0), (None, 0), ({"members": 0}, 0), ({**USED, "restored": True, "fenced": True}, 0)],
+)
+def test_no_node_gives_way_to_one_that_is_gone_empty_or_fenced(empty: Service, holds: Any, later_s: int) -> None:
+    empty.register(1, "empty", holds=UNUSED)
+    refusal(empty, 2, "other", holds=holds)
+    empty.now_s += later_s
+    assert empty.register(1, "empty", holds=UNUSED)["cluster"] == "empty"
+
+
+@pytest.mark.parametrize("has_certificate", [True, False])
+def test_a_secured_node_gives_way_only_to_a_certified_member_of_a_secured_cluster(
+    empty: Service, has_certificate: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    empty.registry.security.begin(["localhost"])
+    empty.register(1, "empty", holds=UNUSED, secured=True)
+    monkeypatch.setattr(FakeResponder.connection, "is_encrypted", has_certificate)
+    refusal(empty, 2, "other", holds=USED, secured=not has_certificate)
+    assert "1,234" in empty.register(1, "empty", holds=UNUSED, secured=True)["warning"]
+    assert empty.ask("status")["warning"] == "Detected a second cluster at 10.0.0.2:8050."  # anybody may ask
+
+
+def test_a_new_registry_waits_for_a_restored_node_to_check_its_old_cluster(fresh: Service) -> None:
+    restored = {**USED, "restored": True}
+    refusal(fresh, 1, "new", former="old", holds=restored)
+    assert not fresh.may_found(2)
+    assert fresh.register(1, "new", former="old", holds={**restored, "fenced": False})["cluster"] == "new"
 
 
 def test_with_expect_the_founder_waits_for_that_many(fresh: Service) -> None:

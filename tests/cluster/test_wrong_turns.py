@@ -111,6 +111,8 @@ def test_a_second_node_joins_after_one_correction(hosts, registry_options, lefto
     first.start(line)
     LEFTOVERS[leftover](second)
     registry.says("has joined")
+    if leftover == "written":  # an unused cluster would give way
+        first.run(f"{LOCAL} put city Oslo")
     node = second.start(f"{JOINING} {options.replace('CODE', code)}")
     if exits:
         assert node.exit_code() == 1

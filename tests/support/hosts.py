@@ -21,7 +21,7 @@ import pytest
 from tests.support.harness import wait
 from tests.support.processes import environment
 
-COMMAND = re.compile(r"(?:^  |: )((?:mv \S+ \S+ && )?(?:DDB_\w+=\S+ )*python3 -m ddb.*)$", re.MULTILINE)
+COMMAND = re.compile(r"(?:^  |: )((?:(?:mv|cp) \S+ \S+ && )?(?:DDB_\w+=\S+ )*python3 -m ddb.*)$", re.MULTILINE)
 
 
 class Program:

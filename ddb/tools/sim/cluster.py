@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ddb.client.transport.servers import ClusterView
+from ddb.cluster.leftovers import Unused
 from ddb.cluster.repair import set_data_aside
 from ddb.cluster.voters import VOTERS_MIN, failures_survived
 from ddb.config import Bounds, CheckpointPolicy, NodeSettings, Timing
@@ -255,8 +256,8 @@ class Cluster:
             ballast_bytes=8 << 10,
         )
         if host.superseded is not None:
-            why, host.superseded = str(host.superseded), None
-            set_data_aside(settings.data_dir, why, system)
+            why, host.superseded = host.superseded, None
+            set_data_aside(settings.data_dir, str(why), system, leaves_cluster=isinstance(why, Unused))
             self.count("outdated data set aside")
         node = Node(settings, system)
         invariants, events = Invariants(host.name, node, self.history), RareEvents(node, self.count)

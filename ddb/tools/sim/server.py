@@ -47,6 +47,11 @@ class Listener:
     def stop_accepting(self) -> None:
         self.host.accept = None
 
+    def end_network_clients(self) -> None:
+        for end in list(self.host.ends.values()):
+            if isinstance(end, AcceptedEnd) and end.served is not None:
+                end.served.close()
+
     def end_plain(self) -> None:
         pass  # simulated clusters are not secured
 

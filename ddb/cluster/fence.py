@@ -1,0 +1,251 @@
+"""A node on restored or recovered data must not pose as a member of a cluster that still works.
+
+Say A and B are running, and somebody "repairs" C from a backup. C is now a cluster of its own, but clients still know
+its address. They would read old values there, and acquire locks that others hold. So until the registry has accepted
+its new cluster, C asks the old members every second whether they have a leader.
+
+Invariants:
+- Network clients wait until each old member has answered or timed out once. The Unix socket always works.
+- Once the node finds itself at a member's address in a working cluster, it refuses network clients there. That doesn't
+  end with an outage of that cluster or a restart of this node, but only when the registry switches.
+- After CONSENT_AFTER_S beside a working cluster, at any address, the node stops asking the registry to switch.
+- A cluster works only if a majority confirms its leader, so a straggler can't block a recovery.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+from collections.abc import Callable, Iterator
+from dataclasses import asdict, dataclass, field, replace
+from functools import partial
+from typing import Any, Final
+
+from ddb import wire
+from ddb.cluster import advice
+from ddb.cluster.identity import NodeIdentity
+from ddb.config import NodeSettings
+from ddb.errors import DdbError, ShuttingDown
+from ddb.net.client_connection import Responder, attempt
+from ddb.net.inquiry import inquire
+from ddb.process.operating_system import OperatingSystem
+from ddb.protocol.messages import Configuration
+from ddb.security.tls import OTHER_AUTHORITY, dial, unverified
+from ddb.storage.disk import read_file, replace_durably
+
+log = logging.getLogger("ddb.node")
+
+ASK_EVERY_S: Final = 1.0
+CONSENT_AFTER_S: Final = 60.0
+REFUSAL: Final = "This node runs on restored data and is not a member of the cluster; use another node."
+
+Reply = dict[str, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Origin:
+    """The content of restored.json, which exists until a registry has accepted the new cluster."""
+
+    cluster: str | None
+    former: str | None = None  # the cluster from which the data came
+    members: list[str] = field(default_factory=list)  # the addresses of its members at that time
+    fenced: list[str] = field(default_factory=list)  # the addresses at which this node refuses clients
+    beside_s: float = 0.0  # how long this node has run beside a working cluster, in total
+
+
+class Fence:
+    """Guards a restored node. `is_registered()` says whether the registry accepts it, and `disconnect()` closes the
+    connections of its network clients."""
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        settings: NodeSettings,
+        system: OperatingSystem,
+        is_registered: Callable[[], bool],
+        disconnect: Callable[[], None],
+    ) -> None:
+        self.is_active = False  # whether requests must pass `admits`
+        self._identity = identity
+        self._settings = settings
+        self._loop = system.loop
+        self._disk = system.disk
+        self._is_registered = is_registered
+        self._disconnect = disconnect
+        self._path = identity.data.path / "restored.json"
+        self._registry = wire.format_address(*settings.registry) if settings.registry else ""
+        self._origin = Origin(None)
+        self._replies: dict[str, Reply] = {}  # by address: the latest reply, which is empty if none came
+        self._ready: dict[str, bool] = {}  # by address: whether a majority confirmed that node's leader
+        self._asking: set[str] = set()
+        self._aliases: set[str] = set()  # the addresses at which this node has reached itself
+        self._waiting: list[Callable[[], None]] | None = []  # the requests that wait for the first replies
+        self._logged: list[str] = []
+
+    def start(self, config: Configuration) -> None:
+        """Begin to watch, if this node was restored. Call this while the log still has the old cluster's `config`."""
+        cluster = self._identity.cluster_id
+        if self._disk.exists(self._path):
+            self._origin = Origin(cluster, beside_s=CONSENT_AFTER_S)  # the safe choice if the file is damaged
+            with contextlib.suppress(OSError, TypeError, ValueError):
+                self._origin = Origin(**json.loads(read_file(self._disk, self._path)))
+        former = (self._identity.data.identity.founding or {}).get("former")
+        if former is not None and self._origin.cluster != cluster:
+            members = [member.address for member in config.members if config.cluster == former]
+            self._save(Origin(cluster, former, members))
+        self.is_active = bool(self._registry and cluster and self._origin.cluster == cluster)
+        self._tick()
+
+    @property
+    def needs_consent(self) -> bool:
+        """Whether only the operator may switch the registry to this node's cluster."""
+        return self.is_active and self._origin.beside_s >= CONSENT_AFTER_S
+
+    def admits(self, request: Reply, responder: Responder, retry: Callable[[Reply, Responder], None]) -> bool:
+        """Whether to handle `request` now. If not, it goes to `retry` later. Raises ShuttingDown to refuse it."""
+        match request.get("id"):
+            case [self._identity.id, str(address)] if address in self._asking:
+                self._aliases.add(address)
+                raise ShuttingDown(REFUSAL)
+        if responder.connection.is_local:
+            return True
+        if self._is_closed:
+            raise ShuttingDown(REFUSAL)
+        if self._waiting is None or request["op"] in ("peer", "ping"):
+            return True
+        responder.connection.await_reply(responder)
+
+        def resume() -> None:
+            if responder.out is None:  # the client is still there
+                attempt(partial(retry, request, responder), responder)
+
+        self._waiting.append(resume)
+        return False
+
+    def warnings(self) -> Iterator[str]:
+        """Say why this node refuses clients, and what to do."""
+        if not self.is_active or not self._is_closed:
+            return
+        what = f"{self._identity.name} refuses network clients because it runs on restored data at a member's address"
+        if self._taken():
+            command = advice.as_new_node(self._settings, self._identity.has_certificate, moves_data=True)
+            yield (
+                f"{what}, and that cluster still has a leader. One lost member needs no restore. Stop this node, move "
+                f"its data aside, and start it empty to fetch the current data: {command}"
+            )
+        else:
+            yield (
+                f"{what}. That cluster was still working after the restore, so start its nodes if you can. Otherwise, "
+                "this node will serve clients once the registry has switched to it."
+            )
+
+    # --- the evidence -----------------------------------------------------------------------------------------------
+
+    @property
+    def verdict(self) -> bool | None:
+        """Whether this node refuses network clients. None while it waits for the first replies."""
+        return self.is_active and (None if self._waiting is not None else self._is_closed)
+
+    @property
+    def _own(self) -> set[str]:
+        return {self._identity.address, *self._aliases}
+
+    @property
+    def _is_closed(self) -> bool:
+        return not self._own.isdisjoint(self._origin.fenced)
+
+    def _listed(self) -> set[str]:
+        """The addresses in the registry's list, if it serves another cluster."""
+        reply = self._replies.get(self._registry, {})
+        return set() if reply.get("cluster") == self._origin.cluster else _addresses(reply.get("nodes"))
+
+    def _working(self) -> list[Reply]:
+        """The statuses of the nodes that have a leader, in the former cluster or in the registry's."""
+        clusters = self._origin.former, self._replies.get(self._registry, {}).get("cluster")
+        ready = [status for address, status in self._replies.items() if self._ready[address]]
+        return [one for one in ready if one.get("cluster") in set(clusters) - {None, self._origin.cluster}]
+
+    def _members(self) -> set[str]:
+        """The addresses at which clients may expect a member of a working cluster."""
+        found: set[str] = set()
+        for status in self._working():
+            found |= _addresses(status.get("members"))
+            found.update(self._origin.members if status["cluster"] == self._origin.former else ())
+        return found
+
+    def _taken(self) -> set[str]:
+        return self._own & self._members()
+
+    # --- asking -----------------------------------------------------------------------------------------------------
+
+    def _tick(self) -> None:
+        if not self.is_active:
+            return
+        # If the registry lists nodes and none of them answers, they may well be working behind a firewall.
+        is_unknown = self._listed() and not any(map(self._replies.get, self._listed()))
+        if (self._working() or is_unknown) and not self.needs_consent:
+            self._save(replace(self._origin, beside_s=self._origin.beside_s + ASK_EVERY_S))
+        self._ask({self._registry, *self._origin.members, *self._origin.fenced, *self._replies})
+        self._loop.call_later(ASK_EVERY_S, self._tick)
+
+    def _ask(self, addresses: set[str]) -> None:
+        certificate = self._identity.certificate
+        encrypt = partial(dial, context=certificate.client) if certificate else None
+        for address in sorted(addresses - self._asking):
+            self._asking.add(address)
+            # The id lets this node recognize its own request, whatever name the member's address uses for this host.
+            ops = ["nodes"] if address == self._registry else ["status", "ready"]
+            requests = [{"op": op, "id": [self._identity.id, address]} for op in ops]
+            inquire(self._loop, address, encrypt, requests, partial(self._on_replies, address))
+
+    def _on_replies(self, address: str, reason: str, reply: Reply, ready: Reply | None = None) -> None:
+        if OTHER_AUTHORITY not in reason or address not in self._origin.members:
+            self._learn(address, reply, bool(ready))
+            return
+
+        # This node's certificate is from a new registry. The old member won't show its status, but `ready` is public.
+        def on_ready(_: str, ready: Reply) -> None:
+            self._learn(address, {"cluster": self._origin.former}, bool(ready))
+
+        inquire(self._loop, address, partial(dial, context=unverified()), [{"op": "ready"}], on_ready)
+
+    def _learn(self, address: str, reply: Reply, is_ready: bool) -> None:
+        self._asking.remove(address)
+        if not self.is_active:
+            return
+        self._replies[address] = reply
+        self._ready[address] = is_ready
+        self._ask((self._listed() | self._members()).difference(self._replies))
+        if taken := self._taken().difference(self._origin.fenced):
+            self._save(replace(self._origin, fenced=[*self._origin.fenced, *sorted(taken)]))
+            if self._waiting is None:
+                self._disconnect()
+        has_asked_all = self._asking.issubset(self._replies)
+        if has_asked_all and self._is_registered() and not self._taken():
+            self.is_active = False
+            with contextlib.suppress(OSError):
+                self._disk.remove(self._path)
+        if has_asked_all or self._is_closed:
+            waiting, self._waiting = self._waiting or [], None
+            for resume in waiting:
+                resume()
+        if has_asked_all and (warnings := list(self.warnings())) != self._logged:
+            self._logged = warnings
+            for warning in warnings:
+                log.error("%s", warning)
+
+    def _save(self, origin: Origin) -> None:
+        self._origin = origin
+        try:
+            replace_durably(self._disk, self._path, wire.encode(asdict(origin)))
+        except OSError as error:
+            log.warning("Could not write %s: %s.", self._path, error.strerror)
+
+
+def _addresses(nodes: Any) -> set[str]:
+    """The addresses in a reply's list of `nodes`. A malformed list has none."""
+    try:
+        return {wire.format_address(*wire.parse_address(node["address"])) for node in nodes}
+    except (DdbError, LookupError, TypeError):
+        return set()

@@ -1,0 +1,36 @@
+"""A server asks another one a few questions as an ordinary client, without blocking its event loop."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Final
+
+from ddb import wire
+from ddb.errors import DdbError
+from ddb.net.addresses import Encrypt
+from ddb.net.loop import Loop
+
+TIMEOUT_S: Final = 3.0
+
+
+def inquire(
+    loop: Loop, address: str, encrypt: Encrypt | None, requests: Sequence[dict[str, Any]], done: Callable[..., None]
+) -> None:
+    """Send `requests` on a new connection. Call `done` with the reason why it ended, and one reply for each request. A
+    reply is empty if its request failed, or got no answer within TIMEOUT_S."""
+    replies: list[dict[str, Any]] = []
+
+    def on_payload(payload: bytes) -> None:
+        try:
+            reply = wire.decode(payload)
+        except DdbError:
+            reply = {}
+        replies.append(reply if reply.get("ok") is True else {})
+        if len(replies) == len(requests):
+            channel.close()
+
+    channel = loop.connect(wire.parse_address(address), TIMEOUT_S / 2, encrypt=encrypt)
+    channel.on_open = lambda: channel.send(b"".join(wire.frame(wire.encode(request)) for request in requests))
+    channel.on_payload = on_payload
+    channel.on_close = lambda: done(channel.reason, *replies, *({} for _ in requests[len(replies) :]))
+    loop.call_later(TIMEOUT_S, channel.close)

@@ -1,0 +1,145 @@
+"""A node that was restored beside its working cluster neither poses as a member nor replaces that cluster."""
+
+from __future__ import annotations
+
+import random
+from pathlib import Path
+
+import pytest
+
+from ddb.client.transport.servers import ClusterView
+from ddb.config import NodeSettings
+from ddb.errors import DdbError
+from ddb.node import Node
+from ddb.tools.admin.recovery import Recovery, restore
+from ddb.tools.sim.clients import Caller
+from ddb.tools.sim.host import PORT
+from tests.support.restoring import FILE, saved
+from tests.support.simulated import CALM, Simulated
+
+NEVER = 1e9
+
+
+class Accident(Simulated):
+    """n3 has died after a backup, which lacks the latest write."""
+
+    def __init__(self):
+        super().__init__(3, expect=3, timing=CALM)
+        self.settle()
+        self.put("n1", "old")
+        self.backup, _ = saved(self)
+        self.put("n1", "new")
+        self.original = self.registry.service.cluster
+        self.cluster.hosts["n3"].die(power=False)
+        self.run(4)
+
+    def restore(self, name="n3", **settings):
+        host = self.cluster.hosts.get(name) or self.cluster._host(name)
+        host.disk.put(FILE, self.backup.content(FILE))
+        restore(FILE, Path("/restored"), host.disk)
+        self.start(name, **settings)
+
+    def start(self, name="n3", directory="/restored", registry=("registry", PORT)):
+        """Start the node without the simulator's invariants, which assume a single cluster."""
+        host = self.cluster.hosts[name]
+        if host.program is not None:
+            host.die(power=False)
+        settings = NodeSettings(Path(directory), registry, name, PORT, name=name, timing=CALM, ballast_bytes=8192)
+        host.boot = lambda system: Node(settings, system)
+        host.on_turn_done = lambda host: None
+        host.start()
+
+    def stop_members(self):
+        for name in ("n1", "n2"):
+            self.cluster.restart_s[name] = NEVER
+            self.cluster.hosts[name].post(self.node(name).leave)
+
+    def serves(self, name="n3"):
+        replies = []
+        client = Caller(self.cluster.hosts["operator"], ClusterView([f"{name}:{PORT}"]), random.Random(1))
+        client.call({"op": "get", "key": "old"}, None, 5.0, replies.append)
+        self.wait(lambda: replies)
+        if isinstance(replies[0], DdbError):
+            assert "runs on restored data" in replies[0].message
+            return False
+        return replies[0]["found"]
+
+    @property
+    def advises_to_start_empty(self):
+        return any("start it empty" in warning for warning in self.node("n3").cluster.warnings())
+
+    @property
+    def has_switched(self):
+        return self.registry.service.cluster != self.original
+
+
+@pytest.fixture
+def sim():
+    return Accident()
+
+
+@pytest.mark.parametrize("how", ["restored", "recovered", "registry down", "first run alone"])
+def test_it_refuses_clients_from_the_start(sim, how):
+    if how == "registry down":
+        sim.cluster.hosts["registry"].die(power=True)
+    if how == "recovered":
+        with Recovery(Path("/n3"), sim.cluster.hosts["n3"].disk) as recovery:
+            recovery.begin_cluster()
+        sim.start(directory="/n3")
+    elif how == "first run alone":
+        sim.restore(registry=None)
+        assert sim.serves()
+        sim.run(1)
+        sim.start()
+    else:
+        sim.restore()
+    assert not sim.serves() and sim.advises_to_start_empty
+
+
+def test_clients_wait_while_the_old_members_are_slow_to_answer(sim):
+    for name in ("n1", "n2"):
+        sim.cluster.network.slow |= {("n3", name): 0.6, (name, "n3"): 0.6}
+    sim.restore()
+    assert not sim.serves()
+
+
+def test_a_straggler_blocks_nothing_until_it_has_a_majority_again(sim):
+    follower = sim.cluster.hosts["n1" if sim.leader == "n2" else "n2"]
+    follower.die(power=True)  # for a moment, the other one still calls itself the leader
+    sim.restore()
+    assert sim.serves() and not sim.advises_to_start_empty
+    follower.start()
+    sim.wait(lambda: sim.advises_to_start_empty, within_s=5)
+    assert not sim.serves()
+
+
+def test_it_takes_over_if_the_old_nodes_are_stopped_within_a_minute(sim):
+    sim.restore()
+    sim.run(10)
+    sim.stop_members()
+    sim.wait(lambda: sim.has_switched, within_s=60)  # n3's former self was killed, and may only be paused
+    sim.run(2)
+    assert sim.serves()
+    assert not sim.cluster.hosts["n3"].disk.exists(Path("/restored/restored.json"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["n3", "elsewhere", "firewalled"])
+def test_after_a_minute_in_total_it_needs_consent_whatever_restarts(sim, name):
+    sim.restore(name)
+    if name == "firewalled":
+        sim.cut_off(name)
+    for _ in range(2):
+        sim.run(35)
+        sim.start(name)
+    sim.stop_members()
+    sim.run(10)
+    assert not sim.has_switched
+    sim.cluster.kill("registry", power=True, restart_s=1.0)
+    sim.start(name)
+    sim.run(70)
+    assert not sim.has_switched and sim.serves(name) == (name != "n3")
+    assert name != "n3" or not sim.advises_to_start_empty
+    sim.registry.service.security.invite({"cluster_of": sim.node(name).identity.id})
+    sim.run(5)
+    assert sim.has_switched and sim.serves(name)
