@@ -88,7 +88,9 @@ def test_after_the_upgrade_a_lease_keeps_its_time_over_restarts_and_5_0_0_is_ref
     assert node.wait_ended(30) == 1 and f"too old for its cluster, which has feature level {LEVEL}" in node.log
 
 
-@pytest.mark.parametrize(("old", "level"), few([("5.1.0", 2), ("5.2.0", 3), ("5.3.0", 4), ("5.4.0", 5), ("5.5.0", 5)]))
+@pytest.mark.parametrize(
+    ("old", "level"), few([("5.1.0", 2), ("5.2.0", 3), ("5.3.0", 4), ("5.4.0", 5), ("5.5.0", 5), ("5.6.0", 5)])
+)
 def test_after_the_upgrade_the_data_stay_and_only_a_release_of_a_lower_level_is_refused(
     cluster: Callable[..., Cluster], old: str, level: int
 ) -> None:

@@ -6,14 +6,6 @@ or if docs/upgrade-notes.md names it. Empty the list after a release.
 
 import pytest
 
-from ddb.tools.sim import host, network, server
-
-# The old tests reach into private parts of the simulator, which have moved. Delete these lines after a release.
-network.Listener = lambda at, address: server.Listener(at, host.SimLoop(at), address)
-network.ServedConnection = server.ServedConnection
-server.ServedConnection.far = property(lambda self: self.accepted.far)
-server.ServedConnection.host = property(lambda self: self.accepted.host)
-
 # A name without brackets stands for all cases of its test.
 EXPECTED = {}
 
