@@ -26,6 +26,7 @@ from ddb.tools.cli.console import (
     show,
     show_table,
 )
+from ddb.tools.cli.streams import is_stream
 
 RIGHTS: Final = {"r": "r", "rw": "rw", "none": ""}
 
@@ -133,6 +134,8 @@ def _add(client: Client, args: argparse.Namespace, allow: dict[str, str]) -> int
     path = args.file or Path(f"{args.name}.ddb")
     if args.file is None and path.name != f"{args.name}.ddb":
         raise UsageError(f"{args.name!r} can't be used as a file name. Add --file FILE.")
+    if is_stream(path):
+        raise UsageError(f"{path} is not a regular file. Choose a new file with --file.")
     authority = client.call({"op": "authority"})["authority"]
     registry = [server for server in servers_in(os.environ.get(VARIABLE)).split(",") if server.startswith(OF_REGISTRY)]
     credentials = Credentials([*(member.address for member in client.members()), *registry], authority, new_token())

@@ -27,7 +27,7 @@ from ddb.client.generated.client import Client, next_page
 from ddb.client.recipe_keys import is_held, value_to_copy
 from ddb.errors import BadRequest, Compacted, TooLarge
 from ddb.state.commands import KEY_BYTES_MAX
-from ddb.tools.cli import calls
+from ddb.tools.cli import calls, streams
 from ddb.tools.cli.arguments import END, QUIET, START, Argument, command, key_range, utf8
 from ddb.tools.cli.changes import ask_about_the_past, history_pages
 from ddb.tools.cli.console import OK, UsageError, complain, new_file
@@ -56,7 +56,7 @@ MISLEADING_SUFFIXES: Final = {
     Argument("--prefix PREFIX", "only keys with this prefix", utf8),
     START,
     END,
-    Argument("--force", "replace FILE if it exists"),
+    Argument("--force", "replace FILE if it exists, or write into a pipe or device"),
     Argument("--restart", "start over instead of resuming"),
     QUIET,
     examples=("ddb export all.jsonl", "ddb export - --prefix user/ | gzip > user.gz"),
@@ -73,11 +73,10 @@ def export(client: Client, args: argparse.Namespace) -> int:
 
     The file is named FILE.part until it is complete. If interrupted, run the same command again to resume.
     """
-    with Progress(sys.stderr) as progress:
+    stream = streams.open_output(args.file, args.force) if streams.is_stream(args.file) else contextlib.nullcontext()
+    with stream as out, Progress(sys.stderr) as progress:
         work = Exporter(client, key_range(args), args.timeout, progress.show)
-        summary = (
-            work.to_stream(sys.stdout.buffer) if args.file == "-" else _to_file(work, new_file(args), args.restart)
-        )
+        summary = work.to_stream(out) if out else _to_file(work, new_file(args), args.restart)
     if not args.quiet or not work.is_consistent:
         complain(summary)
     _, dot, ending = Path(args.file).name.lower().rpartition(".")

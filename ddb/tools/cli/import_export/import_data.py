@@ -35,6 +35,7 @@ from ddb.tools.cli.import_export.import_source import Place, Source, is_backup
 from ddb.tools.cli.import_export.keys_in_use import KeysInUse
 from ddb.tools.cli.progress import Progress, Show, insist, weight
 from ddb.tools.cli.queue_items import check_delays, copied_ttl
+from ddb.tools.cli.streams import is_stream
 from ddb.util import text
 from ddb.util.plural import plural
 
@@ -154,6 +155,9 @@ def _store(client: Client, source: Source, args: argparse.Namespace) -> str:
     """Write the keys of `source` to the cluster, resuming if there is saved progress. Returns a summary for the
     user."""
     state = args.state or (None if args.file == "-" else Path(f"{args.file}.import"))
+    if state and is_stream(state):
+        complain(f"Can't save progress to {state} (not a regular file). Choose another file with --state.")
+        state = None
     with (
         Progress(sys.stderr) as progress,
         Importer(client, source, state, args.timeout, progress.show, args.restart) as work,
