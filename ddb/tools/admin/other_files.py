@@ -8,10 +8,11 @@ from typing import Final
 from ddb.util import text
 
 BEGINNING_BYTES: Final = 4096  # the first page of an SQLite file, which lists its tables
+SQLITE_MAGIC: Final = b"SQLite format 3\0"
 _OUR_TABLES: Final = re.compile(rb"CREATE TABLE (kv \(key TEXT PRIMARY KEY, value TEXT, rev|ledger \(name TEXT)")
 _BINARY: Final = {
     rb"\Z": "It is empty.",
-    rb"SQLite format 3\0": "It is an SQLite database without ddb's tables.",
+    SQLITE_MAGIC: "It is an SQLite database without ddb's tables.",
     rb"\x1f\x8b|BZh|\xfd7zXZ|\x28\xb5\x2f\xfd|PK\x03\x04|.{257}ustar": "It is packed. Decompress or extract it.",
     rb".{16}\xed\xda\x0c\xed": "It is an etcd snapshot. Run `ddb import` on the output of `etcdctl get -w json`.",
 }
@@ -20,6 +21,12 @@ _TEXT: Final = {
     r".*-----BEGIN ": "It holds credentials or a certificate. Pass a credentials file with --credentials.",
     r"[^\0]*\Z": "It is text. `ddb import` can load JSON, CSV, TOML and .env files into a running cluster.",
 }
+
+
+def is_truncated(beginning: bytes, size: int) -> bool:
+    """Whether a file of `size` bytes with this `beginning` is an SQLite database that lacks its end."""
+    page_bytes, pages = int.from_bytes(beginning[16:18]), int.from_bytes(beginning[28:32])
+    return beginning.startswith(SQLITE_MAGIC) and size < page_bytes * max(pages, 1)
 
 
 def what_else(beginning: bytes) -> str | None:

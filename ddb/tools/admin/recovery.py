@@ -18,11 +18,11 @@ from __future__ import annotations
 import os
 import time
 import uuid
-from collections.abc import Iterator
-from contextlib import closing
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 from ddb.cluster.repair import ask
 from ddb.engine.engine import recovered_log
@@ -38,7 +38,7 @@ from ddb.storage.disk import Disk, fsync_directory, read_file, write_all
 from ddb.storage.log import Log
 from ddb.storage.sqlite_snapshot import Meta
 from ddb.store import Store
-from ddb.tools.admin.other_files import BEGINNING_BYTES, what_else
+from ddb.tools.admin.other_files import BEGINNING_BYTES, SQLITE_MAGIC, is_truncated, what_else
 from ddb.wire import parse_address
 
 COPIED_BYTES: Final = 1 << 20  # a backup is copied in chunks of this size
@@ -68,47 +68,61 @@ def _give_to_owner(path: Path) -> None:
         os.chown(path, owner.st_uid, owner.st_gid, follow_symlinks=False)
 
 
-def restore(file: Path, directory: Path, disk: Disk | None = None) -> Meta:
-    """Fill the empty `directory` with the data for a new cluster, from the backup `file`.
+def restore(file: Path, directory: Path, disk: Disk | None = None, stream: BinaryIO | None = None) -> Meta:
+    """Fill the empty `directory` with the data for a new cluster, from the backup `file`. If the backup comes from a
+    `stream`, `file` only names it in errors.
 
     Returns the metadata of the backup. Raises a DdbError if `directory` holds a node's data, or if `file` is damaged
     or no backup. Raises OSError if a file can't be read or written.
     """
     disk = disk or OwnersDisk()
-    source = disk.open_to_read(file)
-    try:
+    with ExitStack() as opened:
+        if stream is None:
+            source = disk.open_to_read(file)
+            opened.callback(disk.close, source)
+
+        def read(offset: int) -> bytes:
+            return stream.read(COPIED_BYTES) if stream else disk.pread(source, COPIED_BYTES, offset)
+
         with closing(DataDirectory(directory, disk=disk)) as data:
             if data.identity.cluster is not None or disk.exists(data.log_path) or disk.exists(data.store_path):
                 raise StartupError(f"{directory} already holds a node's data; give an empty directory.")
             data.change(founding=RESTORING)
             try:
-                _copy(disk, source, data.store_path)
+                beginning, size = _copy(disk, read, data.store_path)
                 meta = sqlite_snapshot.verify(disk, data.store_path)
                 if meta.configuration is None:
                     raise StartupError(f"{file} holds no cluster data.")
             except BaseException as error:
                 data.undo_restore()
                 if isinstance(error, CorruptStore):
-                    if other := what_else(disk.pread(source, BEGINNING_BYTES, 0)):
+                    if is_truncated(beginning, size):
+                        raise sqlite_snapshot.corrupt(file, f"it is truncated after {size:,} bytes") from error
+                    if other := what_else(beginning):
                         raise StartupError(f"{file} is not a backup. {other}") from error
                     raise CorruptStore(error.message.replace(str(data.store_path), str(file))) from error
                 raise
             _begin_cluster(data, meta.configuration, meta.applied)
             return meta
-    finally:
-        disk.close(source)
 
 
-def _copy(disk: Disk, source: int, path: Path) -> None:
+def _copy(disk: Disk, read: Callable[[int], bytes], path: Path) -> tuple[bytes, int]:
+    """Write the chunks that `read(offset)` returns to `path`. Returns the beginning of the copy, and its size."""
+    beginning, size = b"", 0
     handle = disk.open(path)
     try:
         disk.truncate(handle, 0)
-        for offset in range(0, disk.size(source), COPIED_BYTES):
-            write_all(disk, handle, disk.pread(source, COPIED_BYTES, offset), offset)
+        while chunk := read(size):
+            write_all(disk, handle, chunk, size)
+            size += len(chunk)
+            beginning = beginning or chunk[:BEGINNING_BYTES]
+            if not beginning.startswith(SQLITE_MAGIC):  # it will fail verification, and may be endless
+                break
         disk.fdatasync(handle)
     finally:
         disk.close(handle)
     fsync_directory(disk, path.parent)
+    return beginning, size
 
 
 class Recovery:

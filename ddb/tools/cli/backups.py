@@ -7,6 +7,7 @@ Invariants:
   command again resumes from there.
 - All pieces of FILE come from the same copy of a node's snapshot. Each copy has a number, which is stored in its SQLite
   header, so FILE.part tells from which copy to resume.
+- A stream gets nothing until the whole backup is verified, and then nothing but the backup.
 """
 
 from __future__ import annotations
@@ -14,37 +15,48 @@ from __future__ import annotations
 import argparse
 import binascii
 import contextlib
+import io
+import os
 import random
+import stat
 import sys
+import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, BinaryIO, Final
 
 from ddb.client.generated.client import Client
-from ddb.errors import Compacted, CorruptStore, DdbError, ReadOnly
+from ddb.errors import Compacted, CorruptStore, DdbError, Overloaded, ReadOnly
 from ddb.protocol.grammar import QUEUE_REPAIR_LEVEL
 from ddb.protocol.messages import Configuration
 from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import NO_SPACE, Disk, fsync_directory, remove_if_there, write_all
-from ddb.tools.cli import calls
+from ddb.tools.cli import calls, streams
 from ddb.tools.cli.arguments import Argument, command
 from ddb.tools.cli.console import ERROR, OK, UsageError, agrees, complain, new_file, say, say_json
 from ddb.tools.cli.progress import Progress, Show, insist
+from ddb.tools.local.interrupts import Interrupts
 from ddb.util.plural import plural
 
 ANSWER_S: Final = 5.0
 PAUSE_S: Final = 0.1
+KEEPALIVE_S: Final = 60.0  # a node forgets a backup that nobody has asked about for ten minutes
+CHUNK_BYTES: Final = 1 << 16
 # The byte offset of `user_version` in an SQLite file. The node stores the number of its snapshot copy in these four
 # bytes, so a partial download tells which copy to resume.
 COPY_NUMBER_OFFSET: Final = 60
 
 
 @command(
-    Argument("FILE", "the file to write"),
-    Argument("--force", "replace FILE if it exists"),
-    examples=("ddb backup today.db", "ddb backup --server 10.0.0.2:8050 --json /backups/monday.db"),
+    Argument("FILE", "the file to write, or - for standard output"),
+    Argument("--force", "replace FILE if it exists, or write into a pipe or device"),
+    examples=(
+        "ddb backup today.db",
+        "ddb backup --server 10.0.0.2:8050 --json /backups/monday.db",
+        "ddb backup - | gzip > today.db.gz",
+    ),
     timeout_s=30.0,
 )
 def backup(client: Client, args: argparse.Namespace) -> int:
@@ -54,23 +66,76 @@ def backup(client: Client, args: argparse.Namespace) -> int:
     command again to resume; the backup then holds the data as of the first attempt. It is taken from the first node
     that responds.
 
+    A backup to standard output, a pipe or a device is first downloaded to $TMPDIR and verified there. It can't resume,
+    and its summary goes to standard error, even with --json.
+
     Use `ddb restore` to create a cluster from the file, `ddb import FILE --prefix PREFIX` to restore selected
     keys, or `sqlite3 FILE 'SELECT key, value FROM data'` to inspect it.
     """
-    target = new_file(args)
-    with Progress(sys.stderr) as progress:
-        made = back_up(client, target, args.timeout, progress.show)
+    if not streams.is_stream(args.file):
+        target = new_file(args)
+        with Progress(sys.stderr) as progress:
+            made = back_up(client, target, args.timeout, progress.show)
+        return _report(args, made, str(target))
+    with streams.open_output(args.file, args.force) as out:
+        if out.isatty():
+            raise UsageError("A backup is binary, so it can't go to a terminal. Name a file, or redirect the output.")
+        # After `2>&1` or under nohup, messages would end up inside the backup.
+        messages = io.StringIO() if os.path.sameopenfile(out.fileno(), 2) else sys.stderr
+        with contextlib.redirect_stdout(messages), contextlib.redirect_stderr(messages):
+            made = _to_stream(client, out, args.timeout)
+            return _report(args, made, "standard output" if args.file == "-" else args.file)
+
+
+def _to_stream(client: Client, out: BinaryIO, patience_s: float) -> dict[str, Any]:
+    """Like `back_up`, but write to `out`. The backup passes through a temporary file, where SQLite can verify it."""
+    with Interrupts(), tempfile.TemporaryDirectory(prefix="ddb-backup-") as folder, Progress(sys.stderr) as progress:
+        deadline = time.monotonic() + patience_s
+        while True:
+            try:
+                return back_up(client, Path(folder, "backup.db"), patience_s, progress.show, out=out)
+            except Overloaded:  # after a failed attempt, the node waits a few seconds for that one to resume
+                if time.monotonic() > deadline:
+                    raise
+                time.sleep(PAUSE_S)
+
+
+def _send(path: Path, out: BinaryIO, keepalive: Callable[[], object]) -> None:
+    """Copy the file at `path` to `out`, and call `keepalive` every KEEPALIVE_S."""
+    due_at = time.monotonic() + KEEPALIVE_S
+    with path.open("rb") as file:
+        while chunk := file.read(CHUNK_BYTES):
+            out.write(chunk)
+            if time.monotonic() >= due_at:
+                keepalive()
+                due_at = time.monotonic() + KEEPALIVE_S
+    out.flush()
+    if stat.S_ISREG(os.fstat(out.fileno()).st_mode):
+        os.fsync(out.fileno())
+
+
+def _report(args: argparse.Namespace, made: dict[str, Any], target: str) -> int:
+    is_secured = made.pop("secured")
     if args.json:
         say_json({"ok": True, **made})
     else:
         say(f"Saved revision {made['rev']} to {target}: {plural(made['keys'], 'key')}, {made['size']:,} bytes.")
+        if is_secured and sys.stdout.isatty():
+            say(
+                "Also copy the registry's data directory (ddb-data-registry by default) off its host: it holds the "
+                "certificate authority and admin.ddb, which are not in this backup."
+            )
     return OK
 
 
-def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: Disk | None = None) -> dict[str, Any]:
-    """Download a backup, verify it, and rename it to `target`. Returns its revision, size and checksums. Raises a
-    DdbError if the node fails for `patience_s`, the download is damaged or the disk is full, and OSError for other disk
-    errors."""
+def back_up(
+    client: Client, target: Path, patience_s: float, show: Show, disk: Disk | None = None, out: BinaryIO | None = None
+) -> dict[str, Any]:
+    """Download a backup, verify it, rename it to `target`, and copy it to `out` if that is given.
+
+    Returns its revision, size and checksums, and whether its cluster is secured. Raises a DdbError if the node fails
+    for `patience_s`, the download is damaged or the disk is full, and OSError for other disk errors.
+    """
     sqlite_snapshot.expect_version()
     disk = disk or Disk()
     part = target.with_name(f"{target.name}.part")
@@ -93,9 +158,20 @@ def back_up(client: Client, target: Path, patience_s: float, show: Show, disk: D
         meta = sqlite_snapshot.verify(disk, part)
         disk.rename(part, target)
         fsync_directory(disk, target.parent)
-    with contextlib.suppress(DdbError):  # if this fails, the node deletes its snapshot copy later
-        client.call({**request, "done": True}, at=node, timeout_s=ANSWER_S)
-    about = {"cluster": meta.configuration.cluster if meta.configuration else None, "digest": f"{meta.digest:016x}"}
+
+    def tell_node(**fields: int) -> None:
+        with contextlib.suppress(DdbError):  # if this fails, the node deletes its snapshot copy later
+            client.call({**request, **fields}, at=node, timeout_s=ANSWER_S)
+
+    if out:
+        _send(target, out, lambda: tell_node(offset=reply["size"]))
+    tell_node(done=True)  # this comes last, because the node then reports a successful backup
+    config = meta.configuration
+    about = {
+        "cluster": config and config.cluster,
+        "secured": config and config.secured,
+        "digest": f"{meta.digest:016x}",
+    }
     return {"rev": meta.applied, "keys": meta.count, **about, "size": reply["size"], "sha256": reply["sha256"]}
 
 
@@ -171,9 +247,12 @@ DATA_DIR: Final = Argument("--data-dir DIR", "the node's data directory", Path)
 
 
 @command(
-    Argument("FILE", "a file written by `ddb backup`"),
+    Argument("FILE", "a file written by `ddb backup`, or - for standard input"),
     DATA_DIR,
-    examples=("ddb restore today.db --data-dir /var/lib/ddb",),
+    examples=(
+        "ddb restore today.db --data-dir /var/lib/ddb",
+        "gunzip < today.db.gz | ddb restore - --data-dir /var/lib/ddb",
+    ),
     online=False,
 )
 def restore(_: None, args: argparse.Namespace) -> int:
@@ -185,9 +264,16 @@ def restore(_: None, args: argparse.Namespace) -> int:
     """
     from ddb.tools.admin import recovery  # imported here because it loads most of a node's code
 
-    if Path(args.file).is_dir():
+    if streams.is_stream(args.file):
+        directory = _directory(args)
+        with streams.open_input(args.file) as stream:
+            if stream.isatty():
+                raise UsageError("A backup can't be read from a terminal. Name a file, or pipe the backup in.")
+            meta = recovery.restore(Path("<stdin>" if args.file == "-" else args.file), directory, stream=stream)
+    elif Path(args.file).is_dir():
         raise UsageError(f"{args.file} is a directory, not a backup. For a node's data directory, use `ddb recover`.")
-    meta = recovery.restore(Path(args.file), _directory(args))
+    else:
+        meta = recovery.restore(Path(args.file), _directory(args))
     if args.json:
         say_json({"ok": True, "rev": meta.applied, "keys": meta.count, "digest": f"{meta.digest:016x}"})
     else:
