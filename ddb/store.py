@@ -470,6 +470,29 @@ class Store:
         self.verified = True
         return meta
 
+    @property
+    def is_scrubbing(self) -> bool:
+        """Set this before `scrub`, so that checkpoints don't wait for it to finish. Clear it to cancel the scrub."""
+        return self._file.is_scrubbing
+
+    @is_scrubbing.setter
+    def is_scrubbing(self, value: bool) -> None:
+        self._file.is_scrubbing = value
+
+    def scrub(self) -> None:
+        """Like `verify`, but it can be cancelled, and then raises ReadOnly or StartupError (engine/scrub.py)."""
+
+        def pause() -> None:
+            if not self.is_scrubbing:
+                raise ReadOnly("The scrub was cancelled.")
+            self.pause_or_cancel()
+
+        self._file.expect_in_place()
+        try:
+            sqlite_snapshot.verify(self.disk, self.path, pause, lambda: self.ending or not self.is_scrubbing)
+        finally:
+            self._file.expect_in_place()  # a verdict on another file says nothing about this one
+
     def shrink(self) -> bool:
         """Return some unused pages of the file to the operating system; for a worker thread. Returns whether to call
         it again. See `checkpoint_writer.shrink` for the errors."""

@@ -32,6 +32,7 @@ from ddb.storage import disk as disks
 from ddb.storage import sqlite_rows as stored_rows
 from ddb.storage.checkpoint_writer import Checkpoint
 from ddb.storage.disk import Disk
+from ddb.storage.snapshot_file import SnapshotFile
 from ddb.storage.sqlite_snapshot import Meta, verify
 from ddb.store import Store
 from ddb.tools.sim.disk import SimDisk, sqlite_error
@@ -769,7 +770,7 @@ def test_a_full_disk_after_the_commit_is_no_failure(path: Path, caplog: pytest.L
             error.sqlite_errorcode = sqlite3.SQLITE_FULL
             raise error
 
-    assert not checkpoint_writer._empty_wal(Full(), path)  # type: ignore[arg-type]
+    assert not checkpoint_writer._empty_wal(Full(), SnapshotFile(path, Disk()))  # type: ignore[arg-type]
     assert "disk is full" in caplog.text
 
 

@@ -109,6 +109,11 @@ class BackupCopy:
         piece = binascii.b2a_base64(read_file(self._disk, copy.path, offset, PIECE_BYTES), newline=False)
         responder.reply(b'%b,"data":"%b"}' % (wire.encode(about)[:-1], piece))
 
+    @property
+    def is_preparing(self) -> bool:
+        """Whether a client is waiting for its copy to be made."""
+        return bool(self._number) and self._copy is None and self._failure is None
+
     def tick(self, now: float) -> None:
         """Remove the copy if nobody has read it for KEPT_S, or if the disk is full."""
         self._now = now

@@ -107,7 +107,7 @@ class Checkpoints:
         self._waiters: list[tuple[int, Waiter]] = []  # requests for a checkpoint, each with the index it must cover
         self._jobs_using_file = 0  # the number of background jobs that have the file open
         # Whether a new snapshot file waits for those jobs to end. Meanwhile `count` refuses to start another job.
-        self._is_replacement_waiting = False
+        self.is_replacement_waiting = False
         self._replay_end = replica.raft.log.last_index
         store.is_replaying = self._is_replaying
         if not store.verified:
@@ -199,7 +199,7 @@ class Checkpoints:
         self._now = now
         self._store.fit_memory()
         self._schedule.tick(self._replica.machine.applied, now)
-        self._is_replacement_waiting = False  # a replacement that still has to wait sets this again
+        self.is_replacement_waiting = False  # a replacement that still has to wait sets this again
         if self._begun is not None:
             self._write()
         # Early checkpoints fill a disk sooner. Older members would go on writing, and use up this node's ballast.
@@ -257,7 +257,7 @@ class Checkpoints:
         store = self._store
         applied = checkpoint.meta.applied
         if error is None and checkpoint.new is not None and self._jobs_using_file:
-            self._is_replacement_waiting = True
+            self.is_replacement_waiting = True
             self._begun = _Begun(checkpoint, applied, partial(self._written, checkpoint, None, None))
             return
         if error is None:
@@ -345,6 +345,16 @@ class Checkpoints:
         if error is not None:
             log.warning("%r: could not remove old log segments: %s", self._replica, error)
 
+    def reclaim_space(self) -> None:
+        """Empty SQLite's write-ahead log and shrink the file, which checkpoints can't do during a scrub."""
+        store = self._store
+
+        def shrink() -> bool:
+            with store.disk.flushing(store.path, store.handle):  # this step may write as much as a checkpoint
+                return store.shrink()
+
+        self.use_file(shrink, self._shrink, self._maintenance)
+
     def _shrink(self, goes_on: bool | None, error: Exception | None) -> None:
         """Return the file's unused pages to the operating system, a few at a time, until a checkpoint begins. This is
         also the callback of each step, and `goes_on` says whether there are more pages."""
@@ -375,7 +385,7 @@ class Checkpoints:
         Returns False if a worker has the file open; then try again later."""
         raft = self._raft
         if self._jobs_using_file:
-            self._is_replacement_waiting = True
+            self.is_replacement_waiting = True
             return False
         assert meta.configuration is not None  # SnapshotTransfer refuses a snapshot without one
         if self._begun is not None:
@@ -398,7 +408,7 @@ class Checkpoints:
     def count(self, start: str, end: str | None, done: Done) -> None:
         """Have a worker count the keys that are now in the range from `start` to `end`. Raises Overloaded if too many
         jobs use the snapshot file, or if that file is about to be replaced."""
-        if self._jobs_using_file >= COUNTS_MAX or self._is_replacement_waiting:
+        if self._jobs_using_file >= COUNTS_MAX or self.is_replacement_waiting:
             raise Overloaded("This node is too busy to count a large range; try again in a moment.")
         self.use_file(self._store.counting(start, end), done, self._background)
 

@@ -21,6 +21,7 @@ from ddb.engine.idleness import Idleness
 from ddb.engine.key_expiry import KeyExpiry
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.engine.missing_files import MissingFiles
+from ddb.engine.scrub import Scrubber
 from ddb.engine.snapshot_transfer import SnapshotTransfer
 from ddb.errors import CorruptStore, Fatal
 from ddb.process.operating_system import OperatingSystem
@@ -199,6 +200,7 @@ class Engine:
         opened.callback(self.snapshots.close)
         self.backup = BackupCopy(replica, store, self.checkpoints, data.path, verification, wall_ms)
         opened.callback(self.backup.close)
+        self.scrubber = Scrubber(replica, store, self.checkpoints, self.backup, verification, self._system)
         self.lease_expiry = LeaseExpiry(replica, self._now, wall_ms, settings.session_unused_s)
         self._idleness = Idleness(self.replica)
         self.key_expiry = KeyExpiry(replica, store, wall_ms)
@@ -239,6 +241,7 @@ class Engine:
         self.checkpoints.tick(now)
         self.snapshots.tick(now)
         self.backup.tick(now)
+        self.scrubber.tick(now)  # last, so that it sees what the others are waiting for
 
     def check_idle(self) -> bool:
         """Return whether the member has had nothing to do since the previous call, so that its tick may rest."""
@@ -254,6 +257,7 @@ class Engine:
         part in the cluster."""
         self.replica.writes.expire(now)
         self.replica.reads.expire(now)
+        self.scrubber.tick(now)
 
     def check_disk(self, now: float) -> None:
         """Notice a disk that is full, slow or stalled. A leader with such a disk hands the leadership to another
@@ -292,6 +296,8 @@ class Engine:
             yield f"{self.missing_files.warning} Restart {name} when convenient."
         if self.checkpoints.failure:
             yield self.checkpoints.failure
+        if damage := self.scrubber.warning:
+            yield damage
         for folder, loss in self._losses.items():
             if self.store.disk.exists(folder):
                 what = "The node's data from that time" if loss.startswith(WIPED) else "Its old data"

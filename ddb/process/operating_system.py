@@ -39,6 +39,10 @@ class OperatingSystem:
         # A wrong clock may be before 1970. A negative time in the log could not be read back.
         return max(time.time_ns() // 1_000_000, 0)
 
+    def thread_cpu_s(self) -> float:
+        """The CPU time that the calling thread has used."""
+        return time.thread_time()
+
     def new_id(self) -> str:
         """A new, globally unique id."""
         return str(uuid.uuid4())

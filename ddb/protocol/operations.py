@@ -256,6 +256,7 @@ _THIS_NODE: Final = {
     "log": _query(Who.ADMINISTRATORS, local=True).described(
         "List entries in the node's replicated log.", "from? limit?", "limit=3"
     ),
+    "scrub": _query(Who.ADMINISTRATORS, local=True).described("Check the node's on-disk snapshot for damage."),
     "snapshot": _query(Who.ADMINISTRATORS, local=True).described("Update the node's on-disk snapshot."),
     "backup": _query(Who.ADMINISTRATORS, local=True).described(
         "Fetch one chunk of a backup.", "copy offset? done?", "copy=7"

@@ -141,6 +141,7 @@ class NodeService:
             "metrics": metrics.answer,
             "log": _answer(self.status.log),
             "snapshot": lambda request, responder: engine.checkpoints.checkpoint(responder, loop.now()),
+            "scrub": engine.scrubber.answer,
             "backup": engine.backup.answer,
             "peer": cluster.admission.admit,
             "members": self._members,

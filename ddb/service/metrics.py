@@ -123,6 +123,8 @@ class Metrics:
         yield "ddb_leases", "Active leases.", len(machine.leases)
         yield "ddb_watchers", "Open watches on this node.", self._watchers.count
         yield "ddb_snapshot_bytes", "Size of the snapshot file.", store.disk.size(store.handle)
+        age_s = self._loop.now() - self._engine.scrubber.verified_at
+        yield "ddb_scrub_age_seconds", "Time since the last clean scrub, or since the node started.", age_s
         yield "ddb_disk_free_bytes", "Free space for the data directory.", store.disk.free_bytes(self._engine.path)
         yield "ddb_read_only", "Whether writes are rejected because the disk is full.", replica.state.read_only
 

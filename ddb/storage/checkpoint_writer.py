@@ -145,7 +145,7 @@ class Checkpoint:
             finally:  # a commit that ran out of space must not keep the space that it took
                 if connection.in_transaction:
                     connection.execute("ROLLBACK")
-                _empty_wal(connection, file.path)
+                _empty_wal(connection, file)
         logger.info("%r written in %.3f s", self, time.monotonic() - started)
 
     def _write_new(self) -> None:
@@ -235,7 +235,7 @@ def _shrink(file: SnapshotFile) -> bool:
         # The last commit may have had no room to move out of the write-ahead log.
         (_, wal_pages, moved_pages) = connection.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchone()
         if moved_pages == wal_pages > 0:
-            _empty_wal(connection, file.path)
+            _empty_wal(connection, file)
         (pages,) = connection.execute("PRAGMA page_count").fetchone()
         (unused,) = connection.execute("PRAGMA freelist_count").fetchone()
         (page_bytes,) = connection.execute("PRAGMA page_size").fetchone()
@@ -247,16 +247,19 @@ def _shrink(file: SnapshotFile) -> bool:
             connection.execute("PRAGMA incremental_vacuum(1)")  # sqlite3 frees one page a call, whatever the number
         connection.execute("COMMIT")
         (left,) = connection.execute("PRAGMA freelist_count").fetchone()
-        return _empty_wal(connection, file.path) and bool(left < unused)
+        return _empty_wal(connection, file) and bool(left < unused)
 
 
-def _empty_wal(connection: sqlite3.Connection, path: Path) -> bool:
+def _empty_wal(connection: sqlite3.Connection, file: SnapshotFile) -> bool:
     """Move the committed pages from SQLite's write-ahead log (WAL) into the database file, and truncate the WAL.
     Returns whether that was possible.
 
     A full disk is no failure here, and neither is a reader that blocks the move. The commit is durable in the
     write-ahead log, and the next checkpoint tries again.
     """
+    if file.is_scrubbing:
+        return False  # SQLite would wait for that reader in vain
+    path = file.path
     try:
         (busy, _, _) = connection.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchone()
         if busy:

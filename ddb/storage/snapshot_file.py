@@ -70,6 +70,7 @@ class SnapshotFile:
         self.handle = -1
         self.open_files: dict[Path, int] = {}  # the handles of the file and of SQLite's side files, by their paths
         self.meta = Meta()
+        self.is_scrubbing = False  # see Store.is_scrubbing
         self._reader: sqlite3.Connection | None = None
 
     # --- opening and closing ------------------------------------------------------------------------------------
@@ -99,11 +100,15 @@ class SnapshotFile:
     def connect_to_write(self) -> sqlite3.Connection:
         """Another connection, for a worker thread. Raises StartupError if the path leads to another file by now. A
         checkpoint would go into that one, and the log that this one needs would be dropped."""
+        self.expect_in_place()
+        return sqlite_snapshot.connect(self.disk, self.path)
+
+    def expect_in_place(self) -> None:
+        """Raise StartupError if the file or one of its side files is no longer at its path."""
         for path, handle in self.open_files.items():
             with suppress(PermissionError):  # `connect` reports that
                 if not self.disk.is_at(handle, path):
                     raise StartupError(f"Another program deleted or replaced {path}.")
-        return sqlite_snapshot.connect(self.disk, self.path)
 
     def close(self) -> None:
         """Close the file. May be called twice."""

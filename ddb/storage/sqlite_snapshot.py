@@ -74,6 +74,7 @@ HASHED_BYTES: Final = 256 << 10  # a file is read in pieces of this size to comp
 # `copy` raises ReadOnly unless the disk has this many times the snapshot's size free. That leaves room for the log.
 FREE_SPACE_FACTOR: Final = 1.25
 PAUSE_EVERY_ROWS: Final = 500
+CANCEL_EVERY_STEPS: Final = 50_000  # instructions of SQLite's virtual machine
 FAILURES: Final = (sqlite3.Error, ValueError)  # a ValueError means that the data read from the file is invalid
 
 
@@ -402,13 +403,18 @@ def select_records(connection: sqlite3.Connection, path: Path) -> Iterator[tuple
             yield name, value
 
 
-def verify(disk: Disk, path: Path, pause: Callable[[], None] = lambda: None) -> Meta:
+def verify(
+    disk: Disk, path: Path, pause: Callable[[], None] = lambda: None, is_cancelled: Callable[[], bool] | None = None
+) -> Meta:
     """Read the whole database and check that all checksums match and that no row is missing; for a worker thread.
 
     `pause` is called every few hundred rows, and may raise. Returns the database's `Meta`. Raises CorruptStore if the
     file is damaged, StartupError if it can't be opened or has another format, and OSError if the disk fails.
+
+    SQLite calls `is_cancelled` during long statements. If it returns True, this raises StartupError.
     """
     with errors(path), closing(connect(disk, path)) as connection:
+        connection.set_progress_handler(is_cancelled, CANCEL_EVERY_STEPS)
         connection.execute("BEGIN")
         check_schema(connection, path)
         meta = read_meta(connection, path)

@@ -54,6 +54,7 @@ def node_requests(session: int, lease: int, rev: int) -> list[Request]:
         {"op": "lease_revoke", "lease": lease},
         {"op": "lease_revoke", "lease": lease},
         *({"op": op} for op in ("ping", "ready", "status", "members", "snapshot", "metrics", "upgrade", "trace")),
+        {"op": "scrub"},
         {"op": "ping", "heartbeats": True},
         {"op": "help", "about": "get"},
         {"op": "count", "prefx": "a"},  # its reply has `ignored` and `hint`

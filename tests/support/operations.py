@@ -172,6 +172,7 @@ def table(g: Given) -> list[Row]:
         Row("member_remove", {"name": absent}, {"error": "bad_request"}, 400, None, ["remove", absent]),
         Row("transfer", {"to": g.leader}, {"name": g.leader, "leader": str}, 200, None, ["transfer", g.leader],
             lambda c: c.transfer(g.leader)),
+        Row("scrub", {}, {"finished": bool, "damage": None}, 200),
         Row("snapshot", {}, {"rev": int}, 200),
         Row("backup", {"copy": 7}, {"ok": True}),
         Row("log", {"limit": 1}, {"entries": [{"index": int}]}, 200, None, ["log", "--limit", "1"]),

@@ -543,6 +543,9 @@ class SimOperatingSystem(OperatingSystem):
     def wall_ms(self) -> int:
         return WALL_MS + self._host.wall_ahead_ms + int(self._host.now() * 1000)
 
+    def thread_cpu_s(self) -> float:
+        return 0.0
+
     def new_id(self) -> str:
         """An id that begins with the host's name, so that traces are easy to read."""
         host = self._host

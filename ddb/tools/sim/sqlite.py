@@ -88,6 +88,9 @@ class SimConnection:
     def create_function(self, name: str, arguments: int, function: Callable[..., Any], /) -> None:
         self._sqlite.create_function(name, arguments, function)
 
+    def set_progress_handler(self, handler: Callable[[], bool] | None, steps: int, /) -> None:
+        self._sqlite.set_progress_handler(handler, steps)
+
     def getlimit(self, category: int, /) -> int:
         return self._sqlite.getlimit(category)
 
