@@ -26,6 +26,7 @@ FSYNCS_SLOW: Final = 10
 FREE_BYTES: Final = 256 << 20
 EXPIRY_LAG_S: Final = 1.0  # expiry is reported as behind if a key has waited longer for its deletion
 BACKUP_S: Final = 48 * 3600.0  # the last backup is reported as too old after this time
+SCRUB_TIMEOUT_S: Final = 1.0 + cluster_status.TIMEOUT_S  # a node waits up to a second for its scrub
 
 _SAMPLE = re.compile(r"^(\w+(?:\{.*\})?) (\S+)$", re.MULTILINE)
 
@@ -76,6 +77,24 @@ def ask(view: View) -> Member:
     return Member(
         view.name, view.status or {}, metrics, metrics.get("ddb_time_seconds", local_time) - local_time, refusal
     )
+
+
+def scrub(views: Sequence[View]) -> tuple[list[str], list[str]]:
+    """Have the members verify their snapshots. Returns their reports of damage, and the names of those that continue
+    in the background."""
+
+    def scrub_one(view: View) -> dict[str, Any]:
+        with connect(view.address, discover=False, unreachable_s=0) as client:
+            try:
+                return client.call({"op": "scrub"}, timeout_s=SCRUB_TIMEOUT_S)
+            except DdbError:
+                return {}  # older nodes lack the operation, and other checks report a node that can't answer
+
+    asked = [view for view in views if "digest" in (view.status or {})]  # only administrators see the digest
+    with ThreadPoolExecutor(cluster_status.ASKED_AT_ONCE_MAX, "scrub") as pool:
+        replies = list(pool.map(scrub_one, asked))
+    unfinished = [view.name for view, reply in zip(asked, replies, strict=True) if reply.get("finished") is False]
+    return [reply["damage"] for reply in replies if reply.get("damage")], unfinished
 
 
 def samples(text: str) -> dict[str, float]:

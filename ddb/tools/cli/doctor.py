@@ -23,8 +23,11 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
     The checks cover quorum, data consistency, versions, clocks, disks, the last backup, access control, and
     connections between members. Failed or long-running queue items, queues without workers, and overdue jobs are also
     reported, but don't affect the exit code.
+
+    Each member also checks its snapshot file for damage. If that takes more than a second, it continues in the
+    background, and `ddb status` warns of any damage.
     """
-    from ddb.tools.admin.doctor import examine  # imported here because only this command needs it
+    from ddb.tools.admin.doctor import examine, scrub  # imported here because only this command needs them
 
     views = assess_members(client, args)
     # This call only raises the usual error if no node answers. `assess_members` has done the waiting.
@@ -33,11 +36,13 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
     found = examine(views)
     survives = cluster_status.survives(cluster_status.leader_of(views))
     stuck, warning = _stuck_work(client, advice.program(args)) if cluster_status.leader_of(views) else ([], "")
+    damage, scrubbing = scrub(views)  # last, because a damaged leader resigns, and a damaged lone node stops
+    found += [("warnings", message) for message in damage if ("warnings", message) not in found]
     if args.json:
         findings = [{"check": check, "message": message} for check, message in found]
         work = [{"check": check, "message": message} for check, message in stuck]
         report = {"ok": not found, "members": len(views), "survives": survives, "findings": findings, "work": work}
-        say_json(report | partial(warning))
+        say_json(report | partial(warning) | ({"scrubbing": scrubbing} if scrubbing else {}))
     else:
         for check, message in [*found, *stuck]:
             say(f"{check}: {safe_command(sys.stdout, message)}")
@@ -47,6 +52,8 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
         elif not found:
             verdict = "The nodes are well" if stuck else "Nothing is wrong"
             say(f"{verdict}. All {len(views)} members are responding, and the cluster can survive losing {survives}.")
+        if scrubbing:
+            say(f"The check for damaged data continues on {', '.join(scrubbing)}. `ddb status` will warn of any.")
         if warning:
             say(warning)
     return ERROR if found else OK
