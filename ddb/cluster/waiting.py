@@ -21,6 +21,7 @@ from ddb.config import REGISTRY_DATA_DIR
 from ddb.net.peers import Peers
 from ddb.protocol.messages import Contact, Member
 from ddb.replica.replica_state import ReplicaState
+from ddb.security.tls import OTHER_AUTHORITY
 
 log = logging.getLogger("ddb.node")
 
@@ -114,11 +115,19 @@ class Waiting:
                 "waits for a leader",
                 "If this persists, run `ddb status`: other nodes may be frozen, unreachable, or out of disk space.",
             )
+        remedy = (
+            "Start the missing nodes with their original data directories, or check the network. A node with an empty "
+            "directory counts as a new node and can't vote in their place. If their data is permanently lost, see "
+            "`ddb recover --help`."
+        )
+        if any(OTHER_AUTHORITY in self._peers.failure(member.id) for member in missing):
+            remedy = (
+                "The members' certificates come from different registries. Restart each member with its data "
+                "directory and a join code from the registry that you want to keep."
+            )
         return Wait(
             f"waits for a majority: it can reach {len(voters) - len(missing)} of {len(voters)} voters",
-            f"Unreachable: {self._listed(missing)}. Start the missing nodes with their original data directories, or "
-            "check the network. A node with an empty directory counts as a new node and can't vote in their place. "
-            "If their data is permanently lost, see `ddb recover --help`.",
+            f"Unreachable: {self._listed(missing)}. {remedy}",
         )
 
     def _for_cluster(self) -> Wait:
@@ -142,7 +151,9 @@ class Waiting:
         if len(others) < self._founder.new_nodes:  # `new_nodes` counts this node, too
             return Wait(
                 "waits for the registry's existing cluster, but none of its members is registered",
-                "Start the members with their data directories. If their data is lost, see `ddb restore --help`. To "
+                "Start the members with their data directories. If the registry has moved, restart them with its new "
+                "address in -ra. After a restore, the restored node's log says what the registry is waiting for. "
+                "If the members' data is lost, see `ddb restore --help`. To "
                 "start over with an empty database instead, stop the registry, move its data directory aside "
                 f"({REGISTRY_DATA_DIR} by default), and restart it. Secured nodes will then need new join codes.",
             )

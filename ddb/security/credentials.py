@@ -27,6 +27,9 @@ if TYPE_CHECKING:
 
 ADMIN: Final = "admin.ddb"
 """The registry's file with the first administrator's credentials."""
+NEW_ADMIN: Final = (
+    "To create an administrator, run this on a node's host: ddb --server DATA-DIR/ddb.sock user add NAME --admin"
+)
 USES_MAX: Final = 1000
 """The most nodes that can join with one join code."""
 CURVE: Final = "prime256v1"
@@ -71,7 +74,9 @@ class Credentials:
                 raise ValueError
             return credentials
         except OSError as error:
-            raise BadRequest(f"Could not read the credentials file {path}: {error.strerror}.") from None
+            is_lost = isinstance(error, FileNotFoundError) and os.path.basename(path) == ADMIN
+            hint = f" Is it lost? {NEW_ADMIN}" if is_lost else ""
+            raise BadRequest(f"Could not read the credentials file {path}: {error.strerror}.{hint}") from None
         except (ValueError, LookupError, TypeError):
             raise BadRequest(f"{path} is not a valid credentials file. Create one with `ddb user add`.") from None
 

@@ -373,7 +373,10 @@ def _join(registry: tuple[str, int], prefix: bytes, request: Callable[[], dict[s
             # authority to `pem`, and OpenSSL would trust both.
             authority = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(pem))
             if not fingerprint(authority).startswith(prefix):
-                raise StartupError(f"The server at {where} is not the registry that issued this join code.")
+                raise StartupError(
+                    f"The server at {where} is not the registry that issued this join code. If you restarted the "
+                    "registry, check that it and this node are in their original directories."
+                )
             context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
             context.check_hostname = False
             context.load_verify_locations(cadata=authority)

@@ -31,7 +31,7 @@ from ddb.protocol.grammar import Command, unwrapped
 from ddb.protocol.operations import OPERATIONS, Action, Operation, Who
 from ddb.protocol.phrases import WAITS_TO_JOIN
 from ddb.replica.replica import Replica
-from ddb.security.credentials import hash_token
+from ddb.security.credentials import NEW_ADMIN, hash_token
 from ddb.state.users import REVOKED, User
 
 NEW: Final = f"This node can't serve requests while it {WAITS_TO_JOIN} a cluster. If this persists, check its log."
@@ -191,12 +191,9 @@ class Authentication:
             if not users.by_id and self._awaits_administrator:
                 raise NoLeader("This cluster is new and has not created its administrator yet; try again.")
             if user is None and not users.by_id:  # the cluster was created without security, so it has no first user
-                raise Unauthorized(
-                    "This cluster has no users yet. To create an administrator, run this on a node's host: ddb "
-                    "--server DATA-DIR/ddb.sock user add NAME --admin"
-                )
+                raise Unauthorized(f"This cluster has no users yet. {NEW_ADMIN}")
             if user is None:
-                raise Unauthorized(REVOKED)
+                raise Unauthorized(f"{REVOKED} {NEW_ADMIN}")
             return user
 
         replica = self._replica

@@ -217,10 +217,7 @@ def _why_no_leader(views: Sequence[View]) -> str:
     newest = max(answers, key=lambda status: (status.get("log") or {}).get("last", 0))
     voters = [m for m in newest.get("members") or () if m.get("role") == "voter"]
     if newest.get("cluster", "") is None:
-        return (
-            f"{_not_joined(views)} If the nodes that have the data are gone, create a new cluster: stop the registry, "
-            "empty its data directory and start it again. A secured node then needs a new join code."
-        )
+        return _not_joined(views)
     answering_ids = {status.get("id") for status in answers}
     missing = [m for m in voters if m["id"] not in answering_ids and m["address"] not in {*hidden, *running}]
     if 2 * len(missing) < len(voters) or not voters:
@@ -245,7 +242,7 @@ def _not_joined(views: Sequence[View]) -> str:
         f"These nodes are new and are waiting to join a cluster: {', '.join(new)}. "
         + (f"No response from {silent}. " if silent else "")
         + "Start their registry and the nodes that have the data. If those are running, open each node's port to all "
-        "other nodes. Each new node's log shows what it is waiting for."
+        "other nodes, and check that they all use the same -ra. Each new node's log shows what it is waiting for."
     )
 
 

@@ -279,6 +279,11 @@ def restore(_: None, args: argparse.Namespace) -> int:
     else:
         keys = plural(meta.count, "key")
         say(f"Restored {keys} at revision {meta.applied} to {args.data_dir}. Now start a node on it.")
+        if sys.stdout.isatty():
+            say(
+                "This is a new cluster. To replace the old one, first stop all its nodes, and then follow the restored "
+                "node's log. If you only lost one member, start it with an empty directory instead."
+            )
     _warn_of_old_numbers(meta.configuration)
     return OK
 

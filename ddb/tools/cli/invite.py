@@ -44,11 +44,13 @@ def invite(_: None, args: argparse.Namespace) -> int:
             break
         time.sleep(0.1)
     else:
-        raise UsageError(f"No registry is running in {args.data_dir}. Check --data-dir, or start the registry.")
+        raise UsageError(f"No registry is running in {args.data_dir}. Run this on its host, and check --data-dir.")
     with connect(str(path), discover=False) as registry:
         reply = registry.call({"op": "invite", "cluster_of": args.cluster_of, "uses": args.uses})
     if (node := args.cluster_of) is not None:
-        message = f"For the next ten minutes, the registry may switch to the cluster of {node} once the old nodes stop."
+        message = (
+            f"For the next ten minutes, the registry may switch to the cluster of {node} once the other cluster stops."
+        )
         return show(args, reply, message)
     if reply.get("uses", 1) != args.uses:
         raise UsageError("The registry is too old to support --uses. Upgrade it first.")
