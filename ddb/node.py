@@ -106,6 +106,7 @@ class Node:
 
     def _build_cluster(self, settings: NodeSettings, opened: ExitStack) -> Cluster:
         replica = self.engine.replica
+        store = self.engine.store
         application = Application(
             deliver=self._deliver,
             connected=replica.connected,
@@ -114,7 +115,7 @@ class Node:
             stop_serving=self._stop_serving,
             disconnect_clients=self.server.end_network_clients,
             can_answer=self._can_answer,
-            key_count=lambda: self.engine.store.key_count,
+            key_count=lambda: store.key_count,
             is_idle=lambda: replica.idle,
             ensure_administrator=self.engine.ensure_administrator,
             propose_config=self.engine.propose_config,

@@ -55,7 +55,8 @@ class Registry(RegistryService):
 
     def _list(self) -> Request:
         """List the id, name, address and age of every registered node."""
-        return {"nodes": describe(self.nodes.values(), self._now()), "cluster": self.cluster}
+        ours = [node for node in self.nodes.values() if node.cluster in (None, self.cluster)]  # not a replaced one's
+        return {"nodes": describe(ours, self._now()), "cluster": self.cluster}
 
     def _unregister(self, id: str) -> None:
         """Forget a node that is shutting down."""

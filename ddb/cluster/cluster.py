@@ -114,7 +114,9 @@ class Cluster:
         self.contacts = Contacts(
             identity, state, self.peers, self.removals, loop, settings.registry, self._registration
         )
-        self.fence = Fence(identity, settings, system, self.contacts.is_registered, application.disconnect_clients)
+        self.fence = Fence(
+            identity, state.raft, settings, system, self.contacts.is_registered, application.disconnect_clients
+        )
         self.autopilot = Autopilot(state, timeouts_for(settings), self.peers.send, loop.now, system.wall_ms)
         self._incarnations = Incarnations(
             identity,
@@ -167,7 +169,7 @@ class Cluster:
         """Look for the other members, or found a cluster. From here on, the functions of `Application` may be
         called."""
         self._incarnations.start()
-        self.fence.start(self._state.raft.config)
+        self.fence.start()
         self.contacts.start()
         self._founder.start()
         self._on_config(self._state.raft.config)
@@ -192,8 +194,10 @@ class Cluster:
             self._is_used = not is_unused(raft, self._identity.data)
         holdings = Holdings(
             members=len(raft.config.members),
+            voters=len(raft.config.voters),
             rev=raft.log.last_index,
             keys=self._application.key_count() if self._application.can_answer() else None,
+            learner=raft.id not in raft.config.voters,
             unused=bool(raft.config.members) and not self._is_used,
             restored=self.fence.is_active,
             fenced=self.fence.verdict,

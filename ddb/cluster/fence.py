@@ -1,13 +1,13 @@
 """A node on restored or recovered data must not pose as a member of a cluster that still works.
 
 Say A and B are running, and somebody "repairs" C from a backup. C is now a cluster of its own, but clients still know
-its address. They would read old values there, and acquire locks that others hold. So until the registry has accepted
-its new cluster, C asks the old members every second whether they have a leader.
+its address. They would read old values there, and acquire locks that others hold. So until its new cluster is
+established, C asks the old members every second whether they have a leader.
 
 Invariants:
 - Network clients wait until each old member has answered or timed out once. The Unix socket always works.
 - Once the node finds itself at a member's address in a working cluster, it refuses network clients there. That doesn't
-  end with an outage of that cluster or a restart of this node, but only when the registry switches.
+  end with an outage of that cluster or a restart of this node, but only when the registry accepts it.
 - After CONSENT_AFTER_S beside a working cluster, at any address, the node stops asking the registry to switch.
 - A cluster works only if a majority confirms its leader, so a straggler can't block a recovery.
 """
@@ -30,7 +30,7 @@ from ddb.errors import DdbError, ShuttingDown
 from ddb.net.client_connection import Responder, attempt
 from ddb.net.inquiry import inquire
 from ddb.process.operating_system import OperatingSystem
-from ddb.protocol.messages import Configuration
+from ddb.raft import Raft
 from ddb.security.tls import OTHER_AUTHORITY, dial, unverified
 from ddb.storage.disk import read_file, replace_durably
 
@@ -45,7 +45,7 @@ Reply = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Origin:
-    """The content of restored.json, which exists until a registry has accepted the new cluster."""
+    """The content of restored.json, which exists until the new cluster is established."""
 
     cluster: str | None
     former: str | None = None  # the cluster from which the data came
@@ -61,6 +61,7 @@ class Fence:
     def __init__(
         self,
         identity: NodeIdentity,
+        raft: Raft,
         settings: NodeSettings,
         system: OperatingSystem,
         is_registered: Callable[[], bool],
@@ -68,6 +69,7 @@ class Fence:
     ) -> None:
         self.is_active = False  # whether requests must pass `admits`
         self._identity = identity
+        self._raft = raft
         self._settings = settings
         self._loop = system.loop
         self._disk = system.disk
@@ -83,8 +85,8 @@ class Fence:
         self._waiting: list[Callable[[], None]] | None = []  # the requests that wait for the first replies
         self._logged: list[str] = []
 
-    def start(self, config: Configuration) -> None:
-        """Begin to watch, if this node was restored. Call this while the log still has the old cluster's `config`."""
+    def start(self) -> None:
+        """Begin to watch, if this node was restored. Call this while the log still has the old configuration."""
         cluster = self._identity.cluster_id
         if self._disk.exists(self._path):
             self._origin = Origin(cluster, beside_s=CONSENT_AFTER_S)  # the safe choice if the file is damaged
@@ -92,6 +94,7 @@ class Fence:
                 self._origin = Origin(**json.loads(read_file(self._disk, self._path)))
         former = (self._identity.data.identity.founding or {}).get("former")
         if former is not None and self._origin.cluster != cluster:
+            config = self._raft.config
             members = [member.address for member in config.members if config.cluster == former]
             self._save(Origin(cluster, former, members))
         self.is_active = bool(self._registry and cluster and self._origin.cluster == cluster)
@@ -131,8 +134,9 @@ class Fence:
         if self._taken():
             command = advice.as_new_node(self._settings, self._identity.has_certificate, moves_data=True)
             yield (
-                f"{what}, and that cluster still has a leader. One lost member needs no restore. Stop this node, move "
-                f"its data aside, and start it empty to fetch the current data: {command}"
+                f"{what}, and that cluster still has a leader. If you meant to replace it, stop its nodes. But one "
+                "lost member needs no restore: stop this node, move its data aside, "
+                f"and start it empty to fetch the current data: {command}"
             )
         else:
             yield (
@@ -223,9 +227,7 @@ class Fence:
                 self._disconnect()
         has_asked_all = self._asking.issubset(self._replies)
         if has_asked_all and self._is_registered() and not self._taken():
-            self.is_active = False
-            with contextlib.suppress(OSError):
-                self._disk.remove(self._path)
+            self._on_accepted()
         if has_asked_all or self._is_closed:
             waiting, self._waiting = self._waiting or [], None
             for resume in waiting:
@@ -234,6 +236,21 @@ class Fence:
             self._logged = warnings
             for warning in warnings:
                 log.error("%s", warning)
+
+    def _on_accepted(self) -> None:
+        """The registry serves this node's cluster, and no working cluster claims its address."""
+        origin = self._origin
+        if origin.fenced:
+            self._save(replace(origin, fenced=[]))
+        # The registry may be new, and the other old members may just be slower to boot after a power cut. So a node at
+        # a member's address keeps watching until a second node joins it.
+        if len(origin.members) > 1 and self._own.intersection(origin.members) and len(self._raft.config.members) == 1:
+            return
+        if self._working():
+            log.warning("This node's data came from a cluster that is still working. They are now separate databases.")
+        self.is_active = False
+        with contextlib.suppress(OSError):
+            self._disk.remove(self._path)
 
     def _save(self, origin: Origin) -> None:
         self._origin = origin

@@ -29,8 +29,8 @@ PRIVATE: Final = "private"
 class Unused(Superseded):
     """This node leaves its own, unused cluster for that of its registry."""
 
-    def __init__(self) -> None:
-        super().__init__("This node previously created its own cluster, which was never written to.")
+    def __init__(self, why: str = "This node previously created its own cluster, which was never written to.") -> None:
+        super().__init__(why)
 
 
 def is_unused(raft: Raft, data: DataDirectory) -> bool:

@@ -26,8 +26,8 @@ from ddb.security.tls import NO_TLS, OTHER_AUTHORITY
 log = logging.getLogger("ddb.node")
 
 CONNECT_S: Final = 3.0  # a registered node has this long to connect to a member
-ORIGINAL_REGISTRY: Final = " If you have the original registry's data directory, restart the registry with that."
-KEEP_WITH_NEW_CODE: Final = " If it is lost, restart every node with a new join code to keep the data."
+ORIGINAL_REGISTRY: Final = " If the registry was started with the wrong directory or options, correct that."
+KEEP_WITH_NEW_CODE: Final = " To use the current registry, restart every node with a new join code to keep the data."
 
 
 class Mistakes:
@@ -93,7 +93,10 @@ class Mistakes:
         Fatal or Unused instead if this node has nothing to serve."""
         identity = self._identity
         if cause == GIVE_WAY:
-            if is_unused(self._raft, identity.data):  # a write may have arrived since this node told the registry
+            # Check again, because data may have arrived since this node told the registry.
+            if self._raft.log.last_index == 0:
+                raise Unused("This node was waiting to join a cluster that has since been replaced.")
+            if is_unused(self._raft, identity.data):
                 raise Unused
             return ""
         if cause == WrongCluster.code:

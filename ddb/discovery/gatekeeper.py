@@ -19,6 +19,7 @@ from ddb.discovery.clones import Clones
 from ddb.discovery.founder_grant import Bootstrap
 from ddb.discovery.registered_node import NODES_MAX, Holdings, RegisteredNode, Request
 from ddb.discovery.secured_registry import SecuredRegistry
+from ddb.discovery.strangers import Strangers
 from ddb.errors import Outdated, Overloaded, WrongCluster
 from ddb.net.client_connection import ClientConnection
 
@@ -43,6 +44,7 @@ class Gatekeeper:
         self._now = now
         self._started_at = now()
         self._clones = Clones()
+        self.strangers = Strangers(now)
         self._member: RegisteredNode | None = None  # the member that registered last
         self._rival: RegisteredNode | None = None  # the latest refused node that an unused cluster would give way to
         # The nodes that dropped off the list without unregistering. They may only be paused.
@@ -72,7 +74,7 @@ class Gatekeeper:
         if known is None and len(nodes) >= NODES_MAX:
             raise Overloaded(f"The registry has reached its limit of {NODES_MAX} nodes.")
         if node.cluster is not None:
-            self._give_way(node, connection)
+            self._give_way(node, connection, nodes)
             self._serve_cluster(node.cluster, node, request, nodes)
             if self._member is None or node.holds.members != 0:  # a node that is still joining has no data to report
                 self._member = node
@@ -118,9 +120,12 @@ class Gatekeeper:
                 # The warning predates this node's restart. A clone that still runs will trigger it again.
                 self._second_cluster_seen_at = float("-inf")
 
-    def _give_way(self, node: RegisteredNode, connection: ClientConnection) -> None:
+    def _give_way(self, node: RegisteredNode, connection: ClientConnection, nodes: Nodes) -> None:
         """Make a lone node that was never written to give way to another cluster, whichever of them registered first.
-        Raises WrongCluster if `node` is that lone node."""
+        Raises WrongCluster if `node` must give way."""
+        if node.holds.members == 0 and node.cluster in self._bootstrap.grant.replaced:
+            # This empty node learnt the old cluster's id from a straggler.
+            raise WrongCluster(f"Cluster {node.cluster} has been replaced.", give_way=True)
         if not node.holds.unused:
             is_other = node.cluster not in (self._cluster, *self._bootstrap.grant.replaced) and node.holds.members != 0
             # An older node can't report that it is unused. But such a node leaves after its first refusal.
@@ -136,6 +141,8 @@ class Gatekeeper:
             return
         # Switch only while the lone node registers, because an earlier report may predate its first write.
         if node.cluster == self._cluster:
+            if any(member.id != node.id for member in self._with_data(nodes)):
+                return  # the node runs on an old copy of the founder's data
             self._bootstrap.change(cluster=other.cluster, founder=None, seen=True)
             self._switched(other, is_adoption=True)
         raise WrongCluster(f"This registry serves cluster {self._cluster}, not {node.cluster}.", give_way=True)
@@ -146,7 +153,7 @@ class Gatekeeper:
         is_other = before not in (None, cluster)
         has_consent = self._security.wants_cluster_of(node.id)
         if before != cluster and node.holds.is_suspect and not has_consent:
-            self._check_restored(node, nodes)
+            self._check_restored(node, request, nodes)
         # A node names a `former` cluster if its data comes from `ddb restore` or `ddb recover`.
         replaces = is_other and (request.get("former") is not None or has_consent)
         is_lost = self._security.is_lost
@@ -157,7 +164,7 @@ class Gatekeeper:
         try:
             self._bootstrap.has_registered(cluster, replaces)
         except WrongCluster as error:
-            choice = self._choice(node)
+            choice = self._choice(node, nodes)
             # If the error has a field (`replaced`), the node's cluster was replaced on purpose, so don't warn.
             if not error.fields:
                 self._warn(node, f"Detected a second cluster at {node.address}. {choice}")
@@ -167,24 +174,32 @@ class Gatekeeper:
             is_stranger = self._security.is_newly_certified(node.id) and not is_restored
             self._switched(node, is_adoption=not is_lost and (before is None or is_stranger))
 
-    def _check_restored(self, node: RegisteredNode, nodes: Nodes) -> None:
+    def _check_restored(self, node: RegisteredNode, request: Request, nodes: Nodes) -> None:
         """Raise WrongCluster if the restored `node` has found that its old cluster still works. A new registry can't
         see that for itself, so it waits until the node knows."""
         if self._cluster is None:
             self._bootstrap.postpone(self._now() + RUNNING_S)
             if node.holds.fenced is None:
                 raise WrongCluster("It is waiting for this node to check whether the old cluster has stopped.")
-        elif not node.holds.fenced or not any(other.cluster for other in nodes.values()):
+        elif not node.holds.fenced or not self._with_data(nodes):
             return
         self._warn(
             node,
             f"Node {node.name} at {node.address} refuses clients because it was restored while its cluster was still "
             "working. Its log says what to do.",
         )
+        if self._cluster and request.get("former") and not self._security.has_authority:
+            how = "That happens if all its nodes stop during this node's first minute beside it."
+        else:
+            consent = self._security.consent_command(node.id)
+            how = f"To do that, stop its nodes and run `{consent}` on the registry's host."
         raise WrongCluster(
-            "The old cluster was still working after the restore. If you do want to discard its newer writes, stop all "
-            f"its nodes and run `{self._security.consent_command(node.id)}` on the registry's host."
+            f"The old cluster was still working after the restore, so replacing it would discard newer writes. {how}"
         )
+
+    def _with_data(self, nodes: Nodes) -> list[RegisteredNode]:
+        """The members of the registry's cluster among `nodes`, except those that are still waiting to join."""
+        return [node for node in nodes.values() if node.cluster == self._cluster and node.holds.members != 0]
 
     def _switched(self, member: RegisteredNode, is_adoption: bool) -> None:
         """The registry now serves the cluster of `member`. In an adoption, that cluster is older than the registry."""
@@ -199,17 +214,21 @@ class Gatekeeper:
 
         Say A, B and C are running, and somebody tries out a backup on a node that uses the same registry. If the
         registry switched immediately, it would send clients and new nodes to the backup's old data. So all nodes of
-        the current cluster must have left, or have been silent for a long time.
+        the current cluster must have left, or have been silent for a long time. With the operator's consent, it is
+        enough that too few remain for a majority.
         """
-        known = {**self._silent, **nodes}.values()
-        running = sorted(n.name for n in known if n.cluster == self._cluster and n.id != successor.id)
-        if running:
+        known = [node for node in self._with_data({**self._silent, **nodes}) if node.id != successor.id]
+        running = sorted(node.name for node in known)
+        voting = [node for node in known if not node.holds.learner]
+        is_minority = all(2 * len(voting) <= node.holds.voters for node in voting)
+        if running and not (is_minority and self._security.wants_cluster_of(successor.id)):
+            now = f" To switch now, run `{self._security.consent_command(successor.id)}` on the registry's host."
             wait = f"{GONE_AFTER_TTLS * self._ttl_s:g} s"
             raise WrongCluster(
                 f"Node {successor.name} belongs to a new cluster, but these nodes of the old cluster {self._cluster} "
                 f"were running within the last {wait}: {', '.join(running)}. The registry will switch to the new "
                 f"cluster once they have been stopped for {wait}. To keep both clusters, use a separate registry for "
-                "this node."
+                f"this node.{now if is_minority else ''}"
             )
         # Just after a start, an empty list proves nothing: the current cluster's nodes may not have registered yet.
         if self._now() - self._started_at < self._ttl_s * (1 if self._member else GONE_AFTER_TTLS):
@@ -219,20 +238,22 @@ class Gatekeeper:
 
     # --- warnings ------------------------------------------------------------------------------------------------
 
-    def _choice(self, node: RegisteredNode) -> str:
+    def _choice(self, node: RegisteredNode, nodes: Nodes) -> str:
         """Say what the registry's cluster and that of `node` hold, and how to keep either one."""
         ours = self._member.holds if self._member else Holdings()
         if node is self._rival and ours.unused and (node.is_secured or not self._security.has_authority):
             return (
-                f"Keep node {node.name} and its data. The registry's own cluster was never written to, and will give "
-                "way when its only node next registers. If that node is gone, run this on the registry's host: "
+                f"Keep node {node.name} and its data. The registry's own cluster was never written to, so it gives "
+                "way automatically in a moment. If its only node has stopped, run this on the registry's host: "
                 f"{self._security.consent_command(node.id)}"
             )
+        names = ", ".join(sorted(member.name for member in self._with_data(nodes))) or "the other cluster's nodes"
         return (
             f"The registry's cluster ({ours}) and the cluster of node {node.name} at {node.address} ({node.holds}) "
-            f"can't be merged, so choose one. To keep {node.name}'s, stop the other cluster's nodes and run "
-            f"`{self._security.consent_command(node.id)}` on the registry's host. Either way, move the data "
-            "directories of the cluster that you give up aside, and restart its nodes empty."
+            "can't be merged. Choose one, and save any keys that you need from the other with `ddb --server "
+            f"DATA-DIR/ddb.sock export FILE`. To choose {node.name}'s cluster, stop {names} and run "
+            f"`{self._security.consent_command(node.id)}` on the registry's host. The registry's cluster needs no such "
+            "step. Finally, move the unwanted cluster's data directories aside, and restart its nodes empty."
         )
 
     def _warn(self, node: RegisteredNode, warning: str) -> None:
@@ -249,6 +270,6 @@ class Gatekeeper:
         """Return the `warning` field for a reply, or no field if no node was refused recently. If it `is_brief`, it has
         only the first sentence, which reveals nothing about the data."""
         if self._now() - self._second_cluster_seen_at >= SECOND_CLUSTER_WARNING_S:
-            return {}
+            return self.strangers.warning()
         warning = self._second_cluster_warning
         return {"warning": f"{warning.partition('. ')[0]}." if is_brief else warning}

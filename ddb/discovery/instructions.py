@@ -11,7 +11,6 @@ import os
 import shlex
 import socket
 import sys
-from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final
@@ -36,9 +35,6 @@ from ddb.security.joining import Issuer, is_exposed
 from ddb.util.plural import plural
 
 FIRST_USES: Final = 3
-# A node retries five times a second, so it makes this many attempts in this time even on a slow link.
-ATTEMPTS: Final = 5
-ATTEMPTS_S: Final = 5.0
 OLD_DIRECTORY: Final = (
     "If you have the previous registry's data directory or a copy of it, stop this registry and start it with that "
     "directory (--data-dir) and its previous options"
@@ -63,8 +59,6 @@ class Instructions:
         self._shown = ""  # the address in the printed commands
         self._code = ""  # the join code that was printed last
         self._has_adopted = False  # whether the cluster is older than admin.ddb
-        self._mismatches: deque[tuple[str, float]] = deque(maxlen=100)  # recent hosts and times
-        self._has_reported_mismatch = False
 
     def listens_on(self, host: str, port: int, arguments: Sequence[str] | None) -> None:
         """Find the addresses of this registry, which was started with `arguments`."""
@@ -98,6 +92,14 @@ class Instructions:
             f"If you don't need its data, start over with a secured cluster. {self._start_over()}\n"
             f"To secure it without downtime, first run:{secure_or_not('registry', self._arguments, '--secure')}"
         )
+
+    def starts_empty(self) -> None:
+        """Tell a person that this is a new registry, because they may just be in the wrong directory."""
+        if at_terminal():
+            say(
+                f"Starting a new registry in {self._directory.resolve()}. If you already have a cluster, use its "
+                "registry's directory instead. If that is lost, restart the surviving nodes with this registry first."
+            )
 
     def started(self, is_secured: bool, wants_insecure: bool) -> None:
         """Say who can reach the registry, and how to add a node if that takes no join code."""
@@ -160,21 +162,16 @@ class Instructions:
             check = f"status -ra {shlex.quote(self._shown)}"
         say(f"Node {id} has joined. To check the cluster, run:\n  {command_of()} {check}")
 
-    def mismatched(self, host: str, now: float, is_secured: bool) -> None:
-        """Say once that an existing cluster is looking for its registry, if `host` keeps connecting with other security
-        settings. Anybody could do that, so it changes nothing else."""
-        self._mismatches.append((host, now))
-        attempts = sum(other == host and now - at <= ATTEMPTS_S for other, at in self._mismatches)
-        if self._has_reported_mismatch or attempts < ATTEMPTS:
-            return
-        self._has_reported_mismatch = True
+    def found_cluster(self, host: str, is_secured: bool) -> None:
+        """Say that an existing cluster on `host` is looking for its registry (strangers.py)."""
         first = "" if is_secured else "start a new registry without --insecure in an empty directory. Then "
         say(
             f"{host} keeps connecting with another registry's security settings, so it seems to belong to an "
             f"existing cluster. This registry's directory, {self._directory.resolve()}, does not know that cluster.\n"
             f"- {OLD_DIRECTORY}. All credentials will keep working.\n"
             f"- Otherwise, adopt that cluster: {first}stop each of its nodes, and paste the registry's line in the "
-            "same directory. They keep their data, but everyone will need new credentials. To adopt an unsecured "
+            "same directory. They keep their data, but serve no clients until a majority has restarted, and everyone "
+            "will need new credentials. To adopt an unsecured "
             "cluster, start a new registry with --insecure in an empty directory instead."
         )
 
@@ -184,14 +181,19 @@ class Instructions:
             return
         self._has_adopted = True
         say(f"Node {member.name} belongs to an existing cluster ({member.holds}), which this registry has adopted.")
+        if member.holds.restored:
+            say(
+                "If a majority of the original nodes survived, they have newer data. To keep it, restart them with "
+                "this registry and their own data directories, and then choose their cluster."
+            )
         if not is_secured:
             say(f"{OLD_DIRECTORY}. Otherwise, keep using this one, and pass its address to every node.")
             return
         risk = "" if member.is_secured else " It is NOT SECURED until you run `ddb secure`."
         say(
             f"- {OLD_DIRECTORY}. The nodes will then say how to restore their previous certificates.\n"
-            "- Otherwise, restart the cluster's other nodes with a join code too, and keep their data directories. "
-            f"{ADMIN} is not valid for that cluster, and neither are its old credentials.{risk} Once a majority is "
+            "- Otherwise, restart any other members with a join code too, and keep their data directories. "
+            f"{ADMIN} is not valid for that cluster, nor is any older credentials file.{risk} Once a majority is "
             f"back, create new ones on a node's host (DATA-DIR is ddb-data-8050 by default):\n"
             f"  {command_of()} --server DATA-DIR/ddb.sock user add NAME --admin"
         )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, fields
+from datetime import UTC, datetime
 from typing import Any, Final
 
 from ddb import wire
@@ -14,6 +15,8 @@ from ddb.util.plural import plural
 
 NODES_MAX: Final = 1000
 NAME_CHARACTERS_MAX: Final = 128
+# A restore sets the revision to the Unix time in microseconds, so such a revision says nothing about the data's age.
+RESTORED_REVISIONS: Final = range(10**15, 10**17)
 
 Request = dict[str, Any]
 
@@ -23,10 +26,12 @@ class Holdings:
     """A node's summary of its data, which helps to choose between two clusters. Nodes before 5.7.0 send none."""
 
     members: int | None = None
-    rev: int | None = None
+    voters: int = 0
+    rev: int = 0
     keys: int | None = None  # unknown until the node has a leader, because only then does it apply its log
+    learner: bool = False  # this node has no vote
     unused: bool = False  # the cluster has never had a write or a second member
-    restored: bool = False  # it comes from `ddb restore` or `ddb recover`, and no registry has accepted it yet
+    restored: bool = False  # it has just been created by `ddb restore` or `ddb recover`
     # Whether it refuses clients because its old cluster still worked (cluster/fence.py). None until it has found out.
     fenced: bool | None = None
 
@@ -41,7 +46,10 @@ class Holdings:
         if self.unused:
             return "1 member, no writes when it last registered"
         keys = "keys uncounted until it has a leader" if self.keys is None else plural(self.keys, "key")
-        return f"{plural(self.members, 'member')}, {keys}, {'restored' if self.restored else f'revision {self.rev}'}"
+        age = f"revision {self.rev}"
+        if self.rev in RESTORED_REVISIONS:
+            age = f"restored from older data on {datetime.fromtimestamp(self.rev // 10**6, UTC):%Y-%m-%d}"
+        return f"{plural(self.members, 'member')}, {keys}, {age}"
 
 
 @dataclass(frozen=True, slots=True)

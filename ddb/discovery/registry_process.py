@@ -53,6 +53,8 @@ def run(registry_class: type[RegistryService], arguments: list[str] | None) -> i
             stack.callback(server.close)
             instructions = registry.security.instructions
             instructions.listens_on(settings.host, server.address[1], arguments)
+            if not parent.exists() and not file.path.exists():
+                instructions.starts_empty()
             access = _secure(registry, settings, server)
             if not parent.exists():
                 instructions.started(access.encrypt is not None, settings.insecure)

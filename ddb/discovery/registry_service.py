@@ -102,8 +102,9 @@ class RegistryService(ABC):
 
     def on_mismatch(self, peer: str) -> None:
         """The client at `peer` is set up for another cluster. That matters while this registry's has no data."""
-        if self._gatekeeper.is_new:
-            self.security.instructions.mismatched(peer.rpartition(":")[0], self._now(), self.security.requires_tls)
+        host = peer.rpartition(":")[0]
+        if self._gatekeeper.strangers.has_found(host, self._gatekeeper.is_new):
+            self.security.instructions.found_cluster(host, self.security.requires_tls)
 
     def watch_files(self) -> MissingFiles:
         """Return a watcher that restores this registry's files if they are deleted."""

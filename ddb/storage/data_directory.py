@@ -9,7 +9,7 @@
     ddb.address     where such a node last listened
     private         marks a node that listened only on loopback (cluster/leftovers.py)
     secured         marks a node that learnt from a peer that its cluster is secured
-    restored.json   marks a restored node that no registry has accepted yet (cluster/fence.py)
+    restored.json   marks a restored node that still watches its old cluster (cluster/fence.py)
     ballast         space kept for when the disk is full (ballast.py)
     backup.json     which revision was last backed up from here, and when (engine/backup_copy.py)
     set-aside-…/    old data that the node no longer uses, with the reason in why.txt

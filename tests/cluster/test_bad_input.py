@@ -397,6 +397,7 @@ def test_a_node_of_another_cluster_is_told_so_and_goes_on_with_its_own(tmp_path:
         ours.registry = registry
         ours.start()
         wait(lambda: ours.status()["role"] == "leader")
+        assert ours.ask(op="put", key="k", value="also in use")["ok"]
         theirs.registry = registry
         theirs.start()
         wait(lambda: "serves cluster" in theirs.log)

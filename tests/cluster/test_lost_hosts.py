@@ -111,6 +111,7 @@ def test_each_host_is_lost_in_turn(site, options, has_copy):
     site.start(first, site.line)
     if options == SECURED and not has_copy:
         site.registry.says("has joined")  # an empty cluster has formed
+        wait(lambda: "This registry is new" in first.run(f"{LOCAL} status", check=False))
         for host in others:
             site.start(host, site.line)
         site.nodes[first].says("never written to")
@@ -120,6 +121,20 @@ def test_each_host_is_lost_in_turn(site, options, has_copy):
         site.lose(host)
         site.start(host, site.with_new_code(site.line))
         site.expect_health()
+
+
+@pytest.mark.parametrize("options", [SECURED])
+def test_the_registry_returns_at_another_address(site, options):
+    first, *others = site.hosts
+    site.lose(first)
+    first.move_to("10.0.0.7")
+    site.copy(site.laptop, first)
+    site.start_registry()
+    site.start(first, site.line).says("restart them with its new address in -ra")
+    for host in others:
+        node = site.nodes[host].says("with the new address in -ra")
+        site.start(host, node.command.replace("10.0.0.1", "10.0.0.7"))
+    site.expect_health()
 
 
 @pytest.mark.parametrize("options", [SECURED])

@@ -266,6 +266,12 @@ def test_an_unused_node_gives_way_whichever_registers_first(empty: Service, is_f
     assert "warning" not in empty.register(2, "real", holds=holds)
 
 
+def test_an_old_copy_of_the_founder_does_not_give_its_cluster_away(empty: Service) -> None:
+    empty.register(2, "ours", holds=USED)
+    refusal(empty, 3, "other", holds=USED)
+    assert empty.register(1, "ours", holds=UNUSED)["cluster"] == "ours"
+
+
 def test_a_first_write_keeps_a_node_from_giving_way(empty: Service) -> None:
     empty.register(1, "small", holds=UNUSED)
     refusal(empty, 2, "real", holds=USED)
@@ -295,6 +301,17 @@ def test_a_secured_node_gives_way_only_to_a_certified_member_of_a_secured_cluste
     refusal(empty, 2, "other", holds=USED, secured=not has_certificate)
     assert "1,234" in empty.register(1, "empty", holds=UNUSED, secured=True)["warning"]
     assert empty.ask("status")["warning"] == "Detected a second cluster at 10.0.0.2:8050."  # anybody may ask
+
+
+def test_consent_overrules_old_nodes_only_if_they_have_no_majority(empty: Service) -> None:
+    for number in (1, 2, 3):
+        empty.register(number, "old", holds={**USED, "voters": 3, "learner": number == 3})
+    empty.now_s = 3.0
+    empty.ask("invite", cluster_of=ID)
+    refusal(empty, 4, "new", id=ID)
+    empty.ask("unregister", id="id2")
+    empty.register(4, "new", id=ID)
+    assert empty.listed == [ID]
 
 
 def test_a_new_registry_waits_for_a_restored_node_to_check_its_old_cluster(fresh: Service) -> None:

@@ -8,6 +8,8 @@ from pathlib import Path
 import pytest
 
 from ddb.client.transport.servers import ClusterView
+from ddb.cluster.leftovers import Unused
+from ddb.cluster.repair import set_data_aside
 from ddb.config import NodeSettings
 from ddb.errors import DdbError
 from ddb.node import Node
@@ -45,9 +47,17 @@ class Accident(Simulated):
         if host.program is not None:
             host.die(power=False)
         settings = NodeSettings(Path(directory), registry, name, PORT, name=name, timing=CALM, ballast_bytes=8192)
-        host.boot = lambda system: Node(settings, system)
+
+        def boot(system):
+            if why := host.superseded:
+                host.superseded = None
+                set_data_aside(settings.data_dir, str(why), system, leaves_cluster=isinstance(why, Unused))
+            return Node(settings, system)
+
+        host.boot = boot
         host.on_turn_done = lambda host: None
         host.start()
+        self.wait(lambda: host.program)
 
     def stop_members(self):
         for name in ("n1", "n2"):
@@ -113,6 +123,7 @@ def test_a_straggler_blocks_nothing_until_it_has_a_majority_again(sim):
     assert not sim.serves()
 
 
+@pytest.mark.slow
 def test_it_takes_over_if_the_old_nodes_are_stopped_within_a_minute(sim):
     sim.restore()
     sim.run(10)
@@ -120,7 +131,37 @@ def test_it_takes_over_if_the_old_nodes_are_stopped_within_a_minute(sim):
     sim.wait(lambda: sim.has_switched, within_s=60)  # n3's former self was killed, and may only be paused
     sim.run(2)
     assert sim.serves()
+
+
+@pytest.mark.slow
+def test_empty_nodes_that_met_a_straggler_join_the_restored_cluster(sim):
+    sim.cluster.hosts["n1"].die(power=False)
+    sim.run(2)
+    sim.start("n1", "/empty")
+    sim.restore()
+    sim.wait(lambda: sim.node("n1").identity.cluster_id == sim.original)
+    sim.run(2)
+    assert "--cluster-of" not in "".join(sim.node("n3").cluster.warnings())  # the killed nodes may only be paused
+    sim.wait(lambda: "--cluster-of" in "".join(sim.node("n3").cluster.warnings()), within_s=70)
+    sim.registry.service.security.invite({"cluster_of": sim.node("n3").identity.id})
+    sim.wait(lambda: len(sim.raft("n3").config.members) == 2)
+    sim.run(2)
     assert not sim.cluster.hosts["n3"].disk.exists(Path("/restored/restored.json"))
+
+
+def test_it_keeps_watching_if_a_new_registry_accepts_it_before_the_members_boot(sim):
+    for name in ("n1", "n2", "registry"):
+        sim.cluster.hosts[name].die(power=True)
+    sim.cluster.wipe("registry")
+    sim.cluster.hosts["registry"].start()
+    sim.restore()
+    sim.run(8)
+    assert sim.registry.service.cluster == sim.node("n3").identity.cluster_id and sim.serves()
+    for name in ("n1", "n2"):
+        sim.cluster.hosts[name].start()
+    sim.run(6)
+    assert not sim.serves()
+    assert "1 key, restored from older data" in "".join(sim.node("n1").cluster.warnings())
 
 
 @pytest.mark.slow

@@ -29,6 +29,7 @@ RELEASED = {
     "OP_MUST_BE": "`op` must be",
     "REFUSED_BY_REGISTRY": "because this is the registry",
     "NO_SERVER": "No server answered: ",
+    "UNKNOWN_AUTHORITY": "it rejected this machine's certificate, which is from a different authority",
     "CLOSED_HERE": "closed here",
     "CLOSED_BY_PEER": "closed by the other side",
     "LISTENING_ON": "listening on",

@@ -56,6 +56,8 @@ class BareNode:
         self.raft = Raft(identity.id, name, RaftLog(unused), HardState(), config, election, self.loop.now())
         self.state = ReplicaState(self.raft, unused, self.loop.now())
         application = Application(
+            disconnect_clients=lambda: None,
+            key_count=lambda: 0,
             deliver=lambda message: self.raft.step(message, self.loop.now()),
             connected=self.state.connected,
             disconnected=lambda peer: self.state.disconnected(peer, self.loop.now()),
