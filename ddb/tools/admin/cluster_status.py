@@ -217,7 +217,10 @@ def _why_no_leader(views: Sequence[View]) -> str:
     newest = max(answers, key=lambda status: (status.get("log") or {}).get("last", 0))
     voters = [m for m in newest.get("members") or () if m.get("role") == "voter"]
     if newest.get("cluster", "") is None:
-        return _not_joined(views)
+        return (
+            f"{_not_joined(views)} Only if all nodes with data are gone, create a new cluster: stop the registry, move "
+            "its data directory aside and start it again. A secured node then needs a new join code."
+        )
     answering_ids = {status.get("id") for status in answers}
     missing = [m for m in voters if m["id"] not in answering_ids and m["address"] not in {*hidden, *running}]
     if 2 * len(missing) < len(voters) or not voters:
