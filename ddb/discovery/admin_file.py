@@ -41,7 +41,9 @@ class AdminFile:
     def create(self, authority: str, token: str) -> None:
         """Write the first administrator's credentials. Raises OSError."""
         self._path.unlink(missing_ok=True)  # an interrupted start may have left this file
-        Credentials(self._servers, authority, token).save(self._path)
+        credentials = Credentials(self._servers, authority, token)
+        credentials.save(self._path)
+        self._rewrite(credentials)  # with a checksum, the file is recognized even if the registry's addresses change
 
     def add(self, member: RegisteredNode, removed: Collection[str]) -> None:
         """List `member`, and drop the `removed` nodes and machines."""

@@ -67,7 +67,8 @@ class Credentials:
         try:
             found = json.loads(text.read(expanded(path)))
             servers = tuple(found["servers"])
-            listed = (str(found.get("cluster")), found["members"]) if type(found.get("members")) is dict else ()
+            members = found.get("members")
+            listed = (str(found.get("cluster")), members) if members and type(members) is dict else ()
             credentials = cls(servers, found["authority"], found["token"], *listed)
             fields = [*credentials.servers, credentials.authority, credentials.token]
             if not credentials.servers or not all(type(one) is str for one in fields):

@@ -45,6 +45,14 @@ def test_an_edit_stays(path, has_members, edit):
     assert path.read_bytes() == edited
 
 
+@pytest.mark.parametrize("is_of_5_6", [False, True])
+def test_an_untouched_file_is_recognized_after_a_move_or_an_upgrade(path, is_of_5_6):
+    if is_of_5_6:
+        path.write_text(Credentials.load(path).as_json())
+    AdminFile(path, ADDRESSES if is_of_5_6 else ["moved:8080"]).add(RegisteredNode("a", "a", "h1:8050", 0.0, "c"), ())
+    assert Credentials.load(path).members == {"a": "h1:8050"}
+
+
 def test_a_deleted_file_or_a_link_stays(path):
     moved = path.rename(path.with_name("vault"))
     add(path, "a", "h1")
