@@ -85,7 +85,7 @@ class Node:
         started_at = self.loop.now()
         data = DataDirectory(settings.data_dir, system.disk, system.new_id, settings.ballast_bytes)
         opened.callback(data.close)
-        advertising = Advertising(settings, data, system.disk)
+        advertising = Advertising(settings, data, system)
         if advertising.needs_certificate and not data.identity.born:
             # A failed join must leave no log behind, and a wrong --host or --port must not use up the code.
             advertising.certificate(addresses_at(settings.host, settings.port))

@@ -21,7 +21,6 @@ import sys
 
 import ddb.process.unix_only  # noqa: F401
 from ddb.discovery.gatekeeper import GONE_AFTER_TTLS, SECOND_CLUSTER_WARNING_S
-from ddb.discovery.host_names import source_of
 from ddb.discovery.registered_node import NAME_CHARACTERS_MAX, NODES_MAX, RegisteredNode, Request, describe, parse_node
 from ddb.discovery.registry_process import NOT_SECURED, run
 from ddb.discovery.registry_service import FOUNDER_WARNING_EVERY_S, RegistryService
@@ -39,7 +38,7 @@ class Registry(RegistryService):
 
     def _register(self, request: Request, connection: ClientConnection) -> Request:
         """Add a node to the list, or renew its entry, and reply with the list."""
-        node = parse_node(request, source_of(connection), self._now())
+        node = parse_node(request, connection, self._now())
         notices = self._gatekeeper.admit(node, request, connection, self.nodes)  # raises if the node is refused
         known = self.nodes.get(node.id)
         # Only one process can listen at an address. Say A loses its data, and restarts there with a new id. Its old

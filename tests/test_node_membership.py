@@ -236,7 +236,7 @@ def test_a_newcomer_that_says_a_wrong_address_is_named_in_a_warning(monkeypatch:
 
 
 def test_a_node_that_refuses_the_leader_is_named_with_its_reason(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(incarnations: Incarnations, request: dict[str, Any]) -> None:
+    def refuse(incarnations: Incarnations, request: dict[str, Any], source: str) -> None:
         if request["name"] == "n1":
             raise ShuttingDown("The data of this node is outdated.")
 
@@ -449,7 +449,7 @@ def test_a_leader_that_knows_of_its_removal_ends_though_nobody_can_tell_it() -> 
 
 @pytest.mark.slow
 def test_a_newcomer_cannot_tell_the_members_that_they_were_removed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def refuse(incarnations: Incarnations, request: dict[str, Any]) -> None:
+    def refuse(incarnations: Incarnations, request: dict[str, Any], source: str) -> None:
         if incarnations._name == "n4":
             raise Forbidden("You were removed.")
 

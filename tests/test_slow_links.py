@@ -9,7 +9,8 @@ from unittest import mock
 import pytest
 
 from ddb.config import Bounds, CheckpointPolicy
-from ddb.net.peers import IDLE_S, Peers
+from ddb.net.outbound import IDLE_S
+from ddb.net.peers import Peers
 from ddb.protocol.messages import InstallSnapshot
 from ddb.tools.sim.host import SimWriter
 from ddb.tools.sim.network import Connection

@@ -26,8 +26,10 @@ from ddb.cluster.incarnations import Incarnations
 from ddb.cluster.removals import REMOVED, Removals
 from ddb.errors import BadRequest, DdbError, Forbidden, ShuttingDown, Unauthorized, WrongCluster
 from ddb.net.client_connection import Responder
+from ddb.net.outbound import OK
 from ddb.net.peers import Peers
 from ddb.protocol.messages import Contact
+from ddb.protocol.phrases import OTHER_NODE
 from ddb.raft import Raft
 from ddb.security.tls import machine_of
 
@@ -75,11 +77,14 @@ class Admission:
             if self._identity.has_certificate and connection.is_encrypted:
                 _check_certificate(id, connection.machine)
             self._check_cluster(introduction)
+            if introduction.get("probe") is True:  # it only wants to know whether this address works
+                responder.reply(OK)
+                return
             self._check_not_removed(introduction)
             wire.parse_address(introduction["address"])
             self._check_version(introduction)
             self._check_exposure(introduction)
-            self._incarnations.check(introduction)
+            self._incarnations.check(introduction, connection.ends.remote)
         except DdbError as error:
             responder.fail(error)
             connection.close_when_flushed()
@@ -95,7 +100,7 @@ class Admission:
         """Raise an error if the other node wanted to reach a different node, or belongs to a different cluster."""
         identity = self._identity
         if introduction["to"] != identity.id:
-            raise BadRequest(f"Node id mismatch: this address belongs to node {identity.name!r} (id {identity.id}).")
+            raise BadRequest(f"{OTHER_NODE}: this address belongs to node {identity.name!r} (id {identity.id}).")
         ours = identity.cluster_id
         theirs = introduction.get("cluster")
         if None not in (ours, theirs) and ours != theirs:

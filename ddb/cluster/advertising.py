@@ -1,30 +1,28 @@
-"""The address that a node gives to others, and the certificate that covers it.
+"""The address with which a node starts, and the certificate that covers it.
 
 Nobody can connect to 0.0.0.0, so a node that listens there advertises its host name or an IP address. A name survives
 a change of IP address, which containers rely on, but it may resolve only on its own host. So a new node asks the
 registry whether it can resolve the name, and otherwise advertises the address from which it reaches the registry.
 
-Invariants:
-- A member keeps its kind of address when it restarts, even if DNS or the registry is down.
-- A node never advertises a host that its certificate does not cover.
+That is only a first guess, which own_address.py corrects. A member restarts with the address that it had before, even
+if DNS, the registry or its network is down.
 """
 
 from __future__ import annotations
 
 import logging
-import socket
 from typing import Any
 
 from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.config import NodeSettings
 from ddb.net.addresses import ALL_ADDRESSES, is_numeric
-from ddb.net.this_host import is_loopback, name_or_ip, own_ips, resolve
+from ddb.net.this_host import can_advertise, is_loopback
+from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.messages import Configuration
-from ddb.security.joining import CERTIFICATE, check_certificate, covers, own_certificate
+from ddb.security.joining import CERTIFICATE, check_certificate, own_certificate
 from ddb.security.tls import Certificate
 from ddb.storage.data_directory import DataDirectory
-from ddb.storage.disk import Disk
 
 log = logging.getLogger("ddb.node")
 
@@ -32,16 +30,17 @@ log = logging.getLogger("ddb.node")
 class Advertising:
     """Chooses the address of the node whose data directory is `data`."""
 
-    def __init__(self, settings: NodeSettings, data: DataDirectory, disk: Disk) -> None:
+    def __init__(self, settings: NodeSettings, data: DataDirectory, system: OperatingSystem) -> None:
+        self._this_host = system.this_host
         self._settings = settings
         self._data = data
-        self.needs_certificate = bool(settings.join) or disk.exists(data.path / CERTIFICATE)
+        self.needs_certificate = bool(settings.join) or system.disk.exists(data.path / CERTIFICATE)
         self._is_automatic = settings.advertise is None and settings.host in ALL_ADDRESSES
         registry = settings.registry[0] if settings.registry else None
         # A node on loopback may have forgotten --host. Its certificate covers the host's addresses too, so that the
         # correction needs no second join code.
         may_move = settings.join and is_loopback(settings.host)
-        self._ips = own_ips(settings.host, registry) if settings.host in ALL_ADDRESSES or may_move else []
+        self._ips = self._this_host.ips(settings.host, registry) if settings.host in ALL_ADDRESSES or may_move else []
 
     def certificate(self, listening_at: list[str], host: str = "") -> Certificate:
         """Load the node's certificate, or exchange the join code for one that also covers `host` and the IP addresses
@@ -56,13 +55,16 @@ class Advertising:
         needs a certificate, and can't get one for its address."""
         settings = self._settings
         kept = self._kept_host(config) if self._is_automatic else self._given_host()
-        host = kept or name_or_ip(self._ips)
-        identity = NodeIdentity(self._data, name, "", at)
+        host = kept or self._this_host.name_or_ip(self._ips)
+        identity = NodeIdentity(self._data, name, "", at, is_automatic=self._is_automatic)
         if self.needs_certificate:
-            identity.certificate = self.certificate(listening_at, host)
-            if self._is_automatic and not self._is_covered(host) and resolve(socket.gethostname()):
-                host = socket.gethostname()
-            identity.certificate_warnings = check_certificate(self._data.path, host, settings.allow_hosts)
+            if self._is_automatic and is_numeric(host) and not self._this_host.has(host):
+                # The host may have moved. A new join code then covers its new address, even with an older registry.
+                identity.certificate = self.certificate([*listening_at, host], *self._ips[:1])
+            else:
+                identity.certificate = self.certificate(listening_at, host)
+            can_renew = is_numeric(host) and (self._is_automatic or settings.registry is not None)
+            identity.certificate_warnings = check_certificate(self._data.path, host, settings.allow_hosts, can_renew)
         identity.address = settings.advertise or wire.format_address(host, port)
         # A node that knows other members connects to them without waiting for the registry.
         if not kept and settings.registry and not self._data.identity.seen:
@@ -74,7 +76,7 @@ class Advertising:
     def _given_host(self) -> str:
         if self._settings.advertise is not None:
             return wire.parse_address(self._settings.advertise)[0]
-        return socket.gethostname() if self._is_automatic else self._settings.host
+        return self._this_host.name() if self._is_automatic else self._settings.host
 
     def _kept_host(self, config: Configuration) -> str | None:
         """The host name or an IP address, whichever this node advertised before. None if it is free to choose."""
@@ -87,31 +89,23 @@ class Advertising:
         host, _ = wire.parse_address(member.address)
         if is_loopback(host):
             return None
-        if not is_numeric(host):
-            return socket.gethostname()
-        return host if host in self._ips or not self._ips else self._ips[0]
+        return host if is_numeric(host) else self._this_host.name()
 
     def _settle(self, identity: NodeIdentity, port: int, reply: dict[str, Any]) -> None:
         """Choose the address, given the registry's `reply` to `resolve`."""
         assert self._settings.registry is not None
         registry, _ = self._settings.registry
         host, _ = wire.parse_address(identity.address)
-        source = reply.get("from")
+        source = str(reply.get("from"))
         # A registry on this host can't tell whether the name resolves elsewhere. Follow the user's choice for -ra.
         is_named_here = source == reply.get("to") and not is_numeric(registry)
         if reply.get("resolves") is True:
-            host = socket.gethostname()
+            host = self._this_host.name()
         # Behind NAT or a tunnel, the registry sees an address that is not ours. Before 5.6.0, it reports none.
-        elif source in self._ips and not is_named_here and self._is_covered(source):
+        elif can_advertise(source, self._settings.host) and self._this_host.has(source) and not is_named_here:
             host = source
         identity.address = wire.format_address(host, port)
         _log_choice(host)
-
-    def _is_covered(self, host: str) -> bool:
-        if not self.needs_certificate or covers(self._data.path, host):
-            return True
-        log.warning("The certificate does not cover %s. Renewing it requires a new join code.", host)
-        return False
 
 
 def _log_choice(host: str) -> None:

@@ -9,18 +9,18 @@ from pathlib import Path
 from typing import Final
 
 from ddb import wire
+from ddb.cluster.saved_network import SavedNetwork
 from ddb.config import NodeSettings
 from ddb.errors import StartupError
 from ddb.net.addresses import ALL_ADDRESSES, is_numeric
 from ddb.net.server import SOCKET
-from ddb.net.this_host import is_loopback, own_ips, resolve
+from ddb.net.this_host import best_wildcard, is_loopback, own_ips, resolve
 from ddb.process.commands import at_terminal, command_of, own_command, secure_or_not, starting_over
 from ddb.security.joining import CERTIFICATE, is_exposed, saved_certificates
 
 log = logging.getLogger("ddb.node")
 
 JOIN_OPTIONS: Final = ("--join", "--join-file")
-ALL_HOSTS: Final = ("--host", "0.0.0.0")
 
 
 def check_options(settings: NodeSettings) -> None:
@@ -48,7 +48,7 @@ def check_options(settings: NodeSettings) -> None:
 def for_error(settings: NodeSettings, error: StartupError) -> str:
     """The fix for `error`, to follow its message, or "" if the message has to suffice."""
     if error.fields.get("wrong_host"):
-        return f" To listen on all of this machine's addresses:\n  {restart(settings, *ALL_HOSTS)}"
+        return f" To listen on all of this machine's addresses:\n  {restart(settings, '--host', best_wildcard())}"
     if error.fields.get("open_registry"):
         command = as_new_node(settings, is_secured=False, moves_data=(settings.data_dir / CERTIFICATE).exists())
         return f" An unsecured registry doesn't use join codes. To join its cluster:\n  {command}"
@@ -72,7 +72,7 @@ def start_over(settings: NodeSettings) -> str:
 def as_new_node(settings: NodeSettings, is_secured: bool, moves_data: bool) -> str:
     """The command with which this node joins the cluster of its registry, which may be secured or open."""
     is_remote = settings.registry is not None and not is_loopback(settings.registry[0])
-    host = ALL_HOSTS if is_remote and is_loopback(settings.host) else ()
+    host = ("--host", best_wildcard()) if is_remote and is_loopback(settings.host) else ()
     if is_secured:
         security = ["--join", "CODE"]
     else:
@@ -97,9 +97,19 @@ def secure(directory: Path) -> str:
     return f"{local} user add admin --admin && {local} secure"
 
 
-def listen_on_network(settings: NodeSettings, is_secured: bool) -> str:
-    """How to let other hosts reach a node that listens on loopback."""
-    command = own_command("node", settings.arguments, *ALL_HOSTS, *([] if is_secured else ["--insecure"]))
+def listen_as_before(settings: NodeSettings, saved: SavedNetwork, is_secured: bool) -> str:
+    """Like `listen_on_network`, for a member that was restarted without its options."""
+    options = [] if settings.registry else ["-ra", saved.option("-ra") or "REGISTRY-HOST:8080"]
+    options += ["--host", saved.option("--host") or best_wildcard()]
+    if advertise := saved.option("--advertise"):
+        options += ["--advertise", advertise]
+    return listen_on_network(settings, is_secured, *options)
+
+
+def listen_on_network(settings: NodeSettings, is_secured: bool, *options: str) -> str:
+    """How to let other hosts reach a node that listens on loopback: with `options`, or else on all addresses."""
+    options = options or ("--host", best_wildcard())
+    command = own_command("node", settings.arguments, *options, *([] if is_secured else ["--insecure"]))
     risk = "" if is_secured else ", with full access for anyone on the network"
     return f"To accept connections from other hosts{risk}, restart it with: {command}"
 

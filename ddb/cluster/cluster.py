@@ -3,7 +3,9 @@
 | file | question |
 |---|---|
 | identity.py | Who is this node? |
-| advertising.py | Which address does it give to others? |
+| advertising.py | With which address does it start? |
+| own_address.py | Does that address work? |
+| renewal.py | Does its certificate cover that address? |
 | leftovers.py | Is its data from an earlier try safe to serve? |
 | removals.py | Who was removed? |
 | contacts.py | Whom should it connect to? |
@@ -40,12 +42,15 @@ from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.incarnations import Incarnations
 from ddb.cluster.leftovers import is_unused
 from ddb.cluster.mistakes import Mistakes
+from ddb.cluster.own_address import OwnAddress
 from ddb.cluster.removals import Removals
+from ddb.cluster.renewal import Renewal
+from ddb.cluster.saved_network import SavedNetwork
 from ddb.cluster.waiting import Waiting
 from ddb.config import NodeSettings
 from ddb.discovery.registered_node import Holdings
 from ddb.errors import ShuttingDown, Timeout
-from ddb.net.addresses import Encrypt
+from ddb.net.addresses import Encrypt, Ends, is_numeric
 from ddb.net.peers import Peers
 from ddb.net.this_host import is_loopback
 from ddb.process.operating_system import OperatingSystem
@@ -129,7 +134,16 @@ class Cluster:
             application.stop_serving,
             loop.now,
         )
-        self._mistakes = Mistakes(identity, state.raft, self.contacts, settings, is_loopback(bind_host or ""))
+        discovery = self.contacts.discovery
+        is_private = is_loopback(bind_host or "")
+        saved = SavedNetwork(identity.data.path, system.disk)
+        if bind_host is None or (is_numeric(bind_host) and not is_private):
+            saved.set_options(settings)
+        self._own_address = OwnAddress(identity, state.raft, self.peers, saved, system.this_host, settings.host)
+        self._renewal = Renewal(identity, self.peers, discovery, system.this_host)
+        if discovery is not None:
+            discovery.on_open = self._own_address.on_open
+        self._mistakes = Mistakes(identity, state.raft, self.contacts, settings, is_private, saved, self._own_address)
         self.admission = Admission(
             identity,
             state.raft,
@@ -158,7 +172,7 @@ class Cluster:
             self._incarnations,
             settings.expect,
             application.can_answer,
-            self._mistakes.reachability,
+            self._mistakes,
             loop.now,
         )
         self.departure = Departure(
@@ -168,6 +182,7 @@ class Cluster:
     def start(self) -> None:
         """Look for the other members, or found a cluster. From here on, the functions of `Application` may be
         called."""
+        self._own_address.start(has_registry=self.contacts.discovery is not None)
         self._incarnations.start()
         self.fence.start()
         self.contacts.start()
@@ -223,6 +238,8 @@ class Cluster:
             return
         self._membership_at = now + MEMBERSHIP_EVERY_S
         self.contacts.expire_newcomers(now)
+        if config.member(self._identity.id) is not None and self._state.raft.hears_leader(now):
+            self._renewal.tick(now)
         if self.departure.has_begun:
             self.departure.announce()
         elif self._state.is_leader:
@@ -237,7 +254,7 @@ class Cluster:
         present = {
             id: contact
             for id, contact in self.contacts.candidates().items()
-            if self._state.reaches(id) and not self.removals.is_removed(id)
+            if self._state.reaches(id) and not self.peers.is_misdirected(id) and not self.removals.is_removed(id)
         }
         present[identity.id] = Contact(identity.id, identity.name, identity.address)
         return present
@@ -262,7 +279,7 @@ class Cluster:
         if config.members:
             log.info("%r: %s", self._state.raft, _listed(config))
 
-    # --- the events of peers (PeerEvents in net/peers.py) -------------------------------------------------------
+    # --- the events of peers (net/peer_events.py) ---------------------------------------------------------------
 
     def encryption(self, peer: str, failure: str) -> Encrypt | None:
         certificate = self._identity.certificate
@@ -272,6 +289,12 @@ class Cluster:
             return None  # the peer has no certificate yet
         return partial(certificate.dial, machine=machine_of(peer))
 
+    def detours(self, peer: str) -> list[str]:
+        return self.contacts.detours(peer)
+
+    def opened(self, ends: Ends) -> None:
+        self._own_address.on_open(ends)
+
     def introduction(self, to: str) -> dict[str, Any]:
         return {
             "op": "peer",
@@ -279,6 +302,7 @@ class Cluster:
             "version": 1,
             "levels": LEVELS,
             "certified": self._identity.has_certificate,
+            "pending": self._renewal.is_pending,
             **self.contacts.describe(),
             **self._mistakes.introduction(),
             **self._incarnations.introduction(to),
@@ -308,8 +332,12 @@ class Cluster:
         if is_closed and self._identity.has_certificate and not self._state.raft.config.secured:
             self._identity.data.mark_secured()
         self.autopilot.on_return(peer)
-        self._incarnations.remember_members()
+        self.noted(peer)
         self.contacts.connect()
+
+    def noted(self, peer: str) -> None:
+        self._incarnations.remember_members()
+        self._own_address.on_report(peer, self._now())
 
     def vanished(self, peer: str) -> None:
         self._incarnations.vanished(peer)
@@ -329,6 +357,8 @@ class Cluster:
         yield from self.contacts.warnings()
         yield from self.fence.warnings()
         yield from self._mistakes.warnings()
+        yield from self._own_address.warnings()
+        yield from self._renewal.warnings()
         yield from self._identity.certificate_warnings
         for member in state.raft.config.members:
             if member.id in state.stalled_members:
@@ -343,7 +373,12 @@ class Cluster:
         for id, contact in self.peers.introduced().items():
             if state.reaches(id) or self._now() - contact.given_at <= self.autopilot.timeouts.dead_after_s:
                 continue
-            if id in refusals:
+            if is_loopback(wire.parse_address(contact.address)[0]) and not self.peers.ends_from(id).is_within_host:
+                yield (
+                    f"Node {contact.name} runs on {self.peers.ends_from(id).remote}, but advertises {contact.address}, "
+                    "which other hosts can't reach. Restart it with --host; its log shows the command."
+                )
+            elif id in refusals:
                 why = refusals[id].get("message")
                 yield f"Node {contact.name} at {contact.address} is rejecting connections from this node: {why}"
             else:

@@ -88,6 +88,16 @@ class Contacts:
             wanted |= self._identity.data.identity.seen.keys()
         self._peers.keep(wanted - self._recently_too_old().keys())
 
+    def detours(self, id: str) -> list[str]:
+        """The hosts at which the node `id` may be, if its address is automatic and fails (net/routes.py)."""
+        if (introduction := self._peers.introductions().get(id)) is not None:
+            # Ignore the registry, which may be listing a clone of the connected node.
+            return [self._peers.ends_from(id).remote] if introduction.get("automatic") else []
+        if self.discovery is None or id not in self.discovery.sources:
+            return []
+        member = self._state.raft.config.member(id)  # its previous address may work again
+        return [self.discovery.sources[id], wire.parse_address(member.address)[0] if member else ""]
+
     def warnings(self) -> Iterator[str]:
         """A sentence for each problem with the registry, or with the version of another node."""
         if self.discovery is not None and self.discovery.warning:
@@ -106,6 +116,8 @@ class Contacts:
             "address": identity.address,
             "cluster": identity.cluster_id,
         }
+        if identity.is_automatic:
+            fields["automatic"] = True
         # After `ddb restore` or `ddb recover`, `former` is the id of the cluster that the data came from.
         former = (identity.data.identity.founding or {}).get("former")
         if former is not None:

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from ddb import wire
 from ddb.protocol.messages import Configuration, Member
 from ddb.security.tls import Certificate
 from ddb.storage.data_directory import DataDirectory
@@ -23,6 +24,7 @@ class NodeIdentity:
     started_at: float  # on the event loop's monotonic clock
     certificate: Certificate | None = None
     certificate_warnings: Sequence[str] = ()
+    is_automatic: bool = False  # whether the node chooses `address` by itself, and may change it (own_address.py)
     # Set if `address` starts as a guess. It takes the registry's reply to `resolve` (advertising.py).
     settle_address: Callable[[dict[str, Any]], None] | None = None
 
@@ -30,6 +32,11 @@ class NodeIdentity:
     def id(self) -> str:
         """The id of the member, which stays the same when its name or address changes."""
         return self.data.identity.id
+
+    @property
+    def host(self) -> str:
+        """The name or IP address in `address`."""
+        return wire.parse_address(self.address)[0]
 
     @property
     def cluster_id(self) -> str | None:

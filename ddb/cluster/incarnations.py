@@ -121,18 +121,17 @@ class Incarnations:
 
     # --- the others -----------------------------------------------------------------------------------------------
 
-    def check(self, introduction: dict[str, Any]) -> None:
+    def check(self, introduction: dict[str, Any], source: str = "") -> None:
         """Raise Outdated if the node that introduces itself runs on old data of a member, and IdentityInUse if it runs
         on a copy of a connected member's data. Also notice if the introduction shows that this node's own data is
-        outdated."""
+        outdated. `source` is the IP address from which it connects."""
         id = introduction["id"]
         starts = introduction.get("starts", ())
         if type(starts) not in (list, tuple) or not all(map(is_start, starts)):
             raise BadRequest("Invalid peer handshake: `starts` must be a list of run ids.")
         self._check_may_listen()
         if id in self._data.identity.seen:
-            other = self._peers.introduced().get(id)
-            is_duplicate = other is not None and other.address != introduction["address"]
+            is_duplicate = self._is_connected_elsewhere(introduction, source)
             self._check_not_outdated(introduction, starts, is_duplicate)
             self._check_not_copied(introduction, starts, is_duplicate)
         # `double` says that some member has refused the other node because a second node runs with the same id. This
@@ -149,6 +148,25 @@ class Incarnations:
                 )
             self._on_outdated(seen, dispensable=False)
             self._check_may_listen()
+
+    def _is_connected_elsewhere(self, introduction: dict[str, Any], source: str) -> bool:
+        """Whether another incarnation of the same member is connected from a different address. Raises ShuttingDown if
+        the same incarnation is."""
+        id = introduction["id"]
+        other = self._peers.introduced().get(id)
+        if other is None:
+            return False
+        if not introduction.get("automatic"):
+            return bool(other.address != introduction["address"])
+        # A clone may advertise the same host name or NAT address as its original, but it comes from another host.
+        known_source = self._peers.ends_from(id).remote
+        if introduction.get("starts") != self._peers.introductions()[id].get("starts"):
+            return other.address != introduction["address"] or source != known_source
+        if source != known_source and not introduction.get("urgent"):
+            # Either the host has a new address, and its old connection is about to time out, or a running virtual
+            # machine was cloned. Banning this incarnation would also ban the original.
+            raise ShuttingDown(f"A node with the same id is still connected from {known_source}.")
+        return False
 
     def _check_may_listen(self) -> None:
         """Raise ShuttingDown if this node has to keep out of its cluster."""

@@ -16,9 +16,12 @@ from ddb.cluster import advice
 from ddb.cluster.contacts import Contacts
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.leftovers import Unused, is_unused
+from ddb.cluster.own_address import OwnAddress
+from ddb.cluster.saved_network import SavedNetwork
 from ddb.config import NodeSettings
 from ddb.discovery.registration import CHECK_ADDRESS, GIVE_WAY
 from ddb.errors import BadRequest, Fatal, Unauthorized, WrongCluster
+from ddb.net.this_host import is_loopback
 from ddb.protocol.messages import Contact
 from ddb.raft import Raft
 from ddb.security.tls import NO_TLS, OTHER_AUTHORITY
@@ -40,18 +43,37 @@ class Mistakes:
         contacts: Contacts,
         settings: NodeSettings,
         is_private: bool,
+        saved: SavedNetwork,
+        own_address: OwnAddress,
     ) -> None:
         self._identity = identity
         self._raft = raft
         self._contacts = contacts
         self._settings = settings
         self._is_private = is_private
+        self._saved = saved
+        self._own_address = own_address
         self._has_registered = False
         self._unmet_since: dict[str, float] = {}  # by id: the registered nodes that have not connected to this one
         self._logged: set[str] = set()
         if contacts.discovery is not None:
             contacts.discovery.advise = self._on_failure
             contacts.discovery.on_registered = self._on_registered
+
+    def address_problem(self) -> str:
+        """Why the other members can't reach this member, and what to do, if its own host shows that. Otherwise ""."""
+        identity = self._identity
+        settings = self._settings
+        members = self._raft.config.members
+        if settings.advertise or len(members) < 2:
+            return ""
+        if is_loopback(settings.host) and not any(is_loopback(wire.parse_address(m.address)[0]) for m in members):
+            fix = advice.listen_as_before(settings, self._saved, identity.has_certificate)
+            return f"{identity.name} listens only on loopback, so members on other hosts can't reach it. {fix}"
+        if self._own_address.is_lost:
+            fix = "" if identity.is_automatic else ", or restart the node with the new address in --host"
+            return f"This host no longer has the node's address, {identity.host}. Bring its network back up{fix}."
+        return ""
 
     def reachability(self) -> str:
         """What to do if others can't connect to this node."""

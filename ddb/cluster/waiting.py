@@ -17,6 +17,7 @@ from ddb import wire
 from ddb.cluster.contacts import Contacts
 from ddb.cluster.founding import Founder
 from ddb.cluster.incarnations import Incarnations
+from ddb.cluster.mistakes import Mistakes
 from ddb.config import REGISTRY_DATA_DIR
 from ddb.net.peers import Peers
 from ddb.protocol.messages import Contact, Member
@@ -37,8 +38,7 @@ class Wait(NamedTuple):
 
 
 class Waiting:
-    """Says what this node waits for. `expect` is the option --expect, and `can_answer` is that of `Application`.
-    `reachability()` says what to do if others can't connect to this node."""
+    """Says what this node waits for. `expect` is the option --expect, and `can_answer` is that of `Application`."""
 
     def __init__(
         self,
@@ -49,7 +49,7 @@ class Waiting:
         incarnations: Incarnations,
         expect: int,
         can_answer: Callable[[], bool],
-        reachability: Callable[[], str],
+        mistakes: Mistakes,
         now: Callable[[], float],
     ) -> None:
         self._state = state
@@ -59,7 +59,7 @@ class Waiting:
         self._incarnations = incarnations
         self._expect = expect
         self._can_answer = can_answer
-        self._reachability = reachability
+        self._mistakes = mistakes
         self._now = now
         self._check_at = 0.0
         self._what = ""  # the reason at the last check
@@ -115,6 +115,15 @@ class Waiting:
                 "waits for a leader",
                 "If this persists, run `ddb status`: other nodes may be frozen, unreachable, or out of disk space.",
             )
+        if problem := self._mistakes.address_problem():
+            return Wait("waits for the other members to reach it", problem)
+        connected = self._peers.introduced()
+        if one_way := [m for m in missing if self._peers.is_welcomed_by(m.id) and m.id not in connected]:
+            return Wait(
+                "waits for the other members to connect back",
+                f"They can't reach this node, although it reaches {self._listed(one_way)}. "
+                f"{self._mistakes.reachability()}",
+            )
         remedy = (
             "Start the missing nodes with their original data directories, or check the network. A node with an empty "
             "directory counts as a new node and can't vote in their place. If their data is permanently lost, see "
@@ -166,7 +175,7 @@ class Waiting:
             if any(self._state.reaches(node.id) and node.id not in self._peers.refusals() for node in others):
                 remedy = (
                     "No member has connected back; they are either frozen or unable to reach this node. "
-                    f"{self._reachability()}"
+                    f"{self._mistakes.reachability()}"
                 )
             else:
                 remedy = f"They may be listening on loopback or blocked by a firewall; check their logs. {remedy}"

@@ -88,6 +88,8 @@ class Gatekeeper:
             notices["removed"] = self._bootstrap.grant.removed
         if node.has_loopback_address and any(n.cluster and n.source != node.source for n in nodes.values()):
             notices["other_hosts"] = True  # members on other hosts can't reach this node
+        if sources := {n.id: "" if n.is_beside_registry else n.source for n in nodes.values() if n.is_automatic}:
+            notices["sources"] = sources  # where to try a node whose address fails (net/routes.py)
         return notices
 
     def may_unregister(self, connection: ClientConnection) -> bool:

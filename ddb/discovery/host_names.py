@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import socket
 import threading
 from typing import Final
@@ -18,11 +17,11 @@ LOOKUPS_MAX: Final = 32
 
 def source_of(connection: ClientConnection) -> str:
     """The IP address from which `connection` comes, or "" for loopback and the Unix socket."""
-    return _plain(connection.peer.rpartition(":")[0].strip("[]"))
+    return _plain(connection.ends.remote)
 
 
 def _plain(ip: str) -> str:
-    return "" if is_loopback(ip) else ip.removeprefix("::ffff:")
+    return "" if is_loopback(ip) else ip
 
 
 class HostNames:
@@ -34,10 +33,7 @@ class HostNames:
     def resolve(self, host: str, responder: Responder) -> None:
         """Reply whether `host` is the name of another machine, and with both ends of the connection."""
         connection = responder.connection
-        ends = {"from": source_of(connection), "to": ""}
-        with contextlib.suppress(OSError):
-            if connection.sock is not None and not connection.is_local:
-                ends["to"] = _plain(connection.sock.getsockname()[0])
+        ends = {"from": source_of(connection), "to": _plain(connection.ends.local)}
         if not self._free.acquire(blocking=False):
             raise Overloaded("Too many name lookups are in progress; try again later.")
         unanswered = [responder]

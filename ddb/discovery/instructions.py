@@ -20,7 +20,7 @@ from ddb.config import REGISTRY_DATA_DIR
 from ddb.discovery.registered_node import RegisteredNode
 from ddb.errors import BadRequest
 from ddb.net.addresses import ALL_ADDRESSES
-from ddb.net.this_host import name_or_ip, own_ips
+from ddb.net.this_host import best_wildcard, name_or_ip, own_ips
 from ddb.process.commands import (
     ITS_ADDRESS,
     at_terminal,
@@ -110,12 +110,15 @@ class Instructions:
             )
         if not self._is_exposed:
             say("Only this host can reach this registry. For a cluster on several hosts, restart it with:")
-            say(f"  {own_command('registry', self._arguments, '--host', '0.0.0.0')}")
+            say(f"  {own_command('registry', self._arguments, '--host', best_wildcard())}")
         elif not is_secured:
             # An open node must not listen on more networks than the user chose for the registry.
             host = (self._host or "0.0.0.0") if self._host in ALL_ADDRESSES else ITS_ADDRESS
             say("Not secured: anyone on the network has full access. To add a node, run this on its host:")
             say(f"  {join_command(self._shown, None, host)}")
+        if self._host in ("", "0.0.0.0") and best_wildcard() == "::":
+            say("This host's network uses IPv6, but 0.0.0.0 accepts only IPv4. To accept both, restart with:")
+            say(f"  {own_command('registry', self._arguments, '--host', '::')}")
         if others := [address for address in self.addresses if address != self._shown]:
             say(f"If a node can't reach {self._shown}, or if that address might change, use {' or '.join(others)}.")
 

@@ -8,7 +8,9 @@ from datetime import UTC, datetime
 from typing import Any, Final
 
 from ddb import wire
+from ddb.discovery.host_names import source_of
 from ddb.errors import BadRequest, DdbError
+from ddb.net.client_connection import ClientConnection
 from ddb.net.this_host import is_loopback
 from ddb.protocol.messages import Contact
 from ddb.util.plural import plural
@@ -60,6 +62,8 @@ class RegisteredNode(Contact):
     source: str = ""  # the IP address from which it connects
     holds: Holdings = Holdings()
     is_secured: bool = False  # whether its cluster requires TLS and credentials
+    is_automatic: bool = False  # whether it chose its address by itself
+    is_beside_registry: bool = False  # whether it runs on the registry's host
 
     @property
     def label(self) -> str:
@@ -72,17 +76,28 @@ class RegisteredNode(Contact):
         return is_loopback(wire.parse_address(self.address)[0])
 
     def is_hidden_from(self, other: RegisteredNode) -> bool:
-        """Whether this node listens on loopback while `other` is on another host, which has its own 127.0.0.1."""
-        return self.source != other.source and self.has_loopback_address
+        """Whether `other` is on another host, where this node's address may lead elsewhere. Every host has its own
+        127.0.0.1, and two hosts may guess the same private address."""
+        return self.source != other.source and (self.has_loopback_address or self.is_automatic)
 
 
-def parse_node(request: Request, source: str, now: float) -> RegisteredNode:
-    """Read a node from its `register` request, which came from the IP address `source`. Raises BadRequest."""
+def parse_node(request: Request, connection: ClientConnection, now: float) -> RegisteredNode:
+    """Read a node from its `register` request. Raises BadRequest."""
     cluster = None if request.get("cluster") is None else short_string(request, "cluster")
     id = short_string(request, "id")
     name = short_string(request, "name")
-    is_secured = request.get("secured") is True
-    return RegisteredNode(id, name, _address(request), now, cluster, source, _holdings(request), is_secured)
+    return RegisteredNode(
+        id,
+        name,
+        _address(request),
+        now,
+        cluster,
+        source_of(connection),
+        _holdings(request),
+        is_secured=request.get("secured") is True,
+        is_automatic=request.get("automatic") is True,
+        is_beside_registry=connection.ends.is_within_host,
+    )
 
 
 def describe(nodes: Iterable[RegisteredNode], now: float) -> list[Request]:

@@ -12,11 +12,12 @@ import re
 import socket
 from collections.abc import Callable
 from functools import partial
+from ipaddress import ip_address
 from typing import Any, Final
 
 from ddb import wire
 from ddb.errors import BadRequest, DdbError, IdentityInUse, WrongCluster
-from ddb.net.addresses import Encrypt
+from ddb.net.addresses import Encrypt, Ends
 from ddb.net.connection import Connection
 from ddb.net.loop import Loop, Timer
 from ddb.net.this_host import LOOKUP_TIMEOUT_S
@@ -60,6 +61,9 @@ class Discovery:
         self.refusal: str | None = None  # the error code of the latest registration on the present connection
         self.remedy = UNREACHED  # what to do while the node is not registered
         self.removed: tuple[str, ...] = ()  # the nodes and machines that the registry lists as removed
+        self.sources: dict[str, str] = {}  # by id: the IP addresses from which nodes with automatic addresses register
+        self.ends = Ends()  # those of the latest connection
+        self.on_open: Callable[[Ends], None] = lambda ends: None  # called before the first request on a connection
         # If set, the node sends `resolve` before it first registers, and this gets the reply (cluster/advertising.py).
         self.settle_address: Callable[[dict[str, Any]], None] | None = None
         # These two are set by cluster/mistakes.py, which explains them.
@@ -82,6 +86,10 @@ class Discovery:
     def start(self) -> None:
         """Connect, and register."""
         self._connect()
+
+    def at(self, ip: str) -> str:
+        """The registry's port at another IP address."""
+        return wire.format_address(ip, self._address[1])
 
     def ask(self, request: dict[str, Any], answer: Callable[[dict[str, Any]], None]) -> None:
         """Send `request`. `answer` gets the reply, unless the connection breaks first."""
@@ -123,9 +131,14 @@ class Discovery:
     def _connect(self) -> None:
         if not self._closed:
             self._channel = channel = self._loop.connect(self._address, encrypt=self._encrypt)
-            channel.on_open = self.register
+            channel.on_open = lambda: self._on_open(channel)
             channel.on_payload = self._on_payload
             channel.on_close = lambda: self._on_close(channel)
+
+    def _on_open(self, channel: Connection) -> None:
+        self.ends = channel.ends
+        self.on_open(self.ends)
+        self.register()
 
     def _on_close(self, channel: Connection) -> None:
         self._channel = None
@@ -187,6 +200,9 @@ class Discovery:
             }
             for contact in contacts.values():
                 wire.parse_address(contact.address)
+            # A node without a source runs on the registry's host.
+            given = dict(reply.get("sources", {}))
+            self.sources = {id: str(ip_address(ip)) if ip else self.ends.remote for id, ip in given.items()}
             cluster = reply["cluster"]
             ttl_s = float(reply["ttl"])
             if not (cluster is None or type(cluster) is str) or not ttl_s > 0:

@@ -15,9 +15,11 @@ from ddb.discovery.founder_grant import GrantFile
 from ddb.discovery.registry_service import RegistryService
 from ddb.errors import StartupError
 from ddb.net.access import Access
+from ddb.net.addresses import ALL_ADDRESSES
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.loop import Loop
 from ddb.net.server import SOCKET, Server
+from ddb.net.this_host import own_ips
 from ddb.process import own_code, parent, standard_error, systemd
 from ddb.protocol.phrases import LISTENING_ON
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed
@@ -55,7 +57,7 @@ def run(registry_class: type[RegistryService], arguments: list[str] | None) -> i
             instructions.listens_on(settings.host, server.address[1], arguments)
             if not parent.exists() and not file.path.exists():
                 instructions.starts_empty()
-            access = _secure(registry, settings, server)
+            access = _secure(registry, settings, server, loop)
             if not parent.exists():
                 instructions.started(access.encrypt is not None, settings.insecure)
             files = registry.watch_files()
@@ -79,7 +81,7 @@ def run(registry_class: type[RegistryService], arguments: list[str] | None) -> i
     return 0
 
 
-def _secure(registry: RegistryService, settings: argparse.Namespace, server: Server) -> Access:
+def _secure(registry: RegistryService, settings: argparse.Namespace, server: Server, loop: Loop) -> Access:
     """Secure the registry if it was secured before, has --secure, or listens beyond loopback without --insecure."""
     security = registry.security
     if not settings.secure and not (settings.data_dir / AUTHORITY).exists():
@@ -88,4 +90,6 @@ def _secure(registry: RegistryService, settings: argparse.Namespace, server: Ser
         if registry.cluster is not None:
             raise StartupError(security.instructions.not_secured())
     issuer = security.begin(hosts_of(*security.instructions.hosts, *server.addresses, *settings.allow_hosts))
+    if settings.host in ALL_ADDRESSES:  # a network may come up later
+        loop.every(CHECK_EVERY_S, lambda: issuer.cover(own_ips(settings.host)))
     return Access(encrypt=issuer.certificate.accept, requires_tls=lambda: security.requires_tls, admits=security.admits)

@@ -15,7 +15,7 @@ from ddb.discovery.host_names import HostNames
 from ddb.discovery.missing_files import MissingFiles
 from ddb.discovery.registered_node import NODES_MAX, RegisteredNode, Request, describe, short_string
 from ddb.discovery.secured_registry import SecuredRegistry
-from ddb.errors import BadRequest
+from ddb.errors import BadRequest, ShuttingDown
 from ddb.net.client_connection import ClientConnection, Responder
 from ddb.net.http_api import Routes, registry_routes
 from ddb.protocol.help import Help
@@ -27,6 +27,7 @@ from ddb.util.version import __version__
 log = logging.getLogger("ddb.registry")
 
 FOUNDER_WARNING_EVERY_S: Final = 10.0
+RENEW_AFTER_S: Final = 3.0
 
 
 class RegistryService(ABC):
@@ -85,6 +86,8 @@ class RegistryService(ABC):
             return
         if op == "register":
             fields = self._register(request, responder.connection)
+        elif op == "renew":
+            fields = self._renew(request, responder.connection)
         elif op == "unregister":
             if self._gatekeeper.may_unregister(responder.connection):
                 self._unregister(short_string(request, "id"))
@@ -125,6 +128,13 @@ class RegistryService(ABC):
 
     @abstractmethod
     def _metrics(self, request: Request) -> Request: ...
+
+    def _renew(self, request: Request, connection: ClientConnection) -> Request:
+        node = self.nodes.get(short_string(request, "id"))
+        # A machine may have been removed while the registry was down. The members report that when they register.
+        if self.security.has_authority and self._now() - self._started_at < RENEW_AFTER_S:
+            raise ShuttingDown("The registry has just started.")
+        return self.security.renew(short_string(request, "ip"), node, connection)
 
     def _may_found(self, request: Request) -> Request:
         """The operation `bootstrap`: tell a node without a cluster whether it may found one."""

@@ -3,6 +3,7 @@
 Invariants:
 - A machine may register or unregister only its own node, and proves who it is with its certificate.
 - A machine that was removed from the cluster is refused.
+- Only a current member may renew its certificate, for its own key and the IP address from which it connects.
 - Once its cluster has data, only the operator of the registry can have it serve another one.
 """
 
@@ -32,7 +33,7 @@ log = logging.getLogger("ddb.security.secured_registry")  # the registry prints 
 # After `ddb invite --cluster-of NODE`, that node has this long to register and make the registry serve its cluster.
 CONSENT_S: Final = 600.0
 ID_CHARACTERS_MIN: Final = 36  # the length of a UUID; a shorter string is probably a node's name, given by mistake
-FOR_MACHINES: Final = frozenset({"register", "resolve", "unregister", "bootstrap"})
+FOR_MACHINES: Final = frozenset({"register", "renew", "resolve", "unregister", "bootstrap"})
 
 Request = dict[str, Any]
 
@@ -209,6 +210,24 @@ class SecuredRegistry:
         if is_new and not had_joined:
             self._newly_certified.add(request["id"])
             self.instructions.show_code(issuer, f"Node {request['id']} has its certificate.", "another one")
+        return {"certificate": certificate}
+
+    def renew(self, ip: str, node: RegisteredNode | None, connection: ClientConnection) -> Request:
+        """The operation `renew`: add `ip` to the certificate of the registered `node`. `check` has already matched the
+        node to the certificate of an encrypted `connection`."""
+        issuer = self._secured()
+        grant = self._bootstrap.grant
+        sock = connection.sock
+        if not isinstance(sock, TlsSocket) or connection.is_local:
+            raise Unauthorized("This request requires the node's current certificate.")
+        if grant.open:  # until then, the registry does not learn who was removed
+            raise Forbidden("Certificates can be renewed only after `ddb secure`.")
+        if node is None or node.cluster is None or node.cluster != grant.cluster or self._is_removed(node.id):
+            raise Forbidden("Only a current member of the cluster can renew its certificate.")
+        if ip != connection.ends.remote:
+            raise Forbidden(f"The registry sees this node connect from {connection.ends.remote}, not {ip}.")
+        certificate = issuer.renew(node.id, sock.key, [*sock.hosts, ip])
+        log.info("Added %s to the certificate of node %s", ip, node.id)
         return {"certificate": certificate}
 
     def invite(self, request: Request) -> Request:

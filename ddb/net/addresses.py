@@ -19,6 +19,7 @@ from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
 
 from ddb.errors import StartupError
+from ddb.net.this_host import is_loopback
 from ddb.wire import format_address
 
 log = logging.getLogger(__name__)
@@ -45,6 +46,26 @@ class SocketAddress(NamedTuple):
     def ip(self) -> str:
         """The IP address, without the port."""
         return str(self.address[0])
+
+
+class Ends(NamedTuple):
+    """The IP addresses at the two ends of a connection. Both are empty unless it is an open TCP connection."""
+
+    local: str = ""
+    remote: str = ""
+
+    @property
+    def is_within_host(self) -> bool:
+        """Whether the other end is on this host."""
+        return self.local == self.remote or is_loopback(self.local) or is_loopback(self.remote)
+
+
+def ends_of(sock: socket.socket | None) -> Ends:
+    """The ends of `sock`. IPv4 addresses have their usual form, even on an IPv6 socket."""
+    with contextlib.suppress(OSError):
+        if sock is not None and sock.family in (socket.AF_INET, socket.AF_INET6):
+            return Ends(*(end[0].removeprefix("::ffff:") for end in (sock.getsockname(), sock.getpeername())))
+    return Ends()
 
 
 def _look_up(host: str, port: int) -> list[SocketAddress]:

@@ -20,7 +20,7 @@ from collections.abc import Callable
 from selectors import EVENT_READ, EVENT_WRITE
 from typing import Any, Final, Protocol
 
-from ddb.net.addresses import Encrypt, dial, why
+from ddb.net.addresses import Encrypt, Ends, dial, ends_of, why
 from ddb.net.streams import Stream
 from ddb.protocol.phrases import CLOSED_BY_PEER, CLOSED_HERE
 from ddb.wire import FrameBuffer
@@ -136,6 +136,11 @@ class Connection:
     def partial_bytes(self) -> int:
         """How many bytes of an unfinished frame have arrived."""
         return len(self.parser)
+
+    @property
+    def ends(self) -> Ends:
+        """The IP addresses at both ends."""
+        return ends_of(self.sock)
 
     def dial(self, address: tuple[str, int], timeout_s: float, bind_host: str | None, encrypt: Encrypt | None) -> None:
         """Open this connection. That happens in a thread, because resolving a host name can block for long."""

@@ -14,11 +14,18 @@ TIMEOUT_S: Final = 3.0
 
 
 def inquire(
-    loop: Loop, address: str, encrypt: Encrypt | None, requests: Sequence[dict[str, Any]], done: Callable[..., None]
+    loop: Loop,
+    address: str,
+    encrypt: Encrypt | None,
+    requests: Sequence[dict[str, Any]],
+    done: Callable[..., None],
+    bind_host: str | None = None,
 ) -> None:
-    """Send `requests` on a new connection. Call `done` with the reason why it ended, and one reply for each request. A
-    reply is empty if its request failed, or got no answer within TIMEOUT_S."""
+    """Send `requests` on a new connection. Call `done` with the first error message, or else the reason why the
+    connection ended, and one reply for each request. A reply is empty if its request failed, or got no answer within
+    TIMEOUT_S."""
     replies: list[dict[str, Any]] = []
+    errors: list[str] = []
 
     def on_payload(payload: bytes) -> None:
         try:
@@ -26,11 +33,15 @@ def inquire(
         except DdbError:
             reply = {}
         replies.append(reply if reply.get("ok") is True else {})
+        if "message" in reply:
+            errors.append(str(reply["message"]))
         if len(replies) == len(requests):
             channel.close()
 
-    channel = loop.connect(wire.parse_address(address), TIMEOUT_S / 2, encrypt=encrypt)
+    channel = loop.connect(wire.parse_address(address), TIMEOUT_S / 2, bind_host, encrypt)
     channel.on_open = lambda: channel.send(b"".join(wire.frame(wire.encode(request)) for request in requests))
     channel.on_payload = on_payload
-    channel.on_close = lambda: done(channel.reason, *replies, *({} for _ in requests[len(replies) :]))
+    channel.on_close = lambda: done(
+        errors[0] if errors else channel.reason, *replies, *({} for _ in requests[len(replies) :])
+    )
     loop.call_later(TIMEOUT_S, channel.close)

@@ -12,19 +12,24 @@ On a slow link, a message waits behind all data that was sent before it, in buff
 heartbeat that waits there causes an election. So a member that was welcomed opens a second, *urgent* connection, for
 the short messages that need no order. If one of the two breaks, the other is closed, too. Versions before 5.2.0 neither
 ask for a welcome nor give one, and all messages to and from them share one connection.
+
+A member can update its introduction with a *note*, which has its current address and says how it reaches the other
+side (routes.py). A version before 5.7.0 responds by closing the connection, and so gets a new introduction instead.
 """
 
 from __future__ import annotations
 
 import logging
-from dataclasses import dataclass
-from typing import Any, Final, Protocol
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
 from ddb import wire
-from ddb.errors import BadRequest, DdbError, IdentityInUse
-from ddb.net.addresses import Encrypt
+from ddb.errors import BadRequest, DdbError
+from ddb.net.addresses import Ends
 from ddb.net.connection import Connection
-from ddb.net.loop import Loop, Timer
+from ddb.net.loop import Loop
+from ddb.net.outbound import NOTE_FIELDS, OK, Outbound
+from ddb.net.peer_events import PeerEvents
 from ddb.protocol import codec
 from ddb.protocol.messages import (
     Append,
@@ -37,12 +42,10 @@ from ddb.protocol.messages import (
     Message,
     TimeoutNow,
 )
-from ddb.protocol.phrases import CLOSED_BY_PEER, CLOSED_HERE
+from ddb.protocol.phrases import CLOSED_BY_PEER
 
 log = logging.getLogger(__name__)
 
-RETRY_S: Final = (0.02, 0.05, 0.1, 0.2)  # the delays between attempts to connect; the last one is repeated
-SETTLED_S: Final = 1.0  # a member refuses a connection at once, so one that stays open this long counts as accepted
 OUTPUT_BYTES_MAX: Final = 128 << 20  # new messages are dropped while a connection has more unsent bytes than this
 # A payload up to this size is copied into one frame. For a longer one, it is faster to send the length, the payload and
 # the final newline separately.
@@ -50,40 +53,11 @@ COPIED_BYTES_MAX: Final = 256 << 10
 # A message longer than this stays off the second, "urgent" connection to a member, where it would delay the heartbeats.
 # For an Append, its field `urgent` decides instead.
 URGENT_BYTES_MAX: Final = 1 << 10
-IDLE_S: Final = 10.0  # the interval of keepalives, without which a proxy may close an idle connection
-OK: Final = b'{"ok":true}'  # the reply that accepts a member's connection (the "welcome"), and also the keepalive
+NOTE: Final = b'{"note":'
 
 _IN_ORDER: Final = frozenset({Forward, ForwardReply, InstallSnapshot, TimeoutNow})
 """These messages never take the urgent connection, because they must not overtake earlier ones. For an Append, its
 field `urgent` decides."""
-
-
-class PeerEvents(Protocol):
-    """The calls that the connections make to their owner."""
-
-    def encryption(self, peer: str, failure: str) -> Encrypt | None:
-        """How to encrypt the connection to `peer`, or None for a plain one. `failure` is why the last one ended."""
-
-    def introduction(self, to: str) -> dict[str, Any]:
-        """The first frame on a connection to the node `to`. It gives this node's id, cluster and address."""
-
-    def received(self, message: Message) -> None:
-        """A peer has sent `message`. If this raises BadRequest, the peer's connection is closed."""
-
-    def connected(self, peer: str) -> None:
-        """A connection to `peer` is open."""
-
-    def disconnected(self, peer: str) -> None:
-        """A connection with `peer` has closed, in either direction. Its process may be dead."""
-
-    def greeted(self, peer: str) -> None:
-        """`peer` has connected and introduced itself. It need not be a member yet."""
-
-    def vanished(self, peer: str) -> None:
-        """The connection from `peer` has ended without `peer` closing it. Its machine may have been down for long."""
-
-    def refused(self, peer: str, address: str, reply: dict[str, Any]) -> None:
-        """`peer`, or another node at its `address`, refuses our connection."""
 
 
 @dataclass(slots=True)
@@ -93,6 +67,7 @@ class _Inbound:
     channel: Connection
     contact: Contact
     introduction: dict[str, Any]
+    ends: Ends
     urgent: Connection | None = None
 
     @property
@@ -116,7 +91,7 @@ class Peers:
         self.isolated = False  # the dashboard simulates a partition: messages are dropped, connections stay open
         self._own_id = own_id
         self._last_error = ""
-        self._outbound: dict[str, _Outbound] = {}
+        self._outbound: dict[str, Outbound] = {}
         self._inbound: dict[str, _Inbound] = {}
         self._last_append_key: tuple[object, ...] = ()  # the fields of the append that was encoded last
         self._last_append_frame: tuple[bytes, ...] = ()
@@ -146,6 +121,18 @@ class Peers:
         """The first frame (the introduction) from each node that has a connection to us now, by id."""
         return {id: inbound.introduction for id, inbound in self._inbound.items()}
 
+    def ends_from(self, id: str) -> Ends:
+        """The ends of the connection from the node `id`, which must be `introduced`."""
+        return self._inbound[id].ends
+
+    def is_welcomed_by(self, id: str) -> bool:
+        """Whether the member `id` has accepted our current connection."""
+        return id in self._outbound and self._outbound[id].is_welcomed
+
+    def is_misdirected(self, id: str) -> bool:
+        """Whether a different node answers at the address of the member `id`, and no detour works."""
+        return id in self._outbound and self._outbound[id].is_misdirected
+
     def refusals(self) -> dict[str, dict[str, Any]]:
         """The replies of the members that refuse us now, by id."""
         return {id: out.refusal for id, out in self._outbound.items() if out.refusal and not out.is_settled}
@@ -170,7 +157,7 @@ class Peers:
         for gone in sorted(self._outbound.keys() - ids):
             self._outbound.pop(gone).close()
         for new in sorted((ids & self.contacts.keys()) - self._outbound.keys() - {self._own_id}):
-            self._outbound[new] = _Outbound(self, new, self.contacts[new].address)
+            self._outbound[new] = Outbound(self, new, self.contacts[new].address)
 
     def send(self, message: Message) -> None:
         """Send `message` to its `dst`, or drop it if there is no connection."""
@@ -182,6 +169,11 @@ class Peers:
         if channel.output_bytes <= OUTPUT_BYTES_MAX:
             for piece in pieces:
                 channel.send(piece)
+
+    def send_notes(self) -> None:
+        """Tell all peers that this node's address or certificate has changed."""
+        for outbound in self._outbound.values():
+            outbound.send_note()
 
     def _encode(self, m: Message) -> tuple[bytes, ...]:
         """Encode `m` as a frame. All followers usually get the same append, so the last one is cached."""
@@ -206,7 +198,7 @@ class Peers:
             channel.send(wire.frame(OK))
         self.heard_of(contact)
         old = self._inbound.get(peer)
-        self._inbound[peer] = _Inbound(channel, contact, introduction)
+        self._inbound[peer] = _Inbound(channel, contact, introduction, channel.ends)
         channel.on_payload = lambda payload: self._receive(peer, channel, payload)
         channel.on_close = lambda: self._inbound_closed(peer, channel)
         if old is not None:
@@ -242,6 +234,9 @@ class Peers:
         if payload == OK:
             return
         try:
+            if payload.startswith(NOTE):
+                self._on_note(peer, wire.decode(payload)["note"])
+                return
             message = codec.decode_message(payload, peer, self._own_id)
             if not self.isolated or _passes_isolation(message):
                 self.events.received(message)
@@ -250,6 +245,19 @@ class Peers:
                 self._last_error = error.message
                 log.error("closing the connection from member %s: %s", peer, error.message)
             channel.close()
+
+    def _on_note(self, peer: str, note: Any) -> None:
+        if type(note) is not dict or type(note.get("address")) is not str:
+            raise BadRequest("A peer's note must contain its `address`.")
+        wire.parse_address(note["address"])
+        inbound = self._inbound[peer]
+        inbound.introduction |= {field: note.get(field) for field in NOTE_FIELDS}
+        if note["address"] != inbound.contact.address:
+            inbound.contact = replace(inbound.contact, address=note["address"], given_at=self.loop.now())
+            self.heard_of(inbound.contact)
+            if outbound := self._outbound.get(peer):
+                outbound.follow(note["address"])
+        self.events.noted(peer)
 
     def _inbound_closed(self, peer: str, channel: Connection) -> None:
         if peer in self._inbound and self._inbound[peer].channel is channel:
@@ -285,169 +293,6 @@ class Peers:
         self._outbound.clear()
         for inbound in list(self._inbound.values()):
             inbound.close()
-
-
-class _Outbound:
-    """The connections to one member, opened again whenever one breaks."""
-
-    def __init__(self, peers: Peers, peer: str, address: str) -> None:
-        self.open = False
-        self.urgent: Connection | None = None  # the connection for short messages; None until the member accepts it
-        self.refusal: dict[str, Any] = {}  # the reply with which the member last refused us
-        self._peers = peers
-        self._peer = peer
-        self._address = address
-        self._failures = 0
-        self.failure = ""  # why the last connection ended
-        self._logged: set[str] = set()  # the failures that were logged since a connection last worked
-        self._is_reported_down = False  # whether the log still shows the member as unreachable
-        self._closed = False
-        self._retry: Timer | None = None
-        self._opened_at = 0.0
-        self._dialled_urgent: Connection | None = None  # the urgent connection, even before its welcome
-        self._connect()
-
-    @property
-    def is_settled(self) -> bool:
-        """Whether the connection has been open for so long that a refusal would have arrived by now."""
-        return self.open and self._peers.loop.now() - self._opened_at > SETTLED_S
-
-    @property
-    def finds_member(self) -> bool:
-        """Whether the address in use reaches the member: the connection is open, or the member has answered that
-        another node already runs with our identity."""
-        return self.open or self.refusal.get("error") == IdentityInUse.code
-
-    def _connect(self) -> None:
-        self._retry = None
-        if self._closed:
-            return
-        self.channel = channel = self._dial()
-        channel.on_open = self._on_open
-        channel.on_close = self._on_close
-        channel.on_payload = self._on_reply
-
-    def _dial(self) -> Connection:
-        return self._peers.loop.connect(
-            wire.parse_address(self._address),
-            bind_host=self._peers.bind_host,
-            encrypt=self._peers.events.encryption(self._peer, self.failure),
-        )
-
-    def _introduce(self, channel: Connection, **more: bool) -> None:
-        channel.send(wire.frame(wire.encode({**self._peers.events.introduction(self._peer), **more})))
-
-    def _on_open(self) -> None:
-        self._opened_at = self._peers.loop.now()
-        self._introduce(self.channel, welcome=True)
-        if not self._peers.silent:
-            self.open = True
-            self._peers.events.connected(self._peer)
-
-    def _on_reply(self, payload: bytes) -> None:
-        """Handle a frame on our outgoing connection. The member only sends one here to accept or to refuse us."""
-        if payload == OK:
-            if self._is_reported_down:
-                self._is_reported_down = False
-                log.info("Node %s at %s is reachable again.", self._peers.contacts[self._peer].name, self._address)
-            self._connect_urgent(self.channel)
-            self._send_keepalives(self.channel)
-        else:
-            self._on_refused(payload)
-
-    def _send_keepalives(self, channel: Connection) -> None:
-        """Send a keepalive on `channel` every `IDLE_S`. While no client writes, only the urgent connection has traffic.
-        If a proxy closed the other one as idle, a follower would take its leader for dead."""
-        if not channel.closed:
-            channel.send(wire.frame(OK))
-            self._peers.loop.call_later(IDLE_S, lambda: self._send_keepalives(channel))
-
-    def _connect_urgent(self, first: Connection) -> None:
-        """Open the urgent connection, on which heartbeats don't wait behind long messages. Until the member accepts it,
-        the main connection `first` carries all messages."""
-        if first.closed or not self.open or self._dialled_urgent is not None:
-            return
-        self._dialled_urgent = second = self._dial()
-
-        def on_reply(payload: bytes) -> None:
-            if payload == OK:
-                self.urgent = second
-                second.on_payload = self._on_refused
-                # If the urgent connection breaks, end the first one too, so that the owner learns of lost messages.
-                second.on_close = lambda: first.end(second.reason)
-            else:
-                second.close()
-
-        def try_again() -> None:
-            if self._dialled_urgent is second:
-                self._dialled_urgent = None
-                self._peers.loop.call_later(RETRY_S[-1], lambda: self._connect_urgent(first))
-
-        second.on_open = lambda: self._introduce(second, urgent=True)
-        second.on_payload = on_reply
-        second.on_close = try_again
-
-    def _close_urgent(self) -> None:
-        if self._dialled_urgent is not None:
-            self._dialled_urgent.close()
-        self._dialled_urgent = None
-        self.urgent = None
-
-    def _on_refused(self, payload: bytes) -> None:
-        self._failures = max(self._failures, len(RETRY_S))
-        self.channel.close()
-        try:
-            reply = wire.decode(payload)
-        except DdbError:
-            return
-        if reply != self.refusal:
-            self.refusal = reply
-            self._peers.events.refused(self._peer, self._address, reply)
-
-    def _on_close(self) -> None:
-        was_open = self.open
-        was_settled = self.is_settled
-        self.open = False
-        self._close_urgent()
-        if self._closed:
-            return
-        if was_settled:
-            self._failures = 0
-            self.refusal = {}
-            self._logged.clear()
-        elif self.channel.reason not in {*self._logged, CLOSED_HERE}:
-            self._logged.add(self.channel.reason)
-            self._is_reported_down = True
-            name = self._peers.contacts[self._peer].name
-            log.warning("Node %s at %s can't be reached (%s).", name, self._address, self.channel.reason)
-        if not self.finds_member:
-            self._address = self._peers.contacts[self._peer].address
-        delay_s = RETRY_S[min(self._failures, len(RETRY_S) - 1)]
-        self._failures += 1
-        self.failure = self.channel.reason
-        self._retry = self._peers.loop.call_later(delay_s, self._connect)
-        if was_open:
-            self._peers.events.disconnected(self._peer)
-
-    def connect_now(self) -> None:
-        """The member has just connected to us, so don't wait for the next attempt."""
-        if not self.open and self._retry is not None:
-            self._retry.cancel()
-            self._connect()
-
-    def move(self, address: str) -> None:
-        if address != self._address:
-            self._address = address
-            self.channel.close()
-            self.connect_now()
-
-    def close(self) -> None:
-        self._closed = True
-        self.open = False
-        if self._retry is not None:
-            self._retry.cancel()
-        self.channel.close()
-        self._close_urgent()
 
 
 def _frame(payload: bytes) -> tuple[bytes, ...]:

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import socket
 import struct
 import sys
 import threading
 from ipaddress import ip_address
+from pathlib import Path
 from typing import Final
 
 LOOKUP_TIMEOUT_S: Final = 3.0
@@ -26,6 +28,15 @@ def is_loopback(host: str) -> bool:
         return ip_address(host.removeprefix("::ffff:")).is_loopback
     except ValueError:
         return host.lower() == "localhost"
+
+
+def can_advertise(ip: str, wildcard: str) -> bool:
+    """Whether `ip` is an IP address at which other hosts might reach a server on `wildcard` (0.0.0.0 or ::)."""
+    try:
+        parsed = ip_address(ip)
+    except ValueError:
+        return False
+    return not is_loopback(ip) and (parsed.version == 4 or (wildcard == "::" and not parsed.is_link_local))
 
 
 def resolve(name: str) -> list[str]:
@@ -51,8 +62,8 @@ def own_ips(wildcard: str, toward: str | None = None) -> list[str]:
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
             sock.connect((target, 9))  # with UDP, this only chooses a route, and sends nothing
             found.append(sock.getsockname()[0])
-    unique = dict.fromkeys([*found, *_interface_ips()])
-    return [ip for ip in unique if not is_loopback(ip) and (wildcard == "::" or ":" not in ip)][:IPS_MAX]
+    unique = dict.fromkeys([*found, *_interface_ips(), *_interface_ipv6s()])
+    return [ip for ip in unique if can_advertise(ip, wildcard)][:IPS_MAX]
 
 
 def _interface_ips() -> list[str]:
@@ -70,7 +81,45 @@ def _interface_ips() -> list[str]:
     return found
 
 
+def _interface_ipv6s() -> list[str]:
+    """The IPv6 addresses of all network interfaces. Only Linux lists them."""
+    try:
+        lines = Path("/proc/net/if_inet6").read_bytes().splitlines()
+    except OSError:
+        return []
+    return [str(ip_address(bytes.fromhex(line[:32].decode()))) for line in lines]
+
+
+def best_wildcard() -> str:
+    """The value of --host with which other hosts reach this one: 0.0.0.0, or :: if its network has only IPv6."""
+    ips = own_ips("::")
+    return "::" if ips and ":" in ips[0] else "0.0.0.0"
+
+
+def has_ip(ip: str) -> bool:
+    """Whether `ip` is an address of this host. False for a name."""
+    try:
+        family = socket.AF_INET6 if ip_address(ip).version == 6 else socket.AF_INET
+        with socket.socket(family, socket.SOCK_DGRAM) as sock:
+            sock.bind((ip, 0))
+            sock.connect((ip, 9))  # Linux may allow binding to any address, but it finds no route from a foreign one
+    except ValueError:
+        return False
+    except OSError as error:
+        return error.errno not in (errno.EADDRNOTAVAIL, errno.ENETUNREACH, errno.EAFNOSUPPORT)
+    return True
+
+
 def name_or_ip(ips: list[str]) -> str:
     """This host's name, unless even this host can't resolve it. In that case, the first of its `ips`."""
     name = socket.gethostname()
     return ips[0] if ips and not resolve(name) else name
+
+
+class ThisHost:
+    """The questions that a node asks about its host, in one object that a simulation can replace."""
+
+    name = staticmethod(socket.gethostname)
+    ips = staticmethod(own_ips)
+    has = staticmethod(has_ip)
+    name_or_ip = staticmethod(name_or_ip)

@@ -19,6 +19,7 @@ from typing import Any
 from ddb.net.limits import Limits
 from ddb.net.loop import Loop
 from ddb.net.server import Server
+from ddb.net.this_host import ThisHost
 from ddb.storage.disk import Disk
 from ddb.storage.group_commit import LogWriter
 from ddb.storage.log import Log
@@ -28,6 +29,8 @@ Done = Callable[[Any, Exception | None], None]
 
 class OperatingSystem:
     """Sockets, threads, and the machine's clocks and files, as one node sees them from its start to its end."""
+
+    this_host = ThisHost()
 
     def __init__(self, disk: Disk | None = None) -> None:
         self.loop = Loop()

@@ -319,7 +319,7 @@ REGISTRY_TOPICS: Final[Topics] = {
     "For nodes": {
         "register": _at_registry().described(
             "Register a node or renew its registration.",
-            "ID NAME ADDRESS cluster? former? removed? secured? holds?",
+            "ID NAME ADDRESS cluster? former? removed? secured? holds? automatic?",
             "example n9 127.0.0.1:8059",
         ),
         "resolve": _at_registry().described(
@@ -339,6 +339,9 @@ REGISTRY_TOPICS: Final[Topics] = {
             "Exchange a join code for a certificate.",
             "id secret key hosts",
             'id=example secret=HEX key=HEX hosts=["10.0.0.2"]',
+        ),
+        "renew": _at_registry().described(
+            "Add a member's new IP address to its certificate.", "ID IP", "example 10.0.0.9"
         ),
     },
 }

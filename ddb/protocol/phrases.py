@@ -11,6 +11,7 @@ from typing import Final
 NO_OPERATION: Final = "There is no operation"  # at the start, followed by the quoted name
 ONLY_ENCRYPTED: Final = "takes only encrypted connections"
 WAITS_TO_JOIN: Final = "waits to join"
+OTHER_NODE: Final = "Node id mismatch"  # at the start, when a peer wanted to reach a different node
 UPGRADE: Final = "`ddb upgrade`"  # in every error that rejects a request as too new for the cluster
 TRY_AGAIN: Final = "; try again"  # a pipeline cuts the message here, because rerunning it would not help
 

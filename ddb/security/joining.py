@@ -6,8 +6,9 @@ secret only to a registry whose authority has that fingerprint. So nobody in bet
 can pose as the registry.
 
 Invariants:
-- Each new certificate costs one use of a code, even if it only adds host names. A node that missed the reply asks
-  again, and gets the same certificate.
+- A machine's first certificate costs one use of a code, and so does one that adds host names. A node that missed the
+  reply asks again, and gets the same certificate.
+- Without a code, a certificate can gain only the IP address from which its holder connects.
 - A machine keeps its key. Once it has joined or registered, nobody gets a certificate in its name for another key.
 
 The files:
@@ -41,7 +42,7 @@ from ddb import wire
 from ddb.errors import BadRequest, Forbidden, ReadOnly, StartupError
 from ddb.net.addresses import ALL_ADDRESSES, dial, why
 from ddb.security.certificates import Authority, Key, fingerprint, is_for, is_host, is_of
-from ddb.security.tls import BEGIN, NO_TLS, Certificate, machine_of, name_in, reason_of, unverified
+from ddb.security.tls import BEGIN, NO_TLS, Certificate, first_certificate, machine_of, name_in, reason_of, unverified
 from ddb.storage.disk import Disk, replace_durably
 from ddb.util import text
 
@@ -51,13 +52,13 @@ FINGERPRINT_BYTES: Final = 15
 SECRET_BYTES: Final = 10
 VALID_S: Final = 3600
 HOSTS_MAX: Final = 50
+RENEWED_HOSTS_MAX: Final = 200  # each renewal adds one, and every TLS handshake carries them all
 REPLY_TIMEOUT_S: Final = 3.0
 PATIENCE_S: Final = 10.0  # how long a joining node keeps trying to reach the registry, which may still be starting
 REGISTRY: Final = "registry"  # the machine name in the registry's certificate
 AUTHORITY: Final = "authority.pem"
 CERTIFICATE: Final = "certificate.pem"
 CODE: Final = re.compile(r"(?<![\w-])(?:[A-Z2-7]{4}-?){10}(?![\w-])", re.ASCII | re.IGNORECASE)
-END: Final = "-----END CERTIFICATE-----"
 EXPIRED: Final = "This join code has expired or is not from this registry. Create a new one with `ddb invite`."
 REACH_REGISTRY: Final = (
     "A registry on another host must run with --host 0.0.0.0, and its port must be open in the firewall. If DNS is "
@@ -116,10 +117,8 @@ class Issuer:
             self._codes: dict[str, dict[str, Any]] = {}
             if self._codes_path.exists():
                 self._codes = json.loads(text.read(self._codes_path))
-            own = Key.new()
-            issued = self.authority.issue(REGISTRY, own.public, hosts)
-            with contextlib.suppress(OSError):  # if the disk is full, keep the certificate from the last start
-                _save(directory / CERTIFICATE, own.pem + issued + self.authority.certificate)
+            self._hosts = set(hosts)
+            self._issue_own(directory / CERTIFICATE)
         except PermissionError as error:
             raise StartupError(
                 f"{error.filename} belongs to another user. Change its owner to the user that runs the registry."
@@ -129,6 +128,20 @@ class Issuer:
                 f"Could not load the certificate authority in {directory} ({error}). Restore its files."
             ) from None
         self.certificate = Certificate(directory / CERTIFICATE)
+
+    def _issue_own(self, path: Path) -> None:
+        own = Key.new()
+        issued = self.authority.issue(REGISTRY, own.public, self._hosts)
+        with contextlib.suppress(OSError):  # if the disk is full, keep the previous certificate
+            _save(path, own.pem + issued + self.authority.certificate)
+
+    def cover(self, ips: Sequence[str]) -> None:
+        """Add `ips` to the registry's own certificate, if it lacks any."""
+        if not self._hosts.issuperset(ips):
+            self._hosts.update(ips)
+            self._issue_own(self.certificate.path)
+            with contextlib.suppress(StartupError):
+                self.certificate.reload()
 
     def invite(self, uses: int = 1) -> str:
         """Make a join code that can be exchanged for `uses` certificates."""
@@ -179,6 +192,14 @@ class Issuer:
         # version 5.0.0 marks a used code. That version ignores `uses`.
         self._keep(codes | ({f"{hash}/{left}": use, hash: {**code, "uses": left}} if left else {hash: use}))
         return certificate, True
+
+    def renew(self, id: str, public: bytes, hosts: Sequence[str]) -> str:
+        """Issue the node `id` a certificate for `hosts`. Raises Forbidden unless `public` is its key on record."""
+        if self.keys_of(id) != {public.hex()}:
+            raise Forbidden("This is not the key with which the node joined.")
+        if len(hosts) > RENEWED_HOSTS_MAX:
+            raise Forbidden(f"The certificate already has {RENEWED_HOSTS_MAX} names and addresses.")
+        return self.authority.issue(machine_of(id), public, hosts)
 
     def keys_of(self, id: str) -> set[str]:
         """The public keys, in hex, that are on record for the machine of the node `id`."""
@@ -287,18 +308,21 @@ def saved_certificates(directory: Path) -> list[Path]:
         return []
 
 
-def covers(directory: Path, host: str) -> bool:
-    """Whether the certificate in `directory` is valid for `host`."""
-    return is_for(_issued(directory / CERTIFICATE), host)
+def install_renewed(certificate: Certificate, issued: str) -> None:
+    """Replace the node's `certificate` with `issued`, which is for the same key. Raises StartupError."""
+    if _content(certificate.path) != certificate.pem:
+        raise StartupError(f"{certificate.path} has changed since the node started.")
+    _save_own(certificate.path, Key.from_pem(certificate.pem).pem + issued + certificate.authority)
+    certificate.reload()
 
 
-def check_certificate(directory: Path, advertised: str, others: Iterable[str]) -> list[str]:
+def check_certificate(directory: Path, advertised: str, others: Iterable[str], can_renew: bool = False) -> list[str]:
     """Raise StartupError unless the certificate in `directory` covers the host that the node has `advertised` to
-    clients. Returns a list with one warning if it does not cover some of the node's other names, `others`."""
+    clients, or the node `can_renew` it. Returns a list with one warning if it lacks some of the names in `others`."""
     path = directory / CERTIFICATE
     issued = _issued(path)
     remedy = "Start the node with --join and a new code from `ddb invite`. It will keep its identity and data."
-    if not is_for(issued, advertised):
+    if not can_renew and not is_for(issued, advertised):
         raise StartupError(
             f"The certificate in {path} is not valid for {advertised}, so clients would reject it. {remedy}"
         )
@@ -322,8 +346,7 @@ def _content(path: Path) -> str:
 
 
 def _issued(path: Path) -> str:
-    """The machine's own certificate, which is the first one in the file `path`. The authority's comes after it."""
-    return BEGIN + _content(path).split(BEGIN)[1].partition(END)[0] + END
+    return first_certificate(_content(path))
 
 
 def _code_in(path: Path) -> str:

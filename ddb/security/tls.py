@@ -24,7 +24,7 @@ from typing import Any, Final
 
 from ddb.errors import StartupError
 from ddb.protocol.phrases import UNKNOWN_AUTHORITY
-from ddb.security.certificates import key_in
+from ddb.security.certificates import is_for, key_in
 from ddb.security.credentials import CURVE
 from ddb.util import clock, text
 
@@ -38,6 +38,7 @@ NO_TLS: Final = "it does not speak TLS"
 OTHER_AUTHORITY: Final = "its certificate is not from the authority that this cluster trusts"
 CLOSED_EARLY: Final = "it closed the connection during the TLS handshake"
 BEGIN: Final = "-----BEGIN CERTIFICATE-----"
+END: Final = "-----END CERTIFICATE-----"
 _REASONS: Final = {
     "CERTIFICATE_VERIFY_FAILED": OTHER_AUTHORITY,
     "TLSV1_ALERT_UNKNOWN_CA": UNKNOWN_AUTHORITY,
@@ -188,6 +189,17 @@ class TlsSocket(socket.socket):
         """The public key in the other side's certificate, or b"" if it has shown no certificate."""
         return key_in(self._tls.getpeercert(binary_form=True) or b"") if self._tls is not None else b""
 
+    @property
+    def hosts(self) -> list[str]:
+        """The names and IP addresses in the other side's certificate."""
+        certificate: Any = self._tls and self._tls.getpeercert()
+        return [host for _, host in (certificate or {}).get("subjectAltName", ())]
+
+
+def first_certificate(pem: str) -> str:
+    """The machine's own certificate in the text of its file. The authority's comes after it."""
+    return BEGIN + pem.split(BEGIN)[1].partition(END)[0] + END
+
 
 def name_in(certificate: dict[str, Any] | None) -> str:
     """The common name (CN) in a `certificate` as `getpeercert` returns it, or "" if there is none."""
@@ -197,7 +209,10 @@ def name_in(certificate: dict[str, Any] | None) -> str:
 def reason_of(error: ssl.SSLError) -> str:
     """Why TLS failed, in plain words."""
     if getattr(error, "verify_code", 0) in _OTHER_HOST:
-        return "its certificate is for other names or addresses"
+        return (
+            "its certificate is for other names or addresses; to add one, restart the server with --allow-host NAME, "
+            "plus a new join code if it is a node"
+        )
     reason = error.reason or str(error)
     return _REASONS.get(reason) or f"TLS failed: {reason.lower().replace('_', ' ')}"
 
@@ -208,8 +223,14 @@ class Certificate:
 
     def __init__(self, path: Path) -> None:
         """Load the file. Raises StartupError if it is missing or damaged."""
+        self.path = path
+        self.reload()
+
+    def reload(self) -> None:
+        """Load the file again, for all connections from now on. Raises StartupError."""
+        path = self.path
         try:
-            pem = text.read(path, "replace")
+            self.pem = pem = text.read(path, "replace")
             self.authority = BEGIN + pem.rpartition(BEGIN)[2].rstrip() + "\n"
             with _for_openssl(path, pem) as plain:
                 self._server = self._context(ssl.PROTOCOL_TLS_SERVER, plain)
@@ -220,6 +241,10 @@ class Certificate:
                 "--join and a new code from `ddb invite`.",
                 bad_certificate=True,
             ) from None
+
+    def covers(self, host: str) -> bool:
+        """Whether clients accept this certificate at the name or IP address `host`."""
+        return is_for(first_certificate(self.pem), host)
 
     def _context(self, protocol: int, path: Path) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)

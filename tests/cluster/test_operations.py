@@ -335,6 +335,7 @@ def registry_table(node: Reply) -> list[Row]:
         Row("ready", {}, {"ok": True}, place=Place("GET", "/readyz")),
         Row("authority", {}, {"error": "bad_request"}, 400),
         Row("help", {"about": "nodes"}, {"operations": [{"op": "nodes"}]}),
+        Row("renew", {"id": "nobody", "ip": "10.0.0.9"}, {"error": "bad_request"}, 400),
         Row("join", {}, {"error": "bad_request"}, 400),
         Row("invite", {}, {"error": "forbidden"}, 403),
     ]

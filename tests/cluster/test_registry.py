@@ -18,6 +18,7 @@ import pytest
 from ddb.config import registry_settings
 from ddb.discovery.founder_grant import LISTEN_S, Grant, GrantFile
 from ddb.errors import BadRequest, Forbidden, Overloaded, ReadOnly, StartupError, WrongCluster
+from ddb.net.addresses import Ends
 from ddb.registry import NODES_MAX, RegisteredNode, Registry
 from ddb.storage.disk import Disk
 from tests.support.harness import RegistryServer, exchange, wait
@@ -45,7 +46,7 @@ def founding(number: int, **more: Any) -> dict[str, Any]:
 class FakeResponder:
     """Keeps the reply."""
 
-    connection = SimpleNamespace(is_local=True, is_encrypted=True, sock=None, peer="this machine")
+    connection = SimpleNamespace(is_local=True, is_encrypted=True, sock=None, ends=Ends())
 
     def __init__(self) -> None:
         self.reply_json: dict[str, Any] = {}

@@ -121,16 +121,6 @@ def test_containers_keep_their_names_when_their_addresses_change(hosts):
     expect_cluster(hosts[1], check, NAMES)
 
 
-def test_a_new_ip_address_takes_a_new_code(hosts):
-    (registry, *_, node), check = form(hosts)
-    expect_cluster(hosts[0], check, IPS)
-    node.stop()
-    hosts[2].move_to("10.0.0.9")
-    assert hosts[2].start(node.command).says("a new code from `ddb invite`").exit_code() == 1
-    hosts[2].start(registry.advice("To add another one"))
-    expect_cluster(hosts[0], check, [*IPS[:2], "10.0.0.9"])
-
-
 def test_nodes_start_before_the_registry_and_restart_without_it(hosts):
     name(hosts, "as on Docker's default bridge")
     nodes = [host.start("python3 -m ddb.node -ra 10.0.0.1 --host 0.0.0.0 --insecure --expect 3") for host in hosts]
@@ -153,13 +143,14 @@ def test_a_script_gets_a_code_for_one_node(hosts):
 
 
 @pytest.mark.parametrize("is_secured", [False, True])
-def test_a_cluster_of_5_5_restarts_with_the_same_commands_and_addresses(hosts, is_secured):
+@pytest.mark.parametrize(("release", "addresses"), [("5.5.0", NAMES), ("5.6.0", ["10.0.0.1", "h2", "h3"])])
+def test_an_older_cluster_restarts_with_the_same_commands_and_addresses(hosts, release, addresses, is_secured):
     def install(variables):
         for host in hosts:
             host.variables = variables
 
     today = hosts[0].variables
-    old = releases.environment("5.5.0", PATH=today["PATH"])
+    old = releases.environment(release, PATH=today["PATH"])
     install(old)
     name(hosts, "all names")
     first = hosts[0]
@@ -167,12 +158,12 @@ def test_a_cluster_of_5_5_restarts_with_the_same_commands_and_addresses(hosts, i
     option = f"--join {first.run('python3 -m ddb invite --uses 9').split()[-1]}" if is_secured else "--insecure"
     servers += [host.start(f"python3 -m ddb.node -ra 10.0.0.1:8080 --host 0.0.0.0 {option}") for host in hosts]
     ddb = f"python3 -m ddb --credentials {ADMIN}" if is_secured else "python3 -m ddb --server h1:8050"
-    expect_cluster(first, f"{ddb} status", NAMES)
+    expect_cluster(first, f"{ddb} status", addresses)
     first.run(f"{ddb} put city Tromsø")
     for variables in (today, old):
         install(variables)
         servers = restart(servers, lambda: None)
-        expect_cluster(first, f"{ddb} status", NAMES)
+        expect_cluster(first, f"{ddb} status", addresses)
         assert first.run(f"{ddb} get city").strip() == "Tromsø"
         assert not re.search(r"Issued a certificate|new certificate", servers[0].output)  # 5.5.0 logs the latter
 

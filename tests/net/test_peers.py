@@ -11,6 +11,7 @@ from unittest.mock import Mock
 import pytest
 
 from ddb import wire
+from ddb.net.addresses import Ends
 from ddb.net.connection import PEER_TIMEOUT_S, prepare, prepare_for_peer
 from ddb.net.peers import Peers
 from ddb.protocol.codec import decode_message, encode_batch
@@ -41,14 +42,14 @@ def test_each_follower_gets_its_own_message_though_bytes_are_shared(first: str, 
 
 def test_a_member_that_answers_keeps_its_address_whatever_the_registry_says() -> None:
     dialled: list[str] = []
-    channel = Mock(output_bytes=0)
+    channel = Mock(output_bytes=0, ends=Ends())
 
     def connect(address: tuple[str, int], **options: Any) -> Any:
         dialled.append(address[0])
         return channel
 
     peers = Peers(Mock(connect=connect, now=lambda: 0.0, call_later=lambda delay_s, dial: dial()), Mock(), "a", None)
-    peers.events = Mock(introduction=lambda to: {})
+    peers.events = Mock(introduction=lambda to: {}, detours=lambda peer: [])
     peers.heard_of(Contact("b", "b", "old:1", 1.0))
     peers.keep({"b"})
     channel.on_open()

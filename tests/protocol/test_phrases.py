@@ -19,6 +19,7 @@ RELEASED = {
     "NO_OPERATION": "There is no operation",
     "ONLY_ENCRYPTED": "takes only encrypted connections",
     "WAITS_TO_JOIN": "waits to join",
+    "OTHER_NODE": "Node id mismatch",
     "UPGRADE": "`ddb upgrade`",
     "TRY_AGAIN": "; try again",
     "NOT_AN_INTEGER": "not an integer",

@@ -70,7 +70,8 @@ class Program:
 
 
 class Host:
-    def __init__(self, stack, root, name):
+    def __init__(self, stack, root, name, switch=None):
+        self.switch = switch
         self.name = name
         self.ip = ""
         self.home = root / name
@@ -138,7 +139,7 @@ def bridged(root: Path, count=3):
     with contextlib.ExitStack() as stack:
         switch = Host(stack, root, "switch")
         switch.run("ip link add name br0 up type bridge")
-        hosts = [Host(stack, root, f"h{number}") for number in range(1, count + 1)]
+        hosts = [Host(stack, root, f"h{number}", switch) for number in range(1, count + 1)]
         for number, host in enumerate(hosts, 1):
             switch.run(f"ip link add name to-{host.name} up master br0 type veth peer name eth0 netns {host.pid}")
             host.move_to(f"10.0.0.{number}")

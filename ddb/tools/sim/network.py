@@ -22,6 +22,7 @@ from typing import Any, Final, Protocol
 
 from ddb import wire
 from ddb.errors import DdbError
+from ddb.net.addresses import Ends
 from ddb.net.connection import PEER_FRAME_BYTES_MAX, PEER_TIMEOUT_S
 from ddb.protocol.phrases import CLOSED_BY_PEER, CLOSED_HERE
 from ddb.tools.sim.clock import Actor, Clock
@@ -287,6 +288,7 @@ class Connection:
         "closed",
         "dialled",
         "due_at",
+        "ends",
         "established",
         "far",
         "held",
@@ -309,6 +311,7 @@ class Connection:
         self.number = network.number()
         self.dialled = dialled
         self.established = not dialled
+        self.ends = Ends()  # hosts have only names, unless a test gives them IP addresses
         self.far: Connection = self
         self.parser = wire.FrameBuffer(PEER_FRAME_BYTES_MAX)
         self.on_open: Callable[[], None] | None = None

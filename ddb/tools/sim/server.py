@@ -14,6 +14,7 @@ from weakref import WeakSet
 
 from ddb.errors import DdbError, Fatal, InvariantError
 from ddb.net.access import Access, HttpHosts
+from ddb.net.addresses import Ends
 from ddb.net.client_connection import ClientConnection, Responder, Service
 from ddb.net.limits import Limiter, Limits
 from ddb.tools.sim.network import Connection, Endpoint, Network
@@ -129,6 +130,10 @@ class ServedConnection(ClientConnection):
             limiter=Limiter(LIMITS, listener.loop.now),  # a shared one would make a run depend on `ulimit -n`
             plain_members=WeakSet(),
         )
+
+    @property
+    def ends(self) -> Ends:
+        return self.accepted.ends
 
     def flush(self) -> None:
         super().flush()

@@ -214,7 +214,11 @@ def test_a_registry_with_a_certificate_for_another_name_is_called_so(do: Program
     names["other.test"] = lambda: [secured.registry.address]
     db = do.connect(registry="other.test:1", credentials=admin(secured))
     for call in (db.get, db.watch):
-        is_told(do, "its certificate is for other names", call)
+        is_told(
+            do,
+            "its certificate is for other names or addresses; to add one, restart the server with --allow-host",
+            call,
+        )
 
 
 @pytest.mark.slow

@@ -1,0 +1,159 @@
+"""An automatic address follows the network: it is a guess until other members have connected to it.
+
+Each member reports at which IP address it reaches this node, and whether the advertised address works for it
+(net/routes.py). If the advertised address keeps failing for at least half of them, and they all use the same IP
+address, this node adopts that one. Replication doesn't wait for this, because the members are already connected.
+
+If the host loses the advertised IP address, the node guesses again: it takes the one from which it next reaches its
+cluster. After a DHCP change, that is the new address. A VPN that comes up late changes nothing, because no connection
+opens until the old address is back.
+
+Invariants:
+- An address that the operator chose never changes.
+- Silence is not evidence. Only reports advance the time, and an absent member's last report still counts.
+- Members on this host have no say, because they reach it at addresses that nobody else can use.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from ddb import wire
+from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.saved_network import SavedNetwork
+from ddb.net.addresses import Ends, is_numeric
+from ddb.net.peers import Peers
+from ddb.net.this_host import ThisHost, can_advertise
+from ddb.raft import Raft
+
+log = logging.getLogger("ddb.node")
+
+GUESS_S: Final = 10.0  # a guess is replaced after it has failed for this long
+CONFIRMED_S: Final = 300.0  # the same for an address that most members have used, so that a DNS outage can pass
+REPORT_S_MAX: Final = 3.0  # one report counts for at most this long, because its sender may have been frozen
+
+
+class OwnAddress:
+    """Corrects `identity.address`. The node listens on `wildcard` (0.0.0.0 or ::)."""
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        raft: Raft,
+        peers: Peers,
+        saved: SavedNetwork,
+        this_host: ThisHost,
+        wildcard: str,
+    ) -> None:
+        self._identity = identity
+        self._raft = raft
+        self._peers = peers
+        self._saved = saved
+        self._this_host = this_host
+        self._wildcard = wildcard
+        self._confirmed_by = set(identity.data.identity.seen)  # the members that have used the advertised address
+        self._reached_at: dict[str, str] = {}  # by member: the IP address that it last used; "" before 5.7.0
+        self._failing: set[str] = set()  # the members whose last attempt at the advertised address failed
+        self._failing_s = 0.0
+        self._reported_at = 0.0
+
+    # --- the host loses the address -------------------------------------------------------------------------------
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether this node advertises an IP address that its host no longer has."""
+        host = self._identity.host
+        return is_numeric(host) and host != self._saved.external_ip and not self._this_host.has(host)
+
+    def start(self, has_registry: bool) -> None:
+        """Guess again immediately if there is no cluster on other hosts to wait for."""
+        if "former" in (self._identity.data.identity.founding or ()):  # the members in its log are the old cluster's
+            self._guess_again(self._default_ip)
+        elif not has_registry:
+            self.on_open(Ends())
+
+    def on_open(self, ends: Ends) -> None:
+        """This node has opened a connection to the registry or to another node."""
+        if not ends.is_within_host:
+            self._guess_again(lambda: ends.local)
+        else:
+            self._guess_again(lambda: "" if self._has_other_hosts() else self._default_ip())
+
+    def _guess_again(self, guess: Callable[[], str]) -> None:
+        if self._identity.is_automatic and self.is_lost and can_advertise(ip := guess(), self._wildcard):
+            self._reached_at.clear()
+            self._adopt(ip, "this host no longer has that address")
+
+    def _default_ip(self) -> str:
+        return next(iter(self._this_host.ips(self._wildcard)), "")
+
+    def _has_other_hosts(self) -> bool:
+        hosts = {wire.parse_address(member.address)[0] for member in self._raft.config.members}
+        return not all(host == self._identity.host or self._this_host.has(host) for host in hosts)
+
+    # --- the members can't reach the address ----------------------------------------------------------------------
+
+    def on_report(self, peer: str, now: float) -> None:
+        """`peer` has connected, or has tried the advertised address again."""
+        if not self._identity.is_automatic:
+            return
+        if self._peers.ends_from(peer).is_within_host:
+            self._confirmed_by.discard(peer)
+            return
+        self._record(peer)
+        elapsed_s = min(now - self._reported_at, REPORT_S_MAX)
+        self._reported_at = now
+        members = {member.id for member in self._raft.config.members}
+        witnesses = members & self._reached_at.keys()
+        ips = {self._reached_at[id] for id in witnesses}
+        if len(ips) != 1 or 2 * len(self._failing & witnesses) < len(witnesses):
+            self._failing_s = 0.0
+        elif peer in self._failing and can_advertise(ip := ips.pop(), self._wildcard):
+            self._failing_s += elapsed_s
+            confirmed = self._confirmed_by & members
+            # Behind NAT, the host can't tell when it has lost its address, so that one always remains a guess.
+            is_external = self._identity.host == self._saved.external_ip
+            is_confirmed = 2 * len(confirmed) > len(confirmed | witnesses) and not is_external
+            if self._failing_s >= (CONFIRMED_S if is_confirmed else GUESS_S):
+                self._adopt(ip, "other members can't reach it there")
+
+    def _record(self, peer: str) -> None:
+        introductions = self._peers.introductions()
+        report = introductions[peer]
+        address = self._identity.address
+        self._reached_at[peer] = str(report.get("reached_at", ""))
+        self._failing.discard(peer)
+        if report.get("failed") == address:
+            self._failing.add(peer)
+        elif report.get("works", address) == address:  # versions before 5.7.0 use only the advertised address
+            self._confirmed_by.add(peer)
+        known = introductions.keys() | {member.id for member in self._raft.config.members}
+        self._reached_at = {id: ip for id, ip in self._reached_at.items() if id in known}
+        self._confirmed_by &= known
+        self._failing &= known
+
+    def _adopt(self, ip: str, why: str) -> None:
+        identity = self._identity
+        old = identity.address
+        identity.address = wire.format_address(ip, wire.parse_address(old)[1])
+        log.warning("This node now advertises %s instead of %s, because %s.", identity.address, old, why)
+        self._saved.set_external_ip("" if self._this_host.has(ip) else ip)
+        self._confirmed_by = set(self._reached_at)
+        self._failing.clear()
+        self._failing_s = 0.0
+        self._peers.send_notes()
+
+    def warnings(self) -> Iterator[str]:
+        """A sentence if connected members can't use the advertised address."""
+        identity = self._identity
+        connected = self._peers.introduced()
+        if failing := sorted(self._failing & connected.keys()):
+            names = ", ".join(f"{connected[id].name} (using {self._reached_at[id]} instead)" for id in failing)
+            fix = "check the route to that address" if is_numeric(identity.host) else "check DNS or /etc/hosts"
+            yield (
+                f"{names} can't reach {identity.name} at {identity.address}. Replication works, but clients may have "
+                f"the same problem. A wrong guess corrects itself in about {GUESS_S:g} s. If this persists, {fix}, or "
+                f"restart {identity.name} with --advertise."
+            )

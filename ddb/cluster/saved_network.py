@@ -1,0 +1,57 @@
+"""network.json: what a node remembers about its place in the network.
+
+The file holds only hints, so a node also works if it is missing or damaged. It is separate from identity.json, in which
+older versions refuse unknown fields.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+from pathlib import Path
+
+from ddb import wire
+from ddb.config import NodeSettings
+from ddb.storage.disk import Disk, read_file, replace_durably
+
+log = logging.getLogger("ddb.node")
+
+
+class SavedNetwork:
+    """The file in the data `directory`."""
+
+    def __init__(self, directory: Path, disk: Disk) -> None:
+        self._path = directory / "network.json"
+        self._disk = disk
+        self._fields: dict[str, str] = {}
+        with contextlib.suppress(OSError, ValueError, AttributeError):
+            if disk.exists(self._path):
+                self._fields = {name: str(value) for name, value in json.loads(read_file(disk, self._path)).items()}
+
+    @property
+    def external_ip(self) -> str:
+        """The automatic address, if it belongs to a NAT gateway and not to this host. Otherwise ""."""
+        return self._fields.get("external_ip", "")
+
+    def set_external_ip(self, ip: str) -> None:
+        """Save `external_ip`."""
+        self._change({"external_ip": ip})
+
+    def option(self, name: str) -> str:
+        """The value of --host, --advertise or -ra when the node last listened on the network, or ""."""
+        return self._fields.get(name, "")
+
+    def set_options(self, settings: NodeSettings) -> None:
+        """Save the options for advice after a restart without them. They are never applied automatically."""
+        registry = wire.format_address(*settings.registry) if settings.registry else self.option("-ra")
+        self._change({"--host": settings.host, "--advertise": settings.advertise or "", "-ra": registry})
+
+    def _change(self, changes: dict[str, str]) -> None:
+        fields = {name: value for name, value in (self._fields | changes).items() if value}
+        if fields != self._fields:
+            self._fields = fields
+            try:
+                replace_durably(self._disk, self._path, json.dumps(fields).encode())
+            except OSError as error:
+                log.warning("Could not write %s: %s.", self._path, error.strerror)

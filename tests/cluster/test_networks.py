@@ -1,0 +1,205 @@
+"""On ordinary networks that defeat a node's first guess, a cluster still forms, and clients reach every node."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from tests.cluster.test_three_hosts import ADMIN, IPS, NAMES, REGISTRY, expect_cluster, form, name, restart
+from tests.support import releases
+from tests.support.harness import wait
+from tests.support.hosts import bridged
+
+pytestmark = pytest.mark.slow
+
+MOVED = ["10.0.0.1", "10.0.0.2", "10.0.0.9"]
+OPEN_AND_SECURED = pytest.mark.parametrize("options", ["--insecure", ""], ids=["open", "secured"])
+
+
+@pytest.fixture
+def hosts(tmp_path):
+    with bridged(tmp_path) as hosts:
+        yield hosts
+
+
+def add_uplink(host, ip):
+    """Give `host` a second interface, which has the default route but leads to no other host."""
+    host.run("ip link add name uplink up type veth peer name out && ip link set out up")
+    host.run(f"ip addr add {ip}/24 dev uplink && ip route add default dev uplink")
+
+
+def start_registry(hosts, options, address):
+    """Start the registry, and return the line that adds a node, with `address` in -ra."""
+    words = hosts[0].start(f"{REGISTRY} {options}").advice("To add a node").split()
+    words[words.index("-ra") + 1] = address
+    return " ".join(words)
+
+
+# Each of these functions starts a cluster on its network. It returns the nodes, and the addresses that they must adopt.
+
+
+def late_vpn(hosts, options):
+    for host in hosts:
+        add_uplink(host, "172.17.0.1")
+        host.run("ip addr flush dev eth0")
+    line = start_registry(hosts, options, "10.0.0.1")
+    nodes = [host.start(line) for host in hosts]
+    for node in nodes:
+        node.says("registry at 10.0.0.1")
+    for host in hosts:
+        host.move_to(host.ip)
+    return nodes, IPS
+
+
+def late_vpn_after_a_reboot(hosts, options):
+    (_, *nodes), check = form(hosts, options)
+    expect_cluster(hosts[0], check, IPS)
+    for host in hosts:
+        add_uplink(host, "172.17.0.1")
+    nodes = restart(nodes, lambda: [host.run("ip addr flush dev eth0") for host in hosts])
+    for node in nodes:
+        assert "ddb recover" not in node.says(f"no longer has the node's address, {node.host.ip}").output
+    for host in hosts:
+        host.move_to(host.ip)
+    return nodes, IPS
+
+
+def names_only_at_the_registry(hosts, options):
+    hosts[0].knows(**{host.name: host.ip for host in hosts})
+    line = start_registry(hosts, options, "10.0.0.1")
+    return [host.start(line) for host in hosts], IPS
+
+
+def vagrant(hosts, options):
+    name(hosts, "as on Debian")
+    for host in hosts:
+        add_uplink(host, "10.0.2.15")
+    line = start_registry(hosts, options, "10.0.0.1")
+    hosts[0].programs[0].says("or 10.0.0.1:8080")
+    hosts[0].start(line.replace("10.0.0.1", "10.0.2.15")).says("advertising 10.0.2.15").says("leader").stop()
+    return [host.start(line) for host in hosts], IPS
+
+
+def dhcp(hosts, options):
+    name(hosts, "as on Debian")
+    (_, *nodes), check = form(hosts, options)
+    expect_cluster(hosts[0], check, IPS)
+    hosts[2].move_to("10.0.0.9")
+    return nodes, MOVED
+
+
+def nat(hosts, options):
+    """Each host is 192.168.N.2 in a network of its own. The switch becomes a router that maps 10.0.0.N to that."""
+    name(hosts, "as on Debian")
+    router = hosts[0].switch
+    rules = ["add table nat"]
+    rules += [f"add chain nat {hook} {{ type nat hook {hook}routing priority 0; }}" for hook in ("pre", "post")]
+    rules.append("add chain nat wall { type filter hook forward priority 0; policy drop; }")
+    rules.append("add rule nat wall ct status dnat accept")
+    for number, host in enumerate(hosts, 1):
+        private, gateway = f"192.168.{number}.2", f"192.168.{number}.1"
+        rules.append(f"add rule nat pre ip daddr {host.ip} dnat to {private}")
+        rules.append(f"add rule nat post ip saddr {private} snat to {host.ip}")
+        router.run(f"ip link set to-{host.name} nomaster && ip addr add {gateway}/24 dev to-{host.name}")
+        host.move_to(private)
+        host.run(f"ip route add default via {gateway}")
+    router.run(f"sysctl -w net.ipv4.ip_forward=1 && nft '{'; '.join(rules)}'")
+    line = start_registry(hosts, options, "10.0.0.1")
+    return [hosts[0].start(line.replace("10.0.0.1", "localhost")), hosts[1].start(line), hosts[2].start(line)], IPS
+
+
+@OPEN_AND_SECURED
+@pytest.mark.parametrize("network", [late_vpn, late_vpn_after_a_reboot, names_only_at_the_registry, vagrant, dhcp, nat])
+def test_three_voters_find_their_addresses_and_survive_any_failure(hosts, network, options):
+    nodes, addresses = network(hosts, options)
+    ddb = "python3 -m ddb -ra 10.0.0.1" if options else f"python3 -m ddb --credentials {ADMIN}"
+    expect_cluster(hosts[0], f"{ddb} status", addresses)
+    client = hosts[1]
+    if not options:
+        (client.home / ADMIN).parent.mkdir(exist_ok=True)
+        wait(lambda: all(f"{ip}:8050" in (hosts[0].home / ADMIN).read_text() for ip in addresses))
+        shutil.copy(hosts[0].home / ADMIN, client.home / ADMIN)
+    for node in nodes:
+        node.stop(9)
+        client.run(f"{ddb} put without {node.host.name}")
+        restarted = node.host.start(node.command)
+        expect_cluster(client, f"{ddb} status", addresses)
+        assert node.output.count("now advertises") <= 1
+        assert "now advertises" not in restarted.output
+
+
+@pytest.mark.parametrize("listen_on", ["0.0.0.0", "10.0.0.9"])
+def test_a_moved_member_replicates_while_its_certificate_is_pending(hosts, listen_on):
+    (registry, _, second, third), check = form(hosts)
+    expect_cluster(hosts[0], check, IPS)
+    registry.stop()
+    third.stop(9)
+    hosts[2].move_to("10.0.0.9")
+    hosts[2].start(f"python3 -m ddb.node -ra 10.0.0.1 --host {listen_on}")
+    wait(lambda: "is pending" in hosts[0].run(check, check=False), 30)
+    restart([second], lambda: hosts[0].run(check.replace("status", "put needs h3")))
+    hosts[0].start(registry.command)
+    expect_cluster(hosts[0], check, MOVED)
+    assert "is pending" not in hosts[0].run(check)
+
+
+@OPEN_AND_SECURED
+def test_a_member_moves_in_a_cluster_of_5_6(hosts, options):
+    for host in hosts[:2]:
+        host.variables = releases.environment("5.6.0", PATH=host.variables["PATH"])
+    (registry, *_, node), check = form(hosts, options)
+    expect_cluster(hosts[0], check, IPS)
+    [node] = restart([node], lambda: hosts[2].move_to("10.0.0.9"))
+    if not options:
+        node.says("the registry must be upgraded").stop()
+        hosts[2].start(registry.advice("To add another one"))
+    expect_cluster(hosts[0], check, MOVED)
+
+
+@OPEN_AND_SECURED
+def test_a_plain_restart_prints_the_missing_options(hosts, options):
+    (*_, node), check = form(hosts, options)
+    expect_cluster(hosts[0], check, IPS)
+    node.stop()
+    plain = hosts[2].start("python3 -m ddb.node")
+    command = plain.advice("listens only on loopback")
+    assert command.endswith(f"python3 -m ddb.node -ra 10.0.0.1:8080 --host 0.0.0.0 {options}".strip())
+    wait(lambda: "runs on 10.0.0.3, but advertises 127.0.0.1" in hosts[0].run(check, check=False), 30)
+    assert "refused" in hosts[0].run("nc -vz 10.0.0.3 8050", check=False)
+    plain.stop()
+    assert "ddb recover" not in plain.output
+    hosts[2].start(command)
+    expect_cluster(hosts[0], check, IPS)
+
+
+def test_containers_keep_their_names_if_they_restart_during_a_dns_outage(hosts):
+    name(hosts, "all names")
+    (_, *nodes), check = form(hosts, registry_at="h1")
+    expect_cluster(hosts[0], check, NAMES)
+    restart(nodes, lambda: [host.knows(h1="10.0.0.1") for host in hosts])
+    wait(lambda: "check DNS" in hosts[1].run("python3 -m ddb --server ddb-data-8050/ddb.sock status", check=False))
+    name(hosts, "all names")
+    expect_cluster(hosts[0], check, NAMES)
+    wait(lambda: "check DNS" not in hosts[0].run(check, check=False))
+
+
+def test_the_registry_certifies_a_network_that_comes_up_later(hosts):
+    hosts[0].start(REGISTRY).says("listening on")
+    hosts[0].move_to("10.0.0.9")
+    ask = "curl -sS --noproxy '*' --cacert ddb-data-registry/authority.pem https://10.0.0.9:8080/nodes"
+    wait(lambda: '"nodes"' in hosts[0].run(ask, check=False))
+
+
+def test_a_registry_on_an_ipv6_host_suggests_its_wildcard(hosts):
+    for number, host in enumerate(hosts, 1):
+        host.run(f"ip addr flush dev eth0 && ip addr add fd00::{number}/64 dev eth0 nodad")
+    registry = hosts[0].start(REGISTRY)
+    command = registry.advice("accepts only IPv4")
+    registry.stop()
+    hosts[0].start(command).says("-ra '[fd00::1]:8080' --host ::")
+    code = hosts[0].run("python3 -m ddb invite --uses 3").split()[-1]
+    for host in hosts:
+        host.start(f"python3 -m ddb.node -ra '[fd00::1]:8080' --host :: --join {code}")
+    check = f"python3 -m ddb --credentials {ADMIN} status"
+    expect_cluster(hosts[0], check, ["[fd00::1]", "[fd00::2]", "[fd00::3]"])
