@@ -363,6 +363,10 @@ def main(arguments: list[str] | None = None) -> int:
                 if not settings.repair:
                     raise
                 settings = _set_aside_to_rejoin(settings, node, error)
+            except StartupError as error:
+                # A node that is joining waits for its network, such as a VPN, to come up.
+                if asked_to_leave or settings.host not in ALL_ADDRESSES or not error.fields.get("no_network"):
+                    raise
             gc.unfreeze()  # lets the garbage collector free the old node
     except (CorruptLog, CorruptStore) as error:
         command = f" Run this as the same user: {own_command('node', arguments, '--repair')}"

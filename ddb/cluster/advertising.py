@@ -15,6 +15,7 @@ from typing import Any
 
 from ddb import wire
 from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.saved_network import SavedNetwork
 from ddb.config import NodeSettings
 from ddb.net.addresses import ALL_ADDRESSES, is_numeric
 from ddb.net.this_host import can_advertise, is_loopback
@@ -34,6 +35,7 @@ class Advertising:
         self._this_host = system.this_host
         self._settings = settings
         self._data = data
+        self._saved = SavedNetwork(data.path, system.disk)
         self.needs_certificate = bool(settings.join) or system.disk.exists(data.path / CERTIFICATE)
         self._is_automatic = settings.advertise is None and settings.host in ALL_ADDRESSES
         registry = settings.registry[0] if settings.registry else None
@@ -42,13 +44,15 @@ class Advertising:
         may_move = settings.join and is_loopback(settings.host)
         self._ips = self._this_host.ips(settings.host, registry) if settings.host in ALL_ADDRESSES or may_move else []
 
-    def certificate(self, listening_at: list[str], host: str = "") -> Certificate:
+    def certificate(self, listening_at: list[str], host: str = "", waits: bool = True) -> Certificate:
         """Load the node's certificate, or exchange the join code for one that also covers `host` and the IP addresses
-        `listening_at`. Raises StartupError."""
+        `listening_at`. `waits` gives the registry time to start. Raises StartupError."""
         settings = self._settings
         hosts = [host, self._given_host(), settings.host, *settings.allow_hosts]
         ips = [*listening_at, *self._ips]
-        return own_certificate(self._data.path, settings.registry, settings.join, self._data.identity.id, hosts, ips)
+        return own_certificate(
+            self._data.path, settings.registry, settings.join, self._data.identity.id, hosts, ips, waits
+        )
 
     def identity(self, name: str, listening_at: list[str], port: int, config: Configuration, at: float) -> NodeIdentity:
         """The identity of the node, which started `at` that time with `config` in its log. Raises StartupError if it
@@ -59,8 +63,9 @@ class Advertising:
         identity = NodeIdentity(self._data, name, "", at, is_automatic=self._is_automatic)
         if self.needs_certificate:
             if self._is_automatic and is_numeric(host) and not self._this_host.has(host):
-                # The host may have moved. A new join code then covers its new address, even with an older registry.
-                identity.certificate = self.certificate([*listening_at, host], *self._ips[:1])
+                # The registry may be unable to renew the certificate, so let a new join code cover the current address.
+                current = host if host == self._saved.external_ip or not self._ips else self._ips[0]
+                identity.certificate = self.certificate([*listening_at, host], current, waits=False)
             else:
                 identity.certificate = self.certificate(listening_at, host)
             can_renew = is_numeric(host) and (self._is_automatic or settings.registry is not None)
@@ -89,7 +94,17 @@ class Advertising:
         host, _ = wire.parse_address(member.address)
         if is_loopback(host):
             return None
-        return host if is_numeric(host) else self._this_host.name()
+        if not is_numeric(host):
+            return self._this_host.name()
+        is_guess = len(config.members) == 1  # no other member has connected to it
+        return self._ips[0] if is_guess and self._ips and self._has_other_registry() else host
+
+    def _has_other_registry(self) -> bool:
+        """Whether the operator has pointed -ra to a different network address since the last start."""
+        registry = self._settings.registry
+        if registry is None or not can_advertise(registry[0], self._settings.host):
+            return False
+        return self._saved.option("-ra") not in ("", wire.format_address(*registry))
 
     def _settle(self, identity: NodeIdentity, port: int, reply: dict[str, Any]) -> None:
         """Choose the address, given the registry's `reply` to `resolve`."""

@@ -139,8 +139,8 @@ class Cluster:
         saved = SavedNetwork(identity.data.path, system.disk)
         if bind_host is None or (is_numeric(bind_host) and not is_private):
             saved.set_options(settings)
-        self._own_address = OwnAddress(identity, state.raft, self.peers, saved, system.this_host, settings.host)
-        self._renewal = Renewal(identity, self.peers, discovery, system.this_host)
+        self._own_address = OwnAddress(identity, state.raft, self.peers, saved, system.this_host, settings)
+        self._renewal = Renewal(identity, self.peers, discovery, system.this_host, self._own_address.adopt)
         if discovery is not None:
             discovery.on_open = self._own_address.on_open
         self._mistakes = Mistakes(identity, state.raft, self.contacts, settings, is_private, saved, self._own_address)
@@ -182,7 +182,7 @@ class Cluster:
     def start(self) -> None:
         """Look for the other members, or found a cluster. From here on, the functions of `Application` may be
         called."""
-        self._own_address.start(has_registry=self.contacts.discovery is not None)
+        self._own_address.start()
         self._incarnations.start()
         self.fence.start()
         self.contacts.start()
@@ -238,6 +238,7 @@ class Cluster:
             return
         self._membership_at = now + MEMBERSHIP_EVERY_S
         self.contacts.expire_newcomers(now)
+        self._own_address.tick(now)
         if config.member(self._identity.id) is not None and self._state.raft.hears_leader(now):
             self._renewal.tick(now)
         if self.departure.has_begun:

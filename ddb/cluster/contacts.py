@@ -92,11 +92,13 @@ class Contacts:
         """The hosts at which the node `id` may be, if its address is automatic and fails (net/routes.py)."""
         if (introduction := self._peers.introductions().get(id)) is not None:
             # Ignore the registry, which may be listing a clone of the connected node.
-            return [self._peers.ends_from(id).remote] if introduction.get("automatic") else []
-        if self.discovery is None or id not in self.discovery.sources:
+            source = self._peers.ends_from(id).remote if introduction.get("automatic") else None
+        else:
+            source = self.discovery.sources.get(id) if self.discovery else None
+        if source is None:
             return []
         member = self._state.raft.config.member(id)  # its previous address may work again
-        return [self.discovery.sources[id], wire.parse_address(member.address)[0] if member else ""]
+        return [source, wire.parse_address(member.address)[0] if member else ""]
 
     def warnings(self) -> Iterator[str]:
         """A sentence for each problem with the registry, or with the version of another node."""

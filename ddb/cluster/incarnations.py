@@ -133,7 +133,7 @@ class Incarnations:
         if id in self._data.identity.seen:
             is_duplicate = self._is_connected_elsewhere(introduction, source)
             self._check_not_outdated(introduction, starts, is_duplicate)
-            self._check_not_copied(introduction, starts, is_duplicate)
+            self._check_not_copied(introduction, starts, is_duplicate, source)
         # `double` says that some member has refused the other node because a second node runs with the same id. This
         # node can't always see that for itself: it may have restarted, and not have met the second node yet. The check
         # comes after those above, so that a node that does see both always answers IdentityInUse, from which `double`
@@ -212,7 +212,9 @@ class Incarnations:
         timeout_s = GIVE_IN_S if introduction["address"] == known_address else REFUSED_TIMEOUT_S
         return self._state.leaderless_s(self._now()) >= timeout_s
 
-    def _check_not_copied(self, introduction: dict[str, Any], starts: Sequence[str], is_duplicate: bool) -> None:
+    def _check_not_copied(
+        self, introduction: dict[str, Any], starts: Sequence[str], is_duplicate: bool, source: str
+    ) -> None:
         """Raise IdentityInUse if the node is a copy of a known member: that member is connected from another address,
         or was when this copy was refused before."""
         id = introduction["id"]
@@ -223,6 +225,8 @@ class Incarnations:
         earlier = [copy.refused_at for incarnation, copy in self._copies.items() if incarnation in starts]
         if not is_duplicate and not earlier:
             return
+        if address == known_address and source:
+            address += f" (now connecting from {source})"
         if starts[-1] not in self._copies and len(self._copies) < COPIES_MAX:
             # A restarted copy keeps the time of its first refusal, so that restarts don't prolong the ban.
             self._copies[starts[-1]] = _Copy(id, now if is_duplicate else min(earlier))

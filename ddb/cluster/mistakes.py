@@ -61,18 +61,21 @@ class Mistakes:
             contacts.discovery.on_registered = self._on_registered
 
     def address_problem(self) -> str:
-        """Why the other members can't reach this member, and what to do, if its own host shows that. Otherwise ""."""
+        """Why other hosts can't reach this member, and what to do, if its own host shows that. Otherwise ""."""
         identity = self._identity
         settings = self._settings
         members = self._raft.config.members
-        if settings.advertise or len(members) < 2:
+        if settings.advertise or not members:
             return ""
         if is_loopback(settings.host) and not any(is_loopback(wire.parse_address(m.address)[0]) for m in members):
             fix = advice.listen_as_before(settings, self._saved, identity.has_certificate)
-            return f"{identity.name} listens only on loopback, so members on other hosts can't reach it. {fix}"
+            return f"{identity.name} listens only on loopback, so other hosts can't reach it. {fix}"
         if self._own_address.is_lost:
-            fix = "" if identity.is_automatic else ", or restart the node with the new address in --host"
-            return f"This host no longer has the node's address, {identity.host}. Bring its network back up{fix}."
+            option = "" if identity.is_automatic else " with the new address in --host"
+            return (
+                f"The host of {identity.name} no longer has the node's address, {identity.host}. If this persists, "
+                f"bring its network back up, or restart the node{option}."
+            )
         return ""
 
     def reachability(self) -> str:
@@ -180,9 +183,11 @@ class Mistakes:
         return [n for n in self._contacts.strangers() if n.given_at - since.get(n.id, n.given_at) >= CONNECT_S]
 
     def warnings(self) -> Iterator[str]:
-        """As a member, one warning about the registered nodes that can't connect to this one."""
+        """As a member, a warning if others can't connect to this node."""
         identity = self._identity
-        if self._raft.config.members and (unmet := self._unmet()):
+        if problem := self.address_problem():
+            yield problem
+        elif self._raft.config.members and (unmet := self._unmet()):
             nodes = ", ".join(sorted(f"{node.name} at {node.address}" for node in unmet))
             own = f"{identity.name} at {identity.address}"
             yield f"{nodes} registered but did not connect to {own}. {self.reachability()}"

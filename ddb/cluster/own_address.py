@@ -5,8 +5,8 @@ Each member reports at which IP address it reaches this node, and whether the ad
 address, this node adopts that one. Replication doesn't wait for this, because the members are already connected.
 
 If the host loses the advertised IP address, the node guesses again: it takes the one from which it next reaches its
-cluster. After a DHCP change, that is the new address. A VPN that comes up late changes nothing, because no connection
-opens until the old address is back.
+cluster. After a DHCP change, that is the new address. But it may just be a second network, so the node returns to the
+lost address if that comes back.
 
 Invariants:
 - An address that the operator chose never changes.
@@ -17,12 +17,13 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.saved_network import SavedNetwork
+from ddb.config import NodeSettings
 from ddb.net.addresses import Ends, is_numeric
 from ddb.net.peers import Peers
 from ddb.net.this_host import ThisHost, can_advertise
@@ -32,11 +33,13 @@ log = logging.getLogger("ddb.node")
 
 GUESS_S: Final = 10.0  # a guess is replaced after it has failed for this long
 CONFIRMED_S: Final = 300.0  # the same for an address that most members have used, so that a DNS outage can pass
+CHECK_EVERY_S: Final = 1.0
+LOST_IPS_MAX: Final = 4
 REPORT_S_MAX: Final = 3.0  # one report counts for at most this long, because its sender may have been frozen
 
 
 class OwnAddress:
-    """Corrects `identity.address`. The node listens on `wildcard` (0.0.0.0 or ::)."""
+    """Corrects `identity.address`, if it is automatic."""
 
     def __init__(
         self,
@@ -45,15 +48,20 @@ class OwnAddress:
         peers: Peers,
         saved: SavedNetwork,
         this_host: ThisHost,
-        wildcard: str,
+        settings: NodeSettings,
     ) -> None:
         self._identity = identity
         self._raft = raft
         self._peers = peers
         self._saved = saved
         self._this_host = this_host
-        self._wildcard = wildcard
-        self._confirmed_by = set(identity.data.identity.seen)  # the members that have used the advertised address
+        self._wildcard = settings.host
+        self._registry_host = settings.registry[0] if settings.registry else None
+        self._check_at = 0.0
+        self._owned_at = float("-inf")  # when the host was last seen to have the advertised address
+        self._source = ""  # the IP address from which this node has reached another host since then
+        # The members that have used the advertised address.
+        self._confirmed_by = identity.data.identity.seen.keys() - saved.unconfirmed_by
         self._reached_at: dict[str, str] = {}  # by member: the IP address that it last used; "" before 5.7.0
         self._failing: set[str] = set()  # the members whose last attempt at the advertised address failed
         self._failing_s = 0.0
@@ -67,27 +75,42 @@ class OwnAddress:
         host = self._identity.host
         return is_numeric(host) and host != self._saved.external_ip and not self._this_host.has(host)
 
-    def start(self, has_registry: bool) -> None:
-        """Guess again immediately if there is no cluster on other hosts to wait for."""
-        if "former" in (self._identity.data.identity.founding or ()):  # the members in its log are the old cluster's
-            self._guess_again(self._default_ip)
-        elif not has_registry:
-            self.on_open(Ends())
+    def start(self) -> None:
+        """Replace a lost address immediately if there are no members on other hosts to wait for."""
+        is_restored = "former" in (self._identity.data.identity.founding or ())  # its log still has the old members
+        if self._identity.is_automatic and self.is_lost and (is_restored or not self._has_other_hosts()):
+            self._guess_again(next(iter(self._this_host.ips(self._wildcard, self._registry_host)), ""))
 
     def on_open(self, ends: Ends) -> None:
         """This node has opened a connection to the registry or to another node."""
         if not ends.is_within_host:
-            self._guess_again(lambda: ends.local)
-        else:
-            self._guess_again(lambda: "" if self._has_other_hosts() else self._default_ip())
+            self._source = ends.local
+            self._check_host(self._peers.loop.now())
 
-    def _guess_again(self, guess: Callable[[], str]) -> None:
-        if self._identity.is_automatic and self.is_lost and can_advertise(ip := guess(), self._wildcard):
+    def tick(self, now: float) -> None:
+        """Notice when the host loses or regains an address."""
+        if now >= self._check_at:
+            self._check_at = now + CHECK_EVERY_S
+            self._check_host(now)
+
+    def _check_host(self, now: float) -> None:
+        if not self._identity.is_automatic:
+            return
+        lost = self._saved.lost_ips
+        if back := next(filter(self._this_host.has, lost), None):
             self._reached_at.clear()
-            self._adopt(ip, "this host no longer has that address")
+            self.adopt(back, "this host has its previous address again", lost[: lost.index(back)])
+        if not self.is_lost:
+            self._owned_at = now
+            self._source = ""
+        elif now - self._owned_at >= GUESS_S:
+            self._guess_again(self._source)
 
-    def _default_ip(self) -> str:
-        return next(iter(self._this_host.ips(self._wildcard)), "")
+    def _guess_again(self, ip: str) -> None:
+        if can_advertise(ip, self._wildcard) and self._this_host.has(ip):
+            self._reached_at.clear()
+            lost = [*self._saved.lost_ips, self._identity.host]
+            self.adopt(ip, "this host no longer has that address", lost[-LOST_IPS_MAX:])
 
     def _has_other_hosts(self) -> bool:
         hosts = {wire.parse_address(member.address)[0] for member in self._raft.config.members}
@@ -107,6 +130,7 @@ class OwnAddress:
         self._reported_at = now
         members = {member.id for member in self._raft.config.members}
         witnesses = members & self._reached_at.keys()
+        self._saved.set_unconfirmed_by((witnesses | self._saved.unconfirmed_by) - self._confirmed_by)
         ips = {self._reached_at[id] for id in witnesses}
         if len(ips) != 1 or 2 * len(self._failing & witnesses) < len(witnesses):
             self._failing_s = 0.0
@@ -117,7 +141,7 @@ class OwnAddress:
             is_external = self._identity.host == self._saved.external_ip
             is_confirmed = 2 * len(confirmed) > len(confirmed | witnesses) and not is_external
             if self._failing_s >= (CONFIRMED_S if is_confirmed else GUESS_S):
-                self._adopt(ip, "other members can't reach it there")
+                self.adopt(ip, "other members can't reach it there")
 
     def _record(self, peer: str) -> None:
         introductions = self._peers.introductions()
@@ -134,12 +158,14 @@ class OwnAddress:
         self._confirmed_by &= known
         self._failing &= known
 
-    def _adopt(self, ip: str, why: str) -> None:
+    def adopt(self, host: str, why: str, lost_ips: Sequence[str] = ()) -> None:
+        """Advertise `host` from now on, unless one of `lost_ips` comes back."""
         identity = self._identity
         old = identity.address
-        identity.address = wire.format_address(ip, wire.parse_address(old)[1])
-        log.warning("This node now advertises %s instead of %s, because %s.", identity.address, old, why)
-        self._saved.set_external_ip("" if self._this_host.has(ip) else ip)
+        identity.address = wire.format_address(host, wire.parse_address(old)[1])
+        if identity.address != old:
+            log.warning("This node now advertises %s instead of %s, because %s.", identity.address, old, why)
+        self._saved.set_ips(host if is_numeric(host) and not self._this_host.has(host) else "", lost_ips)
         self._confirmed_by = set(self._reached_at)
         self._failing.clear()
         self._failing_s = 0.0
@@ -150,10 +176,11 @@ class OwnAddress:
         identity = self._identity
         connected = self._peers.introduced()
         if failing := sorted(self._failing & connected.keys()):
-            names = ", ".join(f"{connected[id].name} (using {self._reached_at[id]} instead)" for id in failing)
+            names = " and ".join(connected[id].name for id in failing)
+            ips = " or ".join(sorted({self._reached_at[id] for id in failing}))
             fix = "check the route to that address" if is_numeric(identity.host) else "check DNS or /etc/hosts"
             yield (
-                f"{names} can't reach {identity.name} at {identity.address}. Replication works, but clients may have "
-                f"the same problem. A wrong guess corrects itself in about {GUESS_S:g} s. If this persists, {fix}, or "
-                f"restart {identity.name} with --advertise."
+                f"{names} can't reach {identity.name} at {identity.address}, so replication goes to {ips} instead. "
+                f"Clients may be unable to connect. If this lasts more than 30 s, {fix}, or restart {identity.name} "
+                "with --advertise HOST:PORT."
             )

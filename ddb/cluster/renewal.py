@@ -7,7 +7,7 @@ certificate belongs to. Clients also check the address, so they use the other no
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any, Final
 
@@ -26,15 +26,25 @@ WITH_CODE: Final = "restart the node with --join and a new code from `ddb invite
 
 
 class Renewal:
-    """Keeps the certificate of `identity` valid for its address."""
+    """Keeps the certificate of `identity` valid for its address. `adopt(host, why)` changes that address."""
 
-    def __init__(self, identity: NodeIdentity, peers: Peers, discovery: Discovery | None, this_host: ThisHost) -> None:
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        peers: Peers,
+        discovery: Discovery | None,
+        this_host: ThisHost,
+        adopt: Callable[[str, str], None],
+    ) -> None:
         self._identity = identity
         self._peers = peers
         self._discovery = discovery
         self._this_host = this_host
+        self._adopt = adopt
+        self._may_use_name = identity.is_automatic
         self._ask_at = 0.0
-        self._failure = ""
+        self._failure = ""  # why the last attempt failed
+        self._logged = ""
 
     @property
     def is_pending(self) -> bool:
@@ -69,18 +79,33 @@ class Renewal:
                 reason = error.message
             else:
                 log.info("The certificate now covers %s.", ip)
-                self._failure = ""
+                self._failure = self._logged = ""
                 self._peers.send_notes()
                 return
         if reason.startswith(OP_MUST_BE):
             reason = "the registry must be upgraded to 5.7.0"
+            self._try_name()
         failure = (
             f"Could not renew the certificate of {self._identity.name} for {ip}: {reason.rstrip('.')}. If this "
             f"persists, {WITH_CODE}."
         )
-        if failure != self._failure:
-            self._failure = failure
+        if failure == self._failure != self._logged:  # a single refusal is normal just after a start
+            self._logged = failure
             log.warning("%s", failure)
+        self._failure = failure
+
+    def _try_name(self) -> None:
+        """With an older registry, the only certified address left may be the host name. Try it at most once."""
+        assert self._discovery is not None and self._identity.certificate is not None
+        name = self._this_host.name()
+
+        def on_reply(reply: dict[str, Any]) -> None:
+            if reply.get("resolves") is True:
+                self._adopt(name, "its certificate covers that name")
+
+        if self._may_use_name and self._identity.certificate.covers(name):
+            self._may_use_name = False
+            self._discovery.ask({"op": "resolve", "id": self._identity.id, "host": name}, on_reply)
 
     def warnings(self) -> Iterator[str]:
         """A sentence for each pending certificate. That includes those of peers, which clients can't ask directly."""
@@ -89,7 +114,7 @@ class Renewal:
             pending.append((self._identity.name, self._identity.address))
         for name, address in pending:
             yield (
-                f"The certificate of {name} is pending: it does not cover {address} yet. The node still replicates, "
-                "but clients can't connect to it there. It renews the certificate when it reaches the registry; if "
-                "the registry is running, check the node's log."
+                f"The certificate of {name} is pending: it does not cover {address} yet, so clients can't connect "
+                "there. This does not affect replication. Start the registry if it is down; otherwise, the node's log "
+                "says why the renewal fails."
             )

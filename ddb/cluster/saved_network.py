@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import logging
+from collections.abc import Sequence
 from pathlib import Path
 
 from ddb import wire
@@ -34,9 +35,23 @@ class SavedNetwork:
         """The automatic address, if it belongs to a NAT gateway and not to this host. Otherwise ""."""
         return self._fields.get("external_ip", "")
 
-    def set_external_ip(self, ip: str) -> None:
-        """Save `external_ip`."""
-        self._change({"external_ip": ip})
+    @property
+    def lost_ips(self) -> list[str]:
+        """The addresses that the node gave up because its host lost them, oldest first."""
+        return self._fields.get("lost_ips", "").split()
+
+    def set_ips(self, external_ip: str, lost_ips: Sequence[str]) -> None:
+        """Save `external_ip` and `lost_ips`, after the address has changed."""
+        self._change({"external_ip": external_ip, "lost_ips": " ".join(lost_ips), "unconfirmed_by": ""})
+
+    @property
+    def unconfirmed_by(self) -> set[str]:
+        """The members that have only ever reached the node by a detour."""
+        return set(self._fields.get("unconfirmed_by", "").split())
+
+    def set_unconfirmed_by(self, ids: set[str]) -> None:
+        """Save `unconfirmed_by`."""
+        self._change({"unconfirmed_by": " ".join(sorted(ids))})
 
     def option(self, name: str) -> str:
         """The value of --host, --advertise or -ra when the node last listened on the network, or ""."""
@@ -45,6 +60,8 @@ class SavedNetwork:
     def set_options(self, settings: NodeSettings) -> None:
         """Save the options for advice after a restart without them. They are never applied automatically."""
         registry = wire.format_address(*settings.registry) if settings.registry else self.option("-ra")
+        if (settings.host, settings.advertise or "") != (self.option("--host"), self.option("--advertise")):
+            self._fields.pop("lost_ips", None)  # the operator has chosen a network
         self._change({"--host": settings.host, "--advertise": settings.advertise or "", "-ra": registry})
 
     def _change(self, changes: dict[str, str]) -> None:

@@ -121,8 +121,8 @@ class Waiting:
         if one_way := [m for m in missing if self._peers.is_welcomed_by(m.id) and m.id not in connected]:
             return Wait(
                 "waits for the other members to connect back",
-                f"They can't reach this node, although it reaches {self._listed(one_way)}. "
-                f"{self._mistakes.reachability()}",
+                f"There is no connection from {self._listed(one_way)}. If an address has just changed, allow 30 s. "
+                f"Otherwise: {self._mistakes.reachability()}",
             )
         remedy = (
             "Start the missing nodes with their original data directories, or check the network. A node with an empty "

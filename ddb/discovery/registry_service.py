@@ -130,11 +130,10 @@ class RegistryService(ABC):
     def _metrics(self, request: Request) -> Request: ...
 
     def _renew(self, request: Request, connection: ClientConnection) -> Request:
-        node = self.nodes.get(short_string(request, "id"))
         # A machine may have been removed while the registry was down. The members report that when they register.
         if self.security.has_authority and self._now() - self._started_at < RENEW_AFTER_S:
             raise ShuttingDown("The registry has just started.")
-        return self.security.renew(short_string(request, "ip"), node, connection)
+        return self.security.renew(short_string(request, "id"), short_string(request, "ip"), self.nodes, connection)
 
     def _may_found(self, request: Request) -> Request:
         """The operation `bootstrap`: tell a node without a cluster whether it may found one."""

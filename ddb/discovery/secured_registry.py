@@ -10,7 +10,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
@@ -212,9 +212,9 @@ class SecuredRegistry:
             self.instructions.show_code(issuer, f"Node {request['id']} has its certificate.", "another one")
         return {"certificate": certificate}
 
-    def renew(self, ip: str, node: RegisteredNode | None, connection: ClientConnection) -> Request:
-        """The operation `renew`: add `ip` to the certificate of the registered `node`. `check` has already matched the
-        node to the certificate of an encrypted `connection`."""
+    def renew(self, id: str, ip: str, nodes: Mapping[str, RegisteredNode], connection: ClientConnection) -> Request:
+        """The operation `renew`: add `ip` to the certificate of the node `id`. `check` has already matched that id
+        to the certificate of an encrypted `connection`."""
         issuer = self._secured()
         grant = self._bootstrap.grant
         sock = connection.sock
@@ -222,12 +222,17 @@ class SecuredRegistry:
             raise Unauthorized("This request requires the node's current certificate.")
         if grant.open:  # until then, the registry does not learn who was removed
             raise Forbidden("Certificates can be renewed only after `ddb secure`.")
-        if node is None or node.cluster is None or node.cluster != grant.cluster or self._is_removed(node.id):
+        members = [n.id for n in nodes.values() if n.cluster and n.cluster == grant.cluster]
+        if id not in members or self._is_removed(id):
             raise Forbidden("Only a current member of the cluster can renew its certificate.")
+        # The node may have been removed while the registry was down, which only another member would report.
+        others = issuer.machines() - {machine_of(id), *grant.removed}
+        if others and others.isdisjoint(map(machine_of, members)):
+            raise Forbidden("Another member must be running to confirm that this node was not removed.")
         if ip != connection.ends.remote:
             raise Forbidden(f"The registry sees this node connect from {connection.ends.remote}, not {ip}.")
-        certificate = issuer.renew(node.id, sock.key, [*sock.hosts, ip])
-        log.info("Added %s to the certificate of node %s", ip, node.id)
+        certificate = issuer.renew(id, sock.key, [*sock.hosts, ip])
+        log.info("Added %s to the certificate of node %s", ip, id)
         return {"certificate": certificate}
 
     def invite(self, request: Request) -> Request:

@@ -48,6 +48,7 @@ class Outbound:
         self._route = Route(address)
         self._has_answered = False  # whether the member itself has welcomed or refused the current connection
         self._is_probing = False
+        self._failed = ""  # the advertised address that the last unsuccessful probe tried
         self._failures = 0
         self._reasons: dict[str, str] = {}  # by address: why the last connection to it ended
         self._has_moved = False  # whether the current connection was closed to try the advertised address
@@ -241,10 +242,10 @@ class Outbound:
         else:
             self.move(address)
 
-    def send_note(self, **more: str) -> None:
+    def send_note(self) -> None:
         """Update this node's introduction on the open connection."""
         if self.open:
-            fields = self._introduction() | more
+            fields = self._introduction() | {"failed": self._failed if self._route.is_detour else ""}
             self.channel.send(wire.frame(wire.encode({"note": {name: fields.get(name) for name in NOTE_FIELDS}})))
 
     def _probe(self) -> None:
@@ -272,7 +273,8 @@ class Outbound:
             self._is_probing = False
             self._reasons[address] = probe.reason
             if self.is_welcomed and self._route.is_detour:
-                self.send_note(failed=address)
+                self._failed = address
+                self.send_note()
                 self._peers.loop.call_later(PROBE_EVERY_S, self._probe)
 
         probe.on_open = on_open

@@ -39,7 +39,9 @@ _TEXT: Final = {
     "join.key": "the node's public key, in hexadecimal",
     "bootstrap.cluster": "the id that the node proposes for the cluster",
     **dict.fromkeys(("user_add.name", "user_allow.name", "user_remove.name"), "the user's name"),
-    **dict.fromkeys(("register.id", "unregister.id", "bootstrap.id", "join.id"), "the node's id"),
+    **dict.fromkeys(
+        ("register.id", "unregister.id", "bootstrap.id", "join.id", "resolve.id", "renew.id"), "the node's id"
+    ),
 }
 """The fields whose value is always a string. So `get 5` reads the key "5"."""
 

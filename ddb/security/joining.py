@@ -22,6 +22,7 @@ The files:
 from __future__ import annotations
 
 import contextlib
+import errno
 import json
 import logging
 import os
@@ -64,6 +65,7 @@ REACH_REGISTRY: Final = (
     "A registry on another host must run with --host 0.0.0.0, and its port must be open in the firewall. If DNS is "
     "unavailable, pass an IP address to -ra."
 )
+NO_NETWORK: Final = (why(TimeoutError()), os.strerror(errno.ENETUNREACH), os.strerror(errno.EHOSTUNREACH))
 USED: Final = "This join code was used by another node. Create a new one with `ddb invite`."
 
 
@@ -206,6 +208,10 @@ class Issuer:
         machine = machine_of(id)
         return {use["key"] for use in self._codes.values() if "key" in use and machine_of(use["id"]) == machine}
 
+    def machines(self) -> set[str]:
+        """The machines whose keys are on record."""
+        return {machine_of(use["id"]) for use in self._codes.values() if "key" in use}
+
     def record_key(self, id: str, public: bytes) -> None:
         """Record that the machine of the node `id` has connected with a certificate for the key `public`.
 
@@ -247,12 +253,14 @@ def own_certificate(
     id: str,
     hosts: Sequence[str],
     addresses: Sequence[str] = (),
+    waits: bool = True,
 ) -> Certificate:
     """Load the certificate of the node `id` from its data `directory`, or get one from the `registry`.
 
     `code` is a join code, or a file that contains one. It is not used if the node already has a certificate from the
     same authority that covers all its `hosts`. A new certificate also covers `addresses`, the IP addresses of those
-    hosts. Raises StartupError if the node has no usable certificate and can't get one.
+    hosts. Unless it `waits`, a node that has a certificate tries the registry only once. Raises StartupError if the
+    node has no usable certificate and can't get one.
     """
     path = directory / CERTIFICATE
     if isinstance(code, Path) and not os.path.lexists(code) and BEGIN in _content(path):
@@ -276,8 +284,9 @@ def own_certificate(
             raise StartupError("A join code requires a registry. Specify its address with -ra.")
         addresses = addresses[: max(0, HOSTS_MAX - len(hosts_of("", *hosts)))]
         request = {"op": "join", "secret": secret.hex(), "id": id, "hosts": hosts_of("", *hosts, *addresses)}
+        patience_s = PATIENCE_S if waits or known is None else 0.0
         # The key's file marks the node as secured, so create it only once the right registry has answered.
-        issued, authority = _join(registry, prefix, lambda: {**request, "key": _own_key(path).public.hex()})
+        issued, authority = _join(registry, prefix, lambda: {**request, "key": _own_key(path).public.hex()}, patience_s)
         if known is not None and not all(is_for(issued, host) for host in hosts):
             raise StartupError("This join code has already been used and can't add names to the certificate.")
         if saved_as is not None:
@@ -375,14 +384,16 @@ def _parts(code: str) -> tuple[bytes, bytes]:
     )
 
 
-def _join(registry: tuple[str, int], prefix: bytes, request: Callable[[], dict[str, Any]]) -> tuple[str, str]:
+def _join(
+    registry: tuple[str, int], prefix: bytes, request: Callable[[], dict[str, Any]], patience_s: float
+) -> tuple[str, str]:
     """Ask the registry for a certificate. Returns it, and the certificate of the authority. Raises StartupError.
 
     The first connection is unverified, and only fetches the authority's certificate, whose fingerprint must begin with
     `prefix`. The second verifies the registry against that authority, and sends `request()` with its secret.
     """
     where = wire.format_address(*registry)
-    give_up_at = time.monotonic() + PATIENCE_S
+    give_up_at = time.monotonic() + patience_s
     logged = ""
     while True:
         try:
@@ -410,7 +421,7 @@ def _join(registry: tuple[str, int], prefix: bytes, request: Callable[[], dict[s
                 message = f"Could not get a certificate from the registry at {where}: {cause}."
                 if NO_TLS in cause:
                     raise StartupError(message, open_registry=True) from None
-                raise StartupError(f"{message} {REACH_REGISTRY}") from None
+                raise StartupError(f"{message} {REACH_REGISTRY}", no_network=cause.endswith(NO_NETWORK)) from None
             if cause != logged:
                 log.warning("waiting for the registry at %s: %s. %s", where, cause, REACH_REGISTRY)
                 logged = cause

@@ -94,7 +94,7 @@ def test_the_file_with_the_code_may_be_named_in_the_environment(monkeypatch: pyt
 
 @pytest.mark.slow
 @needs_loopback_range
-def test_a_code_renews_the_certificate_of_a_node_with_a_new_name_or_address(tmp_path: Path) -> None:
+def test_a_new_name_needs_a_code_but_a_new_ip_address_does_not(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=True) as cluster:
         (node,), registry, file = cluster.nodes, cluster.registry, tmp_path / "join.txt"
         assert registry
@@ -122,9 +122,16 @@ def test_a_code_renews_the_certificate_of_a_node_with_a_new_name_or_address(tmp_
 
         node.kill()
         node.address = "127.0.0.24:0"
+        node.start()
+        wait(lambda: "The certificate now covers 127.0.0.24" in node.log)
+        assert serves_at("127.0.0.24") and lacks("other.example")
+
+        node.kill()
+        node.flags += ["--advertise", f"other.example:{node.port}"]
         node.spawn()
         assert node.wait_ended(30) == 1
-        assert re.search("not valid for 127.0.0.24, .* --join and a new code", node.log)
+        assert re.search("not valid for other.example, .* --join and a new code", node.log)
+        del node.flags[-2:]
         file.write_text(invite(registry, "--json"))
         node.start()
         assert serves_at("127.0.0.24") and not lacks("other.example")

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 
 import pytest
 
-from tests.cluster.test_three_hosts import ADMIN, IPS, NAMES, REGISTRY, expect_cluster, form, name, restart
 from tests.support import releases
 from tests.support.harness import wait
 from tests.support.hosts import bridged
+from tests.support.three_hosts import ADMIN, IPS, NAMES, REGISTRY, expect_cluster, form, name, restart
 
 pytestmark = pytest.mark.slow
 
@@ -47,6 +48,8 @@ def late_vpn(hosts, options):
     nodes = [host.start(line) for host in hosts]
     for node in nodes:
         node.says("registry at 10.0.0.1")
+    if not options:  # outlast a whole attempt to get a certificate
+        nodes[0].says("waiting for the registry", times=2)
     for host in hosts:
         host.move_to(host.ip)
     return nodes, IPS
@@ -78,7 +81,7 @@ def vagrant(hosts, options):
     line = start_registry(hosts, options, "10.0.0.1")
     hosts[0].programs[0].says("or 10.0.0.1:8080")
     hosts[0].start(line.replace("10.0.0.1", "10.0.2.15")).says("advertising 10.0.2.15").says("leader").stop()
-    return [host.start(line) for host in hosts], IPS
+    return [host.start(line).says(f"advertising {host.ip} ") for host in hosts], IPS
 
 
 def dhcp(hosts, options):
@@ -89,7 +92,7 @@ def dhcp(hosts, options):
     return nodes, MOVED
 
 
-def nat(hosts, options):
+def nat(hosts, options, hairpins=True):
     """Each host is 192.168.N.2 in a network of its own. The switch becomes a router that maps 10.0.0.N to that."""
     name(hosts, "as on Debian")
     router = hosts[0].switch
@@ -99,7 +102,8 @@ def nat(hosts, options):
     rules.append("add rule nat wall ct status dnat accept")
     for number, host in enumerate(hosts, 1):
         private, gateway = f"192.168.{number}.2", f"192.168.{number}.1"
-        rules.append(f"add rule nat pre ip daddr {host.ip} dnat to {private}")
+        outsiders = "" if hairpins else f"ip saddr != {private}"
+        rules.append(f"add rule nat pre ip daddr {host.ip} {outsiders} dnat to {private}")
         rules.append(f"add rule nat post ip saddr {private} snat to {host.ip}")
         router.run(f"ip link set to-{host.name} nomaster && ip addr add {gateway}/24 dev to-{host.name}")
         host.move_to(private)
@@ -155,6 +159,24 @@ def test_a_member_moves_in_a_cluster_of_5_6(hosts, options):
         node.says("the registry must be upgraded").stop()
         hosts[2].start(registry.advice("To add another one"))
     expect_cluster(hosts[0], check, MOVED)
+
+
+def test_a_join_code_certifies_an_address_that_the_registry_cannot_see(hosts):
+    (node, *_), _ = nat(hosts, "", hairpins=False)
+    node.says("now advertises").says("a new code from `ddb invite`").stop()
+    code = hosts[0].run("python3 -m ddb invite").split()[-1]
+    hosts[0].start(f"{node.command.rpartition(' ')[0]} {code}")
+    status = f"python3 -m ddb --credentials {hosts[0].home / ADMIN} status"
+    wait(lambda: re.search(r"(leader|follower) +\d+ +10.0.0.1:8050", hosts[1].run(status, check=False)))
+
+
+def test_a_moved_member_uses_its_name_if_a_registry_of_5_6_resolves_it(hosts):
+    for host in hosts[:2]:
+        host.variables = releases.environment("5.6.0", PATH=host.variables["PATH"])
+    (*_, node), check = form(hosts)
+    expect_cluster(hosts[0], check, IPS)
+    restart([node], lambda: [hosts[2].move_to("10.0.0.9"), name(hosts, "all names")])
+    expect_cluster(hosts[0], check, [*IPS[:2], "h3"])
 
 
 @OPEN_AND_SECURED

@@ -13,6 +13,7 @@ from ddb import wire
 from ddb.cluster.own_address import CONFIRMED_S, GUESS_S
 from ddb.config import NodeSettings
 from ddb.discovery.host_names import HostNames
+from ddb.errors import ShuttingDown
 from ddb.net.addresses import Ends
 from ddb.node import Node
 from ddb.tools.sim.host import PORT
@@ -123,7 +124,8 @@ def test_wrong_guesses_are_replaced_without_an_election(lan):
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     term = sim.raft(sim.leader).term
     assert sim.hosts == NAMES
-    sim.form(IPS)
+    sim.wait(lambda: sim.hosts == IPS, GUESS_S + 5)
+    sim.run(3)
     assert (sim.changes, sim.raft(sim.leader).term) == (3, term)
     assert not any(map(sim.warnings, NAMES))
     sim.cluster.hosts["registry"].pause()
@@ -185,13 +187,19 @@ def test_names_are_given_up_if_dns_stays_down_but_frozen_time_does_not_count(lan
     sim.wait(lambda: sim.hosts == IPS, CONFIRMED_S)
 
 
+def test_a_restart_does_not_confirm_a_guess(lan):
+    sim = lan("DNS at the registry").form(NAMES)
+    sim.reboot(*NAMES)
+    sim.form(IPS)
+
+
 def test_one_new_host_without_dns_renames_nobody(lan, monkeypatch):
     monkeypatch.setattr("ddb.cluster.own_address.CONFIRMED_S", GUESS_S)
     sim = lan("DNS").form(NAMES)
     sim.cluster.join()
     sim.expect_calm()
     assert sim.hosts == [*NAMES, "n4"]
-    assert "n4 (using 10.0.0.1 instead) can't reach n1" in sim.warnings("n1")
+    assert "n4 can't reach n1 at n1:8050, so replication goes to 10.0.0.1" in sim.warnings("n1")
 
 
 def test_members_on_different_networks_do_not_pull_an_address_back_and_forth(lan):
@@ -243,6 +251,39 @@ def test_a_clone_does_not_capture_a_running_member(lan, network, is_frozen):
     assert "copy" in str(errors[0])
     sim.expect_calm()
     assert sim.node(name) is original
+
+
+@pytest.mark.parametrize(("for_s", "changes"), [(GUESS_S / 2, 0), (2 * GUESS_S, 2)])
+@pytest.mark.parametrize("is_outbound_only", [False, True])
+def test_a_member_returns_from_a_second_network(lan, for_s, changes, is_outbound_only):
+    sim = lan("no DNS").form(IPS)
+    sim.ips["n3"] = "10.5.0.3"
+    sim.firewalled = {"n3"} if is_outbound_only else set()
+    sim.reconnect()
+    sim.run(for_s)
+    sim.firewalled.clear()
+    sim.ips["n3"] = "10.0.0.3"
+    sim.node("n3").system.this_host.has = ["10.0.0.3", "10.5.0.3"].__contains__
+    sim.form(IPS).expect_calm()
+    assert sim.changes == changes
+
+
+def test_a_clone_of_a_running_process_is_refused_without_banning_the_original(lan):
+    sim = lan("DNS").form(NAMES)
+    introduction = sim.node("n1").cluster.peers.introductions()[sim.node("n2").identity.id]
+    check = sim.node("n1").cluster._incarnations.check
+    with pytest.raises(ShuttingDown, match="still connected from"):
+        check(introduction, sim.ips["clone"])
+    check(introduction, sim.ips["n2"])
+
+
+@pytest.mark.parametrize("content", [b"", b"[]", b"\xff", b'{"external_ip": 1, "lost_ips": ["?"]}'])
+def test_a_node_recovers_from_a_damaged_network_file(lan, content):
+    sim = lan("NAT").form(IPS)
+    sim.reboot("n1")
+    sim.cluster.hosts["n1"].disk.put(Path("/n1/network.json"), content)
+    sim.expect_calm()
+    assert sim.hosts == IPS
 
 
 def test_a_member_behind_a_firewall_does_not_suggest_recovery(lan):

@@ -123,6 +123,14 @@ def test_a_registry_that_may_have_missed_a_removal_refuses(registry):
     registry.refuses(None, "current certificate")
 
 
+def test_another_member_must_be_running_if_there_is_one(registry):
+    own = registry.member()
+    other = registry.member("other")
+    assert registry.renew(own.client)
+    ask(registry.address, other.client, {"op": "unregister", "id": "other"})
+    registry.refuses(own.client, "Another member must be running")
+
+
 def test_a_certificate_does_not_grow_forever(registry):
     own = registry.member(hosts=[f"10.0.1.{number}" for number in range(RENEWED_HOSTS_MAX)])
     registry.refuses(own.client, "already has 200")

@@ -31,7 +31,7 @@ def invite(_: None, args: argparse.Namespace) -> int:
 
     Run this on the registry's host, as the user that runs the registry. Then run the printed command on the new node's
     host, or save it to a file for --join-file. Codes expire after one hour. A node also needs a code to renew its
-    certificate after a change of host name.
+    certificate after a name or address change.
     """
     from ddb.net.server import SOCKET  # imported here because they are slow to load
     from ddb.process.commands import join_command
