@@ -84,6 +84,14 @@ def vagrant(hosts, options):
     return [host.start(line).says(f"advertising {host.ip} ") for host in hosts], IPS
 
 
+def vagrant_uncorrected(hosts, options):
+    for host in hosts:
+        add_uplink(host, "10.0.2.15")
+    line = start_registry(hosts, options, "10.0.0.1")
+    first = hosts[0].start(line.replace("10.0.0.1", "10.0.2.15")).says("advertising 10.0.2.15").says("leader")
+    return [first, hosts[1].start(line), hosts[2].start(line)], IPS
+
+
 def dhcp(hosts, options):
     name(hosts, "as on Debian")
     (_, *nodes), check = form(hosts, options)
@@ -114,7 +122,9 @@ def nat(hosts, options, hairpins=True):
 
 
 @OPEN_AND_SECURED
-@pytest.mark.parametrize("network", [late_vpn, late_vpn_after_a_reboot, names_only_at_the_registry, vagrant, dhcp, nat])
+@pytest.mark.parametrize(
+    "network", [late_vpn, late_vpn_after_a_reboot, names_only_at_the_registry, vagrant, vagrant_uncorrected, dhcp, nat]
+)
 def test_three_voters_find_their_addresses_and_survive_any_failure(hosts, network, options):
     nodes, addresses = network(hosts, options)
     ddb = "python3 -m ddb -ra 10.0.0.1" if options else f"python3 -m ddb --credentials {ADMIN}"
