@@ -1,4 +1,4 @@
-"""network.json: what a node remembers about its place in the network.
+"""network.json stores a node's past addresses and network options.
 
 The file holds only hints, so a node also works if it is missing or damaged. It is separate from identity.json, in which
 older versions refuse unknown fields.

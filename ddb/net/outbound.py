@@ -26,7 +26,7 @@ PROBE_TIMEOUT_S: Final = 3.0
 
 
 class Connections(Protocol):
-    """What all connections of one node share."""
+    """The state shared by all of a node's connections."""
 
     loop: Loop
     events: PeerEvents

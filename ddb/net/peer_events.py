@@ -1,4 +1,4 @@
-"""What the connections between members (peers.py) need from the node that owns them."""
+"""The callbacks that a node provides for its connections to other members (peers.py)."""
 
 from __future__ import annotations
 
