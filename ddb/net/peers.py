@@ -131,7 +131,7 @@ class Peers:
 
     def is_misdirected(self, id: str) -> bool:
         """Whether a different node answers at the address of the member `id`, and no detour works."""
-        return id in self._outbound and self._outbound[id].is_misdirected
+        return id in self.refusals() and self._outbound[id].is_misdirected
 
     def refusals(self) -> dict[str, dict[str, Any]]:
         """The replies of the members that refuse us now, by id."""

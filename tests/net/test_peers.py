@@ -64,6 +64,21 @@ def test_a_member_that_answers_keeps_its_address_whatever_the_registry_says() ->
     assert dialled == ["old", "copy", "copy"], "it is there, and takes this node for a copy"
 
 
+def test_a_member_that_sends_no_welcome_is_found_after_another_node_had_its_address() -> None:
+    channel = Mock(output_bytes=0, ends=Ends())
+    loop = Mock(connect=Mock(return_value=channel), now=lambda: 0.0, call_later=lambda delay_s, dial: dial())
+    peers = Peers(loop, Mock(introduction=lambda to: {}, detours=lambda peer: []), "a", None)
+    peers.heard_of(Contact("b", "b", "b:1"))
+    peers.keep({"b"})
+    channel.on_open()
+    channel.on_payload(wire.encode({"ok": False, "message": "Node id mismatch"}))
+    channel.on_close()
+    channel.on_open()
+    assert peers.is_misdirected("b")
+    loop.now = lambda: 2.0
+    assert not peers.is_misdirected("b")
+
+
 def test_a_member_that_connects_again_was_lost_though_its_old_connection_looks_whole() -> None:
     node, old, new = Mock(), Mock(), Mock()
     peers = Peers(Mock(), node, "a", None)
