@@ -9,6 +9,7 @@ could mean another option in a later version.
 from __future__ import annotations
 
 import argparse
+import logging
 import os
 import re
 import signal
@@ -20,10 +21,12 @@ from typing import Any, Final, NoReturn
 
 from ddb import wire
 from ddb.errors import BadRequest
+from ddb.util.launcher import spelled_out
 from ddb.util.ranges import seconds, whole
 from ddb.util.terminal import escaped
 
 ELECTIONS: Final = ("bully", "raft")
+NODE_PORT: Final = 8050
 REGISTRY_DATA_DIR: Final = "ddb-data-registry"
 POLICY_OPTIONS: Final = ("entries", "retain_entries", "retain_bytes")
 USAGE: Final = 2
@@ -98,7 +101,7 @@ class NodeSettings:
     data_dir: Path
     registry: tuple[str, int] | None = None
     host: str = "127.0.0.1"
-    port: int = 8050
+    port: int = NODE_PORT
     advertise: str | None = None
     allow_hosts: tuple[str, ...] = ()  # other names that HTTP requests may give in their Host header
     name: str | None = None
@@ -118,17 +121,23 @@ class NodeSettings:
     insecure: bool = False  # anyone who can reach the node has full access
     join: str | Path | None = None  # a join code, or a file that contains one; it gets the node its certificate
     arguments: tuple[str, ...] = field(default=(), compare=False, repr=False)  # the command line, for printed commands
+    log_level: int = logging.INFO
+
+
+def default_data_dir(port: int) -> Path:
+    """The data directory of a node without --data-dir."""
+    return Path(f"ddb-data-{port}")
 
 
 def node_parser() -> ServerParser:
     """The options of `ddb-node`."""
     parser = ServerParser(
         "DDB",
-        8050,
+        NODE_PORT,
         prog="ddb-node",
         description="Run one node of a ddb cluster.\nWithout a registry, the node runs as a standalone database.",
-        epilog="example:\n  python3 -m ddb.registry &\n"
-        "  python3 -m ddb.node -ra 127.0.0.1:8080 --port 8051 --data-dir n1\n\n"
+        epilog="example:\n  ddb registry &\n"
+        "  ddb node -ra 127.0.0.1:8080 --port 8051 --data-dir n1\n\n"
         "exit codes:\n"
         "  0  stopped by SIGTERM or SIGINT\n"
         "  1  fatal error\n"
@@ -233,7 +242,7 @@ def node_settings(arguments: list[str] | None) -> NodeSettings:
         policy["stretch_max"] = 1
     if (file := found.pop("join_file", None)) and found.get("join") in (None, os.environ.get("DDB_JOIN")):
         found["join"] = file  # --join-file wins over DDB_JOIN, but not over --join on the command line
-    found.setdefault("data_dir", Path(f"ddb-data-{found['port']}"))
+    found.setdefault("data_dir", default_data_dir(found["port"]))
     found["arguments"] = tuple(sys.argv[1:] if arguments is None else arguments)
     return NodeSettings(policy=CheckpointPolicy(**policy), **found)
 
@@ -246,8 +255,8 @@ def registry_parser() -> ServerParser:
         prog="ddb-registry",
         description="Run the registry, which helps nodes find each other and ensures that only one\n"
         "of them creates the cluster.",
-        epilog="example:\n  ddb-registry --port 8080 --data-dir /var/lib/ddb-registry\n"
-        "  ddb-node -ra 127.0.0.1:8080 --port 8050\n",
+        epilog="example:\n  ddb registry --port 8080 --data-dir /var/lib/ddb-registry\n"
+        "  ddb node -ra 127.0.0.1:8080 --port 8050\n",
     )
     parser.setting(
         "--data-dir",
@@ -323,6 +332,14 @@ class ServerParser(argparse.ArgumentParser):
             metavar="BYTES",
             help="the maximum size of a request (default: 16 MiB)",
         )
+        self.setting(
+            "--log-level",
+            type=_log_level,
+            default=logging.INFO,
+            metavar="LEVEL",
+            help="debug, info, warning or error; at a terminal, debug shows the full lines that a log file gets "
+            "(default: info)",
+        )
         self.add_argument(
             "--insecure",
             action="store_true",
@@ -353,9 +370,13 @@ class ServerParser(argparse.ArgumentParser):
         except (ValueError, argparse.ArgumentTypeError) as error:
             self.error(f"invalid setting {variable}={text!r}: {error}")
 
+    def print_help(self, file: Any = None) -> None:
+        """Print the help, with examples that work for this installation."""
+        (file or sys.stdout).write(spelled_out(self.format_help()))
+
     def error(self, message: str) -> NoReturn:
         """End the process with `message` in one line."""
-        self.exit(USAGE, f"{self.prog}: {escaped(message)}; see --help\n")
+        self.exit(USAGE, f"{self.prog}: {escaped(message).removesuffix('.')}; see --help\n")
 
     def setting(
         self, *flags: str, type: Callable[[str], Any] = str, default: Any = argparse.SUPPRESS, help: str, **more: Any
@@ -415,6 +436,12 @@ def _name(text: str) -> str:
     if not 0 < len(text) <= 64 or not text.isprintable() or " " in text:
         raise argparse.ArgumentTypeError(f"invalid name {text!r}: must be 1 to 64 printable characters without spaces")
     return text
+
+
+def _log_level(text: str) -> int:
+    if level := logging.getLevelNamesMapping().get(text.upper()):
+        return level
+    raise argparse.ArgumentTypeError(f"unknown log level {text!r}: must be debug, info, warning or error")
 
 
 def _election(text: str) -> str:

@@ -41,7 +41,7 @@ from ddb.net.addresses import ALL_ADDRESSES, addresses_at
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.server import SOCKET, Server
 from ddb.net.ticker import Ticker
-from ddb.process import own_code, parent, standard_error, systemd
+from ddb.process import logs, own_code, parent, systemd
 from ddb.process.commands import own_command
 from ddb.process.operating_system import OperatingSystem
 from ddb.process.process_list import hide_join_code
@@ -50,6 +50,7 @@ from ddb.protocol.phrases import LISTENING_ON
 from ddb.service.handlers import NodeService
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.disk import Disk
+from ddb.util.terminal import AWAITED, DETAIL, plainly
 
 log = logging.getLogger("ddb.node")
 
@@ -101,7 +102,8 @@ class Node:
         identity = advertising.identity(name, server.addresses, port, raft.config, started_at)
         if settings.insecure and identity.requires_tls(raft.config):
             log.warning("--insecure has no effect because %s belongs to a secured cluster.", data.path)
-        log.info("%s %s", LISTENING_ON, wire.format_address(settings.host, port))
+        listening = f"{LISTENING_ON} {wire.format_address(settings.host, port)}"
+        log.info("%s", listening, extra=AWAITED | plainly(f"{name} is {listening}"))
         return identity, server, engine
 
     def _build_cluster(self, settings: NodeSettings, opened: ExitStack) -> Cluster:
@@ -144,8 +146,9 @@ class Node:
             log.warning("%s", warning)
 
     def report_readiness(self, expect: int) -> None:
-        """Tell the program that started this node when the node is ready (cluster/readiness.py)."""
-        Readiness(self.identity, self.engine.replica.state, self.cluster, expect, self._can_answer, self.loop)
+        """Tell the program or person that started this node when it is ready (cluster/readiness.py)."""
+        state = self.engine.replica.state
+        Readiness(self.identity, state, self.cluster, expect, self._can_answer, self.loop, self.server.address)
 
     def describe(self) -> str:
         """This node's role, or what it waits for, as `systemctl status` shows it."""
@@ -202,7 +205,7 @@ class Node:
         """Run the event loop, until the shutdown that `leave` begins is complete, or until a fatal error is raised."""
         self.loop.run()
         self.engine.has_stopped_in_order = True
-        log.info("%r: stopped", self)
+        log.info("%r: stopped", self, extra=plainly(f"{self.identity.name} has stopped."))
 
     def _flush(self) -> None:
         """Send messages, save new entries, apply committed ones, and answer clients. This runs at the end of each
@@ -258,7 +261,8 @@ class Node:
         if role != self._logged_role:
             self._logged_role = role
             leader = state.leader
-            log.info("%r%s", self, f", led by {leader.name}" if leader and leader.id != self.identity.id else "")
+            led_by = f", led by {leader.name}" if leader and leader.id != self.identity.id else ""
+            log.info("%r%s", self, led_by, extra=DETAIL)
 
     # --- end ----------------------------------------------------------------------------------------------------
 
@@ -271,7 +275,7 @@ class Node:
         """Begin a graceful shutdown (cluster/departure.py). `run` returns when that is done."""
         if not self.is_leaving:
             self.engine.missing_files.stop_begins()
-            log.info("%r: shutting down", self)
+            log.info("%r: shutting down", self, extra=plainly(f"{self.identity.name} is shutting down."))
             self.server.stop_accepting()
             self.cluster.leave()
 
@@ -310,13 +314,17 @@ def _restart(settings: NodeSettings, missing: MissingFiles) -> Node:
 def main(arguments: list[str] | None = None) -> int:
     """Run a node until it is told to end. Returns the exit code, which `--help` explains."""
     settings = node_settings(arguments)
-    standard_error.never_wait()
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s", stream=sys.stderr)
+    node: Node | None = None
+
+    def name_of(id: str) -> str:
+        member = node.engine.replica.raft.config.member(id) if node else None
+        return member.name if member else id
+
+    logs.begin(settings.log_level, "%(asctime)s %(levelname)s %(message)s", name_of)
     if isinstance(settings.join, str):
         hide_join_code(settings.join)
     sys.set_int_max_str_digits(wire.DIGITS_MAX)
     raise_descriptor_limit()
-    node: Node | None = None
     asked_to_leave = False
 
     def leave(*_: object) -> None:
@@ -344,8 +352,7 @@ def main(arguments: list[str] | None = None) -> int:
                 if asked_to_leave:
                     node.loop.post(node.leave)
                 node.service.health.begin()  # starts sampling for the live web page; simulated nodes skip this
-                if parent.exists():
-                    node.report_readiness(settings.expect)
+                node.report_readiness(settings.expect)
                 notifier.follow(node.loop, node.describe)
                 gc.collect()
                 gc.freeze()  # objects created so far live as long as the node, so the collector may skip them

@@ -27,6 +27,7 @@ from ddb.discovery.registry_service import FOUNDER_WARNING_EVERY_S, RegistryServ
 from ddb.net.client_connection import ClientConnection
 from ddb.protocol.phrases import REGISTERED
 from ddb.tracing import prometheus
+from ddb.util.terminal import AWAITED, plainly
 
 log = logging.getLogger("ddb.registry")
 
@@ -49,7 +50,7 @@ class Registry(RegistryService):
                 del self.nodes[other.id]
         self.nodes[node.id] = node
         if known is None or known.address != node.address:
-            log.info(REGISTERED, node.id, node.address)
+            log.info(REGISTERED, node.id, node.address, extra=AWAITED)
         return {"ttl": self._ttl_s, **self._list(), **notices}
 
     def _list(self) -> Request:
@@ -61,7 +62,8 @@ class Registry(RegistryService):
         """Forget a node that is shutting down."""
         node = self.nodes.pop(id, None)
         if node is not None:
-            log.info("Unregistered %s because it is shutting down", node.label)
+            news = plainly(f"Unregistered {node.name} because it is shutting down.")
+            log.info("Unregistered %s because it is shutting down", node.label, extra=news)
         self._gatekeeper.unregistered(id)
 
     def tick(self) -> None:
@@ -73,7 +75,8 @@ class Registry(RegistryService):
         expired = [node for node in self.nodes.values() if now - node.given_at >= self._ttl_s]
         for node in expired:
             del self.nodes[node.id]
-            log.info("Registration of %s expired after %g s without a heartbeat", node.label, self._ttl_s)
+            news = plainly(f"The registration of {node.name} expired after {self._ttl_s:g} s without a heartbeat.")
+            log.info("Registration of %s expired after %g s without a heartbeat", node.label, self._ttl_s, extra=news)
         self._gatekeeper.tick(now, expired, self.nodes)
 
     def _metrics(self, request: Request) -> Request:

@@ -32,6 +32,7 @@ from ddb.protocol.messages import Contact
 from ddb.protocol.phrases import OTHER_NODE
 from ddb.raft import Raft
 from ddb.security.tls import machine_of
+from ddb.util.terminal import plainly
 
 log = logging.getLogger(__name__)
 
@@ -91,7 +92,7 @@ class Admission:
             return
         cluster = introduction.get("cluster")
         if self._identity.cluster_id is None and cluster is not None:
-            log.info("%r: joining cluster %s", self._raft, cluster)
+            log.info("%r: joining cluster %s", self._raft, cluster, extra=plainly("Joining the existing cluster."))
             self._identity.data.change(cluster=cluster)
         contact = Contact(id, introduction["name"], introduction["address"], self._now())
         self._peers.accept(connection.hand_over(), contact, introduction)

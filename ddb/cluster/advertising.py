@@ -24,6 +24,7 @@ from ddb.protocol.messages import Configuration
 from ddb.security.joining import CERTIFICATE, check_certificate, own_certificate
 from ddb.security.tls import Certificate
 from ddb.storage.data_directory import DataDirectory
+from ddb.util.terminal import plainly
 
 log = logging.getLogger("ddb.node")
 
@@ -124,4 +125,8 @@ class Advertising:
 
 
 def _log_choice(host: str) -> None:
-    log.warning("listening on all addresses; advertising %s to nodes and clients (override with --advertise)", host)
+    log.warning(
+        "listening on all addresses; advertising %s to nodes and clients (override with --advertise)",
+        host,
+        extra=plainly(f"This node is advertising {host} to other nodes and clients. To change that, use --advertise."),
+    )

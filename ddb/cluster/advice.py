@@ -10,13 +10,15 @@ from typing import Final
 
 from ddb import wire
 from ddb.cluster.saved_network import SavedNetwork
-from ddb.config import NodeSettings
+from ddb.config import NODE_PORT, NodeSettings, default_data_dir
 from ddb.errors import StartupError
-from ddb.net.addresses import ALL_ADDRESSES, is_numeric
+from ddb.net.addresses import ALL_ADDRESSES, free_ports, is_numeric
 from ddb.net.server import SOCKET
 from ddb.net.this_host import best_wildcard, is_loopback, own_ips, resolve
-from ddb.process.commands import at_terminal, command_of, own_command, secure_or_not, starting_over
+from ddb.process import parent
+from ddb.process.commands import at_terminal, own_command, secure_or_not, starting_over
 from ddb.security.joining import CERTIFICATE, is_exposed, saved_certificates
+from ddb.util.launcher import command_of
 
 log = logging.getLogger("ddb.node")
 
@@ -54,7 +56,28 @@ def for_error(settings: NodeSettings, error: StartupError) -> str:
         return f" An unsecured registry doesn't use join codes. To join its cluster:\n  {command}"
     if error.fields.get("bad_certificate") and not (settings.data_dir / "log").exists():  # after a refused join code
         return f" To join an unsecured cluster instead:\n  {as_new_node(settings, is_secured=False, moves_data=True)}"
+    if (error.fields.get("in_use") or error.fields.get("port_taken")) and not parent.exists():
+        return _on_free_port(settings, is_running=bool(error.fields.get("in_use")))
     return ""
+
+
+def _on_free_port(settings: NodeSettings, is_running: bool) -> str:
+    """How to start this node on a free port, or to start another node if this one `is_running` already."""
+    port = next(free_ports(settings.host, settings.port or NODE_PORT), 0)
+    options = ["--port", str(port)]
+    if settings.advertise:
+        options += ["--advertise", wire.format_address(wire.parse_address(settings.advertise)[0], port)]
+    directory = settings.data_dir
+    if not is_running:
+        if (directory / "log").exists() or (directory / CERTIFICATE).exists():  # the default depends on the port
+            options += ["--data-dir", str(directory)]
+        return f" To use a free port:\n  {restart(settings, *options)}"
+    if directory != default_data_dir(settings.port) or port == settings.port:
+        options += ["--data-dir", f"{directory if directory.name else directory.absolute()}-{port}"]
+    if (directory / CERTIFICATE).exists() and not settings.join:
+        options += ["--join", "CODE"]
+    command = restart(settings, *options, without=("--data-dir", "--name", "--repair", "--accept-outdated"))
+    return f" To start {'another node' if settings.registry else 'a separate database'} on this host:\n  {command}"
 
 
 def restart(settings: NodeSettings, *more: str, without: Collection[str] = ()) -> str:

@@ -58,6 +58,7 @@ from ddb.protocol.grammar import LEVELS
 from ddb.protocol.messages import Configuration, Contact, Leaving, Message, Newcomer
 from ddb.replica.replica_state import ReplicaState
 from ddb.security.tls import NO_TLS, machine_of
+from ddb.util.terminal import DETAIL, plainly
 
 log = logging.getLogger("ddb.node")
 
@@ -278,7 +279,7 @@ class Cluster:
                 self.peers.refuse(member.id, Timeout(why))
         self.contacts.connect()
         if config.members:
-            log.info("%r: %s", self._state.raft, _listed(config))
+            log.info("%r: %s", self._state.raft, _listed(config), extra=DETAIL)
 
     # --- the events of peers (net/peer_events.py) ---------------------------------------------------------------
 
@@ -344,9 +345,14 @@ class Cluster:
         self._incarnations.vanished(peer)
 
     def refused(self, peer: str, address: str, reply: dict[str, Any]) -> None:
+        name = self.peers.contacts[peer].name
+        why = reply.get("message")
         # A secured node answers `shutting_down` for a moment after an ordinary restart.
-        what = "is not ready yet (will retry)" if reply.get("error") == ShuttingDown.code else "rejected the connection"
-        log.warning("Node %s at %s %s: %s", self.peers.contacts[peer].name, address, what, reply.get("message"))
+        if reply.get("error") == ShuttingDown.code:
+            news = plainly(f"Node {name} at {address} is running, but is not ready for connections yet. Retrying.")
+            log.warning("Node %s at %s is not ready yet (will retry): %s", name, address, why, extra=news)
+        else:
+            log.warning("Node %s at %s rejected the connection: %s", name, address, why)
         self._incarnations.refused(peer, reply)
         self.removals.end_if_removed()
 

@@ -24,6 +24,7 @@ from ddb.protocol.grammar import LEVELS
 from ddb.protocol.messages import Configuration, Member, Role
 from ddb.raft import Raft
 from ddb.util.plural import plural
+from ddb.util.terminal import plainly
 
 log = logging.getLogger(__name__)
 
@@ -107,7 +108,9 @@ class Founder:
         """
         config = self._raft.config
         if self._identity.cluster_id is None and config.members:
-            log.info("%r: joining cluster %s", self._raft, config.cluster)
+            log.info(
+                "%r: joining cluster %s", self._raft, config.cluster, extra=plainly("Joining the existing cluster.")
+            )
             self._data.change(cluster=config.cluster)
 
     # --- found ----------------------------------------------------------------------------------------------------
@@ -141,7 +144,9 @@ class Founder:
         config = Configuration(
             cluster, self._election, tuple(members), secured=identity.has_certificate, level=LEVELS[-1]
         )
-        log.info("%r: creating cluster %s with %s", self._raft, cluster, plural(len(members), "member"))
+        size = plural(len(members), "member")
+        news = plainly(f"Creating a new cluster with {size}.")
+        log.info("%r: creating cluster %s with %s", self._raft, cluster, size, extra=news)
         # Save the configuration and its timestamp before appending the first entry. Other members may get that entry
         # before this node's log has it. So after a crash, the node must create exactly the same entry again.
         at_ms = self._wall_ms()

@@ -3,6 +3,8 @@
 The start is over when the node serves clients. It is also over when the node waits for other nodes that don't run,
 because the program may be about to start them. In every other case the program goes on waiting: for an election, for a
 snapshot, or for a registry that can't be reached.
+
+A person who started the node is told only once it serves clients (welcome.py).
 """
 
 from __future__ import annotations
@@ -13,13 +15,16 @@ from typing import Final
 
 from ddb.cluster.cluster import Cluster
 from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.welcome import welcome
 from ddb.net.loop import Loop
 from ddb.process import parent
 from ddb.replica.replica_state import ReplicaState
+from ddb.util.terminal import AWAITED
 
 log = logging.getLogger("ddb.node")
 
 CHECK_EVERY_S: Final = 0.01
+WELCOME_EVERY_S: Final = 0.25
 # If a majority of the voters has not been reached this long after the start, the node reports that it waits for them.
 SEARCH_S: Final = 1.0
 # A node that already serves clients delays its "started" message by at most this long, so that new members can become
@@ -39,6 +44,7 @@ class Readiness:
         expect: int,
         can_answer: Callable[[], bool],
         loop: Loop,
+        listening_at: tuple[str, int],
     ) -> None:
         self._identity = identity
         self._state = state
@@ -48,7 +54,16 @@ class Readiness:
         self._now = loop.now
         self._began_at = loop.now()
         self._serves_since: float | None = None
-        self._timer = loop.every(CHECK_EVERY_S, self._check)
+        self._listening_at = listening_at
+        if parent.exists():
+            self._timer = loop.every(CHECK_EVERY_S, self._check)
+        else:
+            self._timer = loop.every(WELCOME_EVERY_S, self._welcome)
+
+    def _welcome(self) -> None:
+        if self._serves() and not any(self._cluster.fence.warnings()) and not self._cluster.departure.has_begun:
+            self._timer.cancel()
+            welcome(self._identity, self._listening_at, self._identity.requires_tls(self._state.raft.config))
 
     def _check(self) -> None:
         if self._serves():
@@ -58,7 +73,7 @@ class Readiness:
         else:
             return
         self._timer.cancel()
-        log.info("%s", parent.started_message(self._identity.address, doing))
+        log.info("%s", parent.started_message(self._identity.address, doing), extra=AWAITED)
 
     def _serves(self) -> bool:
         raft = self._state.raft

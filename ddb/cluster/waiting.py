@@ -23,6 +23,7 @@ from ddb.net.peers import Peers
 from ddb.protocol.messages import Contact, Member
 from ddb.replica.replica_state import ReplicaState
 from ddb.security.tls import OTHER_AUTHORITY
+from ddb.util.terminal import plainly
 
 log = logging.getLogger("ddb.node")
 
@@ -74,7 +75,7 @@ class Waiting:
         wait = self.reason()
         if wait is None:
             if self._logged:
-                log.info("This node waits no longer.")
+                log.info("This node waits no longer.", extra=plainly("This node can now serve requests."))
             self._logged.clear()
             self._what = ""
         elif wait.what != self._what:
@@ -82,7 +83,9 @@ class Waiting:
             self._began_at = now
         elif now - self._began_at >= LOG_AFTER_S and wait.what not in self._logged:
             self._logged.add(wait.what)
-            log.warning("This node %s. %s", wait.what, wire.printable(wait.remedy))
+            remedy = wire.printable(wait.remedy)
+            sentence = f"This node is waiting{wait.what.removeprefix('waits')}. {remedy}"
+            log.warning("This node %s. %s", wait.what, remedy, extra=plainly(sentence))
 
     def reason(self) -> Wait | None:
         """What this node waits for now, or None if it serves clients."""

@@ -1,7 +1,7 @@
 """The registry tells the person who started it what to type next.
 
-A person at a terminal gets one line to paste on three hosts. A script gets a new code for each node, and the journal
-gets no code at all, because others may read it.
+A person at a terminal gets one line to paste on three hosts, or three lines if the registry is on loopback. A script
+gets a new code for each node, and the journal gets no code at all, because others may read it.
 """
 
 from __future__ import annotations
@@ -12,29 +12,30 @@ import shlex
 import socket
 import sys
 from collections.abc import Sequence
+from itertools import islice
 from pathlib import Path
 from typing import Final
 
 from ddb import wire
-from ddb.config import REGISTRY_DATA_DIR
+from ddb.config import NODE_PORT, REGISTRY_DATA_DIR, default_data_dir
 from ddb.discovery.registered_node import RegisteredNode
 from ddb.errors import BadRequest
-from ddb.net.addresses import ALL_ADDRESSES
+from ddb.net.addresses import ALL_ADDRESSES, free_ports
 from ddb.net.this_host import best_wildcard, name_or_ip, own_ips
 from ddb.process.commands import (
     ITS_ADDRESS,
     at_terminal,
-    command_of,
-    join_command,
     own_command,
     secure_or_not,
     starting_over,
 )
 from ddb.security.credentials import ADMIN, Credentials
 from ddb.security.joining import Issuer, is_exposed
+from ddb.util.launcher import command_of, spelled_out
 from ddb.util.plural import plural
 
 FIRST_USES: Final = 3
+THREE_NODES: Final = "To start three nodes, run each line in its own terminal, in this directory"
 OLD_DIRECTORY: Final = (
     "If you have the previous registry's data directory or a copy of it, stop this registry and start it with that "
     "directory (--data-dir) and its previous options"
@@ -56,6 +57,7 @@ class Instructions:
         self._arguments: Sequence[str] | None = ()
         self._host = ""
         self._is_exposed = False
+        self._numeric = ""  # `address`, with an IP address in place of a name that ddb has guessed
         self._shown = ""  # the address in the printed commands
         self._code = ""  # the join code that was printed last
         self._has_adopted = False  # whether the cluster is older than admin.ddb
@@ -70,7 +72,16 @@ class Instructions:
         self.addresses = [wire.format_address(one, port) for one in dict.fromkeys(self.hosts)]
         self.address = self.addresses[0]
         # The name may resolve only on this host, and a pasted line must work the first time.
-        self._shown = wire.format_address(ips[0], port) if ips and at_terminal() else self.address
+        self._numeric = wire.format_address(ips[0], port) if ips else self.address
+        self._shown = self._numeric if at_terminal() else self.address
+
+    def node_options(self, code: str | None, count: int = 1) -> list[list[str]]:
+        """The options with which a person starts `count` new nodes. Nodes on separate hosts all share one list."""
+        join = ["--join", code] if code else []
+        if self._is_exposed:
+            return [["-ra", self._numeric, "--host", "::" if ":" in self._host else "0.0.0.0", *join]]
+        ports = (port for port in free_ports("127.0.0.1", NODE_PORT) if not os.path.exists(default_data_dir(port)))
+        return [["-ra", self._numeric, "--port", str(port), *join] for port in islice(ports, count)]
 
     @property
     def invite_command(self) -> str:
@@ -101,7 +112,7 @@ class Instructions:
                 "registry's directory instead. If that is lost, restart the surviving nodes with this registry first."
             )
 
-    def started(self, is_secured: bool, wants_insecure: bool) -> None:
+    def started(self, is_secured: bool, wants_insecure: bool, is_new_cluster: bool) -> None:
         """Say who can reach the registry, and how to add a node if that takes no join code."""
         if is_secured and wants_insecure:
             say(
@@ -109,13 +120,16 @@ class Instructions:
                 f"with an empty, unsecured cluster. {self._start_over('--secure')}"
             )
         if not self._is_exposed:
+            if not is_secured:
+                say(f"{THREE_NODES}:" if is_new_cluster else "Restart existing nodes as before. To add a node, run:")
+                say(_node_commands(*self.node_options(None, FIRST_USES if is_new_cluster else 1)))
             say("Only this host can reach this registry. For a cluster on several hosts, restart it with:")
             say(f"  {own_command('registry', self._arguments, '--host', best_wildcard())}")
         elif not is_secured:
             # An open node must not listen on more networks than the user chose for the registry.
             host = (self._host or "0.0.0.0") if self._host in ALL_ADDRESSES else ITS_ADDRESS
             say("Not secured: anyone on the network has full access. To add a node, run this on its host:")
-            say(f"  {join_command(self._shown, None, host)}")
+            say(_node_commands(["-ra", self._shown, "--host", host, "--insecure"]))
         if self._host in ("", "0.0.0.0") and best_wildcard() == "::":
             say("This host's network uses IPv6, but 0.0.0.0 accepts only IPv4. To accept both, restart with:")
             say(f"  {own_command('registry', self._arguments, '--host', '::')}")
@@ -133,12 +147,13 @@ class Instructions:
         else:
             uses = FIRST_USES if is_new_cluster and at_terminal() else 1
             self._code = issuer.invite(uses)
-            wildcard = "::" if ":" in self._host else "0.0.0.0"
-            host = wildcard if self._is_exposed and at_terminal() else ITS_ADDRESS
+            template = ["-ra", self._shown, "--host", ITS_ADDRESS, "--join", self._code]
+            options = self.node_options(self._code, uses) if at_terminal() else [template]
+            task = THREE_NODES if len(options) > 1 else f"To add {whom}, run this on its host"
             say(
-                f"{news} To add {whom}, run this on its host (the code is valid for one hour and works "
+                f"{news} {task} (the code is valid for one hour and works "
                 f"{'once' if uses == 1 else f'{uses} times'}; `{self.invite_command}` creates another):\n"
-                f"  {join_command(self._shown, self._code, host)}"
+                f"{_node_commands(*options)}"
             )
 
     def show_credentials(self) -> None:
@@ -153,8 +168,8 @@ class Instructions:
             if not is_current and (len(servers) == 1 or servers[-1].startswith("registry=")):
                 say(f'The file points to "{servers[-1]}". If that fails, change it to "registry={self._shown}".')
 
-    def joined(self, id: str, is_secured: bool) -> None:
-        """Say that the node `id` has found its cluster, and how to check on that."""
+    def joined(self, node: RegisteredNode, is_secured: bool) -> None:
+        """Say that `node` has found its cluster, and how to check on that."""
         if not self.address:  # a simulated registry
             return
         if is_secured:
@@ -163,7 +178,8 @@ class Instructions:
             check = f"--credentials {file} status"
         else:
             check = f"status -ra {shlex.quote(self._shown)}"
-        say(f"Node {id} has joined. To check the cluster, run:\n  {command_of()} {check}")
+        name = node.name if at_terminal() else node.id
+        say(f"Node {name} has joined. To check the cluster, run:\n  {command_of()} {check}")
 
     def found_cluster(self, host: str, is_secured: bool) -> None:
         """Say that an existing cluster on `host` is looking for its registry (strangers.py)."""
@@ -202,7 +218,11 @@ class Instructions:
         )
 
 
+def _node_commands(*options: Sequence[str]) -> str:
+    return "\n".join(f"  {command_of('node')} {shlex.join(one)}" for one in options)
+
+
 def say(text: str) -> None:
     """Show `text` to the person who has started the registry."""
-    sys.stderr.write(f"{text}\n")
+    sys.stderr.write(f"{spelled_out(text) if at_terminal() else text}\n")
     sys.stderr.flush()

@@ -24,6 +24,7 @@ from ddb.net.this_host import LOOKUP_TIMEOUT_S
 from ddb.protocol.messages import Contact
 from ddb.protocol.phrases import NO_OPERATION
 from ddb.security.joining import REACH_REGISTRY
+from ddb.util.terminal import plainly
 
 log = logging.getLogger(__name__)
 
@@ -222,7 +223,8 @@ class Discovery:
             self.warning = None
             if self._logged != "registered":
                 self._logged = "registered"
-                log.info("registered with the registry at %s", self.where)
+                news = f"registered with the registry at {self.where}"
+                log.info("%s", news, extra=plainly(f"This node has {news}"))
         if not self._closed:
             self._schedule(min(max(ttl_s / 3, RETRY_S), REGISTER_EVERY_S_MAX), self.register)
             self._on_nodes(contacts, cluster)

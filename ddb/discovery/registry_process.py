@@ -12,6 +12,7 @@ from typing import Final
 from ddb import wire
 from ddb.config import end_on_signals, registry_settings
 from ddb.discovery.founder_grant import GrantFile
+from ddb.discovery.instructions import say
 from ddb.discovery.registry_service import RegistryService
 from ddb.errors import StartupError
 from ddb.net.access import Access
@@ -20,11 +21,12 @@ from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.loop import Loop
 from ddb.net.server import SOCKET, Server
 from ddb.net.this_host import own_ips
-from ddb.process import own_code, parent, standard_error, systemd
+from ddb.process import logs, own_code, parent, systemd
 from ddb.protocol.phrases import LISTENING_ON
 from ddb.security.joining import AUTHORITY, hosts_of, is_exposed
 from ddb.storage.rescue import CHECK_EVERY_S
 from ddb.util.plural import plural
+from ddb.util.terminal import AWAITED, DETAIL, plainly
 
 log = logging.getLogger("ddb.registry")
 
@@ -37,8 +39,7 @@ NOT_SECURED: Final = (
 def run(registry_class: type[RegistryService], arguments: list[str] | None) -> int:
     """Run the registry until SIGTERM or SIGINT. Returns the exit code."""
     settings = registry_settings(arguments)
-    standard_error.never_wait()
-    logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(name)s: %(message)s")
+    logs.begin(settings.log_level, "%(asctime)s %(levelname)s %(name)s: %(message)s")
     sys.set_int_max_str_digits(wire.DIGITS_MAX)
     raise_descriptor_limit()
     try:
@@ -59,15 +60,16 @@ def run(registry_class: type[RegistryService], arguments: list[str] | None) -> i
                 instructions.starts_empty()
             access = _secure(registry, settings, server, loop)
             if not parent.exists():
-                instructions.started(access.encrypt is not None, settings.insecure)
+                instructions.started(access.encrypt is not None, settings.insecure, registry.cluster is None)
             files = registry.watch_files()
             server.serve(registry, replace(access, on_mismatch=registry.on_mismatch))
             where = wire.format_address(settings.host or server.address[0], server.address[1])
-            log.info("registry %s %s, data in %s", LISTENING_ON, where, settings.data_dir)
+            listening = f"registry {LISTENING_ON} {where}, data in {settings.data_dir}"
+            log.info("%s", listening, extra=AWAITED)
             if registry.cluster is not None:
-                log.info("serving cluster %s", registry.cluster)
+                log.info("serving cluster %s", registry.cluster, extra=DETAIL)
             if parent.exists():
-                log.info("%s", parent.started_message(instructions.address, "serves nodes"))
+                log.info("%s", parent.started_message(instructions.address, "serves nodes"), extra=AWAITED)
             loop.every(min(0.1, settings.ttl / 10), registry.tick)
             loop.every(CHECK_EVERY_S, files.check)
             systemd.Notifier().follow(loop, lambda: f"{plural(len(registry.nodes), 'node')} registered")
@@ -75,9 +77,9 @@ def run(registry_class: type[RegistryService], arguments: list[str] | None) -> i
             if settings.data_dir.is_dir():  # `kill PID; rm -r DIR` must leave nothing behind
                 files.check(is_last=True)
     except StartupError as error:
-        sys.stderr.write(f"ddb-registry: {error.message}\n")
+        say(f"ddb-registry: {error.message}")
         return error.exit_code
-    log.info("stopped")
+    log.info("stopped", extra=plainly("The registry has stopped."))
     return 0
 
 

@@ -22,6 +22,7 @@ from ddb.protocol.help import Help
 from ddb.protocol.operations import REGISTRY_OPERATIONS, REGISTRY_TOPICS
 from ddb.protocol.phrases import OP_MUST_BE, REFUSED_BY_REGISTRY
 from ddb.protocol.unknown_fields import check_unknown
+from ddb.util.terminal import DETAIL
 from ddb.util.version import __version__
 
 log = logging.getLogger("ddb.registry")
@@ -147,7 +148,7 @@ class RegistryService(ABC):
         granted = not self.security.is_lost and self._bootstrap.may_found(id, proposed, expect, waiting, now)
         reply: Request = {"granted": granted, "cluster": self.cluster, "waiting": len(waiting)}
         if granted:
-            log.info("Authorized node %s to create cluster %s", id, self.cluster)
+            log.info("Authorized node %s to create cluster %s", id, self.cluster, extra=DETAIL)
             if self._bootstrap.grant.admin is not None:
                 reply["admin"] = self._bootstrap.grant.admin
             if expect > 1:

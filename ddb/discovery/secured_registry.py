@@ -22,11 +22,13 @@ from ddb.discovery.instructions import Instructions, say
 from ddb.discovery.registered_node import RegisteredNode
 from ddb.errors import BadRequest, Forbidden, ReadOnly, Unauthorized, WrongCluster
 from ddb.net.client_connection import ClientConnection
+from ddb.process.commands import at_terminal
 from ddb.protocol.messages import Contact
 from ddb.security.certificates import Authority
 from ddb.security.credentials import ADMIN, USES_MAX, hash_token, new_token
 from ddb.security.joining import AUTHORITY, Issuer
 from ddb.security.tls import TlsSocket, machine_of
+from ddb.util.terminal import DETAIL, plainly
 
 log = logging.getLogger("ddb.security.secured_registry")  # the registry prints this name
 
@@ -187,7 +189,7 @@ class SecuredRegistry:
             self._admin_file.add(node, grant.removed)
         if was_waiting or self.is_newly_certified(node.id):
             self._newly_certified.discard(node.id)
-            self.instructions.joined(node.id, self.requires_tls)
+            self.instructions.joined(node, self.requires_tls)
 
     # --- operations ---------------------------------------------------------------------------------------------
 
@@ -206,10 +208,11 @@ class SecuredRegistry:
         had_joined = bool(issuer.keys_of(str(request.get("id"))))
         certificate, is_new = issuer.join(request)
         if is_new:
-            log.info("Issued a certificate to node %s for %.3000a", request["id"], request["hosts"])
+            log.info("Issued a certificate to node %s for %.3000a", request["id"], request["hosts"], extra=DETAIL)
         if is_new and not had_joined:
             self._newly_certified.add(request["id"])
-            self.instructions.show_code(issuer, f"Node {request['id']} has its certificate.", "another one")
+            node = "A new node" if at_terminal() else f"Node {request['id']}"  # its name is not known yet
+            self.instructions.show_code(issuer, f"{node} has its certificate.", "another one")
         return {"certificate": certificate}
 
     def renew(self, id: str, ip: str, nodes: Mapping[str, RegisteredNode], connection: ClientConnection) -> Request:
@@ -232,7 +235,8 @@ class SecuredRegistry:
         if ip != connection.ends.remote:
             raise Forbidden(f"The registry sees this node connect from {connection.ends.remote}, not {ip}.")
         certificate = issuer.renew(id, sock.key, [*sock.hosts, ip])
-        log.info("Added %s to the certificate of node %s", ip, id)
+        news = plainly(f"Added {ip} to the certificate of {nodes[id].name}.")
+        log.info("Added %s to the certificate of node %s", ip, id, extra=news)
         return {"certificate": certificate}
 
     def invite(self, request: Request) -> Request:
@@ -249,4 +253,6 @@ class SecuredRegistry:
         uses = wire.optional(request, "uses", 1)
         if type(uses) is not int or not 1 <= uses <= USES_MAX:
             raise BadRequest(f"`uses` must be an integer from 1 to {USES_MAX}.")
-        return {"code": self._secured().invite(uses), "address": self.instructions.address, "uses": uses}
+        code = self._secured().invite(uses)
+        options = self.instructions.node_options(code)[0]
+        return {"code": code, "address": self.instructions.address, "uses": uses, "options": options}

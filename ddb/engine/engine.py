@@ -40,6 +40,7 @@ from ddb.storage import log_segment
 from ddb.storage.data_directory import DataDirectory
 from ddb.storage.log import Log
 from ddb.store import Store
+from ddb.util.terminal import plainly
 
 log = logging.getLogger("ddb.node")
 
@@ -80,7 +81,9 @@ class Engine:
             self._start_upkeep(data, opened)
             # The number of keys is not known yet, because the entries after the snapshot are applied later.
             held = f"up to revision {raft_log.last_index}" if raft_log.last_index else "empty"
-            log.info("%r: node %s, data in %s, %s", self.replica, raft.id, data.path, held)
+            found = "its existing data in" if raft_log.last_index else "an empty data directory,"
+            starting = plainly(f"Starting node {name} with {found} {data.path}.")
+            log.info("%r: node %s, data in %s, %s", self.replica, raft.id, data.path, held, extra=starting)
             self._opened = ExitStack()
             self._opened.callback(self.missing_files.save)
             self._opened.enter_context(opened.pop_all())

@@ -36,6 +36,7 @@ from ddb.storage import sqlite_snapshot
 from ddb.storage.disk import NO_SPACE, Disk, read_file, remove_if_there, write_all
 from ddb.storage.sqlite_snapshot import Copy, Meta, corrupt
 from ddb.store import Store
+from ddb.util.terminal import DETAIL
 
 log = logging.getLogger(__name__)
 
@@ -186,7 +187,8 @@ class SnapshotTransfer:
         write a checkpoint first if the last one is too old."""
         if self._copy is not None:
             for peer in sorted(self._wanted_by - self._sendings.keys()):
-                log.info("%r: sending the snapshot at revision %d to %s", self._replica, self._copy.meta.applied, peer)
+                rev = self._copy.meta.applied
+                log.info("%r: sending the snapshot at revision %d to %s", self._replica, rev, peer, extra=DETAIL)
                 self._replica.narrator.sending_snapshot(peer)
                 self._sendings[peer] = _Sending(0, 0, now + SEND_TIMEOUT_S, now + PROBE_AFTER_S)
             self._wanted_by.clear()
@@ -369,7 +371,7 @@ class SnapshotTransfer:
         if not self._is_useless(meta.applied) and fits:
             if not self._checkpoints.install(self._incoming_path, meta):
                 return  # the next tick tries again
-            log.info("%r: installed the snapshot at revision %d", self._replica, meta.applied)
+            log.info("%r: installed the snapshot at revision %d", self._replica, meta.applied, extra=DETAIL)
             self._replica.narrator.installed_snapshot()
         self._stop_receiving()
         self._acknowledge(file.chunk, file.chunk.size, installed=True)

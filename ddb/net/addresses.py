@@ -14,7 +14,7 @@ import errno
 import logging
 import os
 import socket
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from ipaddress import ip_address
 from typing import Any, Final, NamedTuple
 
@@ -128,6 +128,17 @@ def addresses_at(host: str, port: int) -> list[str]:
         return [stack.enter_context(listener).getsockname()[0] for listener in _listeners(host, port)[0]]
 
 
+def free_ports(host: str, first: int) -> Iterator[int]:
+    """The ports from `first` on that are not in use at `host`."""
+    for port in range(first, 65536):
+        try:
+            addresses_at(host, port)
+        except StartupError as error:
+            if error.fields.get("port_taken"):
+                continue
+        yield port
+
+
 def _listeners(host: str, port: int, also: Sequence[SocketAddress] = ()) -> tuple[list[socket.socket], list[str]]:
     """Listen at each address of `host`, and at those in `also`. Returns the sockets, and the addresses that were
     skipped because this machine doesn't have them. Raises StartupError if the port is taken or not allowed, or no
@@ -142,6 +153,7 @@ def _listeners(host: str, port: int, also: Sequence[SocketAddress] = ()) -> tupl
         fields = {}
         if getattr(error, "errno", None) == errno.EADDRINUSE:
             advice = "Stop the program that is using the port, or choose another host or port (0 picks a free port)."
+            fields["port_taken"] = True
         elif isinstance(error, OverflowError | PermissionError):
             advice = "Choose another port (0 picks a free port)."
         else:

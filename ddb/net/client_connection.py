@@ -55,7 +55,10 @@ PLAIN_REFUSED: Final = (
     f"This server {ONLY_ENCRYPTED} and requires credentials. With ddb, pass `--credentials FILE`. With curl, use an "
     "https:// address, `--cacert` and a token, as shown in docs/security.md."
 )
-INSTEAD_OF_NC: Final = " Instead of nc, use `openssl s_client -quiet -connect HOST:PORT` and send `help`."
+INSTEAD_OF_NC: Final = (
+    " With nc, run `nc -U DATA-DIR/ddb.sock` on the server's host. From elsewhere, use "
+    "`openssl s_client -quiet -connect HOST:PORT` and send `help`."
+)
 # Another member's first request starts with these bytes. A server admits members even when it is full.
 MEMBER: Final = b'{"op":"peer",'
 REGISTRATION: Final = b'{"op":"register",'
@@ -222,7 +225,11 @@ class ClientConnection(Connection):
         if not self.is_encrypted and self.access.requires_tls():
             if REGISTRATION in data[:32]:
                 self.access.on_mismatch(self.peer)
-            self._refuse(Unauthorized(PLAIN_REFUSED + (INSTEAD_OF_NC if dialect is Dialect.LINES else "")))
+            if dialect is Dialect.HTTP and (redirect := http.redirect_to_https(data, self.hosts.names)):
+                self.send(redirect)
+                self.close_when_flushed()
+            else:
+                self._refuse(Unauthorized(PLAIN_REFUSED + (INSTEAD_OF_NC if dialect is Dialect.LINES else "")))
             return b""
         is_member = dialect is Dialect.FRAMES and MEMBER in data[:32]
         if not is_member and not self.limiter.admit(self, self.is_local):

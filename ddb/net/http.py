@@ -352,6 +352,31 @@ def _split_target(target: str) -> tuple[str, dict[str, str]]:
 _date = lru_cache(1)(formatdate)
 
 
+def redirect_to_https(start: bytes, host_names: Collection[str]) -> bytes | None:
+    """The response that sends a browser to the same URL with https://, if `start` begins its request for a page.
+
+    Programs get None. One that followed a redirect would keep sending its token unencrypted, and a health check would
+    count it as success.
+    """
+    head, blank_line, _ = start.partition(b"\r\n\r\n")
+    try:
+        request = parse_head(head if blank_line else head.rpartition(b"\r\n")[0])  # long cookies may arrive later
+    except HttpError:
+        return None
+    headers = request.headers
+    host = headers.get("host", "")
+    is_page = "upgrade-insecure-requests" in headers or (
+        request.path == "/" and "text/html" in headers.get("accept", "")
+    )
+    # Behind a proxy, https:// would lead to another port, or in a circle.
+    is_direct = re.fullmatch(r"[\w.:\[\]-]+:\d+", host) and "x-forwarded-proto" not in headers
+    if request.method != "GET" or request.token or not (is_page and is_direct and _is_own(host, host_names)):
+        return None
+    # The redirect is temporary, because an unsecured node may use this port later.
+    location = f"https://{host}/{request.target.removeprefix('/')}"
+    return render(Response(307, b"", TEXT_TYPE, (("Location", location),)), None)
+
+
 def render(response: Response, request: Request | None) -> bytes:
     """The bytes of `response`. `request` is None if it could not be read; then the connection closes."""
     status = response.status

@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from ddb.config import node_parser, registry_parser
+from ddb.util.launcher import ROOT, command_of
 
 SWITCHES: Final = ("--insecure", "--secure", "--repair", "--accept-outdated")  # the options that take no value
 ITS_ADDRESS: Final = "ITS-ADDRESS"
@@ -21,15 +22,6 @@ def at_terminal() -> bool:
     return os.isatty(2)
 
 
-def command_of(server: str = "") -> str:
-    """The command that starts a "node", a "registry", or by default the command line. It assumes that ddb is installed
-    in the same way as for this process: as a package, or as a single zip file."""
-    root = Path(__file__).parents[2]
-    if root.is_dir():
-        return f"python3 -m ddb.{server}".rstrip(".")
-    return f"{'python3 ' if root.suffix else ''}{root.name} {server}".rstrip()  # ddb.pyz, perhaps renamed to ddb
-
-
 def own_command(server: str, arguments: Sequence[str] | None, *more: str, without: Collection[str] = ()) -> str:
     """The command that starts this "node" or "registry" again with the same options, including those from its
     environment. The options in `more` are added or replaced, and those in `without` are left out. So is the join code,
@@ -38,9 +30,7 @@ def own_command(server: str, arguments: Sequence[str] | None, *more: str, withou
     parser = node_parser() if server == "node" else registry_parser()
     names = [name for name in parser.variables(but=dropped) if os.environ.get(name)]
     words = [f"{name}={shlex.quote(os.environ[name])}" for name in names]
-    called = sys.argv[0]  # a program in bin/ also works where `python3 -m` can't find ddb
-    launchers = {"ddb": [called, server], f"ddb-{server}": [called]}
-    words.append(shlex.join(launchers.get(Path(called).name, ())) or command_of(server))
+    words.append(command_of(server))
     given = iter(sys.argv[1:] if arguments is None else arguments)
     for word in given:
         if word.partition("=")[0] not in dropped:
@@ -50,10 +40,11 @@ def own_command(server: str, arguments: Sequence[str] | None, *more: str, withou
     return " ".join([*words, *map(shlex.quote, more)])
 
 
-def join_command(registry: str, code: str | None, host: str = ITS_ADDRESS) -> str:
-    """The command that starts a new node on another host. `code` is None if the cluster is not secured."""
-    security = "--insecure" if code is None else f"--join {code}"
-    return f"{command_of('node')} -ra {shlex.quote(registry)} --host {host} {security}"
+def join_command(registry: str, code: str) -> str:
+    """The template that `ddb invite` gives to scripts. They pick and replace its words, so these must never change."""
+    root = Path(ROOT)
+    node = "python3 -m ddb.node" if root.is_dir() else f"{'python3 ' if root.suffix else ''}{root.name} node"
+    return f"{node} -ra {shlex.quote(registry)} --host {ITS_ADDRESS} --join {code}"
 
 
 def starting_over(directory: Path, command: str) -> str:

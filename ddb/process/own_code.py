@@ -17,11 +17,9 @@ from collections.abc import Iterator, Sequence
 from functools import cache, cached_property
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
-from typing import Final
 from zipimport import zipimporter
 
-ROOT: Final = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-"""ddb.pyz, or the directory that holds the package. Links are not resolved, because an upgrade may change them."""
+from ddb.util.launcher import ROOT as ROOT
 
 
 @cache

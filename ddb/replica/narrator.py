@@ -21,6 +21,7 @@ from ddb.election import Answer, Bully, Move, Rank, View, Vote
 from ddb.protocol.messages import Configuration, Member, VoteReply, VoteRequest
 from ddb.raft import Raft
 from ddb.raft_state import RaftEvents
+from ddb.util.terminal import plainly
 
 log = logging.getLogger(__name__)
 
@@ -150,10 +151,12 @@ class Narrator(RaftEvents):
         raft = self._raft
         self._silent.clear()
         if raft.config.voters == (raft.id,):
-            self._say(f"leads term {raft.term}, because it is the only voter.")
+            plain = f"became the leader for term {raft.term} because it is the only voter."
+            self._say(f"leads term {raft.term}, because it is the only voter.", plain=plain)
         else:
             count = f"{len(votes)} of {len(raft.config.voters)} votes ({self._names(votes)})"
-            self._say(f"wins with {count}, and leads term {raft.term}. {self._why_first}")
+            plain = f"was elected leader for term {raft.term} with {count}. {self._why_first}"
+            self._say(f"wins with {count}, and leads term {raft.term}. {self._why_first}", plain=plain)
 
     def handing_over(self, successor: str) -> None:
         self._say(f"asked {self._name(successor)} to take over as leader.")
@@ -262,11 +265,11 @@ class Narrator(RaftEvents):
     def _names(self, ids: Collection[str]) -> str:
         return _listed([self._name(id) for id in ids])
 
-    def _say(self, predicate: str, subject: Member | None = None) -> None:
-        """Log a sentence about `subject`, or else about this member."""
+    def _say(self, predicate: str, subject: Member | None = None, plain: str = "") -> None:
+        """Log a sentence about `subject`, or else about this member. `plain` is the predicate for a terminal."""
         sentence = f"{(subject or self._raft).name} {predicate}"
         if line := self._repeats.filter(sentence, self._raft.term, self._now):
-            log.info("%s", line)
+            log.info("%s", line, extra=plainly(line.replace(predicate, plain or predicate)))
 
 
 class _Repeats:

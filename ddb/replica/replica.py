@@ -51,6 +51,7 @@ from ddb.state.expiry import was_ttl_used
 from ddb.state.history import History
 from ddb.state.kv import StateMachine
 from ddb.storage.group_commit import STALLED_S, LogWriter
+from ddb.util.terminal import DETAIL
 
 log = logging.getLogger(__name__)
 
@@ -362,7 +363,8 @@ class Replica:
         has_led = self.raft.leader == self.raft.id
         self.raft.tick(now)
         if has_led and self.raft.leader is None:
-            log.info("%r: stepping down because a majority did not respond in time or this process was paused", self)
+            why = "a majority did not respond in time or this process was paused"
+            log.info("%r: stepping down because %s", self, why, extra=DETAIL)
         if self.state.corrupt:
             self._lead_as_last_resort(now)
         self.reads.tick(now)

@@ -46,6 +46,7 @@ from ddb.security.certificates import Authority, Key, fingerprint, is_for, is_ho
 from ddb.security.tls import BEGIN, NO_TLS, Certificate, first_certificate, machine_of, name_in, reason_of, unverified
 from ddb.storage.disk import Disk, replace_durably
 from ddb.util import text
+from ddb.util.terminal import plainly
 
 log = logging.getLogger(__name__)
 
@@ -335,7 +336,9 @@ def check_certificate(directory: Path, advertised: str, others: Iterable[str], c
         raise StartupError(
             f"The certificate in {path} is not valid for {advertised}, so clients would reject it. {remedy}"
         )
-    log.info("certificate SHA-256 fingerprint: %s", fingerprint(issued).hex())
+    shown = f"SHA-256 fingerprint: {fingerprint(issued).hex()}"
+    advice = plainly(f"If a browser warns about this node's certificate, check its {shown}")
+    log.info("certificate %s", shown, extra=advice)
     if lacking := ", ".join(host for host in others if not is_for(issued, host)):
         return [
             f"The certificate for {advertised} does not cover {lacking}, so clients that connect by that name will "

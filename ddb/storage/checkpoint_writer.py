@@ -29,6 +29,7 @@ from ddb.storage.header_cache import HeaderCache
 from ddb.storage.snapshot_file import SnapshotFile
 from ddb.storage.sqlite_rows import RowWriter
 from ddb.storage.sqlite_snapshot import Meta, errors, translated
+from ddb.util.terminal import DETAIL
 
 logger = logging.getLogger(__name__)
 
@@ -146,7 +147,7 @@ class Checkpoint:
                 if connection.in_transaction:
                     connection.execute("ROLLBACK")
                 _empty_wal(connection, file)
-        logger.info("%r written in %.3f s", self, time.monotonic() - started)
+        logger.info("%r written in %.3f s", self, time.monotonic() - started, extra=DETAIL)
 
     def _write_new(self) -> None:
         """Write all rows to a new file, without history. Raises ReadOnly if it would be larger than the old one."""
@@ -170,7 +171,7 @@ class Checkpoint:
             sqlite_snapshot.write_records(connection, dict(sqlite_snapshot.select_records(old, file.path)))
             self._write_changes(connection, writer, Extract([], self.meta.applied, 0))
         self.new = new
-        logger.info("%r written to a new file of at most %d pages", self, old_pages)
+        logger.info("%r written to a new file of at most %d pages", self, old_pages, extra=DETAIL)
 
     def _write_changes(self, connection: sqlite3.Connection, writer: RowWriter, extract: Extract) -> None:
         """Write the changed rows and system records, the history and `meta` in the open transaction, and commit it."""

@@ -15,11 +15,30 @@ CELL_COLUMNS_MAX: Final = 60
 # ordinary text, such as the joiners in emoji. The pattern is compiled on first use, because few commands need it.
 CONTROL: Final = r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]"
 
+# For the `extra` argument of a server's log calls (process/logs.py).
+DETAIL: Final = {"plain": ""}  # a terminal doesn't show this line
+AWAITED: Final = {"awaited": True}  # scripts wait for this line, so no log level hides it
+
 _DIM: Final = "\x1b[2m"
 _PLAIN: Final = "\x1b[0m"
 _ESCAPES = re.compile(r"\x1b\[[0-9;]*m")
 # Matches a cell that is aligned to the right: a number like 1,024.5, or the dash that stands for a missing value.
 _NUMBER = re.compile(r"-?[\d,]*(\.\d+)?")
+
+
+def plainly(sentence: str) -> dict[str, str]:
+    """The `extra` argument for a server's log line that a terminal shows as `sentence`."""
+    return {"plain": sentence}
+
+
+def runnable(stream: TextIO, message: str) -> str:
+    """`message`, in which a person at a terminal can run each `ddb …` command, however ddb was installed. Scripts get
+    it unchanged, because they may match its words. So does Windows, whose shells quote differently."""
+    if os.name == "nt" or not stream.isatty():
+        return message
+    from ddb.util.launcher import spelled_out  # slow to load
+
+    return spelled_out(message, same_shell=True)
 
 
 def escaped(text: str) -> str:

@@ -185,6 +185,8 @@ def test_the_commands_of_the_guide_do_what_it_says(hosts: dict[str, Host]) -> No
         for step in section:
             command = re.sub(r"\b(CODE|ID)\b", lambda found: copied[found[0]], step.command)
             expected = re.sub(r"\bID\b", "…", step.expected)
+            if "--join" in expected:  # the guide shows the output for a terminal
+                command = f"script -qec '{command}' /dev/null </dev/null | tr -d '\\r'"
             for name in hosts_of(step):
                 said = (
                     hosts[name].run_until(command, expected)

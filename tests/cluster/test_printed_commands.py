@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shlex
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from tests.support.processes import REPOSITORY, environment
 
 
 def settings_of(command: str, monkeypatch: pytest.MonkeyPatch) -> NodeSettings:
-    variables, arguments = command.split("python3 -m ddb.node")
+    variables, arguments = re.split(r"\S+ -m ddb.node", command)
     for assignment in shlex.split(variables):
         monkeypatch.setenv(*assignment.split("=", 1))
     return node_settings(shlex.split(arguments))
@@ -54,7 +55,7 @@ def test_the_command_for_an_unsecured_node_has_all_options(tmp_path: Path, monke
 def test_no_join_code_is_printed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DDB_JOIN", "secret")
     command = own_command("node", ["--join", "secret", "--join=secret", "--join-file", "code.txt"])
-    assert command == "python3 -m ddb.node --join-file code.txt"
+    assert "secret" not in command and command.endswith(" -m ddb.node --join-file code.txt")
 
 
 @pytest.mark.slow
@@ -62,4 +63,5 @@ def test_no_join_code_is_printed(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_node_that_a_launcher_has_started_prints_that_launcher(tmp_path: Path, launcher: list[str]) -> None:
     command = [str(REPOSITORY / "bin" / launcher[0]), *launcher[1:], "--host", "0.0.0.0", "--port", "0"]
     done = subprocess.run([sys.executable, *command], cwd=tmp_path, env=environment(), capture_output=True, text=True)
-    assert shlex.split(done.stderr.splitlines()[-1]) == ["DDB_BALLAST=1", *command, "--insecure"]
+    again = subprocess.run(f"{done.stderr.splitlines()[-1]} --help", shell=True, cwd=tmp_path, capture_output=True)
+    assert done.stderr.endswith(f"{shlex.join(command)} --insecure\n") and b"Run one node" in again.stdout

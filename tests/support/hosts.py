@@ -13,13 +13,14 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import threading
 from pathlib import Path
 
 import pytest
 
 from tests.support.harness import wait
-from tests.support.processes import environment
+from tests.support.processes import REPOSITORY, environment
 
 COMMAND = re.compile(r"(?:^  |: )((?:(?:mv|cp) \S+ \S+ && )?(?:DDB_\w+=\S+ )*python3 -m ddb.*)$", re.MULTILINE)
 
@@ -58,6 +59,13 @@ class Program:
         self.says(after)
         return wait(lambda: COMMAND.search(self.output.rpartition(after)[2]), what=f"a command after {after!r}")[1]
 
+    def next_line(self, after):
+        """The first indented line that it prints after the text `after`."""
+        self.says(after)
+        return wait(lambda: re.search(r"\n  (.*)\n", self.output.partition(after)[2]), what=f"a line after {after!r}")[
+            1
+        ]
+
     def exit_code(self):
         self._reader.join(30)
         assert not self._reader.is_alive(), f"`{self.command}` still runs"
@@ -76,7 +84,7 @@ class Host:
         self.ip = ""
         self.home = root / name
         self.home.mkdir()
-        self.variables = environment(PATH=f"{root}:{os.environ['PATH']}")
+        self.variables = environment(PATH=f"{root}:{os.environ['PATH']}", PYTHONPATH="", PYTHONUSERBASE=str(root))
         self.programs = []
         files = {"hosts": "127.0.0.1 localhost\n", "nsswitch.conf": "hosts: files\n", "resolv.conf": ""}
         for file, content in files.items():
@@ -136,6 +144,9 @@ def bridged(root: Path, count=3):
         if shutil.which(tool) is None:
             pytest.skip(f"{tool} is not installed")
     (root / "python3").symlink_to(Path(sys.executable).resolve())
+    packages = Path(sysconfig.get_path("purelib", "posix_user", {"userbase": root}))
+    packages.mkdir(parents=True)
+    (packages / "ddb.pth").write_text(str(REPOSITORY))
     with contextlib.ExitStack() as stack:
         switch = Host(stack, root, "switch")
         switch.run("ip link add name br0 up type bridge")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import argparse
+import shlex
+import sys
 import time
 from pathlib import Path
 
@@ -11,6 +13,7 @@ from ddb.config import REGISTRY_DATA_DIR
 from ddb.security.credentials import USES_MAX
 from ddb.tools.cli.arguments import Argument, command
 from ddb.tools.cli.console import UsageError, show
+from ddb.util.launcher import command_of
 from ddb.util.ranges import whole
 
 
@@ -32,6 +35,8 @@ def invite(_: None, args: argparse.Namespace) -> int:
     Run this on the registry's host, as the user that runs the registry. Then run the printed command on the new node's
     host, or save it to a file for --join-file. Codes expire after one hour. A node also needs a code to renew its
     certificate after a name or address change.
+
+    In a pipe or a file, the output is a template, with ITS-ADDRESS in place of the node's address.
     """
     from ddb.net.server import SOCKET  # imported here because they are slow to load
     from ddb.process.commands import join_command
@@ -54,4 +59,8 @@ def invite(_: None, args: argparse.Namespace) -> int:
         return show(args, reply, message)
     if reply.get("uses", 1) != args.uses:
         raise UsageError("The registry is too old to support --uses. Upgrade it first.")
-    return show(args, reply, join_command(reply["address"], reply["code"]))
+    if not sys.stdout.isatty():
+        return show(args, reply, join_command(reply["address"], reply["code"]))
+    # A registry before 5.7.0 sends no options.
+    options = reply.get("options") or ["-ra", reply["address"], "--host", "0.0.0.0", "--join", reply["code"]]
+    return show(args, reply, f"{command_of('node')} {shlex.join(options)}")

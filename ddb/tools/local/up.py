@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import contextlib
 import shlex
-import shutil
 import sys
 import time
 from collections.abc import Callable, Iterator
-from pathlib import Path
 from typing import Any, Final
 
 from ddb.tools.admin import cluster_status
@@ -16,6 +14,7 @@ from ddb.tools.local.child import FAULTS, Child
 from ddb.tools.local.faults_and_restarts import FaultInjector
 from ddb.tools.local.interrupts import Interrupts
 from ddb.tools.local.local_cluster import Say, Settings, addresses_of, cluster, views_of
+from ddb.util.launcher import command_of
 from ddb.util.terminal import safe_command, safe_for
 
 POLL_S: Final = 0.1
@@ -76,7 +75,7 @@ def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator
     yield f"  export DDB_SERVER={addresses_of(nodes)}"
     if settings.credentials:
         yield f"  export DDB_CREDENTIALS={safe_command(sys.stdout, shlex.quote(settings.credentials))}"
-    ddb = _program()
+    ddb = safe_command(sys.stdout, command_of())
     yield f"  {ddb} put city Oslo"
     yield f"  {ddb} get city"
     if survives_kill:
@@ -85,14 +84,3 @@ def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator
     yield f"  {ddb} status"
     yield ""
     yield "Ctrl-C stops all of it."
-
-
-def _program() -> str:
-    """The command with which the user started ddb, such as `ddb` or `python3 -m ddb`, for use in examples."""
-    called = sys.argv[0]
-    name = Path(called).name
-    if name == "__main__.py":
-        return f"{Path(sys.executable).name} -m ddb"
-    if name.endswith(".pyz"):
-        return f"{Path(sys.executable).name} {shlex.quote(called)}"
-    return name if shutil.which(name) == called else shlex.quote(called)

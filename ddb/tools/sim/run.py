@@ -30,6 +30,7 @@ from ddb.tools.sim.invariants import ASSERTIONS, Violation
 from ddb.tools.sim.lease_clients import LEASED, TTLS_S
 from ddb.tools.sim.lease_invariants import ENDS
 from ddb.tools.verify.checker import check
+from ddb.util.launcher import command_of
 from ddb.util.plural import plural
 
 FAULTS_S: Final = 30.0
@@ -81,7 +82,7 @@ class Options:
             "keep": None if self.keep is None else ",".join(map(str, self.keep)) or "none",
         }
         given = " ".join(f"--{name} {value}" for name, value in options.items() if value is not None)
-        return f"python3 -m ddb sim {given} --trace --until {step}"
+        return f"{command_of()} sim {given} --trace --until {step}"
 
 
 @dataclass(slots=True)

@@ -26,6 +26,7 @@ from ddb.tools.sim.invariants import MAJORITY
 from ddb.tools.sim.report import Tally, describe
 from ddb.tools.sim.run import LINEARIZABLE, Options, Result, Simulation, minimize, run
 from ddb.tools.sim.watchers import BEGINS
+from ddb.util.launcher import command_of
 from tests.support.processes import environment
 from tests.support.proving import LONG, few, size
 
@@ -229,7 +230,7 @@ def test_a_violation_is_described_and_can_be_replayed() -> None:
     assert told[0] == f"VIOLATION: it must be true that {MAJORITY}"
     assert f"seed {result.options.seed}, step {result.steps}" in told[1]
     assert len(told) > 15
-    assert told[-1].strip() == f"python3 -m ddb sim --seed {result.options.seed} --trace --until {result.steps}"
+    assert told[-1].strip() == f"{command_of()} sim --seed {result.options.seed} --trace --until {result.steps}"
     again = run(replace(result.options, until=result.steps))
     assert again.violation is not None
     assert str(again.violation) == str(result.violation)
