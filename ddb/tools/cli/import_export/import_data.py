@@ -71,8 +71,8 @@ def import_(client: Client, args: argparse.Namespace) -> int:
     """Import keys and values from a file.
 
     FILE can be the output of `ddb export`, `etcdctl get -w json` or `consul kv export`. It can also be JSON lines like
-    {"key":"city","value":"Oslo"}, a JSON array of such objects, a single JSON object, TOML, a .env file, a Java file
-    named *.properties, or CSV with the columns key and value.
+    {"key":"city","value":"Oslo"}, a JSON array of such objects, a single JSON object, TOML, a .env file, a Java
+    .properties file, or CSV with the columns key and value.
 
     Other keys in the database are left alone, but a replicated object is replaced as a whole. A JSON record with
     "ttl" expires that many seconds after it is imported. Existing queue items and leased keys are not overwritten;

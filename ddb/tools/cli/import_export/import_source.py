@@ -85,7 +85,7 @@ class Source:
         """The name of the format, for the message at the end of the import."""
         if self._backup is not None:
             return self._backup.description
-        return "a ddb export" if self._export.has_begun else recognition.DESCRIPTIONS[self.form]
+        return "a ddb export" if self._export.has_begun else recognition.FORMATS[self.form]
 
     @property
     def unit(self) -> str:

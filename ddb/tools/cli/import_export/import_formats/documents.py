@@ -7,6 +7,7 @@ it has left out.
 from __future__ import annotations
 
 import math
+import re
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 from decimal import Decimal
@@ -16,6 +17,7 @@ from ddb.tools.cli.console import printable_json
 
 SHOWN_MAX: Final = 60  # a message shortens a key or a value to this many characters
 LISTED_MAX: Final = 10
+NOT_UTF8: Final = re.compile("[\udc80-\udcff]")  # an invalid byte, after decoding with "surrogateescape"
 
 
 class Refused(Exception):

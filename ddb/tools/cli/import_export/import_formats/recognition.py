@@ -23,7 +23,7 @@ from ddb.tools.cli.import_export.import_formats import (
     records,
     toml_files,
 )
-from ddb.tools.cli.import_export.import_formats.documents import Document, Refused, shown
+from ddb.tools.cli.import_export.import_formats.documents import NOT_UTF8, Document, Refused, shown
 
 FORMATS: Final = {
     "jsonl": "JSON lines",
@@ -33,8 +33,8 @@ FORMATS: Final = {
     "toml": "TOML",
     "env": "a .env file",
     "csv": "CSV",
+    "properties": "a .properties file",
 }
-DESCRIPTIONS: Final = {**FORMATS, "properties": "a .properties file"}  # only its name selects that format
 ENDINGS: Final = {"json": "json", "jsonl": "json", "toml": "toml", "env": "env", "csv": "csv", "tsv": "csv"}
 NO_TEXT: Final = {
     "\x1f\udc8b": "It is compressed. Decompress it with gunzip and import the result.",
@@ -79,14 +79,16 @@ def _object_in(line: bytes) -> dict[str, Any]:
 
 def read(saved: str, name: str, asked: str | None) -> Document:
     """Parse the whole file `name`, whose content is `saved`. That string has the file's original line endings, and
-    surrogate escapes for bytes that are not UTF-8. Raises Refused if the file is not UTF-8 text, if its format is
-    unknown or ambiguous, or if it is invalid in that format."""
+    surrogate escapes for bytes that are not UTF-8. Raises Refused if the file has the wrong encoding, if its
+    format is unknown or ambiguous, or if it is invalid in that format."""
     text = saved.replace("\r\n", "\n").replace("\r", "\n")
-    is_properties = name.lower().endswith(".properties")
-    _refuse_other_bytes(text, "> utf8.properties" if is_properties else "| ddb import -")
+    _refuse_binary(text)
     form = asked or _by_name(name)
     if asked is None and _LIKE_JSON.match(text):
         form = "json"
+    if form == "properties" or (form is None and name.lower().endswith(".properties") and not _is_misnamed(text)):
+        return properties_files.read(text, is_guessed=asked is None)
+    _refuse_other_bytes(text, "" if form else "add --format properties if it is a Java file, ")
     if form in ("json", *records.ENCODED):
         return json_files.read(text, asked)
     readers: dict[str, Callable[[], Document]] = {
@@ -96,8 +98,6 @@ def read(saved: str, name: str, asked: str | None) -> Document:
     }
     if form is not None:
         return readers[form]()
-    if is_properties and not _is_misnamed(text):
-        return properties_files.read(text)
     found = []
     for reader in readers.values():
         with contextlib.suppress(Refused):
@@ -125,16 +125,19 @@ def _is_misnamed(text: str) -> bool:
     return bool(is_csv or _LIKE_SHELL.search(text) or _LIKE_TOML.search(text))
 
 
-def _refuse_other_bytes(text: str, converted_to: str) -> None:
+def _refuse_binary(text: str) -> None:
     for beginning, advice in NO_TEXT.items():
         if text.startswith(beginning):
             raise Refused(f"This is not a text file. {advice}")
     if "\0" in text[:4]:
         raise Refused("This is either binary data or UTF-16 without a byte order mark. Save it as UTF-8.")
-    if found := re.search("[\udc80-\udcff]", text):
+
+
+def _refuse_other_bytes(text: str, hint: str) -> None:
+    if found := NOT_UTF8.search(text):
         raise Refused(
             f"The byte 0x{ord(found[0]) & 0xFF:X} is not UTF-8. Save the file as UTF-8 (in Excel: CSV UTF-8), "
-            f"or convert it: iconv -f windows-1252 -t utf-8 FILE {converted_to}",
+            f"{hint}or convert it: iconv -f windows-1252 -t utf-8 FILE | ddb import -",
             text.count("\n", 0, found.start()) + 1,
         )
 
@@ -162,5 +165,5 @@ def _likeliest(text: str) -> str:
     raise Refused(
         f"ddb does not recognize a format with lines like {shown(first)}. It reads JSON like "
         '{"city":"Oslo"}, CSV with the header key,value, TOML, lines like CITY=Oslo, and the output of `ddb export`, '
-        "`etcdctl get -w json` and `consul kv export`. A Java file's name must end in .properties."
+        "`etcdctl get -w json` and `consul kv export`. For a Java .properties file, add --format properties."
     )
