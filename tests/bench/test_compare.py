@@ -20,9 +20,10 @@ from bench.load import Workload
 from bench.programs import programs_in
 from bench.servers import REPOSITORY, Server
 from tests.bench.running import output_of, rows_of
+from tests.support.processes import HAS_PROC
 
 TINY = ["--rounds", "1", "--rehearsal", "0", "--warm-up", "0", "--keys", "30", "--many-keys", "2000"]
-on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the figures")
+on_linux = pytest.mark.skipif(not HAS_PROC, reason="only Linux tells the figures")
 
 
 def measured(directory: Path, part: str, names: str = "ddb", *more: str) -> dict[str, list[str]]:

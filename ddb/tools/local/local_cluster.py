@@ -234,9 +234,7 @@ def _join_code(settings: Settings) -> str:
         with connect([settings.socket_of("registry")], credentials="", unreachable_s=0) as client:
             return str(client.call({"op": "invite"}, timeout_s=settings.ready_timeout_s)["code"])
     except Unreachable as error:
-        raise StartupError(
-            f"A secured cluster requires a data directory with a path short enough for Unix sockets. {error.message}"
-        ) from None
+        raise StartupError(f"A secured cluster needs Unix sockets in its data directory. {error.message}") from None
 
 
 def _await_ready(settings: Settings, nodes: list[Child]) -> None:

@@ -1,0 +1,10 @@
+"""`python -m tests.support.macos ARGUMENTS` runs pytest under the emulation."""
+
+import os
+import subprocess
+import sys
+
+from tests.support.macos import emulation
+
+with emulation() as (python, temporary):
+    sys.exit(subprocess.call([python, "-m", "pytest", *sys.argv[1:]], env={**os.environ, "TMPDIR": temporary}))
