@@ -21,9 +21,8 @@ from typing import Any, Final, NoReturn
 
 from ddb import wire
 from ddb.errors import BadRequest
-from ddb.util.launcher import spelled_out
 from ddb.util.ranges import seconds, whole
-from ddb.util.terminal import escaped
+from ddb.util.terminal import escaped, runnable
 
 ELECTIONS: Final = ("bully", "raft")
 NODE_PORT: Final = 8050
@@ -372,7 +371,8 @@ class ServerParser(argparse.ArgumentParser):
 
     def print_help(self, file: Any = None) -> None:
         """Print the help, with examples that work for this installation."""
-        (file or sys.stdout).write(spelled_out(self.format_help()))
+        file = file or sys.stdout
+        file.write(runnable(file, self.format_help()))
 
     def error(self, message: str) -> NoReturn:
         """End the process with `message` in one line."""

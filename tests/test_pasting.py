@@ -80,6 +80,6 @@ def test_a_mistake_is_found_in_each_kind_of_block(command: str) -> None:
 def test_a_shell_keeps_the_arguments_of_a_command_in_a_message(shell: str, message: str, argument: str) -> None:
     if shutil.which(shell) is None:
         pytest.skip(f"there is no {shell}")
-    arguments = message.partition("python3 ")[2]
+    arguments = message.partition(" -m ")[2]
     ran = subprocess.run([shell, "-fc", f"printf '%s\\n' {arguments}"], capture_output=True, text=True, timeout=60)
     assert argument in ran.stdout.splitlines(), ran.stderr

@@ -67,17 +67,18 @@ def _on_free_port(settings: NodeSettings, is_running: bool) -> str:
     options = ["--port", str(port)]
     if settings.advertise:
         options += ["--advertise", wire.format_address(wire.parse_address(settings.advertise)[0], port)]
+    gap = "\n  " if at_terminal() else " "  # a log's last line must still say why the node ended
     directory = settings.data_dir
     if not is_running:
         if (directory / "log").exists() or (directory / CERTIFICATE).exists():  # the default depends on the port
             options += ["--data-dir", str(directory)]
-        return f" To use a free port:\n  {restart(settings, *options)}"
+        return f" To use a free port:{gap}{restart(settings, *options)}"
     if directory != default_data_dir(settings.port) or port == settings.port:
         options += ["--data-dir", f"{directory if directory.name else directory.absolute()}-{port}"]
     if (directory / CERTIFICATE).exists() and not settings.join:
         options += ["--join", "CODE"]
     command = restart(settings, *options, without=("--data-dir", "--name", "--repair", "--accept-outdated"))
-    return f" To start {'another node' if settings.registry else 'a separate database'} on this host:\n  {command}"
+    return f" To start {'another node' if settings.registry else 'a separate database'} on this host:{gap}{command}"
 
 
 def restart(settings: NodeSettings, *more: str, without: Collection[str] = ()) -> str:

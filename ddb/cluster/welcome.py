@@ -5,18 +5,16 @@ from __future__ import annotations
 import logging
 import os
 import shlex
-from typing import Final
 
 from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.net.addresses import ALL_ADDRESSES
 from ddb.net.server import SOCKET
+from ddb.net.unix_socket import NAME_BYTES_MAX
 from ddb.util.launcher import command_of
 from ddb.util.terminal import plainly
 
 log = logging.getLogger("ddb.node")
-
-NETCAT_PATH_BYTES_MAX: Final = 103  # on macOS; Linux allows a few more
 
 
 def welcome(identity: NodeIdentity, listening_at: tuple[str, int], requires_tls: bool) -> None:
@@ -25,7 +23,7 @@ def welcome(identity: NodeIdentity, listening_at: tuple[str, int], requires_tls:
         directory = identity.data.path.absolute()
         server = str(directory / SOCKET)
         netcat = f"nc -U {shlex.quote(server)}"
-        if len(os.fsencode(server)) > NETCAT_PATH_BYTES_MAX:
+        if len(os.fsencode(server)) > NAME_BYTES_MAX:
             netcat = f"(cd {shlex.quote(str(directory))} && nc -U {SOCKET})"
     else:
         ip, port = listening_at

@@ -151,11 +151,11 @@ class Narrator(RaftEvents):
         raft = self._raft
         self._silent.clear()
         if raft.config.voters == (raft.id,):
-            plain = f"became the leader for term {raft.term} because it is the only voter."
+            plain = f"is the only voter, so it elected itself and now leads term {raft.term}."
             self._say(f"leads term {raft.term}, because it is the only voter.", plain=plain)
         else:
             count = f"{len(votes)} of {len(raft.config.voters)} votes ({self._names(votes)})"
-            plain = f"was elected leader for term {raft.term} with {count}. {self._why_first}"
+            plain = f"won the election with {count} and now leads term {raft.term}. {self._why_first}"
             self._say(f"wins with {count}, and leads term {raft.term}. {self._why_first}", plain=plain)
 
     def handing_over(self, successor: str) -> None:

@@ -426,7 +426,8 @@ def _join(
                     raise StartupError(message, open_registry=True) from None
                 raise StartupError(f"{message} {REACH_REGISTRY}", no_network=cause.endswith(NO_NETWORK)) from None
             if cause != logged:
-                log.warning("waiting for the registry at %s: %s. %s", where, cause, REACH_REGISTRY)
+                news = f"waiting for the registry at {where}: {cause}. {REACH_REGISTRY}"
+                log.warning("%s", news, extra=plainly(f"This node is {news}"))
                 logged = cause
             time.sleep(0.2)
 

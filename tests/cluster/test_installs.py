@@ -95,6 +95,6 @@ def test_every_printed_command_runs(tmp_path, variables, way):
         assert "leader" in host.run(registry.next_line("To check the cluster"))
         invite = re.search(r"`(.*)` creates another", registry.output)[1]
         invited = host.start(invite).says("--join").output
-        assert invited.split()[:-1] == line.split()[:-1]
+        host.start(f"{invited.strip()} --port 8051").says("is ready")
         hint = host.start(invite.replace(" invite", " get")).says("--help").output.partition("Try: ")[2]
         assert "Examples" in host.run(hint)

@@ -183,7 +183,7 @@ def test_a_new_node_does_not_expose_a_private_cluster(hosts, host):
     run_alone(hosts[1], writes=True)
     hosts[1].start(f"{line} --host {host} --port 8051 --data-dir ddb-data-8050").says("leads term")
     new = hosts[1].start(f"{line} --data-dir new")
-    command = COMMAND.search(new.says("This node waits").output.partition("not secured yet")[2])[1]
+    command = COMMAND.search(new.says("This node is waiting").output.partition("not secured yet")[2])[1]
     assert not is_open(hosts)
     hosts[1].run(command)
     new.says("caught up from")
