@@ -18,6 +18,7 @@ from typing import Any
 REPOSITORY = Path(__file__).resolve().parent.parent
 sys.path.insert(0, str(REPOSITORY))
 
+from bin.python_reference import Reference  # noqa: E402
 from ddb import config  # noqa: E402
 from ddb.protocol.help import Help  # noqa: E402
 from ddb.protocol.operations import REGISTRY_TOPICS, TOPICS  # noqa: E402
@@ -33,6 +34,9 @@ def pages() -> dict[Path, str]:
     makers = {"reference": operations, "settings": settings, "metrics": metrics}
     note = "<!-- Generated from the code by bin/reference.py; do not edit. -->"
     made = {REPOSITORY / "docs" / f"{name}.md": "\n".join([note, "", *make()]) for name, make in makers.items()}
+    paths = sorted(REPOSITORY.glob("docs/python*.md"))
+    reference = Reference({path.name: path.read_text(encoding="utf-8") for path in paths})
+    made |= {path: reference.page(path.name) for path in paths}
     cli = REPOSITORY / "docs" / "cli.md"
     return made | {cli: with_help(cli.read_text(encoding="utf-8"))}
 

@@ -3,7 +3,7 @@
 from ddb.util.version import __version__
 
 project = "ddb"
-extensions = ["myst_parser", "docsite.api", "docsite.navigation", "docsite.pages", "docsite.sources", "docsite.search"]
+extensions = ["myst_parser", "docsite.navigation", "docsite.pages", "docsite.sources", "docsite.search"]
 
 root_doc = "README"
 source_suffix = {".md": "markdown", ".html": "markdown"}  # pages.py handles the introduction, which is HTML
@@ -16,17 +16,6 @@ myst_all_links_external = True  # sources.py resolves them
 smartquotes = False
 highlight_language = "none"
 suppress_warnings = ["misc.highlighting_failure"]  # examples may be abridged with "…"
-
-# The Python reference. Most classes inherit public members from internal base classes.
-autodoc_default_options = {
-    "inherited-members": "object, int, dict, BaseException, Mapping",  # list all members, except from these bases
-    "special-members": "__getitem__, __setitem__, __delitem__, __contains__, __iter__, __next__, __len__",
-}
-autodoc_member_order = "groupwise"
-default_role = "py:obj"
-python_display_short_literal_types = True
-python_maximum_signature_line_length = 100
-toc_object_entries_show_parents = "hide"
 
 html_theme = "furo"
 html_title = f"ddb {__version__}"

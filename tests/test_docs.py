@@ -17,7 +17,6 @@ from pathlib import Path
 
 import pytest
 
-import ddb
 from tests.support.manual import Example, Shell, Translation, blocks, examples, free_ports, make_place, matches
 from tests.support.parallel import groups, in_parallel
 from tests.support.processes import REPOSITORY, run
@@ -114,12 +113,6 @@ def test_the_index_lists_every_page_of_the_manual() -> None:
 def test_the_reference_is_up_to_date() -> None:
     for path, text in runpy.run_path(str(REPOSITORY / "bin/reference.py"))["pages"]().items():
         assert path.read_text(encoding="utf-8") == text, "run python3 bin/reference.py"
-
-
-def test_the_reference_has_every_name_that_python_programs_can_import() -> None:
-    text = "".join(page.read_text(encoding="utf-8") for page in REPOSITORY.glob("docs/python*.md"))
-    for name in {*ddb.__all__} - {"aio", "__version__"}:
-        assert re.search(rf"^\.\. auto\w+:: ddb\.{name}$", text, re.MULTILINE), name
 
 
 def test_each_guarantee_names_a_test_that_exists() -> None:

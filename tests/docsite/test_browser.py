@@ -48,11 +48,11 @@ METHODS = {
     "tx.items": "Attempt.items",
     "queue.work": "Queue.work",
     "lock.acquire": "Lock.acquire",
-    "ddb.connect": "connect",
-    "ddb.start_node": "start_node",
+    "ddb.connect": "ddb.connect",
+    "ddb.start_node": "ddb.start_node",
     "db.semaph": "Client.semaphore",
     "db.transacton": "Client.transaction",
-    "LockLost": "LockLost",
+    "LockLost": "ddb.LockLost",
 }
 
 
