@@ -17,6 +17,8 @@ from pathlib import Path
 
 import pytest
 
+from ddb.client import periods
+from ddb.client.aio import recipe
 from tests.support.manual import Example, Shell, Translation, blocks, examples, free_ports, make_place, matches
 from tests.support.parallel import groups, in_parallel
 from tests.support.processes import REPOSITORY, run
@@ -113,6 +115,15 @@ def test_the_index_lists_every_page_of_the_manual() -> None:
 def test_the_reference_is_up_to_date() -> None:
     for path, text in runpy.run_path(str(REPOSITORY / "bin/reference.py"))["pages"]().items():
         assert path.read_text(encoding="utf-8") == text, "run python3 bin/reference.py"
+
+
+def test_the_help_states_how_long_a_waiter_outlasts_an_outage_and_how_early_a_job_may_start() -> None:
+    text = " ".join((REPOSITORY / "docs" / "cli.md").read_text(encoding="utf-8").split())
+    helps = {part.split()[0]: part for part in text.split("### ddb ")}
+    for command in ("lock", "elect"):
+        assert f"after about {recipe.POLL_S + recipe.OUTAGE_S:g} s" in helps[command]
+    assert periods.EARLY == 1 / 4
+    assert "a quarter of a period early" in helps["once"]
 
 
 def test_each_guarantee_names_a_test_that_exists() -> None:

@@ -59,7 +59,7 @@ _HOLDING: Final = (
         seconds(0.1, 86400),
         10.0,
     ),
-    Argument("--wait TIME", "give up after waiting this long (default: wait forever)", seconds(0, 1e9)),
+    Argument("--wait TIME", "how long to wait for other holders (default: no limit)", seconds(0, 1e9)),
     Argument("--value TEXT", "a label for this holder (default: host and PID)", utf8),
     Argument("[-- COMMAND …]", "the command to run (default: hold until Ctrl-C)"),
 )
@@ -79,6 +79,9 @@ def lock(client: Client, args: argparse.Namespace) -> int:
     COMMAND receives the environment variables DDB_LOCK (the name), DDB_TOKEN (a fencing token that increases with each
     holder) and DDB_LOCK_KEY (a key that exists while the lock is held). COMMAND and its children are killed if ddb dies
     or may have lost the lock, for example during an outage. See docs/recipes.md for what a lock can't guarantee.
+
+    If the cluster becomes unreachable or loses its majority, ddb stops waiting after about 30 s and exits with code 5,
+    however long --wait is. To outlast a longer outage, raise --timeout.
     """
     return _hold(_named_lock(client.lock, args), args)
 
@@ -96,7 +99,9 @@ def lock(client: Client, args: argparse.Namespace) -> int:
 def elect(client: Client, args: argparse.Namespace) -> int:
     """Campaign in an election and run a command as the leader.
 
-    Works like `ddb lock`: when the leader exits, the next candidate takes over.
+    Works like `ddb lock`: when the leader exits, the next candidate takes over. If the cluster becomes unreachable or
+    loses its majority, a waiting candidate exits with code 5 after about 30 s. To outlast a longer outage, raise
+    --timeout.
     """
     if args.observe and (args.command or args.value is not None):
         raise UsageError("--observe can't be combined with --value or COMMAND.")

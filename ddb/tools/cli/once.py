@@ -66,7 +66,7 @@ def once(client: Client, args: argparse.Namespace) -> int:
     """Run a scheduled job on one host per period, or list jobs.
 
     Add the same crontab line on several hosts. One runs COMMAND; the others exit with 0, silently unless in a terminal.
-    A run may start a tenth of a period early or late by the cluster's clock. Runs hold a lock, as with `ddb lock`, so
+    To allow for clock skew, a run may start up to a quarter of a period early. Runs hold a lock, as with `ddb lock`, so
     they never overlap. If the host dies, the run is missed unless the others use --retry. A failing COMMAND is not
     retried.
 
