@@ -15,7 +15,10 @@ from contextlib import suppress
 from pathlib import Path
 
 if not __package__:
-    sys.exit("Add -m, and run this in the directory that contains course/: python3 -m course")
+    sys.path[0] = str(Path(__file__).resolve().parents[1])
+    from course.interpreter import python
+
+    sys.exit(f"Add -m, and run this in the directory that contains course/: {python()} -m course")
 
 from course import check
 from course.guide import screens, terminal
@@ -23,6 +26,7 @@ from course.guide.checking import Verdict, judge
 from course.guide.lessons import LESSONS, RAFT_FILE, Lesson
 from course.guide.loop import Guide
 from course.guide.workspace import DIRECTORY, Workspace
+from course.interpreter import python, with_python
 
 NAMES = ["raft", *dict.fromkeys(one.name if one.is_stage else one.chapter for one in LESSONS.values())]
 COMMANDS = ("check", "play", "skeleton", "hint", "bug", "handout")
@@ -64,10 +68,10 @@ def main(arguments: list[str]) -> int:
     """Run the guide. Returns the exit code."""
     name = arguments[0] if arguments else None
     if name in COMMANDS:
-        print(f"That command needs a dot: python3 -m course.{name}")
+        print(f"That command needs a dot: {python()} -m course.{name}")
         return 2
     if len(arguments) > 1 or (name or "").startswith("-"):
-        print(__doc__)
+        print(with_python(__doc__))
         return 0 if name in ("-h", "--help") else 2
     workspace = Workspace()
     try:
@@ -80,19 +84,19 @@ def main(arguments: list[str]) -> int:
     if terminal.is_available():
         with suppress(KeyboardInterrupt):
             Guide(workspace).run()
-        print("To continue, run: python3 -m course")
+        print(f"To continue, run: {python()} -m course")
         return 0
     if os.path.exists(workspace.file) and _print_task(workspace) and (following := workspace.following()):
         workspace.enter(following)
         _print_task(workspace)
     if not os.path.exists(workspace.file):
-        print(workspace.notice or f"{workspace.file} is missing. If you moved it, run: python3 -m course NEW_PATH")
+        print(workspace.notice or f"{workspace.file} is missing. If you moved it, run: {python()} -m course NEW_PATH")
         return 2
     if workspace.notice:
         print(workspace.notice)
     print("Run this again after each edit. In a terminal, it checks each save and offers hints.")
     if not workspace.lesson.is_stage:
-        print("To go straight to Raft: python3 -m course raft")
+        print(f"To go straight to Raft: {python()} -m course raft")
     return 0
 
 

@@ -8,6 +8,8 @@ import shlex
 import sys
 from pathlib import Path
 
+from course.interpreter import python, with_python
+
 # Spoilers ahead: this table gives the bugs away.
 BUGS = {
     "1.0": (
@@ -69,14 +71,15 @@ def buggy(version: str) -> str:
 def main(arguments: list[str]) -> int:
     """Write the copy requested on the command line, and return the exit code."""
     if len(arguments) != 2 or arguments[0] not in (*BUGS, *THREADS):
-        print(f"{__doc__}\nThe versions are {', '.join(BUGS)}.\nThe exercises on threads are {', '.join(THREADS)}.")
+        print(with_python(__doc__))
+        print(f"The versions are {', '.join(BUGS)}.\nThe exercises on threads are {', '.join(THREADS)}.")
         return 2
     version, copy = arguments[0], Path(arguments[1])
     if copy.exists():
         print(f"{copy} already exists; choose another name for the copy.")
         return 2
     copy.write_text(buggy(version), encoding="utf-8")
-    check = f"python3 -m course.check {version} {shlex.quote(str(copy))}"
+    check = f"{python()} -m course.check {version} {shlex.quote(str(copy))}"
     what = "a program" if version in THREADS else f"version {version}"
     print(f"{copy} is {what} with one bug. To see what goes wrong, run: {check}")
     return 0

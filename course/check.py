@@ -36,6 +36,7 @@ from course.checker.cluster import Cluster
 from course.checker.differences import most_similar
 from course.checker.machine import DDB
 from course.checker.scenario import needs
+from course.interpreter import with_python
 from course.recording.document import document
 from course.recording.stories import record_story
 from course.reporting import grading, outputs, text
@@ -103,7 +104,7 @@ class Parser(argparse.ArgumentParser):
     """Answers each wrong command line with this file's docstring."""
 
     def error(self, message: str) -> NoReturn:
-        raise Misuse(__doc__)
+        raise Misuse(with_python(__doc__))
 
 
 def parse(arguments: list[str]) -> argparse.Namespace:
@@ -125,7 +126,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     known = list(STAGES) if options.version == "raft" else ["extension"]
     for word in options.more:
         if word not in known:
-            raise Misuse(f"{__doc__}\nThis check has no stage {word!r}.{_did_you_mean(word, known)}")
+            raise Misuse(f"{with_python(__doc__)}\nThis check has no stage {word!r}.{_did_you_mean(word, known)}")
     if (options.program != DDB or options.version in THREADS) and not Path(options.program).is_file():
         raise Misuse(f"There is no file {options.program}.")
     if options.html and (options.html.suffix.lower() not in (".html", ".htm") or not options.html.parent.is_dir()):

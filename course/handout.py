@@ -11,6 +11,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from course import skeleton
+from course.interpreter import with_python
 
 ROOT = Path(__file__).resolve().parents[1]
 PARTS = ("LICENSE*", "course/**/*.py", "course/recording/page/*", "docs/course/*.md", "docs/course/intro.html")
@@ -108,7 +109,7 @@ def _page(path: str, text: str, paths: Collection[str]) -> str:
 def main(arguments: list[str]) -> int:
     """Write the handout into the directory that the command line names. Returns the exit code."""
     if len(arguments) != 1 or arguments[0].startswith("-"):
-        print(__doc__)
+        print(with_python(__doc__))
         return 2
     directory, files = Path(arguments[0]), handout()
     try:

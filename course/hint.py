@@ -9,6 +9,7 @@ Each hint reveals a little more. The last one shows a solution, except in a hand
 import sys
 import textwrap
 
+from course.interpreter import python, with_python
 from course.skeleton import PROGRAM, STAGES, methods
 
 HAS_SOLUTIONS = PROGRAM.exists()  # a handout has none
@@ -407,7 +408,7 @@ def hints(stage: str) -> list[str]:
 def main(arguments: list[str]) -> int:
     """Print the hint that the command line asks for. Returns the exit code."""
     if len(arguments) not in (1, 2) or arguments[0] not in HINTS:
-        print(__doc__)
+        print(with_python(__doc__))
         return 2
     stage = arguments[0]
     known = {str(number): hint for number, hint in enumerate(hints(stage), 1)}
@@ -419,7 +420,7 @@ def main(arguments: list[str]) -> int:
     following = int(asked) + 1
     if following <= len(known):
         words = "The last hint shows a solution" if following == len(known) and HAS_SOLUTIONS else "The next hint"
-        print(f"\n{words}: python3 -m course.hint {stage} {following}")
+        print(f"\n{words}: {python()} -m course.hint {stage} {following}")
     return 0
 
 

@@ -25,6 +25,7 @@ from course.checker.network import Network, Relay
 from course.checker.processes import NAMES, NEW_NAMES, call
 from course.checker.raft_messages import REQUESTS
 from course.checker.story import Message
+from course.interpreter import python, with_python
 
 FIRST_PORT = int(os.environ.get("FIRST_PORT", 8049))  # the network takes the place of the registry
 ALL_NAMES = (*NAMES, *NEW_NAMES)
@@ -94,7 +95,7 @@ def run(program: str) -> None:
     except OSError:
         sys.exit(f"Can't listen at 127.0.0.1:{FIRST_PORT}. Stop `ddb up` or the last program with Ctrl-C.")
     print("Press Enter to restart killed processes, or Ctrl-C to stop everything. In another terminal, try:\n")
-    print(f"  python3 -m course.network cut n3\n\nnetwork   {address}  pid {os.getpid()}", flush=True)
+    print(f"  {python()} -m course.network cut n3\n\nnetwork   {address}  pid {os.getpid()}", flush=True)
     processes: dict[str, subprocess.Popen[str]] = {}
     readers: dict[str, list[threading.Thread]] = {}
     with suppress(KeyboardInterrupt, EOFError), ExitStack() as endings:
@@ -137,7 +138,7 @@ def tell_the_network(request: Message) -> None:
     elif "nodes" in reply:  # the network's error replies have this field, but a plain registry's don't
         sys.exit(reply["message"])
     else:
-        sys.exit("The network isn't running. Start it with: python3 -m course.network run course/v3_1.py")
+        sys.exit(f"The network isn't running. Start it with: {python()} -m course.network run course/v3_1.py")
 
 
 if __name__ == "__main__":
@@ -159,5 +160,5 @@ if __name__ == "__main__":
         case ["heal"]:
             tell_the_network({"op": "heal"})
         case _:
-            print(__doc__)
+            print(with_python(__doc__))
             sys.exit(2)

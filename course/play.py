@@ -21,6 +21,7 @@ from typing import NoReturn
 
 from course import check
 from course.checker.machine import DDB
+from course.interpreter import with_python
 from course.player.puzzles import PUZZLES
 from course.player.server import Server
 from course.player.sources import CHAPTERS, Source, source_of_check, sources_for
@@ -31,7 +32,7 @@ CHOICES = f"The chapters are {', '.join(CHAPTERS)}.\nThe puzzles are {', '.join(
 
 class _Parser(argparse.ArgumentParser):
     def error(self, message: str) -> NoReturn:
-        raise check.Misuse(f"{__doc__}\n{CHOICES}")
+        raise check.Misuse(f"{with_python(__doc__)}\n{CHOICES}")
 
 
 def _port(text: str) -> int:

@@ -10,6 +10,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from course.checker.tasks import PLACEHOLDERS
+from course.interpreter import python, with_python
 
 PROGRAM = Path(__file__).with_name("v3_2.py")
 BLANK = Path(__file__).with_name("skeleton.txt")  # a handout has the skeleton itself in the place of the program
@@ -81,7 +82,7 @@ def blank() -> str:
 def main(arguments: list[str]) -> int:
     """Write the skeleton into the file that the command line names. Returns the exit code."""
     if len(arguments) != 1 or arguments[0].startswith("-"):
-        print(__doc__)
+        print(with_python(__doc__))
         return 2
     [path] = arguments
     text = blank()
@@ -95,7 +96,9 @@ def main(arguments: list[str]) -> int:
         print(f"Can't write {path}: {error.strerror}.")
         return 2
     print(f"{path} is version 3.2 without Raft. Fill in its TODOs, stage by stage: {', '.join(STAGES)}.")
-    print(f"docs/course/write.md has the rules. Check your progress: python3 -m course.check raft {shlex.quote(path)}")
+    print(
+        f"docs/course/write.md has the rules. Check your progress: {python()} -m course.check raft {shlex.quote(path)}"
+    )
     return 0
 
 

@@ -16,6 +16,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from course.interpreter import with_python
+
 PROGRAM = Path(__file__).with_name("v3_1.py")
 TRAVEL_S = 0.1  # how long a message takes to arrive
 TERM_MAX = 5
@@ -102,7 +104,7 @@ def main(arguments: list[str]) -> int:
             lot = random.Random(seed)
             Election(lambda node: 1.0 + lot.random()).run()
         case _:
-            print(__doc__)
+            print(with_python(__doc__))
             return 2
     return 0
 

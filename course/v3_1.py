@@ -436,7 +436,7 @@ def show(name, stream):
 def skip_breakpoint(**_):
     """Stand in for `breakpoint()`, because the processes can't share the keyboard."""
     sys.breakpointhook = lambda **_: None
-    print("breakpoint() is skipped here. To open the debugger: python3 -m course.check ... --only NAME")
+    print("breakpoint() is skipped here. It opens the debugger when you run course.check with --only.")
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ import atexit
 import json
 import os
 import random
+import shlex
 import signal
 import socket
 import subprocess
@@ -672,7 +673,7 @@ def launch():
     """Run the registry and the nodes as processes. Enter restarts any that were killed; Ctrl-C stops them all."""
     for number in (signal.SIGTERM, signal.SIGHUP):  # treat `kill` and a closed terminal like Ctrl-C
         signal.signal(number, signal.default_int_handler)
-    print(__doc__)
+    print(__doc__.replace("python3", shlex.quote(sys.executable)))
     addresses = {name: f"127.0.0.1:{FIRST_PORT + i}" for i, name in enumerate(("registry", *NAMES))}
     with suppress(KeyboardInterrupt, EOFError):
         while True:
@@ -718,7 +719,7 @@ def show(name, stream):
 def skip_breakpoint(**_):
     """Stand in for `breakpoint()`, because the processes can't share the keyboard."""
     sys.breakpointhook = lambda **_: None
-    print("breakpoint() is skipped here. To open the debugger: python3 -m course.check ... --only NAME")
+    print("breakpoint() is skipped here. It opens the debugger when you run course.check with --only.")
 
 
 if __name__ == "__main__":

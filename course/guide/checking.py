@@ -23,6 +23,7 @@ from course.checker.scenario import Failure, Scenario
 from course.checker.tasks import TASKS, Task
 from course.guide.background import Send
 from course.guide.lessons import Lesson
+from course.interpreter import python
 from course.reporting import outputs, text
 from course.reporting.ending import ending
 from course.runners.results import Result, all_results, name_of, up_to_a_failure
@@ -87,7 +88,7 @@ def _unreadable(file: Path) -> Verdict | None:
         with warnings.catch_warnings(action="ignore"):
             compile(file.read_bytes(), str(file), "exec")
     except OSError as error:
-        advice = "If you moved it, run `python3 -m course NEW_PATH`. To start again from a fresh copy, press Enter."
+        advice = f"To start again from a fresh copy, press Enter. If you moved it, run: {python()} -m course NEW_PATH"
         notes = [advice] if isinstance(error, FileNotFoundError) else []
         return Verdict(problem=f"Can't read {file}: {error.strerror}.", notes=notes, is_final=True)
     except (SyntaxError, ValueError) as error:

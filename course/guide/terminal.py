@@ -11,6 +11,8 @@ import unicodedata
 from contextlib import suppress
 from typing import Self
 
+from course.interpreter import python
+
 ENTER_SCREEN, LEAVE_SCREEN = (
     "\x1b[?1049h\x1b[?25l",
     "\x1b[0m\x1b[?25h\x1b[?1049l",
@@ -84,9 +86,11 @@ class Terminal:
 def wrap(text: str, width: int) -> list[str]:
     """Rows that fit the screen. Control characters in a program's output become visible and harmless."""
     rows = []
-    for line in text.expandtabs().replace(": python3 ", ":\n  python3 ").split("\n"):
+    command = f"{python()} "
+    for line in text.expandtabs().replace(f": {command}", f":\n  {command}").split("\n"):
+        is_command = line.lstrip().startswith((command, "echo "))
         line = "".join(map(_printable, line))
-        if line.lstrip().startswith(("python3 ", "echo ")):
+        if is_command:
             rows += [line[start : start + width] for start in range(0, len(line) + 1, width)]
         else:
             indent = " " * min(len(line) - len(MARGIN.sub("", line)), width // 2)

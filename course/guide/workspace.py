@@ -11,6 +11,7 @@ from course.checker.source import Source
 from course.checker.tasks import TASKS, is_unwritten
 from course.guide.lessons import LESSONS, Lesson
 from course.guide.watching import fingerprint
+from course.interpreter import python
 from course.runners.stages import stages_before
 from course.skeleton import PROGRAM
 
@@ -68,7 +69,7 @@ class Workspace:
         lesson = _lesson_of(file, self.lesson)
         old = self._file_of(lesson)
         if old.exists() and not old.samefile(file):  # the earlier results are about another program
-            self.notice = f"To switch back to your other file: python3 -m course {shlex.quote(str(old))}"
+            self.notice = f"To switch back to your other file: {python()} -m course {shlex.quote(str(old))}"
             self.finished -= {name for name, one in LESSONS.items() if one.file == lesson.file}
         elif self.lesson.file == lesson.file:
             lesson = self.lesson

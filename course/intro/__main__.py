@@ -5,6 +5,7 @@ python3 -m course.intro
 
 import sys
 
+from course.interpreter import with_python
 from course.intro.build import build
 from course.intro.scene import FalseCaption
 from course.intro.story import CHAPTERS
@@ -15,7 +16,7 @@ from course.player.sources import intro_sources
 def main(arguments: list[str]) -> int:
     """Write the page, unless a caption is false. Returns the exit code."""
     if arguments:
-        print(__doc__)
+        print(with_python(__doc__))
         return 2
     try:
         INTRO.write_text(build(CHAPTERS, intro_sources()), encoding="utf-8")

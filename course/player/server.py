@@ -11,9 +11,11 @@
 Any site that the user visits can send requests here. So a request must name this host, and come from this page.
 """
 
+import html
 import json
 import os
 import re
+import shlex
 import threading
 from contextlib import suppress
 from http import HTTPStatus
@@ -21,6 +23,7 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingTCPServer
 
+from course.interpreter import python, with_python
 from course.player.goals import first_differences
 from course.player.moves import order_in
 from course.player.puzzles import OPENS_AT
@@ -45,13 +48,18 @@ class Server(ThreadingTCPServer):
 
     def __init__(self, sources: dict[str, Source], first: str, port: int = 0, opens_intro: bool = False) -> None:
         offers = {key: source.offer for key, source in sources.items()}
-        self.page = document({"sources": offers, "first": first, "has_intro": INTRO.exists()}).encode()
+        data = {"sources": offers, "first": first, "has_intro": INTRO.exists(), "python": python()}
+        self.page = document(data).encode()
         self.pages = {"/": self.page, "/play": self.page}
         if INTRO.exists():  # course/ also works without docs/
             intro = INTRO.read_bytes().replace(b'data-sources=""', f'data-sources="{" ".join(sources)}"'.encode())
+            intro = intro.replace(b'data-python="python3"', f'data-python="{html.escape(python())}"'.encode())
             self.pages |= {"/intro": intro, "/": intro if opens_intro else self.page}
         if FIRST_CHAPTER.exists():
-            self.pages[f"/{FIRST_CHAPTER.name}"] = FIRST_CHAPTER.read_bytes()
+            # The alias already has its command in quotes.
+            alias = shlex.quote(f"{python()} course/nc.py")
+            parts = FIRST_CHAPTER.read_text(encoding="utf-8").split("'python3 course/nc.py'")
+            self.pages[f"/{FIRST_CHAPTER.name}"] = alias.join(map(with_python, parts)).encode()
         self._sources = sources
         self._open: list[Source] = []  # the latest one first
         self._lock = threading.Lock()

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 from course.checker.scenario import Scenario
 from course.checker.story import listed
+from course.interpreter import python
 from course.rules import partitions, saving, voting
 from course.runners.results import Result
 from course.runners.stages import stages_before
@@ -27,12 +28,12 @@ ADDITIONS = {
 }
 
 HOW_TO_RUN = """Now run it as a real cluster. It prints the pid of each node:
-    python3 {file}
+    {python} {file}
 In another terminal, write a key and kill n3, the first leader:
-    echo '{{"op":"incr","key":"visits"}}' | python3 course/nc.py 127.0.0.1 8050
+    echo '{{"op":"incr","key":"visits"}}' | {python} course/nc.py 127.0.0.1 8050
     kill -9 PID_OF_N3
 Give the others a few seconds to elect a leader. Your write is still there:
-    echo '{{"op":"get","key":"visits"}}' | python3 course/nc.py 127.0.0.1 8051"""
+    echo '{{"op":"get","key":"visits"}}' | {python} course/nc.py 127.0.0.1 8051"""
 
 
 def ending(stage: str, file: str, results: Sequence[Result], seeds: Sequence[int] = SEEDS) -> str:
@@ -47,4 +48,4 @@ def ending(stage: str, file: str, results: Sequence[Result], seeds: Sequence[int
         sentences.append(f"Your program passed {listed(runs)}.")
     if faults := [fault for scenario, fault in FAULTS.items() if scenario in passed]:
         sentences.append(f"It survived {listed(faults)}.")
-    return f"{' '.join(sentences)}\n\n{HOW_TO_RUN.format(file=shlex.quote(file))}"
+    return f"{' '.join(sentences)}\n\n{HOW_TO_RUN.format(python=python(), file=shlex.quote(file))}"

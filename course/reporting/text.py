@@ -8,6 +8,7 @@ from collections.abc import Callable, Sequence
 from course.checker.machine import DDB
 from course.checker.scenario import WIDTH, Failure, Record, Scenario, rule_of
 from course.checker.tasks import Task
+from course.interpreter import python
 from course.measuring.budget import Budget
 from course.reporting import grading, outputs
 from course.reporting.briefs import BRIEFS
@@ -213,7 +214,8 @@ def _suggest_next_steps(options: Namespace, tally: Tally, failure: Failure) -> N
         print(f"The program ran as real processes because it uses {result.unsimulated}.")
     if not options.html:
         print(f"Run only this scenario and draw it: {_command(options)} {_only(result)} --html story.html")
-    print(f"Step through it in your browser: python3 -m course.play {file} --check {options.version} {_only(result)}")
+    play = f"{python()} -m course.play {file} --check {options.version} {_only(result)}"
+    print(f"Step through it in your browser: {play}")
     task = _awaited(options, failure)
     if failure.crash and not task:
         print(f"First fix the crash on {failure.crash.place}.")
@@ -224,11 +226,11 @@ def _suggest_next_steps(options: Namespace, tally: Tally, failure: Failure) -> N
             print(f"Check the earlier stages in full: {_command(options)} {name_of(unfinished[-1])}")
         passed = ", ".join(map(name_of, tally.passed())) or "no stage"
         print("" if options.only else f"Passed so far: {passed}. ", end="")
-        print(f"For a hint: python3 -m course.hint {task.stage if task else name_of(result.heading)}")
+        print(f"For a hint: {python()} -m course.hint {task.stage if task else name_of(result.heading)}")
 
 
 def _command(options: Namespace) -> str:
-    return f"python3 -m course.check {options.version} {shlex.quote(options.program)}"
+    return f"{python()} -m course.check {options.version} {shlex.quote(options.program)}"
 
 
 def _only(result: Result) -> str:

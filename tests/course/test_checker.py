@@ -22,6 +22,7 @@ from course.checker import disk
 from course.checker.history import Operation, judge
 from course.checker.machine import LAUNCH
 from course.checker.story import Wrong, show_log
+from course.interpreter import python
 from course.rules import appending, voting
 from course.runners.runner import Runner
 from tests.course.play.playing import run_in
@@ -188,7 +189,7 @@ def test_a_log_is_shown_by_its_terms() -> None:
 )  # fmt: skip
 def test_a_wrong_call_gets_the_usage(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert check.main(arguments) == 2
-    assert "python3 -m course.check raft mine.py" in capsys.readouterr().out
+    assert f"{python()} -m course.check raft mine.py" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -217,7 +218,7 @@ def test_a_failure_keeps_the_output_between_the_steps_and_is_drawn(
     assert check.main(["raft", copy, "--only", "refuses_an_old_leader", "--html", str(page)]) == 1
     kept = Path(copy).with_name("mine-output") / "refuses_an_old_leader"
     said = capsys.readouterr().out
-    assert f"{kept}/\n" in said and said.endswith("python3 -m course.hint appending\n")
+    assert f"{kept}/\n" in said and said.endswith(f"{python()} -m course.hint appending\n")
     assert re.search(r"\[check\] A partition .*\n🚢 term 20\n", (kept / "n3.txt").read_text(encoding="utf-8"))
     events = run_in(page)["events"]
     request, reply = [event for event in events if event["kind"] == "sent"][-2:]
@@ -245,7 +246,7 @@ def test_json_reports_each_scenario_also_after_a_failure(tmp_path: Path, capsys:
         (["cut", "n1,n6"], "The nodes are n1, n2, n3."),
         (["cut", "n1", "n1"], "two different ones"),
         (["drop", "instal"], "vote, append, install."),
-        (["mend"], "python3 -m course.network heal"),
+        (["mend"], f"{python()} -m course.network heal"),
         (["run", "nothing.py"], "There is no file nothing.py."),
         (["run", "course/v3_1.py"], "Can't listen at"),
     ],

@@ -10,6 +10,7 @@ import pytest
 
 from course import handout, hint, skeleton
 from course.checker.machine import PORTS
+from course.interpreter import python
 from tests.course.play.playing import post, serving
 from tests.course.programs import program
 from tests.support.manual import blocks
@@ -106,7 +107,7 @@ def test_its_puzzles_compare_with_the_students_own_program(tmp_path):
 def test_it_has_each_hint_but_the_last(run):
     for stage in hint.HINTS:
         count = len(hint.hints(stage)) - 1
-        assert run("hint", stage, count - 1)[1].endswith(f"The next hint: python3 -m course.hint {stage} {count}\n")
+        assert run("hint", stage, count - 1)[1].endswith(f"The next hint: {python()} -m course.hint {stage} {count}\n")
         assert run("hint", stage, count + 1) == (2, f"The {stage} stage has hints 1 to {count}.\n")
 
 

@@ -63,7 +63,7 @@ def test_the_story_of_the_manual_is_told_by_its_seed_alone_on_each_python(tmp_pa
     said = capsys.readouterr().out
     story = said[said.index("This happened:") : said.index("\nWhy it matters")]
     assert story in MANUAL
-    arguments = re.search(r"draw it: python3 (.* --seed \d+) --html", said)[1].split()
+    arguments = re.search(r"draw it: .* (-m .* --seed \d+) --html", said)[1].split()
     for number, python in enumerate(PYTHONS, 1):
         environment = {**os.environ, "PYTHONHASHSEED": str(number)}
         ran = subprocess.run([python, *arguments], cwd=REPOSITORY, env=environment, capture_output=True, text=True)

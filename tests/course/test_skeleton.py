@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from course import check, hint, skeleton
+from course.interpreter import python
 from course.skeleton import LEFT_OUT, STAGES, methods
 from tests.course.solutions import SOLUTIONS
 from tests.support.manual import blocks
@@ -95,9 +96,9 @@ def test_the_command_overwrites_nothing_and_explains_each_failure(
         (["link.py"], "exists already"),
         (["."], "exists already"),
         (["missing/mine.py"], "Can't write missing/mine.py: No such file or directory."),
-        ([], "python3 -m course.skeleton mine.py"),
-        (["--help"], "python3 -m course.skeleton mine.py"),
-        (["3.2", "mine.py"], "python3 -m course.skeleton mine.py"),
+        ([], f"{python()} -m course.skeleton mine.py"),
+        (["--help"], f"{python()} -m course.skeleton mine.py"),
+        (["3.2", "mine.py"], f"{python()} -m course.skeleton mine.py"),
     ]:
         capsys.readouterr()
         assert skeleton.main(arguments) == 2
@@ -117,7 +118,7 @@ def test_the_stages_pass_one_after_the_other(tmp_path: Path, count: int, capsys:
     mine = tmp_path / "mine.py"
     mine.write_text(by_the_chapter(count), encoding="utf-8")
     assert check.main(["raft", str(mine)]) == 1
-    assert f"python3 -m course.hint {list(STAGES)[count]}\n" in capsys.readouterr().out
+    assert f"{python()} -m course.hint {list(STAGES)[count]}\n" in capsys.readouterr().out
 
 
 @pytest.mark.release
@@ -167,7 +168,7 @@ def test_each_hint_leads_to_the_next_and_only_the_last_shows_code(
     while arguments:
         assert hint.main(arguments) == 0
         shown.append(capsys.readouterr().out)
-        arguments = " ".join(re.findall(r"python3 -m course\.hint (.*)", shown[-1])).split()
+        arguments = " ".join(re.findall(r" -m course\.hint (.*)", shown[-1])).split()
     assert len(shown) == len(hint.hints(stage)) >= 4
     assert [" return {" in text or "    def " in text for text in shown] == [False] * (len(shown) - 1) + [True]
     solved = re.findall(r"def (\w+)", shown[-1])

@@ -111,7 +111,8 @@ def test_the_ending_claims_only_what_has_passed():
     assert ending("saving", "a.py", results) == ""
 
 
-def test_the_ending_fits_a_small_screen():
+def test_the_ending_fits_a_small_screen(monkeypatch):
+    monkeypatch.setattr("course.reporting.ending.python", lambda: "python3")
     lines = ending("members", "my course/mine.py", results_of("members")).splitlines()
     assert sum(len(textwrap.wrap(line, 80)) or 1 for line in lines) <= 12
     assert "    python3 'my course/mine.py'" in lines and max(map(len, lines[1:])) < 80

@@ -8,6 +8,7 @@ const QUIET_RATE = 0.8; // virtual seconds in a real one, while no message is dr
 const { captions, scenes, travel_s } = JSON.parse(byId("data").textContent);
 const runs = new Map(Object.entries(scenes).map(([key, { events }]) => [key, new Run(events)]));
 const sources = document.body.dataset.sources.split(" ").filter(Boolean); // course.play fills these in
+const python = document.body.dataset.python; // and this
 const prefersStill = matchMedia("(prefers-reduced-motion: reduce)");
 const guesses = new Map(); // by the index of the question
 let [index, now, frame] = [0, 0, 0];
@@ -154,8 +155,8 @@ function drawEnding({ scene }) {
     "div.ending",
     {},
     h("p", {}, "Continue in a terminal, from the project’s top directory:"),
-    h("p.command", {}, h("code", {}, "python3 -m course"), h("small", {}, "the whole course")),
-    h("p.command", {}, h("code", {}, "python3 -m course raft"), h("small", {}, "only Raft")),
+    h("p.command", {}, h("code", {}, `${python} -m course`), h("small", {}, "the whole course")),
+    h("p.command", {}, h("code", {}, `${python} -m course raft`), h("small", {}, "only Raft")),
     h(
       "p.ways",
       {},

@@ -66,7 +66,8 @@ function drawNextPuzzle({ source, sources }) {
   const puzzles = Object.keys(sources).filter((key) => sources[key].task);
   const next = puzzles[puzzles.indexOf(source.puzzle) + 1];
   if (next) return button(`Next puzzle: ${sources[next].title} →`, does("open", next));
-  const guide = h("code", { style: "font: 700 1em ui-monospace, monospace; white-space: nowrap" }, "python3 -m course");
+  const style = "font: 700 1em ui-monospace, monospace; display: inline-block; overflow-wrap: anywhere";
+  const guide = h("code", { style }, `${data.python} -m course`);
   return h("p", {}, "That was the last puzzle. To write your own Raft, run ", guide);
 }
 

@@ -12,6 +12,7 @@ from urllib.request import ProxyHandler, build_opener
 import pytest
 
 from course import handout
+from course.interpreter import python
 from tests.course.solutions import SOLUTIONS
 from tests.course.student import edits, file_before
 from tests.support.harness import wait
@@ -119,7 +120,7 @@ def test_from_a_fresh_start_through_appending_each_edit_is_acknowledged(student)
 def test_from_a_fresh_start_through_saving_each_edit_is_acknowledged(student):
     assert len(edits("saving")) == 20
     screen = write_raft(student, ["voting", "appending", "committing", "saving"], SCHEDULES_PATIENCE_S)
-    assert "survived" in screen and "python3 my-course/mine.py" in screen
+    assert "survived" in screen and f"{python()} my-course/mine.py" in screen
 
 
 def test_an_exercise_its_keys_and_a_restart(student):

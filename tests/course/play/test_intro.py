@@ -9,6 +9,7 @@ from itertools import pairwise
 import pytest
 
 from course import handout
+from course.interpreter import python
 from course.intro.build import build
 from course.intro.captions import Caption, Message, State
 from course.intro.scene import FalseCaption
@@ -144,10 +145,12 @@ def test_the_last_screen_fits_a_phone_and_leads_to_the_guide_and_the_first_chapt
                 player.page.resize(360, 640)
                 player.page.wait("innerWidth === 360")
                 assert player.page.run(MISFITS.replace("WIDTH", "360").replace("HEIGHT", "640")) == []
-                assert {"python3 -m course", "python3 -m course raft"} < set(player.text(".ending").splitlines())
+                word = python() if url == served else "python3"
+                assert {f"{word} -m course", f"{word} -m course raft"} < set(player.text(".ending").splitlines())
                 player.point_at(".ending [rel=next]")
                 player.page.wait_navigated("v1_0.md")
-                assert player.text().strip() == (root / "docs/course/v1_0.md").read_text(encoding="utf-8").strip()
+                chapter = (root / "docs/course/v1_0.md").read_text(encoding="utf-8")
+                assert player.text().strip() == chapter.replace("python3", word).strip()
 
 
 @needs_chromium

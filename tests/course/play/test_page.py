@@ -31,7 +31,7 @@ def edit(file, old, new):
 
 def command_of_failure(capsys, *arguments):
     assert check.main(list(map(str, arguments))) == 1
-    return shlex.split(re.search(r"python3 -m course\.play (.*)", capsys.readouterr().out)[1])
+    return shlex.split(re.search(r" -m course\.play (.*)", capsys.readouterr().out)[1])
 
 
 @pytest.mark.release

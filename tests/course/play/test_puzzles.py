@@ -6,6 +6,7 @@ from itertools import pairwise
 import pytest
 
 from course import handout
+from course.interpreter import python
 from course.player.moves import Move, Order
 from course.player.puzzles import PUZZLES, chapter
 from course.player.sources import sources_for
@@ -77,7 +78,7 @@ def figure_8(player):
 @pytest.mark.parametrize("name", PUZZLES)
 def test_clicks_solve_it_and_leave_the_correct_program_whole(browser, name):
     following = dict(pairwise(PUZZLES)).get(name)
-    offer = f"Next puzzle: {PUZZLES[following].title}" if following else "python3 -m course"
+    offer = f"Next puzzle: {PUZZLES[following].title}" if following else f"{python()} -m course"
     with serving(name) as url, Player(browser, url) as player:
         differences = globals()[name.replace("-", "_")](player)
         assert SOLVED not in player.text("#banner") and offer not in player.text("#banner")
@@ -102,7 +103,7 @@ def test_the_handout_leads_through_its_puzzles_to_the_guide(browser, tmp_path):
         player.click("open lost-write")
         lost_write(player)
         player.step_until(SOLVED)
-        assert "python3 -m course" in player.text("#banner") and "Next puzzle" not in player.text("#banner")
+        assert f"{python()} -m course" in player.text("#banner") and "Next puzzle" not in player.text("#banner")
 
 
 @needs_chromium
