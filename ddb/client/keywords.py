@@ -1,4 +1,4 @@
-"""Names the right keywords when a call has a wrong one.
+"""Names the right keyword or method when a call has a wrong one.
 
 Programs that come from other libraries write `lock.acquire(timeout=1)` or `db.put("a", 1, ttl=5)`. In ddb, a time ends
 with its unit, as in `wait_s` and `ttl_s`. Python's own TypeError names only the wrong keyword.
@@ -10,10 +10,14 @@ from __future__ import annotations
 
 import functools
 import inspect
+import re
 from collections.abc import Callable, Collection
 from typing import Any, TypeVar, cast
 
+from ddb.protocol import hints
+
 F = TypeVar("F", bound=Callable[..., Any])
+C = TypeVar("C", bound=type)
 
 
 def explains_keywords(thing: F) -> F:
@@ -57,4 +61,38 @@ def _refuse_unknown(function: Callable[..., Any], given: Collection[str]) -> Non
         if name not in known:
             wrong = f"{function.__name__}() got an unexpected keyword argument {name!r}."
             no_wait = " With wait_s=0, it does not wait." if "wait_s" in known and "block" in name else ""
-            raise TypeError(f"{wrong} It takes {', '.join(known)}.{no_wait}") from None
+            called = "connect" if "servers" in known else function.__name__
+            hint = hints.for_arguments("python", called, [name])
+            if called == "connect":
+                hint = hint or hints.for_arguments("python", "*", [name])
+            advice = f" {_as_in(function.__module__, hint)}" if hint else no_wait
+            if function.__qualname__.startswith(("Pipeline.", "Attempt.", "Queue.")):
+                advice = no_wait  # the hints are about the client's own `put` and `get`
+            raise TypeError(f"{wrong} It takes {', '.join(known)}.{advice}") from None
+
+
+def explains_attributes(cls: C) -> C:
+    """Make a class add a hint to its AttributeError for a method of another library, such as `db.set`. Type checkers
+    don't see this `__getattr__`, so they still report every wrong name.
+
+    It slows each attribute access by tens of nanoseconds, so don't use it on classes for tight loops, like `Attempt`.
+    """
+
+    def __getattr__(self: Any, name: str) -> Any:
+        try:
+            # Repeat the lookup to get its error, which may come from a property. A mixin may also have the attribute.
+            return getattr(super(cast(Any, cls), self), "__getattr__", self.__getattribute__)(name)
+        except AttributeError as error:
+            habit = name if cls.__name__ == "Client" else f"{cls.__name__}.{name}"
+            if error.name == name and not name.startswith("_") and (hint := hints.for_name("python", habit)):
+                error.args = (f"{error}. {_as_in(cls.__module__, hint)}",)
+                error.obj = None  # or the traceback would add its own guess, such as `get` for `set`
+            raise
+
+    cast(Any, cls).__getattr__ = __getattr__
+    return cls
+
+
+def _as_in(module: str, hint: str) -> str:
+    """The `hint`, without `await` unless `module` belongs to the asyncio client."""
+    return hint if ".aio." in module else re.sub(r"\(await (.*)\)|await ", r"\1", hint)

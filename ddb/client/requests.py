@@ -179,11 +179,12 @@ def listed(given: Iterable[T], wanted: str) -> list[T]:
 
 
 def with_advice(message: str) -> str:
-    """The `message` of a server's error, with advice if an upgrade of the cluster lifts the limit."""
+    """The `message` of a server's error, with advice if it asks for credentials, or if an upgrade lifts a limit."""
     for part, rule in BEFORE_UPGRADE.items():
         if part in message:
             return f"{message} After `ddb upgrade` to 5.1.0 or later, {rule}."
-    return message
+    option = "`--credentials FILE`."
+    return message.replace(option, f"{option} In Python, pass `credentials=FILE` to `connect`.")
 
 
 def explain(error: DdbError) -> None:

@@ -13,7 +13,7 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.errors import BadRequest
-from ddb.protocol import words
+from ddb.protocol import hints, words
 from ddb.protocol.fields import meaning
 from ddb.protocol.operations import COMMON_FIELDS, ORDER_FIELDS, SESSION_FIELDS, Topics
 from ddb.protocol.phrases import NO_OPERATION
@@ -79,7 +79,9 @@ class Help:
         if op.lower() in ("quit", "exit"):
             return BadRequest("To quit, close the connection: in `nc`, press Ctrl-C.")
         case = " Operation names are lowercase." if op != op.lower() else ""
-        return BadRequest(f"{NO_OPERATION} {op[:60]!r}.{self.suggestion(op)}{case} `help` lists them all.")
+        hint = hints.for_name("words", op[:60]) if "put" in self._operations else ""  # the registry stores no keys
+        advice = f" {hint}" if hint and op.lower() not in self._operations else self.suggestion(op)
+        return BadRequest(f"{NO_OPERATION} {op[:60]!r}.{advice}{case} `help` lists them all.")
 
 
 def as_text(reply: dict[str, Any]) -> str:

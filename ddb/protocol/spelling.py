@@ -31,17 +31,7 @@ _SYNONYMS: Final = {
 }
 """For each of ddb's fields, the names that people try in its place, in lower case and without punctuation."""
 
-_LOOSE_SYNONYMS: Final = {
-    "lease": "session",
-    "put": "set write insert update",
-    "get": "read",
-    "delete": "del rm remove",
-    "scan": "ls list keys range",
-    "incr": "increment incrby decr",
-    "watch": "subscribe",
-    "status": "info stats",
-}
-"""More names for fields and operations. They are good for a suggestion, but no reason to refuse a write."""
+_LOOSE_SYNONYMS: Final = {"session": "lease"}  # good for a suggestion, but no reason to refuse a write
 
 # These words are one letter away from `end`, `seq` or `ttl`, but they are hardly ever typos.
 _UNRELATED: Final = frozenset({"env", "send", "req", "sec", "set", "tel"})
@@ -83,9 +73,10 @@ def nearest(name: str, known: Collection[str]) -> str | None:
 
 @lru_cache(1024)
 def _nearest(name: str, known: tuple[str, ...]) -> str | None:
+    from ddb.protocol.hints import operation_for  # imported here to keep the start of `ddb txn` fast
+
     word = _plain(name)
-    synonym = next((ours for ours in known if word in _LOOSE_SYNONYMS.get(ours, "").split()), None)
-    for guess in (synonym, near_miss(name, known), ddb_word(name)):
+    for guess in (_LOOSE_SYNONYMS.get(word), operation_for(word), near_miss(name, known), ddb_word(name)):
         if guess is not None and guess in known:
             return guess
     import difflib  # imported here because it is slow to load, and needed only after a typo

@@ -24,6 +24,7 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.errors import BadRequest, TooLarge
+from ddb.protocol import hints
 from ddb.protocol.fields import TIMES, is_text
 from ddb.protocol.operations import Operation
 from ddb.protocol.spelling import suggestion
@@ -90,7 +91,7 @@ def _fields(text: str, at: int, op: str, operation: Operation) -> dict[str, byte
             name, at = named[1], named.end()
             _check_name(name, op, operation)
         elif not (name := next(positional, "")):
-            raise _too_many(_match(_BARE, text, at), op, operation)
+            raise _too_many(text, at, op, operation)
         if name in fields:
             raise BadRequest(f"`{name}` was specified twice, so nothing was done. {QUOTING}")
         fields[name], at = _value(text, at, name, is_text(op, name))
@@ -101,12 +102,18 @@ def _check_name(name: str, op: str, operation: Operation) -> None:
     known = operation.known_fields - {"op"}
     if name not in known:
         advice = suggestion(name, (*operation.fields, *sorted(known))) or f" `help {op}` lists its fields. {QUOTING}"
+        if hint := hints.for_arguments("words", op, [name]):
+            advice = f" {hint}"
         raise BadRequest(f"The {op} operation has no field `{name}`, so nothing was done.{advice}")
 
 
-def _too_many(word: str, op: str, operation: Operation) -> BadRequest:
+def _too_many(text: str, at: int, op: str, operation: Operation) -> BadRequest:
+    word = _match(_BARE, text, at)
+    options = re.findall(r" (--\S+)", text[:200])  # in `get --prefix a`, the option was taken for the key
     if word in operation.fields:
         advice = f"To set this field, use {word}=…"
+    elif hint := hints.for_arguments("words", op, [word[:60], *options]):
+        advice = hint
     elif operation.positional:
         advice = QUOTING
     else:

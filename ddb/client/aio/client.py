@@ -21,7 +21,7 @@ from ddb.client.aio.queues import Counter, Queue
 from ddb.client.aio.replicated import Replicated
 from ddb.client.aio.transactions import Attempt, Attempts, Pipeline
 from ddb.client.aio.view import View
-from ddb.client.keywords import explains_keywords
+from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.replicated.user_class import Migration
 from ddb.client.requests import next_page
 from ddb.client.runtime.aio import opening
@@ -55,7 +55,7 @@ def connect(
     One address is enough: unless `discover` is False, the client discovers the other nodes and verifies that they
     belong to the same cluster. You can pass a `registry` instead of `servers`. A secured cluster requires
     `credentials`, a file created by `ddb user add` that also lists servers. The defaults come from $DDB_SERVER and
-    $DDB_CREDENTIALS.
+    $DDB_CREDENTIALS. If you omit the port, it is 8050 for a node and 8080 for the registry.
 
     `timeout_s` is the default timeout for each call. Set a shorter `unreachable_s` to fail sooner when no node is
     reachable. The client connects on first use. Raises `BadRequest` if an address is invalid or missing.
@@ -82,6 +82,7 @@ def connect(
 
 
 @explains_keywords
+@explains_attributes
 class Client(Core):
     """A client for a cluster, returned by `connect`. Use it in an `async with` statement, or call `close`.
 

@@ -19,7 +19,7 @@ from typing import Any, Final, Protocol
 
 from ddb.client.aio.cleanup import send_last
 from ddb.client.aio.operations import Operations
-from ddb.client.keywords import explains_keywords
+from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.prefetched_leases import PrefetchedLease, PrefetchedLeases
 from ddb.client.requests import explain, ranged
 from ddb.client.runtime.aio import (
@@ -160,6 +160,7 @@ class LeaseOwner(Operations):
 
 
 @explains_keywords
+@explains_attributes
 class Lease:
     """A lease, returned by `Client.lease`."""
 

@@ -32,7 +32,7 @@ from ddb.client.aio.core import Core
 from ddb.client.aio.holds import Hold, Holdable
 from ddb.client.aio.leases import Lease
 from ddb.client.aio.recipe import putting
-from ddb.client.keywords import explains_keywords
+from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.recipe_keys import (
     Leader,
     at_least_one,
@@ -297,6 +297,7 @@ class Semaphore(Holdable):
         return f"<{type(self).__name__} {self.name!r} {state}>"
 
 
+@explains_attributes
 class Lock(Semaphore):
     """A fair, exclusive lock, returned by `Client.lock`."""
 

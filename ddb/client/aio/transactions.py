@@ -18,13 +18,13 @@ import logging
 import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from ddb.client import deferred, requests, results
 from ddb.client.aio.core import Core
 from ddb.client.aio.numbering import is_write
 from ddb.client.aio.queues import Queue, enqueuing
-from ddb.client.keywords import explains_keywords
+from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
 from ddb.client.runtime.aio import Subscripts, sleep
@@ -72,6 +72,7 @@ class Later(Generic[T]):
 
 
 @explains_keywords
+@explains_attributes
 class Pipeline:
     """Buffers calls and sends them when its `async with` block exits. Returned by `Client.pipeline`.
 
@@ -443,6 +444,18 @@ class Attempts:
     async def aclose(self) -> None:
         """Stop retrying the current transaction."""
         await self._latest.aclose()
+
+    if not TYPE_CHECKING:  # so that type checkers still report this mistake
+
+        def __aenter__(self, *_: object) -> None:
+            raise TypeError(
+                "A transaction may have to run again after a conflict, so it needs a loop:\n"
+                "    async for attempt in db.transaction():\n"
+                "        async with attempt as tx:\n"
+                "            tx.put(KEY, VALUE)"
+            )
+
+        __aexit__ = __aenter__
 
 
 async def _attempts(db: Core, timeout_s: float) -> AsyncGenerator[Attempt, None]:

@@ -22,7 +22,7 @@ from typing import Any, Final, Protocol
 
 from ddb.client.generated.cleanup import send_last
 from ddb.client.generated.operations import Operations
-from ddb.client.keywords import explains_keywords
+from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.prefetched_leases import PrefetchedLease, PrefetchedLeases
 from ddb.client.requests import explain, ranged
 from ddb.client.runtime.threads import (
@@ -161,6 +161,7 @@ class LeaseOwner(Operations):
 
 
 @explains_keywords
+@explains_attributes
 class Lease:
     """A lease, returned by `Client.lease`."""
 

@@ -35,7 +35,7 @@ from ddb.client.generated.core import Core
 from ddb.client.generated.holds import Hold, Holdable
 from ddb.client.generated.leases import Lease
 from ddb.client.generated.recipe import putting
-from ddb.client.keywords import explains_keywords
+from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.recipe_keys import (
     Leader,
     at_least_one,
@@ -300,6 +300,7 @@ class Semaphore(Holdable):
         return f"<{type(self).__name__} {self.name!r} {state}>"
 
 
+@explains_attributes
 class Lock(Semaphore):
     """A fair, exclusive lock, returned by `Client.lock`."""
 

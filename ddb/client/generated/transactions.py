@@ -21,13 +21,13 @@ import logging
 import random
 import time
 from collections.abc import Generator, Iterator, Callable, Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
 from ddb.client import deferred, requests, results
 from ddb.client.generated.core import Core
 from ddb.client.generated.numbering import is_write
 from ddb.client.generated.queues import Queue, enqueuing
-from ddb.client.keywords import explains_keywords
+from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
 from ddb.client.runtime.threads import Subscripts, sleep
@@ -75,6 +75,7 @@ class Later(Generic[T]):
 
 
 @explains_keywords
+@explains_attributes
 class Pipeline:
     """Buffers calls and sends them when its `with` block exits. Returned by `Client.pipeline`.
 
@@ -446,6 +447,18 @@ class Attempts:
     def close(self) -> None:
         """Stop retrying the current transaction."""
         self._latest.close()
+
+    if not TYPE_CHECKING:  # so that type checkers still report this mistake
+
+        def __enter__(self, *_: object) -> None:
+            raise TypeError(
+                "A transaction may have to run again after a conflict, so it needs a loop:\n"
+                "    for attempt in db.transaction():\n"
+                "        with attempt as tx:\n"
+                "            tx.put(KEY, VALUE)"
+            )
+
+        __exit__ = __enter__
 
 
 def _attempts(db: Core, timeout_s: float) -> Generator[Attempt, None]:

@@ -53,6 +53,7 @@ from ddb.errors import (
     TooLarge,
     Unreachable,
 )
+from ddb.protocol.operations import Retry, properties
 
 
 class Call(CallState):
@@ -110,9 +111,12 @@ class Call(CallState):
             # The server may have committed the write, and died before its reply. If the client reported a plain
             # failure, the program would send the write again, and an `incr` would count twice.
             if failure.sent and not self.is_harmless:
+                needs_session = not self.may_resend and properties(self.request.get("op")).retry is Retry.IN_SESSION
+                advice = " In Python, pass `exactly_once=True` to `connect`, and the client retries safely for you."
                 raise OutcomeUnknown(
                     f"The write was sent to {address} but not acknowledged ({failure.reason}), so it may or may not "
                     "have happened. Wait a moment, then read the data to check before retrying."
+                    f"{advice if needs_session else ''}"
                 ) from None
             raise unreachable(address, failure) from None
         if not isinstance(reply, dict) or reply.get("ok") is not True:

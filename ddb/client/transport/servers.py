@@ -18,6 +18,7 @@ import contextlib
 import logging
 import math
 import os
+import re
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -33,6 +34,8 @@ _log = logging.getLogger("ddb.client")
 VARIABLE: Final = "DDB_CREDENTIALS"
 """The environment variable with the path of the credentials file."""
 OF_REGISTRY: Final = "registry="
+NODE_PORT: Final = 8050
+REGISTRY_PORT: Final = 8080
 # The client's first connection gets this many times the usual timeout to open (`connecting_s` says why).
 FIRST_CONTACT: Final = 1.2
 # The client leaves a silent address alone for as long as it had been silent at the last try, within these limits.
@@ -279,6 +282,13 @@ def is_local(address: str) -> bool:
     return address.startswith("/")
 
 
+def with_port(server: str, port: int = NODE_PORT) -> str:
+    """Add `port` to `server` if it is only a host. After `registry=`, add the registry's default port instead."""
+    # A host is a name, an IPv4 address, or an IPv6 address in brackets. A number alone is probably a port.
+    bare = isinstance(server, str) and re.fullmatch(rf"({OF_REGISTRY})?(?!\d+$)([\w.-]+|\[.*:.*\])", server.strip())
+    return f"{bare[0]}:{REGISTRY_PORT if bare[1] else port}" if bare else server
+
+
 def _addresses(texts: Iterable[Any]) -> list[str]:
     """The valid addresses among `texts`, normalized."""
     found = []
@@ -334,9 +344,9 @@ def new_cluster_view(
             addresses.append(os.path.abspath(expanded(text)))
             discover = False  # only the local socket works without credentials, so don't use other nodes
         elif text != "":
-            addresses.append(wire.format_address(*wire.parse_address(text)))
+            addresses.append(wire.format_address(*wire.parse_address(with_port(text))))
     if registry is not None:
-        registry = wire.format_address(*wire.parse_address(registry))
+        registry = wire.format_address(*wire.parse_address(with_port(registry, REGISTRY_PORT)))
     if not addresses and registry is None:
         raise BadRequest("No server specified. Pass a node's HOST:PORT or registry=HOST:PORT, or set DDB_SERVER.")
     fallbacks = _fallbacks(registry, credentials.servers if credentials else ())

@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from ddb.client.transport.dns import looking_up
-from ddb.client.transport.servers import OF_REGISTRY, VARIABLE
+from ddb.client.transport.servers import NODE_PORT, OF_REGISTRY, VARIABLE, with_port
 from ddb.errors import DdbError
 from ddb.security.credentials import Credentials
 from ddb.tools.cli.console import UsageError, is_utf8
@@ -30,8 +30,6 @@ from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
 TIMEOUT_S: Final = 5.0
 UNREACHABLE_S: Final = 1.0  # without --timeout, a command gives up after this long if it reaches no node
-NODE_PORT: Final = 8050
-REGISTRY_PORT: Final = 8080
 DEFAULT_SERVER: Final = f"127.0.0.1:{NODE_PORT}"
 NO_DISCOVER_VARIABLE: Final = "DDB_NO_DISCOVER"
 
@@ -289,18 +287,14 @@ def with_ports(servers: str, look_up_s: float = 0.0) -> str:
     so with `look_up_s`, this raises UsageError unless its name resolves in that time."""
     completed = []
     for server in servers.split(","):
-        # A host is a name, an IPv4 address, or an IPv6 address in brackets. A number alone is probably a port.
-        if bare := re.fullmatch(rf"({OF_REGISTRY})?(?!\d+$)([\w.-]+|\[.*:.*\])", server.strip()):
-            server = f"{bare[0]}:{REGISTRY_PORT if bare[1] else NODE_PORT}"
+        completed.append(with_port(server))
+        if look_up_s and completed[-1] != server:
             try:
-                if look_up_s:
-                    with looking_up(server.removeprefix(OF_REGISTRY)) as found:
-                        found.result(look_up_s)
+                with looking_up(completed[-1].removeprefix(OF_REGISTRY)) as found:
+                    found.result(look_up_s)
             except (OSError, UnicodeError):
-                raise UsageError(
-                    f"The host name {bare[2]!r} does not resolve. Check it, or use an IP address."
-                ) from None
-        completed.append(server)
+                host = server.strip().removeprefix(OF_REGISTRY)
+                raise UsageError(f"The host name {host!r} does not resolve. Check it, or use an IP address.") from None
     return ",".join(completed)
 
 
@@ -402,6 +396,8 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
         if pasted and command.option(f"--{pasted[1]}"):
             raise UsageError(f"Write --{pasted[1]} with two plain dashes. {_dashes(command, word)}")
         if not re.match(r"--?[A-Za-z]", word):
+            if not given:
+                _refuse_foreign_subcommand(command, word)
             given.append(word)
             continue
         flag, equals, text = _parts(command, word)
@@ -425,7 +421,8 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
         elif option.is_optional and option.flags:
             setattr(args, option.name, ())
         else:
-            raise UsageError(f"{flag} needs a value: {option.usage}")
+            hint = _hint(command, flag) if given else ""  # as in `del user/ --prefix`
+            raise UsageError(f"{flag} needs a value" + (f". {hint}" if hint else f": {option.usage}"))
     _place(command, given, args)
     if command.json and args.output is not None:
         args.json = args.output == "json"
@@ -451,7 +448,27 @@ def _no_option(command: Command, flag: str, word: str) -> str:
             return f"`ddb {command.name}` has no option {flag}. To skip its question, use --yes."
         return f"`ddb {command.name}` does not ask for confirmation, so leave out {flag}."
     alike = [known for one in command.options for known in one.flags if _may_mean(flag, known)]
-    return f"`ddb {command.name}` has no option {flag}. {suggestion(flag, alike, 0) or _dashes(command, word)}"
+    advice = _hint(command, flag) or suggestion(flag, alike, 0) or _dashes(command, word)
+    return f"`ddb {command.name}` has no option {flag}. {advice}"
+
+
+def _refuse_foreign_subcommand(command: Command, word: str) -> None:
+    """Raise UsageError if the first argument `word` is another tool's subcommand, as in `snapshot save`."""
+    is_wrong = all(first.choices and word not in first.choices for first in command.positionals[:1])
+    if is_wrong and (hint := _hint(command, word)):
+        raise UsageError(f"`ddb {command.name}` has no subcommand {word!r}. {hint}")
+
+
+def _hint(command: Command, word: str) -> str:
+    """The advice for a `word` that `command` can't take, if it is a habit from another tool."""
+    from ddb.protocol import hints  # imported here because it is needed only after a mistake
+
+    # A single letter may be short for one of the command's own options, as in `del -a`. It may also belong to
+    # the program that the command runs, as in `lock a mkdir -p b`.
+    is_own = any(one.flags[-1].startswith(f"-{word}") for one in command.options)
+    is_own |= len(word) == 2 and any(" -- " in example for example in command.examples)
+    is_common = command.online and word.startswith("-") and not is_own
+    return hints.for_arguments("cli", command.name, [word]) or hints.for_arguments("cli", "*", [word] * is_common)
 
 
 def _may_mean(typed: str, flag: str) -> bool:
@@ -485,10 +502,10 @@ def _place(command: Command, given: list[str], args: argparse.Namespace) -> None
             hint = command.too_many or "Quote text that contains spaces."
         else:
             hint = f"`ddb {command.name}` takes only options. See `ddb {command.name} --help`."
-        raise UsageError(f"{given[0]!r} is one argument too many. {hint}")
+        raise UsageError(f"{given[0]!r} is one argument too many. {_hint(command, given[0]) or hint}")
 
 
-def suggestion(word: str, known: Iterable[str], likeness_min: float = 0.6) -> str:
+def suggestion(word: str, known: Iterable[str], likeness_min: float) -> str:
     """Return "Did you mean …?" with the entry of `known` that is closest to `word`, or an empty string if none is
     close. A likeness of 1 means equal, and 0 that the two have no letter in common."""
     import difflib  # imported here because it is slow to load, and needed only after a typo

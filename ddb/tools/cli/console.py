@@ -39,6 +39,7 @@ INPUT_BYTES_MAX: Final = 256 << 20  # input that is parsed may be much longer th
 VALUE_BYTES_MAX: Final = 16 << 20  # no node stores more in one write (state/commands.py)
 ANSWER_CHARACTERS_MAX: Final = 4096
 _LIKE_JSON: Final = re.compile(r'\s*([{["\d-]|true|false|null)')
+_FOR_PYTHON: Final = re.compile(r" In Python, pass `\S+` to `connect`[^.]*\.")  # the client's advice to programs
 CELL_MAX: Final = 60  # `show_table` shortens a cell to this many characters, since its tables are only for people
 
 
@@ -118,7 +119,7 @@ def say_verbatim(text: str) -> None:
 
 def complain(*lines: str) -> None:
     """Print a message to standard error."""
-    message = "\n".join(safe_for(sys.stderr, line) for line in lines)
+    message = "\n".join(safe_for(sys.stderr, _FOR_PYTHON.sub("", line)) for line in lines)
     try:
         sys.stdout.flush()
     except BrokenPipeError:

@@ -189,7 +189,9 @@ def get(client: Sender, args: argparse.Namespace) -> int:
             say_json(reply)
         elif not reply["found"]:
             complain(
-                f"There is no key {key!r}." if args.rev is None else f"There was no key {key!r} at revision {args.rev}."
+                f"There is no key {key!r}.{_pattern_hint('get', key)}"
+                if args.rev is None
+                else f"There was no key {key!r} at revision {args.rev}."
             )
         elif args.output == "raw" and len(keys) == 1:
             console.write(raw_bytes(reply["value"]))
@@ -265,7 +267,7 @@ def del_(client: Sender, args: argparse.Namespace) -> int:
         elif args.json:
             say_json(reply)
         elif not reply["deleted"]:
-            complain(f"There was no key {key!r}.")
+            complain(f"There was no key {key!r}.{_pattern_hint('del', key)}")
         elif sheet:
             sheet.show([{**reply, "key": key}])
         else:
@@ -296,7 +298,9 @@ def _delete_prefix(client: Sender, args: argparse.Namespace) -> int:
     reply = {**reply, "deleted": deleted, **({"repeated": True} if repeated else {})}
     message = f"{'at least ' if repeated else ''}{plural(deleted, 'key', commas=False)} deleted"
     show_row(args, reply, message, "deleted", rev=reply["rev"], deleted=deleted)
-    if is_for_person and (deleted or repeated):
+    if not (deleted or repeated):
+        _warn_of_pattern(args)
+    elif is_for_person:
         from ddb.tools.cli import undo  # imported here to keep the start of all other commands fast
 
         if before["items"] and sampled.startswith(_RECIPES):
@@ -336,9 +340,24 @@ def scan(client: Sender, args: argparse.Namespace) -> int:
             sheet.show(page["items"])
         else:
             _show_items(page["items"], args.keys_only)
-    if not page["items"] and (args.prefix or "").endswith("*"):
-        complain(f"No key begins with {args.prefix!r}. A prefix is not a pattern, so leave out the *.")
+    if not page["items"]:
+        _warn_of_pattern(args)
     return OK
+
+
+def _warn_of_pattern(args: argparse.Namespace) -> None:
+    """No key has the prefix in `args`. Explain why, if it looks like a pattern."""
+    if (args.prefix or "").endswith("*") and not args.json:
+        complain(f"No key begins with {args.prefix!r}. A prefix is not a pattern, so leave out the *.")
+
+
+def _pattern_hint(name: str, key: str) -> str:
+    """The advice, after a space, if the `key` that the command `name` did not find looks like a pattern."""
+    if not key.endswith("*"):
+        return ""
+    from ddb.protocol import hints  # imported here because it is needed only after a mistake
+
+    return f" A * is not a wildcard. {hints.for_arguments('cli', name, ['prefix'])}"
 
 
 def _pages(client: Sender, args: argparse.Namespace) -> Iterator[dict[str, Any]]:
@@ -360,6 +379,8 @@ def _reading(args: argparse.Namespace) -> dict[str, Any]:
 def count(client: Sender, args: argparse.Namespace) -> int:
     """Count keys."""
     reply = client.call({"op": "count", **key_range(args), **_reading(args)})
+    if not reply["count"]:
+        _warn_of_pattern(args)
     return show_row(args, reply, reply["count"], "count", count=reply["count"], rev=reply.get("rev"))
 
 

@@ -22,14 +22,13 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from ddb.client.bare import BareClient, answering_registry, follow_registry
-from ddb.client.transport.servers import VARIABLE, using
+from ddb.client.transport.servers import NODE_PORT, VARIABLE, using
 from ddb.errors import BadRequest, DdbError, NoLeader, StartupError, Timeout, Unreachable
 from ddb.protocol.phrases import LEASE_GRANT, ONLY_ENCRYPTED, OP_MUST_BE
 from ddb.tools.cli.arguments import (
     COMMANDS,
     DEFAULT_SERVER,
     NO_DISCOVER_VARIABLE,
-    NODE_PORT,
     UNREACHABLE_S,
     Command,
     default_server,
@@ -38,7 +37,6 @@ from ddb.tools.cli.arguments import (
     runs_here,
     servers_in,
     split,
-    suggestion,
     switched_on,
     with_ports,
 )
@@ -73,31 +71,6 @@ _PIPELINE_ADVICE: Final = r"`timeout_s` \([^)]*\) covers the whole pipeline[^.]*
 
 SHORT: Final = ("status", "members", "ping", "history", "diff", "user", "invite", "completion")
 """These commands and the `bare` ones end soon, so they save the time that it takes to keep a copy of ddb's code."""
-
-SYNONYMS: Final = {
-    "set": "put",
-    "delete": "del",
-    "rm": "del",
-    "ls": "scan",
-    "list": "scan",
-    "keys": "scan",
-    "info": "status",
-    "start": "up",
-    "subscribe": "watch",
-    "member": "members",
-    "endpoint": "status",
-    "exists": "get",
-    "expire": "lease",
-    "ttl": "lease",
-    "setex": "lease",
-    "setnx": "put",
-    "multi": "txn",
-    "monitor": "watch",
-    "revert": "undo",
-    "rollback": "undo",
-    "version": "--version",
-}
-"""The names of commands in Redis, etcd and other tools, each with the ddb command to suggest instead."""
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -156,9 +129,7 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
         sys.stderr.write(f"{overview()}\n")
         return USAGE
     if name not in COMMANDS:
-        low = name.lower()
-        close = f"Did you mean {SYNONYMS[low]}?" if low in SYNONYMS else suggestion(low, COMMANDS)
-        raise UsageError(f"There is no command {name!r}. {close or '`ddb --help` lists them all.'}")
+        raise UsageError(f"There is no command {name!r}. {_instead_of(name, argv)}")
     one = find(name)
     if not runs_here(name):  # the placeholder reports that the command needs Unix, before any parsing
         return one.run(None, argparse.Namespace())
@@ -178,6 +149,20 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
     # shell`, and to a script that `ddb lock` runs.
     with using(args.credentials), contextlib.nullcontext() if args.discover else switched_on(NO_DISCOVER_VARIABLE):
         return _run_online(one, args, client, timeout_s)
+
+
+def _instead_of(name: str, argv: Sequence[str]) -> str:
+    """The advice for a command line whose command `name` is unknown."""
+    from ddb.protocol import hints, spelling
+
+    place = argv.index(name)
+    after = argv[place + (3 if hints.operation_for(name) == "put" else 1) :]  # skip a key and a value
+    # In `--endpoints HOST get`, the option's value was taken for the command.
+    options = [word for word in argv[:place][-1:] if word.startswith("-") and "=" not in word]
+    hint = hints.for_arguments("cli", name, after) or hints.for_name("cli", name)
+    hint = hint or hints.for_arguments("cli", "*", options)
+    meant = name.lower() if name.lower() in COMMANDS else None if hint else spelling.nearest(name, COMMANDS)
+    return f"Did you mean {meant}?" if meant else hint or "`ddb --help` lists them all."
 
 
 def _run_online(one: Command, args: argparse.Namespace, client: Client | None, timeout_s: float | None) -> int:

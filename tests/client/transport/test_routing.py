@@ -119,7 +119,7 @@ def test_the_environment_names_the_servers_if_nothing_else_does(monkeypatch: pyt
         assert connect("other:1", registry="other:2").given == ("other:1", "registry=other:2")
 
 
-@pytest.mark.parametrize("servers", ["", ",", "host", "host:port", "host:99999", ":80", 9050, [5], [None], [b"h:1"]])
+@pytest.mark.parametrize("servers", ["", ",", "host:", "host:port", "host:99999", ":80", 9050, [5], [None], [b"h:1"]])
 def test_an_address_that_is_none_is_refused_before_anything_is_sent(servers: Any) -> None:
     with pytest.raises(errors.BadRequest):
         ddb.connect(servers)

@@ -7,7 +7,11 @@ or if docs/upgrade-notes.md names it. Empty the list after a release.
 import pytest
 
 # A name without brackets stands for all cases of its test.
-EXPECTED = {}
+EXPECTED = {
+    "tests/client/transport/test_routing.py::test_an_address_that_is_none_is_refused_before_anything_is_sent[host]": (
+        "A host without a port now gets the default port."
+    ),
+}
 
 
 def pytest_addoption(parser):
