@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import argparse
 import ast
+import contextlib
+import io
 import json
 import re
 import sys
@@ -161,5 +163,7 @@ def metrics() -> Lines:
 
 
 if __name__ == "__main__":
-    for path, text in pages().items():
+    with contextlib.redirect_stdout(io.StringIO()):  # at a terminal, the help would name this Python instead of `ddb`
+        generated = pages()
+    for path, text in generated.items():
         path.write_text(text, encoding="utf-8")

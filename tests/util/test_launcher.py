@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from ddb.tools.cli import shell_words
 from ddb.tools.cli.arguments import COMMANDS
 from ddb.util.launcher import MENTION, command_of, spelled_out
 from ddb.util.terminal import runnable
@@ -30,6 +31,10 @@ def test_only_commands_are_spelled_out(message):
 
 def test_a_script_gets_the_message_unchanged():
     assert runnable(io.StringIO(), "Run `ddb upgrade`.") == "Run `ddb upgrade`."
+
+
+def test_the_shell_accepts_a_command_from_a_message():
+    assert shell_words._split(f"{command_of(same_shell=True)} get k") == ["get", "k"]
 
 
 def test_a_command_survives_the_deletion_of_its_script_and_directory(tmp_path, monkeypatch):

@@ -197,9 +197,10 @@ class Client(Core):
     ) -> Lock:
         """Return a `Lock`. Waiters acquire it in order of arrival.
 
-        An `async with` block waits up to `wait_s` seconds (forever by default), then raises `NotInTime`. If the holder
-        dies, the lock is released after `ttl_s` seconds. `value` identifies the holder to other clients. `on_lost` is
-        called if the lock is lost. See docs/recipes.md for how to protect writes with `Lock.guard` and `Lock.token`.
+        An `async with` block waits up to `wait_s` seconds (no limit by default), then raises `NotInTime`. A long
+        outage also ends the wait; see docs/python-recipes.md#outages. If the holder dies, the lock is released after
+        `ttl_s` seconds. `value` identifies the holder to other clients. `on_lost` is called if the lock is lost. See
+        docs/recipes.md for how to protect writes with `Lock.guard` and `Lock.token`.
 
         >>> async with db.lock("printer", wait_s=5, value="Ada") as lock:
         ...     (await db.put("page", 1, if_=lock.guard)).applied

@@ -35,7 +35,7 @@ from ddb.tools.cli.console import (
 )
 from ddb.tools.cli.formats import ALL_FORMATS, Sheet, sheet_for, show_row
 from ddb.util.ranges import seconds, whole
-from ddb.util.terminal import safe_for, wants_colour
+from ddb.util.terminal import runnable, safe_for, wants_colour
 
 CONNECTING_S: Final = 2.0  # enough for a member to give up one attempt to connect, and to succeed with the next
 _TABLES: Final = ("table", "json", "csv")
@@ -62,7 +62,7 @@ def status(client: Client, args: argparse.Namespace) -> int:
         _show_logs(args, views)
     elif answered:
         shown = [replace(view, address=safe_for(sys.stdout, view.address)) for view in views]  # it may be a path
-        say_verbatim("\n".join(cluster_status.status_lines(shown, wants_colour(sys.stdout))))
+        say_verbatim(runnable(sys.stdout, "\n".join(cluster_status.status_lines(shown, wants_colour(sys.stdout)))))
     if not answered:
         reasons = [view.error.message.removeprefix(NO_SERVER).rstrip(".") for view in views if view.error]
         # A server that rejects the request has answered.

@@ -28,7 +28,7 @@ import ddb.util.text
 from ddb import wire
 from ddb.errors import BadRequest, DdbError
 from ddb.util.paths import expanded
-from ddb.util.terminal import aligned, escaped, safe_for, wants_colour
+from ddb.util.terminal import aligned, escaped, runnable, safe_for, wants_colour
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -96,7 +96,7 @@ def use_utf8() -> None:
 
 class _WarningFormatter(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:
-        return safe_for(sys.stderr, super().formatMessage(record))
+        return safe_for(sys.stderr, runnable(sys.stderr, super().formatMessage(record)))
 
 
 def discard_output(stream: TextIO) -> None:
@@ -119,7 +119,7 @@ def say_verbatim(text: str) -> None:
 
 def complain(*lines: str) -> None:
     """Print a message to standard error."""
-    message = "\n".join(safe_for(sys.stderr, _FOR_PYTHON.sub("", line)) for line in lines)
+    message = "\n".join(safe_for(sys.stderr, runnable(sys.stderr, _FOR_PYTHON.sub("", line))) for line in lines)
     try:
         sys.stdout.flush()
     except BrokenPipeError:

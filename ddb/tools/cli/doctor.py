@@ -13,7 +13,7 @@ from ddb.tools.cli.arguments import UNREACHABLE_S, command
 from ddb.tools.cli.cluster import assess_members
 from ddb.tools.cli.console import ERROR, OK, say, say_json
 from ddb.tools.cli.hidden_names import hidden, partial
-from ddb.util.terminal import safe_command
+from ddb.util.terminal import runnable, safe_command
 
 
 @command(examples=("ddb doctor", "ddb doctor --json"), exit_codes="1 if something is wrong with the cluster itself")
@@ -45,7 +45,7 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
         say_json(report | partial(warning) | ({"scrubbing": scrubbing} if scrubbing else {}))
     else:
         for check, message in [*found, *stuck]:
-            say(f"{check}: {safe_command(sys.stdout, message)}")
+            say(f"{check}: {safe_command(sys.stdout, runnable(sys.stdout, message))}")
         if not found and any(view.is_hidden for view in views):
             checked = ", ".join(view.name for view in views if view.status)
             say(f"Nothing is wrong with {checked}. The other members were not checked.")
@@ -53,7 +53,8 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
             verdict = "The nodes are well" if stuck else "Nothing is wrong"
             say(f"{verdict}. All {len(views)} members are responding, and the cluster can survive losing {survives}.")
         if scrubbing:
-            say(f"The check for damaged data continues on {', '.join(scrubbing)}. `ddb status` will warn of any.")
+            later = runnable(sys.stdout, "`ddb status` will warn of any.")
+            say(f"The check for damaged data continues on {', '.join(scrubbing)}. {later}")
         if warning:
             say(warning)
     return ERROR if found else OK

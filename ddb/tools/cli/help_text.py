@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import itertools
 import re
+import sys
 import textwrap
 from collections.abc import Iterable, Sequence
 from typing import Final
 
 from ddb.tools.cli.arguments import DEFAULT_SERVER, GROUPS, Action, Argument, Command, find
+from ddb.util.terminal import runnable
 from ddb.util.version import __version__
 
 WIDTH: Final = 80
@@ -37,7 +39,7 @@ def overview() -> str:
     """The text of `ddb --help`."""
     groups = [_columns((f"{name:10}", find(name).summary) for name in itertools.chain(*one.values())) for one in GROUPS]
     title = f"ddb {__version__}, a replicated key/value database"
-    return _joined(title, "Usage: ddb COMMAND [OPTION …]", *groups, wrapped(_AFTER_COMMANDS))
+    return _joined(title, wrapped("Usage: ddb COMMAND [OPTION …]"), *groups, wrapped(_AFTER_COMMANDS))
 
 
 def explain(command: Command, words: Sequence[str] = ()) -> str:
@@ -52,7 +54,7 @@ def explain(command: Command, words: Sequence[str] = ()) -> str:
             wrapped(command.note),
             common,
             _examples(command.examples),
-            f"Run `ddb {command.name} ACTION --help` for details.",
+            wrapped(f"Run `ddb {command.name} ACTION --help` for details."),
         )
     subject = action or command
     return page(command, action, subject.help, subject.arguments, common)
@@ -122,11 +124,12 @@ def _columns(rows: Iterable[tuple[str, str]]) -> str:
 
 
 def _examples(examples: Iterable[str]) -> str:
-    return _section("Examples", "\n".join(f"  {example}" for example in examples))
+    return _section("Examples", "\n".join(runnable(sys.stdout, f"  {example}") for example in examples))
 
 
 def _filled(text: str, first: str = "", indent: int = 0) -> str:
     """Wrap `text` after the prefix `first`. A quoted command stays on one line if it fits."""
+    text = runnable(sys.stdout, text)
     glued = _UNBROKEN.sub(lambda one: one[0].replace(" ", _GLUE) if len(one[0]) < WIDTH - indent - 2 else one[0], text)
     wrapper = textwrap.TextWrapper(WIDTH, first, " " * indent, break_on_hyphens=False, break_long_words=False)
     return wrapper.fill(glued).replace(_GLUE, " ")

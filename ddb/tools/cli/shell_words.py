@@ -18,10 +18,12 @@ from typing import Final
 
 from ddb.tools.cli.arguments import COMMANDS, find, parse, split
 from ddb.tools.cli.console import UsageError
+from ddb.util.launcher import command_of
 
 _WORD_OR_BLANKS: Final = re.compile(r"""(?>[^ \t\r\n'"\\]|\\.|'[^']*'|"(?:[^"\\]|\\.)*+")++|[ \t\r\n]+""", re.DOTALL)
 _OPTION_BEFORE_JSON: Final = re.compile(r"--[a-z-]+=(?=[\[{])")  # as in --if-value={"a":1}
 _UP_TO_A_QUOTE: Final = re.compile(rf"""(?:{_OPTION_BEFORE_JSON.pattern})?[\[{{][^\s'"\\]*['"]""")
+_PROGRAMS: Final = (["ddb"], shlex.split(command_of(same_shell=True)))
 
 
 class Unfinished(Exception):
@@ -60,8 +62,11 @@ def _split(line: str) -> list[str]:
         words = shlex.split(line)
     except ValueError as error:
         raise Unfinished("backslash" if "escaped" in str(error) else "quote") from None
-    # Drop a leading `ddb`, so that examples from the docs can be pasted.
-    return words[1:] if words[:1] == ["ddb"] else words
+    # Drop the program's name, so that examples from the docs and from messages can be pasted.
+    for program in _PROGRAMS:
+        if words[: len(program)] == program:
+            return words[len(program) :]
+    return words
 
 
 def _wants_json(words: Sequence[str]) -> bool:

@@ -15,7 +15,7 @@ from ddb.tools.local.faults_and_restarts import FaultInjector
 from ddb.tools.local.interrupts import Interrupts
 from ddb.tools.local.local_cluster import Say, Settings, addresses_of, cluster, views_of
 from ddb.util.launcher import command_of
-from ddb.util.terminal import safe_command, safe_for
+from ddb.util.terminal import runnable, safe_command, safe_for
 
 POLL_S: Final = 0.1
 
@@ -63,7 +63,7 @@ def welcome(settings: Settings, children: list[Child], colour: bool) -> Iterator
     leading = next((node for node in nodes if leader and node.name == leader.name), nodes[0])
     # Suggest the dashboard of a follower, because the commands below invite the user to kill the leader.
     watched = next((node for node in nodes if node is not leading), leading)
-    yield from cluster_status.status_lines(views, colour)
+    yield from (runnable(sys.stdout, line) for line in cluster_status.status_lines(views, colour))
     yield ""
     yield safe_for(sys.stdout, f"The registry is at {registry.address}; data and logs are in {settings.directory}.")
     yield f"Open the dashboard at http{'s' if settings.credentials else ''}://{watched.address}/"
