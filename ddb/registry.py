@@ -50,7 +50,8 @@ class Registry(RegistryService):
                 del self.nodes[other.id]
         self.nodes[node.id] = node
         if known is None or known.address != node.address:
-            log.info(REGISTERED, node.id, node.address, extra=AWAITED)
+            news = plainly(f"{node.name}: {REGISTERED % (node.id, node.address)}")
+            log.info(REGISTERED, node.id, node.address, extra=AWAITED | news)
         return {"ttl": self._ttl_s, **self._list(), **notices}
 
     def _list(self) -> Request:

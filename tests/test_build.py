@@ -51,7 +51,7 @@ def test_the_bytecode_is_for_one_python_and_the_sources_for_all(tmp_path: Path, 
             copy.writestr(name, b"\0\0" + content[2:] if is_foreign else content)  # the first bytes name the version
     code = (
         "import ddb, inspect, traceback\n"
-        "print(ddb.__file__, inspect.getsource(ddb.Client.lock).split()[0], inspect.getsource(ddb.Lock).split()[0])\n"
+        "print(ddb.__file__, inspect.getsource(ddb.Client.lock).split()[0], inspect.getsource(ddb.BadRequest).split()[0])\n"
         "try: ddb.connect('')\n"
         "except ddb.BadRequest: traceback.print_exc()"
     )

@@ -11,7 +11,6 @@ from __future__ import annotations
 import os
 import re
 import runpy
-import sys
 from contextlib import closing
 from pathlib import Path
 
@@ -56,7 +55,7 @@ def run_document(document: Path, parent: Path) -> None:
     options = [*first.command.split()[4:], "--port", str(translation.ports[1])]
     with Up(directory, *options) as up, closing(Shell(directory, env)) as shell:
         up.wait_ready()
-        said = translation.to_document(up.said).replace(f"  {Path(sys.executable).name} -m ", "  python3 -m ")
+        said = re.sub(r"(?m)^  \S*python\S* -m ", "  python3 -m ", translation.to_document(up.said))
         assert matches(first.expected, said), f"{document.name}:{first.line}: ddb up said\n{said}"
         for documented, real in zip(_pids(first.expected), _pids(said), strict=False):
             translation.pids[documented] = real

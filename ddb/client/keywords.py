@@ -62,7 +62,7 @@ def _refuse_unknown(function: Callable[..., Any], given: Collection[str]) -> Non
             wrong = f"{function.__name__}() got an unexpected keyword argument {name!r}."
             no_wait = " With wait_s=0, it does not wait." if "wait_s" in known and "block" in name else ""
             called = "connect" if "servers" in known else function.__name__
-            hint = hints.for_arguments("python", called, [name])
+            hint = hints.for_arguments("python", called, [one for one in given if one not in known])
             if called == "connect":
                 hint = hint or hints.for_arguments("python", "*", [name])
             advice = f" {_as_in(function.__module__, hint)}" if hint else no_wait

@@ -19,6 +19,7 @@ from ddb.cluster.saved_network import SavedNetwork
 from ddb.config import NodeSettings
 from ddb.net.addresses import ALL_ADDRESSES, is_numeric
 from ddb.net.this_host import can_advertise, is_loopback
+from ddb.process.commands import at_terminal
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.messages import Configuration
 from ddb.security.joining import CERTIFICATE, check_certificate, own_certificate
@@ -125,8 +126,9 @@ class Advertising:
 
 
 def _log_choice(host: str) -> None:
-    log.warning(
+    log.log(
+        logging.INFO if at_terminal() else logging.WARNING,  # a person has just pasted the recommended line
         "listening on all addresses; advertising %s to nodes and clients (override with --advertise)",
         host,
-        extra=plainly(f"This node is advertising {host} to other nodes and clients. To change that, use --advertise."),
+        extra=plainly(f"Other nodes and clients will connect to {host}. To change that, use --advertise."),
     )

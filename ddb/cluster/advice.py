@@ -36,10 +36,11 @@ def check_options(settings: NodeSettings) -> None:
                 if settings.registry
                 else " To use a join code, you must also specify the registry's address with -ra."
             )
+            registry = () if settings.registry else ("-ra", "REGISTRY-HOST:8080")
             raise StartupError(
                 f"This node must be secured because other machines can reach {settings.host}.{needs_registry} Use the "
                 "join code that the registry prints at startup, or create one with `ddb invite` on the registry's "
-                "host:" + secure_or_not("node", settings.arguments, "--join", "CODE")
+                "host:" + secure_or_not("node", settings.arguments, *registry, "--join", "CODE")
             )
     elif settings.registry and is_exposed(settings.registry[0]) and resolve(settings.host):
         log.warning(

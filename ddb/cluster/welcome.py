@@ -37,7 +37,7 @@ def welcome(identity: NodeIdentity, listening_at: tuple[str, int], requires_tls:
         ready + ("\nTo sign in, paste the contents of a credentials file, such as admin.ddb." if requires_tls else ""),
         "To talk to it, run this in another terminal on this host, then type `help`:",
         f"  {netcat}",
-        "To see its replicated log (`tail -f` can't follow that file), run:",
+        "To see the latest writes in its replicated log, run this in the same directory:",
         f"  {show_log}",
     )
     log.info("%s (on this host, try `%s` or `%s`)", ready, netcat, show_log, extra=plainly("\n".join(lines)))

@@ -178,8 +178,8 @@ class Instructions:
             check = f"--credentials {file} status"
         else:
             check = f"status -ra {shlex.quote(self._shown)}"
-        name = node.name if at_terminal() else node.id
-        say(f"Node {name} has joined. To check the cluster, run:\n  {command_of()} {check}")
+        name, where = (node.name, " this in the same directory") if at_terminal() else (node.id, "")
+        say(f"Node {name} has joined. To check the cluster, run{where}:\n  {command_of()} {check}")
 
     def found_cluster(self, host: str, is_secured: bool) -> None:
         """Say that an existing cluster on `host` is looking for its registry (strangers.py)."""

@@ -81,8 +81,8 @@ class Engine:
             self._start_upkeep(data, opened)
             # The number of keys is not known yet, because the entries after the snapshot are applied later.
             held = f"up to revision {raft_log.last_index}" if raft_log.last_index else "empty"
-            found = "its existing data in" if raft_log.last_index else "an empty data directory,"
-            starting = plainly(f"Starting node {name} with {found} {data.path}.")
+            found = "its existing" if raft_log.last_index else "an empty"
+            starting = plainly(f"Starting node {name} with {found} data directory ({data.path}).")
             log.info("%r: node %s, data in %s, %s", self.replica, raft.id, data.path, held, extra=starting)
             self._opened = ExitStack()
             self._opened.callback(self.missing_files.save)

@@ -34,7 +34,8 @@ RENAMED: Final = "Did you mean {}?"
 HINTS: Final = (
     # The same thing under another name
     Hint("set, write, insert, update", RENAMED, "put", "put", "await db.put(KEY, VALUE)"),
-    Hint("read, mget", RENAMED, "get", "get", "await db.get(KEY)"),
+    Hint("read", RENAMED, "get", "get", "await db.get(KEY)"),
+    Hint("mget", "Use {} for each key.", "ddb get KEY", "get KEY", "await db.get(KEY)"),
     Hint("del, delete, rm, remove, unlink", RENAMED, "del", "delete", "await db.delete(KEY)"),
     Hint("increment, incrby", RENAMED, "incr", "incr", "await db.incr(KEY, N)"),
     Hint("ls, list", RENAMED, "scan", "scan", "db.scan_all(PREFIX)"),
@@ -96,6 +97,8 @@ HINTS: Final = (
         'put KEY VALUE if={"value":"OLD"}',
         'await db.put(KEY, VALUE, if_={"value": OLD})',
     ),
+    Hint("put ignore-value", "A put always replaces the value, so pass the current value again."),
+    Hint("del from-key", "For ways to delete several keys, see {}.", "ddb del --help"),
     Hint("mset", "To write several keys, use {}.", python="await db.update({KEY: VALUE})"),
     Hint("getdel, del prev-kv", "To delete a key and get its value, use {}.", python="await db.pop(KEY)"),
     Hint(
@@ -119,7 +122,7 @@ HINTS: Final = (
     # Expiry
     Hint(
         "expire, pexpire, expireat, setex, psetex, put ex, put px",
-        "To make a key expire, write it with {}.",
+        "To make a key expire, write it with {} (not milliseconds). For a counter, give that TTL to `incr` instead.",
         "ddb put KEY VALUE --ttl SECONDS",
         "put KEY VALUE ttl=SECONDS",
         "await db.put(KEY, VALUE, ttl_s=SECONDS)",
@@ -185,7 +188,7 @@ HINTS: Final = (
     ),
     Hint(
         "lpop, rpop, blpop, brpop",
-        "To take items from a queue, use {}.",
+        "To wait for an item from a queue, use {}.",
         "ddb queue work QUEUE -- COMMAND",
         "queue_get QUEUE",
         "await db.queue(QUEUE).get()",
@@ -257,9 +260,11 @@ def for_name(interface: Interface, name: str) -> str:
 
 
 def for_arguments(interface: Interface, name: str, words: Iterable[str]) -> str:
-    """The hint for the first of `words` that is a habit after `name`, or "". The name "*" stands for any."""
+    """The hints for those of `words` that are habits after `name`, or "". The name "*" stands for any."""
     names = [name, *(hint.cli for hint in _BY_HABIT.get(_plain(name), ()) if hint.sentence == RENAMED)]
-    return next(filter(None, (for_name(interface, f"{one} {word}") for word in words for one in names)), "")
+    found = dict.fromkeys(filter(None, (for_name(interface, f"{one} {word}") for word in words for one in names)))
+    # Half of `SET lock me NX EX 30` would either overwrite the holder or never expire.
+    return " ".join(found) + (" Combine these options in a single write." if len(found) > 1 and "put" in names else "")
 
 
 def operation_for(name: str) -> str | None:

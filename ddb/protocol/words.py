@@ -112,7 +112,7 @@ def _too_many(text: str, at: int, op: str, operation: Operation) -> BadRequest:
     options = re.findall(r" (--\S+)", text[:200])  # in `get --prefix a`, the option was taken for the key
     if word in operation.fields:
         advice = f"To set this field, use {word}=…"
-    elif hint := hints.for_arguments("words", op, [word[:60], *options]):
+    elif hint := hints.for_arguments("words", op, [*text[at : at + 60].split(), *options]):
         advice = hint
     elif operation.positional:
         advice = QUOTING

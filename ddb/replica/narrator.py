@@ -89,11 +89,13 @@ class Narrator(RaftEvents):
             self._say(f"told {name} that no election is needed: {why}.")
         elif answer is Answer.ALIVE:
             self._outranked[id] = _difference(view.rank, asker)
-            self._say(f"told {name} to wait: {self._outranked[id]}.")
+            plain = f"will run for leader instead of {name}, {_advantage(view.rank, asker)}."
+            self._say(f"told {name} to wait: {self._outranked[id]}.", plain=plain)
         elif not isinstance(self._raft.election, Bully):
             self._say(f"agreed to let {name} run for leader: {name}'s log is at least as up to date as its own.")
         elif asker > view.rank:
-            self._say(f"deferred to {name}: {_difference(asker, view.rank)}.")
+            plain = f"is letting {name} run for leader, {_advantage(asker, view.rank)}."
+            self._say(f"deferred to {name}: {_difference(asker, view.rank)}.", plain=plain)
         else:
             why = "has just lost an election" if view.may_campaign else "can't lead right now"
             self._say(f"ranks higher than {name} but {why}, so it deferred to {name}.")
@@ -151,11 +153,11 @@ class Narrator(RaftEvents):
         raft = self._raft
         self._silent.clear()
         if raft.config.voters == (raft.id,):
-            plain = f"is the only voter, so it elected itself and now leads term {raft.term}."
+            plain = f"is the only voter, so it became the leader and now leads term {raft.term}."
             self._say(f"leads term {raft.term}, because it is the only voter.", plain=plain)
         else:
             count = f"{len(votes)} of {len(raft.config.voters)} votes ({self._names(votes)})"
-            plain = f"won the election with {count} and now leads term {raft.term}. {self._why_first}"
+            plain = f"was elected leader with {count} and now leads term {raft.term}."
             self._say(f"wins with {count}, and leads term {raft.term}. {self._why_first}", plain=plain)
 
     def handing_over(self, successor: str) -> None:
@@ -309,6 +311,13 @@ def _difference(higher: Rank, lower: Rank) -> str:
     if name != other_name:
         return f"their logs are equal, and the name {name} sorts after {other_name}"
     return "their logs and names are equal, so their ids break the tie"
+
+
+def _advantage(higher: Rank, lower: Rank) -> str:
+    """A shorter form of `_difference`, for a terminal."""
+    if higher[:2] == lower[:2]:
+        return "because both have the same data and ties are broken by name"
+    return f"because {higher[2]} has newer data"
 
 
 def _why_no_vote(config: Configuration) -> str:

@@ -33,7 +33,9 @@ def test_a_server_that_nobody_has_decided_about_does_not_start(tmp_path: Path) -
     node.address = "0.0.0.0:0"
     said = refusal(node)
     assert "This node must be secured because other machines can reach 0.0.0.0." in said
-    assert re.search(r"--port \d+ --join CODE\n", said) and re.search(r"--port \d+ --insecure\n", said)
+    assert re.search(r"--port \d+ -ra REGISTRY-HOST:8080 --join CODE\n", said) and re.search(
+        r"--port \d+ --insecure\n", said
+    )
 
     with Cluster(tmp_path, 1, hosts=[HOSTS[1]], registry_flags=["--insecure"], insecure=True) as cluster:
         assert cluster.client().put("city", "Oslo").applied

@@ -173,7 +173,7 @@ def test_a_member_moves_in_a_cluster_of_5_6(hosts, options):
 
 def test_a_join_code_certifies_an_address_that_the_registry_cannot_see(hosts):
     (node, *_), _ = nat(hosts, "", hairpins=False)
-    node.says("now advertises").says("a new code from `ddb invite`").stop()
+    node.says("now advertises").says("a new code from `python3 -m ddb invite`").stop()
     code = hosts[0].run("python3 -m ddb invite").split()[-1]
     hosts[0].start(f"{node.command.rpartition(' ')[0]} {code}")
     status = f"python3 -m ddb --credentials {hosts[0].home / ADMIN} status"

@@ -131,7 +131,8 @@ def test_every_option_of_a_node_has_a_keyword_that_reaches_it(start: Start, chil
         start(**options)
     (child,) = children
     flags = child.command[4:]
-    offered = set(re.findall(r"--[a-z-]+", node_parser().format_help())) - {"--help", "--join"}
+    # The log goes to a file that ddb trims and quotes in its errors, so its level is fixed.
+    offered = set(re.findall(r"--[a-z-]+", node_parser().format_help())) - {"--help", "--join", "--log-level"}
     assert {flag.partition("=")[0] for flag in flags} == offered
     read = node_parser().parse_args(flags)
     assert (read.name, read.allow_hosts, read.timing.election_timeout_s) == ("-x", ("a", "b"), 5.5)

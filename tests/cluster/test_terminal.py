@@ -37,7 +37,7 @@ def test_a_registry_on_loopback_leads_to_three_nodes_that_explain_a_failover(hos
     if options:
         host.start(host.start("python3 -m ddb invite").says("--join").output).says("is ready")
     first.says("promoted to voter", times=2).stop(signal.SIGKILL)
-    wait(lambda: any("won the election" in node.output for node in others), 30)
+    wait(lambda: any("was elected leader" in node.output for node in others), 30)
     for node in nodes:
         assert re.search(r"listening on 127.0.0.1:805\d\n", node.output)
         assert not re.search(r"last=|commit=|INFO|\w{8}-\w{4}-\w{4}-\w{4}-\w{12}", node.output)

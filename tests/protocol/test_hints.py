@@ -112,6 +112,9 @@ def in_python(module, values, program):
         ("lease keep-alive 7", "ddb lease keepalive ID"),
         ("SET a b EX 10", "--ttl SECONDS"),
         ("put a b NX", "--if-absent"),
+        ("put a b EX 30 NX", "--if-absent`. Combine"),
+        ("set a b NX PX 30000", "--ttl SECONDS"),
+        ("put a --ignore-value", "pass the current value"),
         ("rename a b", "ddb txn --help"),
         ("select 1", "key prefix"),
         # These only resemble a habit.
@@ -199,7 +202,7 @@ def test_each_recommended_line_runs_over_nc(nc, client, values):
     for line in ("get user/ --prefix", "get --prefix user/", "get prefix=user/", "scan 0 MATCH user/*"):
         assert "`scan PREFIX`" in nc(line)
     assert "`ddb backup FILE`" in nc("snapshot save a.db")
-    assert "ttl=SECONDS" in nc("put a b EX 10")
+    assert "ttl=SECONDS" in nc("put a b NX EX 10")
 
 
 @BOTH
@@ -232,6 +235,7 @@ def test_keywords_and_other_objects_have_hints(module, values):
     async def program(run):
         for code, kind, hint in [
             ("await db.put('a', 1, nx=True)", TypeError, '"exists": False'),
+            ("await db.put('a', 1, nx=True, ex=3)", TypeError, "exists.*ttl_s=SECONDS.*Combine"),
             ("connect(host='localhost', port=1)", TypeError, "HOST:PORT"),
             ("connect(ca_cert='ca.pem')", TypeError, "credentials=FILE"),
             ("db.transaction(compare=[])", TypeError, "db.transact"),

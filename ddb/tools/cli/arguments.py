@@ -459,7 +459,7 @@ def _refuse_foreign_subcommand(command: Command, word: str) -> None:
         raise UsageError(f"`ddb {command.name}` has no subcommand {word!r}. {hint}")
 
 
-def _hint(command: Command, word: str) -> str:
+def _hint(command: Command, word: str, *more: str) -> str:
     """The advice for a `word` that `command` can't take, if it is a habit from another tool."""
     from ddb.protocol import hints  # imported here because it is needed only after a mistake
 
@@ -468,7 +468,9 @@ def _hint(command: Command, word: str) -> str:
     is_own = any(one.flags[-1].startswith(f"-{word}") for one in command.options)
     is_own |= len(word) == 2 and any(" -- " in example for example in command.examples)
     is_common = command.online and word.startswith("-") and not is_own
-    return hints.for_arguments("cli", command.name, [word]) or hints.for_arguments("cli", "*", [word] * is_common)
+    if hints.for_arguments("cli", command.name, [word]):
+        return hints.for_arguments("cli", command.name, [word, *more])
+    return hints.for_arguments("cli", "*", [word] * is_common)
 
 
 def _may_mean(typed: str, flag: str) -> bool:
@@ -502,7 +504,7 @@ def _place(command: Command, given: list[str], args: argparse.Namespace) -> None
             hint = command.too_many or "Quote text that contains spaces."
         else:
             hint = f"`ddb {command.name}` takes only options. See `ddb {command.name} --help`."
-        raise UsageError(f"{given[0]!r} is one argument too many. {_hint(command, given[0]) or hint}")
+        raise UsageError(f"{given[0]!r} is one argument too many. {_hint(command, *given) or hint}")
 
 
 def suggestion(word: str, known: Iterable[str], likeness_min: float) -> str:

@@ -196,5 +196,5 @@ def test_a_terminal_gets_ordinary_names_and_a_single_value_unchanged(scene):
 
 
 def test_the_advice_of_doctor_can_still_be_pasted(scene):
-    word = re.search("`ddb queue show (.*?)`", scene.at_terminal("doctor --timeout 60"))[1]
+    word = re.search(" -m ddb queue show (.*?)`", scene.at_terminal("doctor --timeout 60"))[1]
     assert subprocess.check_output(["bash", "-c", f"printf %s {word}"]).decode() == NAME

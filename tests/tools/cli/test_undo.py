@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import re
 import shlex
 import subprocess
 import sys
@@ -19,6 +20,7 @@ import pytest
 import ddb
 from ddb.client.generated.client import Client
 from ddb.tools.cli import main, undo
+from ddb.util.launcher import command_of
 from tests.support import processes
 from tests.support.fake_server import failure
 from tests.support.harness import Cluster, wait
@@ -79,7 +81,7 @@ def span(client: Client, work: Callable[[], object]) -> str:
 
 def hinted(said: str) -> list[str]:
     """The words after `ddb` in the hint, as a real shell reads them."""
-    command = said.partition("To undo this: ddb ")[2]
+    command = said.partition(f"To undo this: {command_of(same_shell=True)} ")[2]
     assert command and command.removesuffix("\n").isprintable(), said
     return subprocess.check_output(["sh", "-c", f"printf '%s\\0' {command}"], encoding="utf-8").split("\0")[:-1]
 
@@ -120,10 +122,12 @@ def test_a_person_is_told_the_command_and_is_asked(client: Client, tmp_path: Pat
     client.put("tmp/a", "kept")
     command = shlex.join(DDB)
     script = f"{command} del --prefix tmp/; read rev; {command} undo $rev; {command} undo $rev; read end"
-    with Terminal(["sh", "-c", script], tmp_path, environment(DDB_SERVER=client.servers[0])) as terminal:
+    with Terminal(
+        ["sh", "-c", script], tmp_path, environment(DDB_SERVER=client.servers[0]), size=(400, 50)
+    ) as terminal:
         terminal.wait_for(" --prefix tmp/")
         rev = client.history(key="tmp/a").changes[-1].rev
-        assert f"1 key deleted\nddb: To undo this: ddb undo {rev} --prefix tmp/\n" in terminal.screen()
+        assert re.search(f"1 key deleted\nddb: To undo this: .* -m ddb undo {rev} --prefix tmp/\n", terminal.screen())
         terminal.type(f"{rev}{ENTER}")
         terminal.wait_for("Undo this, with 1 key put back? [y/N]")
         terminal.type(ENTER)
@@ -423,7 +427,7 @@ def test_beyond_the_history_both_commands_point_to_a_backup(tmp_path: Path, run:
     with Cluster(tmp_path, 1, registry=False, retain=2) as cluster:
         rev = put_all(cluster.client(), {f"k{n}": n for n in range(6001)})
         said = run_as_person("del", "--all", "--server", cluster.addresses)[2]
-        assert "`ddb undo` can't undo it. `ddb import BACKUP" in said
+        assert f"ddb undo` can't undo it. `{command_of(same_shell=True)} import BACKUP" in said
         code, _, err = run("undo", rev, "--yes", "--server", cluster.addresses)
         assert code == 1 and f"no longer has revision {rev}, so it can't be undone. `ddb import BACKUP" in err
 

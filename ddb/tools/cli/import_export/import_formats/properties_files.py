@@ -77,9 +77,9 @@ def _as_env(text: str, invalid_line: int) -> Document | None:
         document = env_files.read(text)
         keys = listed(key for key, _ in _differences(text, document))
         document.notes.append(
-            f"Line {invalid_line} has a backslash that is not a Java escape, so the file was read as .env. Check the "
-            f"values of {keys}. For Java's rules, write \\\\ for a backslash. Otherwise, add --format env to silence "
-            "this warning."
+            f"Line {invalid_line} has a backslash that is not a Java escape, so the file was read as .env, which "
+            f"removes quotes and anything after ` #`. Check the values of {keys}. For Java's rules, write \\\\ for a "
+            "backslash. Otherwise, save it as UTF-8 and add --format env to silence this warning."
         )
         return document
     return None
