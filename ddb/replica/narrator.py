@@ -144,7 +144,9 @@ class Narrator(RaftEvents):
             Vote.REFUSE_LOG: "its own log is newer, so the candidate may be missing writes",
         }[vote]
         verb = "voted" if vote is Vote.GRANT else "refused to vote"
-        self._say(f"{verb} for {self._name(request.src)} in term {request.term}: {why}.")
+        choice = f"{verb} for {self._name(request.src)} in term {request.term}"
+        is_handover = vote is Vote.GRANT and request.transfer
+        self._say(f"{choice}: {why}.", plain=f"{choice} as part of a planned handover." if is_handover else "")
 
     def refused(self, reply: VoteReply) -> None:
         self._say(f"was denied a vote by {self._name(reply.src)} in term {reply.term}.")
