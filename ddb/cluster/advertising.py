@@ -130,5 +130,5 @@ def _log_choice(host: str) -> None:
         logging.INFO if at_terminal() else logging.WARNING,  # a person has just pasted the recommended line
         "listening on all addresses; advertising %s to nodes and clients (override with --advertise)",
         host,
-        extra=plainly(f"Other nodes and clients will connect to {host}. To change that, use --advertise."),
+        extra=plainly(f"This node is advertising {host} to other nodes and clients. To change that, use --advertise."),
     )
