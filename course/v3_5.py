@@ -11,7 +11,6 @@ import atexit
 import json
 import os
 import random
-import shlex
 import signal
 import socket
 import subprocess
@@ -673,7 +672,7 @@ def launch():
     """Run the registry and the nodes as processes. Enter restarts any that were killed; Ctrl-C stops them all."""
     for number in (signal.SIGTERM, signal.SIGHUP):  # treat `kill` and a closed terminal like Ctrl-C
         signal.signal(number, signal.default_int_handler)
-    print(__doc__.replace("python3", shlex.quote(sys.executable)))
+    print(__doc__)
     addresses = {name: f"127.0.0.1:{FIRST_PORT + i}" for i, name in enumerate(("registry", *NAMES))}
     with suppress(KeyboardInterrupt, EOFError):
         while True:
