@@ -5,7 +5,7 @@
 
 import { title } from "./changes.js";
 import { ask } from "./connection.js";
-import { $, element, say } from "./page.js";
+import { $, element, passFocus, say } from "./page.js";
 import { count } from "./words.js";
 
 const PAGE_KEYS = 100;
@@ -27,7 +27,9 @@ export function noteDeleted(change) {
   if (!search) return;
   const { items, seen } = search;
   const wasListed = items.has(change.key);
+  const focused = document.activeElement;
   items.get(change.key)?.remove();
+  passFocus(focused, $("#deleted summary"));
   items.delete(change.key);
   if (change.event === "delete" && items.size < KEYS_MAX) $("#gone").prepend(newItem(change));
   else if (wasListed) seen.add(change.key);

@@ -7,7 +7,7 @@ import { cluster } from "./connection.js";
 import { deletedButton, noteDeleted, offerDeleted } from "./deleted.js";
 import { choose, create, forget, refresh } from "./editor.js";
 import { Listing } from "./listing.js";
-import { $, element, say } from "./page.js";
+import { $, element, passFocus, say } from "./page.js";
 import { dropPreview, forgetPreviews, showPreview } from "./previews.js";
 import { keyIn, keyText } from "./values.js";
 import { count, number } from "./words.js";
@@ -62,7 +62,7 @@ function showBreadcrumb() {
 
 /** Bring the table up to date. A line that stays is not moved, so it keeps the focus. */
 function show() {
-  const [old, body] = [lines, $("#list tbody")];
+  const [old, body, focused] = [lines, $("#list tbody"), document.activeElement];
   lines = new Map(listing.rows.map((row) => [row.name, old.get(row.name) ?? newLine(row)]));
   for (const [name, line] of old) {
     if (lines.has(name)) continue;
@@ -82,6 +82,7 @@ function show() {
   }
   say($("#found"), summary(listing));
   $("#more").hidden = !listing.hasMore || !listing.rows.length;
+  passFocus(focused, $("#list"));
 }
 
 function newLine({ name, isFolder }) {

@@ -23,6 +23,11 @@ function fill(node, attributes, children) {
   return node;
 }
 
+/** If `focused`, which had the focus, has been removed or hidden since, give the focus to `next`. */
+export function passFocus(focused, next) {
+  if (!focused.isConnected || focused.closest("[hidden]")) next.focus({ preventScroll: true });
+}
+
 export const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 
 /** Set the text of `node`. If it is unchanged, leave the DOM alone, so that a selection in it survives. */

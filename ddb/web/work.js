@@ -4,7 +4,7 @@
 // then rests much longer than the reading took, unless the visitor does something.
 
 import { ask } from "./connection.js";
-import { $, element, say } from "./page.js";
+import { $, element, passFocus, say } from "./page.js";
 import {
   FOLDERS, holds, items, jobs, LOCKS, mayReadAll, mayWrite, now, prepare, queues, readWholeItem,
 } from "./recipes.js";
@@ -21,6 +21,7 @@ const ONE_UNIT_FROM = 50;
 const UNITS_S = Object.entries({ d: 86400, h: 3600, min: 60 });
 
 let opened = null; // the `queue` and the `state` whose items are shown
+let actedIn = null; // the heading of the table in which the visitor last pressed a button
 let dueAt = 0;
 let isReading = false;
 let isRetrying = false; // "Retry all" is under way
@@ -64,7 +65,9 @@ class Table {
     this.back = button("Previous", () => this.#turn(this.#starts.slice(0, -1)));
     this.on = button("Next", () => this.#next && this.#turn([...this.#starts, this.#next]));
     this.note = element("p");
-    const headings = this.columns.map(([name]) => element("th", { scope: "col" }, name));
+    this.title = section.querySelector("h2");
+    const heading = (name) => name || element("span", { class: "spoken" }, "Actions");
+    const headings = this.columns.map(([name]) => element("th", { scope: "col" }, heading(name)));
     const table = element("table", {}, element("thead", {}, element("tr", {}, ...headings)), this.body);
     section.append(table, element("footer", {}, this.note, this.back, this.on));
     this.reset();
@@ -103,6 +106,8 @@ class Table {
 
   /** A cell that stays the same is left alone, so it keeps the focus and a selection. */
   #show(rows, note) {
+    const focused = document.activeElement;
+    const place = [...this.body.rows].indexOf(focused.closest("tr"));
     for (const [key, line] of this.#lines) if (!rows.has(key)) line.remove();
     const newLine = () => element("tr", {}, ...this.columns.map(([name]) => element("td", { "data-label": name })));
     this.#lines = new Map([...rows.keys()].map((key) => [key, this.#lines.get(key) ?? newLine()]));
@@ -120,6 +125,9 @@ class Table {
     say(this.note, note);
     this.back.hidden = !this.#starts.length;
     this.on.hidden = !this.#next;
+    // If the focused button is gone, continue at the same button of the line that took its place.
+    const buttons = this.body.rows[Math.min(place, rows.size - 1)]?.querySelectorAll("button") ?? [];
+    passFocus(focused, [...buttons].find((one) => one.value === focused.value) ?? this.title);
   }
 }
 
@@ -228,6 +236,7 @@ function action(label, act) {
   return button(label, ({ target, detail: clicks }) => {
     if (clicks > 1) return; // by the second click, another line may have moved under the pointer
     const line = target.closest("tr");
+    actedIn = line.closest("section").querySelector("h2");
     report(act(line.details, line));
   });
 }
@@ -286,7 +295,7 @@ async function retry({ queue, number }) {
 async function retryAll({ name }) {
   let [retried, start, upto] = [0];
   const progress = () => `Retried ${count(retried, "item")} in ${keyText(name)}`;
-  isRetrying = $("#retry-all").disabled = true;
+  isRetrying = $("#retry-all").ariaDisabled = true; // `disabled` would take the focus away
   view += 1;
   itemTable.reset(); // the items in it are the first to go
   try {
@@ -298,7 +307,7 @@ async function retryAll({ name }) {
     } while (start !== null);
     return `${progress()}.`;
   } finally {
-    isRetrying = $("#retry-all").disabled = false;
+    isRetrying = $("#retry-all").ariaDisabled = false;
   }
 }
 
@@ -326,7 +335,9 @@ async function free({ name, item: { key, rev } }, line) {
   return `${freed} Its lease could not be revoked, so a holder running ddb 5.2.0 or older won't notice.`;
 }
 
-$("#retry-all").addEventListener("click", ({ detail: clicks }) => clicks > 1 || report(retryAll(opened.queue)));
+$("#retry-all").addEventListener("click", ({ detail: clicks }) => {
+  if (clicks < 2 && !isRetrying) report(retryAll(opened.queue));
+});
 $("#work-refresh").addEventListener("click", showWork);
 $("#work-find").addEventListener("input", () => {
   lists.forEach((table) => table.reset());
@@ -335,4 +346,9 @@ $("#work-find").addEventListener("input", () => {
 $("#items-close").addEventListener("click", () => {
   opened = null;
   $("#items").hidden = true;
+  $("#queues h2").focus();
 });
+// A dialog returns the focus to the button that opened it, but that button's line may be gone by then.
+for (const dialog of [$("#destroy"), $("#item")]) {
+  dialog.addEventListener("close", () => $("#work").contains(document.activeElement) || actedIn.focus());
+}
