@@ -6,7 +6,7 @@
 import { ask } from "./connection.js";
 import { act } from "./members.js";
 import { shortNames } from "./names.js";
-import { $, say } from "./page.js";
+import { $, passFocus, say } from "./page.js";
 import { isThere } from "./states.js";
 import { steps } from "./steps.js";
 
@@ -74,8 +74,10 @@ export class Tour {
       [this.#since, player.scene] = [this.#recording.end + 1, null];
       player.play(this.#recording.end);
     }
+    const focused = document.activeElement;
     $("#tour").hidden = !step;
     document.body.classList.toggle("touring", !!step);
+    passFocus(focused, $("#guide"));
     say($("#write output"), ""); // clear the message, which may be about a fault that is healed now
     if (!step) return this.#tellFaults("heal");
     texts.forEach((text, at) => (text.hidden = at !== to));
@@ -172,6 +174,7 @@ export class Tour {
     if (this.#isDone) label = this.#at + 1 < steps.length ? "Next" : "Finish";
     say($("#next"), label);
     $("#next").ariaDisabled = String(!this.#isDone && (!action || isBusy || isBarred));
+    if (this.#isDone && document.activeElement === $("#skip")) $("#next").focus({ preventScroll: true });
     [task.hidden, lesson.hidden, $("#skip").hidden] = [this.#isDone, !this.#isDone, this.#isDone];
     $("#barred").hidden = this.#isDone || !isBarred;
     $("#prepare").hidden = this.#isDone || !isPreparation || isBusy || isBarred;

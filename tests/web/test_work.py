@@ -179,6 +179,45 @@ def test_failed_items_are_retried_and_dropped(db, page):
 
 
 @pytest.mark.slow
+def test_the_focus_stays_nearby_when_its_button_goes(db, page):
+    def press(selector):
+        page.run(f"document.querySelector('{selector}').focus()")
+        page.click(selector)
+
+    def has_focus(selector):
+        page.wait(f"document.activeElement === document.querySelector('{selector}')")
+
+    fail(db, "q", ["a", "b", "c"])
+    contend(db, "lock", "a", "first")
+    open_items(page, "failed", ["a", "b", "c"])
+    assert page.run("[...document.querySelectorAll('th')].every((one) => one.textContent)")
+    press("[value=retry]")
+    shows(page, "items", "Value", ["b", "c"])
+    has_focus("[value=retry]")
+    press("[value=drop]")
+    page.click("#destroy .main")
+    shows(page, "items", "Value", ["c"])
+    has_focus("[value=drop]")
+    press("#retry-all")
+    page.wait_text("#work-told", "Retried 1 item")
+    has_focus("#retry-all")
+    press("#items-close")
+    has_focus("#queues h2")
+    shows(page, "locks", "Holder", ["first"])
+    press("[value=release]")
+    page.click("#destroy .main")
+    has_focus("#locks h2")
+
+    key, _ = contend(db, "lock", "a", "second")
+    shows(page, "locks", "Holder", ["second"])
+    press("[value=release]")
+    db.delete(key)
+    shows(page, "locks", "Holder", [])
+    page.click("#destroy [value=no]")
+    has_focus("#locks h2")
+
+
+@pytest.mark.slow
 def test_jobs_show_whether_they_run_have_died_or_are_overdue(db, page):
     at = time.time() - 7200
     _, token = contend(db, "once", "a", "host")
