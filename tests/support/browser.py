@@ -239,7 +239,7 @@ class Page:
 
     def close(self) -> None:
         """Close the page, and leave its window to the next one."""
-        self.run("addEventListener('beforeunload', (event) => event.stopImmediatePropagation(), true)")
+        self.run("BeforeUnloadEvent.prototype.preventDefault = () => {}")  # don't ask about unsaved edits
         self.run("sessionStorage.clear()")
         self.call("Page.navigate", url="about:blank")
         self.wait("location.href === 'about:blank'")
