@@ -1,5 +1,6 @@
 // How the page talks to the cluster: `POST /rpc` and streams. If a node dies, the page switches to another member.
 
+import { format, parse } from "./json.js";
 import { $, element, say } from "./page.js";
 
 const SILENT_MS = 2500; // a trace sends four events a second, so this much silence means a frozen or lost node
@@ -22,22 +23,6 @@ let [send, admitted] = [fetch, ""];
 
 const url = (host, path) => `${location.protocol}//${host}${prefix}${path}`;
 const headers = () => (token ? { Authorization: `Bearer ${token}` } : {});
-
-// JavaScript would change some JSON numbers, such as 1.0 or an integer above 2^53. To keep them exact, `parse` turns
-// each into a string that starts with this random mark, and `format` turns it back.
-const MARK = `${crypto.getRandomValues(new Uint32Array(4)).join("-")}:`;
-const MARKED = new RegExp(`"${MARK}([^"]+)"`, "g");
-const TOKENS = /\\.|"|-?\d[-+.\deE]*/g; // in valid JSON, matches an escape, a quote, or a number
-export function parse(text) {
-  JSON.parse(text); // throws if the text is not valid JSON, for which TOKENS would not work
-  let isText = false;
-  const exact = text.replace(TOKENS, (one) => {
-    if (one === '"') isText = !isText;
-    return isText || one === '"' || String(Number(one)) === one ? one : `"${MARK}${one}"`;
-  });
-  return JSON.parse(exact);
-}
-export const format = (value, space) => JSON.stringify(value, null, space).replaceAll(MARKED, "$1");
 
 /**
  * Send a request to the cluster, or to the member at `host`, and return the reply. A failure is a reply whose `ok` is

@@ -5,22 +5,25 @@
 
 import { clearChanges, showChanges } from "./changes.js";
 import { ask } from "./connection.js";
-import { $, element, say } from "./page.js";
-import { hint, isJson, keyIn, keyText, valueIn, valueText } from "./values.js";
+import { describeDraft, draft, draftOf, isShown, showDraft, showMistake, valueOf } from "./draft.js";
+import { format } from "./json.js";
+import { $, say } from "./page.js";
+import { keyIn, keyText, plainText, shortened, typeOf } from "./values.js";
 import { number, WHO_STOPS } from "./words.js";
 
 const KEEP_TTL_LEVEL = 4; // as in protocol/grammar.py
+const THEIRS_CHARACTERS = 20000;
 const DONE = { put: "saved", delete: "deleted" };
 
 // The key in the editor, as last read or saved; `rev` is 0 if it doesn't exist.
-let open = { key: "", rev: 0, text: "" };
-let conflict = null; // if a write's condition failed: its `op`, and the `rev` that the key really had
+let open = { key: "", rev: 0, value: "", draft: draftOf("") };
+let conflict = null; // if a write's condition failed: its `op`, and the `rev` and `type` that the key really had
 let choice = 0; // incremented whenever a key is opened, so that a late reply for the previous key is ignored
 let [isWriting, isRefreshing] = [false, false];
 
 const typedKey = () => keyIn($("#key").value);
 const isNew = () => !open.rev || typedKey() !== open.key;
-const isEdited = () => $("#value").value !== open.text;
+const isEdited = () => !isShown(open.draft);
 const isInHistory = () => document.activeElement.closest("#history"); // loading it anew would take the focus away
 const mayLeave = () => !isEdited() || confirm("Discard your unsaved changes?");
 const tell = (text) => say($("#told"), text);
@@ -92,8 +95,9 @@ async function read(key) {
 /** Show a key. `absent` is the message for one that does not exist. */
 function load({ key, rev, value, ttl }, absent) {
   $("#key").value = keyText(key);
-  $("#value").value = valueText(value);
-  open = { key, rev, ttl, text: $("#value").value };
+  if (key !== open.key) $("#value").scrollTop = 0;
+  open = { key, rev, ttl, value, draft: draftOf(value) };
+  showDraft(open.draft);
   conflict = null;
   showState();
   const expiry = ttl ? `. The key expires at ${new Date(Date.now() + 1000 * ttl).toLocaleString()}.` : "";
@@ -111,8 +115,10 @@ async function loadDetails(mine) {
 
 function showState() {
   say($("#doing"), isNew() ? "New key" : "Edit key");
-  say($("#editor .main"), isNew() ? "Create" : "Save");
-  say($("#type"), hint($("#value").value));
+  const newType = describeDraft(conflict ? conflict.type : !isNew() && typeOf(open.value));
+  const as = newType ? ` as ${newType}` : "";
+  say($("#editor .main"), isNew() ? "Create" : `Save${as}`);
+  say($("#editor [value=anyway]"), conflict?.op === "delete" ? "Delete anyway" : `Save mine${as} anyway`);
   $("#editor [value=delete]").hidden = isNew();
   $("#conflict").hidden = !conflict;
 }
@@ -121,14 +127,14 @@ function showState() {
 
 /** Put or delete the key in the editor, if its revision is `rev`. */
 async function write(op, rev) {
-  const [key, text] = [typedKey(), $("#value").value];
+  const [key, sent] = [typedKey(), draft()];
   const request = { op, key, if: { rev } };
   if (op === "put") {
+    request.value = valueOf(sent);
     const reply = await ask({ op: "lease_list", key }, true);
     if (!reply.ok) return tell(reply.message);
     const now = await ask({ op: "scan", start: key, end: `${key}\0`, keys_only: true }, true);
     if (!now.ok) return tell(now.message);
-    request.value = valueIn(text);
     // Keep the key's lease, or the time that it has left. A put without them would make the key permanent.
     request.lease = reply.leases[0]?.lease;
     request.ttl = now.items[0]?.ttl;
@@ -143,8 +149,8 @@ async function write(op, rev) {
   if (typedKey() !== key) return tell(`${keyText(key)} was ${reply.applied ? "" : "not "}${DONE[op]}.`);
   if (!reply.applied) return showConflict(op, rev, reply);
   if (op === "delete") return load({ key, rev: 0, value: "" }, `Deleted at revision ${number(reply.rev)}.`);
-  if ($("#value").value === text) return load(stored.rev === reply.rev ? stored : { ...request, rev: reply.rev });
-  [open, conflict] = [{ key, rev: reply.rev, text }, null];
+  if (isShown(sent)) return load(stored.rev === reply.rev ? stored : { ...request, rev: reply.rev });
+  [open, conflict] = [{ key, rev: reply.rev, value: request.value, draft: sent }, null];
   showChanges(open, putBack);
   showState();
   tell(`Saved as revision ${number(reply.rev)}. Your latest edits are still unsaved.`);
@@ -157,8 +163,8 @@ async function putBack({ value, ttl, leased }) {
   const isGone = (open.reported ?? open.rev) === 0;
   if (isGone && (ttl || leased) && !confirm("This key was set to expire. Restore it as a permanent key?")) return;
   $("#key").value = keyText(open.key);
-  const [mine, before, text] = [open, $("#value").value, valueText(value)];
-  $("#value").value = text;
+  const [mine, before, restored] = [open, draft(), draftOf(value)];
+  showDraft(restored);
   conflict = null;
   showState();
   enter($("#doing"));
@@ -166,15 +172,16 @@ async function putBack({ value, ttl, leased }) {
   await write("put", open.rev);
   isWriting = false;
   const hasFailed = open === mine && !conflict;
-  if (hasFailed && $("#value").value === text) $("#value").value = before;
+  if (hasFailed && isShown(restored)) showDraft(before);
   showState();
 }
 
 function showConflict(op, expected, { found, value, rev }) {
-  conflict = { op, rev: found ? rev : 0 };
+  conflict = { op, rev: found ? rev : 0, type: found && typeOf(value) };
   showState();
-  say($("#theirs"), found ? valueText(value) : "(deleted or expired)");
-  say($("#editor [value=anyway]"), op === "put" ? "Save mine anyway" : "Delete anyway");
+  say($("#conflict p"), found ? `Current value (${conflict.type}):` : "Current value:");
+  say($("#theirs"), found ? shortened(plainText(value), THEIRS_CHARACTERS) : "(deleted or expired)");
+  if (!isNew()) showChanges(open, putBack); // the history shows which lines the other client changed
   if (expected) tell(`Not ${DONE[op]}: another client changed the key first.`);
   else tell("Not created: this key already exists.");
   $("#conflict").scrollIntoView({ block: "nearest" });
@@ -182,16 +189,16 @@ function showConflict(op, expected, { found, value, rev }) {
 
 function act(action) {
   if (action === "theirs") return read(typedKey());
-  if (action === "anyway") return write(conflict.op, conflict.rev);
+  if (action === "anyway" && conflict.op === "delete") return write("delete", conflict.rev);
   if (action === "delete") {
     const consequence = typedKey().startsWith("ddb/") ? `\n\n${WHO_STOPS}` : "";
     return confirm(`Delete ${$("#key").value}?${consequence}`) && write("delete", open.rev);
   }
+  const mistake = showMistake();
+  if (mistake) return tell(`This is not valid JSON, so nothing was saved. See ${mistake}.`);
+  if (action === "anyway") return write("put", conflict.rev);
   if (isNew()) return write("put", 0);
-  if (!isEdited()) return tell("No changes to save.");
-  if (isJson(open.text) && !isJson($("#value").value)) {
-    return tell("This is not valid JSON, so nothing was saved. To save it as text, put it in quotes.");
-  }
+  if (format(valueOf(draft())) === format(open.value)) return tell("No changes to save.");
   return write("put", open.rev);
 }
 
@@ -206,6 +213,7 @@ $("#editor").addEventListener("submit", async (event) => {
 });
 addEventListener("beforeunload", (event) => isEdited() && event.preventDefault());
 $("#value").addEventListener("input", showState);
+$("#switch").addEventListener("input", showState);
 $("#key").addEventListener("input", () => {
   conflict = null; // the conflict was about the key that was in this field before
   showState();

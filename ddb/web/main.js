@@ -4,6 +4,7 @@ import { ask, follow, server, serving } from "./connection.js";
 import { draw } from "./diagram.js";
 import { showHeadline, showTrouble, showWarnings } from "./headline.js";
 import { showHealth } from "./health.js";
+import { isText } from "./json.js";
 import { find } from "./keys.js";
 import { showLogs } from "./logs.js";
 import { showMembers, tellMember } from "./members.js";
@@ -14,11 +15,12 @@ import { parts, save, saved } from "./save.js";
 import { showStory } from "./story.js";
 import { showStuck } from "./stuck.js";
 import { Tour } from "./tour.js";
-import { hint, valueIn } from "./values.js";
+import { typeOf, valueIn } from "./values.js";
 import { pause } from "./words.js";
 import { showWork } from "./work.js";
 
 const CHECK_MS = 500; // events get their rows at least this often, also while the trace is silent
+const WRITE_ATTEMPTS = 3;
 
 const old = saved(); // the saved recording, if this page was opened from a downloaded file
 const loaded = old ? null : parts();
@@ -69,18 +71,30 @@ async function write(fields, member = { name: serving }) {
 }
 
 /**
- * Write the key in the form, and return a message about the result. If the form still has its example, the write is
- * conditional, so that a curious click never overwrites real data.
+ * Write the key in the form, and return a message about the result. An existing key keeps its type. The form's example
+ * replaces no other value, so that a curious click never overwrites real data.
  */
 async function submit(form) {
-  const fields = { key: form.key.value, value: valueIn(form.value.value) };
-  if ([form.key, form.value].every((field) => field.value === field.defaultValue)) {
-    const { value } = await ask({ op: "get", key: fields.key, read: "stale" }, true);
-    fields.if = value === fields.value ? { value } : { exists: false };
+  const [key, text] = [form.key.value, form.value.value];
+  const isExample = key === form.key.defaultValue && text === form.value.defaultValue;
+  let reply = await ask({ op: "get", key, read: "stale" }, true); // a stale read works without a leader
+  // If that read was out of date, the put's condition fails, and its reply has the current value.
+  for (let attempt = 0; attempt < WRITE_ATTEMPTS; attempt++) {
+    const { found, value: old, rev } = reply;
+    const value = isText(old) && !isText(valueIn(text)) ? text : valueIn(text);
+    const refusal = `Not written: “${key}”`;
+    if (found && isExample && old !== value) return `${refusal} already exists. Enter a different key or value.`;
+    if (found && typeOf(old) !== typeOf(value)) return `${refusal} holds ${typeOf(old)}. Change its type under Keys.`;
+    reply = await write({ key, value, if: { rev: found ? rev : 0 } });
+    if (!reply.ok) return reply.message;
+    if (reply.applied) return `Written as revision ${reply.rev}. Stored as ${typeOf(value)}. Replaying in slow motion.`;
   }
-  const reply = await write(fields);
-  if (reply.applied === false) return `Not written: “${fields.key}” already exists. Enter a different key or value.`;
-  return reply.ok ? `Written as revision ${reply.rev}. Replaying in slow motion.` : reply.message;
+  return `Not written: another client keeps changing “${key}”. Try again.`;
+}
+
+function hint(text) {
+  const type = typeOf(valueIn(text));
+  return type === "text" ? "" : `A new key stores this as ${type}. Add quotes to store text.`;
 }
 
 $("#write").addEventListener("submit", async (submitted) => {

@@ -4,7 +4,8 @@
 // function `read` for its details, so only the rows that are shown cost more than a scan. Nothing here writes, and
 // requests go one at a time. They are not one snapshot: `read` returns null if its row has gone since the scan.
 
-import { ask, format, parse } from "./connection.js";
+import { ask } from "./connection.js";
+import { format, parse } from "./json.js";
 import { previewIn } from "./values.js";
 
 export const FOLDERS = { waiting: "item/", running: "claim/", delayed: "later/", failed: "dead/" };

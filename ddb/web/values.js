@@ -1,7 +1,7 @@
-// Converts keys and values to and from the text in input fields. A string is shown without quotes, unless it could be
+// Converts keys and values to and from text. Where no type is shown beside it, a string gets quotes if it could be
 // mistaken for JSON or has invisible characters.
 
-import { format, parse } from "./connection.js";
+import { format, isText, parse } from "./json.js";
 
 const PREVIEW_CHARACTERS = 120;
 const INVISIBLE = /[\p{Cc}\p{Zl}\p{Zp}\p{Bidi_Control}]/gu;
@@ -13,7 +13,7 @@ export function valueIn(text) {
     return text;
   }
 }
-export const isJson = (text) => valueIn(text) !== text;
+const isJson = (text) => valueIn(text) !== text;
 
 /** The inverse of `valueIn`. */
 export function valueText(value) {
@@ -42,9 +42,18 @@ export function previewIn({ found, value, preview }) {
 const hex = (character, digits) => character.charCodeAt(0).toString(16).padStart(digits, "0");
 const bytesText = (bytes) => bytes.replace(/[^ -~]|["\\]/g, (one) => `\\x${hex(one, 2)}`); // as in Python
 
-/** A warning if `text` will be stored as a JSON number, object or the like, instead of as a string. Otherwise "". */
-export const hint = (text) =>
-  isJson(text) && !/^\s*"/.test(text) ? `Stored as ${typeof JSON.parse(text)}. Add quotes to store text.` : "";
+/** A string exactly as it is, and any other value as indented JSON. */
+export const plainText = (value) => (isText(value) ? value : format(value, 2));
+
+/** The type of `value`, in words that can follow "stored as". */
+export function typeOf(value) {
+  if (isText(value)) return "text";
+  if (value === null) return "null";
+  if (typeof value !== "object") return typeof value === "boolean" ? "a boolean" : "a number";
+  if (Array.isArray(value)) return "a JSON array";
+  const isBase64 = isText(value.$b64) && value.$b64.length % 4 === 0 && /^[A-Za-z\d+/]*={0,2}$/.test(value.$b64);
+  return isBase64 && Object.keys(value).length === 1 ? "bytes" : "a JSON object";
+}
 
 /**
  * A key as one line of text. It is quoted as JSON if it starts with a quote, has a space at either end, or has a

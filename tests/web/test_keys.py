@@ -311,7 +311,7 @@ def test_a_key_is_edited_without_overwriting_what_others_wrote(db: Client, page:
         page.click(button)
         assert page.run("[asked, (asked = '')][0]") == "Discard your unsaved changes?"
     page.type("#value", "9007199254740993")
-    assert page.text("#type") == "Stored as number. Add quotes to store text."
+    assert page.text("#type") == "Stored as a number."
     page.click("#editor .main")
     page.wait_text("#told", "No changes to save")
     page.type("#value", '{"exact": [9007199254740993, 1.0, -0.0, 1e300], "text": "<b>"}')
@@ -542,7 +542,7 @@ def test_a_deleted_value_that_is_older_than_the_history_is_put_back_by_keyboard(
         page.press("ArrowDown")
         press_enter(page)
         page.wait_text("#past", f"Revision {rev}, earlier value")
-        for _ in ("key", "value", "Create", "Restore"):
+        for _ in ("key", "switch", "value", "Create", "Restore"):
             page.call("Input.dispatchKeyEvent", type="keyDown", key="Tab", windowsVirtualKeyCode=9)
         press_enter(page)
         page.wait_text("#doing", "Edit key")
@@ -557,8 +557,8 @@ def test_any_text_is_read_quickly_and_numbers_stay_as_they_are(page: Page) -> No
         "[1.0,-0.0,-1E+5,1e300,9007199254740993]"]"""
     others = r"""["{1.0: 2}", "{" + '\\"a\\":'.repeat(4e4)]"""
     kept = page.run(
-        f"""Promise.all([import('/web/connection.js'), import('/web/values.js')]).then(([connection, values]) => {{
-            const isKept = (text) => connection.format(connection.parse(text)) === text;
+        f"""Promise.all([import('/web/json.js'), import('/web/values.js')]).then(([json, values]) => {{
+            const isKept = (text) => json.format(json.parse(text)) === text;
             return [...{values}.map(isKept), ...{others}.map((text) => values.valueIn(text) === text)];
         }})"""
     )
