@@ -61,8 +61,10 @@ export function describeDraft(stored) {
   else notes.push(`${stored ? "Stored" : "Will be stored"} as ${type}${type === "bytes" ? ", in base64" : ""}.`);
   if (!stored && jsonType && jsonType !== type) notes.push(`Choose JSON to store ${jsonType}.`);
   if (!asJson && source.includes("\r")) notes.push(`${source.includes("\r\n") ? "CRLF" : "CR"} line endings are kept.`);
+  const breaksJson = !asJson && mistake && /^\s*[[{]/.test(source) && !mistakeIn(source); // a JSON file stored as text
+  if (breaksJson) notes.push(`The text is no longer valid JSON: see ${mistake.message}.`);
   say($("#type"), notes.join(" "));
-  $("#type").classList.toggle("warning", !type || !!newType);
+  $("#type").classList.toggle("warning", !type || !!newType || !!breaksJson);
   field.setAttribute("aria-invalid", !type);
   field.rows = withheld ? ROWS_MIN : Math.max(ROWS_MIN, Math.min(rowsOf(text), ROWS_MAX));
   return newType;

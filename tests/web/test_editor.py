@@ -276,3 +276,10 @@ def test_the_selected_row_has_enough_contrast(editor, page, scheme):
             return 0.2126 * r + 0.7152 * g + 0.0722 * b + 0.05;
           }).slice(1) }""")
     assert all(max(text / back, back / text) >= 4.5 for text in texts)  # WCAG 2, level AA
+
+
+def test_breaking_a_json_file_that_is_stored_as_text_gets_a_warning(editor):
+    editor.open('{\n"a": 1\n}')
+    editor.replace("1", "1,")
+    editor.page.wait_text("#type.warning", "no longer valid JSON: see line 3, column 1")
+    assert editor.save() == '{\n"a": 1,\n}'
