@@ -253,6 +253,7 @@ class Node:
         self.cluster.tick(now)
         self.engine.check_disk(now)
         self._log_role()
+        self.service.event_monitor.tick(now, self.is_leaving, self.cluster.autopilot.leaving)
         self.cluster.departure.tick()
 
     def _log_role(self) -> None:
@@ -351,7 +352,9 @@ def main(arguments: list[str] | None = None) -> int:
                 node.engine.missing_files.may_wait = lambda: not asked_to_leave
                 if asked_to_leave:
                     node.loop.post(node.leave)
-                node.service.health.begin()  # starts sampling for the live web page; simulated nodes skip this
+                # Simulated nodes skip these two, which only serve the dashboard and `ddb doctor`.
+                node.service.health.begin()
+                node.service.event_monitor.begin()
                 node.report_readiness(settings.expect)
                 notifier.follow(node.loop, node.describe)
                 gc.collect()

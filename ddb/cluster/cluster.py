@@ -303,6 +303,7 @@ class Cluster:
             "to": to,
             "version": 1,
             "levels": LEVELS,
+            "events": True,  # this node shares recent events (tracing/events.py)
             "certified": self._identity.has_certificate,
             "pending": self._renewal.is_pending,
             **self.contacts.describe(),

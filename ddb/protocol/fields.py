@@ -70,6 +70,7 @@ _JSON: Final = {
     "offset": "the chunk's byte offset",
     "done": "true: delete the copy and record the backup",
     "revs": "with `after`: the revisions to trace",
+    "timeline": "true: also list the cluster's recent events",
     "isolated": "true: isolate the node indefinitely; false: reconnect it",
     "removed": "the nodes and machines that were removed from the cluster",
     "secured": "true: the cluster refuses unencrypted connections",

@@ -276,7 +276,7 @@ _LIVE_PAGE: Final = {
         "Stream all members' messages and actions until you disconnect.", "rev? after? revs?"
     ),
     "health": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True).described(
-        "Show a member's latencies, disk and memory over the last hour.", "NAME?"
+        "Show a member's latencies, disk and memory over the last hour.", "NAME? timeline?"
     ),
     "fault": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True).described(
         "Inject a 30-second fault into a `ddb up` node.", "NAME DO? isolated?", "n2 isolate"

@@ -14,13 +14,14 @@ from __future__ import annotations
 import logging
 import re
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Final
 
 from ddb.election import Answer, Bully, Move, Rank, View, Vote
 from ddb.protocol.messages import Configuration, Member, VoteReply, VoteRequest
 from ddb.raft import Raft
 from ddb.raft_state import RaftEvents
+from ddb.util.plural import listed
 from ddb.util.terminal import plainly
 
 log = logging.getLogger(__name__)
@@ -50,6 +51,11 @@ class Narrator(RaftEvents):
         self._had_index = raft.log.last_index  # the end of the log when this member was last up to date
         self._got_snapshot = False  # whether it has installed a snapshot since then
         self._silent: set[str] = set()  # the members that this leader has reported as silent
+        # For the record of recent events (tracing/event_monitor.py):
+        self.on_membership: Callable[[float, Member, str], None] = lambda at, member, sentence: None
+        self.handover_term = 0  # the latest term whose election a leader asked for
+        self.paused_at = float("-inf")  # when this process last resumed after a pause
+        self.unanswered = ""  # the names of the voters whose silence prevents an election
 
     # --- who notices, and who goes first ------------------------------------------------------------------------
 
@@ -73,7 +79,7 @@ class Narrator(RaftEvents):
             return
         present = {view.id, *self._answers}
         if now - self._asked_at > self._raft.timing.election_timeout_s and not view.is_quorum(present):
-            missing = self._names(set(view.voters) - present)
+            missing = self.unanswered = self._names(set(view.voters) - present)
             self._say(f"got no response from {missing}. An election requires a majority of the voters; retrying.")
 
     def answering(self, asker: Rank, answer: Answer, view: View) -> None:
@@ -116,6 +122,7 @@ class Narrator(RaftEvents):
     def campaigning(self, transfer: bool) -> None:
         raft = self._raft
         if transfer:
+            self.handover_term = raft.term
             self._why_first = "The previous leader chose it as its successor."
         elif not isinstance(raft.election, Bully):
             self._why_first = "It ran because its random timeout expired; node names do not affect the result."
@@ -145,6 +152,8 @@ class Narrator(RaftEvents):
         }[vote]
         verb = "voted" if vote is Vote.GRANT else "refused to vote"
         choice = f"{verb} for {self._name(request.src)} in term {request.term}"
+        if request.transfer:
+            self.handover_term = request.term
         is_handover = vote is Vote.GRANT and request.transfer
         self._say(f"{choice}: {why}.", plain=f"{choice} as part of a planned handover." if is_handover else "")
 
@@ -179,6 +188,8 @@ class Narrator(RaftEvents):
         raft = self._raft
         was_paused = now - self._now >= raft.timing.election_timeout_s  # if so, everybody seems silent
         self._now = now
+        if was_paused:
+            self.paused_at = now
         if self._followed != (raft.term, raft.leader) and raft.hears_leader(now):
             self._notice_leader()
         if raft.leader == raft.id and not was_paused:
@@ -196,6 +207,7 @@ class Narrator(RaftEvents):
     def _notice_leader(self) -> None:
         raft = self._raft
         self._outranked.clear()
+        self.unanswered = ""
         if leader := raft.config.member(raft.leader or ""):  # a new member must first learn the name from the log
             self._followed = (raft.term, leader.id)
             if leader.id != raft.id:
@@ -267,11 +279,13 @@ class Narrator(RaftEvents):
         return member.name if member else "(not a known member)"
 
     def _names(self, ids: Collection[str]) -> str:
-        return _listed([self._name(id) for id in ids])
+        return listed([self._name(id) for id in ids])
 
     def _say(self, predicate: str, subject: Member | None = None, plain: str = "") -> None:
-        """Log a sentence about `subject`, or else about this member. `plain` is the predicate for a terminal."""
+        """Log a sentence about this member, or about the membership of `subject`. `plain` is for a terminal."""
         sentence = f"{(subject or self._raft).name} {predicate}"
+        if subject is not None:
+            self.on_membership(self._now, subject, f"{subject.name} {predicate.partition('. ')[0]}")
         if line := self._repeats.filter(sentence, self._raft.term, self._now):
             log.info("%s", line, extra=plainly(line.replace(predicate, plain or predicate)))
 
@@ -334,9 +348,4 @@ def _why_no_vote(config: Configuration) -> str:
 
 
 def _voters(config: Configuration) -> str:
-    return f"Voters: {_listed([member.name for member in config.members if member.voter])}."
-
-
-def _listed(names: list[str]) -> str:
-    names = sorted(names)
-    return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else "".join(names)
+    return f"Voters: {listed([member.name for member in config.members if member.voter])}."

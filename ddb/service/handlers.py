@@ -44,6 +44,8 @@ from ddb.service.status import Status
 from ddb.service.surveys import Surveys
 from ddb.service.watchers import Watchers
 from ddb.service.writing import Writing
+from ddb.tracing.event_monitor import EventMonitor
+from ddb.tracing.events import SHARE_OP, RecentEvents
 from ddb.tracing.faults import Faults
 from ddb.tracing.health import PAGE_ID, Health
 from ddb.tracing.recorder import Recorder
@@ -116,7 +118,10 @@ class NodeService:
         self._surveys = Surveys(engine, loop)
         reading = Reading(engine, self._surveys, self._forwarding, loop.now)
         metrics = Metrics(identity, engine, self.status, self.watchers, self._surveys, self._answered, server, loop)
-        page = LivePage(state, self.health, Faults(cluster.peers, loop), self._calls)
+        self._events = RecentEvents(first_call_id, self._calls, loop.now, state.raft.timing.election_timeout_s)
+        self.event_monitor = EventMonitor(self._events, replica, cluster.peers, identity.started_at)
+        faults = Faults(cluster.peers, loop)
+        page = LivePage(state, self.health, self._events, faults, self._calls, loop.now, system.wall_ms)
         at_leader = self._forwarding.at_leader
         waiting_for_majority = self._administration.waiting_for_majority
 
@@ -296,6 +301,8 @@ class NodeService:
             responder.fail(error)
 
     def _handler_between_members(self, op: object) -> Begin:
+        if op == SHARE_OP:
+            return self._events.receive
         if type(op) is str and op in self._ops:
             operation, _, begin = self._ops[op]
             if operation.between_members:
@@ -310,6 +317,7 @@ class NodeService:
     def disconnected(self, peer: str) -> None:
         """A connection with `peer` has closed."""
         self._calls.disconnected(peer)
+        self._events.disconnected(peer)
 
     # --- time passes --------------------------------------------------------------------------------------------
 

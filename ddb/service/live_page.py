@@ -3,6 +3,7 @@ receives it passes it on to that member."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from ddb import wire
@@ -12,8 +13,10 @@ from ddb.net.client_connection import Responder
 from ddb.protocol.waiter import Continuation
 from ddb.replica.replica_state import ReplicaState
 from ddb.service.administration import named_member
+from ddb.tracing.events import RecentEvents
 from ddb.tracing.faults import Faults, are_offered
 from ddb.tracing.health import Health
+from ddb.tracing.timeline import timeline
 
 Request = dict[str, Any]
 
@@ -21,20 +24,44 @@ Request = dict[str, Any]
 class LivePage:
     """Handles `health` and `fault`. `health` and `faults` serve this member itself, and `calls` reaches the others."""
 
-    def __init__(self, state: ReplicaState, health: Health, faults: Faults, calls: Calls) -> None:
+    def __init__(
+        self,
+        state: ReplicaState,
+        health: Health,
+        events: RecentEvents,
+        faults: Faults,
+        calls: Calls,
+        now: Callable[[], float],
+        wall_ms: Callable[[], int],
+    ) -> None:
         self._state = state
         self._health = health
         self._faults = faults
         self._calls = calls
+        self._events = events
+        self._now = now
+        self._wall_ms = wall_ms
 
     def health(self, request: Request, responder: Responder) -> None:
         """Reply with the health samples of the last hour, of the named member or else of this one."""
         raft = self._state.raft
         id = raft.id if request.get("name") is None else named_member(raft.config, request, "name").id
         if id == raft.id:
-            responder.reply(wire.encode({"ok": True, "samples": list(self._health.samples)}))
+            more = {"timeline": self._timeline()} if request.get("timeline") is True else {}
+            responder.reply(wire.encode({"ok": True, "samples": list(self._health.samples), **more}))
         else:
             self._calls.ask(id, request, 0, responder)
+
+    def _timeline(self) -> dict[str, Any]:
+        raft = self._state.raft
+        now, wall_ms = self._now(), self._wall_ms()
+        events = self._events.in_order()
+        return {
+            "now": wall_ms,
+            "since": wall_ms - round(1000 * (now - events[0].at)) if events else wall_ms,
+            "has_leader": raft.hears_leader(now),
+            "entries": timeline(events, raft.id, {member.id for member in raft.config.members}, now, wall_ms),
+        }
 
     def fault(self, request: Request, responder: Responder) -> None:
         """Inject a fault into the named node, or heal it. This works only in a local cluster, as `ddb up` runs it.

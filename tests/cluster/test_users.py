@@ -243,6 +243,8 @@ def test_doctor_checks_what_a_user_may_see(cluster: Cluster, tmp_path: Path, rig
     found = processes.ddb(cluster.nodes[0].address, "doctor", DDB_CREDENTIALS=file)
     assert (found.returncode, found.stderr) == (1, "") and found.stdout.count("an administrator's credentials.") == 1
     assert "metrics are unavailable" not in found.stdout and "has a record of a backup" in found.stdout
+    with ddb.connect(cluster.nodes[0].address, credentials=file) as client, pytest.raises(Forbidden):
+        client.call({"op": "health", "timeline": True})
     command(cluster, "remove", "low")
 
 
