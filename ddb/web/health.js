@@ -1,8 +1,9 @@
-// The Health view: plots of the last hour, for problems that build up slowly, such as a disk that fills.
+// The Health view: recent events, and plots of the last hour for problems that build up slowly.
 
 import { ask, names } from "./connection.js";
 import { $, element } from "./page.js";
 import { plot, swatch } from "./plot.js";
+import { showTimeline } from "./timeline.js";
 
 const HOUR_MS = 3600000;
 const SAMPLE_MS = 10000; // a node takes a sample this often
@@ -29,11 +30,13 @@ const plots = [
 /** Fetch all members' samples and draw the plots. Repeats for as long as the view is visible. */
 export async function showHealth() {
   if (document.hidden || $("#health").hidden) return;
-  const read = async (name) => ({ name, ...(await ask({ op: "health", name, timeout: 2 }, true, JSON.parse)) });
+  const request = { op: "health", timeline: true, timeout: 2 };
+  const read = async (name) => ({ name, ...(await ask({ ...request, name }, true, JSON.parse)) });
   const members = (await Promise.all([...names].sort().map(read))).map((reply) => ({ samples: [], ...reply }));
   const isKnown = members.some(({ samples }) => samples.length);
   const shown = isKnown ? plots.map((one) => draw(members, ...one)) : [members[0]?.message ?? "…"];
-  $("#health").replaceChildren(...shown);
+  $("#plots").replaceChildren(...shown);
+  showTimeline(members);
   clearTimeout(timer);
   timer = setTimeout(showHealth, names.length ? SAMPLE_MS : 500);
 }

@@ -10,6 +10,7 @@ import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -26,6 +27,7 @@ FSYNCS_SLOW: Final = 10
 FREE_BYTES: Final = 256 << 20
 EXPIRY_LAG_S: Final = 1.0  # expiry is reported as behind if a key has waited longer for its deletion
 BACKUP_S: Final = 48 * 3600.0  # the last backup is reported as too old after this time
+RECENT_S: Final = 24 * 3600.0  # an outage is mentioned for this long after it has ended
 SCRUB_TIMEOUT_S: Final = 1.0 + cluster_status.TIMEOUT_S  # a node waits up to a second for its scrub
 
 _SAMPLE = re.compile(r"^(\w+(?:\{.*\})?) (\S+)$", re.MULTILINE)
@@ -95,6 +97,20 @@ def scrub(views: Sequence[View]) -> tuple[list[str], list[str]]:
         replies = list(pool.map(scrub_one, asked))
     unfinished = [view.name for view, reply in zip(asked, replies, strict=True) if reply.get("finished") is False]
     return [reply["damage"] for reply in replies if reply.get("damage")], unfinished
+
+
+def recent_outages(views: Sequence[View]) -> list[dict[str, Any]]:
+    """The timeline's entries for the outages of the last day, newest first. Members share their events, so one answer
+    is enough, preferably from a member that has a leader."""
+    asked = [view for view in views if "digest" in (view.status or {})]  # only administrators see the digest
+    for view in sorted(asked, key=lambda view: (not view.leads, not (view.status or {}).get("leader"))):
+        with connect(view.address, discover=False, unreachable_s=0) as client, suppress(DdbError):
+            reply = client.call({"op": "health", "timeline": True}, timeout_s=cluster_status.TIMEOUT_S)
+            if timeline := reply.get("timeline"):  # nodes before 5.7.0 have none
+                now_ms = timeline["now"]
+                outages = [entry for entry in timeline["entries"] if entry["kind"] == "outage"]
+                return [entry for entry in outages if now_ms - (entry["until"] or now_ms) < 1000 * RECENT_S]
+    return []
 
 
 def samples(text: str) -> dict[str, float]:

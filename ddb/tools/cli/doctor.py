@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import sys
+import time
+from typing import Any, Final
 
 from ddb.client.generated.client import Client
 from ddb.errors import DdbError
@@ -15,19 +17,21 @@ from ddb.tools.cli.console import ERROR, OK, say, say_json
 from ddb.tools.cli.hidden_names import hidden, partial
 from ddb.util.terminal import runnable, safe_command
 
+OUTAGES_SHOWN: Final = 3
+
 
 @command(examples=("ddb doctor", "ddb doctor --json"), exit_codes="1 if something is wrong with the cluster itself")
 def doctor(client: Client, args: argparse.Namespace) -> int:
     """Check the cluster for problems and suggest fixes.
 
     The checks cover quorum, data consistency, versions, clocks, disks, the last backup, access control, and
-    connections between members. Failed or long-running queue items, queues without workers, and overdue jobs are also
-    reported, but don't affect the exit code.
+    connections between members. Outages in the last 24 hours, failed or long-running queue items, queues without
+    workers, and overdue jobs are also reported, but don't affect the exit code.
 
     Each member also checks its snapshot file for damage. If that takes more than a second, it continues in the
     background, and `ddb status` warns of any damage.
     """
-    from ddb.tools.admin.doctor import examine, scrub  # imported here because only this command needs them
+    from ddb.tools.admin.doctor import examine, recent_outages, scrub  # only this command needs them
 
     views = assess_members(client, args)
     # This call only raises the usual error if no node answers. `assess_members` has done the waiting.
@@ -36,12 +40,14 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
     found = examine(views)
     survives = cluster_status.survives(cluster_status.leader_of(views))
     stuck, warning = _stuck_work(client, advice.program(args)) if cluster_status.leader_of(views) else ([], "")
+    outages = recent_outages(views)
     damage, scrubbing = scrub(views)  # last, because a damaged leader resigns, and a damaged lone node stops
     found += [("warnings", message) for message in damage if ("warnings", message) not in found]
     if args.json:
         findings = [{"check": check, "message": message} for check, message in found]
         work = [{"check": check, "message": message} for check, message in stuck]
         report = {"ok": not found, "members": len(views), "survives": survives, "findings": findings, "work": work}
+        report |= {"outages": outages} if outages else {}
         say_json(report | partial(warning) | ({"scrubbing": scrubbing} if scrubbing else {}))
     else:
         for check, message in [*found, *stuck]:
@@ -57,7 +63,16 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
             say(f"The check for damaged data continues on {', '.join(scrubbing)}. {later}")
         if warning:
             say(warning)
+        _mention(outages)
     return ERROR if found else OK
+
+
+def _mention(outages: list[dict[str, Any]]) -> None:
+    for outage in outages[:OUTAGES_SHOWN]:
+        when = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(outage["at"] / 1000))
+        say(safe_command(sys.stdout, " ".join([f"Outage at {when}: {outage['text']}.", *outage["details"]])))
+    if len(outages) > OUTAGES_SHOWN:
+        say(f"There were {len(outages)} outages in the last 24 hours. The dashboard's Health tab lists them all.")
 
 
 def _stuck_work(client: Client, ddb: str) -> tuple[list[tuple[str, str]], str]:

@@ -113,6 +113,18 @@ def test_it_exits_with_0_if_nothing_is_wrong(
     assert json.loads(capsys.readouterr().out) == {"ok": True, "members": 3, "survives": 1, "findings": [], "work": []}
 
 
+def test_past_outages_change_neither_the_verdict_nor_the_exit_code(three, monkeypatch, capsys):
+    outage = {"at": 10**12, "text": "No leader for 36 s", "details": ["n1 restarted."]}
+    monkeypatch.setattr(doctor, "examine", lambda views: [])
+    monkeypatch.setattr(doctor, "recent_outages", lambda views: [outage] * 5)
+    assert main.main(["doctor", "--server", three.addresses]) == 0
+    said = capsys.readouterr().out
+    assert said.startswith("Nothing is wrong.") and said.count("No leader for 36 s") == 3 and "5 outages" in said
+    assert main.main(["doctor", "--server", three.addresses, "--json"]) == 0
+    report = json.loads(capsys.readouterr().out)
+    assert (report["ok"], report["findings"], report["outages"]) == (True, [], [outage] * 5)
+
+
 def test_a_member_that_only_this_host_does_not_reach_need_not_be_started(healthy: Answers) -> None:
     views, members = healthy
     silent = next(view for view in views if not view.leads)

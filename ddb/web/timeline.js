@@ -1,0 +1,59 @@
+// The recent events on the Health tab. The nodes merge and explain them (tracing/timeline.py).
+
+import { $, element, say } from "./page.js";
+
+const SHOWN = 8; // older entries are folded away, except for outages
+let timeline;
+let isUnfolded = false;
+
+const format = (options) => (ms) => new Date(ms).toLocaleString("en-GB", options);
+const time = format({ timeStyle: "medium" });
+const date = format({ weekday: "short", day: "numeric", month: "short", year: "numeric" });
+const zone = (ms) => format({ timeZoneName: "short" })(ms).split(" ").at(-1);
+/** The time `ms`, with its date unless that is also the date of `other`. */
+const moment = (ms, other) => (date(ms) === date(other) ? time(ms) : `${date(ms)}, ${time(ms)}`);
+
+/** Show the timeline from the members' replies to `health`. A member without a leader may have missed events. */
+export function showTimeline(members) {
+  const timelines = members.flatMap((member) => member.timeline ?? []);
+  timeline = timelines.find((one) => one.has_leader) ?? timelines[0];
+  $("#timeline").hidden = !timeline;
+  if (!timeline) return;
+  const { entries, since, now } = timeline;
+  const outages = entries.filter((entry) => entry.kind === "outage").length;
+  const older = members.filter((member) => member.ok && !member.timeline).map((member) => member.name);
+  const sentences = [
+    `This record goes back to ${moment(since, now)}${date(since) === date(now) ? " today" : ""}.`,
+    outages > 0 && `It includes ${outages === 1 ? "one outage" : `${outages} outages`}.`,
+    `Times are in ${zone(now)}.`,
+    older.length > 0 && `It may be incomplete until you upgrade ddb on ${new Intl.ListFormat("en").format(older)}.`,
+  ];
+  say($("#timeline > p"), sentences.filter(Boolean).join(" "));
+  showEntries();
+}
+
+function showEntries() {
+  const { entries, now } = timeline;
+  const folded = entries.filter((entry, index) => index < SHOWN || entry.kind === "outage");
+  const list = element("ol", {}, ...(isUnfolded ? entries : folded).map((entry) => row(entry, now)));
+  if (!list.isEqualNode($("#timeline ol"))) $("#timeline ol").replaceWith(list); // keep the visitor's selection
+  $("#timeline button").hidden = folded.length === entries.length;
+  say($("#timeline button"), isUnfolded ? "Show fewer events" : `Show all ${entries.length} events`);
+}
+
+function row({ at, until, kind, text, details }, now) {
+  const end = until === null || until - at < 3000 ? "" : ` – ${moment(until, at)}`;
+  const day = date(at) === date(now) ? null : `${date(at)} `;
+  const title = element("b", {}, kind === "outage" ? "Outage: " : "", text);
+  return element(
+    "li",
+    { class: kind },
+    element("div", { class: "when" }, day, element("span", {}, time(at) + end)),
+    element("div", {}, title, ...details.map((sentence) => element("p", {}, sentence))),
+  );
+}
+
+$("#timeline button").addEventListener("click", () => {
+  isUnfolded = !isUnfolded;
+  showEntries();
+});
