@@ -20,6 +20,8 @@ const field = $("#value");
 let source = "";
 let withheld = null; // the whole text, while the field shows only its start
 
+const withoutBom = (text) => text.replace(/^\ufeff/, "");
+const isJsonFile = (text) => /^\s*[[{]/.test(text) && !mistakeIn(withoutBom(text));
 const rowsOf = (text) => Math.max(text.split("\n", LARGE_ROWS).length + 1, text.length / ROW_CHARACTERS);
 
 export const draft = () => ({ source, text: withheld ?? field.value, asJson: $("#as-json").checked });
@@ -61,10 +63,10 @@ export function describeDraft(stored) {
   else notes.push(`${stored ? "Stored" : "Will be stored"} as ${type}${type === "bytes" ? ", in base64" : ""}.`);
   if (!stored && jsonType && jsonType !== type) notes.push(`Choose JSON to store ${jsonType}.`);
   if (!asJson && source.includes("\r")) notes.push(`${source.includes("\r\n") ? "CRLF" : "CR"} line endings are kept.`);
-  const breaksJson = !asJson && mistake && /^\s*[[{]/.test(source) && !mistakeIn(source); // a JSON file stored as text
-  if (breaksJson) notes.push(`The text is no longer valid JSON: see ${mistake.message}.`);
+  const broken = !asJson && mistake && isJsonFile(source) && mistakeIn(withoutBom(text));
+  if (broken) notes.push(`The text is no longer valid JSON: see ${broken.message}.`);
   say($("#type"), notes.join(" "));
-  $("#type").classList.toggle("warning", !type || !!newType || !!breaksJson);
+  $("#type").classList.toggle("warning", !type || !!newType || !!broken);
   field.setAttribute("aria-invalid", !type);
   field.rows = withheld ? ROWS_MIN : Math.max(ROWS_MIN, Math.min(rowsOf(text), ROWS_MAX));
   return newType;

@@ -13,6 +13,7 @@ import { number, WHO_STOPS } from "./words.js";
 
 const KEEP_TTL_LEVEL = 4; // as in protocol/grammar.py
 const THEIRS_CHARACTERS = 20000;
+const INVALID = "This is not valid JSON, so nothing was saved.";
 const DONE = { put: "saved", delete: "deleted" };
 
 // The key in the editor, as last read or saved; `rev` is 0 if it doesn't exist.
@@ -25,6 +26,8 @@ const typedKey = () => keyIn($("#key").value);
 const isNew = () => !open.rev || typedKey() !== open.key;
 const isEdited = () => !isShown(open.draft);
 const isInHistory = () => document.activeElement.closest("#history"); // loading it anew would take the focus away
+const isInUse = () => isInHistory() || document.activeElement === $("#value"); // reloading would move the cursor
+const isGone = () => (open.reported ?? open.rev) === 0;
 const mayLeave = () => !isEdited() || confirm("Discard your unsaved changes?");
 const tell = (text) => say($("#told"), text);
 
@@ -69,7 +72,7 @@ export async function refresh() {
   if (!now.found && mine.ttl) tell("This key has expired or been deleted.");
   else if (!now.found && mine.lease) tell("This key was deleted, or its lease expired or was revoked.");
   else if (!now.found) tell("Another client deleted this key.");
-  else if (isEdited() || isInHistory()) tell(`Another client changed this key at revision ${number(now.rev)}.`);
+  else if (isEdited() || isInUse()) tell(`Another client changed this key at revision ${number(now.rev)}.`);
   else return load(now);
   if (!isInHistory()) showChanges(mine, putBack);
 }
@@ -114,6 +117,7 @@ async function loadDetails(mine) {
 }
 
 function showState() {
+  if ($("#told").textContent.startsWith(INVALID)) tell(""); // the draft has changed since
   say($("#doing"), isNew() ? "New key" : "Edit key");
   const newType = describeDraft(conflict ? conflict.type : !isNew() && typeOf(open.value));
   const as = newType ? ` as ${newType}` : "";
@@ -125,21 +129,30 @@ function showState() {
 
 // --- writing
 
+/** The `fields` with which a put keeps the lease of `key`, or the time that it has left. Or else a failed reply. */
+export async function expiryOf(key) {
+  const reply = await ask({ op: "lease_list", key }, true);
+  if (!reply.ok) return reply;
+  const now = await ask({ op: "scan", start: key, end: `${key}\0`, keys_only: true }, true);
+  if (!now.ok) return now;
+  const fields = { lease: reply.leases[0]?.lease, ttl: now.items[0]?.ttl };
+  // That `ttl` is too long by the time the put arrives. But before `ddb upgrade`, the cluster has no better way.
+  if (fields.ttl && (await ask({ op: "status" }, true)).level >= KEEP_TTL_LEVEL) fields.keep_ttl = true;
+  return { ok: true, fields };
+}
+
+// A key that is gone has no lease or time to keep. A lock that came back this way would be held forever.
+const mayBePermanent = () => confirm("This key was set to expire. Restore it as a permanent key?");
+
 /** Put or delete the key in the editor, if its revision is `rev`. */
 async function write(op, rev) {
   const [key, sent] = [typedKey(), draft()];
   const request = { op, key, if: { rev } };
   if (op === "put") {
     request.value = valueOf(sent);
-    const reply = await ask({ op: "lease_list", key }, true);
-    if (!reply.ok) return tell(reply.message);
-    const now = await ask({ op: "scan", start: key, end: `${key}\0`, keys_only: true }, true);
-    if (!now.ok) return tell(now.message);
-    // Keep the key's lease, or the time that it has left. A put without them would make the key permanent.
-    request.lease = reply.leases[0]?.lease;
-    request.ttl = now.items[0]?.ttl;
-    // That `ttl` is too long by the time the put arrives. But before `ddb upgrade`, the cluster has no better way.
-    if (request.ttl && (await ask({ op: "status" }, true)).level >= KEEP_TTL_LEVEL) request.keep_ttl = true;
+    const expiry = await expiryOf(key);
+    if (!expiry.ok) return tell(expiry.message);
+    Object.assign(request, expiry.fields);
   }
   const reply = await ask(request);
   if (!reply.ok) return tell(reply.message);
@@ -150,7 +163,8 @@ async function write(op, rev) {
   if (!reply.applied) return showConflict(op, rev, reply);
   if (op === "delete") return load({ key, rev: 0, value: "" }, `Deleted at revision ${number(reply.rev)}.`);
   if (isShown(sent)) return load(stored.rev === reply.rev ? stored : { ...request, rev: reply.rev });
-  [open, conflict] = [{ key, rev: reply.rev, value: request.value, draft: sent }, null];
+  const { value, ttl, lease } = request;
+  [open, conflict] = [{ key, rev: reply.rev, value, ttl, lease, draft: sent }, null];
   showChanges(open, putBack);
   showState();
   tell(`Saved as revision ${number(reply.rev)}. Your latest edits are still unsaved.`);
@@ -159,9 +173,7 @@ async function write(op, rev) {
 /** Write an old value of the open key, as if the visitor had typed and saved it. */
 async function putBack({ value, ttl, leased }) {
   if (isWriting || !mayLeave()) return;
-  // A key that is gone has no lease or time to keep. A lock that came back this way would be held for ever.
-  const isGone = (open.reported ?? open.rev) === 0;
-  if (isGone && (ttl || leased) && !confirm("This key was set to expire. Restore it as a permanent key?")) return;
+  if (isGone() && (ttl || leased) && !mayBePermanent()) return;
   $("#key").value = keyText(open.key);
   const [mine, before, restored] = [open, draft(), draftOf(value)];
   showDraft(restored);
@@ -169,7 +181,7 @@ async function putBack({ value, ttl, leased }) {
   showState();
   enter($("#doing"));
   isWriting = true;
-  await write("put", open.rev);
+  await write("put", isGone() ? 0 : open.rev);
   isWriting = false;
   const hasFailed = open === mine && !conflict;
   if (hasFailed && isShown(restored)) showDraft(before);
@@ -182,7 +194,8 @@ function showConflict(op, expected, { found, value, rev }) {
   say($("#conflict p"), found ? `Current value (${conflict.type}):` : "Current value:");
   say($("#theirs"), found ? shortened(plainText(value), THEIRS_CHARACTERS) : "(deleted or expired)");
   if (!isNew()) showChanges(open, putBack); // the history shows which lines the other client changed
-  if (expected) tell(`Not ${DONE[op]}: another client changed the key first.`);
+  if (!found) tell(`Not ${DONE[op]}: the key has expired or been deleted.`);
+  else if (expected) tell(`Not ${DONE[op]}: another client changed the key first. The history below shows how.`);
   else tell("Not created: this key already exists.");
   $("#conflict").scrollIntoView({ block: "nearest" });
 }
@@ -195,10 +208,11 @@ function act(action) {
     return confirm(`Delete ${$("#key").value}?${consequence}`) && write("delete", open.rev);
   }
   const mistake = showMistake();
-  if (mistake) return tell(`This is not valid JSON, so nothing was saved. See ${mistake}.`);
+  if (mistake) return tell(`${INVALID} See ${mistake}.`);
+  if (action === "anyway" && !conflict.rev && (open.ttl || open.lease) && !mayBePermanent()) return;
   if (action === "anyway") return write("put", conflict.rev);
   if (isNew()) return write("put", 0);
-  if (format(valueOf(draft())) === format(open.value)) return tell("No changes to save.");
+  if (!isGone() && format(valueOf(draft())) === format(open.value)) return tell("No changes to save.");
   return write("put", open.rev);
 }
 

@@ -2,6 +2,7 @@
 
 import { ask, follow, server, serving } from "./connection.js";
 import { draw } from "./diagram.js";
+import { expiryOf } from "./editor.js";
 import { showHeadline, showTrouble, showWarnings } from "./headline.js";
 import { showHealth } from "./health.js";
 import { isText } from "./json.js";
@@ -64,15 +65,21 @@ async function write(fields, member = { name: serving }) {
     recording.follow(reply.rev, row);
     player.play();
     ask({ op: "trace", rev: reply.rev }, true, undefined, server);
-  } else if (["no_leader", "timeout"].includes(reply.error)) {
-    recording.note({ event: "failed", node: member.name, at: Date.now(), error: reply.error });
+  }
+  return noteFailure(reply, member.name);
+}
+
+/** Mark the picture if `reply` says that the member `node` couldn't reach a majority. Returns `reply`. */
+function noteFailure(reply, node) {
+  if (["no_leader", "timeout"].includes(reply.error)) {
+    recording.note({ event: "failed", node, at: Date.now(), error: reply.error });
   }
   return reply;
 }
 
 /**
- * Write the key in the form, and return a message about the result. An existing key keeps its type. The form's example
- * replaces no other value, so that a curious click never overwrites real data.
+ * Write the key in the form, and return a message about the result. An existing key keeps its type and expiry. The
+ * form's example replaces no other value, so that a curious click never overwrites real data.
  */
 async function submit(form) {
   const [key, text] = [form.key.value, form.value.value];
@@ -84,8 +91,12 @@ async function submit(form) {
     const value = isText(old) && !isText(valueIn(text)) ? text : valueIn(text);
     const refusal = `Not written: “${key}”`;
     if (found && isExample && old !== value) return `${refusal} already exists. Enter a different key or value.`;
-    if (found && typeOf(old) !== typeOf(value)) return `${refusal} holds ${typeOf(old)}. Change its type under Keys.`;
-    reply = await write({ key, value, if: { rev: found ? rev : 0 } });
+    if (found && typeOf(old) !== typeOf(value)) {
+      return `${refusal} holds ${typeOf(old)}, but this is ${typeOf(value)}. Fix it, or change the type under Keys.`;
+    }
+    const expiry = found ? await expiryOf(key) : { ok: true };
+    if (!expiry.ok) return noteFailure(expiry, serving).message;
+    reply = await write({ key, value, ...expiry.fields, if: { rev: found ? rev : 0 } });
     if (!reply.ok) return reply.message;
     if (reply.applied) return `Written as revision ${reply.rev}. Stored as ${typeOf(value)}. Replaying in slow motion.`;
   }

@@ -71,6 +71,9 @@ export function mistakeIn(text) {
     return at < text.length ? fail("unexpected text after the value") : null;
   } catch ({ message }) {
     const lines = text.slice(0, at).split("\n");
+    if (/[^\S \t\n\r\ufeff]/.test(text.charAt(at))) message += ", but found a special kind of space";
+    else if (/^(\/[/*]|#)/.test(text.slice(at))) message += "; JSON has no comments";
+    else if (/[\]}]/.test(text.charAt(at)) && text.slice(0, at).trimEnd().endsWith(",")) message += " after the comma";
     return { at, message: `line ${lines.length}, column ${[...lines.at(-1)].length + 1}: ${message}` };
   }
 }

@@ -166,7 +166,9 @@ def test_invalid_json_is_refused_with_its_position_and_the_draft_is_kept(editor,
     editor.open(1)
     for text, told in {
         "": "line 1, column 1: expected a value",
-        '{\n"a": 1,\n}': "line 3, column 1: expected a name",
+        '{\n"a": 1,\n}': "line 3, column 1: expected a name in double quotes after the comma",
+        "[\xa01]": "a special kind of space",
+        "1 // one": "JSON has no comments",
         '["🦉" 1]': "line 1, column 6: expected a comma",
         '{"a": 1,\n "\\u0061": 2}': "line 2, column 2: this name appears twice",
         '"C:\\Users"': "line 1, column 4: unknown escape",
@@ -192,14 +194,14 @@ def test_the_check_of_json_agrees_with_the_browser(page):
         try {{ return JSON.parse(text), mistakeIn(text); }} catch {{ return !mistakeIn(text); }} }}))""")
 
 
-def test_the_write_form_keeps_the_type_of_a_key(editor, page):
+def test_the_write_form_keeps_the_type_and_expiry_of_a_key(editor, page):
     page.type("#write [name=key]", editor.key)
     for old, text, told, new in (("3.9.1", "3.10", "Written", "3.10"), (1, "2", "Written", 2), (1, "x", "Not", 1)):
-        editor.put(old)
+        editor.put(old, ttl=3600)
         page.type("#write [name=value]", text)
         page.click("#write button")
         page.wait_text("#write output", told)
-        assert editor.get()["value"] == new
+        assert editor.get()["value"] == new and editor.get()["ttl"]
 
 
 def test_a_late_change_is_shown_and_the_keyboard_unfolds_the_rest(editor, page):
@@ -279,7 +281,29 @@ def test_the_selected_row_has_enough_contrast(editor, page, scheme):
 
 
 def test_breaking_a_json_file_that_is_stored_as_text_gets_a_warning(editor):
-    editor.open('{\n"a": 1\n}')
+    editor.open('\ufeff{\n"a": 1\n}')
     editor.replace("1", "1,")
     editor.page.wait_text("#type.warning", "no longer valid JSON: see line 3, column 1")
-    assert editor.save() == '{\n"a": 1,\n}'
+    assert editor.save() == '\ufeff{\n"a": 1,\n}'
+
+
+def test_another_clients_write_does_not_move_the_cursor(editor, page):
+    editor.open("a=1\nb=2")
+    page.run("editor.value.focus(), editor.value.setSelectionRange(7, 7)")
+    editor.put("a=9\nb=2")
+    page.wait_text("#told", "Another client changed this key")
+    page.call("Input.insertText", text="0")
+    assert page.run("editor.value.value") == "a=1\nb=20"
+    assert editor.save("another client changed the key first") == "a=9\nb=2"
+
+
+@pytest.mark.parametrize("button", ["[value=anyway]", "#past header button"])
+def test_a_key_that_expires_while_it_is_open_returns_after_one_question(editor, page, button):
+    editor.open("a", ttl=3600)
+    editor.db.delete(editor.key)
+    page.wait_text("#told", "has expired or been deleted")
+    editor.save("Not saved: the key has expired")
+    page.wait("!!document.querySelector('#past header button')")
+    page.run("window.questions = [], confirm = (question) => questions.push(question)")
+    assert editor.save(button=button) == "a"
+    assert page.run("questions") == ["This key was set to expire. Restore it as a permanent key?"]
