@@ -22,7 +22,7 @@ from ddb.util.plural import listed
 
 OUTAGE_S: Final = 3.0  # a shorter gap is just an election
 TOGETHER_S: Final = 3.0  # events within this time of each other belong together
-SAME_MOMENT_S: Final = 0.3
+SAME_MOMENT_S: Final = 0.5
 
 _PAUSED: Final = "was frozen or overloaded"
 # Why a term ended, by the `detail` of a "lost" event. The leader's own account comes first, if there is one.
@@ -30,7 +30,7 @@ _LEADERS_CAUSES: Final = {
     "shutdown": "{leader} handed over the leadership because it was shutting down.",
     "disk": "{leader} handed over the leadership because its disk was full or had stalled.",
     "damage": "{leader} stepped down because its data was damaged.",
-    "paused": f"{{leader}} {_PAUSED}.",
+    "paused": f"The leader, {{leader}}, {_PAUSED}.",
     "majority": "The leader, {leader}, lost contact with a majority of the voters and stepped down.",
 }
 _CAUSES: Final = {
@@ -42,15 +42,19 @@ _CAUSES: Final = {
 
 @dataclass
 class Entry:
+    """One row of the timeline."""
+
     at: float
     until: float  # `inf` if it has not ended
     kind: str
     text: str
     details: list[str] = field(default_factory=list)
+    is_start_known: bool = True
 
     def encoded(self, offset_ms: float) -> dict[str, Any]:
         until = None if self.until == inf else round(1000 * self.until + offset_ms)
-        return vars(self) | {"at": round(1000 * self.at + offset_ms), "until": until}
+        at = round(1000 * self.at + offset_ms)
+        return {"at": at, "until": until, "kind": self.kind, "text": self.text, "details": self.details}
 
 
 @dataclass
@@ -61,6 +65,7 @@ class Absence:
     at: float
     was_recording: bool  # if so, the member would have reported a clean shutdown
     until: float = inf
+    is_start_known: bool = True
 
     def has(self, *kinds: str) -> bool:
         return any(event.kind in kinds for event in self.events)
@@ -77,7 +82,7 @@ class Absence:
         if self.has("stopping"):
             return f"was shut down and later {restarted}" if starts else "was shut down"
         if starts and self.was_recording:
-            return f"{restarted}, with no clean shutdown on record (as after a crash, kill or power failure)"
+            return f"stopped with no clean shutdown on record (as in a crash or power failure) and later {restarted}"
         if starts:
             return restarted
         return _PAUSED if any(event.detail == "paused" for event in self.events) else ""
@@ -93,11 +98,10 @@ def timeline(
     gaps = []
     for old, new in pairwise([[], *_terms(events)]):
         if gap := _gap_between(old, new) if old else _first_gap(new, events, offset_ms):
+            absences = _absorb(gap, absences, members)
             if gap.kind == "outage":
                 gap.details += _missing_voters(gap, events)
-            absences = _absorb(gap, absences)
-            if gap.kind == "outage":
-                gap.details.append(f"The outage ended when {_elected(new[0])}.")
+                gap.details.append(f"Writes and consistent reads were unavailable until {_elected(new[0])}.")
             gaps.append(gap)
     rest = [_ongoing(one, own_id, members, now) if one.until == inf else _finished(one) for one in absences]
     entries = sorted([*_membership_changes(events), *filter(None, rest), *gaps], key=lambda entry: entry.at)
@@ -116,7 +120,7 @@ def _terms(events: Sequence[Event]) -> list[list[Event]]:
     return [terms[number] for number in sorted(terms)]
 
 
-def _gap_between(old: list[Event], new: list[Event]) -> Entry | None:
+def _gap_between(old: list[Event], new: list[Event]) -> Entry:
     """The gap between two terms, given the events of each."""
     losses = _final_losses(old)
     own = _leaders_own(losses)
@@ -128,14 +132,18 @@ def _gap_between(old: list[Event], new: list[Event]) -> Entry | None:
     if until - at < OUTAGE_S:
         return Entry(at, until, "election", _elected(new[0]), [*_cause(losses), f"There was no leader for {length}."])
     if not victory and not _is_majority([one for one in new if one.at < until + TOGETHER_S]):
-        return None  # the election may have taken place long before the member heard of it
+        # The election may have taken place long before the member heard of it.
+        name = new[0].name
+        doubt = f"Either the cluster was down, or {name} was cut off. Most members have no record of this period."
+        details = [*_cause(losses), doubt, f"At some point, {_elected(new[0])}."]
+        return Entry(at, until, "absence", f"{name} had no leader for {length}", details, is_start_known=False)
     if (own and not skips_a_leader) or _is_majority(losses):
         return Entry(at, until, "outage", f"No leader for {length}", _cause(losses))
     # Only a minority remembers the start. If the winner's log is newer than theirs, the cluster had kept working.
     seen_ms = max(event.log_ms for event in old)
     if victory and victory.log_ms > seen_ms + 1000 * TOGETHER_S:
         unknown = "No member remembers when or why the previous leader was lost."
-        return Entry(until, until, "election", _elected(new[0]), [unknown])
+        return Entry(until, until, "election", _elected(new[0]), [unknown], is_start_known=False)
     if old[-1].detail == "connection" and not skips_a_leader:
         return Entry(at, until, "outage", f"No leader for {length}", _cause(losses))
     doubt = "The outage may have begun later: most members have no record of its start."
@@ -147,14 +155,15 @@ def _first_gap(new: list[Event], events: Sequence[Event], offset_ms: float) -> E
     if not (victory := _first(new, "elected")):
         return None
     start = events[0]
-    if (
-        start.kind != "started" or len(events) >= EVENTS_MAX
-    ):  # in a full record, the previous term may have been dropped
+    is_full = len(events) >= EVENTS_MAX  # if so, the previous term may just have been dropped
+    if start.kind != "started" or is_full:
         return Entry(victory.at, victory.at, "election", _elected(victory))
-    details = ["No member remembers when or why it went down, so check the nodes' logs."]
+    details = ["No member remembers when or why they stopped, so check the nodes' logs."]
     if victory.log_ms and (idle_s := start.at - (victory.log_ms - offset_ms) / 1000) > 0:
         details.append(f"The last write was {duration(idle_s)} before {start.name} started.")
-    return Entry(start.at, victory.at, "outage", "The whole cluster was down and started again", details)
+    return Entry(
+        start.at, victory.at, "outage", "All members were down before this time", details, is_start_known=False
+    )
 
 
 def _elected(event: Event) -> str:
@@ -210,21 +219,28 @@ def _absences(events: Sequence[Event]) -> list[Absence]:
     return absences
 
 
-def _absorb(gap: Entry, absences: list[Absence]) -> list[Absence]:
-    """Add the `absences` that began and ended with `gap` to its details, and return the others."""
+def _absorb(gap: Entry, absences: list[Absence], members: Collection[str]) -> list[Absence]:
+    """Add the `absences` that explain `gap` to its details. Returns those that still need their own entry, because
+    they began earlier or ended later."""
     others = []
-    names: dict[str, set[str]] = {}
+    names: dict[str, set[str]] = {}  # by predicate
     for absence in absences:
-        if gap.at - TOGETHER_S <= absence.at and absence.until <= gap.until + TOGETHER_S:
-            names.setdefault(absence.how, set()).add(absence.name)
-            continue
         if abs(absence.at - gap.until) < SAME_MOMENT_S and absence.events[0].kind == "silent":
-            absence.at = gap.at  # a new leader can date a member's silence only from its own election
-        others.append(absence)
+            # A new leader can date a member's silence only from its own election.
+            absence.at = gap.at if gap.is_start_known else absence.at
+            absence.is_start_known = gap.is_start_known
+        began_earlier = absence.at < gap.at - TOGETHER_S
+        if began_earlier or absence.until > gap.until + TOGETHER_S:
+            others.append(absence)
+            overlaps = absence.at < gap.until and gap.at < absence.until
+            if gap.kind != "outage" or not overlaps or absence.events[0].member not in members:
+                continue
+        if began_earlier:
+            gap.details.insert(0, f"{absence.name} had already been unavailable for {duration(gap.at - absence.at)}.")
+        if absence.how and f"The leader, {absence.name}, {absence.how}." not in gap.details:
+            names.setdefault(absence.how, set()).add(absence.name)
     for how, who in names.items():
-        sentence = f"{listed(who)} {how.replace('was ', 'were ') if len(who) > 1 else how}."
-        if how and sentence not in gap.details:
-            gap.details.append(sentence)
+        gap.details.append(f"{listed(who)} {how.replace('was ', 'were ') if len(who) > 1 else how}.")
     return others
 
 
@@ -232,7 +248,13 @@ def _ongoing(absence: Absence, own_id: str, members: Collection[str], now: float
     name, id = absence.name, absence.events[0].member
     if absence.has("silent", "stopping"):
         text = f"{name} was shut down" if absence.has("stopping") else f"{name} stopped responding"
-        return Entry(absence.at, inf, "absence", text, ["It has not returned."] if id in members else [])
+        return Entry(
+            absence.at,
+            inf,
+            "absence",
+            text,
+            ["It has not returned." if id in members else "It never returned with its data."],
+        )
     if id != own_id or now - absence.at < OUTAGE_S:
         return None  # another member may have found a leader since it last reported to this one
     details = []
@@ -245,12 +267,12 @@ def _finished(absence: Absence) -> Entry | None:
     if absence.until - absence.at < OUTAGE_S and not absence.has("started", "stopping"):
         return None
     name, how, first = absence.name, absence.how, absence.events[0]
-    length = duration(absence.until - absence.at)
+    length = ("" if absence.is_start_known else "at least ") + duration(absence.until - absence.at)
     details = [f"It {how}."] if how else []
     if how == _PAUSED and first.voters == 1:  # the only voter keeps its term, so there is no gap
         return Entry(absence.at, absence.until, "outage", f"The only voter, {name}, {how} for {length}")
     if first.kind == "started":
-        text, details = f"{name} {how}", []
+        text, details = f"{name} restarted", details if absence.was_recording else []
     elif absence.has("stopping"):
         text = f"{name} was down for {length}"
     elif absence.has("silent"):
@@ -264,11 +286,18 @@ def _finished(absence: Absence) -> Entry | None:
 
 def _membership_changes(events: Sequence[Event]) -> Iterator[Entry]:
     reported_at: dict[str, float] = {}
+    ids: dict[str, list[str]] = {}  # by name, oldest first: a node that has lost its data returns with a new id
     for event in events:
+        namesakes = ids.setdefault(event.name, [])
+        if event.member not in namesakes:
+            namesakes.append(event.member)
+            if len(namesakes) > 1:
+                yield Entry(event.at, event.at, "membership", f"A new node with no data took the name {event.name}")
         if event.kind == "membership":
-            if event.at > reported_at.get(event.detail, -inf) + TOGETHER_S:  # every member reports it
-                yield Entry(event.at, event.at, "membership", event.detail)
-            reported_at[event.detail] = event.at
+            text = event.detail if event.member == namesakes[-1] else f"The previous {event.detail}"
+            if event.at > reported_at.get(text, -inf) + TOGETHER_S:  # every member reports it
+                yield Entry(event.at, event.at, "membership", text)
+            reported_at[text] = event.at
 
 
 # --- helpers ----------------------------------------------------------------------------------------------------

@@ -3,7 +3,7 @@
 import { servers } from "./connection.js";
 import { $, element, say } from "./page.js";
 import { isThere, leaderOf, margin } from "./states.js";
-import { clock, count } from "./words.js";
+import { clock, count, moment } from "./words.js";
 
 const listed = (members) => new Intl.ListFormat("en-GB").format(members.map((member) => member.name));
 
@@ -37,7 +37,7 @@ function judge(members, state) {
   const absent = [about(silent, "is unreachable", "are unreachable"), about(isolated, "is cut off", "are cut off")];
   const health = absent.some(Boolean) ? absent : ["all members responding", lag > 0 ? "" : "no replication lag"];
   const behind = lag > 0 && `${last.name} is ${count(lag, "revision")} behind`;
-  const facts = [`Leader since ${clock(leader.since)}`, ...health, behind].filter(Boolean).join(", ");
+  const facts = [`Leader since ${moment(leader.since, Date.now())}`, ...health, behind].filter(Boolean).join(", ");
   const reported = state?.members.find((member) => member.name === leader.name)?.status?.survives;
   const survives = Math.min(margin(members), reported ?? Infinity);
   const more = survives && count(survives, "more failure");

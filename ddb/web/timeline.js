@@ -1,17 +1,13 @@
 // The recent events on the Health tab. The nodes merge and explain them (tracing/timeline.py).
 
 import { $, element, say } from "./page.js";
+import { clock, date, moment } from "./words.js";
 
 const SHOWN = 8; // older entries are folded away, except for outages
 let timeline;
 let isUnfolded = false;
 
-const format = (options) => (ms) => new Date(ms).toLocaleString("en-GB", options);
-const time = format({ timeStyle: "medium" });
-const date = format({ weekday: "short", day: "numeric", month: "short", year: "numeric" });
-const zone = (ms) => format({ timeZoneName: "short" })(ms).split(" ").at(-1);
-/** The time `ms`, with its date unless that is also the date of `other`. */
-const moment = (ms, other) => (date(ms) === date(other) ? time(ms) : `${date(ms)}, ${time(ms)}`);
+const zone = (at) => new Date(at).toLocaleString("en-GB", { timeZoneName: "short" }).split(" ").at(-1);
 
 /** Show the timeline from the members' replies to `health`. A member without a leader may have missed events. */
 export function showTimeline(members) {
@@ -34,10 +30,14 @@ export function showTimeline(members) {
 
 function showEntries() {
   const { entries, now } = timeline;
-  const folded = entries.filter((entry, index) => index < SHOWN || entry.kind === "outage");
-  const list = element("ol", {}, ...(isUnfolded ? entries : folded).map((entry) => row(entry, now)));
+  const isFolded = (index) => index >= SHOWN && entries[index].kind !== "outage";
+  const rows = entries.map((entry, index) => {
+    if (isUnfolded || !isFolded(index)) return row(entry, now);
+    return isFolded(index - 1) ? null : element("li", {}, element("p", {}, "Some events are hidden here."));
+  });
+  const list = element("ol", {}, ...rows);
   if (!list.isEqualNode($("#timeline ol"))) $("#timeline ol").replaceWith(list); // keep the visitor's selection
-  $("#timeline button").hidden = folded.length === entries.length;
+  $("#timeline button").hidden = !entries.some((_, index) => isFolded(index));
   say($("#timeline button"), isUnfolded ? "Show fewer events" : `Show all ${entries.length} events`);
 }
 
@@ -48,7 +48,7 @@ function row({ at, until, kind, text, details }, now) {
   return element(
     "li",
     { class: kind },
-    element("div", { class: "when" }, day, element("span", {}, time(at) + end)),
+    element("div", { class: "when" }, day, element("span", {}, clock(at) + end)),
     element("div", {}, title, ...details.map((sentence) => element("p", {}, sentence))),
   );
 }

@@ -106,6 +106,9 @@ export function pause(seconds, members, skipped) {
   return `${seconds} s ${members.some((one) => one.answers && one.leader) ? "of heartbeats" : "without a leader"}`;
 }
 export const clock = (at) => new Date(at).toTimeString().slice(0, 8);
+export const date = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" }).format;
+/** The time `at`, with its date unless `other` is on the same day. */
+export const moment = (at, other) => (date(at) === date(other) ? clock(at) : `${date(at)}, ${clock(at)}`);
 export const number = new Intl.NumberFormat("en").format;
 export const count = (n, one) => `${number(n)} ${one}${n === 1 ? "" : "s"}`;
 

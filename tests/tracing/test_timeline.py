@@ -93,8 +93,8 @@ def test_a_new_cluster_has_had_no_outage(watch):
 @pytest.mark.parametrize(
     ("dead", "power", "told"),
     [
-        ("n1 n2", False, r"3[678] s\. The leader, n3, lost contact .* n3 got no response from n1 and n2\."),
-        ("n2 n3", False, r"3[678] s\. n1 lost the connection to the leader, n3\. .* no response from n2 and n3\."),
+        ("n1 n2", False, r"3[678] s\. The leader, n3, lost contact"),
+        ("n2 n3", False, r"3[678] s\. n1 lost the connection to the leader, n3\."),
         ("n2 n3", True, r"up to 3[678] s\. n1 stopped hearing from the leader, n3\. The outage may have begun later"),
     ],
 )
@@ -105,7 +105,31 @@ def test_a_lost_majority_is_one_entry_on_every_member(watch, election, dead, pow
     sim.run(45)
     names = dead.replace(" ", " and ")
     for name in sim.cluster.nodes:
-        sim.expect(rf"outage: No leader for {told}.* {names} restarted, with no clean.* The outage ended when", at=name)
+        sim.expect(
+            rf"outage: No leader for {told}.* {names} stopped with no clean.* no response from {names}\.", at=name
+        )
+
+
+def test_an_outage_names_the_member_that_had_failed_earlier(watch):
+    sim = watch()
+    sim.cluster.kill("n2", False, 20)
+    sim.run(10)
+    sim.cluster.kill("n3", False, 20)
+    sim.run(25)
+    sim.expect(
+        "absence: n2 was unreachable for 2[01] s",
+        "outage: .* n2 had already been unavailable for 10 s.* n2 and n3 stopped with no clean",
+        "absence: n3 was unreachable for 2[01] s",
+    )
+
+
+def test_a_wiped_member_is_not_confused_with_its_successor(watch):
+    sim = watch()
+    sim.cluster.kill("n2", False, 4)
+    sim.cluster.wipe("n2")
+    sim.run(40)
+    story = "\n".join(sim.story())
+    assert "A new node with no data took the name n2" in story and "The previous n2 was dropped" in story
 
 
 def test_a_partition_that_all_members_saw_is_one_entry(watch):
@@ -146,7 +170,7 @@ def test_an_isolated_leader_is_no_outage(watch):
 def test_an_isolated_leader_is_no_outage_even_if_no_other_member_recorded_the_election(watch):
     sim = watch(old=("n1", "n2"))
     sim.partition(12, "n3")
-    sim.expect(r"absence: n3 was out of contact with the leader for 1\d s", at="n3")
+    sim.expect(r"absence: n3 had no leader for 1\d s.* Either the cluster was down, or n3 was cut off", at="n3")
 
 
 def test_writes_show_that_the_cluster_worked_although_only_the_isolated_member_remembers(watch):
@@ -173,7 +197,7 @@ def test_a_majority_confirms_an_outage_that_an_older_member_ended(watch):
 @pytest.mark.parametrize("old", [(), ("n3",)])
 @pytest.mark.parametrize(
     ("clean", "how"),
-    [(True, "down for 1[01] s. It was shut down"), (False, "unreachable for 1[01] s. It restarted, with no clean")],
+    [(True, "down for 1[01] s. It was shut down"), (False, "unreachable for 1[01] s. It stopped with no clean")],
 )
 def test_a_member_that_left_and_returned_is_one_entry(watch, old, clean, how):
     sim = watch(old=old)
@@ -188,7 +212,7 @@ def test_a_quick_restart_is_noticed(watch):
     sim = watch()
     sim.cluster.kill("n2", False, 0.5)
     sim.run(5)
-    sim.expect("absence: n2 restarted, with no clean shutdown")
+    sim.expect("absence: n2 restarted. It stopped with no clean shutdown")
 
 
 @pytest.mark.parametrize(
@@ -201,7 +225,7 @@ def test_a_quick_restart_is_noticed(watch):
         ),
         (lambda sim: sim.cluster.kill("n3", True, 8), "n1 and n2 stopped hearing from the leader, n3", "unreachable"),
         (lambda sim: sim.cluster.terminate("n3", 8), "n3 handed over .* because it was shutting down", "down"),
-        (lambda sim: sim.pause("n3", 8), "n3 was frozen or overloaded", "unreachable"),
+        (lambda sim: sim.pause("n3", 8), "The leader, n3, was frozen or overloaded", "unreachable"),
         (lambda sim: sim.ask({"op": "transfer"}, "n3"), r"n3 handed over the leadership\.", None),
     ],
 )
@@ -222,13 +246,17 @@ def test_the_record_survives_a_rolling_restart_but_not_a_power_failure(watch):
         sim.run(6)
     assert [line for line in sim.story() if line.startswith("outage")] == before
     sim.put("n1")
-    writer = sim.leader
+    writer, late = sim.leader, sim.followers[0]
     for name in sim.cluster.nodes:
-        sim.cluster.kill(name, True, 60)
-    sim.run(65)
-    sim.expect("outage: The whole cluster was down.* The last write was 1 min before", at=writer)
+        sim.cluster.kill(name, True, 70 if name == late else 60)
+    sim.run(75)
+    sim.expect(
+        "outage: All members were down.* The last write was 1 min before",
+        f"absence: {late} was unreachable for at least",
+        at=writer,
+    )
     record = sim.timeline()
-    assert record["now"] - record["since"] == pytest.approx(5000, abs=500)
+    assert record["now"] - record["since"] == pytest.approx(15_000, abs=500)
 
 
 def test_a_frozen_member_gets_the_true_time_of_the_events_that_it_missed(watch):
@@ -247,7 +275,7 @@ def test_each_change_of_membership_is_listed_once(watch):
     sim.run(40)
     sim.expect(
         "membership: n4 joined as a learner.$",
-        "absence: n2 stopped responding.$",
+        "absence: n2 stopped responding. It never returned",
         "membership: n4 .* promoted to voter",
         "membership: n2 was dropped",
         at="n4",

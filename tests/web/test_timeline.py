@@ -61,7 +61,7 @@ def test_a_lost_majority_is_explained_afterwards(tmp_path, monkeypatch, release)
         assert "outages" not in before and len(after["outages"]) == 1
         assert "No leader" not in str(after["findings"])
         said = processes.ddb(n1.address, "doctor").stdout
-        assert re.search(r"^Outage at \d{4}-.*: No leader for .* n3 got no response from n1 and n2", said, re.M)
+        assert re.search(r"^Past outage at \d{4}-.*: No leader for .* n3 got no response from n1 and n2", said, re.M)
         monkeypatch.setattr(doctor, "RECENT_S", 0.001)
         assert doctor.recent_outages(cluster_status.ask_all([n1.address])) == []
         assert not any("Traceback" in node.log or "ERROR" in node.log for node in cluster.nodes)
@@ -73,7 +73,8 @@ def test_last_nights_outage_has_its_date_and_is_never_folded_away(tmp_path):
         page.wait_text("#timeline", "1 Jan 2030, 09:00:00. It includes one outage.")
         assert re.search("1 Jan 2030 23:59:54 . .*2 Jan 2030, 00:00:30", page.text("#timeline .outage"))
         assert page.text("#timeline li").split()[:2] == ["09:00:00", "<i>n3</i>"]
-        assert page.run("document.querySelectorAll('#timeline li').length") == 9
+        assert page.run("document.querySelectorAll('#timeline li').length") == 10
+        assert "hidden here" in page.text("#timeline li:nth-child(9)")
         page.click("#timeline button")
         assert page.run("document.querySelectorAll('#timeline li').length") == 13
         assert page.run("document.documentElement.scrollWidth") <= 390

@@ -15,7 +15,8 @@ from ddb.tools.cli.arguments import UNREACHABLE_S, command
 from ddb.tools.cli.cluster import assess_members
 from ddb.tools.cli.console import ERROR, OK, say, say_json
 from ddb.tools.cli.hidden_names import hidden, partial
-from ddb.util.terminal import runnable, safe_command
+from ddb.util.plural import plural
+from ddb.util.terminal import runnable, safe_command, safe_for
 
 OUTAGES_SHOWN: Final = 3
 
@@ -70,9 +71,9 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
 def _mention(outages: list[dict[str, Any]]) -> None:
     for outage in outages[:OUTAGES_SHOWN]:
         when = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(outage["at"] / 1000))
-        say(safe_command(sys.stdout, " ".join([f"Outage at {when}: {outage['text']}.", *outage["details"]])))
-    if len(outages) > OUTAGES_SHOWN:
-        say(f"There were {len(outages)} outages in the last 24 hours. The dashboard's Health tab lists them all.")
+        say(safe_for(sys.stdout, " ".join([f"Past outage at {when}: {outage['text']}.", *outage["details"]])))
+    if outages:
+        say(f"{plural(len(outages), 'outage')} in the last 24 hours. See the dashboard's Health tab for the timeline.")
 
 
 def _stuck_work(client: Client, ddb: str) -> tuple[list[tuple[str, str]], str]:
