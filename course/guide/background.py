@@ -4,9 +4,11 @@ import multiprocessing
 import os
 import signal
 import threading
+import time
 import traceback
 from collections.abc import Callable
-from multiprocessing.connection import Connection
+from contextlib import suppress
+from multiprocessing.connection import Connection, wait
 
 from course.runners.runner import ENDING_SIGNALS
 
@@ -19,13 +21,13 @@ class Background:
     """Calls `work` with a function that sends messages back. It ends with this process, even at `kill -9`."""
 
     def __init__(self, work: Callable[[Send], object]) -> None:
-        self.messages, writer = multiprocessing.Pipe(duplex=False)
-        self._process = multiprocessing.get_context("fork").Process(target=_run, args=(work, writer), daemon=True)
+        self.messages, other_end = multiprocessing.Pipe()
+        process = multiprocessing.get_context("fork").Process(target=_run, args=(work, other_end), daemon=True)
         signal.pthread_sigmask(signal.SIG_BLOCK, ENDING_SIGNALS)  # until the child has left the terminal
         try:
-            self._process.start()
+            process.start()
         finally:
-            writer.close()
+            other_end.close()
             signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)
 
     def receive(self) -> list[object]:
@@ -40,9 +42,9 @@ class Background:
 
     def cancel(self) -> None:
         """Interrupt the work, without waiting for it to clean up."""
-        if not self.messages.closed:
-            self._process.terminate()
-            self.messages.close()
+        with suppress(OSError):  # it has already ended
+            self.messages.send("stop")
+        self.messages.close()
 
 
 def wait_for_all() -> None:
@@ -52,17 +54,17 @@ def wait_for_all() -> None:
         process.kill()
 
 
-def _run(work: Callable[[Send], object], writer: Connection) -> None:
+def _run(work: Callable[[Send], object], guide: Connection) -> None:
     sending = threading.Lock()
 
     def send(message: object) -> None:
         with sending:
-            writer.send(message)
+            guide.send(message)
 
     os.setsid()
     for descriptor in (0, 1, 2):
         os.dup2(os.open(os.devnull, os.O_RDWR), descriptor)
-    threading.Thread(target=_end_with_parent, daemon=True).start()
+    threading.Thread(target=_stop_when_unwanted, args=(guide,), daemon=True).start()
     signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)
     try:
         work(send)
@@ -70,7 +72,11 @@ def _run(work: Callable[[Send], object], writer: Connection) -> None:
         send(RuntimeError(traceback.format_exc()))
 
 
-def _end_with_parent() -> None:
+def _stop_when_unwanted(guide: Connection) -> None:
+    """Wait until the guide cancels the work or dies. Then interrupt the work, and give it `CLEANUP_S` to end."""
     if parent := multiprocessing.parent_process():
-        parent.join()
+        wait([guide, parent.sentinel])
         os.kill(os.getpid(), signal.SIGTERM)
+        # The interrupt may land inside a cleanup, and leave a thread waiting for a scenario that never ends.
+        time.sleep(CLEANUP_S)
+        os._exit(1)

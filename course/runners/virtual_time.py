@@ -2,6 +2,7 @@
 
 import threading
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack
 from functools import partial
 
 from course.checker.interleaving import INTERLEAVINGS, Script
@@ -107,7 +108,7 @@ class VirtualTime:
     def close(self) -> None:
         """End the scenarios that still run."""
         self._real_time.close()
-        with self._lock:
+        with self._lock, ExitStack() as closing:  # if Ctrl-C interrupts one `close`, the others still run
             self._is_closed = True
             for simulator in self._simulators.values():
-                simulator.close()
+                closing.callback(simulator.close)

@@ -2,16 +2,20 @@
 
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from textwrap import dedent
 
 import pytest
 
+from course.rules.probes import starts
+from course.runners.virtual_time import VirtualTime
 from course.simulation.simulator import Simulator
 from course.simulation.unsimulated import Unsimulated
 from course.simulation.worker import Died
 from tests.course.jobs import run_script
+from tests.course.programs import program
 from tests.support.proving import few
 
 IMPORTS = "import os, queue, random, select, socket, sys, threading, time"
@@ -288,3 +292,23 @@ def test_a_kill_releases_the_lock_on_a_file_however_that_was_opened(simulate):
 def test_an_unsimulated_thing_is_named_even_if_the_program_catches_everything(simulate, code, thing):
     with pytest.raises(Unsimulated, match=rf"^{thing}.*\(line 2 in <module>\)"):
         simulate(f"try: {code}\nexcept BaseException: pass")
+
+
+@pytest.mark.slow
+def test_ctrl_c_while_one_simulator_closes_still_closes_the_others(monkeypatch):
+    close, closed = Simulator.close, []
+
+    def close_and_interrupt(simulator):
+        close(simulator)
+        closed.append(simulator)
+        if len(closed) == 1:
+            raise KeyboardInterrupt
+
+    virtual_time = VirtualTime(str(program("3.2")), "3.2", [], bool)
+    with ThreadPoolExecutor(1) as pool:  # each thread gets a simulator
+        assert pool.submit(virtual_time.run, starts).result().failure is None
+        assert virtual_time.run(starts).failure is None
+    monkeypatch.setattr(Simulator, "close", close_and_interrupt)
+    with pytest.raises(KeyboardInterrupt):
+        virtual_time.close()
+    assert len(set(closed)) == 2
