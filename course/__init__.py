@@ -24,6 +24,7 @@ Each package imports only from those before it in this list, and has a map of it
     recording/    records a run, and draws it as a page
     player/       lets you control a run from that page
     intro/        records "Raft in five minutes". It is also a command
+    solutions/    the sample solutions, which the guide shows after a task passes
     guide/        shows the next task, and checks it after each save
 
 Each `python3 -m course.X` reads this file first, so older Pythons must understand it.

@@ -19,7 +19,9 @@ PICTURE = "docs/course/play.png"
 RAFT = r"v3_[1-9]"  # the programs and chapters that have solutions
 PROGRAM = rf"course/{RAFT}\.py"
 MINE = "my-course/mine.py"  # where the guide keeps the student's Raft
-LEFT_OUT = re.compile(rf"course/({RAFT}|handout|intro/.*|speedup|split)\.py|docs/course/(reading|split|teaching)\.md")
+LEFT_OUT = re.compile(
+    rf"course/({RAFT}|handout|intro/.*|solutions/.*|speedup|split)\.py|docs/course/(reading|split|teaching)\.md"
+)
 
 MARKED = re.compile(r"^ *(?:#|<!--) Not in the handout:.*?^ *(?:#|<!--) End\.(?: -->)?\n", re.MULTILINE | re.DOTALL)
 SECTIONS = re.compile(r"^## (?:The difference in the code|Exercises)\n.*?(?=^## |\Z)", re.MULTILINE | re.DOTALL)

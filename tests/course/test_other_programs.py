@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from course import check
+from course.solutions.exercises import SOLUTIONS
 from tests.course.programs import VARIANTS, changed, program
-from tests.course.solutions import SOLUTIONS
 from tests.support import releases
 from tests.support.proving import size
 

@@ -19,8 +19,8 @@ from course.rules import appending, members, promises, saving, sessions, snapsho
 from course.runners.runner import Runner
 from course.runners.stages import EXTENSIONS
 from course.skeleton import skeleton
+from course.solutions.exercises import SOLUTIONS
 from tests.course.programs import changed, program
-from tests.course.solutions import SOLUTIONS
 from tests.support.parallel import groups, in_parallel
 
 LINES = {"1.0": 80, "2.0": 180, "2.1": 250, "2.2": 280, "3.0": 350, "3.1": 480, "3.2": 550, "3.3": 600}
@@ -149,7 +149,7 @@ def test_the_check_finds_each_bug(tmp_path: Path, versions: list[str]) -> None:
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("versions", groups(SOLUTIONS, "1.0", "3.0"))
+@pytest.mark.parametrize("versions", groups(EXTENSIONS, "1.0", "3.0"))
 def test_each_extension_can_be_built(tmp_path: Path, versions: list[str]) -> None:
     def try_out(version: str) -> None:
         copy = changed(program(version), SOLUTIONS[version], tmp_path)

@@ -6,8 +6,9 @@ from course import check
 from course.rules import later_reading, schedules
 from course.runners.runner import Runner
 from course.runners.stages import WITH_READING, stages_up_to
+from course.solutions.exercises import SOLUTIONS
 from tests.course.programs import changed, program
-from tests.course.solutions import READ_INDEX, SOLUTIONS
+from tests.course.solutions import READ_INDEX
 from tests.support.proving import few
 
 

@@ -12,7 +12,7 @@ import pytest
 from course import check, hint, skeleton
 from course.interpreter import python
 from course.skeleton import LEFT_OUT, STAGES, methods
-from tests.course.solutions import SOLUTIONS
+from course.solutions.exercises import SOLUTIONS
 from tests.support.manual import blocks
 from tests.support.processes import REPOSITORY
 from tests.support.proving import few

@@ -12,9 +12,9 @@ from course.rules.schedules import survives_random_changes, survives_random_sche
 from course.runners.runner import Runner
 from course.runners.stages import STAGES
 from course.schedules import guarantees
+from course.solutions.exercises import SOLUTIONS
 from tests.course.mutants import MUTANTS
 from tests.course.programs import changed, program
-from tests.course.solutions import SOLUTIONS
 from tests.support.processes import REPOSITORY
 
 BY_NAME = {str(mutant): mutant for mutant in MUTANTS}

@@ -17,7 +17,7 @@ from course.guide.terminal import wrap
 from course.guide.watching import fingerprint
 from course.guide.workspace import DIRECTORY, PROGRESS, Workspace
 from course.runners.stages import EXTENSIONS, STAGES
-from tests.course.solutions import SOLUTIONS
+from course.solutions.exercises import SOLUTIONS
 from tests.course.student import file_before
 from tests.support.processes import REPOSITORY, run
 

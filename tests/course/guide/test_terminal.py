@@ -13,7 +13,7 @@ import pytest
 
 from course import handout
 from course.interpreter import python
-from tests.course.solutions import SOLUTIONS
+from course.solutions.exercises import SOLUTIONS
 from tests.course.student import edits, file_before
 from tests.support.harness import wait
 from tests.support.processes import HAS_PROC, environment

@@ -1,0 +1,4 @@
+"""The sample solutions. The handout omits this package.
+
+exercises.py   for the exercises of the chapters
+"""
