@@ -75,6 +75,7 @@ class Failure:
     logged_errors: str = ""  # tracebacks of exceptions that the program handled
     saved_data: str = ""  # of a node that restarted; see restarts.py
     open_tasks: dict[Task, str] = field(default_factory=dict)  # each with its sentence; `next_task` is one of those
+    places: list[str] = field(default_factory=list)  # methods that the failing run implicates, the likeliest first
 
     def blames_its_rule(self) -> bool:
         """Whether the program has broken the rule. If not, the scenario has only come across another fault."""
