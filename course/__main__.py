@@ -10,6 +10,7 @@ Your files and progress are in my-course/. Without a terminal, this prints the c
 
 import io
 import os
+import shlex
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -82,9 +83,10 @@ def main(arguments: list[str]) -> int:
     if lesson or not terminal.is_available():
         workspace.enter(lesson or workspace.lesson)
     if terminal.is_available():
+        farewell = f"To continue, run:\n  cd {shlex.quote(os.getcwd())} && {python()} -m course"
         with suppress(KeyboardInterrupt):
             Guide(workspace).run()
-        print(f"To continue, run: {python()} -m course")
+        print(farewell)
         return 0
     if os.path.exists(workspace.file) and _print_task(workspace) and (following := workspace.following()):
         workspace.enter(following)
