@@ -29,6 +29,11 @@ class Background:
         finally:
             other_end.close()
             signal.pthread_sigmask(signal.SIG_UNBLOCK, ENDING_SIGNALS)
+        self._process = process
+
+    def has_ended(self) -> bool:
+        """Whether the process is gone. That takes at most `CLEANUP_S` after `cancel`."""
+        return not self._process.is_alive()
 
     def receive(self) -> list[object]:
         """The messages that have arrived. If `work` raised an exception, the last one is a RuntimeError."""

@@ -35,6 +35,7 @@ class Guide:
         self._files: Fingerprint = {}
         self._is_check_due = False
         self._jobs: dict[str, Background] = {}  # the "check" and the "page"
+        self._due_page: list[str] | None = None  # its arguments, while the previous page still holds the port
 
     def run(self) -> None:
         """Guide the student until they quit."""
@@ -62,6 +63,7 @@ class Guide:
             pipes = [job.messages.fileno() for job in self._jobs.values() if not job.messages.closed]
             ready = select.select([0, *pipes], [], [], SETTLE_S if self._is_check_due else POLL_S)[0]
             self._watch()  # first, so that a verdict on an older save is never shown
+            self._start_page()
             messages = [message for job in self._jobs.values() for message in job.receive()]
             for message in messages:
                 self._receive(message)
@@ -100,6 +102,9 @@ class Guide:
                 self._last_failure = message.rerun or self._last_failure
                 if message.is_final:
                     self._workspace.record(message.is_finished)
+            case browser.Page(port, notice):
+                self._workspace.keep_port(port)
+                self._workspace.notice = notice
             case int():
                 self._percent = message
             case str():
@@ -184,9 +189,14 @@ class Guide:
         else:
             workspace.notice = "No scenario has failed so far."
             return
-        self._cancel("page")
-        workspace.notice = "Preparing the page…"
-        self._jobs["page"] = Background(partial(browser.serve, arguments))
+        if "page" in self._jobs:
+            self._jobs["page"].cancel()
+        workspace.notice, self._due_page = "Preparing the page…", arguments
+
+    def _start_page(self) -> None:
+        if self._due_page is not None and ("page" not in self._jobs or self._jobs["page"].has_ended()):
+            self._jobs["page"] = Background(partial(browser.serve, self._due_page, self._workspace.port))
+            self._due_page = None
 
     # --- the screen --------------------------------------------------------------------------------------------------
 

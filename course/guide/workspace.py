@@ -28,6 +28,7 @@ class Workspace:
         self.is_raft_only = False
         self.is_new = True
         self.notice = ""
+        self.port = 0  # of the browser's page. It stays the same, so that an SSH tunnel keeps working
         self._own_files: dict[str, str] = {}  # by a lesson's file name: the path of the file to use instead
         try:
             saved = json.loads(PROGRESS.read_bytes())
@@ -36,6 +37,8 @@ class Workspace:
             self.is_raft_only = bool(saved["raft_only"])
             self.lesson = LESSONS[saved["lesson"]]
             self.is_new = False
+            if saved.get("port") in range(2**16):
+                self.port = int(saved["port"])
         except (FileNotFoundError, NotADirectoryError):
             pass
         except (OSError, ValueError, LookupError, TypeError, AttributeError):
@@ -99,6 +102,12 @@ class Workspace:
             self.finished.discard(self.lesson.name)
         self._save()
 
+    def keep_port(self, port: int) -> None:
+        """Use this port for the next pages."""
+        self.port = port
+        if not self.is_new:  # saved progress would skip the welcome screen next time
+            self._save()
+
     def choose(self, name: str) -> Lesson:
         """The place to continue in a lesson, a chapter, or "raft". Raises KeyError."""
         named = [one for one in LESSONS.values() if name in (one.name, one.chapter, one.version)]
@@ -124,6 +133,7 @@ class Workspace:
             "finished": sorted(self.finished),
             "raft_only": self.is_raft_only,
             "files": self._own_files,
+            "port": self.port,
         }
         draft = PROGRESS.with_suffix(".tmp")
         try:

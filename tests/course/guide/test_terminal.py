@@ -4,10 +4,12 @@ import os
 import re
 import shlex
 import signal
+import socket
 import sys
 from contextlib import suppress
 from pathlib import Path
-from urllib.request import ProxyHandler, build_opener
+from urllib.parse import urlsplit
+from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 
@@ -66,6 +68,14 @@ class Student:
                     found.append(int(process.name))
         return found
 
+    def open_page(self, keys="o"):
+        """Return the URL that the browser gets."""
+        file = self.directory / "url"
+        file.unlink(missing_ok=True)
+        self.type(keys)
+        wait(file.exists, PATIENCE_S)
+        return file.read_text().strip()
+
     def quit(self):
         self.type("q")
         self.sees("To continue", "ready>")
@@ -90,6 +100,11 @@ def student(tmp_path):
         student.sees("ready>")
         yield student
     wait(lambda: not student.processes(), 60, "closing the window ends all processes")
+
+
+def fetch(url, body=None, **headers):
+    with build_opener(ProxyHandler({})).open(Request(url, body, headers)) as page:
+        return page.read()
 
 
 def write_raft(student, stages, full_check_s=PATIENCE_S):
@@ -127,12 +142,11 @@ def test_an_exercise_its_keys_and_a_restart(student):
     student.start()
     student.type(ENTER)
     student.sees("build delete", "✗", IDLE)
-    for key, text in [("h", "Hint 1 of 2"), ("h", "Hint 2 of 2"), ("d", "This happened"), ("o", "http://127.0.0.1")]:
+    for key, text in [("h", "Hint 1 of 2"), ("h", "Hint 2 of 2"), ("d", "This happened")]:
         student.type(key)
         student.sees(text)
-    wait((student.directory / "url").exists, 60)
-    with build_opener(ProxyHandler({})).open((student.directory / "url").read_text().strip()) as page:
-        assert b"deletes" in page.read()
+    assert b"deletes" in fetch(student.open_page())
+    assert "ssh" not in student.sees("http://127.0.0.1")
     file = student.mine.with_name("build_1_0.py")
     text = file.read_text("utf-8")
     for change in SOLUTIONS["1.0"]:
@@ -157,6 +171,33 @@ def test_an_exercise_its_keys_and_a_restart(student):
     student.type(UP + UP + ENTER)
     student.sees("This exercise is finished")
     assert file.read_text("utf-8-sig") == text
+
+
+def test_the_page_keeps_its_port_unless_that_is_taken(student):
+    student.type("export SSH_CONNECTION='127.0.0.1 50000 127.0.0.1 22'\n")
+    student.start()
+    url = student.open_page()
+    port = urlsplit(url).port
+    student.sees(url, f"ssh -L {port}:127.0.0.1:{port}")
+    student.type(ENTER)
+    student.sees("✗", IDLE)
+    with socket.create_connection(("127.0.0.1", port)):  # a browser keeps its connections open
+        assert student.open_page() == url
+    tunnel = {"Host": "localhost:9000", "Origin": "http://localhost:9000", "Content-Type": "application/json"}
+    assert b"deletes" in fetch(url, **tunnel)
+    assert b"events" in fetch(f"{url}run", b'{"source": "check", "moves": [], "until": 1}', **tunnel)
+    assert student.open_page("ooo") == url  # the page before it has a simulation running
+    student.quit()
+    student.start()
+    student.sees(IDLE)
+    assert student.open_page() == url
+    student.quit()
+    with socket.create_server(("127.0.0.1", port)):
+        student.start()
+        student.sees(IDLE)
+        other = student.open_page()
+        student.sees(f"Port {port} is taken", other)
+    assert student.open_page() == other != url
 
 
 def test_accidents_with_the_file_are_explained(student):
@@ -204,6 +245,18 @@ def test_an_endless_loop_is_cancelled_by_a_save_and_ends_with_the_guide(student,
     if end != signal.SIGKILL:
         assert "Traceback" not in student.sees("To continue", "ready>")
         assert student.settings() == settings
+
+
+def test_the_farewell_can_be_pasted_in_any_directory(student):
+    home = student.directory / 'Ann\'s "raft" $HOME'
+    home.mkdir()
+    student.type(f"cd {shlex.quote(str(home))}\n")
+    student.start("2.0")
+    student.quit()
+    command = re.search(r"cd .* -m course", "".join(row.ljust(80) for row in student.screen().splitlines()))[0]
+    student.type(f"clear; cd /; {command}\n")
+    student.sees("Chapter 2.0: build members")
+    student.quit()
 
 
 def test_ctrl_z_hands_the_terminal_back(student):
