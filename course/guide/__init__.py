@@ -9,6 +9,7 @@
     browser.py      opens a page of course.play
     terminal.py     reads keys and draws the screen
     screens.py      the text on it
+    excerpt.py      the part of a failure's story that fits there
     loop.py         responds to keys, saves and verdicts
 
 The guide judges nothing itself: a lesson is finished when it passes the scenarios that `course.check` runs.

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from course import check
 from course.checker.scenario import Failure, Scenario
+from course.checker.story import Step
 from course.checker.tasks import TASKS, Task
 from course.guide.background import Send
 from course.guide.lessons import Lesson
@@ -32,8 +33,10 @@ from course.runners.stages import EXTENSIONS, STAGES, in_running_order, last_tas
 from course.runners.steps import acknowledgement, awaited_task, may_be_done
 from course.schedules.search import SEEDS, is_random
 
+PLACES_MAX = 3
 PROGRESS_EVERY = 5  # scenarios or seeds
-EVIDENCE = ("This kept repeating:", "What the threads were doing:", "The node's saved data:")
+CAUSE = "This may be the cause:"
+OUTPUT = ("The program's last output:", "The program caught and logged this, which may be related:")
 ONLY_IN_DETAILS = ("Your next task:", "Why it matters:")
 
 
@@ -50,6 +53,9 @@ class Verdict:
 
     praise: str = ""
     problem: str = ""
+    steps: list[Step] = field(default_factory=list)  # that led to the problem
+    diagnosis: str = ""  # its possible cause, and the rule that it concerns
+    places: list[str] = field(default_factory=list)  # methods that the failure implicates, the likeliest first
     notes: list[str] = field(default_factory=list)
     details: str = ""
     score: str = ""
@@ -165,7 +171,8 @@ def _explain(lesson: Lesson, file: Path, result: Result, failure: Failure) -> Ve
             sign = failure.next_task.partition(" See ")[0]
             verdict.notes.insert(0, f"{sign} If you've done this another way, press d for the first failing scenario.")
         return replace(verdict, praise=acknowledgement(failure), stage=task.stage, task=task)
-    verdict.problem, evidence = _in_short(failure)
+    verdict.problem, verdict.diagnosis, evidence = _in_short(failure)
+    verdict.steps, verdict.places = failure.steps, failure.places[:PLACES_MAX]
     verdict.notes.append(evidence)
     if failure.crash and (place := re.search(rf"line (\d+) of {re.escape(file.name)}", failure.crash.place)):
         verdict.line = int(place[1])
@@ -176,11 +183,22 @@ def _explain(lesson: Lesson, file: Path, result: Result, failure: Failure) -> Ve
     return verdict
 
 
-def _in_short(failure: Failure) -> tuple[str, str]:
-    """The diagnosis, and the longer evidence, which may not fit on the screen."""
+def _in_short(failure: Failure) -> tuple[str, str, str]:
+    """What went wrong, the diagnosis, and the longer evidence, which may not fit on the screen."""
     if failure.crash:
-        return f"Your program crashed ({failure.crash.place}):\n{failure.crash.traceback.splitlines()[-1]}", ""
-    parts = failure.verdict(width=sys.maxsize)  # the screen does the wrapping
-    shown = {title: f"{title}\n{indent(part, '  ')}" for title, part in parts.items() if title not in ONLY_IN_DETAILS}
-    evidence = [shown.pop(title) for title in EVIDENCE if title in shown]
-    return "\n".join(shown.values()), "\n".join(evidence)
+        return f"Your program crashed ({failure.crash.place}):\n{failure.crash.traceback.splitlines()[-1]}", "", ""
+    problem, diagnosis, evidence = [], [], []
+    for title, part in failure.verdict(width=sys.maxsize).items():  # the screen does the wrapping
+        if title == "This went wrong:":
+            problem.append(part)
+        elif title.startswith("This went wrong") or not failure.is_judged:
+            problem.append(f"{title} {part}")
+        elif title.startswith("The rule"):
+            diagnosis.append(f"{title} {' '.join(part.split())}")
+        elif title == CAUSE:
+            diagnosis.append(f"{title} {part}")
+        elif title in OUTPUT:
+            diagnosis.append(f"{title}\n{indent(part, '  ')}")
+        elif title not in ONLY_IN_DETAILS:
+            evidence.append(f"{title}\n{indent(part, '  ')}")
+    return "\n".join(problem), "\n".join(diagnosis), "\n".join(evidence)

@@ -14,6 +14,7 @@ from course.guide.terminal import Terminal, wrap
 from course.guide.watching import Fingerprint, fingerprint
 from course.guide.workspace import Workspace
 
+ROOMY_HEIGHT = screens.ROOMY_ROWS + 5  # with the title, a blank row, the rule, the status and the keys
 POLL_S = 0.05
 SETTLE_S = 0.02  # an editor may save in several steps, so the files must stay unchanged for this long
 
@@ -200,51 +201,60 @@ class Guide:
 
     # --- the screen --------------------------------------------------------------------------------------------------
 
-    def _text(self) -> str:
+    def _text(self, width: int) -> str:
         workspace, verdict = self._workspace, self._verdict
         match self._view:
             case "welcome":
                 return screens.WELCOME
             case "question":
                 question = f"Predict: {workspace.lesson.exercise.question}"
-                return screens.task(workspace, Verdict(notes=[question, "Answer out loud, then press Enter."]))
+                verdict = Verdict(notes=[question, "Answer out loud, then press Enter."])
             case "hints":
                 return screens.hints(self._topic(), self._hint_counts.get(self._topic().name, 1))
             case "details":
                 return verdict.details or verdict.problem or "The check is still running."
             case "list":
                 return screens.progress(workspace, self._position)
-        return screens.task(workspace, verdict) + (f"\n\n{screens.onward(workspace)}" if verdict.is_finished else "")
+        text = screens.task(workspace, verdict, width, self._height)
+        return f"{text}\n\n{screens.onward(workspace)}" if verdict.is_finished else text
 
-    def _footer(self) -> list[str]:
+    def _footer(self) -> tuple[str, str]:
+        """The status of the check, and the keys."""
         verdict = self._verdict
         if self._view == "welcome":
-            return ["l list   q quit"]
+            return "", "l list   q quit"
         if self._view == "question":
-            return ["Enter see what happens   q quit"]
+            return "", "Enter see what happens   q quit"
         if self._view == "list":
-            return ["↑↓ select   Enter go there   Esc back   q quit"]
+            return "", "↑↓ select   Enter go there   Esc back   q quit"
         status = "Checking…" if self._percent is None else f"Running the other scenarios… {self._percent}%"
         if verdict.is_final:
             status = f"{verdict.score} Save to check again."
         page = "open in browser" if verdict.is_finished else "open failure"
         back = "Esc back   " if self._view in ("hints", "details") else ""
         onward = "next" if self._workspace.lesson.name in self._workspace.finished else "skip"
-        return [status.strip(), f"{back}h hint   o {page}   d details   l list   n {onward}   q quit"]
+        return status.strip(), f"{back}h hint   o {page}   d details   l list   n {onward}   q quit"
 
     def _draw(self, terminal: Terminal) -> None:
         workspace, (width, height) = self._workspace, terminal.size()
-        footer = wrap("\n".join(filter(None, [workspace.notice, *self._footer()])), width)
-        self._height = max(1, height - len(footer) - 3)  # the title, a blank row, and the rule
+        status, keys = self._footer()
+        is_cramped = height < ROOMY_HEIGHT  # then the status moves into the rule, and the text starts below the title
+        margin = [] if is_cramped else [""]
+        footer = wrap("\n".join(filter(None, [workspace.notice, "" if is_cramped else status, keys])), width)
+        self._height = max(1, height - len(margin) - len(footer) - 2)  # the title and the rule
+        text = self._text(width)
         if self._view == "list":
-            rows = [row[: width - 1] for row in self._text().split("\n")]
+            rows = [row[: width - 1] for row in text.split("\n")]
             top = max(0, min(self._position - self._height // 2, len(rows) - self._height))
         else:
-            rows = wrap(self._text(), width)
+            rows = wrap(text, width)
+            if is_cramped and self._view in ("welcome", "question", "task"):
+                rows = list(filter(None, rows))
             top = self._position = max(0, min(self._position, len(rows) - self._height))
         visible = (rows[top:] + [""] * self._height)[: self._height]
-        rule = ("── ↓ or Space for more " if len(rows) > top + self._height else "").ljust(width, "─")[: width - 1]
+        labels = ["↓ or Space for more" * (len(rows) > top + self._height), status * is_cramped]
+        rule = "".join(f"── {label} " for label in labels if label).ljust(width, "─")[: width - 1]
         title = screens.WELCOME_TITLE if workspace.is_new else screens.title(workspace.lesson, self._verdict)
         terminal.draw(
-            f" {title}  {workspace.summary():>{max(1, width - len(title) - 4)}}", ["", *visible, rule, *footer]
+            f" {title}  {workspace.summary():>{max(1, width - len(title) - 4)}}", [*margin, *visible, rule, *footer]
         )

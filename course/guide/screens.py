@@ -2,12 +2,15 @@
 
 import ast
 import re
+import sys
 
 from course import hint
 from course.checker.source import Source
-from course.checker.tasks import TASKS, Task, is_unwritten
+from course.checker.tasks import TASKS, Task
 from course.guide.checking import Verdict
+from course.guide.excerpt import excerpt
 from course.guide.lessons import LESSONS, Lesson
+from course.guide.terminal import wrap
 from course.guide.workspace import DIRECTORY, Workspace
 from course.reporting.briefs import BRIEFS
 from course.runners.order import PASS_AFTER
@@ -25,8 +28,7 @@ Your files go into {DIRECTORY}/.
 
   r       Go straight to Raft"""
 
-SUSPECTS_MAX = 6
-FIX = "Fix the failure below. Its cause may be in any method that you've written."
+ROOMY_ROWS = 14  # with fewer rows for its text, a screen has no blank ones
 
 
 def title(lesson: Lesson, verdict: Verdict) -> str:
@@ -36,47 +38,82 @@ def title(lesson: Lesson, verdict: Verdict) -> str:
     return lesson.title + step
 
 
-def task(workspace: Workspace, verdict: Verdict) -> str:
-    """The last step's result, what to do next and where, and what is wrong."""
-    parts = [verdict.praise and f"✓ {verdict.praise}"]
-    if not verdict.is_finished:
-        source, lesson = Source(str(workspace.file)), LESSONS.get(verdict.stage, workspace.lesson)
-        if lesson is not workspace.lesson:
-            parts.append(
-                f"The {lesson.name} stage passed before, so check your latest changes."
-                if lesson.name in workspace.finished
-                else f"This stage builds on {lesson.name}, which needs work first."
-            )
-        line = verdict.line or _line(source, lesson, verdict.task)
-        pages = "\n      ".join(f"docs/course/{page}" for page in _pages(lesson, verdict.task))
-        parts += [_brief(source, lesson, verdict), f"Read  {pages}\nEdit  {workspace.file}{f':{line}' if line else ''}"]
-    parts += [verdict.problem and f"✗ {verdict.problem}", *verdict.notes, _reminder(verdict)]
-    return "\n\n".join(filter(None, parts))
+def task(workspace: Workspace, verdict: Verdict, width: int = sys.maxsize, rows: int = sys.maxsize) -> str:
+    """The last step's result or what is wrong, then what to do and where. The story adapts to the visible `rows`."""
+    gap = "\n\n" if rows >= ROOMY_ROWS else "\n"
+    praise = verdict.praise and f"✓ {verdict.praise}"
+    if verdict.is_finished:
+        return gap.join(filter(None, [praise, *verdict.notes]))
+    source, lesson = Source(str(workspace.file)), LESSONS.get(verdict.stage, workspace.lesson)
+    earlier = ""
+    if lesson is not workspace.lesson:
+        earlier = (
+            f"The {lesson.name} stage passed before, so check your latest changes."
+            if lesson.name in workspace.finished
+            else f"This stage builds on {lesson.name}, which needs work first."
+        )
+    edit = _edit(workspace, source, lesson, verdict)
+    read = "Read  " + "\n      ".join(f"docs/course/{page}" for page in _pages(lesson, verdict.task))
+    if not verdict.problem:
+        parts = [praise, earlier, _brief(lesson, verdict), f"{read}\n{edit}", *verdict.notes, _unfinished(verdict)]
+        return gap.join(filter(None, parts))
+    # An exercise fails from the start, and its failure makes no sense without its task.
+    above = [lesson.exercise.task, "✗ " + verdict.problem.replace("\n", "\n  ")]
+    where = f"{edit}\n{read}"
+    essential = [*above, verdict.diagnosis, earlier, *([edit] if gap == "\n" else [where, *verdict.notes[:1]])]
+    spare = rows - len(wrap(gap.join(filter(None, essential)), width)) - (len(gap) - 1)
+    story = excerpt(verdict.steps, verdict.problem, width, spare)
+    return gap.join(
+        filter(None, [*above, story, verdict.diagnosis, earlier, where, *verdict.notes, _reminder(verdict)])
+    )
 
 
-def _brief(source: Source, lesson: Lesson, verdict: Verdict) -> str:
+def _brief(lesson: Lesson, verdict: Verdict) -> str:
     if not verdict.task:
-        return lesson.exercise.task or (FIX if verdict.rerun else "")
+        return lesson.exercise.task
     stage, method, word, _ = verdict.task
-    if not (verdict.problem and verdict.rerun):
-        return f"{'Update' if word else 'Write'} `{method}`. {BRIEFS[stage, method]}"
-    if verdict.line:
-        return "Fix the crash."
-    # A scenario may be the first to expose a mistake from several steps ago.
-    methods = [one.method for one in TASKS[TASKS.index(verdict.task) :: -1] if one.stage == stage]
-    written = [name for name in methods if name in source.methods and not is_unwritten(source, name)]
-    places = [f"`{name}` (line {source.methods[name].lineno})" for name in written[:SUSPECTS_MAX]]
-    return f"Fix the failure below. Likely places: {', '.join(places)}." if places else FIX
+    return f"{'Update' if word else 'Write'} `{method}`. {BRIEFS[stage, method]}"
+
+
+def _edit(workspace: Workspace, source: Source, lesson: Lesson, verdict: Verdict) -> str:
+    """Where to edit. After a failure in a stage, only evidence may point to a line."""
+    lines = {name: line for name in verdict.places if (line := _line_of(source, name))}
+    line = verdict.line or next(iter(lines.values()), None)
+    if not (line or (verdict.problem and lesson.is_stage and not lesson.exercise.function)):
+        line = _line_of(source, verdict.task.method if verdict.task else lesson.exercise.function)
+        if not line and verdict.task and source.in_node:  # a new method goes at the end of `Node`
+            line = (source.in_node[-1].end_lineno or 0) + 1
+    row = f"Edit  {workspace.file}{f':{line}' if line else ''}"
+    places = ", ".join(f"`{name}` (line {number})" for name, number in lines.items())
+    return f"{row}   Likely place{'s' * (len(lines) > 1)}: {places}" if places else row
+
+
+def _line_of(source: Source, function: str) -> int | None:
+    for part in (*source.methods.values(), *ast.walk(source.tree)):
+        if isinstance(part, ast.FunctionDef | ast.AsyncFunctionDef) and part.name == function:
+            return part.lineno
+    return None
 
 
 def _reminder(verdict: Verdict) -> str:
-    """Repeat a task that may be only half done, because it fails or hasn't been tested."""
-    if not (verdict.task and verdict.rerun):
+    """Repeat a task after a failure, because it may be only half done."""
+    if not verdict.task:
         return ""
-    if verdict.problem:
-        return f"The task in `{verdict.task.method}`: {BRIEFS[verdict.task.stage, verdict.task.method]}"
+    reached = [one for one in TASKS[: TASKS.index(verdict.task) + 1] if one.stage == verdict.task.stage]
+    if implicated := [one for one in reached if one.method in verdict.places[:1]]:
+        return f"The task in `{implicated[-1].method}`: {BRIEFS[implicated[-1].stage, implicated[-1].method]}"
+    stage, method, word, _ = verdict.task
+    step = f"Step {len(reached)} is to {'update' if word else 'write'} `{method}`. {BRIEFS[stage, method]}"
+    is_located = verdict.line or verdict.places or not verdict.rerun
+    return step if is_located else f"The cause may be in any method that you've written. {step}"
+
+
+def _unfinished(verdict: Verdict) -> str:
+    """Repeat the previous task if it hasn't been tested, because it may be only half done."""
+    if not (verdict.task and verdict.rerun and verdict.praise):
+        return ""
     before = TASKS[TASKS.index(verdict.task) - 1]
-    if not verdict.praise or (before.stage, before.method) in PASS_AFTER:
+    if (before.stage, before.method) in PASS_AFTER:
         return ""
     return f"Did you finish all of the previous step? {BRIEFS[before.stage, before.method]}"
 
@@ -85,15 +122,6 @@ def _pages(lesson: Lesson, task: Task | None) -> tuple[str, ...]:
     """A stage's background reading appears only with its first task."""
     first = next((one for one in TASKS if one.stage == lesson.name), None)
     return lesson.pages if task == first else lesson.pages[-1:]
-
-
-def _line(source: Source, lesson: Lesson, task: Task | None) -> int | None:
-    """The first line of the function to edit. A new method goes at the end of `Node`."""
-    name = task.method if task else lesson.exercise.function
-    for part in (*source.methods.values(), *ast.walk(source.tree)):
-        if isinstance(part, ast.FunctionDef) and part.name == name:
-            return part.lineno
-    return (source.in_node[-1].end_lineno or 0) + 1 if task and source.in_node else None
 
 
 def onward(workspace: Workspace) -> str:

@@ -142,8 +142,8 @@ def test_the_cause_comes_before_the_threads_and_the_task_stays_in_sight():
     verdict = verdicts("voting", file_before("voting").replace("self.leader = self.name", "self.leeder = self.name"))[
         -1
     ]
-    assert "Did you mean `self.leader`" in verdict.problem and "threads" not in verdict.problem
-    assert re.search("threads were doing.*The task in `lead`", screens.task(Workspace(), verdict), re.DOTALL)
+    assert "Did you mean `self.leader`" in verdict.diagnosis and "threads" not in verdict.problem
+    assert re.search("Did you mean.*threads were doing.*`lead`", screens.task(Workspace(), verdict), re.DOTALL)
 
 
 @pytest.mark.slow

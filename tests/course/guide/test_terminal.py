@@ -90,12 +90,12 @@ class Student:
 
 
 @pytest.fixture
-def student(tmp_path):
+def student(tmp_path, request):
     browser = tmp_path / "browser"
     browser.write_text('#!/bin/sh\necho "$1" > url.tmp; mv url.tmp url\n')
     browser.chmod(0o755)
     variables = environment(PS1="ready> ", BROWSER=str(browser), LC_ALL="C.UTF-8")
-    with Terminal(["/bin/sh"], tmp_path, variables, size=(80, 24)) as terminal:
+    with Terminal(["/bin/sh"], tmp_path, variables, size=getattr(request, "param", (80, 24))) as terminal:
         student = Student(terminal, tmp_path)
         student.sees("ready>")
         yield student
@@ -171,6 +171,15 @@ def test_an_exercise_its_keys_and_a_restart(student):
     student.type(UP + UP + ENTER)
     student.sees("This exercise is finished")
     assert file.read_text("utf-8-sig") == text
+
+
+@pytest.mark.parametrize("student", [(140, 12), (80, 24)], indirect=True, ids=str)
+def test_the_first_screen_has_the_mistake_and_its_messages_even_in_an_editors_panel(student):
+    student.start("raft")
+    student.sees("Write `enter_term`", "Edit my-course/mine.py:", IDLE)
+    student.save(file_before("voting", "hold_election").replace(' and self.vote in (None, request["candidate"])', ""))
+    screen = student.sees("Raft, stage 1", "✗ n3 voted for both n1 and n2", "at most one candidate", "Edit", IDLE)
+    assert re.search(r'n1, as candidate.*n2, as candidate.*"candidate":"n2".*"granted":true', screen)
 
 
 def test_the_page_keeps_its_port_unless_that_is_taken(student):
