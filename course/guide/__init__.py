@@ -3,6 +3,9 @@
     exercises.py    the tasks and hints of the chapters' exercises
     lessons.py      those exercises and the Raft stages, in order
     workspace.py    the student's files and progress
+    checkpoints.py  copies of their Raft from the start of each step
+    reset.py        returns to such a copy or to a template, and keeps a backup
+    files.py        writes a file completely or not at all
     watching.py     notices a save
     checking.py     runs the checker, starting with the last failure
     background.py   does that in a process that can be cancelled

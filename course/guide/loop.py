@@ -6,7 +6,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Literal
 
-from course.guide import background, browser, screens
+from course.guide import background, browser, checkpoints, reset, screens
 from course.guide.background import Background
 from course.guide.checking import Rerun, Verdict, judge
 from course.guide.lessons import LESSONS, Lesson
@@ -17,8 +17,9 @@ from course.guide.workspace import Workspace
 ROOMY_HEIGHT = screens.ROOMY_ROWS + 5  # with the title, a blank row, the rule, the status and the keys
 POLL_S = 0.05
 SETTLE_S = 0.02  # an editor may save in several steps, so the files must stay unchanged for this long
+CONFIRMATION = "yes"  # a single key won't do: "try", typed into the wrong window, would reset the file
 
-View = Literal["welcome", "question", "task", "hints", "details", "list"]
+View = Literal["welcome", "question", "task", "hints", "details", "list", "confirmation", "reset"]
 
 
 class Guide:
@@ -37,6 +38,9 @@ class Guide:
         self._is_check_due = False
         self._jobs: dict[str, Background] = {}  # the "check" and the "page"
         self._due_page: list[str] | None = None  # its arguments, while the previous page still holds the port
+        self._reset: reset.Reset | None = None  # that awaits confirmation
+        self._answer = ""  # typed so far
+        self._reset_text = ""  # the question, and later the result
 
     def run(self) -> None:
         """Guide the student until they quit."""
@@ -103,6 +107,8 @@ class Guide:
                 self._last_failure = message.rerun or self._last_failure
                 if message.is_final:
                     self._workspace.record(message.is_finished)
+                if seen := self._files.get(self._workspace.file):
+                    checkpoints.note(self._workspace, message, seen[1])
             case browser.Page(port, notice):
                 self._workspace.keep_port(port)
                 self._workspace.notice = notice
@@ -134,13 +140,17 @@ class Guide:
         match self._view, key:
             case "question", _ if key != "enter":  # the letters of a typed answer are not commands
                 workspace.notice = "There's no need to type your answer. Just press Enter."
+            case "confirmation", _:
+                self._confirm(key)
             case _, "paste":
                 workspace.notice = "This window takes single keys. Run commands in another terminal."
             case _, "o":
                 self._open_page()
             case "list", "enter":
                 self._enter(list(LESSONS.values())[self._position])
-            case ("list", "l") | ("details", "d") | ("question" | "hints" | "details", "enter") | (_, "escape"):
+            case (
+                ("list", "l") | ("details", "d") | ("question" | "hints" | "details" | "reset", "enter") | (_, "escape")
+            ):
                 self._show("welcome" if workspace.is_new else "task")
             case _, "l":
                 self._show("list")
@@ -161,6 +171,8 @@ class Guide:
                 self._show("details")
             case _, "n":
                 self._move_on()
+            case _, "r":
+                self._offer_reset()
 
     def _show(self, view: View) -> None:
         self._view = view
@@ -177,6 +189,33 @@ class Guide:
         if workspace.lesson.name not in workspace.finished:
             workspace.notice = f"Skipped {workspace.lesson.title}. Press l to go back."
         self._enter(following)
+
+    def _offer_reset(self) -> None:
+        try:
+            self._reset = reset.plan(self._workspace)
+        except reset.Refused as refusal:
+            self._workspace.notice = str(refusal)
+            return
+        self._answer, self._reset_text = "", reset.question(self._workspace, self._reset)
+        self._show("confirmation")
+
+    def _confirm(self, key: str) -> None:
+        """Take a key of the answer. Anything but the next letter, or Enter after the last, cancels the reset."""
+        if CONFIRMATION.startswith(self._answer + key):
+            self._answer += key
+            return
+        self._show("task")
+        if not (self._reset and self._answer == CONFIRMATION and key == "enter"):
+            self._workspace.notice = "Nothing was reset."
+            return
+        try:
+            self._reset_text = reset.carry_out(self._workspace, self._reset)
+        except reset.Refused as refusal:
+            self._workspace.notice = str(refusal)
+            return
+        self._verdict, self._last_failure = Verdict(), None
+        self._check_again()
+        self._show("reset")
 
     def _open_page(self) -> None:
         workspace, lesson, rerun = self._workspace, self._workspace.lesson, self._verdict.rerun
@@ -213,6 +252,10 @@ class Guide:
                 return screens.hints(self._topic(), self._hint_counts.get(self._topic().name, 1))
             case "details":
                 return verdict.details or verdict.problem or "The check is still running."
+            case "confirmation":
+                return f"{self._reset_text}\n\nType {CONFIRMATION} and press Enter: {self._answer}"
+            case "reset":
+                return self._reset_text
             case "list":
                 return screens.progress(workspace, self._position)
         text = screens.task(workspace, verdict, width, self._height)
@@ -227,13 +270,24 @@ class Guide:
             return "", "Enter see what happens   q quit"
         if self._view == "list":
             return "", "↑↓ select   Enter go there   Esc back   q quit"
+        if self._view == "confirmation":
+            return "", "Esc cancel   q quit"
+        if self._view == "reset":
+            return "", "Enter continue   q quit"
         status = "Checking…" if self._percent is None else f"Running the other scenarios… {self._percent}%"
         if verdict.is_final:
             status = f"{verdict.score} Save to check again."
-        page = "open in browser" if verdict.is_finished else "open failure"
-        back = "Esc back   " if self._view in ("hints", "details") else ""
-        onward = "next" if self._workspace.lesson.name in self._workspace.finished else "skip"
-        return status.strip(), f"{back}h hint   o {page}   d details   l list   n {onward}   q quit"
+        keys = [
+            "Esc back" * (self._view != "task"),
+            "h hint",
+            "o browser" if verdict.is_finished else "o open failure",
+            "d details",
+            "r reset" * (self._view == "task"),
+            "l list",
+            "n next" if self._workspace.lesson.name in self._workspace.finished else "n skip",
+            "q quit",
+        ]
+        return status.strip(), "  ".join(filter(None, keys))
 
     def _draw(self, terminal: Terminal) -> None:
         workspace, (width, height) = self._workspace, terminal.size()

@@ -88,7 +88,7 @@ def wrap(text: str, width: int) -> list[str]:
     rows = []
     command = f"{python()} "
     for line in text.expandtabs().replace(f": {command}", f":\n  {command}").split("\n"):
-        is_command = line.lstrip().startswith((command, "echo "))
+        is_command = line.lstrip().startswith((command, "echo ", "cp "))
         line = "".join(map(_printable, line))
         if is_command:
             rows += [line[start : start + width] for start in range(0, len(line) + 1, width)]

@@ -1,4 +1,4 @@
-"""The student's directory: their programs, which the guide creates but never changes, and their progress."""
+"""The student's directory: their programs, which only a reset ever changes, and their progress."""
 
 import json
 import re
@@ -9,6 +9,7 @@ from pathlib import Path
 from course.check import Misuse
 from course.checker.source import Source
 from course.checker.tasks import TASKS, is_unwritten
+from course.guide.files import create_file
 from course.guide.lessons import LESSONS, Lesson
 from course.guide.watching import fingerprint
 from course.interpreter import python
@@ -63,7 +64,8 @@ class Workspace:
         self._save()
         try:
             if lesson.file not in self._own_files:
-                _create(self.file, lesson.template())
+                with suppress(FileExistsError):
+                    create_file(self.file, lesson.template().encode())
         except OSError as error:
             self.notice = f"Can't create {self.file}: {error.strerror}."
 
@@ -142,16 +144,6 @@ class Workspace:
             draft.replace(PROGRESS)
         except OSError as error:
             self.notice = f"Can't save your progress in {PROGRESS}: {error.strerror}."
-
-
-def _create(path: Path, text: str) -> None:
-    with suppress(FileExistsError):
-        path.touch(exist_ok=False)
-        try:
-            path.write_text(text, encoding="utf-8")
-        except BaseException:
-            path.unlink()  # next time, half a file would pass for the student's work
-            raise
 
 
 def _lesson_of(file: Path, current: Lesson) -> Lesson:

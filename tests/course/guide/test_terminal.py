@@ -182,6 +182,39 @@ def test_the_first_screen_has_the_mistake_and_its_messages_even_in_an_editors_pa
     assert re.search(r'n1, as candidate.*n2, as candidate.*"candidate":"n2".*"granted":true', screen)
 
 
+def test_a_reset_needs_a_yes_goes_back_step_by_step_and_can_be_undone(student):
+    student.start("raft")
+    student.sees("step 1 of 5", IDLE)
+    blank, third = student.mine.read_text("utf-8"), file_before("voting", "hold_election")
+    student.save(third)
+    student.sees("step 3 of 5", IDLE)
+    student.quit()
+    broken = f"{third}def mess(:"
+    student.save(broken)
+    student.start()
+    student.sees("SyntaxError")
+    for accident in ["try\n", "rr", "r\n", "ry\n"]:
+        for key in accident:
+            student.type(key)
+        student.type("l")
+        student.sees("you are here")
+        student.type("l")
+    assert student.mine.read_text("utf-8") == broken
+    for step, text, copy in [(3, third, "mine-1.py"), (1, blank, "mine-2.py")]:
+        student.type("r")
+        student.sees("Reset my-course/mine.py", f"step {step} of voting")
+        student.type("yes")
+        student.sees("press Enter: yes")
+        student.type(ENTER)
+        student.sees(f"cp my-course/backups/{copy} my-course/mine.py")
+        assert student.mine.read_text("utf-8") == text
+        student.type(ENTER)
+        student.sees(f"step {step} of 5", IDLE)
+    student.type("r")
+    student.sees("nothing to reset")
+    assert (student.mine.parent / "backups/mine-1.py").read_text("utf-8") == broken
+
+
 def test_the_page_keeps_its_port_unless_that_is_taken(student):
     student.type("export SSH_CONNECTION='127.0.0.1 50000 127.0.0.1 22'\n")
     student.start()
