@@ -238,7 +238,7 @@ class Node:
                 if reply["matches"]:
                     self.next[other] = self.match[other] = end
                     self.commit()
-                    self.changed.notify_all()  # wake up `catch_up`
+                    self.changed.notify_all()  # a thread may be waiting for this follower to catch up
                 else:  # the logs differ before `start`, so back up and retry
                     self.next[other] = min(start - 1, reply["length"])
 

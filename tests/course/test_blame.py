@@ -16,7 +16,7 @@ from course.runners.stages import STAGES, in_running_order, last_task_for
 from course.runners.steps import acknowledgement, awaited_task
 from tests.course.programs import VARIANTS, program
 from tests.course.slips import SLIPS, THREAD, VOTE, Slip
-from tests.course.student import SECTIONS, STEPS, file_before, first_failure, staged, with_all_todos
+from tests.course.student import IN_THE_TEXT, SECTIONS, STEPS, file_before, first_failure, staged, with_all_todos
 from tests.support.proving import few, size
 
 
@@ -39,7 +39,7 @@ def expect_no_blame(failure, said: str) -> None:
 
 
 def test_the_tasks_and_the_scenarios_are_in_the_order_of_the_text() -> None:
-    assert [(task.stage, task.method) for task in TASKS] == STEPS
+    assert [(task.stage, task.method) for task in TASKS] == IN_THE_TEXT
     for group in STAGES.values():
         ordered = in_running_order(group)
         assert sorted(ordered, key=group.index) == group and sorted(ordered, key=last_task_for) == ordered

@@ -11,6 +11,7 @@ import pytest
 from course import handout, hint, skeleton
 from course.checker.machine import PORTS
 from course.interpreter import python
+from course.solutions import reasons
 from tests.course.play.playing import post, serving
 from tests.course.programs import program
 from tests.support.manual import blocks
@@ -40,6 +41,12 @@ def test_no_line_of_a_solution_is_in_it():
     secrets = {line for line in lines if len(line) > 36 and line not in given}
     assert len(secrets) > 100
     assert [(path, line) for path, text in FILES.items() for line in secrets if line in text] == []
+
+
+def test_no_sample_solution_is_in_it():
+    assert [path for path in FILES if path.startswith("course/solutions/")] == []
+    openings = [why[:60] for why in (*reasons.TASKS.values(), *reasons.LESSONS.values())]
+    assert [(path, opening) for path, text in FILES.items() for opening in openings if opening in text] == []
 
 
 def test_its_pages_name_only_files_and_commands_that_it_has():

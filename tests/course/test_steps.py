@@ -15,7 +15,7 @@ from course.runners.results import Result
 from course.runners.stages import stages_up_to
 from course.runners.steps import acknowledgement, awaited_task
 from course.schedules.search import is_random
-from tests.course import student
+from course.solutions.steps import STEPS, file_with
 from tests.course.programs import program
 from tests.course.slips import THREAD, VOTE
 from tests.course.student import file_before, first_failure, staged, with_all_todos
@@ -68,11 +68,9 @@ def test_a_task_done_in_another_way_hides_no_later_mistake(tmp_path):
         ("saving", "load", "store"),
     ],
 )
-def test_a_task_that_was_left_for_later_is_awaited(tmp_path, monkeypatch, stage, skipped, last):
-    steps = [step for step in student.STEPS if step != (stage, skipped)]
-    steps.insert(steps.index((stage, last)) + 1, (stage, skipped))
-    monkeypatch.setattr(student, "STEPS", steps)
-    failure = first_failure(file_before(stage, skipped), staged(stage)[:1], tmp_path)
+def test_a_task_that_was_left_for_later_is_awaited(tmp_path, stage, skipped, last):
+    done = [step for step in STEPS[: STEPS.index((stage, last)) + 1] if step != (stage, skipped)]
+    failure = first_failure(file_with(stage, done), staged(stage)[:1], tmp_path)
     assert awaited_task(failure).method == skipped and acknowledgement(failure).endswith(f"`{skipped}`.")
 
 
