@@ -60,11 +60,14 @@ def key_step(steps: Sequence[Step], problem: str) -> int:
 
 def _subject(exchange: Exchange) -> str:
     """A pattern for the words in which a verdict speaks of this kind of exchange."""
+    op = (exchange.request or {}).get("op")
+    if op in ("install", "snapshot"):
+        return r"snapshot|the state was"
     if exchange.sender == CLIENT:
-        return r"^The reply|^sent to|client|returned|acknowledged (a|the) write"
-    if (exchange.request or {}).get("op") == "vote" or "granted" in (exchange.reply or {}):
+        return r"^The reply|^sent to|client|returned|acknowledged (a|the) write|request should have completed"
+    if op == "vote" or "granted" in (exchange.reply or {}):
         return r"\bvot(e|ed|ing)\b"
-    return r"`append`|heartbeat|snapshot"
+    return r"`append`|heartbeat"
 
 
 def _messages(step: Step, unless_in: str) -> list[str]:
