@@ -13,6 +13,8 @@
     terminal.py     reads keys and draws the screen
     screens.py      the text on it
     excerpt.py      the part of a failure's story that fits there
+    solutions.py    the screen with sample solutions
+    folding.py      fits their code into its width
     loop.py         responds to keys, saves and verdicts
 
 The guide judges nothing itself: a lesson is finished when it passes the scenarios that `course.check` runs.

@@ -21,12 +21,13 @@ from typing import NamedTuple
 from course import check
 from course.checker.scenario import Failure, Scenario
 from course.checker.story import Step
-from course.checker.tasks import TASKS, Task
+from course.checker.tasks import STILL_A_TODO, TASKS, Task
 from course.guide.background import Send
 from course.guide.lessons import Lesson
 from course.interpreter import python
 from course.reporting import outputs, text
 from course.reporting.ending import ending
+from course.runners.order import PASS_AFTER
 from course.runners.results import Result, all_results, name_of, up_to_a_failure
 from course.runners.runner import Runner, needs_simulation
 from course.runners.stages import EXTENSIONS, STAGES, in_running_order, last_task_for
@@ -61,6 +62,9 @@ class Verdict:
     score: str = ""
     stage: str = ""  # that needs work; it may come before the lesson's
     task: Task | None = None
+    passed: list[Task] = field(
+        default_factory=list
+    )  # the steps of the lesson's stage that the full check has confirmed
     line: int | None = None  # of a crash or a syntax error
     rerun: Rerun | None = None
     is_final: bool = False
@@ -143,8 +147,25 @@ def _check_in_full(lesson: Lesson, runner: Runner, options: Namespace) -> Verdic
         passed = [one for one in tally.results if not (one.failure or one.record.is_skipped)]
         score = sum(name_of(one.heading) == stage for one in passed)
         verdict.score = f"{stage}: {score} of {len(STAGES[stage])} scenarios passed."
+        verdict.passed = _passed_steps(lesson, {one.scenario for one in passed}, last.failure)
     details = "\n\n".join(filter(None, ["\n".join(scores), verdict.details, advice.getvalue().strip()]))
     return replace(verdict, details=details, is_final=True)
+
+
+def _passed_steps(lesson: Lesson, passed: set[Scenario], failure: Failure | None) -> list[Task]:
+    """A step without scenarios of its own passes together with the next step that has some."""
+    steps = [task for task in TASKS if task.stage == lesson.name]
+    if failure is None:
+        return steps
+    failing, confirmed = awaited_task(failure) or TASKS[last_task_for(failure.scenario)], 0
+    for number, step in enumerate(steps, 1):
+        own = PASS_AFTER.get((step.stage, step.method), [])
+        is_open = TASKS.index(step) >= TASKS.index(failing) or STILL_A_TODO in failure.open_tasks.get(step, "")
+        if is_open or not passed.issuperset(own):
+            break
+        if own:
+            confirmed = number
+    return steps[:confirmed]
 
 
 def _finish(lesson: Lesson, file: Path, results: list[Result]) -> Verdict:

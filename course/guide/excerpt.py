@@ -66,8 +66,8 @@ def _subject(exchange: Exchange) -> str:
     if exchange.sender == CLIENT:
         return r"^The reply|^sent to|client|returned|acknowledged (a|the) write|request should have completed"
     if op == "vote" or "granted" in (exchange.reply or {}):
-        return r"\bvot(e|ed|ing)\b"
-    return r"`append`|heartbeat"
+        return r"\bvot(e|ed|ing)\b|replied with"
+    return r"`append`|heartbeat|replied with"
 
 
 def _messages(step: Step, unless_in: str) -> list[str]:

@@ -6,7 +6,8 @@ from dataclasses import replace
 from functools import partial
 from typing import Literal
 
-from course.guide import background, browser, checkpoints, reset, screens
+from course import hint
+from course.guide import background, browser, checkpoints, reset, screens, solutions
 from course.guide.background import Background
 from course.guide.checking import Rerun, Verdict, judge
 from course.guide.lessons import LESSONS, Lesson
@@ -19,7 +20,7 @@ POLL_S = 0.05
 SETTLE_S = 0.02  # an editor may save in several steps, so the files must stay unchanged for this long
 CONFIRMATION = "yes"  # a single key won't do: "try", typed into the wrong window, would reset the file
 
-View = Literal["welcome", "question", "task", "hints", "details", "list", "confirmation", "reset"]
+View = Literal["welcome", "question", "task", "hints", "details", "solutions", "list", "confirmation", "reset"]
 
 
 class Guide:
@@ -101,8 +102,11 @@ class Guide:
     def _receive(self, message: object) -> None:
         match message:
             case Verdict(rerun=None) if message.problem:  # the program could not run, so the task is still the same
-                self._verdict = replace(message, stage=self._verdict.stage, task=self._verdict.task)
+                old = self._verdict
+                self._verdict = replace(message, stage=old.stage, task=old.task, passed=old.passed)
             case Verdict():
+                if not message.is_final:
+                    message = replace(message, passed=self._verdict.passed)
                 self._verdict, self._percent = message, 0
                 self._last_failure = message.rerun or self._last_failure
                 if message.is_final:
@@ -152,6 +156,8 @@ class Guide:
                 ("list", "l") | ("details", "d") | ("question" | "hints" | "details" | "reset", "enter") | (_, "escape")
             ):
                 self._show("welcome" if workspace.is_new else "task")
+            case "solutions", "s" | "enter":
+                self._show("task")
             case _, "l":
                 self._show("list")
             case "welcome", "enter" | "r":
@@ -171,6 +177,10 @@ class Guide:
                 self._show("details")
             case _, "n":
                 self._move_on()
+            case _, "s" if solutions.is_available(self._verdict):
+                self._show("solutions")
+            case _, "s" if hint.HAS_SOLUTIONS:
+                workspace.notice = "A task's sample solution appears once the task has passed its scenarios."
             case _, "r":
                 self._offer_reset()
 
@@ -252,6 +262,8 @@ class Guide:
                 return screens.hints(self._topic(), self._hint_counts.get(self._topic().name, 1))
             case "details":
                 return verdict.details or verdict.problem or "The check is still running."
+            case "solutions" if solutions.is_available(verdict):  # the next verdict may withdraw them
+                return solutions.text(workspace.lesson, verdict, width)
             case "confirmation":
                 return f"{self._reset_text}\n\nType {CONFIRMATION} and press Enter: {self._answer}"
             case "reset":
@@ -282,6 +294,7 @@ class Guide:
             "h hint",
             "o browser" if verdict.is_finished else "o open failure",
             "d details",
+            "s solution" * solutions.is_available(verdict),
             "r reset" * (self._view == "task"),
             "l list",
             "n next" if self._workspace.lesson.name in self._workspace.finished else "n skip",

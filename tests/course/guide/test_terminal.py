@@ -152,9 +152,13 @@ def test_an_exercise_its_keys_and_a_restart(student):
     for change in SOLUTIONS["1.0"]:
         text = text.replace(*change)
     file.write_text(text, encoding="utf-8-sig", newline="\r\n")
-    student.sees("This exercise is finished")
+    student.sees("This exercise is finished", "s solution")
+    student.type("s")
+    student.sees("Sample solution", "+ ")
     student.type("n")
-    student.sees("1.0: find the bug", "✗")
+    student.sees("1.0: find the bug", "✗", IDLE)
+    student.type("s")
+    assert "s solution" not in student.sees("appears once the task has passed")
     student.type("n")
     assert "✗" not in student.sees("Skipped", "Predict")
     student.type("one")
@@ -180,6 +184,24 @@ def test_the_first_screen_has_the_mistake_and_its_messages_even_in_an_editors_pa
     student.save(file_before("voting", "hold_election").replace(' and self.vote in (None, request["candidate"])', ""))
     screen = student.sees("Raft, stage 1", "✗ n3 voted for both n1 and n2", "at most one candidate", "Edit", IDLE)
     assert re.search(r'n1, as candidate.*n2, as candidate.*"candidate":"n2".*"granted":true', screen)
+
+
+def test_the_solutions_of_passed_steps_survive_a_typo_and_a_restart(student):
+    correct = file_before("voting", "hold_election")
+    student.start("raft")
+    assert "solution" not in student.sees("step 1 of 5", IDLE)
+    student.save(correct)
+    student.sees("step 3 of 5", "s solution")
+    student.quit()
+    student.start()
+    student.sees("s solution")
+    student.save(f"{correct}(")
+    student.sees("SyntaxError")
+    student.type("s")
+    student.sees("Sample solution for `give_vote`", "def give_vote")
+    assert student.screen().splitlines()[-1].startswith("Esc back")  # the keys fit in one row
+    student.type("   ")
+    student.sees("def enter_term")
 
 
 def test_a_reset_needs_a_yes_goes_back_step_by_step_and_can_be_undone(student):
@@ -319,6 +341,19 @@ def test_the_handout_has_the_guide_without_spoilers(student):
     student.sees("step 1 of 5", IDLE)
     student.type("h" * 6)
     student.sees("Hint 4 of 4", "no more hints")
+    student.mine = student.directory / "handout/my-course/mine.py"
+    blank = student.mine.read_bytes()
+    student.save(file_before("voting", "hold_election"))
+    student.sees("step 3 of 5", IDLE)
+    student.type("sr")
+    student.sees("step 1 of voting")
+    student.type("yes")
+    student.sees("press Enter: yes")
+    student.type(ENTER)
+    student.sees("Your work is in")
+    assert student.mine.read_bytes() == blank
+    student.save(file_before("voting", "hold_election"))
+    assert "solution" not in student.sees("step 3 of 5", IDLE)
     student.type("l ")
     assert not re.search(r"Chapter 3\.[1-5]", student.sees("> Raft, stage 9"))
     assert "give_vote" not in (student.directory / "handout/course/guide/exercises.py").read_text("utf-8")
