@@ -262,11 +262,14 @@ HINTS = {
         - `append` rejects a message that starts before the base, or compares the wrong entries.
         - A waiting write looks for its entry in the log after it has been compacted.
         - `install` always discards the log, always keeps its tail, or accepts a snapshot older than the node's data.
+        - `restore` doesn't set `self.applied`, so the node applies the wrong entries after a restart or `install`.
         - The new file is missing the vote or the entries after the snapshot.
         - `rewrite_file` renames before the fsync, doesn't sync the directory, or keeps writing to the old file.
         - After an `install`, the leader sets `match` to the length of its own log.
         """,
         """
+        take_snapshot    build it with base = committed; restore it with the later entries
+        restore          copy data and sessions; base = committed = its base; keep snapshot and entries
         has              true up to the base; false beyond the length; otherwise compare that entry's term
         apply_committed  while applied < committed: apply the next entry and increment applied
                            if its (index, term) is in the replies: put the reply there
@@ -274,9 +277,9 @@ HINTS = {
                          if applied - base is at least 1000: take a snapshot
                          wake the threads
         propose          store; put `timeout` under (index, term); wake; wait until that index is applied; pop it
-        restore          copy data and sessions; base = committed = applied = its base; keep snapshot and entries
-        take_snapshot    build it with base = applied; restore it with the unapplied entries; rewrite the file
         rewrite_file     open a new file; save the snapshot, vote and entries; rename; sync the directory
+                         call it at the end of `take_snapshot`
+        load             a record with a snapshot: restore it with no entries; `restore` now sets applied too
         replicate        if next < base: send `install`, which ends at the base; otherwise as before
                          if accepted: next = match = the end of what you sent
         install          with the lock: enter the term, or reject a stale one; record the leader; reset the timer

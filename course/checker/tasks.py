@@ -46,16 +46,11 @@ TASKS = [
     Task("sessions", "apply_committed", "apply_once"),
     Task("sessions", "write", "seq"),
     Task("snapshots", "length"),
-    Task("snapshots", "term_before", "base_term"),
-    Task("snapshots", "has"),
-    Task("snapshots", "append", "has"),
-    Task("snapshots", "apply_committed", "applied"),
-    Task("snapshots", "propose", is_urgent=True),
-    Task("snapshots", "lead_write", "propose", is_urgent=True),
-    Task("snapshots", "restore"),
     Task("snapshots", "take_snapshot"),
     Task("snapshots", "answer", "take_snapshot"),
-    Task("snapshots", "status", "base"),
+    Task("snapshots", "has"),
+    Task("snapshots", "apply_committed", "applied"),
+    Task("snapshots", "propose", is_urgent=True),
     Task("snapshots", "rewrite_file"),
     Task("snapshots", "load", "restore"),
     Task("snapshots", "replicate", "install"),
@@ -84,6 +79,17 @@ TASKS = [
 ]
 """In the order of the text."""
 
+SECOND_PARTS = {
+    "length": Task("snapshots", "term_before", "base_term"),
+    "take_snapshot": Task("snapshots", "restore"),
+    "answer": Task("snapshots", "status", "base"),
+    "has": Task("snapshots", "append", "has"),
+    "propose": Task("snapshots", "lead_write", "propose"),
+    "rewrite_file": Task("snapshots", "take_snapshot", "rewrite_file"),
+    "load": Task("snapshots", "restore", "applied"),
+}
+"""By the method of a task in the same stage: another method that it includes, since neither can be tested alone."""
+
 LATER_STAGES = ("sessions", "snapshots", "members")  # those of finish.md, which have no TODOs
 STILL_A_TODO = "is still a TODO"
 
@@ -102,12 +108,18 @@ def number_of(stage: str, method: str | None = None) -> int:
     return max(number for number, task in enumerate(TASKS) if task.stage == stage and method in (None, task.method))
 
 
+def parts_of(task: Task) -> list[Task]:
+    """The task itself, and its second part if it has one."""
+    second = SECOND_PARTS.get(task.method)
+    return [task, second] if second and second.stage == task.stage else [task]
+
+
 def open_tasks(source: Source) -> dict[Task, str]:
     """The tasks that look undone, each with a sentence that says why."""
     return {
         task: f"{lack} See the {task.stage} stage in {_page_of(task)}."
         for task in TASKS
-        if (lack := _lack(source, task))
+        if (lack := next(filter(None, (_lack(source, part) for part in parts_of(task))), ""))
     }
 
 
@@ -118,13 +130,13 @@ def next_task(source: Source, last_needed: int, blames_a_rule: bool) -> str:
     sentences = open_tasks(source)
     lacks = [sentences.get(task, "") for task in TASKS]
     reached = _reached(lacks)
-    if reached < len(TASKS) and TASKS[reached].is_urgent:
+    if reached < len(TASKS) and (TASKS[reached].is_urgent or _is_called_early(source, TASKS[reached], last_needed)):
         last_needed = max(last_needed, reached)
     for number, (task, lack) in enumerate(zip(TASKS[: last_needed + 1], lacks, strict=False)):
         if blames_a_rule and number < reached and task.stage != TASKS[last_needed].stage:
             continue  # the setup has worked without it
         # Within the stage in progress, a student may do the tasks in any order.
-        is_left_for_later = number == last_needed and number < reached <= number_of(task.stage)
+        is_left_for_later = all(lacks[number : last_needed + 1]) and number < reached <= number_of(task.stage)
         if lack and (number == reached or is_left_for_later or _is_marked(source, task)):
             return lack
     return ""
@@ -146,6 +158,14 @@ def _reached(lacks: list[str]) -> int:
     return max(reversed(range(len(scores))), key=scores.__getitem__)
 
 
+def _is_called_early(source: Source, task: Task, last_needed: int) -> bool:
+    """Whether the task's method is missing, although a method of its stage that the scenario needs already calls it."""
+    callers = [one.method for one in TASKS[: last_needed + 1] if one.stage == task.stage]
+    return task.method not in source.methods and any(
+        task.method in source.words_in(caller, source.methods) for caller in callers if caller in source.methods
+    )
+
+
 def _is_marked(source: Source, task: Task) -> bool:
     """Whether the method is as the skeleton left it, or still has the task's comment."""
     if task.method not in source.methods:
@@ -159,7 +179,8 @@ def _lack(source: Source, task: Task) -> str:
         return f"Your `Node` has no method `{task.method}` yet."
     if is_unwritten(source, task.method):
         return f"`{task.method}` {STILL_A_TODO}."
-    known = {other.method for other in TASKS[: number_of(task.stage) + 1]}  # a later stage may move the code
+    so_far = TASKS[: number_of(task.stage) + 1]  # a later stage may move the code
+    known = {part.method for other in so_far for part in parts_of(other)}
     if task.word and task.word not in source.words_in(task.method, known):
         return f"`{task.method}` does not use `{task.word}` yet."
     return ""

@@ -89,49 +89,39 @@ BRIEFS: dict[tuple[str, str], str] = {
         "`seq` is at least 1."
     ),
     ("snapshots", "length"): (
-        "Add `self.base` and an empty `self.snapshot` in `__init__`. Write `length`, which includes the base, and use "
-        "it wherever you take the log's length. Subtract the base wherever you index or slice the log."
+        "Add `self.base` and an empty `self.snapshot`. Write `length`, which includes the base, use it for the log's "
+        "length everywhere, and subtract the base when you index the log. At the base, `term_before` returns "
+        "`base_term`."
     ),
-    ("snapshots", "term_before"): (
-        "Return the snapshot's `base_term` if the index equals the base. Make sure that `commit` never asks about a "
-        "smaller index."
+    ("snapshots", "take_snapshot"): (
+        "Build a snapshot of the committed state. Write `restore`, which puts it and the remaining entries in place, "
+        "in memory only. Have `apply_committed` take a snapshot once the log holds 1,000 applied entries."
+    ),
+    ("snapshots", "answer"): (
+        "List `snapshot` in `self.fields`. On that request, take a snapshot with the lock held, and reply with the new "
+        "base. In `status`, add `base` to the `log` field."
     ),
     ("snapshots", "has"): (
-        "Return whether this node has the leader's first `length` entries. The answer is yes up to the base, and no "
-        "beyond the end of the log. In between, compare the terms."
+        "Return whether this node has the leader's first `length` entries: yes up to the base, no beyond the log, and "
+        "otherwise if the terms match. Use it in `append`, for the consistency check and to find the first entry to "
+        "store."
     ),
-    ("snapshots", "append"): "Use `has` for the consistency check. Use it again to find the first entry to store.",
     ("snapshots", "apply_committed"): (
-        "Count applied entries in `self.applied`, and use that for new client IDs in `apply_once`. Make `self.replies` "
+        "Count applied entries in `self.applied`, and use that in place of `len(self.replies)`. Make `self.replies` "
         "a dictionary keyed by index and term. Keep a reply only if its key is already there."
     ),
     ("snapshots", "propose"): (
         "Store the entry, put a `timeout` error under its key in `self.replies`, and wake the threads. Wait up to "
-        "`WRITE_TIMEOUT_S` for its index to be applied. Then remove the key and return its value."
+        "`WRITE_TIMEOUT_S` for its index to be applied, then pop the key and return its value. Call this from "
+        "`lead_write`."
     ),
-    ("snapshots", "lead_write"): (
-        "Keep the check that this node is the leader. Leave the rest to `propose`, with the lock held."
-    ),
-    ("snapshots", "restore"): (
-        "Keep the snapshot, and make the entries the new log. Set `base`, `committed` and `applied` to the snapshot's "
-        "base. Copy the data and the sessions out of it."
-    ),
-    ("snapshots", "take_snapshot"): (
-        "Build a snapshot of the applied state, `restore` it with the remaining entries, and call `rewrite_file`, "
-        "which comes later. Have `apply_committed` take a snapshot once the log holds 1,000 applied entries."
-    ),
-    ("snapshots", "answer"): (
-        "List `snapshot` in `self.fields`. On that request, take a snapshot with the lock held, and reply with the new "
-        "base."
-    ),
-    ("snapshots", "status"): "Add `base` to the `log` field. Its `last` must include the entries in the snapshot.",
     ("snapshots", "rewrite_file"): (
-        "Paste `self.path`, `open_file` and `sync_directories` from the page. Save the snapshot, the vote and the log "
-        "in a new file, rename it over the old one, and sync the directories. On an `OSError`, call `stop`."
+        "Paste the page's file plumbing. Save the snapshot, the vote and the log in a new file, rename it over the old "
+        "one, and sync the directories; on an `OSError`, call `stop`. Call this at the end of `take_snapshot`."
     ),
     ("snapshots", "load"): (
-        "Pass a snapshot record to `restore`, with no entries. Also add `self.may_read`, so that `read` fails until "
-        "the node has applied an entry from the current term."
+        "Pass a snapshot record to `restore`, with no entries. Make `restore` set `self.applied` to the base. Also add "
+        "`self.may_read`, so that `read` fails until the node has applied an entry from the current term."
     ),
     ("snapshots", "replicate"): (
         "If `next` is below the base, send an `install` instead of an `append`. If the follower accepts, set `next` "

@@ -86,15 +86,15 @@ PASS_AFTER: dict[tuple[str, str], list[Scenario]] = {
         sessions.refuses_what_it_has_forgotten,
         sessions.takes_sessions_from_the_log,
     ],
-    ("snapshots", "rewrite_file"): [
+    ("snapshots", "answer"): [
         snapshots.drops_only_applied_entries,
         snapshots.follows_behind_its_snapshot,
-        snapshots.accepts_an_append_before_its_base,
         snapshots.counts_its_snapshot_in_elections,
         snapshots.takes_snapshots_by_itself,
-        snapshots.answers_for_an_entry_that_is_gone,
-        snapshots.frees_the_disk,
     ],
+    ("snapshots", "has"): [snapshots.accepts_an_append_before_its_base],
+    ("snapshots", "propose"): [snapshots.answers_for_an_entry_that_is_gone],
+    ("snapshots", "rewrite_file"): [snapshots.frees_the_disk],
     ("snapshots", "load"): [
         snapshots.starts_from_its_snapshot,
         snapshots.keeps_sessions_in_its_snapshot,

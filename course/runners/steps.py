@@ -3,15 +3,16 @@
 import re
 
 from course.checker.scenario import Failure
-from course.checker.tasks import LATER_STAGES, STILL_A_TODO, TASKS, Task
+from course.checker.tasks import LATER_STAGES, STILL_A_TODO, TASKS, Task, parts_of
 from course.runners.order import PASS_AFTER
 from course.runners.stages import last_task_for
 
 CRASHES_UNTIL = {
     ("sessions", "apply_committed"): r"in apply\n.*KeyError: 'key'",
     ("sessions", "write"): r"in apply_once\n.*(KeyError: 'seq'|TypeError)",
+    ("snapshots", "has"): r"in append\n.*(AssertionError|IndexError)",
+    ("snapshots", "apply_committed"): r"in lead_write\n.*(AssertionError|IndexError)",
     ("snapshots", "propose"): r"in lead_write\n.*KeyError: \d",
-    ("snapshots", "lead_write"): r"in lead_write\n.*KeyError: \d",
     ("snapshots", "load"): r"in load\n.*KeyError: '(start|entries)'",
     ("snapshots", "replicate"): r"in replicate\n.*(AssertionError|IndexError)",
     ("members", "replicate"): r"in replicate\n.*KeyError: 'n\d'",
@@ -43,7 +44,8 @@ def acknowledgement(failure: Failure) -> str:
     before = TASKS[TASKS.index(task) - 1]
     if before.stage != task.stage or before in failure.open_tasks:
         return ""
-    if count := len(PASS_AFTER.get((before.stage, before.method), ())):
+    count = len(PASS_AFTER.get((before.stage, before.method), ()))
+    if count and last_task_for(failure.scenario) > TASKS.index(before):  # otherwise, they have not all run
         return f"`{before.method}` passes its {f'{count} scenarios' if count > 1 else 'scenario'}."
     if (last := _tested_after(failure, task)) not in failure.open_tasks:
         last = task
@@ -61,9 +63,8 @@ def _shows_a_mistake(failure: Failure, task: Task) -> bool:
     has_slip = failure.suspects or failure.logged_errors or "malformed" in failure.wrong
     if has_slip or failure.is_stuck or failure.lost_threads:
         return True
-    expected = [
-        f"'Node' object has no attribute '{one.method}'" for one in failure.open_tasks if one.stage == task.stage
-    ]
+    unwritten = [part for one in failure.open_tasks if one.stage == task.stage for part in parts_of(one)]
+    expected = [f"'Node' object has no attribute '{part.method}'" for part in unwritten]
     if pattern := CRASHES_UNTIL.get((task.stage, task.method)):
         expected.append(pattern)
     output = failure.crash.traceback if failure.crash else failure.last_words

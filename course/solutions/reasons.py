@@ -95,19 +95,20 @@ TASKS: dict[tuple[str, str], str] = {
     ),
     ("snapshots", "length"): (
         "Every number still counts from the very first entry, so the messages and the file keep their meaning. The "
-        "base is subtracted only at the moment the list is indexed."
+        "base is subtracted only where the list is indexed, and an `assert` catches an index that would count from the "
+        "end."
     ),
-    ("snapshots", "term_before"): (
-        "The consistency check and elections need the term of the last compacted entry, so the snapshot keeps it. The "
-        "`assert` catches an index that Python would silently count from the end."
+    ("snapshots", "take_snapshot"): (
+        "The snapshot ends at the last committed entry, because later ones can still be replaced and can't be taken "
+        "back out of it. The data is copied, so that later writes don't change the snapshot."
+    ),
+    ("snapshots", "answer"): (
+        "A snapshot changes how a node stores its state, but not the state itself. So it needs no agreement, and each "
+        "node handles the request on its own."
     ),
     ("snapshots", "has"): (
         "Entries in the snapshot can't be compared any more, but they are committed, so the leader must have the same "
-        "ones."
-    ),
-    ("snapshots", "append"): (
-        "The consistency check and the search for a conflict ask the same question, so one helper keeps the base out "
-        "of both."
+        "ones. Both tests in `append` ask this same question, so one helper keeps the base out of them."
     ),
     ("snapshots", "apply_committed"): (
         "A reply is kept only while a client waits for it, so memory no longer grows with the log. The key includes "
@@ -116,21 +117,6 @@ TASKS: dict[tuple[str, str], str] = {
     ("snapshots", "propose"): (
         "The reply starts out as `timeout` and changes only if this very entry is applied. So the waiting thread never "
         "has to look at the log, where the entry may be gone by then."
-    ),
-    ("snapshots", "lead_write"): (
-        "The role is checked under the same lock that stores the entry, so a deposed leader can't add one."
-    ),
-    ("snapshots", "restore"): ("The data is copied, because later writes must not change the snapshot."),
-    ("snapshots", "take_snapshot"): (
-        "The snapshot ends at the last applied entry, because later entries can still be replaced and can't be taken "
-        "back out of it. The data is copied, so that later writes don't change the snapshot."
-    ),
-    ("snapshots", "answer"): (
-        "A snapshot changes how a node stores its state, but not the state itself. So it needs no agreement, and each "
-        "node handles the request on its own."
-    ),
-    ("snapshots", "status"): (
-        "`last` still counts from the very first entry, so nodes with different snapshots can be compared."
     ),
     ("snapshots", "rewrite_file"): (
         "The new file is complete and synced before the rename, which is atomic, so a crash leaves one whole file or "

@@ -1,12 +1,13 @@
 """The sample solution of one task or exercise, which gives away nothing that comes later."""
 
 import re
+from collections.abc import Sequence
 from difflib import SequenceMatcher
 from textwrap import dedent
 from typing import NamedTuple
 
 from course import bug, skeleton, speedup
-from course.checker.tasks import TASKS, Task
+from course.checker.tasks import TASKS, Task, parts_of
 from course.solutions import reasons
 from course.solutions.exercises import SOLUTIONS
 from course.solutions.steps import STEPS, code_of, file_with
@@ -26,8 +27,8 @@ def of_task(task: Task) -> Sample:
     """The methods that a task of a Raft stage adds or changes, as they stand right after it."""
     number = TASKS.index(task)
     before, after = (file_with(task.stage, STEPS[:count]) for count in (number, number + 1))
-    why = reasons.TASKS[task.stage, task.method]
-    return Sample(f"Sample solution for `{task.method}`", why, _changed_methods(before, after, first=task.method))
+    code = _changed_methods(before, after, first=[part.method for part in parts_of(task)])
+    return Sample(f"Sample solution for `{task.method}`", reasons.TASKS[task.stage, task.method], code)
 
 
 def of_lesson(name: str) -> Sample:
@@ -50,10 +51,10 @@ def _program(version: str) -> str:
     return skeleton.PROGRAM.with_name(f"v{version.replace('.', '_')}.py").read_text("utf-8")
 
 
-def _changed_methods(before: str, after: str, first: str = "") -> str:
+def _changed_methods(before: str, after: str, first: Sequence[str] = ()) -> str:
     """The new and changed methods, after any constants that no method used before."""
     old, new = code_of(before), code_of(after)
-    changed = sorted((name for name in new if new[name] != old.get(name)), key=lambda name: name != first)
+    changed = [name for name in dict.fromkeys([*first, *new]) if new[name] != old.get(name)]
     methods = [dedent(_new_lines(old[name], new[name]) if name == "__init__" else new[name]) for name in changed]
     constants = [
         found[0]

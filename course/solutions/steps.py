@@ -8,7 +8,7 @@ import re
 from collections.abc import Collection, Iterable
 
 from course import hint, skeleton
-from course.checker.tasks import TASKS, number_of
+from course.checker.tasks import TASKS, number_of, parts_of
 
 Step = tuple[str, str]  # a task's stage and method
 Change = tuple[str, str]  # a regular expression and its replacement
@@ -29,12 +29,17 @@ ALONG_WITH: dict[Step, str] = {
 }
 """By step: helpers, and the methods that the text changes in passing."""
 
+SNAPSHOT_WHEN_DUE = r"""\g<0>        if self.committed - self.base >= SNAPSHOT_EVERY:
+            self.take_snapshot()
+"""
+
 SINCE: dict[Step, list[Change]] = {
     ("snapshots", "length"): [
         (r"len\(self\.log\)", "self.length()"),
         (r"self\.log\[start : start \+ ENTRIES_MAX\]", "self.entries_from(start)[:ENTRIES_MAX]"),
         (r'self\.log\[(index(?=\])|len\(self\.replies\)|record\["start"\])', r"\g<0> - self.base"),
     ],
+    ("snapshots", "take_snapshot"): [(r" +self\.replies\.append.*\n", SNAPSHOT_WHEN_DUE)],
 }
 """By step: what it changes in methods that are still waiting for their own turn."""
 
@@ -51,15 +56,18 @@ UNTIL: dict[Step, list[Change]] = {
     ("committing", "lead_write"): [(r" +index = len.*\n", ""), (r" +applied = .*\n.*\n.*\n", "")],
     ("snapshots", "apply_committed"): [
         (r" +self\.applied = 0.*\n", ""),
+        (r"self\.applied", "self.committed"),
         (
             r"self\.replies = \{\}.*",
             "self.replies = []  # one reply per applied entry (its length is Raft's lastApplied)",
         ),
     ],
-    ("snapshots", "take_snapshot"): [(r" +if .* >= SNAPSHOT_EVERY:\n.*\n", "")],
     ("snapshots", "answer"): [(r' +"snapshot": \{\},\n', "")],
-    ("snapshots", "rewrite_file"): [(r" +self\.path = .*\n", "")],
-    ("snapshots", "load"): [(r"( +if self\.term_before\(self\.applied\).*\n)? +self\.may_read = .*\n", "")],
+    ("snapshots", "rewrite_file"): [(r" +self\.(path = .*|rewrite_file\(\))\n", "")],
+    ("snapshots", "load"): [
+        (r"( +if self\.term_before\(self\.applied\).*\n)? +self\.may_read = .*\n", ""),
+        (r"self\.applied = (?=snapshot)", ""),
+    ],
     ("snapshots", "install"): [
         (r' +"install": \{"term".*\n', ""),
         (r' +if request\["op"\] == "install":\n.*\n.*\n', ""),
@@ -101,13 +109,17 @@ def file_with(stage: str, done: Collection[Step]) -> str:
     else:
         before, text = skeleton.skeleton(), skeleton.PROGRAM.read_text("utf-8")
         steps = [step for step in STEPS if step[0] in skeleton.STAGES]
-    written = {name for step in steps if step in done for name in (step[1], *ALONG_WITH.get(step, "").split())}
+    written = {name for step in steps if step in done for name in _methods_of(step)}
     in_passing = [change for step in steps if step in done for change in SINCE.get(step, ())]
     old = code_of(before)
     for name, code in code_of(text).items():
         if name not in written:
             text = text.replace(code, _changed(old.get(name, ""), in_passing))
     return _changed(text, [change for step in reversed(steps) if step not in done for change in UNTIL.get(step, ())])
+
+
+def _methods_of(step: Step) -> list[str]:
+    return [part.method for part in parts_of(TASKS[STEPS.index(step)])] + ALONG_WITH.get(step, "").split()
 
 
 def _changed(text: str, changes: Iterable[Change]) -> str:

@@ -10,7 +10,7 @@ import pytest
 from course import hint, skeleton
 from course.checker.slips import slips_in
 from course.checker.source import Source
-from course.checker.tasks import TASKS, next_task, number_of
+from course.checker.tasks import TASKS, next_task, number_of, parts_of
 from course.rules import appending, committing, partitions, promises, saving, schedules, voting
 from course.runners.stages import STAGES, in_running_order, last_task_for
 from course.runners.steps import acknowledgement, awaited_task
@@ -39,7 +39,8 @@ def expect_no_blame(failure, said: str) -> None:
 
 
 def test_the_tasks_and_the_scenarios_are_in_the_order_of_the_text() -> None:
-    assert [(task.stage, task.method) for task in TASKS] == IN_THE_TEXT
+    parts = [(part.stage, part.method) for task in TASKS for part in parts_of(task)]
+    assert list(dict.fromkeys(parts)) == IN_THE_TEXT
     for group in STAGES.values():
         ordered = in_running_order(group)
         assert sorted(ordered, key=group.index) == group and sorted(ordered, key=last_task_for) == ordered

@@ -66,7 +66,7 @@ def test_no_sample_has_a_word_of_a_later_task(stage):
             assert not own & {one.word for one in later if one.method == name} - {"has"}, task
         unwritten = {one.method for one in later if not one.word and f"def {one.method}(" not in given} - {task.word}
         named = set(re.findall(r"(?:self\.|`)(\w+)", sample.code + sample.why))
-        assert not named & unwritten - {"rewrite_file"}, task
+        assert not named & unwritten, task
 
 
 @pytest.mark.slow
@@ -80,7 +80,7 @@ def test_no_sample_has_a_line_that_only_a_later_task_needs(stage):
             read = {part.id for part in names if isinstance(part.ctx, ast.Load)}
             assert {part.id for part in names} == read, task
         known = {*re.findall(r"self\.(\w+) = ", program), *code_of(program), task.word}
-        assert set(re.findall(r"self\.(\w+)", sample_of(task).code)) <= known | {"rewrite_file"}, task
+        assert set(re.findall(r"self\.(\w+)", sample_of(task).code)) <= known, task
 
 
 def test_a_method_that_grows_is_shown_as_it_stands():

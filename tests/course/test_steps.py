@@ -10,7 +10,8 @@ from course.checker.scenario import Failure, Record
 from course.checker.tasks import TASKS
 from course.reporting.briefs import BRIEFS
 from course.reporting.ending import ending
-from course.rules import committing
+from course.rules import committing, snapshots
+from course.runners.order import PASS_AFTER
 from course.runners.results import Result
 from course.runners.stages import stages_up_to
 from course.runners.steps import acknowledgement, awaited_task
@@ -39,7 +40,7 @@ def test_each_task_has_a_brief_that_names_only_things_that_exist():
         ("voting", "ask_for_vote", THREAD, THREAD.removesuffix(".start()")),
         ("voting", "hold_election", VOTE, VOTE.replace('"ok": True, ', "")),
         ("appending", "replicate", "self.match = dict.", "with self.lock: self.match = dict."),
-        ("snapshots", "rewrite_file", "self.rewrite_file()", "self.rewrite_files()"),
+        ("snapshots", "has", "self.restore(snapshot,", "self.restores(snapshot,"),
     ],
 )
 def test_a_mistake_in_half_a_stage_is_not_praised(tmp_path, stage, method, old, new):
@@ -72,6 +73,48 @@ def test_a_task_that_was_left_for_later_is_awaited(tmp_path, stage, skipped, las
     done = [step for step in STEPS[: STEPS.index((stage, last)) + 1] if step != (stage, skipped)]
     failure = first_failure(file_with(stage, done), staged(stage)[:1], tmp_path)
     assert awaited_task(failure).method == skipped and acknowledgement(failure).endswith(f"`{skipped}`.")
+
+
+def test_snapshots_are_tested_at_least_every_third_step():
+    marks = "".join("+" if step in PASS_AFTER else "-" for step in STEPS if step[0] == "snapshots")
+    assert "---" not in marks and marks.endswith("+")
+
+
+@pytest.mark.slow
+@pytest.mark.ci_cases(2)
+@pytest.mark.parametrize(
+    ("methods", "awaited"),
+    [
+        ("length has apply_committed propose", "take_snapshot"),
+        ("length has apply_committed propose take_snapshot answer", "rewrite_file"),
+        ("length has apply_committed", "propose"),
+        ("length has", "take_snapshot"),
+    ],
+)
+def test_snapshots_can_be_written_with_the_refactoring_first(tmp_path, methods, awaited):
+    """This student also calls `rewrite_file` before writing it."""
+    text = file_with("snapshots", [("snapshots", method) for method in methods.split()])
+    text = re.sub(r"( +)self\.restore\(snapshot, .*\n", r"\g<0>\1self.rewrite_file()\n", text)
+    failure = first_failure(text, [committing.commits_with_a_majority, snapshots.drops_only_applied_entries], tmp_path)
+    assert awaited_task(failure).method == awaited and "passes" not in acknowledgement(failure)
+
+
+@pytest.mark.slow
+@pytest.mark.ci_cases(1)
+@pytest.mark.parametrize(
+    ("method", "following", "old", "new", "said"),
+    [
+        ("take_snapshot", "answer", "def restore(", "def other(", "no method `restore`"),
+        ("answer", "has", '"base": self.base, "last"', '"last"', "`status` does not use `base`"),
+        ("rewrite_file", "load", "self.rewrite_file()", "pass", "`take_snapshot` does not use `rewrite_file`"),
+        ("load", "replicate", "self.applied = snapshot", "snapshot", "`restore` does not use `applied`"),
+    ],
+)
+def test_a_task_stays_open_until_its_second_part_is_done(tmp_path, method, following, old, new, said):
+    failure = first_failure(file_before("snapshots", following).replace(old, new), staged("snapshots"), tmp_path)
+    assert (
+        said in failure.next_task and failure.open_tasks[TASKS[STEPS.index(("snapshots", method))]] == failure.next_task
+    )
 
 
 @pytest.mark.slow
