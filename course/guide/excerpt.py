@@ -79,4 +79,4 @@ def _messages(step: Step, unless_in: str) -> list[str]:
 
 def _in_one_line(text: str) -> str:
     """A step has its reply on a line of its own. An arrow separates the two if they are JSON."""
-    return text.replace("}\n", "} → ").replace("\n", " ")
+    return re.sub(r"\n(?! )", " ", text.replace("}\n", "} → "))  # indented lines quote code, so they stay apart
