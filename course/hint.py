@@ -172,6 +172,8 @@ HINTS = {
         - `load` calls `store` or `vote_for`, which write the records again.
         - `load` skips a torn last line but leaves it in the file, so the next record ends up on the same line.
         - `load` trusts a last line that is valid JSON but has no newline.
+        - `load` trusts a last line because it has a newline. A torn line may begin with zeros: a file system can extend
+          a file before the data arrives.
         - `load` trusts lines written by a killed process without syncing them first.
         - An OSError in `save` kills only one thread, so the node keeps running with unsaved state.
         """,
@@ -299,6 +301,10 @@ HINTS = {
 
         Don't mix up the three lists of nodes. The registry lists the running nodes, and `self.next` lists the nodes the
         leader replicates to. Only the nodes in `self.members` count toward a majority.
+
+        The rule that ignores a removed candidate and makes it back off is our own simplification. In diss. §4.2.3, a
+        node that has heard from a leader within the minimum election timeout ignores every vote request, and doesn't
+        update its term. The checker accepts both designs.
         """,
         """
         Common mistakes:
