@@ -29,11 +29,12 @@ Where the program runs:
 
 One real node, whose peers the check plays:
 
-    peers.py             all that the next four share
+    peers.py             all that the next five share
     bully_peers.py       the messages of version 3.0
     raft_peers.py        votes and appends, with the fields in raft_messages.py
     snapshot_peers.py    snapshots
     member_peers.py      changes of membership
+    gaps.py              messages that arrive while a thread is without its lock
     contact.py           whether the node, as leader, was entitled to step down
 
 A whole cluster:

@@ -150,6 +150,10 @@ class Cluster(Inspected):
         return leader, [name for name in running if name != leader]
 
 
+class CourseCluster(Cluster):
+    """The same, for a scenario that is only about the course's programs, and not about ddb."""
+
+
 class GrowingCluster(Cluster):
     """The same, and more nodes can join."""
 

@@ -6,18 +6,22 @@ of a file, or the names in a directory. A copy is named after the inode. A hard 
 getting the same inode. A power cut puts these copies in the place of the files.
 
 An fsync covers only the bytes that were written before it began. Another thread may write more while it runs.
+Emptying a file, as `open(path, "w")` does, needs no fsync: the old content is gone immediately.
 
 Directories themselves always survive. So do SQLite's files, because Python does not see how SQLite syncs them.
 """
 
+import builtins
 import errno
 import fcntl
+import io
 import itertools
 import json
 import os
 import stat
 import threading
 import time
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -138,6 +142,11 @@ class Disk:
             with suppress(FileExistsError, FileNotFoundError):
                 os.link(path, link)
         return inode
+
+    def note_size(self, status: os.stat_result) -> None:
+        """The program has opened or truncated a file. If it is empty now, no power cut brings its content back."""
+        if not status.st_size and self._load(status.st_ino):
+            self._store(status.st_ino, b"")
 
     def sync_all(self) -> None:
         """Take everything as safe."""
@@ -303,6 +312,7 @@ class Syncs:
 
 def watch_syncs(syncs_of_caller: Callable[[], Syncs | None]) -> None:
     """Replace each way in which Python can sync a file. For a process that faces no power cut, they do nothing."""
+    _watch_truncation(syncs_of_caller)
     real_open, real_fcntl = os.open, fcntl.fcntl
 
     def fsync(file: Any) -> None:
@@ -327,6 +337,42 @@ def watch_syncs(syncs_of_caller: Callable[[], Syncs | None]) -> None:
 
     vars(os).update(fsync=fsync, fdatasync=fsync, sync=sync, open=open_file)
     vars(fcntl).update(fcntl=control)
+
+
+def _watch_truncation(syncs_of_caller: Callable[[], Syncs | None]) -> None:
+    """The same for each way to empty a file."""
+    real_open, real_os_open, real_truncate = io.open, os.open, os.truncate
+
+    def note(file: Any) -> None:
+        if syncs := syncs_of_caller():
+            syncs.disk.note_size(os.stat(file))
+
+    def open_file(path: Any, mode: str = "r", *arguments: Any, **keywords: Any) -> Any:
+        file = real_open(path, mode, *arguments, **keywords)
+        if file.writable() and syncs_of_caller():
+            note(file.fileno())
+            # A strong reference would keep the file open after the program has dropped it.
+            vars(file)["truncate"] = partial(truncate_file, weakref.ref(file))
+        return file
+
+    def truncate_file(reference: Callable[[], Any], size: int | None = None) -> Any:
+        file = reference()
+        new_size = type(file).truncate(file, size)
+        note(file.fileno())
+        return new_size
+
+    def os_open(path: Any, flags: int, *arguments: Any, **keywords: Any) -> int:
+        descriptor = real_os_open(path, flags, *arguments, **keywords)
+        if flags & os.O_TRUNC:
+            note(descriptor)
+        return descriptor
+
+    def truncate(path: Any, length: int) -> None:
+        real_truncate(path, length)
+        note(path)
+
+    vars(builtins)["open"] = vars(io)["open"] = staticmethod(open_file)
+    vars(os).update(open=os_open, truncate=truncate, ftruncate=truncate)
 
 
 def _read(path: str | Path) -> bytes:

@@ -43,21 +43,22 @@ def _pause_with(pause: Callable[[Statement, bool], object]) -> None:
 
 
 class SlowServer(Cluster):
-    """The server of version 1.0. Real processes can't be paused, so they reveal a race only by chance."""
+    """A server or cluster that can be slowed down. Real processes can't, so they reveal a race only by chance."""
 
     _pauses_left = 0
+    _only = ""
 
     def __enter__(self) -> Self:
         if isinstance(self.machine, VirtualMachine):
             _pause_with(self._pause)
         return super().__enter__()
 
-    def slow_down(self) -> None:
-        """From now on, each thread pauses before it changes shared data."""
-        self._pauses_left = SLOW_CHANGES
+    def slow_down(self, only: str = "") -> None:
+        """From now on, each thread pauses before it changes shared data, or `only` the attribute of that name."""
+        self._pauses_left, self._only = SLOW_CHANGES, only
 
     def _pause(self, statement: Statement, is_midway: bool) -> None:
-        if statement.changes and self._pauses_left:
+        if statement.changes and self._pauses_left and self._only in ("", *statement.changes):
             self._pauses_left -= 1
             scheduler.pause(CHANGE_S)
 

@@ -37,6 +37,9 @@ class Process(Protocol):
 class Machine(Protocol):
     """All that differs between real and simulated processes."""
 
+    def set_node_count(self, count: int) -> None:
+        """Tell the processes that start from now on how many nodes there are."""
+
     def free_address(self) -> str:
         """An address that nobody else will use."""
 
@@ -61,9 +64,14 @@ class RealMachine:
     def __init__(self, program: str, output: Output) -> None:
         self._program = program
         self._output = output
+        self._environment = environment()
         self._processes: dict[str, Process] = {}
         self._reservations: list[socket.socket] = []
         self._guard = subprocess.Popen(GUARD, stdin=subprocess.PIPE, process_group=0)
+
+    def set_node_count(self, count: int) -> None:
+        """Tell the processes that start from now on how many nodes there are."""
+        self._environment[NODE_COUNT] = str(count)
 
     def free_address(self) -> str:
         """The UDP port with the same number stays taken. So no other check chooses it while its process is dead."""
@@ -84,7 +92,7 @@ class RealMachine:
         self._processes[name] = subprocess.Popen(
             [*PYTHON, *(["-m"] if self._program == DDB else [str(LAUNCH), self._program]), *arguments],
             cwd=directory,
-            env=environment() | ({"COURSE_SYNCED": str(disk.synced)} if disk else {}),
+            env=self._environment | ({"COURSE_SYNCED": str(disk.synced)} if disk else {}),
             stdin=subprocess.DEVNULL,
             stdout=self._output.file_of(name),
             stderr=self._output.file_of(name),

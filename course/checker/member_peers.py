@@ -1,17 +1,16 @@
 """Played peers that join and leave, as in version 3.5. Five nodes are registered, and three are members at first."""
 
-from collections.abc import Sequence
 from concurrent.futures import Future
 from pathlib import Path
 
 from course.checker.cluster import NOTHING_DONE
 from course.checker.differences import difference
-from course.checker.peers import SOON_S, TIMEOUT_S_MAX, Filter, everything, nothing
+from course.checker.network import Held
+from course.checker.peers import SOON_S, TIMEOUT_S_MAX
 from course.checker.processes import NAMES, NEW_NAMES
 from course.checker.raft_messages import configured_by, members_in
-from course.checker.raft_peers import is_vote
 from course.checker.snapshot_peers import SnapshotPeers
-from course.checker.story import CLIENT, Blocked, Exchange, Interrupted, Message, Wrong, listed, setup, show
+from course.checker.story import CLIENT, Blocked, Exchange, Interrupted, Message, Wrong, setup, show
 
 NOT_YET = ("busy", *NOTHING_DONE)  # the errors after which a client retries a change
 
@@ -70,37 +69,6 @@ class MemberPeers(SnapshotPeers):
         """The node must name these members."""
         if (named := self.members()) != members.split():
             raise Wrong(f"{self.node} reported the members {show(named)} instead of {show(members.split())}. {reason}")
-
-    def elect_by(self, voters: str, hears: Filter = everything) -> None:
-        """These peers vote for the node. After that, they get what the filter lets through. The others are silent."""
-        term = self.term
-        self.hear(nothing)
-        self.hear(lambda request: request["term"] > term if is_vote(request) else hears(request), *voters.split())
-        self.wait_until_elected(listed(voters.split()))
-
-    @setup()
-    def lead_with(self, voters: str) -> None:
-        """The same, and wait until the node has committed its `noop`."""
-        length = self.status()["last"]
-        self.elect_by(voters)
-        self.wait_in_term(
-            lambda: self.status()["commit"] > length,
-            f"{self.node} did not commit its `noop`, "
-            "even though a majority of the members accepted everything it sent.",
-        )
-
-    def expect_defeat(self, voters: Sequence[str], reason: str) -> None:
-        """Only these peers vote for the node, if it asks them. It must not lead, but campaign again."""
-        self.candidacy(self.term + 1)
-        self.hear(is_vote, *voters)
-        self.term += 1  # the first one in which its requests are sure to arrive
-        with setup():
-            self.wait(
-                lambda: self.terms_led() or max(self.candidacies()) > self.term,
-                "The node did not start another election.",
-            )
-        if self.terms_led():
-            raise Wrong(f"{self.node} became the leader, even though {reason}.")
 
     def expect_no_candidacy(self, reason: str) -> None:
         """The node hears nothing, and must stay in its term."""
@@ -180,3 +148,12 @@ class PeersOfNewNode(MemberPeers):
     """The same, but n4 is the real one."""
 
     node = "n4"
+    join_reply: Message | None = None  # to its `member_add`. None: that request is lost
+    join_count = 0
+
+    def _deliver(self, sender: str, receiver: str, request: Message) -> Message | Held | None:
+        if request.get("op") != "member_add" or self.join_reply is None:
+            return super()._deliver(sender, receiver, request)
+        self.join_count += 1
+        self.story.note(f"{sender} asked to be added.\n{show(self.join_reply)}")
+        return self.join_reply

@@ -295,6 +295,8 @@ class Peers(Inspected):
         if not reply:
             has_ended = self.poll(lambda: not self.is_running(self.node), ENDING_S)
             raise Blocked(f"{self.node} exited." if has_ended else f"{self.node} did not reply to `status`.")
+        if reply.get("ok") is False:
+            raise Blocked(f'{self.node}\'s `status` should have "ok":true.\n{show(reply)}')
         log = reply["log"] if isinstance(reply.get("log"), dict) else {}
         status = {**reply, **log, "leader": leader_in(reply)}
         if field := missing_field(status, self.replies["status"]):

@@ -9,13 +9,15 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
+from typing import Self
 
 from course.checker.cluster import put
 from course.checker.contact import Contact
 from course.checker.differences import flaw_in_request
 from course.checker.disk import Disk
-from course.checker.peers import KEY, SOON_S, WAIT_S, Filter, Peer, Peers, nothing
-from course.checker.processes import NAMES, Found
+from course.checker.machine import NODE_COUNT
+from course.checker.peers import KEY, SOON_S, WAIT_S, Filter, Peer, Peers, everything, nothing
+from course.checker.processes import NAMES, NEW_NAMES, Found
 from course.checker.raft_messages import (
     NO_PRE_VOTE,
     REPLIES,
@@ -26,6 +28,7 @@ from course.checker.raft_messages import (
     is_raft,
     members_in,
 )
+from course.checker.source import Source
 from course.checker.story import Blocked, Interrupted, Message, Wrong, listed, setup, show_log
 
 PRELOADED_AT_ONCE = 100  # entries
@@ -34,6 +37,7 @@ TRIAL_S_MIN = 1.5  # longer than the election timeout of the course's n3
 REPEAT_S = 0.08  # between two messages that try the node's timer
 HEARTBEAT_S = 0.05  # of a played leader
 FAR_AHEAD = 100_000  # longer than the log in any scenario
+LONG_LOG = [10] * 1200  # more than a leader of the course sends in one message
 
 Terms = Sequence[int]
 
@@ -112,6 +116,7 @@ class RaftPeers(Peers):
     node = "n3"
     requests = REQUESTS
     replies = REPLIES
+    first_members: Sequence[str] = NAMES
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
         super().__init__(program, directory, version)
@@ -188,7 +193,7 @@ class RaftPeers(Peers):
         status = self.call(self.node, {"op": "status"})
         if not status or (status.get("role"), status.get("term")) == ("leader", self.term):
             return False
-        return self._contact.was_lost(self.term, members_in(status) or NAMES)
+        return self._contact.was_lost(self.term, members_in(status) or self.first_members)
 
     # --- the node as voter and follower --------------------------------------------------------------------------
 
@@ -232,7 +237,7 @@ class RaftPeers(Peers):
     def vote(self, candidate: str, term: int, log: Terms = ()) -> Message:
         """A played candidate with this log asks the node for its vote, until the node has entered its term.
 
-        A node may ignore candidates for as long as it believes in a leader (§6).
+        A node may ignore candidates for the minimum election timeout after it has heard from a leader (§6).
         """
         self.story.logs.set(candidate, log)
         terms: set[int] = set()
@@ -364,6 +369,37 @@ class RaftPeers(Peers):
         if self.is_running(self.node) and not self.poll(self.candidacies, IGNORING_S_MAX):
             raise Blocked(f"The checker waited for {self.node} to ask for votes, but it never did.")
 
+    def elect_by(self, voters: str, hears: Filter = everything) -> None:
+        """Several peers vote for the node, and then get what the filter lets through. The others are silent."""
+        term = self.term
+        self.hear(nothing)
+        self.hear(lambda request: request["term"] > term if is_vote(request) else hears(request), *voters.split())
+        self.wait_until_elected(listed(voters.split()))
+
+    @setup()
+    def lead_with(self, voters: str) -> None:
+        """The same, and wait until the node has committed its `noop`."""
+        length = self.status()["last"]
+        self.elect_by(voters)
+        self.wait_in_term(
+            lambda: self.status()["commit"] > length,
+            f"{self.node} did not commit its `noop`, "
+            "even though a majority of the members accepted everything it sent.",
+        )
+
+    def expect_defeat(self, voters: Sequence[str], reason: str) -> None:
+        """Only these peers vote for the node, if it asks them. It must not lead, but campaign again."""
+        self.candidacy(self.term + 1)
+        self.hear(is_vote, *voters)
+        self.term += 1  # the first one in which its requests are sure to arrive
+        with setup():
+            self.wait(
+                lambda: self.terms_led() or max(self.candidacies()) > self.term,
+                "The node did not start another election.",
+            )
+        if self.terms_led():
+            raise Wrong(f"{self.node} became the leader, even though {reason}.")
+
     def wait_in_term(self, find: Callable[[], object], otherwise: str) -> None:
         """The same as `wait`, for something that the node must do in its present term."""
         if self.wait(lambda: bool(find()) or self.status()["term"] > self.term, otherwise) and not find():
@@ -411,6 +447,19 @@ class RaftPeers(Peers):
         if has_campaigned:
             self.candidacy(0)
         return has_campaigned
+
+
+class FivePeers(RaftPeers):
+    """n3 is one of five nodes. That is optional: a program that doesn't read COURSE_NODES has only three."""
+
+    registered = first_members = (*NAMES, *NEW_NAMES)
+
+    def __enter__(self) -> Self:
+        self.has_five = Source(self.program).has_string(NODE_COUNT)
+        if self.has_five:
+            self.machine.set_node_count(len(self.registered))
+            self.tell("The cluster had five nodes, n1 to n5.")
+        return super().__enter__()
 
 
 class RaftPeersAndDisk(RaftPeers):

@@ -30,6 +30,14 @@ class Source:
         """A method of `Node`, with its comments."""
         return ast.get_source_segment(self._text, self.methods[method]) or ""
 
+    def has_string(self, string: str) -> bool:
+        """Whether the code has exactly this string."""
+        return any(isinstance(part, ast.Constant) and part.value == string for part in ast.walk(self.tree))
+
+    def attributes(self) -> set[str]:
+        """The names of all attributes in the code."""
+        return {part.attr for part in ast.walk(self.tree) if isinstance(part, ast.Attribute)}
+
     def words_in(self, method: str, unfollowed: Collection[str]) -> set[str]:
         """The names and strings in a method, and in the helpers and constants that it uses, except the `unfollowed`."""
         words: set[str] = set()

@@ -12,6 +12,7 @@ from typing import Any
 
 from course.checker.disk import Disk, Syncs, watch_syncs
 from course.checker.launch import crash_report
+from course.checker.machine import NODE_COUNT
 from course.checker.scenario import Failure
 from course.checker.threads import describe, lost_threads
 from course.simulation import files
@@ -36,6 +37,7 @@ class VirtualMachine:
         self._syncs: dict[Owner, Syncs | None] = {}
         watch_syncs(lambda: self._syncs.get(scheduler.current.owner))
         self._hidden_errors: list[str] = []
+        self._statements_run: set[int] = set()
 
         def exit_suppress(block: suppress, kind: Any, error: Any, frames: Any) -> bool:
             if isinstance(error, OSError):
@@ -53,6 +55,18 @@ class VirtualMachine:
             code, line = calls[-1]
             place = f"{program.place(code.co_filename, line)} in {code.co_name}"
             self._hidden_errors.append(f"`talk` ignored an error from {place} and sent no reply: {error}")
+
+    def watch_statements(self) -> None:
+        """From now on, note which statements run. A hook that is added later must call this one."""
+        program.before_each_statement(self._statements_run.add)
+
+    def functions_run(self) -> set[str]:
+        """The functions of those statements."""
+        return {program.statements[number].function for number in self._statements_run}
+
+    def set_node_count(self, count: int) -> None:
+        """Tell the processes that start from now on how many nodes there are."""
+        os.environ[NODE_COUNT] = str(count)
 
     def free_address(self) -> str:
         """An address that nobody else will use."""

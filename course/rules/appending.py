@@ -3,11 +3,13 @@
 import time
 
 from course.checker.cluster import NOTHING_DONE, put
+from course.checker.gaps import PausingPeers
 from course.checker.peers import KEY, carries, everything
-from course.checker.raft_peers import RaftPeers, is_append, terms_of, value_of, vote
+from course.checker.raft_peers import LONG_LOG, RaftPeers, heartbeat, is_append, terms_of, value_of, vote
 from course.checker.story import Interrupted, Wrong, setup, show, show_log, the_point
 
 MESSAGES_PER_S_MAX = 40  # to a follower, while the leader has nothing new for it
+HEARTBEATS_S = 0.25  # long enough for a write and two heartbeats
 
 # --- the follower ---------------------------------------------------------------------------------------------------
 
@@ -357,6 +359,21 @@ def repairs_logs_that_diverge(peers: RaftPeers) -> None:
             raise Wrong(f"{peer.name} should have received n3's entries {show_log(own)}, but it had {show(log)}.")
 
 
+def sends_the_end_of_a_long_log(peers: RaftPeers) -> None:
+    """A leader keeps sending new entries, however long its log is (§5.3).
+
+    `ENTRIES_MAX` limits the number of entries in one message. If it limits their position in the log, the cluster stops
+    accepting writes once the log reaches that length.
+    """
+    peers.preload(LONG_LOG)
+    peers.give_log("n1", LONG_LOG)
+    peers.tell("n1 had the same log.")
+    peers.elect(everything)
+    peers.begin_write("Oslo")
+    with the_point():
+        peers.wait_for_write("n1", "Oslo")
+
+
 def waits_for_no_follower(peers: RaftPeers) -> None:
     """A leader calls its followers in parallel, and keeps working when one of them doesn't reply (§5.3).
 
@@ -417,6 +434,8 @@ def does_not_flood(peers: RaftPeers) -> None:
 
     peers.vote("n1", 10)
     peers.elect(everything)
+    peers.begin_write("Moss")
+    peers.wait_for_write("n1", "Moss")
     expect_pauses("n1 already had every entry")
     peers["n1"].gives_errors = True
     peers.begin_write("Oslo")
@@ -462,3 +481,68 @@ def leads_again(peers: RaftPeers) -> None:
     for name in peers.peers:
         with the_point():
             peers.wait_for_write(name, "Oslo")
+
+
+def survives_a_reply_from_its_last_term(peers: RaftPeers) -> None:
+    """A leader does not update `next` from a reply to a request of an earlier term (§5.1).
+
+    Another leader may have shortened the log since then, so `next` would point past its end.
+    """
+    peers.preload([10] * 6)
+    peers.give_log("n1", [10] * 6)
+    with peers.holding("n1", is_append):
+        term = peers.elect(everything) + 10
+        peers.wait_until_held("n1")
+        peers.replicate("n2", term, [term])
+        peers.give_log("n1", [term])
+        peers.give_log("n2", [term])
+        peers.elect(n2=everything, voter="n2")
+    peers.reconnect("n1")
+    peers.hear(is_append, "n1")
+    peers.begin_write("Oslo")
+    with the_point():
+        peers.wait_for_write("n1", "Oslo")
+
+
+# --- the lock -------------------------------------------------------------------------------------------------------
+
+
+def follows_under_its_lock(peers: PausingPeers) -> None:
+    """A follower checks the leader's term and stores the entries without releasing the lock in between (§5.4.1).
+
+    Otherwise it can vote for a candidate that lacks those entries, and still help the old leader to commit them.
+    This can break Leader Completeness (every later leader has every committed entry).
+    """
+    log: list[int] = []
+    while True:
+        term = peers.next_round()
+        peers.replicate("n1", term, log)
+        peers.tell("An `append` from n1 arrived, with one new entry.")
+        first = peers.race(peers.append_request("n1", term, [*log, term], len(log)))
+        if not peers.pause_a_thread(first.done):
+            return
+        if peers.race(vote("n2", term + 5, log)).result().get("granted") and first.result().get("matches"):
+            raise Wrong(f"n3 accepted entry {len(log) + 1} from n1, but also voted for n2, which didn't have it.")
+        first.result()
+        log.append(term)
+
+
+def leads_under_its_lock(peers: PausingPeers) -> None:
+    """A leader checks that it leads, and creates an entry or an `append`, without releasing the lock (§5.1, §5.3).
+
+    Otherwise it can step down in between, and then act as the leader of a term that another node has won.
+    This can break Log Matching (if two logs have the same term at an index, they are identical up to that index).
+    """
+    while True:
+        peers.next_round()
+        term = peers.elect(everything) + 10
+        peers.tell('A client asked n3 to write "Oslo".')
+        peers.begin(put(KEY, "Oslo"))
+        if not peers.pause_a_thread(limit_s=HEARTBEATS_S):
+            return
+        peers.race(heartbeat("n2", term, 0, 0)).result()
+        peers.let_it_continue()
+        if term in peers.terms_led():
+            raise Wrong(f"n3 acted as the leader of term {term}, but n2 had won that term.")
+        if peers.race(heartbeat("n2", term, peers.status()["last"], term)).result().get("matches"):
+            raise Wrong(f"n3 created an entry of term {term}, but n2 was the leader of that term.")

@@ -5,6 +5,8 @@ import time
 from course.checker.cluster import NOTHING_DONE, get, incr
 from course.checker.peers import KEY, all_but, carries, everything, nothing
 from course.checker.raft_peers import (
+    LONG_LOG,
+    FivePeers,
     RaftPeers,
     continues,
     is_append,
@@ -16,7 +18,6 @@ from course.checker.raft_peers import (
 from course.checker.story import Interrupted, Message, Wrong, setup, show, the_point
 
 REPLY_S_MAX = 1.8  # a node of the course stops waiting for a commit after two seconds
-LONG_LOG = [10] * 1200  # more than a leader of the course sends in one message
 STEPS_BACK_MAX = 10  # a leader may go back by one entry at a time, and the check can't wait for that in a long log
 
 # --- the follower ---------------------------------------------------------------------------------------------------
@@ -169,6 +170,25 @@ def counts_only_what_is_confirmed(peers: RaftPeers) -> None:
     peers.vote("n1", 10)
     peers.elect(all_but("Oslo"))
     peers.write_before_a_reply_arrives("n1")
+
+
+def commits_with_three_of_five(peers: FivePeers) -> None:
+    """In a cluster of five nodes, a leader commits an entry as soon as three nodes have it, counting itself (§5.3).
+
+    A leader that waits for four copies stops as soon as two nodes are down. With only two copies, the other three nodes
+    could elect a leader that doesn't have the entry.
+    """
+    if not peers.has_five:
+        return
+    peers.vote("n1", 10)
+    peers.tell("n2 and n5 were down.")
+    with the_point():
+        peers.lead_with("n1 n4")
+    peers.hear(all_but("Oslo"), "n4")
+    peers.begin_write("Oslo")
+    number = peers.wait_for_write("n1", "Oslo")
+    peers.let_it_react("n1")
+    peers.expect_committed_at_most(number - 1, f"only two of the five nodes had entry {number}")
 
 
 def counts_no_refusal(peers: RaftPeers) -> None:

@@ -121,11 +121,13 @@ def forgets_what_it_knew_as_leader(peers: BullyPeers) -> None:
     peers.elect(everything)
     for _ in range(3):
         peers.do(incr("visits"))
-    peers.hear(nothing)
-    peers.tell("n3 started with an empty log, immediately became the leader, and erased the logs of n1 and n2.")
-    peers["n1"].log = []
-    peers.append([])
-    peers.elect(n3=all_but("Oslo"))
+    with peers.holding("n1", everything):
+        peers.wait_until_held("n1")
+        peers.hear(nothing)
+        peers.tell("n3 started with an empty log, immediately became the leader, and erased the logs of n1 and n2.")
+        peers["n1"].log = []
+        peers.append([])
+        peers.elect(n3=all_but("Oslo"))
     peers.write_before_a_reply_arrives("n3")
 
 

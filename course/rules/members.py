@@ -5,14 +5,16 @@ import time
 from course.checker.cluster import ELECTION_S, GrowingCluster, get, put
 from course.checker.load import BusyCluster
 from course.checker.member_peers import MemberPeers, PeersOfNewNode, add, no_change, remove
-from course.checker.peers import KEY, TIMEOUT_S_MAX, all_but, everything, nothing
+from course.checker.peers import KEY, TIMEOUT_S_MAX, TIMEOUT_S_MIN, all_but, everything, nothing
 from course.checker.raft_messages import members_in
-from course.checker.raft_peers import continues, terms_of, vote
+from course.checker.raft_peers import continues, is_append, terms_of, vote
 from course.checker.story import Interrupted, Wrong, setup, the_point
 
 THREE, FOUR, FIVE = "n1 n2 n3", "n1 n2 n3 n4", "n1 n2 n3 n4 n5"
-RETRY_S = 5  # more than two election timeouts
+ADDING_S = 120  # an attempt can fail many times, and each failure costs an election
 ARRIVAL_S = 0.15  # by then, the node has begun a client's request
+SLOW_FSYNC_S = 0.09  # shorter than any election timeout
+JOINS_PER_S_MAX = 400  # ten times as many as the course's program sends
 
 # --- the members follow from the log --------------------------------------------------------------------------------
 
@@ -110,7 +112,9 @@ def needs_the_votes_of_most_members(peers: MemberPeers) -> None:
     This can break Election Safety (at most one leader per term).
     """
     peers.begin_with(FOUR, is_committed=False)
-    peers.expect_defeat(["n1", "n5"], "only two of the four members voted for it")
+    peers.tell("Another node had taken over n2's address, so every request to n2 got an error.")
+    peers["n2"].gives_errors = True
+    peers.expect_defeat(["n1", "n2", "n5"], "only two of the four members voted for it")
     with the_point():
         peers.elect_by("n1 n4")
 
@@ -152,6 +156,34 @@ def heeds_nodes_that_it_does_not_know(peers: MemberPeers) -> None:
 
 
 # --- the leader changes the members ---------------------------------------------------------------------------------
+
+
+def changes_members_only_as_leader(peers: MemberPeers) -> None:
+    """Only the leader appends a `configure`, and it checks that it still leads after waiting (§5.1, diss. §4.1).
+
+    If a follower creates an entry, the leader may create a different one with the same index and term.
+    This can break Log Matching (if two logs have the same term at an index, they are identical up to that index).
+    """
+    peers.begin_with()
+    peers.tell("A node mistook n3 for the leader and forwarded requests to it.")
+    for request in (add("n2"), remove("n2")):
+        peers.expect_no_change({**request, "forward": False}, "it was not the leader")
+    peers.lead_with("n1 n2")
+    log = [*terms_of(peers["n1"].log), peers.term + 10]
+    with peers.holding("n4", lambda request: is_append(request) and continues(peers["n4"].log, request)):
+        peers.hear(everything, "n4")
+        reply = peers.begin_change(add("n4"))
+        peers.wait_until_held("n4")
+        peers.hear(nothing)
+        peers.tell("A slow fsync kept n3 busy, so it handled the next two messages in a row.")
+        peers.disk.slow_down(SLOW_FSYNC_S)
+        peers.begin(put(KEY, "Oslo"))
+        peers.pause(SLOW_FSYNC_S / 3)
+    peers.pause(SLOW_FSYNC_S / 3)
+    peers.replicate("n1", log[-1], log, start=len(log) - 1, committed=len(log))
+    peers.poll(reply.done, SLOW_FSYNC_S)
+    if "n4" in peers.members():
+        raise Wrong("n3 added n4, although it had stopped leading while it waited for n4 to catch up.")
 
 
 def removes_a_dead_member(peers: MemberPeers) -> None:
@@ -280,8 +312,11 @@ def keeps_a_cluster_that_works(peers: MemberPeers) -> None:
         reply = peers.decision_on(remove(name))
         if reply.get("error") != "bad_request" and not (reply.get("ok") and peers.members()):
             raise Wrong("Fewer than two members would remain, so n3 should have returned the error `bad_request`.")
-    with the_point():
-        peers.do(put(KEY, "Oslo"))
+    if "n1" not in peers.members():
+        peers.tell("n1 was shut down.")
+        peers.hear(nothing)
+    if not peers.reply_to(peers.begin(put(KEY, "Oslo"))).get("ok"):
+        raise Wrong("n3 could no longer commit a write, so it should have rejected the change with `bad_request`.")
 
 
 # --- removed nodes --------------------------------------------------------------------------------------------------
@@ -333,7 +368,7 @@ def campaigns_until_its_removal_is_committed(peers: MemberPeers) -> None:
 
 
 def ignores_a_removed_candidate(peers: MemberPeers) -> None:
-    """A non-member with an outdated log can't depose the leader by requesting votes (§6, diss. §4.2.3).
+    """A non-member with an outdated log can't depose the leader by requesting votes (§6).
 
     A node that doesn't know it was removed gets no heartbeats, so it keeps starting elections. Each one would force the
     leader to step down.
@@ -380,6 +415,24 @@ def waits_until_it_is_a_member(peers: PeersOfNewNode) -> None:
     peers.lead_with("n2 n3")
 
 
+def remembers_that_it_has_joined(peers: PeersOfNewNode) -> None:
+    """A new node pauses between its attempts to join, and stops for good once it is added (diss. §4.4).
+
+    If a power failure makes it forget that it has joined, it adds itself again after it was removed.
+    """
+    peers.join_reply = {"ok": False, "error": "busy", "message": "Try again."}
+    if peers.poll(lambda: peers.join_count > JOINS_PER_S_MAX, 1.0):
+        raise Wrong(f"n4 sent more than {JOINS_PER_S_MAX} requests in one second. It should pause between attempts.")
+    peers.begin_with(FOUR)
+    peers.join_reply, count = {"ok": True, "members": FOUR.split()}, peers.join_count
+    peers.poll(lambda: peers.join_count > count, TIMEOUT_S_MAX)
+    peers.pause(1.0)
+    count = peers.join_count
+    peers.cut_power()
+    if peers.poll(lambda: peers.join_count > count, 1.0):
+        raise Wrong("n4 had been added, but asked again after the power failure. Does it sync the directory?")
+
+
 def joins_through_the_registry(cluster: GrowingCluster) -> None:
     """A new node finds the cluster through the registry, retries until it is added, and gets the existing keys (§6).
 
@@ -421,27 +474,25 @@ def stays_outside_once_removed(cluster: GrowingCluster) -> None:
 
 
 def can_be_added_again(cluster: GrowingCluster) -> None:
-    """A node that doesn't know it was removed backs off when ignored, so it can be added again (diss. §4.2.3).
+    """A node that doesn't know it was removed can be added again, although its term has run ahead (§5.1, §6).
 
-    The node's high term deposes the leader that tries to add it. If its term has pulled ahead again by the next
-    attempt, every attempt fails in the same way.
+    The node rejects every request with a lower term. So the leader must adopt that term and step down, and the client
+    must retry at the next leader.
     """
     cluster.leader()
     cluster.kill("n1")
     cluster.do("n2", remove("n1"), ELECTION_S)
     cluster.kill("n2", "n3")
     cluster.start("n1", "n2", "n3")
-    cluster.story.tell(
-        f"n1 still thought it was a member and started elections. A client tried to add it every {RETRY_S} seconds."
-    )
-    for _ in range(8):
-        cluster.pause(RETRY_S)
-        if (cluster.ask_patiently("n2", add("n1")) or {}).get("ok"):
-            return
-    raise Wrong(
-        "All three nodes were running and connected, but eight attempts to add n1 failed. "
-        "See the rules for removed nodes in docs/course/messages.md."
-    )
+    cluster.story.tell("n1 still thought it was a member and started elections.")
+    cluster.pause(2 * TIMEOUT_S_MAX)
+    if (cluster.ask("n1", {"op": "status"}) or {}).get("term", 0) > 10 + 2 * TIMEOUT_S_MAX / TIMEOUT_S_MIN:
+        raise Wrong(f"n1 should wait at least {TIMEOUT_S_MIN} seconds between elections, even if it is ignored.")
+    if not cluster.poll(lambda: (cluster.ask_patiently("n2", add("n1")) or {}).get("ok"), ADDING_S):
+        raise Wrong(
+            f"All three nodes were running and connected, but a client tried to add n1 for {ADDING_S} seconds in vain. "
+            "See the rules for removed nodes in docs/course/messages.md."
+        )
 
 
 def does_not_answer_for_another_node(cluster: GrowingCluster) -> None:

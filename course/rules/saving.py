@@ -13,6 +13,7 @@ from course.checker.raft_peers import RaftPeersAndDisk, value_of, vote
 from course.checker.story import Interrupted, Message, Wrong, setup, the_point
 
 EARLY_REPLY_S = 1.0  # so long the check waits for a reply that should not come
+ORDINALS = ("next", "second", "third", "fourth")  # a new term and a vote may each need two fsyncs
 
 
 def _crashes(peers: RaftPeersAndDisk) -> list[tuple[int, Callable[[], None]]]:
@@ -136,10 +137,12 @@ def waits_for_the_disk(peers: RaftPeersAndDisk) -> None:
         raise Wrong("n3 voted for n1 in term 20, restarted, and voted for n2 in the same term.")
 
 
-def _offer_while_the_disk_hangs(peers: RaftPeersAndDisk, request: Message, crash: Callable[[], None]) -> Message:
+def _offer_while_the_disk_hangs(
+    peers: RaftPeersAndDisk, request: Message, crash: Callable[[], None], spared: int = 0
+) -> Message:
     """Crash the node in the middle of an fsync. Return its reply, which is empty unless it came before the crash."""
-    peers.tell("n3's disk hung, so its next fsync would never return.")
-    peers.disk.plan("hangs")
+    peers.tell(f"n3's disk hung, so its {ORDINALS[spared]} fsync would never return.")
+    peers.disk.plan("hangs", spared)
     with ThreadPoolExecutor() as pool:
         reply = pool.submit(peers.offer, request)
         with setup():
@@ -150,6 +153,28 @@ def _offer_while_the_disk_hangs(peers: RaftPeersAndDisk, request: Message, crash
         peers.end(peers.node)
     crash()
     return reply.result() or {}
+
+
+def keeps_old_data_during_a_save(peers: RaftPeersAndDisk) -> None:
+    """A crash in the middle of a save leaves everything that was saved before it intact (§5.2, §5.3, Figure 2).
+
+    Opening a file with "w" empties it, so a crash before the next fsync loses both the old and the new content. Append
+    to the file, or write a new one and rename it.
+    This can break Election Safety (at most one leader per term).
+    It can also break Leader Completeness (every later leader has every committed entry).
+    """
+    log, advice = [10], "Does it empty a file in order to rewrite it?"
+    peers.replicate("n1", 10, log)
+    for spared in range(len(ORDINALS)):
+        term = peers.term + 10
+        peers.get_vote("n1", term, log)
+        with the_point():
+            reply = _offer_while_the_disk_hangs(peers, vote("n1", term + 10, log), peers.cut_power, spared)
+        if peers.vote("n2", term, log)["granted"]:
+            raise Wrong(f"n3 voted for n1 in term {term}, restarted, and voted for n2 in the same term. {advice}")
+        peers.expect_log("n1", term + 10, log, f"It had acknowledged that entry. {advice}")
+        if reply:  # it needed fewer fsyncs
+            return
 
 
 def cuts_off_a_torn_record(peers: RaftPeersAndDisk) -> None:
@@ -167,7 +192,8 @@ def cuts_off_a_torn_record(peers: RaftPeersAndDisk) -> None:
         lambda added: bytes(len(added) // 2) + added[len(added) // 2 :],  # only the second half has reached the disk
     ]
     for term, tear in zip((20, 30, 40), tears, strict=True):
-        peers.replicate("n1", term, log, start=len(log))
+        log.append(term)
+        peers.replicate("n1", term, log, start=len(log) - 1)
         with the_point():
             _offer_while_the_disk_hangs(
                 peers, peers.append_request("n1", term, [*log, term], len(log)), partial(peers.cut_power, tear)

@@ -5,7 +5,7 @@ from course.checker.differences import difference
 from course.checker.load import BusyCluster
 from course.checker.peers import all_but, everything, nothing
 from course.checker.raft_peers import RaftPeers, RaftPeersAndDisk
-from course.checker.story import Blocked, Wrong, setup, show
+from course.checker.story import Blocked, Message, Wrong, setup, show
 
 
 def _open_session(peers: RaftPeers) -> int:
@@ -92,8 +92,9 @@ def keeps_bad_numbers_out_of_the_log(peers: RaftPeers) -> None:
     whole cluster.
     """
     client = _open_session(peers)
-    for numbers in ({"client": client}, {"client": client, "seq": "1"}, {"client": [client], "seq": 1}):
-        if peers.do(incr("visits", **numbers)).get("ok") is not False:
+    invalid: list[Message] = [{}, {"seq": "1"}, {"seq": 0}, {"client": [client], "seq": 1}]
+    for numbers in invalid:
+        if peers.do(incr("visits", client=client) | numbers).get("ok") is not False:
             raise Wrong("The reply should have been an error.")
     peers.expect(incr("visits", client=client, seq=1), {"value": 1})
 

@@ -13,7 +13,9 @@ from course.checker.load import BusyCluster
 from course.checker.peers import everything, nothing
 from course.checker.raft_peers import vote
 from course.checker.snapshot_peers import SnapshotPeers
+from course.checker.source import Source
 from course.checker.story import Declined, Message, Wrong, setup, show, the_point
+from course.rules.later_reading import reads_nothing_from_an_old_snapshot
 
 SNAPSHOT_EVERY_MAX = 1000  # applied entries; see docs/course/messages.md
 FSYNCS_MAX = 12  # of one snapshot; later ones meet no fault
@@ -108,16 +110,26 @@ def takes_snapshots_by_itself(peers: SnapshotPeers) -> None:
     """
     log: list[int] = []
 
+    def add(count: int, commits: bool = True) -> int:
+        log.extend([10] * count)
+        peers.replicate("n1", 10, log, len(log) - count, committed=len(log) if commits else 0)
+        return peers.base()
+
+    def compacts_each_entry() -> bool:
+        return all(add(1) == len(log) for _ in range(3))
+
     def has_a_new_snapshot() -> bool:
         return peers.base() != base
 
-    for _ in range(2):
+    always_does = compacts_each_entry()  # slow, but allowed
+    for in_steps in (True, False):
         base = peers.base()
-        for _ in range(3):
-            start, log = len(log), log + [10] * (SNAPSHOT_EVERY_MAX // 3 + 10)
-            peers.replicate("n1", 10, log, start, committed=len(log))
+        for is_last in (False, False, True):
+            add(SNAPSHOT_EVERY_MAX // 3 + 10, commits=in_steps or is_last)
         if not peers.settle(has_a_new_snapshot):
             raise Wrong(f"n3 had applied {len(log)} entries, but its base was still {base}.")
+    if compacts_each_entry() and not always_does:
+        raise Wrong("n3 now took a snapshot after every entry. Does it count only the entries after its base?")
     peers.expect_data(log)
 
 
@@ -161,6 +173,20 @@ def starts_from_its_snapshot(peers: SnapshotPeers) -> None:
                 crash()
             peers.expect_log("n2" if saves_more else "n1", log[-1], log, CONFIRMED)
     peers.expect_data(log)
+
+
+def reads_once_its_flag_is_set(peers: SnapshotPeers) -> None:
+    """A node that has `may_read` refuses reads after a restart, until an entry of the current term is applied (§7, §8).
+
+    Entries after the snapshot may also be committed. To a client, those writes would seem to have disappeared.
+    """
+    if "may_read" not in Source(peers.program).attributes():
+        return  # the protocol allows stale reads
+    reads_nothing_from_an_old_snapshot(peers)
+    log = [10, 10, 10, peers.term + 10]
+    peers.replicate("n2", log[-1], log, committed=len(log))
+    if not peers.settle(lambda: peers.read().get("error") != "no_leader" or peers.forwarded):
+        raise Wrong("n3 had applied an entry from the current term, but still refused to read.")
 
 
 def keeps_its_vote_through_a_snapshot(peers: SnapshotPeers) -> None:

@@ -2,8 +2,9 @@
 
 import time
 
+from course.checker.gaps import PausingPeers
 from course.checker.peers import TIMEOUT_S_MAX, TIMEOUT_S_MIN, everything
-from course.checker.raft_peers import RaftPeers, vote
+from course.checker.raft_peers import FivePeers, RaftPeers, is_append, is_vote, vote
 from course.checker.story import Interrupted, Message, Stalled, Wrong, setup, the_point
 
 # --- the voter ------------------------------------------------------------------------------------------------------
@@ -193,6 +194,19 @@ def needs_a_majority_of_votes(peers: RaftPeers) -> None:
         _expect_defeat(peers, term, "no other node voted for it")
 
 
+def needs_three_of_five_votes(peers: FivePeers) -> None:
+    """In a cluster of five nodes, a candidate needs three votes, counting its own (§5.2).
+
+    Two votes are a majority only in a cluster of three. Among five nodes, two candidates could get two votes each.
+    This can break Election Safety (at most one leader per term).
+    """
+    if peers.has_five:
+        peers.vote("n1", 10)
+        peers.expect_defeat(["n1"], "only two of the five nodes voted for it")
+        with the_point():
+            peers.elect_by("n1 n4")
+
+
 def ignores_late_votes(peers: RaftPeers) -> None:
     """A vote counts only in the term in which it was granted (§5.1, §5.2).
 
@@ -273,7 +287,55 @@ def steps_down_for_a_candidate(peers: RaftPeers) -> None:
     This can break Election Safety (at most one leader per term).
     """
     peers.vote("n1", 10)
-    term = peers.elect() + 10
-    peers.send(vote("n2", term, [term - 1]))
-    if term in peers.terms_led():
-        raise Wrong(f"n3 acted as the leader of term {term}, but it was elected for term {term - 10}.")
+
+    def expect_no_lead() -> None:
+        if term in peers.terms_led():
+            raise Wrong(f"n3 acted as the leader of term {term}, but it was elected for term {term - 10}.")
+
+    with peers.holding("n2", is_vote):  # a late reply must not make it the leader again
+        peers.hear(_is_after_term_10)
+        term = peers.wait_until_elected("n1") + 10
+        peers.hear(is_append, "n1")
+        peers.send(vote("n2", term, [term - 1]))
+        expect_no_lead()
+    peers.poll(expect_no_lead, TIMEOUT_S_MIN)
+
+
+# --- the lock -------------------------------------------------------------------------------------------------------
+
+
+def votes_under_its_lock(peers: PausingPeers) -> None:
+    """A node checks and records its vote without releasing the lock in between (§5.2).
+
+    Each request has its own thread. If two threads both see that the node hasn't voted, both grant the vote.
+    This can break Election Safety (at most one leader per term).
+    """
+    while True:
+        term = peers.next_round()
+        peers.tell(f"n1's request for a vote in term {term} arrived.")
+        first = peers.race(vote("n1", term))
+        if not peers.pause_a_thread(first.done):
+            return
+        if peers.race(vote("n2", term)).result().get("granted") and first.result().get("granted"):
+            raise Wrong(f"n3 voted for both n1 and n2 in term {term}.")
+        first.result()
+
+
+def campaigns_under_its_lock(peers: PausingPeers) -> None:
+    """A candidate holds the lock while it starts an election, builds its request, or counts a vote (§5.1, §5.2).
+
+    Without the lock, another thread can enter a higher term at any line. The candidate would then ask for votes, or
+    lead, in a term in which it has voted for someone else.
+    This can break Election Safety (at most one leader per term).
+    """
+    peers.hear(is_vote, "n1")
+    while True:
+        peers.race(vote("n2", peers.next_round())).result()  # in case it has won the last round
+        term = peers.term + 10
+        if not peers.pause_a_thread(lambda: max(peers.candidacies(), default=0) > peers.term):
+            return
+        peers.race(vote("n2", term, [term - 1])).result()
+        peers.let_it_continue()
+        if term in peers.terms_led() | peers.candidacies().keys():
+            role = "the leader" if term in peers.terms_led() else "a candidate"
+            raise Wrong(f"n3 acted as {role} in term {term}, but only n2 had started an election for that term.")

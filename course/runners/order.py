@@ -9,6 +9,7 @@ PASS_AFTER: dict[tuple[str, str], list[Scenario]] = {
         voting.votes_once,
         voting.repeats_its_vote,
         voting.refuses_old_candidates,
+        voting.votes_under_its_lock,
     ],
     ("voting", "hold_election"): [voting.restarts_the_timer_when_it_campaigns],
     ("voting", "ask_for_vote"): [
@@ -45,6 +46,9 @@ PASS_AFTER: dict[tuple[str, str], list[Scenario]] = {
         appending.keeps_trying,
         appending.does_not_flood,
         appending.leads_again,
+        appending.sends_the_end_of_a_long_log,
+        appending.survives_a_reply_from_its_last_term,
+        appending.leads_under_its_lock,
     ],
     ("appending", "give_vote"): [appending.votes_only_for_complete_logs],
     ("committing", "append"): [
@@ -58,6 +62,7 @@ PASS_AFTER: dict[tuple[str, str], list[Scenario]] = {
         committing.commits_nothing_alone,
         committing.counts_only_what_is_confirmed,
         committing.counts_no_refusal,
+        committing.commits_with_three_of_five,
         committing.does_not_count_the_length,
         committing.counts_only_its_own_term,
         committing.counts_only_its_own_term_in_a_long_log,
@@ -125,6 +130,7 @@ PASS_AFTER: dict[tuple[str, str], list[Scenario]] = {
         members.campaigns_until_its_removal_is_committed,
     ],
     ("members", "change_members"): [
+        members.changes_members_only_as_leader,
         members.removes_a_dead_member,
         members.does_not_count_a_removed_node,
         members.adds_a_node_once_it_has_caught_up,

@@ -70,12 +70,12 @@ SCHEDULES: Groups = {
 
 EXTENSIONS: Groups = {
     "1.0": [extensions.deletes],
-    "2.0": [extensions.knows_the_members],
-    "2.1": [extensions.transfers],
-    "2.2": [extensions.does_batches],
-    "3.0": [extensions.compares_and_sets],
+    "2.0": [extensions.knows_the_members, extensions.knows_where_a_member_moved, extensions.works_without_the_registry],
+    "2.1": [extensions.transfers, extensions.stays_transferred],
+    "2.2": [extensions.does_batches, extensions.shows_no_half_batch],
+    "3.0": [extensions.compares_and_sets, extensions.gives_the_lock_to_one_client],
     "3.1": [*scenarios_in(reading), schedules.reads_under_random_schedules],
-    "3.2": [extensions.notices_damage],
+    "3.2": [extensions.notices_damage, extensions.notices_a_damaged_vote],
     "3.3": [extensions.closes_sessions],
     "3.4": [extensions.takes_snapshots_by_size],
     "3.5": [extensions.shrinks_to_one_member],

@@ -58,7 +58,7 @@ SOLUTIONS: dict[str, list[tuple[str, str]]] = {
             """        if request["op"] == "alive":
 """,
             """        if request["op"] == "transfer":
-            self.heard_at = time.monotonic()
+            self.heard_at = time.monotonic()  # or this node would start an election as soon as it steps down
             self.leader = request["to"]
             time.sleep(CALL_TIMEOUT_S)  # so that none of this node's heartbeats are still in flight
             return self.ask(request["to"], {"op": "lead"}) or failure("timeout", "That node does not answer.")
@@ -81,7 +81,7 @@ SOLUTIONS: dict[str, list[tuple[str, str]]] = {
             """        \"\"\"Route a write to the leader.\"\"\"
 """,
             """        \"\"\"Route a write to the leader.\"\"\"
-        for put in request.get("ops", ()):
+        for put in request["ops"] if request["op"] == "batch" else ():
             mistake = refuse(put, {"put": self.fields["put"]})
             if mistake:
                 return mistake

@@ -58,9 +58,9 @@ CHOICES = {
         ("HEARTBEAT_S = 0.1", "HEARTBEAT_S = 0.05"),
     ],
     "slow timeouts": [("ELECTION_TIMEOUT_S = 1.0", "ELECTION_TIMEOUT_S = 1.45")],
-    "voters stick to their leader": [
+    "voters stick to their leader, as in diss. §4.2.3": [
         ("if not seems_removed or self.leader is None:", "if self.leader is None or time.monotonic() - self.heard_at > ELECTION_TIMEOUT_S:"),
-        (" + IGNORED_S", ' + IGNORED_S * (request["term"] > reply["term"] + 1)'),
+        ('if reply["term"] < request["term"]:', "if False:"),
     ],
     "a thread applies entries later": [
         ("    def apply_committed(self):\n", "    def apply_committed(self):\n        self.may_read |= self.term_before(self.committed) == self.term\n\n    def apply_now(self):\n"),

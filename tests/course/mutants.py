@@ -19,6 +19,7 @@ from course.rules import (
     voting,
 )
 from tests.course.programs import VARIANTS, changed, program
+from tests.course.races import RACES, gap_before
 
 
 @dataclass
@@ -53,6 +54,23 @@ APPLY = "while len(self.replies) < self.committed:"
 NOT_LEADER = 'if self.leader != self.name:\n                return failure("not_leader"'
 ANY_NODE = 'if False:\n                return failure("not_leader"'
 
+
+def vote_file(opening: str, first: str = "pass", last: str = "pass") -> tuple[str, ...]:
+    """Changes that keep the term and the vote in a file of their own."""
+    save = f"""path = f"{{self.file.name}}.vote"
+        with {opening} as file:
+            {first}
+            file.write(json.dumps([self.term, candidate]))
+            file.flush()
+            os.fsync(file.fileno())
+        {last}
+        os.fsync(os.open(DIRECTORY, os.O_RDONLY))"""
+    load = """with suppress(OSError, ValueError), open(f"{self.file.name}.vote") as file:
+            self.term, self.vote = json.load(file)
+        self.load()"""
+    return 'self.save({"term": self.term, "vote": candidate})', save, "self.load()", load
+
+
 # fmt: off
 
 # --- 3.0 ------------------------------------------------------------------------------------------------------------
@@ -74,6 +92,7 @@ add("3.0", "a reply confirms the whole log", majorities.commits_nothing_alone, '
 add("3.0", "a write is acknowledged at once", majorities.commits_nothing_alone, "applied = self.changed.wait_for(", 'if request["op"] == "put":\n                return {"ok": True}\n            applied = self.changed.wait_for(')
 add("3.0", "followers hear that all is committed", majorities.commits_nothing_alone, '"committed": self.committed,', '"committed": len(self.log),')
 add("3.0", "a leader keeps old counts", majorities.forgets_what_it_knew_as_leader, "self.match = dict.fromkeys(self.others, 0)  # the followers", "pass  # the followers")
+add("3.0", "a late reply counts", majorities.forgets_what_it_knew_as_leader, " or self.match is not match:", ":")
 add("3.0", "another entry is acknowledged", majorities.acknowledges_only_its_own_entry, " and self.log[index - 1] is request", "")
 add("3.0", "a leader obeys a lower name", majorities.obeys_no_lower_name, 'if self.leader == self.name and request["leader"] < self.name:', "if False:")
 
@@ -102,6 +121,14 @@ add("3.1", "a candidate needs all votes", voting.wins_with_a_majority, "len(self
 add(RAFT, "old votes count again", voting.counts_votes_anew, "self.votes = {self.name}", "self.votes.add(self.name)", "    if len(self.votes) > len(NAMES) // 2 and self.leader is None:  # Election Safety\n    ", 'if len(self.votes) > 1 and self.leader is None and request["term"] == self.term:\n')
 add(RAFT, "a late vote counts", voting.ignores_late_votes, COUNTS, 'if reply["granted"]:')
 add(RAFT, "a candidate ignores a higher term", voting.learns_the_term_from_a_voter, f'self.enter_term(reply["term"])\n            {COUNTS}', COUNTS)
+add(DISK, "two votes always win", voting.needs_three_of_five_votes, "len(self.votes) > len(NAMES) // 2", "len(self.votes) >= 2")
+add(DISK, "a candidate needs all but one vote", voting.needs_three_of_five_votes, "len(self.votes) > len(NAMES) // 2", "len(self.votes) >= len(NAMES) - 1")
+add(RAFT, "any reply can make a leader", voting.steps_down_for_a_candidate, "                if len(self.votes) >", "            if len(self.votes) >")
+add(RAFT, "a leader does not check again after its wait", voting.steps_down_for_a_candidate, "self.changed.wait_for(lambda: self.has_news_for(other), HEARTBEAT_S)", "self.changed.wait_for(lambda: self.leader == self.name)", "                start = self.next[other]", "                self.changed.wait_for(lambda: self.has_news_for(other), HEARTBEAT_S)\n                start = self.next[other]")
+add(RAFT, "a voter takes no lock", voting.votes_under_its_lock, *RACES["give_vote has no lock"][0])
+add(RAFT, "a voter releases its lock", voting.votes_under_its_lock, *gap_before("            if granted:\n"))
+add(RAFT, "a candidate builds its request without the lock", voting.campaigns_under_its_lock, '            request = {\n                "op": "vote"', '        request = {\n                "op": "vote"')
+add(RAFT, "a candidate counts without the lock", voting.campaigns_under_its_lock, 'with self.lock:\n            self.enter_term(reply["term"])\n            if reply["granted"]', 'if True:\n            self.enter_term(reply["term"])\n            if reply["granted"]', "        self.changed.notify_all()\n\n\nclass", "\n\nclass")
 add(RAFT, "a leader leads on in a higher term", voting.steps_down_for_a_candidate, "            self.leader = None\n", "")
 add(RAFT, "the term grows by one", voting.gives_its_vote, "self.term = term\n", "self.term += 1\n")
 add(RAFT, "no second yes", voting.repeats_its_vote, 'self.vote in (None, request["candidate"])', "self.vote is None")
@@ -176,6 +203,12 @@ add("3.1", "a candidate ignores the winner", appending.gives_way_to_the_winner, 
 add("3.1", "a leader never goes back", appending.repairs_logs_that_diverge, 'min(start - 1, reply["length"])', "start")
 add(RAFT, "a write gets an old term", appending.sends_heartbeats_and_writes, '{"term": self.term, "command": request}', '{"term": self.term - 1, "command": request}')
 add(RAFT, "a leader ignores a higher term", appending.steps_down_for_a_follower, STEP_DOWN, 'if reply["term"] > request["term"]:')
+add(RAFT, "a message ends at entry 1000", appending.sends_the_end_of_a_long_log, "start : start + ENTRIES_MAX", "start:ENTRIES_MAX")
+add(RAFT, "accepted entries are sent again", appending.does_not_flood, ' = start + len(request["entries"])', " = start")
+add(RAFT, "a late reply sets `next`", appending.survives_a_reply_from_its_last_term, 'if self.term > request["term"]:', "if self.leader != self.name:")
+add(RAFT, "a follower releases its lock", appending.follows_under_its_lock, *gap_before("            for index, entry in enumerate(entries, start):\n"))
+add(RAFT, "a leader releases its lock before a write", appending.leads_under_its_lock, *gap_before('            entry = {"term": self.term, "command": request}\n'))
+add(RAFT, "a leader releases its lock before a request", appending.leads_under_its_lock, *gap_before("                start = self.next[other]\n"))
 add(RAFT, "a former leader goes on sending", appending.steps_down_for_a_follower, "if self.leader != self.name:\n                    continue", "if not self.next:\n                    continue")
 
 # --- committing -----------------------------------------------------------------------------------------------------
@@ -198,6 +231,8 @@ add(RAFT, "followers hear that all is committed", committing.commits_nothing_alo
 add(RAFT, "the leader is a majority", committing.counts_only_what_is_confirmed, "*self.match.values()])[len(NAMES) // 2]", "*self.match.values()])[-1]")
 add(RAFT, "a reply confirms the whole log", committing.counts_only_what_is_confirmed, CONFIRMED, "self.next[other] = self.match[other] = len(self.log)")
 add("3.1", "a leader needs all followers", committing.commits_with_a_majority, "*self.match.values()])[len(NAMES) // 2]", "*self.match.values()])[0]")
+add(DISK, "the second shortest log commits", committing.commits_with_three_of_five, "])[len(NAMES) // 2]", "])[1]")
+add(DISK, "the second longest log commits", committing.commits_with_three_of_five, "])[len(NAMES) // 2]", "])[-2]")
 add(RAFT, "a refusal confirms", committing.counts_no_refusal, 'if reply["matches"]:', "if True:")
 add(RAFT, "old entries are counted (Figure 8)", committing.counts_only_its_own_term_in_a_long_log, " and self.term_before(length) == self.term", "")
 add(RAFT, "old entries are counted, one in a message", committing.counts_only_its_own_term, " and self.term_before(length) == self.term", "", "ENTRIES_MAX = 1000", "ENTRIES_MAX = 1")
@@ -248,6 +283,9 @@ add(DISK, "replaced entries are loaded", saving.remembers_what_was_replaced, 'se
 add(DISK, "a leader saves no writes", saving.remembers_what_it_wrote_as_leader, "self.store(len(self.log), [entry])", "self.log.append(entry)")
 add(DISK, "entries are saved after the reply", saving.waits_for_the_disk, SAVE_ENTRIES, 'threading.Thread(target=self.save, args=[{"start": start, "entries": entries}]).start()')
 add(DISK, "a vote is saved after the reply", saving.waits_for_the_disk, SAVE_VOTE, 'threading.Thread(target=self.save, args=[{"term": self.term, "vote": candidate}]).start()')
+add(DISK, "the vote's file is rewritten in place", saving.keeps_old_data_during_a_save, *vote_file('open(path, "w")'))
+add(DISK, "the vote's file is truncated", saving.keeps_old_data_during_a_save, *vote_file('open(path, "a")', "file.truncate(0)"))
+add(DISK, "a good line goes with the torn one", saving.cuts_off_a_torn_record, "lines[:-1]", "lines[:-2]")
 add(DISK, "a torn line stays", saving.cuts_off_a_torn_record, "self.file.truncate(sum(map(len, lines[:-1])))", "pass")
 add(DISK, "a line needs no end", saving.cuts_off_a_torn_record, ' if line.endswith(b"\\n") else None', "")
 add(DISK, "a torn line must lack its end", saving.cuts_off_a_torn_record, "if record is None and number < len(lines):", 'if record is None and line.endswith(b"\\n"):')
@@ -301,6 +339,9 @@ add(SNAPSHOTS, "an append before the base is skipped", snapshots.accepts_an_appe
 add(SNAPSHOTS, "a voter forgets its snapshot", snapshots.counts_its_snapshot_in_elections, "self.length()), self.length())", "self.length()), len(self.log))")
 add(SNAPSHOTS, "a snapshot has the present term", snapshots.counts_its_snapshot_in_elections, "self.term_before(self.applied),", "self.term,")
 add(SNAPSHOTS, "a snapshot needs an exact count", snapshots.takes_snapshots_by_itself, ">= SNAPSHOT_EVERY", "== SNAPSHOT_EVERY")
+add(SNAPSHOTS, "a snapshot is due forever", snapshots.takes_snapshots_by_itself, "self.applied - self.base >= SNAPSHOT_EVERY", "self.applied >= SNAPSHOT_EVERY")
+add(SNAPSHOTS, "any commit allows reads", snapshots.reads_once_its_flag_is_set, "if self.term_before(self.applied) == self.term:", "if True:")
+add(SNAPSHOTS, "reads never begin", snapshots.reads_once_its_flag_is_set, "self.may_read = True", "pass")
 add(SNAPSHOTS, "a client looks for its entry in the log", snapshots.answers_for_an_entry_that_is_gone, OWN_REPLY, f'{OWN_REPLY} if index >= self.base else failure("timeout", "")')
 add(SNAPSHOTS, "the new file lacks the log", snapshots.starts_from_its_snapshot, '"entries": self.log})', '"entries": []})')
 add(SNAPSHOTS, "entries are loaded without the base", snapshots.starts_from_its_snapshot, 'record["start"] - self.base', 'record["start"]')
@@ -352,9 +393,12 @@ add("3.5", "a snapshot has the latest members", members.keeps_the_members_of_the
 add("3.5", "a leader's snapshot leaves the members", members.takes_the_members_from_a_snapshot, "self.log = entries\n        self.find_members()", "self.log = entries")
 add("3.5", "two votes of four win", members.needs_the_votes_of_most_members, ">= self.majority()", "> len(NAMES) // 2")
 add("3.5", "each registered node has a vote", members.needs_the_votes_of_most_members, "others = self.others()", "others = list(self.addresses)", " & set(self.members)", "")
+add("3.5", "an error is taken for a voter's reply", members.needs_the_votes_of_most_members, 'if reply is None or not reply["ok"]:\n            return', "if reply is None:\n            return")
 add("3.5", "two logs of four commit", members.commits_with_most_members, "[-self.majority()]", "[len(lengths) // 2]")
 add("3.5", "an unknown candidate gets no vote", members.heeds_nodes_that_it_does_not_know, "granted = may_vote and", 'granted = may_vote and request["candidate"] in self.members and')
 add("3.5", "a removed candidate is always ignored", members.heeds_any_term_without_a_leader, HEEDS, "if not seems_removed:")
+add("3.5", "a follower changes the members", members.changes_members_only_as_leader, "if self.leader != self.name:  # check", 'if self.leader != self.name and "name" not in request:  # check')
+add("3.5", "a leader does not check again after `catch_up`", members.changes_members_only_as_leader, CATCH_UP, f"was_leader = self.leader == self.name\n            {CATCH_UP}", "if self.leader != self.name:  # check", "if not was_leader:  # check")
 add("3.5", "a member is added twice", members.removes_a_dead_member, "sorted(members)", 'sorted(self.members + [request["name"]] if request["name"] in members else members)')
 add("3.5", "the old members commit a change", members.removes_a_dead_member, "[-self.majority()]", "[-(len(self.members_at(self.committed)[0]) // 2 + 1)]")
 add("3.5", "each follower counts", members.does_not_count_a_removed_node, LENGTHS, "[self.length(), *self.match.values()]")
@@ -371,11 +415,13 @@ add("3.5", "a leader steps down before its removal commits", members.leads_until
 add("3.5", "a removed node gives up at once", members.campaigns_until_its_removal_is_committed, OUTSIDE, "")
 add("3.5", "a removed node counts its own vote", members.campaigns_until_its_removal_is_committed, " & set(self.members)", "")
 add("3.5", "a removed candidate ends the term", members.ignores_a_removed_candidate, HEEDS, "if True:")
-add("3.5", "an ignored candidate hurries on", members.can_be_added_again, " + IGNORED_S", "")
+add("3.5", "a leader ignores the term of a new node", members.can_be_added_again, STEP_DOWN, f'if reply["term"] > self.term and other not in self.members:\n                    self.changed.wait(HEARTBEAT_S)\n                    continue\n                {STEP_DOWN}')
 add("3.5", "a request names no receiver", members.does_not_answer_for_another_node, '{**request, "to": name}', "request")
 add("3.5", "a new node campaigns", members.waits_until_it_is_a_member, "if self.is_outside():\n                return", "if False:\n                return")
 add("3.5", "a new node gives no vote", members.waits_until_it_is_a_member, "granted = may_vote and", "granted = may_vote and self.name in self.members and")
 add("3.5", "a new node takes any reply for a yes", members.joins_through_the_registry, 'if reply and reply["ok"]:', "if reply:")
+add("3.5", "the marker is not synced", members.remembers_that_it_has_joined, '.close()\n                    self.sync_directories()', ".close()")
+add("3.5", "a new node never pauses", members.remembers_that_it_has_joined, "time.sleep(HEARTBEAT_S)\n            for other in self.addresses:", "for other in self.addresses:")
 add("3.5", "a node joins at each start", members.stays_outside_once_removed, "while not os.path.exists(", 'with suppress(OSError):\n            os.remove(f"{self.path}.joined")\n        while not os.path.exists(')
 
 # --- reading: the extension of 3.1, built in ways that only seem to work --------------------------------------------

@@ -28,6 +28,7 @@ SENSITIVE = {
     ],
     SLUGGISH: [committing.commits_with_a_majority, snapshots.does_not_guess_what_a_snapshot_has],
     "a thread applies entries later": [committing.applies_only_what_is_committed],
+    "voters stick to their leader, as in diss. §4.2.3": [members.can_be_added_again, voting.steps_down_for_a_candidate],
     "one write at a time": [committing.gives_each_client_its_reply],
     "a leader probes again after a lost snapshot": [snapshots.steps_down_for_a_refused_snapshot],
     "a snapshot leaves some entries for followers": [snapshots.sends_its_snapshot, snapshots.counts_only_the_base],

@@ -5,6 +5,11 @@ import os
 import pytest
 
 from course.checker.disk import Disk, MemoryDisk
+from course.rules import saving
+from course.runners.real_time import RealTime
+from course.runners.runner import Runner
+from tests.course.mutants import vote_file
+from tests.course.programs import changed, program
 
 
 @pytest.fixture(params=[Disk, MemoryDisk])
@@ -67,3 +72,41 @@ def test_a_file_that_is_its_own_copy_loses_nothing(disk, later):
     sync(disk, "log", ".")
     write(disk, "log", later)
     assert after_power_cut(disk) == {"log": later}
+
+
+def with_vote_file(directory, *arguments):
+    texts = vote_file(*arguments)
+    return changed(program("3.2"), list(zip(texts[::2], texts[1::2], strict=True)), directory)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("opening", "first"),
+    [
+        ('__import__("pathlib").Path(path).open("w")', "pass"),
+        ('open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC), "a")', "pass"),
+        ('open(path, "a")', "os.ftruncate(file.fileno(), 0)"),
+    ],
+)
+def test_each_way_to_empty_a_file_loses_its_old_content(tmp_path, opening, first):
+    failure = Runner(with_vote_file(tmp_path, opening, first), "3.2").run(saving.keeps_old_data_during_a_save)
+    assert "Does it empty a file" in failure.wrong
+
+
+@pytest.mark.release
+def test_a_real_process_loses_it_too(tmp_path):
+    real_time = RealTime(with_vote_file(tmp_path, 'open(path, "w")'), "3.2")
+    assert "Does it empty a file" in real_time.run(saving.keeps_old_data_during_a_save).failure.wrong
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "design",
+    [
+        ('open(path + ".new", "w")', "pass", 'os.replace(path + ".new", path)'),
+        ('open(os.open(path, os.O_WRONLY | os.O_CREAT), "w")', "pass", "pass"),  # one sector is written atomically
+    ],
+    ids=["a new file", "overwritten in place"],
+)
+def test_a_file_that_is_never_emptied_keeps_the_vote(tmp_path, design):
+    assert Runner(with_vote_file(tmp_path, *design), "3.2").run(saving.keeps_old_data_during_a_save) is None
