@@ -34,7 +34,6 @@ from course.runners.stages import EXTENSIONS, STAGES, in_running_order, last_tas
 from course.runners.steps import acknowledgement, awaited_task, may_be_done
 from course.schedules.search import SEEDS, is_random
 
-PLACES_MAX = 3
 PROGRESS_EVERY = 5  # scenarios or seeds
 CAUSE = "This may be the cause:"
 OUTPUT = ("The program's last output:", "The program caught and logged this, which may be related:")
@@ -193,11 +192,12 @@ def _explain(lesson: Lesson, file: Path, result: Result, failure: Failure) -> Ve
             verdict.notes.insert(0, f"{sign} If you've done this another way, press d for the first failing scenario.")
         return replace(verdict, praise=acknowledgement(failure), stage=task.stage, task=task)
     verdict.problem, verdict.diagnosis, evidence = _in_short(failure)
-    verdict.steps, verdict.places = failure.steps, failure.places[:PLACES_MAX]
+    verdict.steps = failure.steps
     verdict.notes.append(evidence)
     if failure.crash and (place := re.search(rf"line (\d+) of {re.escape(file.name)}", failure.crash.place)):
         verdict.line = int(place[1])
-    if lesson.is_stage:
+    if lesson.is_stage:  # in an exercise, finding the place may be the task
+        verdict.places = failure.places
         verdict.stage = next(name_of(heading) for heading, group in lesson.groups.items() if result.scenario in group)
         task = TASKS[last_task_for(result.scenario)]
         verdict.task = task if task.stage == verdict.stage and not is_random(result.scenario) else None

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from course.checker import restarts
 from course.checker.disk import files_to_keep
+from course.checker.gaps import PausingPeers
 from course.checker.inspected import Inspected
 from course.checker.machine import DDB
 from course.checker.peers import Peers
@@ -17,6 +18,7 @@ from course.checker.source import Source
 from course.checker.story import Blocked, Interrupted, Stalled, Wrong
 from course.checker.tasks import next_task, open_tasks, task_before
 from course.checker.virtual_machine import VirtualMachine
+from course.runners.places import places_of
 from course.runners.stages import last_task_for
 from course.simulation import files
 from course.simulation.program import program
@@ -55,6 +57,7 @@ def attempt_in_simulation(
     """The same, as a job for a `Simulator`. `on_start` gets the processes before they start."""
     processes: Processes = needs(scenario)(program.path, directory, version)
     processes.machine = VirtualMachine(lambda name, data: processes.output.file_of(name).write(data))
+    processes.machine.watch_statements()
     on_start(processes)
     return attempt(scenario, processes)
 
@@ -84,6 +87,8 @@ def _examine(failure: Failure, processes: Processes) -> Failure | None:
     if failure.next_task:
         failure.open_tasks = open_tasks(source)
     failure.suspects += slips_in(source)
+    ran = processes.machine.functions_run() if isinstance(processes.machine, VirtualMachine) else source.methods
+    failure.places = places_of(failure, source, ran, processes.paused_in if isinstance(processes, PausingPeers) else ())
     return failure
 
 
