@@ -180,7 +180,7 @@ class Guide:
             case _, "s" if solutions.is_available(self._verdict):
                 self._show("solutions")
             case _, "s" if hint.HAS_SOLUTIONS:
-                workspace.notice = "A task's sample solution appears once the task has passed its scenarios."
+                workspace.notice = "A task's sample solution appears once the task has passed and the check has ended."
             case _, "r":
                 self._offer_reset()
 
@@ -216,7 +216,7 @@ class Guide:
             return
         self._show("task")
         if not (self._reset and self._answer == CONFIRMATION and key == "enter"):
-            self._workspace.notice = "Nothing was reset."
+            self._workspace.notice = "Nothing was reset." + " Type the answer; a paste is ignored." * (key == "paste")
             return
         try:
             self._reset_text = reset.carry_out(self._workspace, self._reset)

@@ -544,5 +544,7 @@ def leads_under_its_lock(peers: PausingPeers) -> None:
         peers.let_it_continue()
         if term in peers.terms_led():
             raise Wrong(f"n3 acted as the leader of term {term}, but n2 had won that term.")
-        if peers.race(heartbeat("n2", term, peers.status()["last"], term)).result().get("matches"):
+        status = peers.status()
+        is_uncommitted = status["last"] > status["commit"]  # otherwise a snapshot may cover it, which matches any term
+        if is_uncommitted and peers.race(heartbeat("n2", term, status["last"], term)).result().get("matches"):
             raise Wrong(f"n3 created an entry of term {term}, but n2 was the leader of that term.")

@@ -23,6 +23,13 @@ ELECTIONS_S = 2.5  # a node that hears no heartbeat has started two elections by
 BAD_REQUEST = {"ok": False, "error": "bad_request"}
 
 
+def _expect_any_reply(cluster: Cluster, name: str, request: Message) -> Message:
+    """For a request that the task doesn't specify."""
+    if (reply := cluster.ask(name, request)) is None:
+        raise Blocked(f"{name} should have replied to this request, for example with an error.")
+    return reply
+
+
 def deletes(cluster: Cluster) -> None:
     """`delete` removes a key, and returns the number of keys removed (0 or 1) in `deleted`."""
     cluster.do("n1", put("city", "Oslo"))
@@ -90,7 +97,8 @@ def stays_transferred(cluster: NetworkedCluster) -> None:
     """The new leader stays in charge after a `transfer`, even if heartbeats take a moment to arrive.
 
     A late heartbeat from the old leader makes the new one step down. And unless the old leader resets its election
-    timer, it starts an election before the new leader's first heartbeat arrives.
+    timer, it starts an election before the new leader's first heartbeat arrives. Later, the usual rules apply again: of
+    two leaders, one must step down.
     """
     deliver, is_sent = cluster.network.deliver, {name: threading.Event() for name in NAMES}
 
@@ -104,7 +112,7 @@ def stays_transferred(cluster: NetworkedCluster) -> None:
     cluster.network.deliver = deliver_late
     cluster.story.tell(f"From this point on, each heartbeat took {LATE_S} seconds to arrive.")
     # Each pause moves the transfer to another moment between two heartbeats.
-    for heir, pause_s in (("n1", 0), ("n3", 0), ("n2", 0.06), ("n1", 0.12), ("n2", 0), ("n3", 0)):
+    for heir, pause_s in (("n1", 0), ("n3", 0), ("n2", 0.06), ("n1", 0.12)):
         if heir == leader:
             continue
         is_sent[heir].clear()
@@ -119,9 +127,13 @@ def stays_transferred(cluster: NetworkedCluster) -> None:
                 f"Does {leader} step down, reset its timer, and wait for its last heartbeats to arrive?"
             )
         leader = heir
-    cluster.kill("n1")
-    if cluster.ask(leader, {"op": "transfer", "to": "n1"}) is None:
-        raise Blocked(f"{leader} should reply even if the other node is down, for example with an error.")
+    cluster.freeze(leader)
+    cluster.leader()
+    cluster.wake(leader)
+    with the_point():  # the heir must not ignore other leaders forever
+        leader, others = cluster.leader()
+    cluster.kill(others[0])
+    _expect_any_reply(cluster, leader, {"op": "transfer", "to": others[0]})
     cluster.leader()
 
 
@@ -136,6 +148,10 @@ def does_batches(cluster: Cluster) -> None:
             cluster.expect(name, {"op": "batch", "ops": [put("a", 3), invalid, put("a", 5)]}, BAD_REQUEST)
     for name in NAMES:
         cluster.expect(name, get("a"), {"value": 1})
+    for key, other in (("c", {"op": "status"}), ("d", get("a")), ("e", incr("b"))):  # it may allow more than puts
+        reply = _expect_any_reply(cluster, leader, {"op": "batch", "ops": [put(key, 1), other]})
+        for name in NAMES:
+            cluster.expect(name, get(key), {"found": bool(reply.get("ok"))})
 
 
 def shows_no_half_batch(cluster: SlowServer) -> None:
@@ -166,17 +182,23 @@ def compares_and_sets(cluster: Cluster) -> None:
     """A `put` with `"if":{"value":…}` is `applied` only if the key has that value. An invalid `if` is an error."""
     leader, others = cluster.leader()
     cluster.expect(leader, put("lock", "mine", **{"if": {"value": "free"}}), {"ok": True, "applied": False}, 0)
-    cluster.do(leader, put("lock", "free"))
+    for key in ("lock", "spare"):
+        cluster.do(leader, put(key, "free"))
     for name, condition in ((leader, "free"), (others[0], ["value"])):
         cluster.expect(name, put("lock", "taken", **{"if": condition}), BAD_REQUEST)
-    for request in (put("lock", "taken", **{"if": {"valeu": "free"}}), incr("lock", **{"if": {"value": "free"}})):
-        if cluster.ask(leader, request) is None:  # any reply will do, as long as the lock stays free
-            raise Blocked(f"{leader} should have replied, for example with `bad_request`.")
+    for request in (
+        put("lock", "taken", **{"if": {"valeu": "free"}}),
+        incr("lock", **{"if": {"value": "free"}}),
+        put("spare", 1, **{"if": None}),
+        put("spare", 1, **{"if": {}}),
+    ):
+        _expect_any_reply(cluster, leader, request)  # but the lock must stay free, and the cluster must keep working
     cluster.expect(others[0], put("lock", "mine", **{"if": {"value": "free"}}), {"ok": True, "applied": True}, 0)
     cluster.expect(others[1], put("lock", "yours", **{"if": {"value": "free"}}), {"ok": True, "applied": False}, 0)
     cluster.expect(others[1], get("lock"), {"value": "mine"})
     cluster.do(leader, put("seats", 0))
-    cluster.expect(leader, put("seats", 1, **{"if": {"value": 0}}), {"ok": True, "applied": True}, 0)
+    for applied in (True, False):
+        cluster.expect(leader, put("seats", 1, **{"if": {"value": 0}}), {"ok": True, "applied": applied}, 0)
 
 
 def gives_the_lock_to_one_client(cluster: NetworkedCluster) -> None:

@@ -235,6 +235,12 @@ def adds_a_node_once_it_has_caught_up(peers: MemberPeers) -> None:
     with the_point():
         peers.change(add("n4"), FOUR)
     peers.do(put(KEY, "Oslo"))
+    peers.change(remove("n4"), THREE)
+    peers.pause(ARRIVAL_S)
+    peers.tell("n4 had received every entry, and then crashed.")
+    peers.hear(nothing, "n4")
+    peers.pause(TIMEOUT_S_MAX)
+    peers.expect_busy(add("n4"), "n4 had stopped replying")
 
 
 def changes_one_at_a_time(peers: MemberPeers) -> None:
@@ -485,8 +491,11 @@ def can_be_added_again(cluster: GrowingCluster) -> None:
     cluster.kill("n2", "n3")
     cluster.start("n1", "n2", "n3")
     cluster.story.tell("n1 still thought it was a member and started elections.")
-    cluster.pause(2 * TIMEOUT_S_MAX)
-    if (cluster.ask("n1", {"op": "status"}) or {}).get("term", 0) > 10 + 2 * TIMEOUT_S_MAX / TIMEOUT_S_MIN:
+    terms = []
+    for _ in range(2):
+        cluster.pause(TIMEOUT_S_MAX)
+        terms.append((cluster.ask("n1", {"op": "status"}) or {}).get("term", 0))
+    if terms[1] - terms[0] > 2 + TIMEOUT_S_MAX / TIMEOUT_S_MIN:
         raise Wrong(f"n1 should wait at least {TIMEOUT_S_MIN} seconds between elections, even if it is ignored.")
     if not cluster.poll(lambda: (cluster.ask_patiently("n2", add("n1")) or {}).get("ok"), ADDING_S):
         raise Wrong(

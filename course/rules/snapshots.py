@@ -184,9 +184,13 @@ def reads_once_its_flag_is_set(peers: SnapshotPeers) -> None:
         return  # the protocol allows stale reads
     reads_nothing_from_an_old_snapshot(peers)
     log = [10, 10, 10, peers.term + 10]
-    peers.replicate("n2", log[-1], log, committed=len(log))
-    if not peers.settle(lambda: peers.read().get("error") != "no_leader" or peers.forwarded):
-        raise Wrong("n3 had applied an entry from the current term, but still refused to read.")
+    for start in (0, len(log)):  # the second time, that entry is in its snapshot
+        if start:
+            peers.take_snapshot()
+            peers.restart()
+        peers.replicate("n2", log[-1], log, start, committed=len(log))
+        if not peers.settle(lambda: peers.read().get("error") != "no_leader" or peers.forwarded):
+            raise Wrong("n3's last committed entry was from the current term, but it still refused to read.")
 
 
 def keeps_its_vote_through_a_snapshot(peers: SnapshotPeers) -> None:

@@ -3,9 +3,11 @@
 import time
 
 from course.checker.gaps import PausingPeers
-from course.checker.peers import TIMEOUT_S_MAX, TIMEOUT_S_MIN, everything
+from course.checker.peers import TIMEOUT_S_MAX, TIMEOUT_S_MIN, everything, nothing
 from course.checker.raft_peers import FivePeers, RaftPeers, is_append, is_vote, vote
 from course.checker.story import Interrupted, Message, Stalled, Wrong, setup, the_point
+
+ELECTIONS = 8  # in a row. A timeout that grows each time is far too long by then
 
 # --- the voter ------------------------------------------------------------------------------------------------------
 
@@ -136,6 +138,11 @@ def campaigns_in_a_new_term(peers: RaftPeers) -> None:
         raise Wrong(f"n3 started an election, but `candidate` in its request was {request['candidate']!r}.")
     if peers.vote("n2", request["term"])["granted"]:
         raise Wrong(f"n3 was a candidate in term {request['term']}, but voted for n2 in the same term.")
+    try:
+        for _ in range(ELECTIONS):
+            peers.candidacy(peers.term + 1)
+    except Stalled as stall:
+        raise Stalled(f"{stall} Does its timeout grow with each election?") from None
 
 
 def answers_while_it_asks(peers: RaftPeers) -> None:
@@ -202,9 +209,11 @@ def needs_three_of_five_votes(peers: FivePeers) -> None:
     """
     if peers.has_five:
         peers.vote("n1", 10)
-        peers.expect_defeat(["n1"], "only two of the five nodes voted for it")
+        for voter in ("n1", "n4"):
+            peers.hear(nothing)
+            peers.expect_defeat([voter], f"only {voter} and n3 itself voted for it in that term")
         with the_point():
-            peers.elect_by("n1 n4")
+            peers.elect_by("n1 n4", nothing)
 
 
 def ignores_late_votes(peers: RaftPeers) -> None:

@@ -14,6 +14,7 @@ from course import skeleton
 from course.checker.scenario import Failure, Scenario
 from course.checker.source import Source
 from course.checker.tasks import is_unwritten
+from course.checker.threads import CARRIERS
 from course.rules import appending, committing, members, saving, sessions, snapshots, voting
 
 PLACES_MAX = 3
@@ -202,9 +203,13 @@ def places_of(failure: Failure, source: Source, ran: Collection[str], paused_in:
     elif failure.is_stuck or failure.suspects or failure.lost_threads:
         sentences = [failure.wrong] * failure.is_stuck + failure.suspects
         names = [*failure.lost_threads, *re.findall(r"[Ll]ine \d+,? in (\w+)", "\n".join(sentences))]
+    elif failure.blames_its_rule() and paused_in:
+        names = [name for name in paused_in if name not in CARRIERS]
     elif failure.blames_its_rule():
-        decided_by = [methods.split() for methods, group in DECIDED_BY.items() if failure.scenario in group]
-        names = [name for methods in [paused_in, *decided_by] for name in methods if name in ran]
+        decided_by = " ".join(methods for methods, group in DECIDED_BY.items() if failure.scenario in group).split()
+        names = [name for name in decided_by if name in ran and _is_the_students(name, source)]
+        if len(names) > PLACES_MAX:  # choosing among them would be a guess
+            return []
     else:
         names = []
     return [name for name in dict.fromkeys(names) if _is_the_students(name, source)][:PLACES_MAX]
