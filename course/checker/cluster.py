@@ -190,9 +190,10 @@ class NetworkedCluster(Cluster):
         return self.network.registries[name]
 
     def _deliver(self, sender: str, receiver: str, request: Message) -> Message | None:
-        self.note_request(sender, request, flaw_in_request(request) if is_raft(request) else "")
+        has_terms = is_raft(request) and self.version != "3.0"  # that version has an `append` of its own
+        self.note_request(sender, request, flaw_in_request(request) if has_terms else "")
         reply = self.relay.deliver(sender, receiver, request)
-        if reply is not None and is_raft(request):
+        if reply is not None and has_terms:
             self.note_reply(receiver, request, reply, flaw_in_reply(request, reply))
         self.story.traffic.add(time.monotonic(), sender, receiver, request, reply)
         self.story.logs.saw(sender, receiver, request, reply)

@@ -145,7 +145,7 @@ class Disk:
 
     def note_size(self, status: os.stat_result) -> None:
         """The program has opened or truncated a file. If it is empty now, no power cut brings its content back."""
-        if not status.st_size and self._load(status.st_ino):
+        if stat.S_ISREG(status.st_mode) and not status.st_size and self._load(status.st_ino):
             self._store(status.st_ino, b"")
 
     def sync_all(self) -> None:
@@ -347,8 +347,8 @@ def _watch_truncation(syncs_of_caller: Callable[[], Syncs | None]) -> None:
         if syncs := syncs_of_caller():
             syncs.disk.note_size(os.stat(file))
 
-    def open_file(path: Any, mode: str = "r", *arguments: Any, **keywords: Any) -> Any:
-        file = real_open(path, mode, *arguments, **keywords)
+    def open_file(*arguments: Any, **keywords: Any) -> Any:
+        file = real_open(*arguments, **keywords)
         if file.writable() and syncs_of_caller():
             note(file.fileno())
             # A strong reference would keep the file open after the program has dropped it.

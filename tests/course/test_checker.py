@@ -101,7 +101,7 @@ def lazily(file):
         ("write('a', '🚢'); sync_names(); write('a', 'x', lazily)", {"a": "🚢"}),
         ("write('a', 'x')", {}),
         ("write('a', 'x', lazily); sync_names()", {"a": ""}),
-        ("write('a', 'x', os.fdatasync); sync_names(); write('a', 'yy', lazily, 'wb')", {"a": "x"}),
+        ("write('a', 'x', os.fdatasync); sync_names(); write('a', 'yy', lazily, 'wb')", {"a": ""}),
         ("write('a', 'old'); sync_names(); write('b', 'new'); os.replace('b', 'a')", {"a": "old"}),
         ("write('a', 'old'); sync_names(); write('b', 'new'); os.replace('b', 'a'); sync_names()", {"a": "new"}),
         ("f = os.open('a', os.O_CREAT | os.O_WRONLY | os.O_SYNC); sync_names(); os.fsync(f); os.write(f, b'x')", {"a": "x"}),

@@ -39,6 +39,7 @@ def test_each_warning_has_a_failing_example(tmp_path, warned):
     scenarios = {one.__name__: one for group in LESSONS[warned.lesson].groups.values() for one in group}
     failure = runner(warned.lesson, warned.changes, tmp_path).run(scenarios[warned.scenario])
     assert failure and failure.is_judged and not re.search("SyntaxError|IndentationError|NameError", str(failure))
+    assert failure.crash or "malformed" not in failure.wrong
 
 
 # fmt: off

@@ -59,7 +59,7 @@ add("3.0-build", "Evaluate the condition in `apply`", "gives_the_lock_to_one_cli
 add("3.0-build", "validate the request before it goes into the log", "compares_and_sets", CHECK_CONDITION, "if False:")
 add("3.0-build", "an entry that crashes `apply` will stop every node", "compares_and_sets", CONDITION, 'applied = self.data[key] == command["if"]["value"]')
 add("3.0-build", "if the condition is malformed", "compares_and_sets", 'if "if" in request and not', 'if request.get("if") and not')
-add("3.0-build", "should write only if the current value is", "compares_and_sets", "applied = self", 'applied = not command["if"]["value"] or self')
+add("3.0-build", "should write only if the current value is", "compares_and_sets", "applied = self.data", 'applied = not command["if"]["value"] or self.data')
 add("3.2-build", "treat a line with a wrong checksum like one that isn't valid JSON", "notices_damage", "int(checksum) == zlib.crc32(content)", "True")
 add("3.2-build", "Store a *checksum* with each line", "notices_a_damaged_vote", "== zlib.crc32(content)", """== zlib.crc32(content) or content.startswith(b'{"term"')""")
 add("3.3-build", "Every node must drop the session at the same index", "closes_sessions", '            entry = {"term"', '            if request["op"] == "session_close":\n                return self.apply_once(request)\n            entry = {"term"')
