@@ -341,13 +341,13 @@ def watch_syncs(syncs_of_caller: Callable[[], Syncs | None]) -> None:
 
 def _watch_truncation(syncs_of_caller: Callable[[], Syncs | None]) -> None:
     """The same for each way to empty a file."""
-    real_open, real_os_open, real_truncate = io.open, os.open, os.truncate
+    real_os_open, real_truncate = os.open, os.truncate
 
     def note(file: Any) -> None:
         if syncs := syncs_of_caller():
             syncs.disk.note_size(os.stat(file))
 
-    def open_file(*arguments: Any, **keywords: Any) -> Any:
+    def open_file(real_open: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         file = real_open(*arguments, **keywords)
         if file.writable() and syncs_of_caller():
             note(file.fileno())
@@ -371,7 +371,8 @@ def _watch_truncation(syncs_of_caller: Callable[[], Syncs | None]) -> None:
         real_truncate(path, length)
         note(path)
 
-    vars(builtins)["open"] = vars(io)["open"] = staticmethod(open_file)
+    for module in (builtins, io):
+        vars(module)["open"] = staticmethod(partial(open_file, module.open))
     vars(os).update(open=os_open, truncate=truncate, ftruncate=truncate)
 
 

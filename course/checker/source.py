@@ -34,9 +34,10 @@ class Source:
         """Whether the code has exactly this string."""
         return any(isinstance(part, ast.Constant) and part.value == string for part in ast.walk(self.tree))
 
-    def attributes(self) -> set[str]:
-        """The names of all attributes in the code."""
-        return {part.attr for part in ast.walk(self.tree) if isinstance(part, ast.Attribute)}
+    def reads(self, attribute: str) -> bool:
+        """Whether the code reads an attribute of this name."""
+        parts = [part for part in ast.walk(self.tree) if isinstance(part, ast.Attribute) and part.attr == attribute]
+        return any(isinstance(part.ctx, ast.Load) for part in parts)
 
     def words_in(self, method: str, unfollowed: Collection[str]) -> set[str]:
         """The names and strings in a method, and in the helpers and constants that it uses, except the `unfollowed`."""

@@ -368,10 +368,12 @@ def sends_the_end_of_a_long_log(peers: RaftPeers) -> None:
     peers.preload(LONG_LOG)
     peers.give_log("n1", LONG_LOG)
     peers.tell("n1 had the same log.")
-    peers.elect(everything)
-    peers.begin_write("Oslo")
-    with the_point():
-        peers.wait_for_write("n1", "Oslo")
+    # Without a reply, nothing is committed. So a student who is halfway through `snapshots` takes no snapshot here.
+    with peers.holding("n1", lambda request: bool(request.get("entries"))):
+        peers.elect(everything)
+        peers.tell('A client asked n3 to write "Oslo".')
+        peers.begin(put(KEY, "Oslo"))
+        peers.wait_in_term(lambda: peers["n1"].held, "n3 never sent n1 the entries at the end of its log.")
 
 
 def waits_for_no_follower(peers: RaftPeers) -> None:

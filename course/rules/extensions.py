@@ -269,18 +269,27 @@ def notices_a_damaged_vote(peers: RaftPeersAndDisk) -> None:
 def closes_sessions(cluster: Cluster) -> None:
     """`session_close` ends the session of a `client`, and returns the number closed (0 or 1) in `closed`."""
     leader, others = cluster.leader()
-    client, other_client = cluster.open_session(leader), cluster.open_session(leader)
+    client = cluster.open_session(leader)
     with setup():
         cluster.expect(leader, incr("guests", client=client, seq=1), {"ok": True, "value": 1})
     cluster.expect(others[0], {"op": "session_close", "client": client}, {"ok": True, "closed": 1}, settle_s=0)
     cluster.expect(others[1], {"op": "session_close", "client": client}, {"ok": True, "closed": 0})
     cluster.expect(leader, incr("guests", client=client, seq=2), {"ok": False, "error": "session_expired"})
     cluster.expect(leader, {"op": "session_close", "client": [client]}, BAD_REQUEST)
+
+
+def closes_sessions_on_every_node(cluster: CourseCluster) -> None:
+    """A closed session stays closed under the next leader, and the other sessions stay open.
+
+    Sessions are part of the replicated state. If only the leader drops one, the nodes apply later writes differently.
+    """
+    leader, _ = cluster.leader()
+    closed, other = cluster.open_session(leader), cluster.open_session(leader)
+    cluster.do(leader, {"op": "session_close", "client": closed})
     cluster.kill(leader)
     successor, _ = cluster.leader()
-    cluster.expect(successor, incr("guests", client=client, seq=2), {"ok": False, "error": "session_expired"}, 0)
-    cluster.expect(successor, incr("guests", client=other_client, seq=1), {"ok": True, "value": 2})
-    cluster.start(leader)
+    cluster.expect(successor, incr("guests", client=other, seq=1), {"ok": True, "value": 1})
+    cluster.expect(successor, incr("guests", client=closed, seq=1), {"ok": False, "error": "session_expired"}, 0)
 
 
 def takes_snapshots_by_size(peers: SnapshotPeers) -> None:

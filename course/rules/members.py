@@ -112,9 +112,7 @@ def needs_the_votes_of_most_members(peers: MemberPeers) -> None:
     This can break Election Safety (at most one leader per term).
     """
     peers.begin_with(FOUR, is_committed=False)
-    peers.tell("Another node had taken over n2's address, so every request to n2 got an error.")
-    peers["n2"].gives_errors = True
-    peers.expect_defeat(["n1", "n2", "n5"], "only two of the four members voted for it")
+    peers.expect_defeat(["n1", "n5"], "only two of the four members voted for it")
     with the_point():
         peers.elect_by("n1 n4")
 
@@ -520,6 +518,14 @@ def does_not_answer_for_another_node(cluster: GrowingCluster) -> None:
         cluster.start("n4")
     if (cluster.ask(leader, put(KEY, "Moss")) or {}).get("ok"):
         raise Wrong(f"{leader} was the only member running, but acknowledged a write.")
+
+
+def ignores_an_error_from_a_voter(peers: MemberPeers) -> None:
+    """A candidate ignores a reply that isn't `ok`, which has neither a term nor a vote (§5.2)."""
+    peers.begin_with()
+    peers.tell("A new node had taken over n2's address, so every request to n2 got an error.")
+    peers["n2"].gives_errors = True
+    peers.expect_defeat(["n2"], "no other node voted for it")
 
 
 # --- changes keep working -------------------------------------------------------------------------------------------

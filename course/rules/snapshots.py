@@ -176,11 +176,11 @@ def starts_from_its_snapshot(peers: SnapshotPeers) -> None:
 
 
 def reads_once_its_flag_is_set(peers: SnapshotPeers) -> None:
-    """A node that has `may_read` refuses reads after a restart, until an entry of the current term is applied (§7, §8).
+    """With `may_read`, a restarted node refuses reads until it has applied an entry of the current term (§7, §8).
 
     Entries after the snapshot may also be committed. To a client, those writes would seem to have disappeared.
     """
-    if "may_read" not in Source(peers.program).attributes():
+    if not Source(peers.program).reads("may_read"):
         return  # the protocol allows stale reads
     reads_nothing_from_an_old_snapshot(peers)
     log = [10, 10, 10, peers.term + 10]

@@ -7,7 +7,7 @@ from course.checker.peers import TIMEOUT_S_MAX, TIMEOUT_S_MIN, everything, nothi
 from course.checker.raft_peers import FivePeers, RaftPeers, is_append, is_vote, vote
 from course.checker.story import Interrupted, Message, Stalled, Wrong, setup, the_point
 
-ELECTIONS = 8  # in a row. A timeout that grows each time is far too long by then
+ELECTIONS = 12  # in a row. A timeout that grows each time is far too long by then
 
 # --- the voter ------------------------------------------------------------------------------------------------------
 

@@ -142,7 +142,7 @@ PASS_AFTER: dict[tuple[str, str], list[Scenario]] = {
         members.can_be_added_again,
     ],
     ("members", "ask"): [members.waits_until_it_is_a_member],
-    ("members", "answer"): [members.does_not_answer_for_another_node],
+    ("members", "answer"): [members.does_not_answer_for_another_node, members.ignores_an_error_from_a_voter],
 }
 """By stage and method: scenarios that pass once the text is followed up to there, each after those it relies on."""
 

@@ -76,7 +76,7 @@ EXTENSIONS: Groups = {
     "3.0": [extensions.compares_and_sets, extensions.gives_the_lock_to_one_client],
     "3.1": [*scenarios_in(reading), schedules.reads_under_random_schedules],
     "3.2": [extensions.notices_damage, extensions.notices_a_damaged_vote],
-    "3.3": [extensions.closes_sessions],
+    "3.3": [extensions.closes_sessions, extensions.closes_sessions_on_every_node],
     "3.4": [extensions.takes_snapshots_by_size],
     "3.5": [extensions.shrinks_to_one_member],
 }

@@ -67,5 +67,7 @@ def _shows_a_mistake(failure: Failure, task: Task) -> bool:
     expected = [f"'Node' object has no attribute '{part.method}'" for part in unwritten]
     if pattern := CRASHES_UNTIL.get((task.stage, task.method)):
         expected.append(pattern)
+    if task.stage == "snapshots" and any(one[:2] == ("snapshots", "replicate") for one in failure.open_tasks):
+        expected.append(CRASHES_UNTIL["snapshots", "replicate"])  # at any step, a follower may fall behind the base
     output = failure.crash.traceback if failure.crash else failure.last_words
     return failure.has_ended() and not re.search("|".join(expected), output, re.DOTALL)

@@ -393,7 +393,7 @@ add("3.5", "a snapshot has the latest members", members.keeps_the_members_of_the
 add("3.5", "a leader's snapshot leaves the members", members.takes_the_members_from_a_snapshot, "self.log = entries\n        self.find_members()", "self.log = entries")
 add("3.5", "two votes of four win", members.needs_the_votes_of_most_members, ">= self.majority()", "> len(NAMES) // 2")
 add("3.5", "each registered node has a vote", members.needs_the_votes_of_most_members, "others = self.others()", "others = list(self.addresses)", " & set(self.members)", "")
-add("3.5", "an error is taken for a voter's reply", members.needs_the_votes_of_most_members, 'if reply is None or not reply["ok"]:\n            return', "if reply is None:\n            return")
+add("3.5", "an error is taken for a voter's reply", members.ignores_an_error_from_a_voter, 'if reply is None or not reply["ok"]:\n            return', "if reply is None:\n            return")
 add("3.5", "two logs of four commit", members.commits_with_most_members, "[-self.majority()]", "[len(lengths) // 2]")
 add("3.5", "an unknown candidate gets no vote", members.heeds_nodes_that_it_does_not_know, "granted = may_vote and", 'granted = may_vote and request["candidate"] in self.members and')
 add("3.5", "a removed candidate is always ignored", members.heeds_any_term_without_a_leader, HEEDS, "if not seems_removed:")

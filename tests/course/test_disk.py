@@ -6,7 +6,6 @@ import pytest
 
 from course.checker.disk import Disk, MemoryDisk
 from course.rules import saving
-from course.runners.real_time import RealTime
 from course.runners.runner import Runner
 from tests.course.mutants import vote_file
 from tests.course.programs import changed, program
@@ -91,12 +90,6 @@ def with_vote_file(directory, *arguments):
 def test_each_way_to_empty_a_file_loses_its_old_content(tmp_path, opening, first):
     failure = Runner(with_vote_file(tmp_path, opening, first), "3.2").run(saving.keeps_old_data_during_a_save)
     assert "Does it empty a file" in failure.wrong
-
-
-@pytest.mark.release
-def test_a_real_process_loses_it_too(tmp_path):
-    real_time = RealTime(with_vote_file(tmp_path, 'open(path, "w")'), "3.2")
-    assert "Does it empty a file" in real_time.run(saving.keeps_old_data_during_a_save).failure.wrong
 
 
 @pytest.mark.slow

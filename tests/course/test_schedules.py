@@ -67,7 +67,9 @@ def test_the_story_of_the_manual_is_told_by_its_seed_alone_on_each_python(tmp_pa
     for number, python in enumerate(PYTHONS, 1):
         environment = {**os.environ, "PYTHONHASHSEED": str(number)}
         ran = subprocess.run([python, *arguments], cwd=REPOSITORY, env=environment, capture_output=True, text=True)
-        assert (ran.returncode, ran.stdout, ran.stderr) == (1, said, ""), python
+        # Each Python names itself in the commands that it prints.
+        theirs, ours = (re.sub(r"\S+ -m course", "", text) for text in (ran.stdout, said))
+        assert (ran.returncode, theirs, ran.stderr) == (1, ours, ""), python
 
 
 @pytest.mark.slow

@@ -62,7 +62,7 @@ add("3.0-build", "if the condition is malformed", "compares_and_sets", 'if "if" 
 add("3.0-build", "should write only if the current value is", "compares_and_sets", "applied = self.data", 'applied = not command["if"]["value"] or self.data')
 add("3.2-build", "treat a line with a wrong checksum like one that isn't valid JSON", "notices_damage", "int(checksum) == zlib.crc32(content)", "True")
 add("3.2-build", "Store a *checksum* with each line", "notices_a_damaged_vote", "== zlib.crc32(content)", """== zlib.crc32(content) or content.startswith(b'{"term"')""")
-add("3.3-build", "Every node must drop the session at the same index", "closes_sessions", '            entry = {"term"', '            if request["op"] == "session_close":\n                return self.apply_once(request)\n            entry = {"term"')
+add("3.3-build", "Every node must drop the session at the same index", "closes_sessions_on_every_node", '            entry = {"term"', '            if request["op"] == "session_close":\n                return self.apply_once(request)\n            entry = {"term"')
 add("3.3-build", "relax the check in `write`", "keeps_bad_numbers_out_of_the_log", 'request["op"] != "session_close" and', "False and")
 add("3.4-build", "has quadrupled in size since the last one", "takes_snapshots_by_size", "self.snapshot_bytes = self.file.tell()", "pass")
 add("3.5-build", "a lone member gets none", "shrinks_to_one_member", "                self.lead()\n                self.commit()\n", "                self.lead()\n")
@@ -141,7 +141,7 @@ add("members", "check afterwards that you're still the leader", "changes_members
 add("members", "and reset its `match` to 0", "adds_a_node_once_it_has_caught_up", "self.match[name] = 0", "self.match.setdefault(name, 0)")
 add("members", "A lone member would never receive a reply", "keeps_a_cluster_that_works", "if len(members) < 2:", "if not members:")
 add("members", "it mustn't be mistaken for that node", "does_not_answer_for_another_node", '{**request, "to": name}', "request")
-add("members", "ignores replies that aren't `ok`", "needs_the_votes_of_most_members", 'or not reply["ok"]:\n            return', ":\n            return")
+add("members", "ignores replies that aren't `ok`", "ignores_an_error_from_a_voter", 'or not reply["ok"]:\n            return', ":\n            return")
 add("members", "a removed node would rejoin every time it restarted", "stays_outside_once_removed", 'while not os.path.exists(', 'with suppress(OSError):\n            os.remove(f"{self.path}.joined")\n        while not os.path.exists(')
 
 add("speed", "The field has to be optional", "repairs_logs_that_diverge", 'reply.get("term_start", reply["length"])', 'reply["term_start"]')

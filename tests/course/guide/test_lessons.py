@@ -18,6 +18,8 @@ from course.guide.watching import fingerprint
 from course.guide.workspace import DIRECTORY, PROGRESS, Workspace
 from course.runners.stages import EXTENSIONS, STAGES
 from course.solutions.exercises import SOLUTIONS
+from tests.course.mutation.mistakes import with_changes
+from tests.course.races import RACES
 from tests.course.student import file_before
 from tests.support.processes import REPOSITORY, run
 
@@ -193,7 +195,7 @@ def test_the_last_failure_runs_first_and_the_full_check_has_the_last_word():
 
 @pytest.mark.release
 def test_a_race_that_only_random_schedules_find_keeps_the_stage_open():
-    racy = file_before("committing").replace("        if granted:\n", "    with self.lock:\n            if granted:\n")
+    racy = with_changes(file_before("committing"), RACES["two locks in both orders"])
     first, final = verdicts("committing", racy)
     assert first.praise and not first.is_finished and not final.is_finished
     assert final.rerun.scenario == "survives_random_schedules"
