@@ -149,11 +149,14 @@ class PeersOfNewNode(MemberPeers):
 
     node = "n4"
     join_reply: Message | None = None  # to its `member_add`. None: that request is lost
-    join_count = 0
+
+    def __init__(self, program: str, directory: Path, version: str) -> None:
+        super().__init__(program, directory, version)
+        self.asked: list[str] = []  # the receiver of each answered `member_add`
 
     def _deliver(self, sender: str, receiver: str, request: Message) -> Message | Held | None:
         if request.get("op") != "member_add" or self.join_reply is None:
             return super()._deliver(sender, receiver, request)
-        self.join_count += 1
-        self.story.note(f"{sender} asked to be added.\n{show(self.join_reply)}")
+        self.asked.append(receiver)
+        self.story.note(f"{sender} asked {receiver} to add it.\n{show(self.join_reply)}")
         return self.join_reply

@@ -92,6 +92,8 @@ def compares_the_entry_before(peers: RaftPeers) -> None:
         for end in (2, 3):  # a heartbeat, and with entries
             if peers.append("n2", term, log, start=2, end=end)["matches"]:
                 raise Wrong("n3 accepted the `append`, although its own entry 2 was from term 15.")
+        if peers.append("n2", term, log, start=3)["matches"]:
+            raise Wrong("n3 rejected the `append`, but stored its entry anyway.")
 
 
 def replaces_what_conflicts(peers: RaftPeers) -> None:

@@ -5,7 +5,7 @@ import time
 from course.checker.cluster import ELECTION_S, GrowingCluster, get, put
 from course.checker.load import BusyCluster
 from course.checker.member_peers import MemberPeers, PeersOfNewNode, add, no_change, remove
-from course.checker.peers import KEY, TIMEOUT_S_MAX, TIMEOUT_S_MIN, all_but, everything, nothing
+from course.checker.peers import KEY, TIMEOUT_S_MAX, TIMEOUT_S_MIN, WAIT_S, all_but, everything, nothing
 from course.checker.raft_messages import members_in
 from course.checker.raft_peers import continues, is_append, terms_of, vote
 from course.checker.story import Interrupted, Wrong, setup, the_point
@@ -420,20 +420,22 @@ def waits_until_it_is_a_member(peers: PeersOfNewNode) -> None:
 
 
 def remembers_that_it_has_joined(peers: PeersOfNewNode) -> None:
-    """A new node pauses between its attempts to join, and stops for good once it is added (diss. §4.4).
+    """A new node asks the others in turn, pauses between attempts, and stops once it is added (diss. §4.4).
 
     If a power failure makes it forget that it has joined, it adds itself again after it was removed.
     """
-    peers.join_reply = {"ok": False, "error": "busy", "message": "Try again."}
-    if peers.poll(lambda: peers.join_count > JOINS_PER_S_MAX, 1.0):
+    peers.join_reply = {"ok": False, "error": "no_leader", "message": "Try again."}
+    if peers.poll(lambda: len(peers.asked) > JOINS_PER_S_MAX, 1.0):
         raise Wrong(f"n4 sent more than {JOINS_PER_S_MAX} requests in one second. It should pause between attempts.")
+    if not peers.poll(lambda: len(set(peers.asked)) != 1, WAIT_S):
+        raise Wrong(f"n4 only ever asked {peers.asked[0]}, which knew no leader. It should try the other nodes too.")
     peers.begin_with(FOUR)
-    peers.join_reply, count = {"ok": True, "members": FOUR.split()}, peers.join_count
-    peers.poll(lambda: peers.join_count > count, TIMEOUT_S_MAX)
+    peers.join_reply, count = {"ok": True, "members": FOUR.split()}, len(peers.asked)
+    peers.poll(lambda: len(peers.asked) > count, TIMEOUT_S_MAX)
     peers.pause(1.0)
-    count = peers.join_count
+    count = len(peers.asked)
     peers.cut_power()
-    if peers.poll(lambda: peers.join_count > count, 1.0):
+    if peers.poll(lambda: len(peers.asked) > count, 1.0):
         raise Wrong("n4 had been added, but asked again after the power failure. Does it sync the directory?")
 
 

@@ -2,7 +2,7 @@
 
 from course.checker.cluster import Cluster, get, incr, put
 from course.checker.differences import flaw_in_list
-from course.checker.processes import NAMES, send
+from course.checker.processes import NAMES, call, send
 from course.checker.story import Message, Wrong, setup, show, the_point
 
 REGISTRY_S = 6.0  # by then, the registry must know what has changed
@@ -53,6 +53,11 @@ def replaces_a_dead_leader(cluster: Cluster) -> None:
         cluster.leader()
     cluster.start(leader)
     cluster.leader()
+    if cluster.version in ("2.1", "2.2") and (call(cluster.addresses["n3"], {"op": "alive"}) or {}).get("ok"):
+        cluster.kill("n1", "n2")  # the bully algorithm needs no majority
+        with the_point():
+            cluster.leader()
+        cluster.start("n1", "n2")
 
 
 def replicates(cluster: Cluster) -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from functools import partial
 from itertools import permutations
 
@@ -275,9 +276,13 @@ def does_not_skip_a_damaged_record(peers: RaftPeersAndDisk) -> None:
     value = value_of(1, 10).encode()
     for file in peers.disk.files():
         file.write_bytes(file.read_bytes().replace(value, bytes(len(value))))
-    try:
-        peers.start(peers.node)
-    except Wrong:
+    for _ in range(len(log) + 1):  # a failed start must not remove records, or a later one succeeds without them
+        with suppress(Wrong):
+            peers.start(peers.node)
+            break
+        if peers.is_running(peers.node):
+            return  # it refuses to answer
+    else:
         return  # it refuses to start
     reply = peers.offer(vote("n2", 20, log[:2])) or {}
     if reply.get("granted"):

@@ -299,6 +299,7 @@ add(DISK, "a failed fsync ends only its thread", saving.confirms_nothing_after_a
 add(DISK, "no fsync at the start", saving.syncs_what_it_finds, "os.fsync(self.file.fileno())  # a killed", "pass  # a killed")
 add(DISK, "a failed fsync is ignored", saving.confirms_nothing_after_a_failed_fsync, """stop(f"{self.name} stops: its log can't be written ({error}).")""", "pass")
 add(DISK, "a failed fsync is tried again", saving.confirms_nothing_after_a_failed_fsync, """stop(f"{self.name} stops: its log can't be written ({error}).")""", "os.fsync(self.file.fileno())")
+add(DISK, "each failed start removes a line", saving.does_not_skip_a_damaged_record, "if record is None and number < len(lines):", "if record is None and number < len(lines):\n                self.file.truncate(sum(map(len, lines[:-1])))")
 add(DISK, "a damaged line is skipped", saving.does_not_skip_a_damaged_record, "if record is None and number < len(lines):", "if False:")
 add("3.2", "no entries are saved, under concurrent clients", saving.keeps_acknowledged_writes, SAVE_ENTRIES, SAVE_ENTRIES.replace(": entries", ": []"))
 add(DISK, "reads before the log is applied", saving.reads_nothing_before_it_has_applied, "if self.committed == 0:", "if False:")
@@ -421,6 +422,7 @@ add("3.5", "a new node campaigns", members.waits_until_it_is_a_member, "if self.
 add("3.5", "a new node gives no vote", members.waits_until_it_is_a_member, "granted = may_vote and", "granted = may_vote and self.name in self.members and")
 add("3.5", "a new node takes any reply for a yes", members.joins_through_the_registry, 'if reply and reply["ok"]:', "if reply:")
 add("3.5", "the marker is not synced", members.remembers_that_it_has_joined, '.close()\n                    self.sync_directories()', ".close()")
+add("3.5", "a new node asks only one node", members.remembers_that_it_has_joined, "self.sync_directories()\n                    break", "self.sync_directories()\n                break")
 add("3.5", "a new node never pauses", members.remembers_that_it_has_joined, "time.sleep(HEARTBEAT_S)\n            for other in self.addresses:", "for other in self.addresses:")
 add("3.5", "a node joins at each start", members.stays_outside_once_removed, "while not os.path.exists(", 'with suppress(OSError):\n            os.remove(f"{self.path}.joined")\n        while not os.path.exists(')
 

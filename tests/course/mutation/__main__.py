@@ -1,6 +1,6 @@
 """Make one mistake at a time in the course's sample solutions, and report whether that lesson's check fails.
 
-A survivor needs a scenario that catches it, or a line in harmless.txt. The exit code is 1 if there is one.
+A survivor needs a scenario that catches it, or a line in survivors.txt. The exit code is 1 if there is one.
 """
 
 import argparse
@@ -17,7 +17,7 @@ from course.guide.lessons import LESSONS
 from course.runners import runner
 from course.runners.results import up_to_a_failure
 from course.schedules.search import SEEDS, is_random
-from tests.course.mutation.mistakes import harmless, shuffled
+from tests.course.mutation.mistakes import known_survivors, shuffled
 
 
 def failure_of(mistake, seeds=SEEDS):
@@ -44,13 +44,13 @@ def main(arguments=None):
     parser.add_argument("--skip", type=int, default=0, metavar="N", help="leave out the first N, to keep them unseen")
     parser.add_argument("--seed", type=int, default=1, help="chooses that order (default: 1)")
     parser.add_argument("--seeds", type=int, default=len(SEEDS), help="random schedules of each kind (default: 50)")
-    parser.add_argument("--harmless", action="store_true", help="try the harmless mutants instead, which must pass")
+    parser.add_argument("--known", action="store_true", help="try the mutants in survivors.txt instead")
     parser.add_argument("--jobs", type=int, default=2, help="mutants to try at a time (default: 2)")
     options = parser.parse_args(arguments)
 
-    known = harmless()
+    known = known_survivors()
     chosen = [one for one in shuffled(options.seed)[options.skip :] if re.search(options.match, str(one))]
-    chosen = [one for one in chosen if (str(one) in known) == options.harmless]
+    chosen = [one for one in chosen if (str(one) in known) == options.known]
     if options.retry:
         left = re.findall(r"^survived\t([^\t\n]+)", options.retry.read_text(encoding="utf-8"), re.MULTILINE)
         chosen = [one for one in chosen if str(one) in left]
@@ -62,12 +62,13 @@ def main(arguments=None):
     with ProcessPoolExecutor(options.jobs, initializer=_one_scenario_at_a_time) as pool:
         failures = pool.map(partial(failure_of, seeds=SEEDS[: options.seeds]), chosen)
         for mistake, failure in zip(chosen, failures, strict=True):
-            word, places = "caught" if failure else "survived", getattr(failure, "places", [])
+            word = "caught" if failure else "survived"
+            places = failure.places if failure and LESSONS[mistake.lesson].is_stage else []  # as in the guide
             counts.update([word], named=bool(places), right=mistake.function in places)
             print(word, mistake, failure.scenario.__name__ if failure else "", *places, sep="\t", flush=True)
     print(f"{len(chosen)} mutants: {counts['caught']} caught, {counts['survived']} survived.")
     print(f"The check named likely places for {counts['named']}, and the right one for {counts['right']} of those.")
-    return int(counts["caught" if options.harmless else "survived"] > 0)
+    return int(counts["caught" if options.known else "survived"] > 0)
 
 
 if __name__ == "__main__":

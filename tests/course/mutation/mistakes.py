@@ -17,7 +17,7 @@ from course.speedup import fast_program
 from tests.course.student import file_before
 from tests.mutation import operators, slips
 
-HARMLESS = Path(__file__).with_name("harmless.txt")
+SURVIVORS = Path(__file__).with_name("survivors.txt")
 
 
 @dataclass(frozen=True)
@@ -93,6 +93,6 @@ def shuffled(seed):
     return sorted(everything, key=lambda mistake: hashlib.sha256(f"{seed} {mistake}".encode()).digest())
 
 
-def harmless():
-    """The names of the mutants that the check has to accept."""
-    return {line for line in HARMLESS.read_text("utf-8").splitlines() if line and not line.startswith("#")}
+def known_survivors():
+    """The names of the mutants that the check is known to accept."""
+    return {line for line in SURVIVORS.read_text("utf-8").splitlines() if line and not line.startswith("#")}

@@ -6,7 +6,7 @@ import pytest
 
 from course.guide.lessons import LESSONS
 from tests.course.mutation.__main__ import failure_of, main
-from tests.course.mutation.mistakes import harmless, mistakes, shuffled
+from tests.course.mutation.mistakes import known_survivors, mistakes, shuffled
 from tests.mutation import operators, slips
 
 SOURCE = """
@@ -28,9 +28,9 @@ def test_each_kind_of_slip_is_made():
 
 
 @pytest.mark.slow
-def test_each_lesson_has_mutants_and_each_harmless_one_exists():
+def test_each_lesson_has_mutants_and_each_known_survivor_exists():
     assert all(map(mistakes, LESSONS))
-    assert harmless() - set(map(str, shuffled(1))) == set()
+    assert known_survivors() - set(map(str, shuffled(1))) == set()
 
 
 @pytest.mark.slow
