@@ -56,6 +56,7 @@ def _changed_methods(before: str, after: str, first: Sequence[str] = ()) -> str:
     old, new = code_of(before), code_of(after)
     changed = [name for name in dict.fromkeys([*first, *new]) if new[name] != old.get(name)]
     methods = [dedent(_new_lines(old[name], new[name]) if name == "__init__" else new[name]) for name in changed]
+    methods = [method for method in methods if method.splitlines()[1:] != ["    ..."]]  # it only lost a line
     constants = [
         found[0]
         for found in re.finditer(r"^([A-Z_]+) = .*\n", after, re.MULTILINE)

@@ -113,3 +113,8 @@ def test_a_diff_names_the_function_that_it_changes():
 def test_the_sample_for_speed_has_only_the_methods_that_change():
     shown = methods_in(samples.of_lesson("speed"))
     assert {"term_start", "keep_syncing", "save"} <= set(shown) and "give_vote" not in shown
+
+
+def test_a_method_without_a_new_line_is_left_out():
+    [task] = [task for task in TASKS if task.method == "members_at"]
+    assert "def members_at" in samples.of_task(task).code and "__init__" not in samples.of_task(task).code
