@@ -205,7 +205,7 @@ def _explain(lesson: Lesson, file: Path, result: Result, failure: Failure) -> Ve
 
 
 def _in_short(failure: Failure) -> tuple[str, str, str]:
-    """What went wrong, the diagnosis, and the longer evidence, which may not fit on the screen."""
+    """Split a failure into the problem, the diagnosis, and the longer evidence, which may not fit on the screen."""
     if failure.crash:
         return f"Your program crashed ({failure.crash.place}):\n{failure.crash.traceback.splitlines()[-1]}", "", ""
     problem, diagnosis, evidence = [], [], []

@@ -54,7 +54,7 @@ def plan(workspace: Workspace) -> Reset:
 
 
 def question(workspace: Workspace, reset: Reset) -> str:
-    """What a reset would do."""
+    """Describe the reset, so that the student can confirm it."""
     return (
         f"Reset {workspace.file} to how it was when {reset.moment}?\n\n"
         f"This undoes all your changes to the file since then. The guide first copies it into {BACKUPS}/. "

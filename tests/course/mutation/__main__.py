@@ -21,7 +21,7 @@ from tests.course.mutation.mistakes import known_survivors, shuffled
 
 
 def failure_of(mistake, seeds=SEEDS):
-    """What a student with this mistake is shown, or None if the lesson is finished."""
+    """Return the failure that this mistake causes, or None if the lesson passes."""
     lesson = LESSONS[mistake.lesson]
     groups = {name: [one for one in group if seeds or not is_random(one)] for name, group in lesson.groups.items()}
     with tempfile.TemporaryDirectory() as directory:
