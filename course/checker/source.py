@@ -1,11 +1,20 @@
 """The text of the program, in which the check looks for the cause of a failure."""
 
 import ast
+import threading
 from collections.abc import Collection
 from importlib.util import decode_source
 from pathlib import Path
 
 Function = ast.FunctionDef | ast.AsyncFunctionDef
+
+_parsing = threading.Lock()
+
+
+def parse(text: str) -> ast.Module:
+    """`ast.parse` for code that runs in threads: in Python 3.11.2, overlapping calls raise SystemError (gh-106905)."""
+    with _parsing:
+        return ast.parse(text)
 
 
 class Source:
@@ -14,9 +23,9 @@ class Source:
     def __init__(self, path: str) -> None:
         try:
             self._text = decode_source(Path(path).read_bytes())
-            self.tree = ast.parse(self._text)
+            self.tree = parse(self._text)
         except (OSError, SyntaxError, ValueError):
-            self._text, self.tree = "", ast.parse("")
+            self._text, self.tree = "", parse("")
         classes = [part for part in self.tree.body if isinstance(part, ast.ClassDef) and part.name == "Node"]
         self.in_node = classes[-1].body if classes else []
         self.methods = {part.name: part for part in self.in_node if isinstance(part, Function)}

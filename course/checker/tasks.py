@@ -9,7 +9,7 @@ from collections.abc import Collection
 from itertools import accumulate
 from typing import NamedTuple
 
-from course.checker.source import Source
+from course.checker.source import Source, parse
 
 
 class Task(NamedTuple):
@@ -193,6 +193,6 @@ def is_unwritten(source: Source, method: str) -> bool:
         match statement:
             case ast.Expr(ast.Constant()) | ast.Expr(ast.Call(ast.Name("print" | "breakpoint"))):
                 return True
-        return ast.unparse(statement) in ("pass", ast.unparse(ast.parse(PLACEHOLDERS.get(method, ""))))
+        return ast.unparse(statement) in ("pass", ast.unparse(parse(PLACEHOLDERS.get(method, ""))))
 
     return all(map(does_nothing, source.methods[method].body))
