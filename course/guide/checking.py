@@ -61,9 +61,7 @@ class Verdict:
     score: str = ""
     stage: str = ""  # that needs work; it may come before the lesson's
     task: Task | None = None
-    passed: list[Task] = field(
-        default_factory=list
-    )  # the steps of the lesson's stage that the full check has confirmed
+    passed: list[Task] = field(default_factory=list)  # the steps of this stage that the full check has confirmed
     line: int | None = None  # of a crash or a syntax error
     rerun: Rerun | None = None
     is_final: bool = False
