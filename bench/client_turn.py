@@ -1,4 +1,4 @@
-"""One turn of the parts `client`, `lone` and `listings`: it uses the Python client in one way, and prints a rate.
+"""One turn of the parts `client` and `lone`: it uses the Python client in one way, and prints a rate.
 
 client.py runs this file as a script. It imports nothing from bench/, so its ddb can be that of any checkout.
 """
@@ -71,25 +71,6 @@ class Turn:
     def update(self) -> float:
         with self._connect() as db:
             return self._keys_per_s(lambda keys: db.update(dict.fromkeys(keys, self.value)))
-
-    def items(self) -> float:
-        with self._connect() as db:
-            return self._listed_per_s(lambda: sum(1 for _ in db.items("k0")))
-
-    def view(self) -> float:
-        def load() -> int:
-            with db.view("k0") as view:
-                return len(view)
-
-        with self._connect() as db:
-            return self._listed_per_s(load)
-
-    def _listed_per_s(self, count_keys: Callable[[], int]) -> float:
-        def check() -> None:
-            if (count := count_keys()) != self.keys:
-                raise RuntimeError(f"the client listed {count:,} of {self.keys:,} keys")
-
-        return self.keys * self._calls_per_s(check)
 
     def _connect(self, exactly_once: bool = False) -> ddb.Client:
         if exactly_once:  # older clients lack the argument

@@ -12,17 +12,14 @@ from dataclasses import replace
 from typing import Any
 
 import ddb
-from bench import client
 from bench.cluster import aimed
 from bench.comparison import Comparison, clients
 from bench.load import Clients, Result, Workload
-from bench.programs import Programs, programs_in
 from bench.rounds import Rounds, Turn, Work, checked_turn, require_success, warm_up, without_lulls
 from bench.servers import Cluster, Server
 
 NAMES = ("ddb", "etcd")
 CLIENTS = {10: 16, 100: 16, 1000: 16, 10_000: 4}  # by the number of keys in a listing
-FROM_PYTHON = {"`db.items`": "items", "first load of a view": "view"}  # methods of `client_turn.Turn`
 ROUND = 0.75  # times the `seconds` of the workload
 WRITERS = 4
 PUTS_PER_S = 500  # of all writers together
@@ -52,18 +49,16 @@ def part(comparison: Comparison) -> Iterator[str]:
 
     title = f"Listings among {workload.keys:,} keys of {workload.value_bytes:,} bytes"
     # Fill the clusters only now, because a lull after filling would cause a checkpoint.
-    with without_lulls(clusters), programs_in(comparison.options.dir) as programs:
+    with without_lulls(clusters):
         warm_up(clusters, workload, 0.0)
         for state, in_file in (("before", False), ("after", True)):
             if in_file:
-                _write_checkpoints(ours)
+                write_checkpoints(ours)
                 _check_state(ours, in_file)
-            tables = [listings(checked_turn, COLUMNS)]
-            if ours:
-                tables.append(_from_python(programs, ours, workload, count))
+            table = listings(checked_turn, COLUMNS)
             _check_state(ours, in_file)
             yield f"{title}, {state} a checkpoint"
-            yield from tables
+            yield table
         yield f"{title}, beside {PUTS_PER_S} puts a second"
         yield listings(_beside_writers, {**COLUMNS, "puts": "puts_per_s"})
     comparison.stop()
@@ -73,7 +68,8 @@ def _connect(node: Server) -> ddb.Client:
     return ddb.connect(node.address, credentials="", timeout_s=TIMEOUT_S)
 
 
-def _write_checkpoints(clusters: Sequence[Cluster]) -> None:
+def write_checkpoints(clusters: Sequence[Cluster]) -> None:
+    """Make each node of ddb's `clusters` write a checkpoint."""
     for cluster in clusters:
         for node in cluster.nodes:
             with _connect(node) as db:
@@ -88,17 +84,6 @@ def _check_state(clusters: Sequence[Cluster], in_file: bool) -> None:
             if any((item.rev <= saved_rev) != in_file for item in db.scan_all("k0")):
                 problem = "has rows that no checkpoint saved" if in_file else "wrote a checkpoint too early"
                 raise RuntimeError(f"{cluster.title} {problem}")
-
-
-def _from_python(programs: Programs, clusters: Sequence[Cluster], workload: Workload, count: int) -> str:
-    def turn(cluster: Cluster, work: Work) -> dict[str, Any]:
-        rate = client.take_turn(programs, cluster, work.workload, FROM_PYTHON[work.title])
-        return {"ops_per_s": rate, "ms": 1000 * workload.keys / rate}
-
-    rounds = Rounds()
-    brief = replace(workload, seconds=workload.seconds / 2)
-    rounds.take_turns(clusters, [Work(title, brief) for title in FROM_PYTHON], count, turn)
-    return rounds.rates("keys a second", [cluster.title for cluster in clusters], {"ms for all keys": "ms"})
 
 
 def _beside_writers(cluster: Cluster, work: Work) -> dict[str, Any]:
