@@ -25,7 +25,7 @@ from ddb.protocol import foreign_fields, unknown_fields
 from ddb.security import credentials, joining
 from ddb.service import deadlines, handlers
 from ddb.state import commands, conditions, history, kv, leases, queue_keys, queues, sessions, users
-from ddb.state.queries import SCAN_BYTES_MAX
+from ddb.state.commands import SCAN_BYTES_MAX
 from ddb.storage import group_commit, sqlite_snapshot
 from ddb.tools.cli import formats, undo
 from ddb.tools.cli.import_export import export_data, import_source

@@ -6,9 +6,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, Final, Literal, Self, TypeVar
+from typing import Any, Final, Literal, NamedTuple, Self, TypeVar
 
-from ddb.client.values import from_wire
+from ddb.client.values import from_reply, from_wire
 from ddb.errors import BadFrame
 from ddb.protocol.operations import Action, properties
 
@@ -191,6 +191,15 @@ class MemberInfo:
     last_heard_s: float | None = None
 
 
+class Columns(NamedTuple):
+    """The `keys` of a page and their `values`, for callers that need no `Item`. See `ScanResult` for the rest."""
+
+    keys: list[str]
+    values: list[Any]
+    more: bool
+    rev: int
+
+
 # ------------------------------------------------------- reading replies
 
 
@@ -212,15 +221,14 @@ def rev(reply: Mapping[str, Any]) -> int:
     return int(reply["rev"])
 
 
-def item(reply: Mapping[str, Any]) -> Item:
-    """Read an item from a reply to `get`, or from the list of a `scan`."""
-    value = from_wire(reply.get("value"))
+def _item(reply: Mapping[str, Any], value: Any) -> Item:
+    """Read an item from a reply to `get`, or from the list of a `scan`. Its `value` is already decoded."""
     return Item(reply["key"], value, reply["rev"], reply["created"], reply["version"], ttl_s=reply.get("ttl"))
 
 
 def found_item(reply: Mapping[str, Any]) -> Item | None:
     """Read a reply to `get`."""
-    return item(reply) if reply["found"] else None
+    return _item(reply, from_wire(reply.get("value"))) if reply["found"] else None
 
 
 def put_result(reply: Mapping[str, Any]) -> PutResult:
@@ -242,7 +250,18 @@ def incr_result(reply: Mapping[str, Any]) -> IncrResult:
 
 def scan_result(reply: Mapping[str, Any]) -> ScanResult:
     """Read a reply to `scan`."""
-    return ScanResult(tuple(map(item, reply["items"])), reply["more"], reply["rev"])
+    return ScanResult(tuple(map(_item, reply["items"], _values(reply))), reply["more"], reply["rev"])
+
+
+def columns(reply: Mapping[str, Any]) -> Columns:
+    """Read a reply to `scan`, with or without metadata."""
+    return Columns([row["key"] for row in reply["items"]], _values(reply), reply["more"], reply["rev"])
+
+
+def _values(reply: Mapping[str, Any]) -> list[Any]:
+    """The values in a reply to `scan`. They may be shared with `reply`, so read each reply only once."""
+    values: list[Any] = from_reply([row.get("value") for row in reply["items"]])
+    return values
 
 
 def txn_result(reply: Mapping[str, Any]) -> TxnResult:
@@ -252,12 +271,16 @@ def txn_result(reply: Mapping[str, Any]) -> TxnResult:
 
 def event(message: Mapping[str, Any]) -> Event:
     """Read a message of a watch."""
-    change = KINDS[message["event"]], message["key"], from_wire(message.get("value")), message["rev"]
-    return Event(*change, message.get("version", 0), **_details(message))
-
-
-def _details(message: Mapping[str, Any]) -> dict[str, Any]:
-    return {"ttl_s": message.get("ttl"), "reason": message.get("reason"), "user": message.get("user")}
+    return Event(
+        KINDS[message["event"]],
+        message["key"],
+        from_reply(message.get("value")),
+        message["rev"],
+        message.get("version", 0),
+        ttl_s=message.get("ttl"),
+        reason=message.get("reason"),
+        user=message.get("user"),
+    )
 
 
 def history_page(reply: Mapping[str, Any]) -> HistoryPage:
@@ -268,7 +291,8 @@ def history_page(reply: Mapping[str, Any]) -> HistoryPage:
 def _change(record: Mapping[str, Any]) -> Change:
     base = event(record)
     more = record.get("created"), record["term"], record["at"], record.get("client")
-    return Change(base.kind, base.key, base.value, base.rev, base.version, *more, **_details(record))
+    details: dict[str, Any] = {"ttl_s": base.ttl_s, "reason": base.reason, "user": base.user}
+    return Change(base.kind, base.key, base.value, base.rev, base.version, *more, **details)
 
 
 def leases(reply: Mapping[str, Any]) -> tuple[LeaseInfo, ...]:

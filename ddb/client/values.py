@@ -60,6 +60,14 @@ def from_wire(value: Any) -> Any:
     return value
 
 
+def from_reply(value: Any) -> Any:
+    """Like `from_wire`, for decoded JSON that the caller owns. If it has no bytes, it is returned without a copy."""
+    if type(value) in JSON_SCALARS:
+        return value
+    # `marshal` walks the value in C, and writes its strings without escapes. So this finds every "$b64" in it.
+    return from_wire(value) if b"$b64" in marshal.dumps(value) else value
+
+
 def json_copy(value: Any) -> tuple[Any, int]:
     """If `value` is plain JSON, which `to_wire` would not change, return a copy and about its size in bytes. Otherwise
     return None and 0. This is much faster than `to_wire`, because it runs in C."""

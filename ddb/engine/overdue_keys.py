@@ -15,8 +15,8 @@ from typing import Any, Final
 
 from ddb.errors import Overloaded
 from ddb.protocol.grammar import OP, RANGE, Command, conditions_in, is_sure_put, named_keys, with_parts
+from ddb.state.commands import SCAN_BYTES_MAX
 from ddb.state.expiry import BEHIND, has_ended
-from ddb.state.queries import SCAN_BYTES_MAX
 from ddb.state.table import VALUE
 from ddb.store import PREFETCHED_AT_ONCE, Store
 

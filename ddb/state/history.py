@@ -32,10 +32,10 @@ from ddb.config import CheckpointPolicy
 from ddb.errors import BadRequest, Compacted, CorruptStore, TooLarge
 from ddb.protocol.grammar import KEY, OP, RANGE, Command
 from ddb.protocol.messages import Batch
-from ddb.state.commands import prepare_read, whole
+from ddb.state.commands import SCAN_BYTES_MAX, prepare_read, whole
 from ddb.state.expiry import EXPIRED, ReadClock, ttl_field
 from ddb.state.kv import Change
-from ddb.state.queries import SCAN_BYTES_MAX, answer, get_reply
+from ddb.state.queries import answer, get_reply
 from ddb.state.table import CHECKSUM, CREATED, REV, VALUE, Row, Rows, Table
 from ddb.wire import encode_string, optional, splice
 

@@ -6,13 +6,11 @@ from typing import Any, Final
 
 from ddb.errors import invariant
 from ddb.protocol.grammar import KEY, OP, RANGE, Command
-from ddb.state.commands import SCAN_LIMIT_MAX
+from ddb.state.commands import SCAN_BYTES_MAX, SCAN_LIMIT_MAX
 from ddb.state.expiry import ReadClock, ttl_field
 from ddb.state.table import ReadableTable, Row
 from ddb.strict_json import encode_string, quote_string
 
-# A scan stops with `more: true` before its items exceed this many bytes. It returns its first item at any size.
-SCAN_BYTES_MAX: Final = 4 << 20
 ITEM: Final = b'{"key":%b,"value":%b,"rev":%d,"created":%d,"version":%d%b}'
 ITEM_WITHOUT_VALUE: Final = ITEM.replace(b'"value":%b,', b"%.0b")  # takes the value, but prints 0 bytes of it
 

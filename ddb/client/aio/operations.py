@@ -205,20 +205,24 @@ class Operations(Dictionary):
         1999000
         """
         request = requests.ranged("scan", prefix, start, end, rev, reverse=reverse, keys_only=keys_only)
-        async for page in self._pages(request):
+        async for page in self._pages(request, results.scan_result):
             for item in page:
                 yield item
 
-    async def _pages(self, request: dict[str, Any], timeout_s: float | None = None) -> AsyncIterator[ScanResult]:
-        """The pages of the scan `request`. `timeout_s` covers all of them."""
-        more = True
+    async def _pages(
+        self, request: dict[str, Any], read: Callable[[dict[str, Any]], T], timeout_s: float | None = None
+    ) -> AsyncIterator[T]:
+        """`read` each page of the scan `request`. `timeout_s` covers all of them. A page is fetched only when the
+        caller asks for it, so it includes what the caller has written meanwhile."""
+
+        def read_page(reply: dict[str, Any]) -> tuple[T, dict[str, Any] | None]:
+            return read(reply), requests.page_after(request, reply)
+
         left_s = countdown(timeout_s)
-        while more:
-            page = await self._ask(request, results.scan_result, left_s())
+        following: dict[str, Any] | None = request
+        while following is not None:
+            page, following = await self._ask(following, read_page, left_s())
             yield page
-            more = page.more and bool(page.items)
-            if more:
-                request = requests.next_page(request, page.items[-1].key)
 
     async def _read(self, prefix: str, timeout_s: float | None, keys_only: bool = False) -> tuple[list[Item], int]:
         """Return all items with `prefix`, and the revision of the first page. The pages are not one snapshot: a change
@@ -226,7 +230,7 @@ class Operations(Dictionary):
         items: list[Item] = []
         revs = []
         request = requests.ranged("scan", prefix, limit=SCAN_LIMIT_MAX, keys_only=keys_only)
-        async for page in self._pages(request, timeout_s):
+        async for page in self._pages(request, results.scan_result, timeout_s):
             items += page
             revs.append(page.rev)
         return items, revs[0]
@@ -349,8 +353,9 @@ class Operations(Dictionary):
         >>> [key async for key in db.keys()]
         ['a', 'b']
         """
-        async for item in self.scan_all(prefix, keys_only=True):
-            yield item.key
+        async for page in self._pages(requests.pairs(prefix, keys_only=True), results.columns):
+            for key in page.keys:
+                yield key
 
     async def values(self, prefix: str | None = None) -> AsyncIterator[Any]:
         """Iterate over all values, optionally filtered by key `prefix`.
@@ -359,8 +364,9 @@ class Operations(Dictionary):
         >>> [value async for value in db.values()]
         [1, 2]
         """
-        async for item in self.scan_all(prefix):
-            yield item.value
+        async for page in self._pages(requests.pairs(prefix), results.columns):
+            for value in page.values:
+                yield value
 
     async def items(self, prefix: str | None = None) -> AsyncIterator[tuple[str, Any]]:
         """Iterate over all (key, value) pairs, optionally filtered by `prefix`.
@@ -369,8 +375,9 @@ class Operations(Dictionary):
         >>> [item async for item in db.items()]
         [('a', 1), ('b', 2)]
         """
-        async for item in self.scan_all(prefix):
-            yield item.key, item.value
+        async for page in self._pages(requests.pairs(prefix), results.columns):
+            for pair in zip(page.keys, page.values, strict=True):
+                yield pair
 
     async def children(self, prefix: str = "") -> AsyncIterator[str]:
         """Iterate over the immediate children of the directory `prefix`. Names ending in `/` are subdirectories.
@@ -385,9 +392,9 @@ class Operations(Dictionary):
         last = None
         more = True
         while more:
-            page = await self._ask(request, results.scan_result, None)
-            for item in page:
-                name, slash, _ = item.key[len(prefix) :].partition("/")
+            page = await self._ask(request, results.columns, None)
+            for key in page.keys:
+                name, slash, _ = key[len(prefix) :].partition("/")
                 if name + slash != last:
                     last = name + slash
                     yield last

@@ -77,7 +77,7 @@ class PlainQueue(ExactlyOnceRecipe):
         claimed = {claim.key for claim in claims}
         wanted = requests.ranged("scan", self.prefix + ITEM, limit=PAGE + 2 * len(claimed))
         # Read further pages if necessary. A page of large items is short, and all of them may be claimed.
-        async for page in self._db._pages(wanted, self._db.timeout_s):
+        async for page in self._db._pages(wanted, results.scan_result, self._db.timeout_s):
             if free := [item for item in page if parse(item.key) and self.claim_key(item) not in claimed]:
                 return free, rev
         return [], rev

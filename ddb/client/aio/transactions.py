@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import marshal
 import random
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
@@ -111,7 +112,9 @@ class Pipeline:
 
     def scan(self, prefix: str | None = None, *, limit: int | None = None) -> Later[ScanResult]:
         """Buffer a `Client.scan` call."""
-        return self._add(requests.ranged("scan", prefix, limit=limit), results.scan_result)
+        # `Later.result` reads the reply each time, and its results must not share their values.
+        request = requests.ranged("scan", prefix, limit=limit)
+        return self._add(request, lambda reply: results.scan_result(marshal.loads(marshal.dumps(reply))))
 
     def count(self, prefix: str | None = None) -> Later[int]:
         """Buffer a `Client.count` call."""

@@ -22,13 +22,13 @@ from typing import Any, Final, TypeVar
 from ddb import wire
 from ddb.client import requests, results
 from ddb.client.aio.watch import Feed
-from ddb.client.results import Event, Item
+from ddb.client.results import Columns, Event
 from ddb.client.runtime.aio import Background, Closing, Monitor, can_start_background, close_with
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.timeouts import BACKOFF_MAX_S, countdown
 from ddb.client.values import to_wire
-from ddb.errors import Compacted, DdbError, Forbidden, TooLarge, Unauthorized, Unreachable
-from ddb.state.commands import SCAN_LIMIT_MAX
+from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge, Unauthorized, Unreachable
+from ddb.state.commands import SCAN_BYTES_MAX, SCAN_LIMIT_MAX
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")
@@ -45,31 +45,55 @@ OLD_S: Final = 10.0  # a view that has stood still for this long logs a warning 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The keys of a prefix with their `values`, at the revision `rev` of the cluster `cluster_id`."""
+    """The keys of a prefix with their `values`, at the revision `rev` of the cluster `cluster_id`.
+
+    Measuring a value takes as long as loading it, and most views stay far below BYTES_MAX. So a page of keys counts as
+    the most that a page can hold, and its keys are measured only if that estimate exceeds the limit.
+    """
 
     values: dict[str, Any]
-    sizes: dict[str, int]  # the bytes of each key and its value
-    size: int  # the sum of `sizes`
+    sizes: dict[str, int]  # the bytes of each key and its value, if they have been measured
+    size: int  # an upper bound on the bytes of all keys and values
     rev: int
     cluster_id: object
     fresh_at: float
 
-    def after(self, changes: Sequence[Event | Item]) -> Snapshot:
-        """Return a copy that has the `changes`. An item counts as a put. Raises TooLarge if the copy is too large."""
+    def with_page(self, page: Columns) -> Snapshot:
+        """Return a copy that also has the keys of `page`. Raises TooLarge if the copy is too large."""
+        added = dict(zip(page.keys, page.values, strict=True))
+        # A page has at most SCAN_BYTES_MAX, unless it has only one key.
+        size = SCAN_BYTES_MAX if len(added) > 1 else sum(map(_size, page.keys, page.values))
+        return self._holding(self.values | added, self.sizes, self.size + size)
+
+    def after(self, changes: Sequence[Event]) -> Snapshot:
+        """Return a copy that has the `changes`. Raises TooLarge if the copy is too large."""
         if not changes:
             return self
         values, sizes, size = self.values.copy(), self.sizes.copy(), self.size
         for change in changes:
             key = change.key
             size -= sizes.pop(key, 0)
-            if isinstance(change, Event) and change.kind == "delete":
+            if change.kind == "delete":
                 values.pop(key, None)
             else:
                 values[key] = change.value
-                sizes[key] = len(wire.encode([key, to_wire(change.value)]))
+                sizes[key] = _size(key, change.value)
                 size += sizes[key]
+        return self._holding(values, sizes, size)
+
+    def _holding(self, values: dict[str, Any], sizes: dict[str, int], size: int) -> Snapshot:
+        if size > BYTES_MAX:
+            try:
+                sizes = {key: sizes.get(key) or _size(key, value) for key, value in values.items()}
+            except BadRequest:
+                raise Compacted("The program has modified a value, so the view must load its keys again.") from None
+            size = sum(sizes.values())
         _check_limits(len(values), size)
         return replace(self, values=values, sizes=sizes, size=size)
+
+
+def _size(key: str, value: Any) -> int:
+    return len(wire.encode([key, to_wire(value)]))
 
 
 def _check_limits(keys: int, size: int) -> None:
@@ -197,9 +221,9 @@ class Follower:
         left_s = countdown(timeout_s)
         cluster_id = await self._cluster_id(left_s())
         asked_at = now()
-        request = requests.ranged("scan", self.prefix, limit=SCAN_LIMIT_MAX)
-        page = await self._ask(request, results.scan_result, left_s())
-        snapshot = Snapshot({}, {}, 0, page.rev, cluster_id, asked_at).after(page.items)
+        request = requests.pairs(self.prefix, limit=SCAN_LIMIT_MAX)
+        page = await self._ask(request, results.columns, left_s())
+        snapshot = Snapshot({}, {}, 0, page.rev, cluster_id, asked_at).with_page(page)
         if not page.more:
             return snapshot
         # Each page shows another revision. So apply all changes since the first page, at least up to the last one.
@@ -207,8 +231,8 @@ class Follower:
             count = requests.ranged("count", self.prefix)
             _check_limits(await self._ask(count, lambda reply: int(reply["count"]), left_s()), 0)
             while page.more:
-                page = await self._ask(requests.next_page(request, page.items[-1].key), results.scan_result, left_s())
-                snapshot = snapshot.after(page.items)
+                page = await self._ask(requests.next_page(request, page.keys[-1]), results.columns, left_s())
+                snapshot = snapshot.with_page(page)
             feed.expect(page.rev)
             while snapshot.rev < page.rev:
                 wait_s = left_s()

@@ -114,11 +114,10 @@ class Watch:
         return self
 
     async def __anext__(self) -> Event:
-        while not self.closed:
-            event = await self.wait(SECONDS_MAX)
-            if event is not None:
-                return event
-        raise StopAsyncIteration
+        while (event := await self.wait(SECONDS_MAX)) is None:
+            if self.closed:
+                raise StopAsyncIteration
+        return event
 
     async def wait(self, timeout_s: float) -> Event | None:
         """Return the next change, or None on timeout or if the watch is closed.

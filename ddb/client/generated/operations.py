@@ -208,20 +208,24 @@ class Operations(Dictionary):
         1999000
         """
         request = requests.ranged("scan", prefix, start, end, rev, reverse=reverse, keys_only=keys_only)
-        for page in self._pages(request):
+        for page in self._pages(request, results.scan_result):
             for item in page:
                 yield item
 
-    def _pages(self, request: dict[str, Any], timeout_s: float | None = None) -> Iterator[ScanResult]:
-        """The pages of the scan `request`. `timeout_s` covers all of them."""
-        more = True
+    def _pages(
+        self, request: dict[str, Any], read: Callable[[dict[str, Any]], T], timeout_s: float | None = None
+    ) -> Iterator[T]:
+        """`read` each page of the scan `request`. `timeout_s` covers all of them. A page is fetched only when the
+        caller asks for it, so it includes what the caller has written meanwhile."""
+
+        def read_page(reply: dict[str, Any]) -> tuple[T, dict[str, Any] | None]:
+            return read(reply), requests.page_after(request, reply)
+
         left_s = countdown(timeout_s)
-        while more:
-            page = self._ask(request, results.scan_result, left_s())
+        following: dict[str, Any] | None = request
+        while following is not None:
+            page, following = self._ask(following, read_page, left_s())
             yield page
-            more = page.more and bool(page.items)
-            if more:
-                request = requests.next_page(request, page.items[-1].key)
 
     def _read(self, prefix: str, timeout_s: float | None, keys_only: bool = False) -> tuple[list[Item], int]:
         """Return all items with `prefix`, and the revision of the first page. The pages are not one snapshot: a change
@@ -229,7 +233,7 @@ class Operations(Dictionary):
         items: list[Item] = []
         revs = []
         request = requests.ranged("scan", prefix, limit=SCAN_LIMIT_MAX, keys_only=keys_only)
-        for page in self._pages(request, timeout_s):
+        for page in self._pages(request, results.scan_result, timeout_s):
             items += page
             revs.append(page.rev)
         return items, revs[0]
@@ -352,8 +356,9 @@ class Operations(Dictionary):
         >>> [key for key in db.keys()]
         ['a', 'b']
         """
-        for item in self.scan_all(prefix, keys_only=True):
-            yield item.key
+        for page in self._pages(requests.pairs(prefix, keys_only=True), results.columns):
+            for key in page.keys:
+                yield key
 
     def values(self, prefix: str | None = None) -> Iterator[Any]:
         """Iterate over all values, optionally filtered by key `prefix`.
@@ -362,8 +367,9 @@ class Operations(Dictionary):
         >>> [value for value in db.values()]
         [1, 2]
         """
-        for item in self.scan_all(prefix):
-            yield item.value
+        for page in self._pages(requests.pairs(prefix), results.columns):
+            for value in page.values:
+                yield value
 
     def items(self, prefix: str | None = None) -> Iterator[tuple[str, Any]]:
         """Iterate over all (key, value) pairs, optionally filtered by `prefix`.
@@ -372,8 +378,9 @@ class Operations(Dictionary):
         >>> [item for item in db.items()]
         [('a', 1), ('b', 2)]
         """
-        for item in self.scan_all(prefix):
-            yield item.key, item.value
+        for page in self._pages(requests.pairs(prefix), results.columns):
+            for pair in zip(page.keys, page.values, strict=True):
+                yield pair
 
     def children(self, prefix: str = "") -> Iterator[str]:
         """Iterate over the immediate children of the directory `prefix`. Names ending in `/` are subdirectories.
@@ -388,9 +395,9 @@ class Operations(Dictionary):
         last = None
         more = True
         while more:
-            page = self._ask(request, results.scan_result, None)
-            for item in page:
-                name, slash, _ = item.key[len(prefix) :].partition("/")
+            page = self._ask(request, results.columns, None)
+            for key in page.keys:
+                name, slash, _ = key[len(prefix) :].partition("/")
                 if name + slash != last:
                     last = name + slash
                     yield last

@@ -117,11 +117,10 @@ class Watch:
         return self
 
     def __next__(self) -> Event:
-        while not self.closed:
-            event = self.wait(SECONDS_MAX)
-            if event is not None:
-                return event
-        raise StopIteration
+        while (event := self.wait(SECONDS_MAX)) is None:
+            if self.closed:
+                raise StopIteration
+        return event
 
     def wait(self, timeout_s: float) -> Event | None:
         """Return the next change, or None on timeout or if the watch is closed.
