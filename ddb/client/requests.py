@@ -141,19 +141,14 @@ def ranged(
     return given(op=op, prefix=prefix, start=start, end=end, rev=rev, **how, **flags)
 
 
-def pairs(prefix: str | None, *, limit: int | None = None, keys_only: bool = False) -> dict[str, Any]:
-    """Build the request that scans `prefix` for a caller that needs only keys and values."""
-    return ranged("scan", prefix, limit=limit, keys_only=keys_only)
+def columns(prefix: str | None, **fields: Any) -> dict[str, Any]:
+    """Build a scan for a caller that needs no metadata. See `ranged` for the `fields`."""
+    return {**ranged("scan", prefix, **fields), "columns": True}
 
 
 def next_page(request: Mapping[str, Any], last_key: str) -> dict[str, Any]:
     """Return a copy of the scan `request` that continues after `last_key`."""
     return {**request, **({"end": last_key} if request.get("reverse") else {"start": last_key + "\0"})}
-
-
-def page_after(request: Mapping[str, Any], reply: Mapping[str, Any]) -> dict[str, Any] | None:
-    """The request that continues the scan `request` after its `reply`, or None if that was the last page."""
-    return next_page(request, reply["items"][-1]["key"]) if reply["more"] and reply["items"] else None
 
 
 def batch(ops: Operations) -> dict[str, Any]:

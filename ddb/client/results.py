@@ -254,14 +254,23 @@ def scan_result(reply: Mapping[str, Any]) -> ScanResult:
 
 
 def columns(reply: Mapping[str, Any]) -> Columns:
-    """Read a reply to `scan`, with or without metadata."""
-    return Columns([row["key"] for row in reply["items"]], _values(reply), reply["more"], reply["rev"])
+    """Read a reply to a `scan` with `columns`."""
+    if "items" in reply:  # nodes before 5.7.0 ignore that field
+        return Columns([row["key"] for row in reply["items"]], _values(reply), reply["more"], reply["rev"])
+    return Columns(reply["keys"], from_reply(reply.get("values", [])), reply["more"], reply["rev"])
 
 
 def _values(reply: Mapping[str, Any]) -> list[Any]:
-    """The values in a reply to `scan`. They may be shared with `reply`, so read each reply only once."""
+    """The values of the items in a reply to `scan`. They may be shared with `reply`, so read each reply only once."""
     values: list[Any] = from_reply([row.get("value") for row in reply["items"]])
     return values
+
+
+def last_key(page: ScanResult | Columns) -> str | None:
+    """The last key of `page`, or None if it is empty."""
+    if isinstance(page, Columns):
+        return page.keys[-1] if page.keys else None
+    return page.items[-1].key if page.items else None
 
 
 def txn_result(reply: Mapping[str, Any]) -> TxnResult:

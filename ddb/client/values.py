@@ -62,7 +62,7 @@ def from_wire(value: Any) -> Any:
 
 def from_reply(value: Any) -> Any:
     """Like `from_wire`, for decoded JSON that the caller owns. If it has no bytes, it is returned without a copy."""
-    if type(value) in JSON_SCALARS:
+    if type(value) in JSON_SCALARS or (type(value) is list and JSON_SCALARS.issuperset(map(type, value))):
         return value
     # `marshal` walks the value in C, and writes its strings without escapes. So this finds every "$b64" in it.
     return from_wire(value) if b"$b64" in marshal.dumps(value) else value

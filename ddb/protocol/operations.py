@@ -141,7 +141,7 @@ _KEYS: Final = {
     "incr": _write(Who.BY_KEYS, Retry.IN_SESSION).described("Increment an integer value.", "KEY BY? ttl?", "visits 5"),
     "scan": _read(Who.BY_KEYS).described(
         "List a range of keys with their values.",
-        "PREFIX? start? end? limit? reverse? keys_only? rev? read? max_lag?",
+        "PREFIX? start? end? limit? reverse? keys_only? columns? rev? read? max_lag?",
         "user/ limit=10",
     ),
     "count": _read(Who.BY_KEYS).described(

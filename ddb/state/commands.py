@@ -67,8 +67,9 @@ SUBJECTS: Final = ("rev", "version", "value", "exists")
 RANGE_SUBJECTS: Final = ("rev", "count")
 _CONDITION_NAMES: Final = (*SUBJECTS, "count", "op", "key", "prefix", "start", "end")
 CONDITION_FIELDS: Final = frozenset(_CONDITION_NAMES)
+_TOP_LEVEL_FIELDS: Final = ("if", "rev", "brief", "columns", "read", "max_lag")
 NESTED_FIELDS: Final = {
-    op: ("op", *(name for name in OPERATIONS[op].fields if name not in ("if", "rev", "brief", "read", "max_lag")))
+    op: ("op", *(name for name in OPERATIONS[op].fields if name not in _TOP_LEVEL_FIELDS))
     for op in ("put", "delete", "delete_range", "incr", "get", "scan", "count", "queue_put", "queue_complete")
 }
 """The fields of each operation within a batch or txn. It has no condition of its own, and reads what is there now."""
@@ -525,6 +526,8 @@ def _condition(condition: Any, own_key: str | None) -> dict[str, Any]:
 def _scan(request: dict[str, Any]) -> dict[str, Any]:
     limit = whole(request, "limit", 1, SCAN_LIMIT_MAX, SCAN_LIMIT)
     flags = {name: _flag(request, name) for name in ("reverse", "keys_only")}
+    if _flag(request, "columns"):  # otherwise it stays absent, because older nodes must read the scans of a logged txn
+        flags["columns"] = True
     return {**_range(request), "limit": limit, **flags}
 
 

@@ -8,11 +8,14 @@ from ddb.errors import invariant
 from ddb.protocol.grammar import KEY, OP, RANGE, Command
 from ddb.state.commands import SCAN_BYTES_MAX, SCAN_LIMIT_MAX
 from ddb.state.expiry import ReadClock, ttl_field
-from ddb.state.table import ReadableTable, Row
+from ddb.state.table import VALUE, ReadableTable, Row
 from ddb.strict_json import encode_string, quote_string
 
 ITEM: Final = b'{"key":%b,"value":%b,"rev":%d,"created":%d,"version":%d%b}'
 ITEM_WITHOUT_VALUE: Final = ITEM.replace(b'"value":%b,', b"%.0b")  # takes the value, but prints 0 bytes of it
+# About the size of an item without its key and value. A scan with `columns` counts this for each row, too, so that its
+# pages end at about the same keys.
+ITEM_BYTES: Final = len(ITEM)
 
 
 def answer(table: ReadableTable, command: Command, rev: int, clock_ms: ReadClock) -> bytes:
@@ -55,22 +58,39 @@ def scan_reply(
 ) -> tuple[bytes, int]:
     """Answer a scan with at most `most` rows. Returns the reply and the number of rows in it."""
     limit = min(range["limit"], most)
-    template = ITEM_WITHOUT_VALUE if range["keys_only"] else ITEM
-    items: list[bytes] = []
+    keys_only = range["keys_only"]
+    in_columns = "columns" in range
+    template = ITEM_WITHOUT_VALUE if keys_only else ITEM
+    names: list[bytes] = []
+    items: list[bytes] = []  # with `in_columns`, only the values
     size = 0
     more = b"false"
     for key, row in table.rows(range["start"], range["end"], range["reverse"], limit + 1):
-        value, row_rev, created, version, _, ends_ms = row
-        ttl = ttl_field(ends_ms, clock_ms) if ends_ms else b""
-        item = template % (quote_string(key).encode(), value, row_rev, created, version, ttl)
-        size += len(item)
+        name = quote_string(key).encode()
+        if in_columns:
+            item = b"" if keys_only else row[VALUE]
+            size += len(name) + len(item) + ITEM_BYTES
+        else:
+            value, row_rev, created, version, _, ends_ms = row
+            ttl = ttl_field(ends_ms, clock_ms) if ends_ms else b""
+            item = template % (name, value, row_rev, created, version, ttl)
+            size += len(item)
         if len(items) == limit or (size > SCAN_BYTES_MAX and items):
             more = b"true"
             break
+        names.append(name)
         items.append(item)
-    count = len(items)
-    # One `join` builds the whole reply, because each further copy of a few megabytes costs a millisecond.
-    items = items or [b""]
-    items[0] = b'{"ok":true,"items":[' + items[0]
-    items[-1] += b'],"more":%b,"rev":%d}' % (more, rev)
-    return b",".join(items), count
+    end = b'],"more":%b,"rev":%d}' % (more, rev)
+    if not in_columns:
+        return _joined(b'{"ok":true,"items":[', items, end), len(names)
+    keys = b'{"ok":true,"keys":[' + b",".join(names)
+    return keys + end if keys_only else _joined(keys + b'],"values":[', items, end), len(names)
+
+
+def _joined(start: bytes, texts: list[bytes], end: bytes) -> bytes:
+    """Put `texts`, separated by commas, between `start` and `end`. This changes the list, so that one `join` can build
+    the whole reply. Each further copy of a few megabytes would cost a millisecond."""
+    texts = texts or [b""]
+    texts[0] = start + texts[0]
+    texts[-1] += end
+    return b",".join(texts)

@@ -14,6 +14,7 @@ from ddb.client.keywords import explains_keywords
 from ddb.client.prefetched_leases import prefetched_in
 from ddb.client.requests import Conditions, Consistency, HasId, given
 from ddb.client.results import (
+    Columns,
     DeleteResult,
     HistoryPage,
     IncrResult,
@@ -32,6 +33,7 @@ from ddb.errors import BadRequest, DdbError
 from ddb.state.commands import SCAN_LIMIT_MAX, prefix_end
 
 T = TypeVar("T")
+Page = TypeVar("Page", ScanResult, Columns)
 
 
 @explains_keywords
@@ -213,19 +215,18 @@ class Operations(Dictionary):
                 yield item
 
     def _pages(
-        self, request: dict[str, Any], read: Callable[[dict[str, Any]], T], timeout_s: float | None = None
-    ) -> Iterator[T]:
+        self, request: dict[str, Any], read: Callable[[dict[str, Any]], Page], timeout_s: float | None = None
+    ) -> Iterator[Page]:
         """`read` each page of the scan `request`. `timeout_s` covers all of them. A page is fetched only when the
         caller asks for it, so it includes what the caller has written meanwhile."""
-
-        def read_page(reply: dict[str, Any]) -> tuple[T, dict[str, Any] | None]:
-            return read(reply), requests.page_after(request, reply)
-
         left_s = countdown(timeout_s)
-        following: dict[str, Any] | None = request
-        while following is not None:
-            page, following = self._ask(following, read_page, left_s())
+        while True:
+            page = self._ask(request, read, left_s())
             yield page
+            last_key = results.last_key(page)
+            if not page.more or last_key is None:
+                return
+            request = requests.next_page(request, last_key)
 
     def _read(self, prefix: str, timeout_s: float | None, keys_only: bool = False) -> tuple[list[Item], int]:
         """Return all items with `prefix`, and the revision of the first page. The pages are not one snapshot: a change
@@ -356,7 +357,7 @@ class Operations(Dictionary):
         >>> [key for key in db.keys()]
         ['a', 'b']
         """
-        for page in self._pages(requests.pairs(prefix, keys_only=True), results.columns):
+        for page in self._pages(requests.columns(prefix, keys_only=True), results.columns):
             for key in page.keys:
                 yield key
 
@@ -367,7 +368,7 @@ class Operations(Dictionary):
         >>> [value for value in db.values()]
         [1, 2]
         """
-        for page in self._pages(requests.pairs(prefix), results.columns):
+        for page in self._pages(requests.columns(prefix), results.columns):
             for value in page.values:
                 yield value
 
@@ -378,7 +379,7 @@ class Operations(Dictionary):
         >>> [item for item in db.items()]
         [('a', 1), ('b', 2)]
         """
-        for page in self._pages(requests.pairs(prefix), results.columns):
+        for page in self._pages(requests.columns(prefix), results.columns):
             for pair in zip(page.keys, page.values, strict=True):
                 yield pair
 
@@ -391,7 +392,7 @@ class Operations(Dictionary):
         """
         if prefix and not prefix.endswith("/"):
             prefix += "/"
-        request = requests.ranged("scan", None, prefix, prefix_end(prefix), keys_only=True)
+        request = requests.columns(None, start=prefix, end=prefix_end(prefix), keys_only=True)
         last = None
         more = True
         while more:

@@ -224,7 +224,7 @@ class Follower:
         left_s = countdown(timeout_s)
         cluster_id = self._cluster_id(left_s())
         asked_at = now()
-        request = requests.pairs(self.prefix, limit=SCAN_LIMIT_MAX)
+        request = requests.columns(self.prefix, limit=SCAN_LIMIT_MAX)
         page = self._ask(request, results.columns, left_s())
         snapshot = Snapshot({}, {}, 0, page.rev, cluster_id, asked_at).with_page(page)
         if not page.more:
