@@ -114,7 +114,7 @@ class Watch:
         return self
 
     async def __anext__(self) -> Event:
-        while (event := await self.wait(SECONDS_MAX)) is None:
+        while (event := await self._wait(SECONDS_MAX)) is None:
             if self.closed:
                 raise StopAsyncIteration
         return event
@@ -125,8 +125,10 @@ class Watch:
         >>> async with db.watch("city") as watch:
         ...     await watch.wait(0.01)
         """
+        return await self._wait(seconds(timeout_s, "timeout_s"))
+
+    async def _wait(self, timeout_s: float) -> Event | None:
         feed = self._feed
-        timeout_s = seconds(timeout_s, "timeout_s")
         if self.closed:
             return None
         event = None
@@ -197,8 +199,7 @@ class DirectWatch(Watch):
             raise
         return self if feed.begun else await super().start(began_at + timeout_s - time.monotonic())
 
-    async def wait(self, timeout_s: float) -> Event | None:
-        """Return the next change, or None if there is none within `timeout_s` or the watch is closed."""
+    async def _wait(self, timeout_s: float) -> Event | None:
         feed = self._feed
         end_at = time.monotonic() + timeout_s
         while (reader := self._reader) is not None and not (feed.events or feed.closed):
@@ -210,7 +211,7 @@ class DirectWatch(Watch):
                     if failure.late and end_at < silent_at:
                         return None
                     raise
-        return await super().wait(max(end_at - time.monotonic(), 0.0))
+        return await super()._wait(max(end_at - time.monotonic(), 0.0))
 
     @contextlib.contextmanager
     def _trying(self) -> Iterator[None]:

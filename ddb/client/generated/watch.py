@@ -117,7 +117,7 @@ class Watch:
         return self
 
     def __next__(self) -> Event:
-        while (event := self.wait(SECONDS_MAX)) is None:
+        while (event := self._wait(SECONDS_MAX)) is None:
             if self.closed:
                 raise StopIteration
         return event
@@ -128,8 +128,10 @@ class Watch:
         >>> with db.watch("city") as watch:
         ...     watch.wait(0.01)
         """
+        return self._wait(seconds(timeout_s, "timeout_s"))
+
+    def _wait(self, timeout_s: float) -> Event | None:
         feed = self._feed
-        timeout_s = seconds(timeout_s, "timeout_s")
         if self.closed:
             return None
         event = None
@@ -200,8 +202,7 @@ class DirectWatch(Watch):
             raise
         return self if feed.begun else super().start(began_at + timeout_s - time.monotonic())
 
-    def wait(self, timeout_s: float) -> Event | None:
-        """Return the next change, or None if there is none within `timeout_s` or the watch is closed."""
+    def _wait(self, timeout_s: float) -> Event | None:
         feed = self._feed
         end_at = time.monotonic() + timeout_s
         while (reader := self._reader) is not None and not (feed.events or feed.closed):
@@ -213,7 +214,7 @@ class DirectWatch(Watch):
                     if failure.late and end_at < silent_at:
                         return None
                     raise
-        return super().wait(max(end_at - time.monotonic(), 0.0))
+        return super()._wait(max(end_at - time.monotonic(), 0.0))
 
     @contextlib.contextmanager
     def _trying(self) -> Iterator[None]:
