@@ -221,9 +221,27 @@ def rev(reply: Mapping[str, Any]) -> int:
     return int(reply["rev"])
 
 
+# A frozen dataclass is slow to build, because it must get around its own `__setattr__` for each field. It takes a third
+# of the time to fill in an ordinary object with the same slots, and then to change its class.
+class _UnfrozenItem:
+    __slots__ = Item.__slots__
+
+
+class _UnfrozenEvent:
+    __slots__ = Event.__slots__
+
+
 def _item(reply: Mapping[str, Any], value: Any) -> Item:
     """Read an item from a reply to `get`, or from the list of a `scan`. Its `value` is already decoded."""
-    return Item(reply["key"], value, reply["rev"], reply["created"], reply["version"], ttl_s=reply.get("ttl"))
+    made: Any = _UnfrozenItem()
+    made.key = reply["key"]
+    made.value = value
+    made.rev = reply["rev"]
+    made.created = reply["created"]
+    made.version = reply["version"]
+    made.ttl_s = reply.get("ttl")
+    made.__class__ = Item
+    return made  # type: ignore[no-any-return]
 
 
 def found_item(reply: Mapping[str, Any]) -> Item | None:
@@ -257,7 +275,11 @@ def columns(reply: Mapping[str, Any]) -> Columns:
     """Read a reply to a `scan` with `columns`."""
     if "items" in reply:  # nodes before 5.7.0 ignore that field
         return Columns([row["key"] for row in reply["items"]], _values(reply), reply["more"], reply["rev"])
-    return Columns(reply["keys"], from_reply(reply.get("values", [])), reply["more"], reply["rev"])
+    keys = reply["keys"]
+    values = from_reply(reply["values"]) if "values" in reply else [None] * len(keys)
+    if len(values) != len(keys):
+        raise ValueError("the lists of keys and values differ in length")
+    return Columns(keys, values, reply["more"], reply["rev"])
 
 
 def _values(reply: Mapping[str, Any]) -> list[Any]:
@@ -276,13 +298,6 @@ def last_key(page: ScanResult | Columns) -> str | None:
 def txn_result(reply: Mapping[str, Any]) -> TxnResult:
     """Read a reply to `txn`."""
     return TxnResult(reply["succeeded"], tuple(from_wire(reply["results"])), reply["rev"])
-
-
-class _UnfrozenEvent:
-    """An `Event` under construction. Filling this in and then changing its class is four times as fast as calling
-    `Event`, which must get around its own `__setattr__` for each field."""
-
-    __slots__ = Event.__slots__
 
 
 def event(message: Mapping[str, Any]) -> Event:

@@ -61,13 +61,14 @@ def scan_reply(
     keys_only = range["keys_only"]
     in_columns = "columns" in range
     template = ITEM_WITHOUT_VALUE if keys_only else ITEM
-    names: list[bytes] = []
-    items: list[bytes] = []  # with `in_columns`, only the values
+    names: list[bytes] = []  # the column of keys
+    items: list[bytes] = []  # the whole items, or the column of values
     size = 0
     more = b"false"
     for key, row in table.rows(range["start"], range["end"], range["reverse"], limit + 1):
         name = quote_string(key).encode()
         if in_columns:
+            names.append(name)
             item = b"" if keys_only else row[VALUE]
             size += len(name) + len(item) + ITEM_BYTES
         else:
@@ -78,13 +79,13 @@ def scan_reply(
         if len(items) == limit or (size > SCAN_BYTES_MAX and items):
             more = b"true"
             break
-        names.append(name)
         items.append(item)
     end = b'],"more":%b,"rev":%d}' % (more, rev)
     if not in_columns:
-        return _joined(b'{"ok":true,"items":[', items, end), len(names)
-    keys = b'{"ok":true,"keys":[' + b",".join(names)
-    return keys + end if keys_only else _joined(keys + b'],"values":[', items, end), len(names)
+        return _joined(b'{"ok":true,"items":[', items, end), len(items)
+    keys = b'{"ok":true,"keys":[' + b",".join(names[: len(items)])
+    reply = keys + end if keys_only else _joined(keys + b'],"values":[', items, end)
+    return reply, len(items)
 
 
 def _joined(start: bytes, texts: list[bytes], end: bytes) -> bytes:

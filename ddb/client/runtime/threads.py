@@ -324,6 +324,8 @@ class Background:
                 self._work(self)
         except Stopped:
             pass
+        finally:
+            del self._work  # its object refers to this one, and that cycle would keep a closed view's keys in memory
         # This is a green thread that has survived a fork. `threading` forgot it at the fork, and would raise an error
         # when it ends. So block it for ever.
         if self.gone:

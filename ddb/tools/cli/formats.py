@@ -124,7 +124,7 @@ def show_row(args: argparse.Namespace, reply: dict[str, Any], plain: object, raw
 
 def raw_bytes(value: Any) -> bytes:
     """Encode `value` for `--output raw`: bytes unchanged, a string as UTF-8, and anything else as JSON."""
-    held = from_wire(value)
+    held = from_wire(value) if isinstance(value, dict) and "$b64" in value else None
     return held if isinstance(held, bytes) else _text(value).encode()
 
 
