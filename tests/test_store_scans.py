@@ -238,7 +238,12 @@ def test_scans_and_counts_agree_with_a_dict(store, seed, cache_bytes, monkeypatc
         items = [as_item(*item, keys_only) for item in sorted(inside, reverse=reverse)]
         reply = {"ok": True, "items": items[:limit], "more": len(items) > limit, "rev": 7}
         text = json.dumps(reply, ensure_ascii=False, separators=(",", ":"))
-        assert listing(store, start=start, end=end, reverse=reverse, limit=limit, keys_only=keys_only) == text.encode()
+        options = {"start": start, "end": end, "reverse": reverse, "limit": limit, "keys_only": keys_only}
+        assert listing(store, **options) == text.encode()
+        fields = ["key"] if keys_only else ["key", "value"]
+        columns = {f"{field}s": [item[field] for item in items[:limit]] for field in fields}
+        del reply["items"]
+        assert json.loads(listing(store, **options, columns=True)) == reply | columns
         store.prefetch(chance.sample(keys, 2))
         key = chance.choice(keys)
         assert store.row(key) == rows.get(key)

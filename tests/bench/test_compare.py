@@ -10,10 +10,11 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 
 import pytest
 
-from bench import client, command, compare, databases, machine
+from bench import client, command, compare, databases, machine, reads_turn
 from bench.comparison import Comparison
 from bench.databases import ddb
 from bench.load import Workload
@@ -28,7 +29,7 @@ on_linux = pytest.mark.skipif(not HAS_PROC, reason="only Linux tells the figures
 
 def measured(directory: Path, part: str, names: str = "ddb", *more: str) -> dict[str, list[str]]:
     """The cells of each row that a tiny run of `part` prints, by the row's title."""
-    forked = part not in ("client", "lone", "command", "queues,lists", "overload", "listings")
+    forked = part not in ("client", "lone", "command", "queues,lists", "overload", "listings", "reads")
     output = output_of("compare", directory, *TINY, "--databases", names, "--only", part, *more, forked=forked)
     return {title: cells for title, *cells in rows_of(output)}
 
@@ -68,11 +69,27 @@ def test_the_part_overload_counts_large_requests_beside_locks(tmp_path: Path) ->
 
 
 @pytest.mark.release
-def test_the_part_listings_measures_each_state_and_the_python_client(tmp_path: Path) -> None:
+def test_the_part_listings_measures_each_state(tmp_path: Path) -> None:
     rows = measured(tmp_path, "listings", "ddb,etcd" if shutil.which("etcd") else "ddb")
     assert rows["listings a second"][-1] == "puts"
-    titles = ("list 10 keys, 16 clients", "list 30 keys, 4 clients", "`db.items`", "first load of a view")
-    assert all(number(rows[title][0]) > 0 for title in titles)
+    assert all(number(rows[title][0]) > 0 for title in ("list 10 keys, 16 clients", "list 30 keys, 4 clients"))
+
+
+@pytest.mark.release
+def test_the_part_reads_measures_each_way_to_read(tmp_path: Path) -> None:
+    rows = measured(tmp_path, "reads", "ddb,etcd" if shutil.which("etcd") else "ddb")
+    titles = ("`dict(db.items())`, 30 texts", "`dict(db.items())`, 30 records", "first load of a view of those records")
+    assert all(number(rows[title][0]) > 0 for title in (*titles, "a watch catches up on 30 texts"))
+
+
+@pytest.mark.slow
+def test_a_turn_of_reads_fails_if_the_client_returns_other_values(alone: Any) -> None:
+    turn = reads_turn.Turn("ddb", alone.addresses, reads_turn.Keys("r/", 150, None))
+    first_rev = turn.write()
+    assert turn.read("watch", first_rev, 0.0)["ops_per_s"] > 0
+    assert alone.nodes[0].ask(op="put", key="r/0000149", value={})["ok"]
+    with pytest.raises(RuntimeError, match="didn't return the keys under r/"):
+        turn.read("items", first_rev, 0.0)
 
 
 @pytest.mark.release

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -19,11 +20,12 @@ from typing import Any
 import pytest
 
 import ddb
-from ddb import aio, errors
+from ddb import aio, errors, wire
 from ddb.client.aio import view_follower as aio_follower
 from ddb.client.generated import view as blocking_view
 from ddb.client.generated import view_follower
 from ddb.client.runtime import threads
+from ddb.client.values import to_wire
 from ddb.security.credentials import Credentials, hash_token
 from tests.support import processes, releases
 from tests.support.alone import node_alone
@@ -229,6 +231,52 @@ def test_a_prefix_over_a_limit_is_refused_until_it_has_shrunk(
     wait(lambda: outcome(view) is errors.TooLarge)
     with pytest.raises(errors.TooLarge, match="at most 1 MiB"):
         do(db.view(P))
+
+
+@pytest.mark.parametrize("page_keys", [1, 2, 10])
+@pytest.mark.parametrize("estimate", [1000, 1 << 20], ids=["measured at a change", "measured while loading"])
+def test_the_size_limit_is_exact_although_loaded_keys_are_only_estimated(
+    do: Program, db: Any, client: ddb.Client, monkeypatch: pytest.MonkeyPatch, page_keys: int, estimate: int
+) -> None:
+    loaded = {P + "a": VALUE, P + "b": "é" * 100, P + "c": None}
+    room = 5000 - sum(len(wire.encode([key, to_wire(value)])) for key, value in (loaded | {P + "d": ""}).items())
+    tune(monkeypatch, BYTES_MAX=5000, SCAN_BYTES_MAX=estimate, SCAN_LIMIT_MAX=page_keys)
+    client.update(loaded | {P + "d": "x" * 500, P + "deleted": "x" * 100})
+    view = do(db.view(P))
+    client.delete(P + "deleted")
+    assert do(view.wait(client.put(P + "d", "x" * room).rev)) and view == loaded | {P + "d": "x" * room}
+    client.put(P + "d", "x" * (room + 1))
+    wait(lambda: outcome(view) is errors.TooLarge)
+
+
+def test_a_key_that_is_larger_than_a_page_counts_in_full(
+    do: Program, db: Any, client: ddb.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tune(monkeypatch, BYTES_MAX=5000, SCAN_BYTES_MAX=1000)
+    client.put(P, "x" * 5000)
+    with pytest.raises(errors.TooLarge):
+        do(db.view(P))
+
+
+def test_a_view_reloads_if_it_must_measure_a_value_that_the_program_has_spoilt(
+    do: Program, db: Any, client: ddb.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tune(monkeypatch, BYTES_MAX=5000, SCAN_BYTES_MAX=4000, BACKOFF_MAX_S=0.02)
+    client.update({P + "a": [], P + "b": 1})
+    view = do(db.view(P))
+    view[P + "a"].append({"a set"})
+    assert do(view.wait(client.put(P + "b", "x" * 2000).rev)) and view == {P + "a": [], P + "b": "x" * 2000}
+
+
+def test_a_closed_view_frees_its_keys_without_the_garbage_collector(client: ddb.Client) -> None:
+    gc.disable()
+    try:
+        with client.view(P) as view:
+            follower = weakref.ref(view._follower)
+        del view
+        wait(lambda: follower() is None)
+    finally:
+        gc.enable()
 
 
 @pytest.mark.slow

@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import ast
-import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 from functools import cache
-from typing import Any
 from unittest import mock
 
 import pytest
@@ -19,41 +15,12 @@ from ddb.client.client import Client
 from ddb.client.transport.connections import Link
 from tests.support import releases, upgrading
 from tests.support.harness import Cluster, wait
+from tests.support.old_client import Old, old_client
 from tests.support.processes import ddb as run_ddb
 from tests.support.proving import few
 
 NAME = '"it\'s" C:\\temp\\new 100%/\U0001f600'
 HANG_S = 60
-
-PROGRAM = f"""
-import sys, ddb
-NAME = {NAME!a}
-for line in sys.stdin:
-    try:
-        print(ascii(eval(line)), flush=True)
-    except ddb.DdbError as error:
-        print(ascii(type(error).__name__), flush=True)
-"""
-
-
-class Old:
-    """A process with the client of `release`. It evaluates expressions, in which `db` is that client."""
-
-    def __init__(self, release: str, process: subprocess.Popen[str]) -> None:
-        self.release = release
-        self._process = process
-
-    def begin(self, expression: str) -> None:
-        print(expression, file=self._process.stdin, flush=True)
-
-    def result(self) -> Any:
-        """The value of the expression, or the name of its error."""
-        assert self._process.stdout is not None
-        return ast.literal_eval(self._process.stdout.readline())
-
-    def __call__(self, expression: str) -> Any:
-        self.begin(expression)
-        return self.result()
 
 
 @pytest.fixture(scope="module")
@@ -63,11 +30,7 @@ def processes() -> Iterator[Callable[[str], Old]]:
 
         @cache
         def of(release: str) -> Old:
-            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-            process = subprocess.Popen([sys.executable, "-c", PROGRAM], env=releases.environment(release), **pipes)
-            stack.enter_context(process)
-            stack.callback(process.kill)
-            return Old(release, process)
+            return stack.enter_context(old_client(release, NAME=NAME))
 
         yield of
 

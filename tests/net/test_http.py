@@ -333,6 +333,7 @@ def routed(
         ("GET", "/kv", {"op": "scan"}),
         ("GET", "/kv?prefix=p%2F&limit=10", {"op": "scan", "prefix": "p/", "limit": 10}),
         ("GET", "/kv?start=a&end=b&reverse=1", {"op": "scan", "start": "a", "end": "b", "reverse": True}),
+        ("GET", "/kv?columns", {"op": "scan", "columns": True}),
         ("GET", "/kv?keys_only&read=stale", {"op": "scan", "keys_only": True, "read": "stale"}),
         ("GET", "/status", {"op": "status"}),
         ("GET", "/members", {"op": "members"}),

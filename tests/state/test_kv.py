@@ -173,6 +173,8 @@ def test_fields_that_a_command_does_not_need_are_not_logged() -> None:
         ({"op": "scan", "limit": True}, "from 1 to 10000"),
         ({"op": "scan", "reverse": 1}, "`reverse` must be true or false"),
         ({"op": "scan", "keys_only": "yes"}, "`keys_only` must be true or false"),
+        ({"op": "scan", "columns": "yes"}, "`columns` must be true or false"),
+        ({"op": "txn", "then": [{"op": "scan", "columns": True}]}, 'Unknown field "columns"'),
     ],
 )
 def test_a_wrong_request_is_refused_with_a_clear_error(request_: dict[str, Any], part: str) -> None:
@@ -701,6 +703,19 @@ def test_a_scan_stops_before_its_reply_is_huge(db: Database, monkeypatch: pytest
     assert (keys_of(reply), reply["more"]) == (["big"], False)
     reply = db("scan")
     assert (keys_of(reply), reply["more"]) == (["big"], True)
+
+
+@pytest.mark.parametrize("keys_only", [False, True])
+def test_keys_count_towards_the_size_of_a_page_with_columns(
+    db: Database, monkeypatch: pytest.MonkeyPatch, keys_only: bool
+) -> None:
+    monkeypatch.setattr(queries, "SCAN_BYTES_MAX", 1000)
+    keys = [str(n) + "\0" * 50 for n in range(5)]  # each takes 303 bytes as JSON
+    for key in keys:
+        db("put", key, value=1)
+    reply = db("scan", columns=True, keys_only=keys_only)
+    assert (reply["keys"], reply["more"]) == (keys[:2], True) and keys_of(db("scan", keys_only=keys_only)) == keys[:2]
+    assert reply.get("values") == (None if keys_only else [1, 1])
 
 
 def test_a_scan_of_keys_only_has_no_values(db: Database) -> None:
