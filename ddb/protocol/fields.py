@@ -58,7 +58,7 @@ _JSON: Final = {
     "limit": "result limit; 1,000 by default, up to 10,000",
     "reverse": "true: reverse the order",
     "keys_only": "true: omit the values",
-    "columns": "true: return only the lists `keys` and `values`, which is faster",
+    "columns": "true: return only the lists `keys` and `values` (not in a txn)",
     "from": "the first revision",
     "to": "the last revision",
     "previous": "true: also show what each change replaced",

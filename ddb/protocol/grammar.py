@@ -17,8 +17,8 @@ Some parts of commands are objects:
 
 A read outside of a txn is never logged, and has three more forms. `["at", REV, READ]` and `["history", QUERY]` read the
 past (state/history.py). `["as", USER, ASKED, READ]` answers READ if the user has the right to ASKED. Those two differ
-only if a worker thread does the real read afterwards (service/reading.py). The RANGE of such a scan may also have
-"columns".
+only if a worker thread does the real read afterwards (service/reading.py). Outside of a txn, a scan's RANGE may also
+have "columns".
 """
 
 from __future__ import annotations

@@ -258,7 +258,7 @@ def test_a_key_that_is_larger_than_a_page_counts_in_full(
         do(db.view(P))
 
 
-def test_a_view_reloads_if_it_must_measure_a_value_that_the_program_has_spoilt(
+def test_a_view_reloads_if_it_must_measure_a_value_that_the_program_has_modified(
     do: Program, db: Any, client: ddb.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tune(monkeypatch, BYTES_MAX=5000, SCAN_BYTES_MAX=4000, BACKOFF_MAX_S=0.02)

@@ -348,7 +348,7 @@ class Operations(Dictionary):
     # ------------------------------------------------------ as in a mapping
 
     async def keys(self, prefix: str | None = None) -> AsyncIterator[str]:
-        """Iterate over all keys, optionally filtered by `prefix`.
+        """Iterate over all keys, optionally filtered by `prefix`. It reads page by page, like `scan_all`.
 
         >>> await db.update({"a": 1, "b": 2})
         >>> [key async for key in db.keys()]
@@ -359,7 +359,7 @@ class Operations(Dictionary):
                 yield key
 
     async def values(self, prefix: str | None = None) -> AsyncIterator[Any]:
-        """Iterate over all values, optionally filtered by key `prefix`.
+        """Iterate over all values, optionally filtered by key `prefix`. It reads page by page, like `scan_all`.
 
         >>> await db.update({"a": 1, "b": 2})
         >>> [value async for value in db.values()]
@@ -370,7 +370,7 @@ class Operations(Dictionary):
                 yield value
 
     async def items(self, prefix: str | None = None) -> AsyncIterator[tuple[str, Any]]:
-        """Iterate over all (key, value) pairs, optionally filtered by `prefix`.
+        """Iterate over all (key, value) pairs, optionally filtered by `prefix`. It reads page by page, like `scan_all`.
 
         >>> await db.update({"a": 1, "b": 2})
         >>> [item async for item in db.items()]

@@ -351,7 +351,7 @@ class Operations(Dictionary):
     # ------------------------------------------------------ as in a mapping
 
     def keys(self, prefix: str | None = None) -> Iterator[str]:
-        """Iterate over all keys, optionally filtered by `prefix`.
+        """Iterate over all keys, optionally filtered by `prefix`. It reads page by page, like `scan_all`.
 
         >>> db.update({"a": 1, "b": 2})
         >>> [key for key in db.keys()]
@@ -362,7 +362,7 @@ class Operations(Dictionary):
                 yield key
 
     def values(self, prefix: str | None = None) -> Iterator[Any]:
-        """Iterate over all values, optionally filtered by key `prefix`.
+        """Iterate over all values, optionally filtered by key `prefix`. It reads page by page, like `scan_all`.
 
         >>> db.update({"a": 1, "b": 2})
         >>> [value for value in db.values()]
@@ -373,7 +373,7 @@ class Operations(Dictionary):
                 yield value
 
     def items(self, prefix: str | None = None) -> Iterator[tuple[str, Any]]:
-        """Iterate over all (key, value) pairs, optionally filtered by `prefix`.
+        """Iterate over all (key, value) pairs, optionally filtered by `prefix`. It reads page by page, like `scan_all`.
 
         >>> db.update({"a": 1, "b": 2})
         >>> [item for item in db.items()]
