@@ -15,8 +15,9 @@ from ddb.client import results
 from ddb.state.commands import SCAN_BYTES_MAX, SCAN_LIMIT
 from tests.support.either_client import client_of
 from tests.support.fake_server import WATCH_HEAD, FakeServer, frames
-from tests.support.harness import Cluster
+from tests.support.harness import Cluster, wait
 from tests.support.raw_connection import Talk
+from tests.support.timeouts import HOUR_S
 
 ESCAPED_MARKS = [b"$b64", rb"\u0024b64", rb"$\u0062\u0036\u0034"]
 
@@ -38,6 +39,17 @@ def test_large_values_are_listed_across_pages_that_end_early(client: ddb.Client)
         client.put(key, value)
     with client.view("") as view:
         assert dict(client.items()) == view.copy() == values
+
+
+@pytest.mark.slow
+def test_a_key_that_expires_during_a_listing_is_missing_from_later_pages(client: ddb.Client) -> None:
+    client.update({f"k/{n:04}": n for n in range(SCAN_LIMIT)} | {"k/ends": 1})
+    client.put("k/stays", 2, ttl_s=HOUR_S)
+    listing = client.items("k/")
+    assert len(list(itertools.islice(listing, SCAN_LIMIT))) == SCAN_LIMIT
+    client.put("k/ends", 1, ttl_s=0.01)
+    wait(lambda: client.get("k/ends") is None)
+    assert list(listing) == [("k/stays", 2)]
 
 
 def test_an_empty_range_has_no_rows(client: ddb.Client) -> None:
