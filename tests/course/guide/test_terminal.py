@@ -215,12 +215,14 @@ def test_a_reset_needs_a_yes_goes_back_step_by_step_and_can_be_undone(student):
     student.save(broken)
     student.start()
     student.sees("SyntaxError")
-    for accident in ["try\n", "rr", "r\n", "ry\n"]:
-        for key in accident:
-            student.type(key)
-        student.type("l")
-        student.sees("you are here")
-        student.type("l")
+    # Wait after each group of keys: a busy guide would read several groups together, and ignore them as a paste.
+    for before, after in [("tr", "y\n"), ("r", "r"), ("r", "\n")]:
+        student.type(before)
+        student.sees("Type yes and press Enter")
+        student.type(after)
+        student.sees("Nothing was reset")
+    student.type("git reset\n")
+    student.sees("This window takes single keys")
     assert student.mine.read_text("utf-8") == broken
     for step, text, copy in [(3, third, "mine-1.py"), (1, blank, "mine-2.py")]:
         student.type("r")
