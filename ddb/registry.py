@@ -10,21 +10,29 @@ The registry is not part of Raft, and only says where nodes are. The replicated 
 dissertation, §4.1), so a forgotten node keeps its vote. Say majorities were counted from this list, and the registry
 heard only A. Then A could commit alone while B and C elected another leader.
 
-A first reading can skip how requests get here (discovery/registry_service.py), which nodes are refused
-(discovery/gatekeeper.py), and which node creates the cluster (discovery/founder_grant.py).
+A first reading can skip which node creates the cluster (discovery/founder_grant.py), which nodes are refused
+(discovery/gatekeeper.py), and the requests that aren't about the list (discovery/registry_requests.py).
 """
 
 from __future__ import annotations
 
 import logging
 import sys
+import time
+from collections.abc import Callable
 
 import ddb.process.unix_only  # noqa: F401
-from ddb.discovery.gatekeeper import GONE_AFTER_TTLS, SECOND_CLUSTER_WARNING_S
-from ddb.discovery.registered_node import NAME_CHARACTERS_MAX, NODES_MAX, RegisteredNode, Request, describe, parse_node
-from ddb.discovery.registry_process import NOT_SECURED, run
-from ddb.discovery.registry_service import FOUNDER_WARNING_EVERY_S, RegistryService
-from ddb.net.client_connection import ClientConnection
+from ddb import web
+from ddb.discovery.founder_grant import Bootstrap, GrantFile
+from ddb.discovery.gatekeeper import Gatekeeper
+from ddb.discovery.missing_files import MissingFiles
+from ddb.discovery.registered_node import RegisteredNode, Request, describe, parse_node, short_string
+from ddb.discovery.registry_process import run
+from ddb.discovery.registry_requests import RegistryRequests, succeed
+from ddb.discovery.secured_registry import SecuredRegistry
+from ddb.net.client_connection import ClientConnection, Responder
+from ddb.net.http_api import registry_routes
+from ddb.protocol.operations import REGISTRY_OPERATIONS
 from ddb.protocol.phrases import REGISTERED
 from ddb.tracing import prometheus
 from ddb.util.terminal import AWAITED, plainly
@@ -32,15 +40,51 @@ from ddb.util.terminal import AWAITED, plainly
 log = logging.getLogger("ddb.registry")
 
 
-class Registry(RegistryService):
-    """Keeps the list of running nodes."""
+class Registry:
+    """Keeps the list of running nodes. `file` records which cluster it serves, and `now` is a monotonic clock."""
 
-    nodes: dict[str, RegisteredNode]  # by id; `given_at` is the time of a node's latest registration
+    def __init__(self, file: GrantFile, ttl_s: float = 3.0, now: Callable[[], float] = time.monotonic) -> None:
+        self.nodes: dict[str, RegisteredNode] = {}  # by id; `given_at` is the time of a node's latest registration
+        self._file = file
+        self._ttl_s = ttl_s
+        self._now = now
+        self.operations = REGISTRY_OPERATIONS
+        self.routes = {**registry_routes(), **web.routes("registry.html")}
+        self._bootstrap = Bootstrap(file, now())
+        self.security = SecuredRegistry(self._bootstrap, file.path.parent, now)
+        self.gatekeeper = Gatekeeper(self._bootstrap, self.security, ttl_s, now)
+        self._requests = RegistryRequests(self._bootstrap, self.security, self.gatekeeper, file.path.parent, ttl_s, now)
+
+    def __repr__(self) -> str:
+        return f"cluster {self.cluster}, {len(self.nodes)} nodes"
+
+    @property
+    def cluster(self) -> str | None:
+        """The id of the cluster that this registry serves."""
+        return self._bootstrap.grant.cluster
+
+    def request(self, request: Request, responder: Responder) -> None:
+        """Answer a request. The server calls this, and turns a DdbError into the reply."""
+        self._requests.check(request, responder)
+        match request["op"]:
+            case "register":
+                succeed(responder, self._register(request, responder.connection))
+            case "nodes":
+                succeed(responder, self._list())
+            case "unregister":
+                if self.gatekeeper.may_unregister(responder.connection):
+                    self._unregister(short_string(request, "id"))
+                succeed(responder, {})
+            case "metrics":
+                count = ("ddb_registry_nodes", "Number of registered nodes.", len(self.nodes))
+                succeed(responder, {"text": prometheus.text([count])})
+            case _:
+                self._requests.answer(request, responder, self.nodes)
 
     def _register(self, request: Request, connection: ClientConnection) -> Request:
         """Add a node to the list, or renew its entry, and reply with the list."""
         node = parse_node(request, connection, self._now())
-        notices = self._gatekeeper.admit(node, request, connection, self.nodes)  # raises if the node is refused
+        notices = self.gatekeeper.admit(node, request, connection, self.nodes)  # raises if the node is refused
         known = self.nodes.get(node.id)
         # Only one process can listen at an address. Say A loses its data, and restarts there with a new id. Its old
         # entry must go, or the list would show two nodes where only one is running. But every host has its own
@@ -65,7 +109,7 @@ class Registry(RegistryService):
         if node is not None:
             news = plainly(f"Unregistered {node.name} because it is shutting down.")
             log.info("Unregistered %s because it is shutting down", node.label, extra=news)
-        self._gatekeeper.unregistered(id)
+        self.gatekeeper.unregistered(id)
 
     def tick(self) -> None:
         """Forget the nodes that have been silent for the ttl, because a node that crashes can't unregister.
@@ -78,30 +122,19 @@ class Registry(RegistryService):
             del self.nodes[node.id]
             news = plainly(f"The registration of {node.name} expired after {self._ttl_s:g} s without a heartbeat.")
             log.info("Registration of %s expired after %g s without a heartbeat", node.label, self._ttl_s, extra=news)
-        self._gatekeeper.tick(now, expired, self.nodes)
+        self.gatekeeper.tick(now, expired, self.nodes)
 
-    def _metrics(self, request: Request) -> Request:
-        return {"text": prometheus.text([("ddb_registry_nodes", "Number of registered nodes.", len(self.nodes))])}
+    def watch_files(self) -> MissingFiles:
+        """Return a watcher that restores this registry's files if they are deleted."""
+        return MissingFiles(
+            self._file.path, self._bootstrap.change, lambda: any(node.cluster for node in self.nodes.values())
+        )
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Run the registry until SIGTERM or SIGINT. Returns the exit code."""
     return run(Registry, arguments)
 
-
-__all__ = [
-    "FOUNDER_WARNING_EVERY_S",
-    "GONE_AFTER_TTLS",
-    "NAME_CHARACTERS_MAX",
-    "NODES_MAX",
-    "NOT_SECURED",
-    "SECOND_CLUSTER_WARNING_S",
-    "RegisteredNode",
-    "Registry",
-    "Request",
-    "log",
-    "main",
-]
 
 if __name__ == "__main__":
     sys.exit(main())

@@ -11,12 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from ddb import config, registry, wire
+from ddb import config, wire
 from ddb.client import periods
 from ddb.client.aio import client, core, once, recipe, session_pool, view_follower
 from ddb.client.aio.queue_attempt import FINISH_WRITES
 from ddb.client.replicated import user_class
 from ddb.client.transport import aio_connections
+from ddb.discovery import registered_node
 from ddb.engine import backup_copy, checkpoint_schedule, lease_expiry
 from ddb.net import client_connection, http, limits, unix_socket
 from ddb.net.server import AUTHENTICATION_TIMEOUT_S
@@ -112,7 +113,7 @@ LIMITS: dict[str, list[float]] = {
     "Queued reads": [NODE.bounds.reads_waiting_max],
     "Silent leader": [NODE.timing.election_timeout_s],
     "Silent voter": [NODE.replace_after_s],
-    "Nodes per registry": [registry.NODES_MAX],
+    "Nodes per registry": [registered_node.NODES_MAX],
     "Nodes per `ddb.testing.Cluster`": [local_cluster.NODES_MAX],
     "Join code": [joining.VALID_S, 1, credentials.USES_MAX],
     "Names and addresses per certificate": [joining.HOSTS_MAX],

@@ -44,7 +44,7 @@ class Gatekeeper:
         self._now = now
         self._started_at = now()
         self._clones = Clones()
-        self.strangers = Strangers(now)
+        self._strangers = Strangers(now)
         self._member: RegisteredNode | None = None  # the member that registered last
         self._rival: RegisteredNode | None = None  # the latest refused node that an unused cluster would give way to
         # The nodes that dropped off the list without unregistering. They may only be paused.
@@ -60,7 +60,7 @@ class Gatekeeper:
         return self._bootstrap.grant.cluster
 
     @property
-    def is_new(self) -> bool:
+    def _is_new(self) -> bool:
         """Whether this registry has no cluster, or one that was never used."""
         return not self._bootstrap.grant.seen or (self._member is not None and self._member.holds.unused)
 
@@ -99,6 +99,12 @@ class Gatekeeper:
     def unregistered(self, id: str) -> None:
         """Record that the node `id` has stopped, and is not just paused."""
         self._silent.pop(id, None)
+
+    def on_mismatch(self, peer: str) -> None:
+        """The client at `peer` is set up for another cluster. That matters while this registry's has no data."""
+        host = peer.rpartition(":")[0]
+        if self._strangers.has_found(host, self._is_new):
+            self._security.instructions.found_cluster(host, self._security.requires_tls)
 
     def tick(self, now: float, expired: Iterable[RegisteredNode], nodes: Nodes) -> None:
         """Remember the nodes that have just `expired`, and forget those that have been silent for a long time."""
@@ -272,6 +278,6 @@ class Gatekeeper:
         """Return the `warning` field for a reply, or no field if no node was refused recently. If it `is_brief`, it has
         only the first sentence, which reveals nothing about the data."""
         if self._now() - self._second_cluster_seen_at >= SECOND_CLUSTER_WARNING_S:
-            return self.strangers.warning()
+            return self._strangers.warning()
         warning = self._second_cluster_warning
         return {"warning": f"{warning.partition('. ')[0]}." if is_brief else warning}

@@ -6,17 +6,22 @@ import argparse
 import contextlib
 import logging
 import sys
+from collections.abc import Callable
 from dataclasses import replace
-from typing import Final
+from typing import Protocol
 
 from ddb import wire
 from ddb.config import end_on_signals, registry_settings
 from ddb.discovery.founder_grant import GrantFile
+from ddb.discovery.gatekeeper import Gatekeeper
 from ddb.discovery.instructions import say
-from ddb.discovery.registry_service import RegistryService
+from ddb.discovery.missing_files import MissingFiles
+from ddb.discovery.registered_node import RegisteredNode
+from ddb.discovery.secured_registry import SecuredRegistry
 from ddb.errors import StartupError
 from ddb.net.access import Access
 from ddb.net.addresses import ALL_ADDRESSES
+from ddb.net.client_connection import Service
 from ddb.net.limits import Limits, raise_descriptor_limit
 from ddb.net.loop import Loop
 from ddb.net.server import SOCKET, Server
@@ -30,13 +35,23 @@ from ddb.util.terminal import AWAITED, DETAIL, plainly
 
 log = logging.getLogger("ddb.registry")
 
-# Unused, but still importable from registry.py. `Instructions.not_secured` has the current message.
-NOT_SECURED: Final = (
-    "Other machines reach {}, and the cluster here is not secured. To secure it without a break, begin with:"
-)
+
+class RegistryService(Service, Protocol):
+    """The members of `Registry` that its process uses. registry.py imports this file, so it can't be imported here."""
+
+    nodes: dict[str, RegisteredNode]
+    security: SecuredRegistry
+    gatekeeper: Gatekeeper
+
+    @property
+    def cluster(self) -> str | None: ...
+
+    def tick(self) -> None: ...
+
+    def watch_files(self) -> MissingFiles: ...
 
 
-def run(registry_class: type[RegistryService], arguments: list[str] | None) -> int:
+def run(new_registry: Callable[[GrantFile, float], RegistryService], arguments: list[str] | None) -> int:
     """Run the registry until SIGTERM or SIGINT. Returns the exit code."""
     settings = registry_settings(arguments)
     logs.begin(settings.log_level, "%(asctime)s %(levelname)s %(name)s: %(message)s")
@@ -50,7 +65,7 @@ def run(registry_class: type[RegistryService], arguments: list[str] | None) -> i
             own_code.keep()
             file = GrantFile(settings.data_dir)
             stack.callback(file.close)
-            registry = registry_class(file, settings.ttl)
+            registry = new_registry(file, settings.ttl)
             limits = Limits(frame_bytes_max=settings.frame_bytes_max, allow_hosts=settings.allow_hosts)
             server = Server(loop, settings.host, settings.port, limits, settings.data_dir / SOCKET)
             stack.callback(server.close)
@@ -62,7 +77,7 @@ def run(registry_class: type[RegistryService], arguments: list[str] | None) -> i
             if not parent.exists():
                 instructions.started(access.encrypt is not None, settings.insecure, registry.cluster is None)
             files = registry.watch_files()
-            server.serve(registry, replace(access, on_mismatch=registry.on_mismatch))
+            server.serve(registry, replace(access, on_mismatch=registry.gatekeeper.on_mismatch))
             where = wire.format_address(settings.host or server.address[0], server.address[1])
             listening = f"registry {LISTENING_ON} {where}, data in {settings.data_dir}"
             log.info("%s", listening, extra=AWAITED)

@@ -17,9 +17,10 @@ import pytest
 
 from ddb.config import registry_settings
 from ddb.discovery.founder_grant import LISTEN_S, Grant, GrantFile
+from ddb.discovery.registered_node import NODES_MAX
 from ddb.errors import BadRequest, Forbidden, Overloaded, ReadOnly, StartupError, WrongCluster
 from ddb.net.addresses import Ends
-from ddb.registry import NODES_MAX, RegisteredNode, Registry
+from ddb.registry import RegisteredNode, Registry
 from ddb.storage.disk import Disk
 from tests.support.harness import RegistryServer, exchange, wait
 from tests.support.processes import environment

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from ddb.discovery.founder_grant import GrantFile
-from ddb.discovery.registry_service import RENEW_AFTER_S
+from ddb.discovery.registry_requests import RENEW_AFTER_S
 from ddb.errors import StartupError
 from ddb.net.access import Access
 from ddb.net.limits import Limits
