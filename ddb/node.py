@@ -291,109 +291,147 @@ def _listen(settings: NodeSettings, system: OperatingSystem) -> Server:
     return system.listen(settings.host, settings.port, limits, settings.data_dir / SOCKET)
 
 
-def _set_aside_to_rejoin(settings: NodeSettings, node: Node | None, error: Exception) -> NodeSettings:
-    """Close `node`, if it has started, and move its outdated, unused or damaged data aside. Returns the settings with
-    which this process starts a new, empty node."""
-    system = OperatingSystem() if node is None else node.system
-    if node is not None:
-        node.close()
-        settings = replace(settings, port=node.server.address[1])
-    why = error.message if isinstance(error, DdbError) else str(error)
-    is_damaged = not isinstance(error, Superseded)
-    id = member_after_repair(settings.data_dir, settings.registry, why, system) if is_damaged else None
-    set_data_aside(settings.data_dir, why, system, id, leaves_cluster=isinstance(error, Unused))
-    return replace(settings, accept_outdated=False, repair=False)
-
-
-def _restart(settings: NodeSettings, missing: MissingFiles) -> Node:
-    """Start the next node of this process, after the previous one has written its `missing` files again."""
-    node = missing.restart(lambda disk: Node(settings, OperatingSystem(disk)))
-    node.engine.accident = missing.description
-    return node
+# --- the process --------------------------------------------------------------------------------------------------
 
 
 def main(arguments: list[str] | None = None) -> int:
     """Run a node until it is told to end. Returns the exit code, which `--help` explains."""
     settings = node_settings(arguments)
-    node: Node | None = None
-
-    def name_of(id: str) -> str:
-        member = node.engine.replica.raft.config.member(id) if node else None
-        return member.name if member else id
-
-    logs.begin(settings.log_level, "%(asctime)s %(levelname)s %(message)s", name_of)
-    if isinstance(settings.join, str):
-        hide_join_code(settings.join)
-    sys.set_int_max_str_digits(wire.DIGITS_MAX)
-    raise_descriptor_limit()
-    asked_to_leave = False
-
-    def leave(*_: object) -> None:
-        nonlocal asked_to_leave
-        asked_to_leave = True  # the signal may come before the node exists, because a start can take long
-        if node is not None:
-            node.loop.post(node.leave)
-
-    end_on_signals(leave)
-    parent.follow()
-    own_code.keep()
-    notifier = systemd.Notifier()
-    notifier.report("loading data and certificate", is_ready=False)
+    process = _Process(settings)
+    process.set_up()
     try:
         advice.check_options(settings)
         migrate(settings.data_dir)
         if not settings.accept_outdated:
             refuse_outdated_copy(settings.data_dir, Disk())
-        missing: MissingFiles | None = None  # those of the previous round
-        while True:  # another round follows after the old data was set aside, or missing files were written again
+        return process.run()
+    except (DdbError, Fatal, InvariantError, OSError) as error:
+        _log_failure(error, process.settings, arguments)
+        return 3 if isinstance(error, Removed) else 1
+    finally:
+        process.close_node()
+
+
+class _Process:
+    """Runs one node at a time. It starts another one after it has set unusable data aside, or rewritten files that
+    somebody deleted."""
+
+    def __init__(self, settings: NodeSettings) -> None:
+        self.settings = settings
+        self._node: Node | None = None  # the latest node that started
+        self._missing: MissingFiles | None = None  # the files that the previous node rewrote, and holds open
+        self._must_leave = False
+        self._notifier = systemd.Notifier()
+
+    def set_up(self) -> None:
+        """Set up logging, limits and signals."""
+        logs.begin(self.settings.log_level, "%(asctime)s %(levelname)s %(message)s", self._name_of)
+        if isinstance(self.settings.join, str):
+            hide_join_code(self.settings.join)
+        sys.set_int_max_str_digits(wire.DIGITS_MAX)
+        raise_descriptor_limit()
+        end_on_signals(self._on_signal)
+        parent.follow()
+        own_code.keep()
+        self._notifier.report("loading data and certificate", is_ready=False)
+
+    def run(self) -> int:
+        """Start nodes until one shuts down for good. Returns the exit code."""
+        while True:
             try:
-                node = Node(settings) if missing is None else _restart(settings, missing)
-                missing = None
-                node.engine.missing_files.may_wait = lambda: not asked_to_leave
-                if asked_to_leave:
-                    node.loop.post(node.leave)
-                # Simulated nodes skip these two, which only serve the dashboard and `ddb doctor`.
-                node.service.health.begin()
-                node.service.event_monitor.begin()
-                node.report_readiness(settings.expect)
-                notifier.follow(node.loop, node.describe)
-                gc.collect()
-                gc.freeze()  # objects created so far live as long as the node, so the collector may skip them
-                node.run()
-                missing = node.engine.missing_files
-                missing.will_restart = not asked_to_leave
-                node.close()
-                if asked_to_leave or missing.has_failed or not missing.found:
-                    return 1 if missing.has_failed else 0
-                settings = replace(settings, port=node.server.address[1], accept_outdated=False, repair=False)
+                exit_code = self._serve(self._start_node())
+                if exit_code is not None:
+                    return exit_code
             except Superseded as error:
-                settings = _set_aside_to_rejoin(settings, node, error)
-                missing = None
+                self._set_aside_to_rejoin(error)
             except (CorruptLog, CorruptStore) as error:
-                if not settings.repair:
+                if not self.settings.repair:
                     raise
-                settings = _set_aside_to_rejoin(settings, node, error)
+                self._set_aside_to_rejoin(error)
             except StartupError as error:
                 # A node that is joining waits for its network, such as a VPN, to come up.
-                if asked_to_leave or settings.host not in ALL_ADDRESSES or not error.fields.get("no_network"):
+                if self._must_leave or self.settings.host not in ALL_ADDRESSES or not error.fields.get("no_network"):
                     raise
             gc.unfreeze()  # lets the garbage collector free the old node
-    except (CorruptLog, CorruptStore) as error:
-        command = f" Run this as the same user: {own_command('node', arguments, '--repair')}"
-        log.error("%s%s", error.message, command if "--repair" in error.message else "")
-    except StartupError as error:
-        log.error("%s%s", error.message, advice.for_error(settings, error))
-    except Removed as error:
-        log.error("%s", error)
-        return 3
-    except (Fatal, InvariantError, DdbError) as error:
-        log.critical("%s", error)
-    except OSError as error:
-        log.critical("The node is exiting because of an operating system error: %s", error)
-    finally:
-        if node is not None:
-            node.close()
-    return 1
+
+    def close_node(self) -> None:
+        if self._node is not None:
+            self._node.close()
+
+    def _start_node(self) -> Node:
+        if self._missing is None:
+            node = Node(self.settings)
+        else:
+            node = self._missing.restart(lambda disk: Node(self.settings, OperatingSystem(disk)))
+            node.engine.accident = self._missing.description
+        self._node, self._missing = node, None
+        node.engine.missing_files.may_wait = lambda: not self._must_leave
+        if self._must_leave:
+            node.loop.post(node.leave)
+        # Simulated nodes skip these two, which only serve the dashboard and `ddb doctor`.
+        node.service.health.begin()
+        node.service.event_monitor.begin()
+        node.report_readiness(self.settings.expect)
+        self._notifier.follow(node.loop, node.describe)
+        return node
+
+    def _serve(self, node: Node) -> int | None:
+        """Run `node` until it stops, and close it. Returns the exit code, or None if another node must start."""
+        gc.collect()
+        gc.freeze()  # objects created so far live as long as the node, so the collector may skip them
+        node.run()
+        missing = node.engine.missing_files
+        missing.will_restart = not self._must_leave
+        node.close()
+        if missing.has_failed:
+            return 1
+        if self._must_leave or not missing.found:
+            return 0
+        self._missing = missing
+        self._prepare_restart()
+        return None
+
+    def _set_aside_to_rejoin(self, error: Exception) -> None:
+        """Move outdated, unused or damaged data aside, so that the next node starts empty."""
+        self.close_node()
+        system = OperatingSystem() if self._node is None else self._node.system
+        data_dir = self.settings.data_dir
+        why = error.message if isinstance(error, DdbError) else str(error)
+        is_damaged = not isinstance(error, Superseded)
+        id = member_after_repair(data_dir, self.settings.registry, why, system) if is_damaged else None
+        set_data_aside(data_dir, why, system, id, leaves_cluster=isinstance(error, Unused))
+        self._missing = None
+        self._prepare_restart()
+
+    def _prepare_restart(self) -> None:
+        """Give the next node the same port, and drop the options that apply only to the first start."""
+        port = self.settings.port if self._node is None else self._node.server.address[1]
+        self.settings = replace(self.settings, port=port, accept_outdated=False, repair=False)
+
+    def _on_signal(self, *_: object) -> None:
+        self._must_leave = True  # the signal may arrive before the node exists, because a start can take long
+        if self._node is not None:
+            self._node.loop.post(self._node.leave)
+
+    def _name_of(self, id: str) -> str:
+        member = self._node.engine.replica.raft.config.member(id) if self._node else None
+        return member.name if member else id
+
+
+def _log_failure(error: Exception, settings: NodeSettings, arguments: list[str] | None) -> None:
+    """Say why the process exits, and what to do about it."""
+    match error:
+        case CorruptLog() | CorruptStore():
+            command = f" Run this as the same user: {own_command('node', arguments, '--repair')}"
+            log.error("%s%s", error.message, command if "--repair" in error.message else "")
+        case StartupError():
+            log.error("%s%s", error.message, advice.for_error(settings, error))
+        case Removed():
+            log.error("%s", error)
+        case DdbError() | Fatal() | InvariantError():
+            log.critical("%s", error)
+        case _:
+            log.critical("The node is exiting because of an operating system error: %s", error)
 
 
 if __name__ == "__main__":
