@@ -515,9 +515,3 @@ class Store:
     def recent(self) -> Rows:
         """The name under which earlier releases offered `changed.rows`."""
         return self.changed.rows
-
-
-# Earlier releases defined these here.
-SECTION_KEYS_MIN: Final = range_scan.SECTION_KEYS_MIN
-SECTION_KEYS_MAX: Final = range_scan.SECTION_KEYS_MAX
-SECTION_KEYS_PER_ROW: Final = range_scan.SECTION_KEYS_PER_ROW

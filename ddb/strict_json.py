@@ -1,4 +1,4 @@
-"""Strict JSON: validation and fast encoding for the payloads of wire.py, which re-exports the public names.
+"""Strict JSON: validation and fast encoding for the payloads of wire.py, which re-exports its functions and limits.
 
 Invariants:
 - `decode` accepts exactly the JSON that docs/protocol.md allows. `encode(decode(encode(x))) == encode(x)`, so replicas

@@ -27,8 +27,24 @@ from functools import lru_cache
 from typing import Final
 
 from ddb.errors import BadFrame, BadRequest, DdbError, TooLarge
-from ddb.strict_json import *  # noqa: F403 (re-exports `encode`, `decode` and the other helpers for payloads)
+
+# Other modules get the functions and limits for JSON payloads from here, too.
+from ddb.strict_json import BACKSLASH as BACKSLASH
+from ddb.strict_json import DEPTH_MAX as DEPTH_MAX
+from ddb.strict_json import DIGITS_MAX as DIGITS_MAX
 from ddb.strict_json import LF as LF
+from ddb.strict_json import VALUES_MAX as VALUES_MAX
+from ddb.strict_json import check_own as check_own
+from ddb.strict_json import decode as decode
+from ddb.strict_json import decode_trusted as decode_trusted
+from ddb.strict_json import decode_value as decode_value
+from ddb.strict_json import encode as encode
+from ddb.strict_json import encode_string as encode_string
+from ddb.strict_json import failure as failure
+from ddb.strict_json import optional as optional
+from ddb.strict_json import printable as printable
+from ddb.strict_json import quote_string as quote_string
+from ddb.strict_json import splice as splice
 
 LENGTH_DIGITS_MAX: Final = 20  # a longer length field is malformed
 SHORT_INPUT_BYTES: Final = 4096  # input up to this size is probably a single frame, so `feed` tries that first

@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ddb import wire
+from ddb import strict_json, wire
 from ddb.errors import BadFrame, BadRequest, DdbError, NotLeader, TooLarge
 from tests.support import hostile_data
 from tests.support.proving import examples
@@ -340,7 +340,7 @@ def test_long_frames_survive_pieces_of_any_size(sizes: list[int]) -> None:
 
 @pytest.mark.parametrize("character", [*map(chr, range(33)), '"', "\\", "\x7f", "é", "😀"])
 def test_a_long_string_is_quoted_as_json_quotes_it(character: str) -> None:
-    plain = "x" * wire.LONG_STRING_BYTES
+    plain = "x" * strict_json.LONG_STRING_BYTES
     for text in (character + plain, plain + character):
         assert wire.encode_string(text) == json.dumps(text, ensure_ascii=False).encode()
 

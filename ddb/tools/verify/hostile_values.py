@@ -24,7 +24,7 @@ STRINGS: Final = (
     "x" * 70 + '"',
     "x" * 70 + "\x1f",
 )
-"""Awkward strings. The last three are longer than `wire.SHORT_STRING`, so they take the encoder's path for long
+"""Awkward strings. The last three are longer than `strict_json.SHORT_STRING`, so they take the encoder's path for long
 strings."""
 
 SCALARS: Final = (None, True, False, 0, -1, 10**30, -(10**30), 1.5, -0.0, 1e300, 5e-324)
