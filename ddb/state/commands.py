@@ -285,7 +285,7 @@ def _with_listed_fields(request: dict[str, Any]) -> Prepared:
 def _give_back(request: dict[str, Any]) -> Prepared:
     """Without a traceback, the command keeps the form that older members know."""
     _, command = _with_listed_fields(request)
-    if traceback := traceback_end(_text(request, "traceback", None)):
+    if traceback := traceback_end(_optional_string(request, "traceback")):
         command.append(traceback)
     return encode(command), command
 
@@ -450,11 +450,16 @@ def _wait_s(request: dict[str, Any], field: str) -> Any:
     return wait_s
 
 
-def _text(request: dict[str, Any], field: str, length_max: int | None = NOTE_LENGTH_MAX) -> str:
+def _optional_string(request: dict[str, Any], field: str) -> str:
     text = optional(request, field, "")
     if type(text) is not str:
         raise BadRequest(f"`{field}` must be a string, not {_shown(text)}.")
-    return text[:length_max]
+    return text
+
+
+def _truncated_string(request: dict[str, Any], field: str, length_max: int = NOTE_LENGTH_MAX) -> str:
+    """Silently drops the characters after `length_max`, so never use this for a value that must be stored whole."""
+    return _optional_string(request, field)[:length_max]
 
 
 def _whole_or_none(request: dict[str, Any], field: str, least: int = 1) -> int | None:
@@ -648,7 +653,10 @@ def _prepared_read(request: dict[str, Any]) -> Prepared:
 
 
 _Checks = dict[str, Callable[[dict[str, Any], str], Any]]
-_PAGING: Final[_Checks] = {"start": partial(_text, length_max=KEY_BYTES_MAX), "upto": partial(_whole_or_none, least=0)}
+_PAGING: Final[_Checks] = {
+    "start": partial(_truncated_string, length_max=KEY_BYTES_MAX),
+    "upto": partial(_whole_or_none, least=0),
+}
 _FIELDS: Final[dict[str, _Checks]] = {
     "session_open": {},
     "session_close": {"client": whole},
@@ -666,13 +674,13 @@ _FIELDS: Final[dict[str, _Checks]] = {
     "queue_take": {
         "queue": _queue_name,
         "lease": whole,
-        "worker": _text,
+        "worker": _truncated_string,
         "attempts_max": _whole_or_none,
         "backoff": _wait_s,
     },
     "queue_get": {"queue": _queue_name},
     "queue_complete": {"queue": _queue_name, "number": whole, "lease": whole},
-    "queue_give_back": {"queue": _queue_name, "number": whole, "lease": whole, "error": _text},
+    "queue_give_back": {"queue": _queue_name, "number": whole, "lease": whole, "error": _truncated_string},
     "queue_release": {"queue": _queue_name, "lease": whole},
     "queue_retry": {"queue": _queue_name, "number": whole},
     "queue_drop": {"queue": _queue_name, "number": whole},

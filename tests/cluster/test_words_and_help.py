@@ -65,7 +65,7 @@ def test_the_session_in_the_guide_goes_as_shown_with_the_real_nc(cluster: Callab
 
 def test_the_examples_of_help_can_be_pasted(talk: Talk) -> None:
     examples = re.findall(r"^ +(\{.*)$", text_until(talk.send(b"help\n"), b"`help put`"), re.MULTILINE)
-    assert len(examples) == 8
+    assert {"put", "get", "watch"} <= {json.loads(example)["op"] for example in examples}
     for example in sorted(examples, key=lambda one: "watch" in one):
         reply = json.loads(talk.send(example.encode() + b"\n").line())
         assert reply["ok"] and "ignored" not in reply, example

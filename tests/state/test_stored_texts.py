@@ -38,7 +38,9 @@ def texts_of(name, old="", new=""):
 
 def test_no_stored_text_has_changed():
     found = {text for name in MODULES for text in texts_of(name)}
-    assert found - OF_COLUMNS == set(PINNED.read_text(encoding="utf-8").splitlines()), ADVICE
+    pinned = set(PINNED.read_text(encoding="utf-8").splitlines())
+    missing, new = sorted(pinned - found), sorted(found - OF_COLUMNS - pinned)
+    assert not missing and not new, "\n".join([ADVICE, "Missing:", *missing, "New:", *new])
 
 
 def test_the_encoding_of_a_stored_error_has_not_changed():
