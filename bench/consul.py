@@ -25,12 +25,12 @@ from ddb.net.limits import raise_descriptor_limit
 COLUMNS = ("queries wait for", "changes", "peak MiB", "idle", "p50 ms", "p99 ms", "max ms")
 GOALS = ("goal", "", "< 150", "nearly 0 %", "", "", "< 100")
 TIMEOUT_S = 60.0
-PAUSE_S_MAX = 0.04  # between changes, so that they meet whatever the front does periodically
+PAUSE_S_MAX = 0.04  # between changes, so that they meet whatever the gateway does periodically
 QUIET_S = 0.2
 
 
 class Connection:
-    """An HTTP connection to the front. It reads with few instructions, because the time to do so counts."""
+    """An HTTP connection to the gateway. It reads with few instructions, because the time to do so counts."""
 
     def __init__(self, address: str) -> None:
         host, _, port = address.rpartition(":")
@@ -48,13 +48,13 @@ class Connection:
         """Read once, and return whether the reply is complete. Raises RuntimeError unless it is 200 or 404."""
         data = self.socket.recv(1 << 16)
         if not data:
-            raise RuntimeError("the front closed a connection")
+            raise RuntimeError("the gateway closed a connection")
         self.reply += data
         head, is_whole, body = self.reply.partition(b"\r\n\r\n")
         if not is_whole or len(body) < _header(head, b"content-length"):
             return False
         if head[9:12] not in (b"200", b"404"):
-            raise RuntimeError(f"the front answered {self.reply!r}")
+            raise RuntimeError(f"the gateway answered {self.reply!r}")
         return True
 
     def finish(self) -> None:
@@ -66,7 +66,7 @@ class Connection:
 def _header(reply: bytes, name: bytes) -> int:
     found = re.search(rb"\r\n%b: *(\d+)" % name, reply, re.IGNORECASE)
     if not found:
-        raise RuntimeError(f"the front answered without {name.decode()}: {reply!r}")
+        raise RuntimeError(f"the gateway answered without {name.decode()}: {reply!r}")
     return int(found[1])
 
 
@@ -86,43 +86,43 @@ class Query(Connection):
 
 
 @contextlib.contextmanager
-def running_front(cluster: Cluster) -> Iterator[Server]:
-    """A new front of `cluster`."""
+def running_gateway(cluster: Cluster) -> Iterator[Server]:
+    """A new gateway of `cluster`."""
     (port,) = free_ports(1)
     servers = ",".join(node.address for node in cluster.nodes)
     command = [sys.executable, "-m", "ddb", "consul", "--port", str(port), "--server", servers]
-    front = Server("front", command, cluster.directory, port)
-    front.start()
+    gateway = Server("gateway", command, cluster.directory, port)
+    gateway.start()
     try:
         deadline = time.monotonic() + READY_TIMEOUT_S
-        while not _listens(front):
-            front.check()
+        while not _listens(gateway):
+            gateway.check()
             if time.monotonic() > deadline:
-                raise RuntimeError(f"the front did not listen within {READY_TIMEOUT_S:.0f} s")
+                raise RuntimeError(f"the gateway did not listen within {READY_TIMEOUT_S:.0f} s")
             time.sleep(0.02)
-        yield front
+        yield gateway
     finally:
-        front.kill()
+        gateway.kill()
 
 
-def _listens(front: Server) -> bool:
+def _listens(gateway: Server) -> bool:
     with contextlib.suppress(ConnectionRefusedError):
-        Connection(front.address).socket.close()
+        Connection(gateway.address).socket.close()
         return True
     return False
 
 
-def load_during(front: Server, seconds: float) -> float:
-    """Sleep, and return the share of one core that the front used meanwhile."""
-    before_s, began_s = front.cpu_s(), time.monotonic()
+def load_during(gateway: Server, seconds: float) -> float:
+    """Sleep, and return the share of one core that the gateway used meanwhile."""
+    before_s, began_s = gateway.cpu_s(), time.monotonic()
     time.sleep(seconds)
-    return (front.cpu_s() - before_s) / (time.monotonic() - began_s)
+    return (gateway.cpu_s() - before_s) / (time.monotonic() - began_s)
 
 
-def settle(front: Server) -> None:
-    """Give the front time to take in the queries. It doesn't say when it has, but its load falls."""
+def settle(gateway: Server) -> None:
+    """Give the gateway time to take in the queries. It doesn't say when it has, but its load falls."""
     deadline = time.monotonic() + TIMEOUT_S
-    while load_during(front, QUIET_S) > 0.1 and time.monotonic() < deadline:
+    while load_during(gateway, QUIET_S) > 0.1 and time.monotonic() < deadline:
         pass
 
 
@@ -154,12 +154,12 @@ def change(writer: Connection, woken: Sequence[Query], selector: selectors.BaseS
     return latencies_s
 
 
-def measure(front: Server, count: int, is_shared: bool, changes: int, idle_s: float) -> list[str]:
+def measure(gateway: Server, count: int, is_shared: bool, changes: int, idle_s: float) -> list[str]:
     """The cells of one row. If `is_shared`, all queries wait for one key. Otherwise each has its own, and in turn they
     wait for a key that exists, a key that is missing, and a prefix."""
     with contextlib.ExitStack() as stack:
         selector = stack.enter_context(selectors.DefaultSelector())
-        writer = Connection(front.address)
+        writer = Connection(gateway.address)
         stack.enter_context(writer.socket)
         by_key: dict[str, list[Query]] = {}
         for number in range(count):
@@ -168,32 +168,32 @@ def measure(front: Server, count: int, is_shared: bool, changes: int, idle_s: fl
             if kind != "missing" and key not in by_key:
                 writer.send("PUT", key, "first")
                 writer.finish()
-            query = Query(front.address, key, kind == "prefix")
+            query = Query(gateway.address, key, kind == "prefix")
             selector.register(stack.enter_context(query.socket), selectors.EVENT_READ, query)
             by_key.setdefault(key, []).append(query)
             query.arm()
-        settle(front)
-        idle = load_during(front, idle_s)
+        settle(gateway)
+        idle = load_during(gateway, idle_s)
         latencies_s = []
         for woken in random.choices(list(by_key.values()), k=changes):
             latencies_s += change(writer, woken, selector)
             if is_shared:
-                settle(front)
+                settle(gateway)
             time.sleep(random.uniform(0, PAUSE_S_MAX))
     latencies_s.sort()
     shown_s = [latencies_s[int(share * len(latencies_s))] for share in (0.5, 0.99)] + latencies_s[-1:]
-    return [str(changes), str(front.peak_mib()), f"{100 * idle:.1f} %", *(f"{1000 * one:.1f}" for one in shown_s)]
+    return [str(changes), str(gateway.peak_mib()), f"{100 * idle:.1f} %", *(f"{1000 * one:.1f}" for one in shown_s)]
 
 
 def rows_of(cluster: Cluster, queries: int, changes: int, idle_s: float) -> list[list[str]]:
-    """The rows for `COLUMNS`, each with a new front. If all queries wait for one key, a tenth of `changes` is made."""
+    """Rows for `COLUMNS`, each with a new gateway. A row whose queries share one key makes a tenth of `changes`."""
     raise_descriptor_limit()
     rows = []
     for title, is_shared in {"keys and prefixes": False, "the same key": True}.items():
         progress(title)
         count = max(1, changes // 10) if is_shared else changes
-        with running_front(cluster) as front:
-            rows.append([title, *measure(front, queries, is_shared, count, idle_s)])
+        with running_gateway(cluster) as gateway:
+            rows.append([title, *measure(gateway, queries, is_shared, count, idle_s)])
     return rows
 
 

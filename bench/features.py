@@ -33,5 +33,5 @@ def part(comparison: Comparison) -> Iterator[str]:
     queries = min(QUERIES_MAX, workload.keys)
     with ddb.Cluster(NODES, options.dir) as cluster:
         rows = consul.rows_of(cluster, queries, math.ceil(CHANGES_PER_S * options.seconds), 2 * options.seconds)
-    yield f"The Consul front, with {queries:,} blocking queries"
+    yield f"The Consul gateway, with {queries:,} blocking queries"
     yield table(consul.COLUMNS, rows)

@@ -3,7 +3,7 @@
 - cli/: the command line. Begin with cli/main.py.
 - admin/: the work behind `ddb status`, `doctor`, `restore` and `recover`.
 - local/: servers as child processes, for `ddb up`, `ddb.start_node` and `ddb.testing`.
-- consul/: a front that speaks Consul's API.
+- consul/: a gateway that speaks Consul's API.
 - sim/: the simulator, which runs a whole cluster from one seed.
 - verify/: the linearizability checker.
 """

@@ -4,10 +4,10 @@
     answers.json                requests, and what the release replied just before
     export.jsonl                what `ddb export` wrote
     backup.db, app.ddb          a backup and a user's credentials, if the release had them; then the cluster is secured
-    consul.token                the token of the Consul front, if the release had one
+    consul.token                the token of the Consul gateway, if the release had one
 
 From 5.1.0 on, the cluster also holds entries of feature level 2, the keys of recipes and of a replicated object
-(recipe_data.py), and those of the Consul front. From 5.2.0 on, it holds entries of level 3, keys that expire, replaced
+(recipe_data.py), and those of the Consul gateway. From 5.2.0 on, it holds entries of level 3, keys that expire, replaced
 values in the history, jobs, and an object with more than JSON's types (typed_data.py). From 5.3.0 on, it holds entries
 of level 4, and a queue with items in every state (queue_data.py). From 5.4.0 on, it holds entries of level 5,
 tracebacks, a repair after a plain write, and the saved counts of its queues.
@@ -131,7 +131,7 @@ def write(release: str, node: NodeServer, part: str) -> list[Request]:
 
 
 def front_of(cluster: Cluster) -> Front:
-    """A Consul front of the secured `cluster`, not started yet."""
+    """A Consul gateway of the secured `cluster`, not started yet."""
     assert cluster.registry
     credentials = cluster.registry.directory / "admin.ddb"
     token = cluster.directory / "consul.token"
@@ -147,7 +147,7 @@ def ask_front(front: Front, method: str, target: str, body: Any = None) -> Any:
 
 
 def run_programs(release: str, cluster: Cluster) -> dict[str, Any]:
-    """Use the recipes and the Consul front of `release`. Returns the front's replies to GET, by their targets."""
+    """Use the recipes and the Consul gateway of `release`. Returns its replies to GET, by their targets."""
     assert cluster.registry
     for program in [program for first, program in PROGRAMS.items() if release in releases.since(first)]:
         command = [sys.executable, program.__file__, cluster.addresses, cluster.registry.directory / "admin.ddb"]

@@ -51,7 +51,7 @@ def consul(client: Client, args: argparse.Namespace) -> int:
     from ddb.net.addresses import listen_on_loopback
     from ddb.net.limits import raise_descriptor_limit
     from ddb.process.systemd import Notifier
-    from ddb.tools.consul import front
+    from ddb.tools.consul import gateway
     from ddb.tools.consul.api import Agent
     from ddb.tools.consul.server import Guard
 
@@ -75,7 +75,7 @@ def consul(client: Client, args: argparse.Namespace) -> int:
 
     db = aio.connect(client.given, timeout_s=args.timeout, discover=args.discover, exactly_once=True)
     follow_registry(db)
-    asyncio.run(front.serve(db, listeners, agent, guard, announce, Notifier().report))
+    asyncio.run(gateway.serve(db, listeners, agent, guard, announce, Notifier().report))
     return OK
 
 

@@ -1,7 +1,7 @@
-"""`ddb consul`: an HTTP server, the *front*, that offers Consul's key/value API on a ddb cluster (docs/consul.md).
+"""`ddb consul`: an HTTP server, the *gateway*, that offers Consul's key/value API on a ddb cluster (docs/consul.md).
 
-The front is an ordinary client of the cluster. It has no state of its own, so several can serve one cluster, and any of
-them may be killed at any moment. A request takes this path:
+The gateway is an ordinary client of the cluster. It has no state of its own, so several can serve one cluster, and any
+of them may be killed at any moment. A request takes this path:
 
 - server.py reads it from a connection, and checks its host, origin and token.
 - api.py finds out what it asks for, with the help of formats.py, and builds the response.
@@ -10,5 +10,5 @@ them may be killed at any moment. A request takes this path:
 - sessions.py creates, renews and ends sessions.
 - layout.py says which ddb keys hold all that.
 
-front.py puts the parts together.
+gateway.py puts the parts together.
 """

@@ -33,7 +33,7 @@ NOT_OFFERED: Final = "ddb offers Consul's keys, sessions and transactions, and n
 UNKNOWN: Final = "The outcome is unknown."
 KV_FIELDS: Final = ("verb", "key", "value", "flags", "index", "session", "namespace", "partition")
 # The characters that a path may not hold. Consul refuses all that are unprintable. But that set shrinks with each
-# version of Unicode, so `str.isprintable` would let one front write a key that a front on an older Python can't read.
+# version of Unicode, so `str.isprintable` would let a gateway write a key that one on an older Python can't read.
 CONTROL_CHARACTER: Final = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 Headers = tuple[tuple[str, str], ...]
@@ -356,7 +356,7 @@ def explained(error: DdbError) -> str:
     if isinstance(error, NoLeader):
         return "No cluster leader. A majority of ddb's nodes must run, and reach each other."
     if isinstance(error, Unauthorized):
-        return "The cluster does not accept this front's --credentials."
+        return "The cluster does not accept this gateway's --credentials."
     return error.message
 
 

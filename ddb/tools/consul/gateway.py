@@ -34,7 +34,7 @@ async def serve(
     report: Callable[[str], None],
 ) -> None:
     """Serve at the `listeners` until SIGTERM or Ctrl-C. Raises a DdbError if the cluster refuses the credentials.
-    Once the front serves, `report` is told whether the cluster answers."""
+    Once the gateway serves, `report` is told whether the cluster answers."""
     loop = asyncio.get_running_loop()
     stopped = asyncio.Event()
     async with db:

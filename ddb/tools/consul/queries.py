@@ -5,7 +5,7 @@ over. The index of an existing key is its revision. A prefix or a missing key ge
 because the revisions of the remaining keys would not show a deletion. If the history shows no change since the caller's
 index, the caller gets the same index back. Only the index 1 always counts as out of date.
 
-A waiting query costs the cluster nothing. The front has one watch, and each change wakes the queries that it affects.
+A waiting query costs the cluster nothing. The gateway has one watch, and each change wakes the queries that it affects.
 
 Invariants:
 - Every read is linearizable, and shows the keys as of one revision.
@@ -84,7 +84,7 @@ class Queries:
     @contextlib.contextmanager
     def _listening(self, scope: Scope) -> Iterator[asyncio.Event]:
         if self._waiting >= WAITING_MAX:
-            raise HttpError(429, f"{WAITING_MAX} blocking queries are waiting already. Start another front for more.")
+            raise HttpError(429, f"{WAITING_MAX} blocking queries are waiting already. Start another gateway for more.")
         changed = asyncio.Event()
         keys = scope.key, scope.is_prefix
         self._listeners.setdefault(keys, set()).add(changed)

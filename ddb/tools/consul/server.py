@@ -1,4 +1,4 @@
-"""The HTTP server of the Consul front: connections, their limits, and access control.
+"""The HTTP server of the Consul gateway: connections, their limits, and access control.
 
 Invariants:
 - A request with a wrong `Host`, `Origin` or token is refused as soon as its headers are in. Its body is not kept.
@@ -46,7 +46,7 @@ LINGER_S: Final = 10.0
 OPEN_PATHS: Final = ("/v1/status/leader", "/v1/status/peers")
 TLS_HELLO: Final = b"\x16\x03"
 TOO_LARGE: Final = f"Request body is too large, max size: {BODY_BYTES_MAX} bytes."  # OpenTofu matches this wording
-FULL: Final = "The front holds too much data for other connections. Try again later."
+FULL: Final = "The gateway holds too much data for other connections. Try again later."
 
 Answer = Callable[[Request], Awaitable[Response]]
 
@@ -70,10 +70,10 @@ class Guard:
             refuse_foreign_origin(request, self.allow_hosts)
         if not self.trusts(request) and not _is_open(request):
             cause = "The token is wrong" if _token_of(request) else "There is no token"
-            raise Forbidden(f"Permission denied. {cause}. Put the one from the front's file in CONSUL_HTTP_TOKEN.")
+            raise Forbidden(f"Permission denied. {cause}. Put the one from the gateway's file in CONSUL_HTTP_TOKEN.")
 
     def trusts(self, request: Request) -> bool:
-        """Whether `request` has the token, or the front has none."""
+        """Whether `request` has the token, or the gateway has none."""
         return self.token is None or hmac.compare_digest(_token_of(request).encode(), self.token.encode())
 
 
@@ -82,7 +82,7 @@ def _token_of(request: Request) -> str:
 
 
 def _is_open(request: Request) -> bool:
-    """Whether `request` needs no token. It may have no body, with which a stranger could fill the front's memory."""
+    """Whether `request` needs no token. It may have no body, with which a stranger could fill the gateway's memory."""
     has_body = request.headers.get("content-length", "0") != "0" or "transfer-encoding" in request.headers
     return request.method == "GET" and request.path in OPEN_PATHS and not has_body
 
@@ -160,7 +160,7 @@ class Connection(SharedBufferProtocol):
     def data_received(self, data: bytes) -> None:
         if self._parser is not None:
             if data.startswith(TLS_HELLO) and not len(self._parser):
-                self._parser.error = HttpError(400, "The front speaks HTTP, not HTTPS.")
+                self._parser.error = HttpError(400, "The gateway speaks HTTP, not HTTPS.")
             self._requests += self._parser.feed(data)
             self._ahead_bytes += len(data)
             if self._requests and self._ahead_bytes > AHEAD_BYTES_MAX:
@@ -186,7 +186,7 @@ class Connection(SharedBufferProtocol):
             if is_admitted:
                 await self._serve_requests()
             else:
-                await self._refuse(HttpError(429, "The front has too many connections. Start another one for more."))
+                await self._refuse(HttpError(429, "The gateway has too many connections. Start another one for more."))
         except OSError:
             pass  # the caller has stalled, or is gone
         finally:
@@ -210,7 +210,7 @@ class Connection(SharedBufferProtocol):
             response = await self._respond(request)
         except Exception:
             log.exception("Internal error while handling a request")
-            response = text(500, f"{UNKNOWN} This is a bug in ddb, and the front's log has the details.")
+            response = text(500, f"{UNKNOWN} This is a bug in ddb, and the gateway's log has the details.")
         if not self._limiter.hold(self._transport, len(response.body or b"")):
             response = text(429, FULL) if request.method == "GET" else text(500, f"{UNKNOWN} {FULL}")
         self._transport.write(render(response, request))

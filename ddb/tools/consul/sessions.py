@@ -1,13 +1,13 @@
 """Sessions: they hold locks, and end when they are destroyed or not renewed in time.
 
 A ddb lease can only delete keys, but the end of a session may have to modify the keys that it has locked. So the lease
-deletes only `alive/ID`. Every front (`ddb consul` process) watches for that deletion, and the first to react releases
+deletes only `alive/ID`. Every gateway watches for that deletion, and the first to react releases
 the session's locks.
 
 Invariants:
 - A session lasts at least twice its TTL after the last renewal, as in Consul. Patroni depends on the factor.
-- The first step of ending a session deletes `alive/ID`, and the last one `session/ID`. So any front can finish the work
-  of one that was killed.
+- The first step of ending a session deletes `alive/ID`, and the last one `session/ID`. So any gateway can finish the
+  work of one that was killed.
 - A key's *lock delay*, in which nobody may lock it, begins in the transaction that releases the key. If the cluster has
   no lease left to time the delay, the key stays locked for that long instead.
 """
@@ -155,7 +155,9 @@ class Sessions:
             await self._db.call({"op": "lease_list", "lease": alive.value})
             return False  # the lease has run out, and the leader is about to delete it
         if await self._db.get(alive.key) is not None:  # the lease exists, but the cluster hides it from this user
-            raise Forbidden("A front of another ddb user created this session. Give all fronts the same credentials.")
+            raise Forbidden(
+                "A gateway of another ddb user created this session. Give all gateways the same credentials."
+            )
         return False
 
     async def end(self, session: str) -> None:
@@ -263,7 +265,7 @@ class Reaper:
                 self._has_work.clear()
                 await self._has_work.wait()
             # Pick at random among the sessions that expired last. So a fresh one does not wait behind a backlog, and
-            # several fronts rarely work on the same one.
+            # several gateways rarely work on the same one.
             session = random.choice(list(itertools.islice(reversed(self._expired), CHOICE_MAX)))
             del self._expired[session]
             try:

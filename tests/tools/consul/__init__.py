@@ -1,1 +1,1 @@
-"""Tests of the Consul front."""
+"""Tests of the Consul gateway."""
