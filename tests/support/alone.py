@@ -1,4 +1,4 @@
-"""One node alone, or one registry, as a process: what a test needs that is about a server and not about a cluster."""
+"""Runs a single node or registry as a process, for tests that need one server rather than a cluster."""
 
 from __future__ import annotations
 
@@ -14,7 +14,10 @@ from tests.support.harness import Cluster, NodeServer, RegistryServer, Server, w
 
 @contextmanager
 def node_alone(directory: Path, *flags: str, tuned: dict[str, object] | None = None) -> Iterator[NodeServer]:
-    """A node without a registry, which is a complete database, ready to serve; killed in the end."""
+    """Start a standalone node and yield it once it is ready to serve. Kill it when the block exits.
+
+    The node has no registry, and is a complete database by itself.
+    """
     node = NodeServer("n1", directory / "n1")
     node.flags = list(flags)
     node.tuned = tuned
@@ -28,7 +31,7 @@ def node_alone(directory: Path, *flags: str, tuned: dict[str, object] | None = N
 
 @contextmanager
 def registry_alone(directory: Path, *flags: str) -> Iterator[RegistryServer]:
-    """A registry, ready to serve; killed in the end."""
+    """Start a registry and yield it once it is ready to serve. Kill it when the block exits."""
     registry = RegistryServer("registry", directory / "registry")
     registry.flags = list(flags)
     try:
@@ -39,7 +42,7 @@ def registry_alone(directory: Path, *flags: str) -> Iterator[RegistryServer]:
 
 
 def emptied(cluster: Cluster) -> Iterator[Client]:
-    """A client of `cluster`, where there is no key any more; for a fixture."""
+    """Delete every key in `cluster`, then yield a client for it. Meant for use in a fixture."""
     with connect(cluster.addresses) as client:
         while keys := [item.key for item in client.scan(keys_only=True, limit=10_000)]:
             client.batch([{"op": "delete", "key": key} for key in keys])
@@ -47,29 +50,29 @@ def emptied(cluster: Cluster) -> Iterator[Client]:
 
 
 def wait_leading(node: NodeServer) -> None:
-    """Wait until `node`, which is alone, leads itself."""
+    """Wait until the standalone `node` has elected itself leader."""
     wait(lambda: node.role() == "leader", what="the node leads itself")
 
 
 def proc(name: str) -> Path:
-    """The path of `name` in /proc. Skips the test on a system without that, like macOS."""
+    """Return the path of `name` in /proc. Skips the test on systems without /proc, such as macOS."""
     if not Path("/proc/self/status").exists():
         pytest.skip("this system has no /proc")
     return Path("/proc", name)
 
 
 def memory_bytes(server: Server) -> int:
-    """How much memory the process of `server` has in use now."""
+    """Return the current resident memory of the server's process."""
     return _status_bytes(server, "VmRSS")
 
 
 def memory_peak_bytes(server: Server) -> int:
-    """The most that it had in use, since `forget_memory_peak`."""
+    """Return the server's peak resident memory since the last call to `forget_memory_peak`."""
     return _status_bytes(server, "VmHWM")
 
 
 def forget_memory_peak(server: Server) -> None:
-    """From now on, its peak is what it has in use now, or will have."""
+    """Reset the server's peak memory figure to its current usage."""
     proc(f"{server.pid}/clear_refs").write_text("5")
 
 
@@ -80,6 +83,6 @@ def _status_bytes(server: Server, field: str) -> int:
 
 
 def cpu_s(server: Server) -> float:
-    """How many seconds of processor time the process of `server` has used."""
+    """Return the CPU time that the server's process has used, in seconds."""
     fields = proc(f"{server.pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / 100

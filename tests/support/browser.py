@@ -1,7 +1,7 @@
-"""Chromium without a window, driven over its DevTools protocol.
+"""Drives headless Chromium through the DevTools protocol.
 
-`with Browser() as browser: page = browser.open(url)`. The protocol runs over two pipes, so that no port is needed:
-messages are JSON, each with a zero byte behind it.
+Usage: `with Browser(downloads) as browser: page = browser.open(url)`. The protocol runs over two pipes, so no port is
+needed. Each message is JSON, terminated by a NUL byte.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ FLAGS = (
     "--headless=new", "--remote-debugging-pipe", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage",
     "--no-first-run", "--disable-background-networking", "--disable-component-update", "--disable-extensions",
     "--disable-sync", "--no-proxy-server", "--force-color-profile=srgb", "--hide-scrollbars", "--ignore-certificate-errors", "--disable-backgrounding-occluded-windows", "--mute-audio",
-    # These spare processes and pictures that no test looks at, which are half of the work.
+    # These flags halve the browser's work by avoiding processes and rendering that no test needs.
     "--disable-gpu-compositing", "--disable-software-rasterizer", "--disable-site-isolation-trials", "--disable-breakpad",
     ("--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,InitialWebUI,PreloadTopChromeWebUI,Translate,MediaRouter,"
     "OptimizationHints,SpareRendererForSitePerProcess,BackForwardCache,RenderDocument,ProactivelySwapBrowsingInstance"),
@@ -46,7 +46,7 @@ needs_chromium = pytest.mark.skipif(CHROMIUM is None, reason="there is no Chromi
 
 @contextlib.contextmanager
 def served(directory: Path) -> Iterator[str]:
-    """The URL of a server for the files in `directory`."""
+    """Serve the files in `directory` over HTTP, and yield the server's URL."""
     with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=str(directory))) as server:
         thread = threading.Thread(target=server.serve_forever, args=(0.05,))
         thread.start()
@@ -58,7 +58,7 @@ def served(directory: Path) -> Iterator[str]:
 
 
 class Browser:
-    """One browser process. Files that pages offer are saved in `downloads`."""
+    """A browser process. It saves downloaded files in the `downloads` directory."""
 
     def __init__(self, downloads: Path) -> None:
         self.downloads = downloads
@@ -69,7 +69,8 @@ class Browser:
         read_here, write_there = os.pipe()
         read_there, write_here = os.pipe()
         self._in, self._out = read_here, write_here
-        # The browser reads from 3 and writes to 4. A shell moves the pipes there, whatever is open in this process.
+        # Chromium reads from file descriptor 3 and writes to 4. A shell redirects the pipes to those descriptors, so it
+        # doesn't matter whether this process is already using them.
         shell = ["sh", "-c", 'exec "$@" 3<&0 4>&1 </dev/null >/dev/null', "sh"]
         command = [*shell, str(CHROMIUM), *FLAGS, f"--user-data-dir={self._profile.name}", "about:blank"]
         self._process = subprocess.Popen(
@@ -81,10 +82,11 @@ class Browser:
         self._selector.register(self._in, selectors.EVENT_READ)
         self.call("Browser.setDownloadBehavior", behavior="allow", downloadPath=str(downloads))
         first = wait(lambda: [one for one in self.call("Target.getTargets")["targetInfos"] if one["type"] == "page"])
-        self.empty_windows: list[str] = [first[0]["targetId"]]  # a new one costs more than most tests
+        # Windows are reused, because opening one takes longer than most tests.
+        self.empty_windows: list[str] = [first[0]["targetId"]]
 
     def call(self, method: str, session: str | None = None, **params: Any) -> dict[str, Any]:
-        """Call `method` of the protocol, and return its result."""
+        """Call the DevTools `method` and return its result."""
         id = next(self._ids)
         message = {"id": id, "method": method, "params": params, **({"sessionId": session} if session else {})}
         os.write(self._out, json.dumps(message).encode() + b"\0")
@@ -108,9 +110,9 @@ class Browser:
         return message
 
     def open(self, url: str, width: int = 1200, height: int = 860, first: str = "", **features: str) -> Page:
-        """Open `url` in a new page, and run the script `first` before its own.
+        """Open `url` in a new page. The script `first` runs before the page's own scripts.
 
-        `features` are media features: `prefers_color_scheme="dark"`.
+        `features` are CSS media features to emulate, such as `prefers_color_scheme="dark"`.
         """
         if self.empty_windows:
             target = self.empty_windows.pop()
@@ -145,7 +147,7 @@ class Browser:
 
 
 class Page:
-    """One page of a browser."""
+    """A page that is open in a `Browser`."""
 
     def __init__(self, browser: Browser, target: str, session: str) -> None:
         self._browser = browser
@@ -153,24 +155,24 @@ class Page:
         self._session = session
 
     def call(self, method: str, **params: Any) -> dict[str, Any]:
-        """Call `method` of the protocol for this page."""
+        """Call the DevTools `method` on this page and return its result."""
         return self._browser.call(method, self._session, **params)
 
     def run(self, script: str) -> Any:
-        """The value of the JavaScript expression `script`; a promise is awaited."""
+        """Evaluate the JavaScript expression `script` and return its value. If it is a promise, await it first."""
         done = self.call("Runtime.evaluate", expression=script, awaitPromise=True, returnByValue=True, userGesture=True)
         assert "exceptionDetails" not in done, json.dumps(done["exceptionDetails"])[:2000]
         return done["result"].get("value")
 
     def wait(self, script: str, timeout_s: float = 15.0) -> Any:
-        """Wait until `script` is true, and return its value."""
+        """Wait until `script` evaluates to a truthy value, and return that value."""
         return wait(lambda: self.run(script), timeout_s, script)
 
     def wait_navigated(self, path: str) -> None:
-        """Wait until the page has loaded `path`. A script can't watch for that, because the navigation ends it."""
+        """Wait until the page has loaded `path`. A script can't wait for this, because navigation would abort it."""
 
         def has_navigated() -> bool:
-            self._browser.call("Browser.getVersion")  # collects the events
+            self._browser.call("Browser.getVersion")  # making a call also collects any pending events
             return any(
                 event["params"]["frame"]["url"].endswith(path)
                 for event in self._browser.events
@@ -181,7 +183,7 @@ class Page:
         self.wait("document.readyState === 'complete'")
 
     def wait_text(self, selector: str, text: str, timeout_s: float = 15.0) -> str:
-        """Wait until `text` is a part of what a reader sees there, and return all of that."""
+        """Wait until the element matching `selector` shows `text`, and return all of its visible text."""
         seen = ""
 
         def is_there() -> bool:
@@ -196,16 +198,16 @@ class Page:
         return seen
 
     def text(self, selector: str = "body") -> str:
-        """The text that a reader sees there."""
+        """Return the visible text of the element matching `selector`."""
         script = f"(node => node.innerText ?? node.textContent)(document.querySelector({json.dumps(selector)}))"
         return str(self.run(script))
 
     def click(self, selector: str) -> None:
-        """Click there."""
+        """Click the element matching `selector`."""
         self.run(f"document.querySelector({json.dumps(selector)}).click()")
 
     def double_click(self, selector: str) -> None:
-        """Click there twice with the mouse, and let the page draw in between."""
+        """Double-click the element matching `selector` with the mouse, letting the page render after each click."""
         box = self.run(f"document.querySelector({json.dumps(selector)}).getBoundingClientRect().toJSON()")
         place = {"x": box["x"] + box["width"] / 2, "y": box["y"] + box["height"] / 2}
         for count in (1, 2):
@@ -214,21 +216,21 @@ class Page:
             self.wait_drawn()
 
     def type(self, selector: str, text: str) -> None:
-        """Put `text` into a field, as if it was typed."""
+        """Set the field matching `selector` to `text`, as if the user had typed it."""
         self.run(
             f"(() => {{ const field = document.querySelector({json.dumps(selector)}); field.value = {json.dumps(text)};"
             " field.dispatchEvent(new Event('input', {bubbles: true})); })()"
         )
 
     def press(self, key: str) -> None:
-        """Press a key, like "ArrowLeft"."""
+        """Press and release a key, such as "ArrowLeft"."""
         for kind in ("keyDown", "keyUp"):
             self.call(
                 "Input.dispatchKeyEvent", type=kind, key=key, text=key if kind == "keyDown" and len(key) == 1 else ""
             )
 
     def resize(self, width: int, height: int) -> None:
-        """Give the page a window of this size. A narrow one is a phone's."""
+        """Set the size of the viewport. A width below 600 pixels emulates a phone."""
         self.call(
             "Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=width < 600
         )
@@ -238,7 +240,7 @@ class Page:
         self.run("new Promise(requestAnimationFrame).then(() => new Promise(requestAnimationFrame)).then(() => 0)")
 
     def close(self) -> None:
-        """Close the page, and leave its window to the next one."""
+        """Close the page, but keep its window for the next page to reuse."""
         self.run("BeforeUnloadEvent.prototype.preventDefault = () => {}")  # don't ask about unsaved edits
         self.run("sessionStorage.clear()")
         self.call("Page.navigate", url="about:blank")
@@ -248,12 +250,12 @@ class Page:
         self._browser.empty_windows.append(self._target)
 
     def screenshot(self, path: Path) -> None:
-        """Save what is seen, as PNG."""
+        """Save a screenshot of the viewport as a PNG file."""
         path.write_bytes(base64.b64decode(self.call("Page.captureScreenshot", format="png")["data"]))
 
     @property
     def complaints(self) -> list[str]:
-        """The errors that the browser has reported: exceptions, and breaches of the Content-Security-Policy."""
+        """The errors that the browser has reported: exceptions and Content-Security-Policy violations."""
         self.run("0")
         found = []
         for event in self._browser.events:

@@ -1,4 +1,4 @@
-"""Puts and deletes in batches, for the tests of the history and of watchers."""
+"""Builds put, delete and batch requests for the history and watcher tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`ddb consul` as a process, and plain HTTP requests to it or to Consul."""
+"""Runs `ddb consul` as a process, and sends plain HTTP requests to it or to a real Consul server."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.raw_connection import Response
 
 
 class Reply(Response):
-    """A response of Consul's API."""
+    """A response from the Consul API."""
 
     @property
     def text(self) -> str:
@@ -31,7 +31,10 @@ def send(
     headers: dict[str, str] | None = None,
     timeout_s: float = 30.0,
 ) -> Reply:
-    """Send one request on a new connection. A list or a dictionary goes as JSON. Raises OSError and HTTPException."""
+    """Send one request on a new connection and return the response.
+
+    A list or dict `body` is sent as JSON. May raise OSError or HTTPException.
+    """
     if isinstance(body, list | dict):
         body = json.dumps(body)
     connection = http.client.HTTPConnection(address, timeout=timeout_s)
@@ -44,12 +47,18 @@ def send(
 
 
 def relayed(node: Server, request: dict[str, Any]) -> dict[str, Any]:
-    """The reply of `node`, for a `FakeServer` that stands before it. A watch begins, but tells of no change."""
+    """Forward `request` to `node` and return the reply, for a `FakeServer` that acts as a proxy.
+
+    A watch is not forwarded. It is acknowledged, but never reports any changes.
+    """
     return {"ok": True, "watch": True, "rev": 0} if request["op"] == "watch" else node.ask(30, **request)
 
 
 class Front(Server):
-    """A front of the nodes at `servers`. It listens inside a `with` block, and keeps its port when it restarts."""
+    """A Consul gateway (`ddb consul`) for the nodes at `servers`.
+
+    It runs for the duration of a `with` block, and keeps its port across restarts.
+    """
 
     def __init__(self, directory: Path, servers: str, *flags: object, name: str = "front") -> None:
         super().__init__(name, directory / name)

@@ -1,4 +1,4 @@
-"""Sessions and locks at a front."""
+"""Helpers that create sessions and acquire locks through the Consul gateway."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Fixtures and checks for the tests that hold one real node to docs/protocol.md."""
+"""Fixtures and assertions for the tests that check a real node against docs/protocol.md."""
 
 from __future__ import annotations
 
@@ -18,32 +18,32 @@ _prefixes = count(1)
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[NodeServer]:
-    """One node alone, which is a complete database."""
+    """A standalone node, which is a complete database by itself."""
     with node_alone(tmp_path_factory.mktemp("protocol")) as server:
         yield server
 
 
 @pytest.fixture
 def ask(node: NodeServer) -> Iterator[Ask]:
-    """Asks the node over one connection: `ask(op="get", key="k")`."""
+    """A function that sends requests to the node over a single connection, as in `ask(op="get", key="k")`."""
     with Talk(node.address) as talk:
         yield talk.ask
 
 
 @pytest.fixture
 def p() -> str:
-    """A prefix that no other test uses."""
+    """A key prefix that no other test uses."""
     return f"p{next(_prefixes)}/"
 
 
 def ok(reply: dict[str, Any]) -> dict[str, Any]:
-    """`reply`, which must not be a failure."""
+    """Assert that `reply` reports success, and return it."""
     assert reply["ok"] is True, reply
     return reply
 
 
 def failed(reply: dict[str, Any], code: str) -> str:
-    """The sentence of `reply`, which must be a failure with `code`."""
+    """Assert that `reply` is a failure with the error `code`, and return its message."""
     assert reply["ok"] is False and reply["error"] == code, reply
     message: str = reply["message"]
     assert message.endswith((".", "?")) and "Traceback" not in message

@@ -1,4 +1,4 @@
-"""One test for both clients: the blocking one, and that for asyncio with its event loop in another thread."""
+"""Lets one test run against both the blocking client and the asyncio client, whose loop runs in another thread."""
 
 from __future__ import annotations
 
@@ -16,10 +16,14 @@ from tests.support.timeouts import HANG_S
 
 
 class Program:
-    """Makes blocking clients or those for asyncio. Called with the result of a call to either, it waits for its end."""
+    """Creates blocking or asyncio clients, depending on `module`.
+
+    Pass the result of each client call to this object, as in `program(db.get("k"))`. It awaits the result if necessary,
+    so the same test code works with either client.
+    """
 
     def __init__(self, module: Any, **options: Any) -> None:
-        """`options` are for each of its clients."""
+        """`options` are the defaults for every client that this program creates."""
         self.module = module
         self.options = {"timeout_s": HANG_S, **options}
         self.clients: list[Any] = []
@@ -32,7 +36,7 @@ class Program:
         return self.clients[-1]
 
     def start(self, call: Callable[[], Any]) -> Future[Any]:
-        """Make the `call` in another thread or task."""
+        """Run `call` in another thread or task, and return a future for its result."""
 
         async def task() -> Any:
             return await call()
@@ -51,10 +55,10 @@ class Program:
 
 
 def client_of(*servers: FakeServer, **options: Any) -> Client:
-    """A blocking client that knows only these fake `servers`."""
+    """Return a blocking client that only knows about the given fake `servers`."""
     return ddb.connect([s.address for s in servers], **{"timeout_s": HANG_S, "discover": False, **options})
 
 
 def aio_of(*servers: FakeServer, **options: Any) -> aio_client.Client:
-    """The same for asyncio."""
+    """Return an asyncio client that only knows about the given fake `servers`."""
     return aio_client.connect([s.address for s in servers], **{"timeout_s": HANG_S, "discover": False, **options})

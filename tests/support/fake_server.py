@@ -1,4 +1,4 @@
-"""A frames server that answers by script: what a real server does only in bad moments, it does on demand."""
+"""A scripted server for the frame protocol. It reproduces, on demand, failures that are rare on a real server."""
 
 from __future__ import annotations
 
@@ -18,10 +18,12 @@ WATCH_HEAD = {"ok": True, "watch": True, "rev": 7}
 
 
 class FakeServer:
-    """Answers each request with what `answer` returns: an object as a frame, bytes as they are, None by closing.
+    """A server that responds to each request with the return value of `answer`. Use it as a context manager.
 
-    A context manager. `requests` are those received; `silent` requests are read and never answered. A `ping` is always
-    answered and not among the requests, because a client sends one before its first write.
+    A dict is sent as a frame, bytes are sent unchanged, and None closes the connection. `requests` lists the requests
+    received. While `silent` is set, the server reads requests but doesn't answer them.
+
+    A `ping` is always answered and never recorded, because a client sends one before its first write.
     """
 
     def __init__(self, answer: Answer | None = None, port: int = 0) -> None:
@@ -38,7 +40,7 @@ class FakeServer:
 
     @property
     def ops(self) -> list[str]:
-        """The operations asked for, in order."""
+        """The operation names of the received requests, in order."""
         return [request["op"] for request in self.requests]
 
     def _accept(self) -> None:
@@ -74,13 +76,13 @@ class FakeServer:
                 return
 
     def hang_up(self) -> None:
-        """Reset every open connection; go on listening."""
+        """Reset every open connection, but keep listening."""
         for connection in self._connections:
             try:
                 connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
                 connection.shutdown(socket.SHUT_RDWR)
             except OSError:
-                continue  # closed already
+                continue  # already closed
         self._connections.clear()
 
     def close(self) -> None:
@@ -88,7 +90,7 @@ class FakeServer:
         try:
             self._listener.shutdown(socket.SHUT_RDWR)
         except OSError:
-            pass  # not every system lets a listener be shut down
+            pass  # some systems don't allow shutting down a listening socket
         self._listener.close()
         self.hang_up()
         for thread in self._threads:
@@ -102,27 +104,27 @@ class FakeServer:
 
 
 def failure(code: str, **fields: Any) -> dict[str, Any]:
-    """A reply that says no."""
+    """Return an error reply with the given `code`."""
     return {"ok": False, "error": code, "message": f"The fake server says {code}.", **fields}
 
 
 def frames(*messages: dict[str, Any]) -> bytes:
-    """The `messages` as they travel."""
+    """Encode `messages` as frames."""
     return b"".join(wire.frame(json.dumps(message).encode()) for message in messages)
 
 
 def put_event(rev: int, value: Any = None) -> dict[str, Any]:
-    """The message of a watch that tells a change of the key "k"."""
+    """Return the watch event for a put to the key "k"."""
     return {"event": "put", "key": "k", "value": value, "rev": rev, "version": 1}
 
 
 def watch_stream(*messages: dict[str, Any]) -> Callable[[dict[str, Any]], bytes]:
-    """An `answer` that begins each watch, and tells it the `messages`."""
+    """Return an `answer` function that accepts every watch and sends it `messages`."""
     return lambda request: frames(WATCH_HEAD, *messages) if request["op"] == "watch" else frames({"ok": True})
 
 
 class FakeLeases:
-    """A server of leases that answers signs of life as long as it is `willing`."""
+    """Makes a `FakeServer` grant leases, and accept keep-alives as long as `willing` is true."""
 
     def __init__(self, server: FakeServer) -> None:
         self.willing = True

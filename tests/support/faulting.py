@@ -1,7 +1,6 @@
-"""What all tests of real faults share: how long they are, their seed, disks and clocks that fail when they are told to,
-and how what happened is judged.
+"""Shared settings, faulty disks and clocks, and result checks for the tests that inject real faults.
 
-DDB_TEST_FAULTS=long asks for the long form. DDB_TEST_FAULTS_SEED draws other lots.
+Set DDB_TEST_FAULTS=long to run the long form of these tests. Set DDB_TEST_FAULTS_SEED to change their random choices.
 """
 
 from __future__ import annotations
@@ -29,12 +28,15 @@ Case = TypeVar("Case")
 
 
 def cases(*every: Case, brief: int) -> list[Case]:
-    """Every case in the long form, the first `brief` ones otherwise."""
+    """Return all the cases in a long run, and only the first `brief` cases otherwise."""
     return list(every if LONG else every[:brief])
 
 
 class FailingDisk:
-    """The disk of `node`, which has not started yet, behind the library that `shim` made (shim/faults.c)."""
+    """Injects disk faults into `node` by preloading the library that the `shim` fixture builds (shim/faults.c).
+
+    Create it before starting the node.
+    """
 
     def __init__(self, node: NodeServer, library: Path) -> None:
         self._file = node.directory.with_suffix(".faults")
@@ -43,28 +45,28 @@ class FailingDisk:
         }  # fmt: skip
 
     def order(self, *rules: str) -> None:
-        """From now on these rules hold, and no others: `order("sync /log/ errno 5")`."""
+        """Replace the active fault rules with `rules`, as in `order("sync /log/ errno 5")`."""
         _put(self._file, "".join(rule + "\n" for rule in rules))
 
     def mend(self) -> None:
-        """Let every call pass."""
+        """Remove all fault rules, so that the disk works normally again."""
         self.order()
 
 
 class Clock:
-    """The clocks of `node`, which has not started yet (skew/sitecustomize.py)."""
+    """Controls the clocks of `node` (see skew/sitecustomize.py). Create it before starting the node."""
 
     def __init__(self, node: NodeServer) -> None:
         self._file = node.directory.with_suffix(".clock")
         node.environment = with_clock(node.environment, self._file)
 
     def order(self, off_s: float = 0.0, rate: float = 1.0) -> None:
-        """From now on the wall clock is `off_s` seconds off, and all time passes at `rate`."""
+        """Offset the wall clock by `off_s` seconds, and run all clocks at `rate` times their normal speed."""
         _put(self._file, f"{off_s} {rate}")
 
 
 def _put(path: Path, text: str) -> None:
-    """Write `path` so that whoever reads it sees the old text or the new one."""
+    """Write `path` atomically, so that a reader sees either the old text or the new text."""
     scratch = path.with_name(path.name + ".new")
     scratch.write_text(text, encoding="ascii")
     scratch.replace(path)
@@ -72,7 +74,7 @@ def _put(path: Path, text: str) -> None:
 
 @pytest.fixture(scope="session")
 def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The library that makes disks fail, compiled; where that can't be done, the test is skipped."""
+    """Compile the library that injects disk faults and return its path. Skips the test if it can't be compiled."""
     compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
     if compiler is None:
         pytest.skip("there is no C compiler here, with which a disk is made to fail")
@@ -86,11 +88,14 @@ def shim(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @contextlib.contextmanager
 def judged(some: Cluster, directory: Path, seed: int = SEED) -> Iterator[Load]:
-    """Clients of three kinds while the body does harm and mends it; then the cluster is held to what they were told.
+    """Run three kinds of clients while the block injects and repairs faults, then verify the results.
 
-    After the body every node must run and be reachable. Then writes go on, all nodes agree on leader, index and digest,
-    nothing acknowledged is missing, nothing refused is there, no read was stale, the history is linearizable, and no
-    node has logged a traceback. The evidence of a history that isn't goes into `directory`.
+    When the block exits, every node must be running and reachable. The checks are:
+
+    - Writes succeed again, and all nodes agree on the leader, the applied index and the digest.
+    - Every acknowledged write is present, and no rejected write is.
+    - No read was stale, and the history is linearizable. If it isn't, it is saved in `directory`.
+    - No node has logged a traceback.
     """
     prefix = f"load{time.monotonic_ns()}"
     recorders = RecordingClients(some.nodes, seed)

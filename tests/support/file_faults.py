@@ -1,4 +1,4 @@
-"""Helpers for the tests of files that are deleted, moved or cut off from power."""
+"""Helpers for tests in which files are deleted or moved, or the power fails."""
 
 import logging
 from types import SimpleNamespace
@@ -7,8 +7,10 @@ from ddb.storage.disk import Disk
 
 
 class QuickDisk(Disk):
-    """Real files that are never synced. `handles` are those open for writing. It lists names backwards, because a file
-    system promises no order."""
+    """A disk that uses real files but never syncs them. `handles` holds the files that are open for writing.
+
+    It lists directories in reverse order, because file systems don't guarantee any particular order.
+    """
 
     def __init__(self):
         self.handles = set()
@@ -36,17 +38,20 @@ class QuickDisk(Disk):
 
 
 def durable_files(disk):
-    """What the SimDisk `disk` holds after a power cut that loses everything unsynced."""
+    """Return the files that the SimDisk `disk` would hold after a power failure that loses all unsynced data."""
     return {path: bytes(file.durable) for path, file in disk.durable_names.items()}
 
 
 def visible_files(disk):
-    """What the SimDisk `disk` holds now."""
+    """Return the files that the SimDisk `disk` currently holds, including unsynced data."""
     return {path: disk.content(path) for path in disk.names}
 
 
 def scripted_sleeps(monkeypatch, module):
-    """Returns a list for the test to fill. Instead of sleeping, `module` removes its first function and calls it."""
+    """Replace `time.sleep` in `module`, and return a list for the test to fill with callbacks.
+
+    Instead of sleeping, each call removes the first callback from the list and runs it.
+    """
     script = []
 
     def sleep(_):
@@ -58,9 +63,9 @@ def scripted_sleeps(monkeypatch, module):
 
 
 def nothing():
-    """A sleep during which nothing happens."""
+    """Do nothing. Use this callback for a scripted sleep during which nothing should happen."""
 
 
 def alerts(caplog):
-    """The levels of the logged messages, from WARNING up."""
+    """Return the level names of the logged messages at WARNING or above."""
     return [record.levelname for record in caplog.records if record.levelno >= logging.WARNING]

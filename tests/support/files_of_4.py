@@ -25,12 +25,12 @@ def write_identity(directory, born=True):
 
 
 def entries(first, *commands, term=1):
-    """The record of a batch."""
+    """Return the log record for a batch of `commands` that starts at index `first`."""
     return {"first": first, "last": first + len(commands) - 1, "term": term, "at": 1, "entries": list(commands)}
 
 
 def write_segment(directory, *records, number=1, **header):
-    """Write a file of the log in which each record was synced separately. Returns its path."""
+    """Write a log segment in which each record was synced separately, and return its path."""
     header = {"ddb": 1, "segment": number, "term": 2, "vote": "n1", "doubt": False, "after": [0, 0], **header}
     content = b""
     for record in (header, *records):
@@ -42,8 +42,10 @@ def write_segment(directory, *records, number=1, **header):
 
 
 def write_snapshot(directory, stored, format=3):
-    """Write a snapshot in which the keys of `stored` got their texts at the revisions 1, 2 and so on, in term 1. The
-    text None stands for a deletion."""
+    """Write a snapshot in which the keys of `stored` were written at revisions 1, 2 and so on, all in term 1.
+
+    A value of None means that the key was deleted.
+    """
     rows, pages = [], []
     for rev, (key, text) in enumerate(stored.items(), 1):
         changes = f"@1 1\n{rev} 0 {json.dumps(key)}"

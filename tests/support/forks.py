@@ -1,4 +1,4 @@
-"""Work in a forked process, for tests of what a child does with its parent's client."""
+"""Runs a function in a forked process, to test how a child process uses its parent's client."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from typing import Any
 
 
 class Child:
-    """A forked process that does `work` once it is let go, and tells what came of it as JSON."""
+    """A forked process that waits for `let_go`, runs `work`, and sends back the result or traceback as JSON."""
 
     def __init__(self, work: Callable[[], Any]) -> None:
         told, telling = os.pipe()

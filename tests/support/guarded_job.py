@@ -1,4 +1,4 @@
-"""A job for `ddb lock` whose processes are hard to kill, and how to see them end."""
+"""A job for `ddb lock` whose processes are hard to kill, with helpers to check that they have exited."""
 
 import contextlib
 import os
@@ -28,7 +28,7 @@ def runs(pid: int) -> bool:
 
 @contextlib.contextmanager
 def started(file: Path) -> Iterator[list[int]]:
-    """The processes that `file` names, once it is there. None of them outlives the block."""
+    """Wait for `file` to appear and yield the process ids in it. Kill any surviving processes when the block exits."""
     pids = [int(word) for word in wait(file.read_text, 30, "the job has started").split()]
     try:
         yield pids

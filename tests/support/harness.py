@@ -1,13 +1,17 @@
-"""Real clusters on loopback, for tests: processes that can be killed, frozen, wiped and started again.
+"""Runs real clusters on loopback, as processes that a test can kill, freeze, wipe and restart.
 
-Laws:
+Invariants:
 
-1. Nothing outlives its test. `Cluster` is a context manager; leaving it, even by an exception, kills by pid every
-   process that it started, frozen ones included, and waits for each. An `atexit` hook does it for whom forgot.
-2. Every port comes from the operating system. A server keeps its port when it is started again, so that addresses
-   survive a restart, and nobody else gets it meanwhile.
-3. Nothing here imports the client: `ask` speaks frames by itself, so a broken client can't hide a broken server.
-4. Waiting is for a condition with a time limit (`wait`), never for a span of time.
+1. No process outlives its test. `Cluster` is a context manager. On exit, even after an exception, it kills every
+   process that it started (by pid, including frozen ones) and waits for each. An `atexit` hook kills any processes that
+   a test forgot to clean up.
+2. The operating system assigns every port. A server keeps its port across restarts, so its address stays valid, and no
+   other process can take the port in the meantime.
+3. The harness doesn't use the client for its own requests. `ask` implements the frame protocol itself, so a client bug
+   can't mask a server bug.
+4. Tests wait for a condition, with a timeout (`wait`). They never sleep for a fixed time.
+
+Example:
 
     with Cluster(tmp_path, 3) as cluster:
         leader = cluster.leader()
@@ -43,19 +47,19 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
-PATIENCE_S = 30.0  # only there to end a test that hangs
+PATIENCE_S = 30.0  # a generous timeout, which only serves to stop a test that hangs
 START_TIMEOUT_S = PATIENCE_S
-REPLY_TIMEOUT_S = 15.0  # a node gives up on a request after 5 s by itself
-LOOK_TIMEOUT_S = 3.0  # for a node that may hang; longer than a pause of the machine
+REPLY_TIMEOUT_S = 15.0  # longer than the node's own request timeout of 5 s
+LOOK_TIMEOUT_S = 3.0  # timeout for polling a node that may be hung; longer than a typical machine stall
 
 _running: set[Server] = set()
 
 
 def wait(condition: Callable[[], T], timeout_s: float = PATIENCE_S, what: str = "") -> T:
-    """Call `condition` until it answers something true, and return that.
+    """Call `condition` until it returns a truthy value, and return that value.
 
-    An OSError or a LookupError counts as "not yet". Raises AssertionError naming `what` after `timeout_s`, in which a
-    machine that stood still for a while (they do, where many share one) counts for a second at most.
+    An OSError or a LookupError counts as "not yet". After `timeout_s`, raises an AssertionError that mentions `what`.
+    Shared machines sometimes stall, so a long gap between two polls counts as at most one second of the timeout.
     """
     waited_s = 0.0
     looked_at = time.monotonic()
@@ -70,7 +74,8 @@ def wait(condition: Callable[[], T], timeout_s: float = PATIENCE_S, what: str = 
             seen = error
         if waited_s > timeout_s:
             raise AssertionError(f"not within {timeout_s} s: {what or 'the condition'} (last seen: {seen!r})")
-        time.sleep(min(0.01 + waited_s / 10, 0.05))  # most conditions ask servers, which takes processor time
+        # Back off, because most conditions query servers, which costs CPU time.
+        time.sleep(min(0.01 + waited_s / 10, 0.05))
         now = time.monotonic()
         waited_s += min(now - looked_at, 1.0)
         looked_at = now
@@ -84,7 +89,7 @@ def exchange(connection: socket.socket, request: dict[str, Any]) -> dict[str, An
 
 
 def read_reply(connection: socket.socket) -> dict[str, Any]:
-    """Read one frame from `connection`. Raises ConnectionError where the peer closed before it was whole."""
+    """Read one frame from `connection`. Raises ConnectionError if the peer closes before the frame is complete."""
     received = b""
     while b"\n" not in received:
         received += _receive(connection)
@@ -97,8 +102,11 @@ def read_reply(connection: socket.socket) -> dict[str, Any]:
 
 
 def hold_port(owner: object, host: str) -> int:
-    """A free port at `host` that the system gives to nobody else while `owner` lives. A server that allows reuse, as all
-    of ours do, can listen there."""
+    """Reserve a free port on `host` for as long as `owner` exists, and return it.
+
+    The operating system won't assign the port to anyone else. A server can still listen on it if it enables address
+    reuse, as all ddb servers do.
+    """
     held = contextlib.ExitStack()
     weakref.finalize(owner, held.close)
     return held.enter_context(ports.hold_port(host))
@@ -112,8 +120,10 @@ def _receive(connection: socket.socket) -> bytes:
 
 
 def ask(address: str, timeout_s: float = REPLY_TIMEOUT_S, **request: Any) -> dict[str, Any]:
-    """Connect to `address`, send one request (`op="get", key="k"`), return its reply. Raises OSError. The address may be
-    the path of a Unix socket."""
+    """Connect to `address`, send one request (such as `op="get", key="k"`), and return the reply.
+
+    The address may be the path of a Unix socket. Raises OSError if the connection fails.
+    """
     if address.startswith("/"):
         with socket.socket(socket.AF_UNIX) as connection, short_name(address) as name:
             connection.settimeout(timeout_s)
@@ -125,7 +135,7 @@ def ask(address: str, timeout_s: float = REPLY_TIMEOUT_S, **request: Any) -> dic
 
 
 class _Child(Child):
-    """A child with the environment `variables`. If it `is_forked`, it comes from the fork server of processes.py."""
+    """A child process with the environment `variables`. It is started by the fork server if `is_forked` is set."""
 
     variables: dict[str, str]
     is_forked: bool
@@ -141,10 +151,10 @@ class _Child(Child):
 
 
 class Server:
-    """One server process, its log file, and the port it keeps. Subclasses say what its arguments are.
+    """A server process, with its log file and a port that it keeps across restarts. Subclasses supply the arguments.
 
-    If `inherits` is set, or the `environment` is a special one, the process is started by the calling thread and has
-    its limits and its network. Otherwise it is forked, which is much faster.
+    If `inherits` is set or `environment` was customized, the calling thread starts the process, which then inherits the
+    thread's resource limits and network namespace. Otherwise the fork server starts it, which is much faster.
     """
 
     inherits = False
@@ -161,45 +171,45 @@ class Server:
         self._child = _Child(name, [], self.log_path)
 
     def arguments(self) -> list[str]:
-        """The module to run and its flags, without host and port."""
+        """Return the module to run and its flags, excluding the host and port."""
         raise NotImplementedError
 
     def listening_at(self, port: int) -> list[str]:
-        """The flags that make it listen at its host and `port`."""
+        """Return the flags that make the server listen on its host at `port`."""
         return ["--host", self.host, "--port", str(port)]
 
     @property
     def is_forked(self) -> bool:
-        """Whether it comes from the fork server."""
+        """Whether the fork server starts this process."""
         return not self.inherits and self.environment == environment()
 
     @property
     def host(self) -> str:
-        """The address it listens on."""
+        """The host address that the server listens on."""
         return self.address.rpartition(":")[0].strip("[]") or "127.0.0.1"
 
     @property
     def port(self) -> int:
-        """The port it listens on; 0 before it has first started."""
+        """The port that the server listens on, or 0 if it has never been started."""
         return int(self.address.rpartition(":")[2] or 0)
 
     @property
     def pid(self) -> int:
-        """The process id of the last start."""
+        """The id of the most recently started process."""
         return self._child.pid
 
     @property
     def alive(self) -> bool:
-        """Whether the process runs (a frozen one does)."""
+        """Whether the process is running. A frozen process counts as running."""
         return self._child.running
 
     @property
     def log(self) -> str:
-        """What it has logged since its last start."""
+        """The server's log output since it was last started."""
         return self._child.output().decode(errors="replace")
 
     def spawn(self) -> None:
-        """Start the process and return at once."""
+        """Start the process without waiting for it to listen."""
         assert not self.alive, f"{self.name} runs already"
         port = self.port or hold_port(self, self.host)
         child = self._child
@@ -212,7 +222,7 @@ class Server:
         _running.add(self)
 
     def wait_listening(self, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Wait until its log says that it listens, and learn the address. Fails at once where the process ended."""
+        """Wait until the server logs that it is listening, and record its address. Fails immediately if it exits."""
 
         def listening() -> bool:
             try:
@@ -231,57 +241,57 @@ class Server:
         self.wait_listening()
 
     def ask(self, timeout_s: float = REPLY_TIMEOUT_S, **request: Any) -> dict[str, Any]:
-        """One request to this server, and its reply. A secured one answers that at its Unix socket."""
+        """Send one request to this server and return the reply. If the server is secured, use its Unix socket."""
         return ask(self.socket if self.is_secured else self.address, timeout_s, **request)
 
     @property
     def socket(self) -> str:
-        """The path of its Unix socket."""
+        """The path of the server's Unix socket."""
         return str(self.directory / "ddb.sock")
 
     def send_signal(self, number: int) -> None:
-        """Send a signal if the process runs, and return at once."""
+        """Send a signal to the process if it is running. Doesn't wait for the signal to take effect."""
         self._child.send_signal(number)
         if number in (signal.SIGSTOP, signal.SIGCONT):
             self.is_frozen = number == signal.SIGSTOP
 
     def kill(self) -> None:
-        """kill -9, and wait until it is gone."""
+        """Kill the process with SIGKILL and wait for it to exit."""
         self._child.kill()
         wait(lambda: not self.alive, 60.0, f"{self.name} is gone")
         _running.discard(self)
 
     def stop_signal(self) -> None:
-        """SIGSTOP: frozen, connections stay open."""
+        """Freeze the process with SIGSTOP. Its connections stay open."""
         self._child.freeze()
         self.is_frozen = True
 
     def cont(self) -> None:
-        """SIGCONT: goes on after `stop_signal`."""
+        """Resume the process with SIGCONT after `stop_signal`."""
         self.send_signal(signal.SIGCONT)
 
     def ask_to_leave(self) -> None:
-        """SIGTERM, without waiting for the end. A frozen process stays frozen."""
+        """Send SIGTERM without waiting for the process to exit. A frozen process stays frozen."""
         self.send_signal(signal.SIGTERM)
 
     def term(self, timeout_s: float = PATIENCE_S) -> int:
-        """SIGTERM, wait, return the exit status. Raises AssertionError where it does not leave."""
+        """Send SIGTERM, wait for the process to exit, and return its exit status. Raises AssertionError on timeout."""
         self.ask_to_leave()
         return self.wait_ended(timeout_s)
 
     def wait_ended(self, timeout_s: float = PATIENCE_S) -> int:
-        """Wait until the process has ended by itself, and return its exit status."""
+        """Wait for the process to exit on its own, and return its exit status."""
         wait(lambda: not self.alive, timeout_s, f"{self.name} ends; its log:\n{self.log}")
         _running.discard(self)
         return self._child.exit_code or 0
 
     def restart(self) -> None:
-        """kill -9 where it still runs, then start again: the same directory, the same port."""
+        """Kill the process if it is still running, then start it again with the same directory and port."""
         self.kill()
         self.start()
 
     def wipe(self) -> None:
-        """kill -9 where it still runs, then delete its data directory."""
+        """Kill the process if it is still running, then delete its data directory."""
         self.kill()
         shutil.rmtree(self.directory, ignore_errors=True)
 
@@ -290,23 +300,26 @@ class Server:
 
 
 class RegistryServer(Server):
-    """The registry as a process."""
+    """A registry process."""
 
     def arguments(self) -> list[str]:
         return ["ddb.registry", "--data-dir", str(self.directory), *(["--secure"] if self.is_secured else [])]
 
     def remember_no_cluster(self) -> None:
-        """Before its first start: it need not listen for a cluster that it may have forgotten."""
+        """Write an empty state file. Call this before the registry's first start.
+
+        The registry then knows that no cluster exists, so it doesn't wait to hear from one that it may have forgotten.
+        """
         self.directory.mkdir(parents=True)
         (self.directory / "registry.json").write_text("{}")
 
 
 class NodeServer(Server):
-    """A node as a process, given the registry's address where there is one."""
+    """A node process. If `registry` is set, the node is started with that registry's address."""
 
     registry: RegistryServer | None = None
     module = "ddb.node"
-    tuned: dict[str, object] | None = None  # settings and constants that have no flag (tuned_node.py)
+    tuned: dict[str, object] | None = None  # overrides for settings and constants that have no flag (tuned_node.py)
 
     def arguments(self) -> list[str]:
         program = ["tests.support.tuned_node", json.dumps(self.tuned)] if self.tuned else [self.module]
@@ -319,11 +332,11 @@ class NodeServer(Server):
         return [*arguments, "-ra", self.registry.address]
 
     def status(self, timeout_s: float = REPLY_TIMEOUT_S) -> dict[str, Any]:
-        """What `status` answers. Raises OSError where it can't be reached in time."""
+        """Return the node's reply to `status`. Raises OSError if the node doesn't respond in time."""
         return self.ask(timeout_s, op="status")
 
     def role(self) -> str | None:
-        """leader, follower, candidate, learner; None where it does not answer."""
+        """Return "leader", "follower", "candidate" or "learner", or None if the node doesn't respond."""
         if self.is_frozen:
             return None
         try:
@@ -334,16 +347,20 @@ class NodeServer(Server):
 
 
 class Cluster:
-    """A registry (unless `registry=False`) and `n` nodes n1, n2, … with data under `directory`.
+    """A registry (unless `registry=False`) and `n` nodes named n1, n2, …, which store their data under `directory`.
 
-    Every other keyword is a flag of each node: `Cluster(tmp_path, 3, election="raft", expect=3)`; True stands for a
-    flag without a value, None for one to leave out. `hosts` names the nodes' addresses ("127.0.0.1" each when not
-    given). Entering it starts everything and waits until it is ready.
+    Entering the context starts all servers and waits until the cluster is ready. `hosts` gives the nodes' addresses,
+    which default to "127.0.0.1".
 
-    Three or five nodes `expect` one another, and the registry remembers that there is no cluster yet, because that is
-    the quickest way to found one. With `expect=None` they do it as somebody's first nodes would.
+    Extra keyword arguments become command-line flags for every node, as in
+    `Cluster(tmp_path, 3, election="raft", expect=3)`. Pass True for a flag that takes no value, and None to omit a
+    flag.
 
-    A cluster with `secure` has certificates, and its clients are the administrator's. `tuned` is that of each node.
+    A cluster of three or five nodes is created in the quickest way: the nodes get `--expect`, and the registry already
+    knows that no cluster exists. Pass `expect=None` to create it the way a new user would.
+
+    With `secure`, the cluster uses certificates, and its clients have the administrator's credentials. `tuned` is
+    passed on to every node.
     """
 
     def __init__(
@@ -376,7 +393,7 @@ class Cluster:
             self.new_node(host=hosts[position] if hosts else "127.0.0.1")
 
     def new_node(self, name: str | None = None, host: str = "127.0.0.1", **node_flags: object) -> NodeServer:
-        """Another node of this cluster, not started yet."""
+        """Add a node to this cluster and return it, without starting it."""
         name = name or f"n{len(self.nodes) + 1}"
         node = NodeServer(name, self.directory / name)
         node.address = f"{host}:0"
@@ -386,11 +403,10 @@ class Cluster:
         self.nodes.append(node)
         return node
 
-    # Life
+    # Lifecycle
 
     def start(self, ready: bool = True) -> Cluster:
-        """Start the registry, then all nodes at the same instant; wait for one ready cluster unless `ready` is
-        False."""
+        """Start the registry, then all nodes concurrently. If `ready` is true, wait until the cluster is ready."""
         if self.registry:
             is_new = not any(server.directory.exists() for server in self.servers)
             if is_new and self.nodes and self._founds_at_once:
@@ -402,7 +418,7 @@ class Cluster:
         return self
 
     def start_nodes(self) -> None:
-        """Start every node that does not run, all at the same instant, and wait until each listens."""
+        """Start all stopped nodes concurrently, and wait until each one is listening."""
         started = [node for node in self.nodes if not node.alive]
         for node in started:
             node.spawn()
@@ -410,7 +426,7 @@ class Cluster:
             node.wait_listening()
 
     def close(self) -> None:
-        """Kill all that runs. May be called twice."""
+        """Close all clients and kill all servers. Safe to call more than once."""
         for client in self._clients:
             client.close()
         self._clients.clear()
@@ -434,25 +450,25 @@ class Cluster:
             self.print_logs()
         self.close()
 
-    # Looking at it
+    # Inspection
 
     @property
     def servers(self) -> list[Server]:
-        """The nodes, then the registry."""
+        """All nodes, followed by the registry if there is one."""
         return [*self.nodes, *([self.registry] if self.registry else [])]
 
     @property
     def running(self) -> list[NodeServer]:
-        """The nodes whose process runs."""
+        """The nodes whose processes are running."""
         return [node for node in self.nodes if node.alive]
 
     @property
     def addresses(self) -> str:
-        """All nodes' addresses with commas, as `ddb.connect` takes them."""
+        """The nodes' addresses as a comma-separated string, which `ddb.connect` accepts."""
         return ",".join(node.address for node in self.nodes if node.port)
 
     def statuses(self) -> dict[str, dict[str, Any]]:
-        """`status` of every node that answers, by name."""
+        """Return the `status` reply of every node that responds, keyed by node name."""
         found = {}
         for node in self.running:
             if not node.is_frozen:
@@ -461,7 +477,7 @@ class Cluster:
         return found
 
     def find_leader(self) -> NodeServer | None:
-        """The node that says it leads in the highest term, now; None where none does."""
+        """Return the node that currently claims leadership with the highest term, or None if no node claims it."""
         return self._leader_in(self.statuses())
 
     def _leader_in(self, statuses: dict[str, dict[str, Any]]) -> NodeServer | None:
@@ -469,7 +485,7 @@ class Cluster:
         return self.node(max(leaders)[1]) if leaders else None
 
     def leader(self, timeout_s: float = PATIENCE_S) -> NodeServer:
-        """Wait for a leader that a majority of the running nodes names, and return it."""
+        """Wait until a majority of the running nodes agree on a leader, and return that leader."""
 
         def agreed() -> NodeServer | None:
             statuses = self.statuses()
@@ -484,21 +500,24 @@ class Cluster:
         return found
 
     def followers(self) -> list[NodeServer]:
-        """The running nodes other than the leader."""
+        """Wait for a leader, and return the other running nodes."""
         leader = self.leader()
         return [node for node in self.running if node is not leader]
 
     def node(self, name: str) -> NodeServer:
-        """The node called `name`."""
+        """Return the node called `name`."""
         return next(node for node in self.nodes if node.name == name)
 
     def wait(self, condition: Callable[[], T], timeout_s: float = PATIENCE_S, what: str = "") -> T:
-        """As `wait` of this module."""
+        """Call this module's `wait` function."""
         return wait(condition, timeout_s, what)
 
     def wait_ready(self, timeout_s: float = PATIENCE_S, voters: int | None = None) -> NodeServer:
-        """Wait until every running node answers, names the same leader, is a member, and sees `voters` voters (when not
-        given: as many as run, but an odd number). Returns the leader."""
+        """Wait until the cluster is ready, and return its leader.
+
+        The cluster is ready when every running node responds, is a member, reports the same leader, and sees `voters`
+        voters. By default, `voters` is the number of running nodes, rounded down to an odd number.
+        """
         wanted = (len(self.running) - 1) // 2 * 2 + 1 if voters is None else voters
 
         def ready() -> NodeServer | None:
@@ -517,7 +536,7 @@ class Cluster:
         return found
 
     def wait_equal(self, timeout_s: float = PATIENCE_S) -> int:
-        """Wait until every running node has applied the same index, and return it."""
+        """Wait until all running nodes have applied the log up to the same index, and return that index."""
 
         def applied() -> int:
             indexes = {s["log"]["applied"] for s in self.statuses().values()}
@@ -525,10 +544,10 @@ class Cluster:
 
         return self.wait(applied, timeout_s, "all nodes applied the same index")
 
-    # Using it
+    # Clients and logs
 
     def client(self, position: int | None = None, **options: Any) -> Client:
-        """A client of node number `position` (from 0), or of all; closed with the cluster."""
+        """Return a client for the node at index `position`, or for all nodes. It is closed along with the cluster."""
         from ddb.client.generated.client import connect
 
         servers = self.addresses if position is None else self.nodes[position].address
@@ -539,7 +558,7 @@ class Cluster:
         return client
 
     def print_logs(self, lines: int = 60) -> None:
-        """Print the end of every server's log: pytest shows it where the test failed."""
+        """Print the last lines of every server's log. pytest shows this output if the test fails."""
         for server in self.servers:
             print(f"--- {server!r}: {server.log_path}")
             print("\n".join(server.log.splitlines()[-lines:]))

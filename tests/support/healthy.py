@@ -1,4 +1,4 @@
-"""A simulated cluster that has formed already, and raw connections to its nodes."""
+"""A simulated cluster that has already formed, and raw client connections to its nodes."""
 
 from __future__ import annotations
 
@@ -27,22 +27,23 @@ class Pipe:
         self.closed = True
 
     def send(self, *requests: Reply) -> None:
-        """Send all `requests` at once."""
+        """Send all `requests` in a single write."""
         self._channel.send(b"".join(wire.frame(wire.encode(request)) for request in requests))
         self._channel.flush()
 
 
 class Healthy(Simulated):
-    """Nodes that agree. `first` leads, `follower` and `other` follow."""
+    """A cluster whose nodes are in agreement. `first` is the leader, and `follower` and `other` are followers."""
 
     def __init__(self, seed: int = 1, nodes: int = 3, **plan: Any) -> None:
         super().__init__(nodes, seed, **{"expect": 3 if nodes == 4 else nodes, **plan})
         self.client = self.cluster._host("client")
-        self.wait(lambda: len(self.config.members) == nodes and len(self.config.voters) % 2)  # a fourth is a spare
+        # With four nodes, only three vote and the fourth is a spare.
+        self.wait(lambda: len(self.config.members) == nodes and len(self.config.voters) % 2)
         self.settle()
 
     def settle(self) -> None:
-        """Wait until all nodes agree, and note who leads."""
+        """Wait until all nodes agree, then record the leader and the followers."""
         super().settle()
         self.first = self.leader
         if len(self.followers) > 1:
@@ -54,31 +55,31 @@ class Healthy(Simulated):
         return pipe
 
     def send(self, at: str, **request: Any) -> Pipe:
-        """Send one request on a new connection, and don't wait."""
+        """Send one request on a new connection, and return the connection without waiting for the reply."""
         pipe = self.pipe(at)
         pipe.send(request)
         return pipe
 
     def ask(self, at: str, **request: Any) -> Reply:
-        """The reply of the node `at` to one request."""
+        """Send one request to the node `at` and return its reply."""
         pipe = self.send(at, **request)
         self.wait(lambda: pipe.replies)
         return pipe.replies[0]
 
     def insist(self, at: str, **request: Any) -> Reply:
-        """Repeat a request until its reply settles it. Returns that reply without the leader's address."""
+        """Retry a request until the reply isn't a transient error. Return that reply without the leader's address."""
         until_s = self.clock.now + 30.0
         while (reply := self.ask(at, **request)).get("error") in TRY_AGAIN:
             assert self.clock.now < until_s, reply
         return {name: value for name, value in reply.items() if name != "leader"}
 
     def kill(self, *names: str) -> None:
-        """kill -9. The programs stay down until `start`."""
+        """Kill the named servers, as SIGKILL would. They stay down until `start` is called."""
         for name in names:
             self.cluster.hosts[name].die(power=False)
 
     def start(self, *names: str) -> None:
-        """Start programs that were killed."""
+        """Restart the named servers after `kill`, and wait until they are running."""
         for name in names:
             self.cluster.hosts[name].start()
         self.wait(lambda: all(self.cluster.hosts[name].program for name in names))
@@ -93,41 +94,44 @@ class Healthy(Simulated):
         return name
 
     def next_leader(self, former: str) -> str:
-        """Wait until another node than `former` leads, and return its name."""
+        """Wait until a node other than `former` is the leader and has committed in its term. Return its name."""
         self.wait(lambda: self.cluster.leader not in (None, former) and self.raft(self.leader).has_committed_in_term)
         return self.leader
 
     def fill(self, count: int, prefix: str = "fill/", value: object = "v") -> None:
-        """Have the leader put `count` keys."""
+        """Write `count` keys through the leader."""
         pipe = self.pipe(self.leader)
         pipe.send(*({"op": "put", "key": f"{prefix}{n:04}", "value": value} for n in range(count)))
         self.wait(lambda: len(pipe.replies) == count)
         assert all(reply["ok"] for reply in pipe.replies)
 
     def rows(self, at: str, prefix: str = "") -> dict[str, Reply]:
-        """The items that the node `at` itself has, by key."""
+        """Return the items in the local store of the node `at`, indexed by key."""
         reply = self.ask(at, op="scan", prefix=prefix, read="stale", limit=10_000)
         assert not reply["more"]
         return {item["key"]: item for item in reply["items"]}
 
     def member(self, name: str) -> Reply:
-        """The member called `name`, as the leader shows it."""
+        """Return the entry for `name` in the leader's member list."""
         (found,) = [one for one in self.ask(self.leader, op="members")["members"] if one["name"] == name]
         return found
 
     @property
     def running(self) -> list[str]:
-        """The names of the nodes that run."""
+        """The names of the running nodes."""
         return [name for name in self.cluster.nodes if self.cluster.node(name)]
 
 
 class Writes:
-    """A client at each node, which puts a new key every `every_s` until `check`."""
+    """Runs one client per node.
+
+    Each client puts a new key every `every_s` seconds, until `end` or `check` is called.
+    """
 
     def __init__(self, sim: Healthy, every_s: float = 0.1) -> None:
         self._sim = sim
         self._every_s = every_s
-        self._pipes: dict[str, tuple[Pipe, list[Reply]]] = {}  # by node: the connection, and what was sent on it
+        self._pipes: dict[str, tuple[Pipe, list[Reply]]] = {}  # each node's connection and the requests sent on it
         self._all: list[tuple[Pipe, list[Reply]]] = []
         self._count = 0
         self._has_ended = False
@@ -150,11 +154,11 @@ class Writes:
 
     @property
     def replies(self) -> list[Reply]:
-        """All replies so far."""
+        """All replies received so far."""
         return [reply for pipe, _ in self._all for reply in pipe.replies]
 
     def go_on(self, count: int = 10) -> None:
-        """Wait until `count` writes that begin after now are acknowledged."""
+        """Wait until `count` writes that start after this call have been acknowledged."""
         before = {id(pipe): len(sent) for pipe, sent in self._all}
         for _ in range(300):
             self._sim.run(0.1)
@@ -163,12 +167,15 @@ class Writes:
         raise AssertionError("the writes don't go on")
 
     def end(self) -> None:
-        """Write no more, and wait for the last replies."""
+        """Stop writing, and wait for the outstanding replies."""
         self._has_ended = True
         self._sim.wait(lambda: all(pipe.closed or len(pipe.replies) == len(sent) for pipe, sent in self._all))
 
     def check(self) -> None:
-        """End. Then each running node must have each acknowledged write once, and none that was refused."""
+        """Stop writing, then check that every running node has applied each acknowledged write exactly once.
+
+        Also check that no node has applied a rejected write.
+        """
         self.end()
         sim = self._sim
         sim.wait(lambda: sim.cluster.leader and sim.raft(sim.leader).has_committed_in_term)

@@ -1,4 +1,8 @@
-"""Histories to judge: written by hand, made with the real state machine, and judged by brute force."""
+"""Helpers for testing the linearizability checker.
+
+They build operations from a shorthand, generate random histories with the real state machine, and check histories by
+brute force.
+"""
 
 from __future__ import annotations
 
@@ -20,16 +24,17 @@ NOT_DONE = {"ok": False, "error": "no_leader", "message": "There is no leader."}
 
 
 def op(client: str, called: float, returned: float | None, asked: str, **reply: Any) -> Operation:
-    """One operation, its request in short: `put a 1`, `get a`, `delete a`, `incr a 2`, `cas a 1 2`, which puts 2 if it is 1, or JSON.
+    """Build an operation from the request `asked`, which is either JSON or shorthand.
 
-    No reply where `returned` is None. The reply is `ok`, with whatever else is given.
+    The shorthand looks like `put a 1`, `get a`, `delete a`, `incr a 2` or `cas a 1 2` (put 2 if the value is 1). If
+    `returned` is None, the operation got no reply. Otherwise, it got a successful reply with the fields in `reply`.
     """
     told = None if returned is None else {"ok": True, **reply}
     return Operation(client, _request_in(asked), called, returned, told)
 
 
 def _request_in(asked: str) -> Request:
-    """The request that `asked` says in short."""
+    """Parse the shorthand `asked` into a request."""
     if asked.startswith("{"):
         return dict(json.loads(asked))
     name, key, *rest = asked.split()
@@ -41,12 +46,12 @@ def _request_in(asked: str) -> Request:
 
 
 def got(client: str, called: float, returned: float, key: str, value: Any, **reply: Any) -> Operation:
-    """A get that found `value`; None: nothing."""
+    """Build a get that returned `value`. None means that the key wasn't found."""
     return op(client, called, returned, f"get {key}", found=value is not None, value=value, **reply)
 
 
 class Database:
-    """The real machine, one request at a time."""
+    """Runs requests against the real state machine, one at a time."""
 
     def __init__(self) -> None:
         self.table = MemoryTable()
@@ -58,29 +63,29 @@ class Database:
         else:
             (reply,) = self.machine.apply_batch(batch_of(self.machine.applied + 1, request))
         found = dict(json.loads(reply))
-        if "next" in found:  # of a delete_range, which a node does in steps
+        if "next" in found:  # only a delete_range has this field, because a node runs it in steps
             found["more"] = found.pop("next") is not None
         return found
 
 
 @dataclass(frozen=True)
 class Load:
-    """What the clients of a simulated history do."""
+    """The workload of the clients in a simulated history."""
 
     operations: int
     clients: int
     keys: int = 1
-    unknown: float = 0.0  # share of the writes that get no reply
-    happen: float = 0.5  # share of these that take effect all the same
-    late: float = 0.3  # share of these that do so after their clients gave up
+    unknown: float = 0.0  # fraction of writes that get no reply
+    happen: float = 0.5  # fraction of unanswered writes that take effect anyway
+    late: float = 0.3  # of those that take effect, the fraction that do so after the client has given up
     deletes: bool = True
-    various: bool = False  # transactions, batches, scans and increments too
-    bare: bool = False  # replies say nothing of revisions and versions
-    values: int = 0  # so many different values, 0: each its own
+    various: bool = False  # whether to include transactions, batches, scans and increments
+    bare: bool = False  # whether to omit revisions and versions from replies
+    values: int = 0  # number of distinct values; 0 gives every write a unique value
 
 
 def simulate(seed: int, load: Load) -> list[Operation]:
-    """A history that is linearizable: each operation takes effect at a random moment between its call and its
+    """Generate a linearizable history, in which each operation takes effect at a random time between call and
     return."""
     chance = random.Random(seed)
     free = [0.0] * load.clients
@@ -109,7 +114,7 @@ def simulate(seed: int, load: Load) -> list[Operation]:
 
 
 def without_revisions(history: Sequence[Operation]) -> list[Operation]:
-    """The history as a database without revisions and versions would have answered it."""
+    """Return `history` with the revisions and versions removed from its replies."""
     return [replace(operation, reply=_bare(operation.reply, True)) for operation in history]
 
 
@@ -167,7 +172,7 @@ def _various(chance: random.Random, load: Load, key: str, value: str) -> Request
 
 
 def spoil(chance: random.Random, history: Sequence[Operation]) -> list[Operation]:
-    """The history with one thing changed: a reply that another got, or a time."""
+    """Return a copy of `history` with one operation corrupted, by giving it a different reply or timestamp."""
     spoilt = list(history)
     at = chance.randrange(len(spoilt))
     operation = spoilt[at]
@@ -189,7 +194,10 @@ def spoil(chance: random.Random, history: Sequence[Operation]) -> list[Operation
 
 
 def brute_force(history: Sequence[Operation]) -> bool:
-    """Whether the real machine, in any order that the times allow, answers what was told, revisions aside."""
+    """Return whether `history` is linearizable, by running every order that its timestamps allow.
+
+    An order is valid if the real state machine produces the recorded replies, ignoring revisions and versions.
+    """
     done = [operation for operation in history if operation.outcome is Outcome.DONE]
     unknown = [o for o in history if o.outcome is Outcome.UNKNOWN and o.request["op"] not in READS]
     return any(

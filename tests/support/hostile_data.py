@@ -1,4 +1,4 @@
-"""The strategies of the property tests for keys and values, with those that break careless code among them."""
+"""Hypothesis strategies for keys and values, including awkward ones that tend to break careless code."""
 
 from __future__ import annotations
 

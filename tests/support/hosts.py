@@ -1,6 +1,7 @@
-"""Bare hosts on a bridge. Each has its own network, host name and /etc/hosts, but no DNS and no default route.
+"""Minimal hosts, built from Linux namespaces and connected by a network bridge.
 
-Every namespace belongs to a process that waits for its standard input to close, so none outlives the tests.
+Each host has its own network stack, host name and /etc/hosts, but no DNS and no default route. Each namespace is held
+open by a process that exits when its standard input closes, so no namespace outlives the tests.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ COMMAND = re.compile(r"(?:^  |: )((?:(?:mv|cp) \S+ \S+ && )?(?:DDB_\w+=\S+ )*pyt
 
 
 class Program:
-    """A shell command on a host. `output` grows while it runs."""
+    """A shell command running on a host. Its output accumulates in `output`."""
 
     def __init__(self, host, command, at_terminal):
         self.host = host
@@ -55,12 +56,12 @@ class Program:
         return self
 
     def advice(self, after):
-        """The first command that it prints after the text `after`."""
+        """Wait for the program to print the text `after`, and return the first ddb command printed after it."""
         self.says(after)
         return wait(lambda: COMMAND.search(self.output.rpartition(after)[2]), what=f"a command after {after!r}")[1]
 
     def next_line(self, after):
-        """The first indented line that it prints after the text `after`."""
+        """Wait for the program to print the text `after`, and return the next indented line."""
         self.says(after)
         return wait(lambda: re.search(r"\n  (.*)\n", self.output.partition(after)[2]), what=f"a line after {after!r}")[
             1
@@ -112,7 +113,7 @@ class Host:
         return self.programs[-1]
 
     def run(self, command, check=True):
-        """Run `command` to its end, and return what it printed."""
+        """Run `command` to completion and return its output."""
         done = subprocess.run(self.entering(command), env=self.variables, capture_output=True, text=True, timeout=60)
         assert done.returncode == 0 or not check, f"{command}: {done.stdout}{done.stderr}"
         return done.stdout + done.stderr
@@ -122,14 +123,14 @@ class Host:
         self.run(f"ip addr flush dev eth0 && ip addr add {ip}/24 dev eth0 && ip link set eth0 up")
 
     def knows(self, **ips):
-        """Replace the entries of /etc/hosts."""
+        """Replace the entries in /etc/hosts with the given names and addresses."""
         (self.home / "hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{ips[name]} {name}\n" for name in ips))
 
     def block(self, port):
         self.drop(f'iifname "eth0" tcp dport {port}')
 
     def drop(self, packets):
-        """Drop the incoming `packets`, which are described in nft's syntax."""
+        """Drop incoming packets that match `packets`, an expression in nft syntax."""
         chain = f"type filter hook input priority 0; {packets} drop;"
         self.run(f"nft 'table ip wall {{ chain input {{ {chain} }}; }}'")
 
@@ -139,7 +140,7 @@ class Host:
 
 @contextlib.contextmanager
 def bridged(root: Path, count=3):
-    """The hosts h1, h2, … at 10.0.0.1, 10.0.0.2, …"""
+    """Create and yield the hosts h1, h2, … with the addresses 10.0.0.1, 10.0.0.2, …"""
     for tool in ("unshare", "nsenter", "ip", "nft", "nc"):
         if shutil.which(tool) is None:
             pytest.skip(f"{tool} is not installed")

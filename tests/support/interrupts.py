@@ -1,4 +1,4 @@
-"""Ctrl-C for the blocking client: as real signals, or at each call, return or line of its functions."""
+"""Simulates Ctrl-C in the blocking client, either with real signals or at a chosen call, return or line."""
 
 from __future__ import annotations
 
@@ -21,10 +21,11 @@ from ddb.client.runtime import threads
 def interrupting(
     every_s: float, error: type[BaseException] = KeyboardInterrupt
 ) -> Iterator[Callable[[Callable[[], Any]], Any]]:
-    """Gives a function that calls another one and returns its result, or None if a signal raised `error` within.
+    """Send SIGINT periodically, and yield a wrapper that runs a function while exposed to those signals.
 
-    A call gets two at most: no Python code can clean up under endless interrupts. The signals come more rarely while no
-    call gets through, so that a slow machine makes progress, too.
+    The wrapper returns the function's result, or None if a signal raised `error` inside it. Each call is interrupted at
+    most twice, because no Python code can clean up under an endless stream of interrupts. The interval between signals
+    grows until a call completes, so that the test also makes progress on a slow machine.
     """
     left, pause_s, stop = 0, every_s, threading.Event()
 
@@ -32,7 +33,7 @@ def interrupting(
         nonlocal left
         if any(caller.f_code.co_name == "unraisable_hook" for caller, _ in traceback.walk_stack(frame)):
             return  # the previous interrupt hit a finalizer, and pytest is reporting that
-        if left:  # and none in the few instructions of the test itself, where no client could help
+        if left:  # never interrupt the test's own code, where the client couldn't handle it
             left -= 1
             raise error
 
@@ -66,18 +67,21 @@ def interrupting(
     assert interrupts
 
 
-# Every request passes through these modules, so they would repeat the same moments many times. And an interrupt within
-# `numbering.end` makes the session's block wait for the client's whole timeout. `interrupting` reaches them.
+# `interrupted_at` skips these modules. Every request passes through them, so the same points would be tested many times
+# over. Also, an interrupt inside `numbering.end` makes the session's `with` block wait for the client's full timeout.
+# `interrupting` does cover these modules.
 EXCLUDED = {"core", "operations", "numbering", "sessions", "session_pool"}
 OWN = {str(path) for path in Path(core.__file__).parent.glob("*.py") if path.stem not in EXCLUDED}
 OWN |= {threads.__file__, prefetched_leases.__file__}
-# A lock sends two of its requests through these.
+# Include these methods anyway, because a lock sends two of its requests through them.
 OWN_METHODS = {core.Core._call_outside_sessions.__code__, core.Core._read_stale_at_leader.__code__}
 
 
 def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
-    """Do `work`, and raise an exception when it calls the client's own functions, or returns from them, for the
-    `moment`th time, as a signal's handler may. Returns whether there was such a moment."""
+    """Run `work`, and raise KeyboardInterrupt on entry to or exit from a client function, as a signal might.
+
+    `moment` selects which entry or exit, counting from 0. Returns whether `work` got that far.
+    """
 
     def look(frame: Any, event: str, _argument: object) -> None:
         nonlocal moment
@@ -94,11 +98,14 @@ def interrupted_at(moment: int, work: Callable[[], object]) -> bool:
         pass
     finally:
         sys.setprofile(None)
-    return moment < 0  # also if Python has dropped the exception, as it does in a finalizer
+    return moment < 0  # true even if Python discarded the exception, as it does in a finalizer
 
 
 def methods(cls: type, *prefixes: str) -> tuple[str, ...]:
-    """The `names` for `interrupted_at_line` that select all methods of `cls`, or those with one of the `prefixes`."""
+    """Return the `names` argument that makes `interrupted_at_line` select the methods of `cls`.
+
+    If `prefixes` are given, select only the methods whose names start with one of them.
+    """
     for prefix in prefixes:
         assert any(name.startswith(prefix) for name in vars(cls)), f"{cls} has no method that begins with {prefix}"
     return tuple(f"{cls.__qualname__}.{prefix}" for prefix in prefixes or [""])
@@ -107,8 +114,11 @@ def methods(cls: type, *prefixes: str) -> tuple[str, ...]:
 def interrupted_at_line(
     moment: int, work: Callable[[], object], names: tuple[str, ...], error: type[BaseException] = KeyboardInterrupt
 ) -> bool:
-    """Do `work`, and raise `error` before the `moment`th line that runs in a function whose qualified name begins with
-    one of `names`. Returns whether there was such a line. Fails if `work` swallows the error."""
+    """Run `work`, and raise `error` just before the `moment`th executed line, counting from 0.
+
+    Only lines in functions whose qualified names start with one of `names` are counted. Returns whether `work` got that
+    far. Fails if `work` swallows the error.
+    """
 
     def look(frame: Any, event: str, _argument: object) -> Any:
         nonlocal moment
@@ -119,7 +129,9 @@ def interrupted_at_line(
         return look if frame.f_code.co_qualname.startswith(names) else None
 
     before = sys.gettrace()
-    gc.disable()  # it would close the generators that earlier calls have left, and Python drops an error in there
+    # Disable garbage collection, which would close generators left over from earlier calls. Python would discard an
+    # error raised during that cleanup.
+    gc.disable()
     sys.settrace(look)
     try:
         work()

@@ -1,8 +1,9 @@
-"""A replicated class that uses every supported type, and a program that calls it for a test.
+"""A replicated class that uses every supported type, and a program that calls its methods on behalf of a test.
 
     python -m tests.support.job_board SERVERS
 
-The program reads pickled calls, `(object's name, method, arguments)`, and writes the pickled outcome of each.
+The program reads pickled `(object name, method, args, kwargs)` tuples from stdin. It writes the pickled outcome of each
+call to stdout.
 """
 
 from __future__ import annotations
@@ -122,7 +123,7 @@ class Board:
 
 
 def outcome_of(function: Any, *args: Any, **kwargs: Any) -> Any:
-    """The result of `function`, or the type of the error that commands may raise."""
+    """Call `function` and return its result. If it raises KeyError, as the commands may, return the error's type."""
     try:
         return function(*args, **kwargs)
     except KeyError as error:
@@ -130,7 +131,7 @@ def outcome_of(function: Any, *args: Any, **kwargs: Any) -> Any:
 
 
 def main(servers: str) -> None:
-    from tests.support.job_board import Board  # the class that the test has, and not that of __main__
+    from tests.support.job_board import Board  # use the same class as the test, not the copy in __main__
 
     assert local_copy.CALLS_MIN > CALLS_PER_SNAPSHOT
     local_copy.CALLS_MIN = CALLS_PER_SNAPSHOT
@@ -138,7 +139,7 @@ def main(servers: str) -> None:
     with ddb.connect(servers, timeout_s=60) as db:
         while sys.stdin.buffer.peek(1):
             name, method, args, kwargs = pickle.load(sys.stdin.buffer)
-            if method == "forget":  # so the next use loads a snapshot
+            if method == "forget":  # drop the local copy, so that the next call loads a snapshot
                 outcome = boards.pop(name, None) and None
             else:
                 board = boards[name] = boards.get(name) or db.replicated(name, Board)

@@ -1,4 +1,4 @@
-"""Replicas on virtual time that end leases and sessions."""
+"""A cluster of replicas, running on virtual time, that expires leases and sessions."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from tests.support.replica_cluster import Asked, ReplicaCluster
 
 
 class LeaseCluster(ReplicaCluster):
-    """Replicas with lease expiry."""
+    """A `ReplicaCluster` in which each replica has a `LeaseExpiry`."""
 
     def __init__(self, names: str = "abc", session_unused_s: float = 3600.0, level: int = LEVELS[-1]) -> None:
         self.wall_ahead_ms = 0
@@ -31,7 +31,7 @@ class LeaseCluster(ReplicaCluster):
             expiry.tick(self.now)
 
     def leads(self) -> str:
-        """Wait for a leader that counts the time of leases. Returns its name."""
+        """Wait for a leader that has started tracking lease deadlines, and return its name."""
         name = self.leader()
         self.until(lambda: self.expiries[name].leads(self.now))
         return name
@@ -45,7 +45,7 @@ class LeaseCluster(ReplicaCluster):
         return lease in self.replicas[at or self.leader()].machine.leases.ttl_ms
 
     def is_ending(self, lease: int, at: str) -> bool:
-        """Whether the leader `at` has proposed the end of `lease`."""
+        """Return whether the leader `at` has proposed an entry to expire `lease`."""
         assert self.expiries[at].remaining_s(lease, self.now) is not None
         return lease not in self.expiries[at]._deadlines
 
@@ -58,7 +58,7 @@ class LeaseCluster(ReplicaCluster):
         return self.answer(self.keep_alive(lease, self.leads()))
 
     def lived_s(self, lease: int, since: float, at: str = "abc") -> float:
-        """Wait until the members `at` have all forgotten `lease`. Returns how long that is after `since`."""
+        """Wait until `lease` is gone from all the members in `at`, and return the seconds elapsed since `since`."""
         self.until(lambda: not any(self.has(lease, name) for name in at if name in self.replicas), 60.0)
         return self.now - since
 

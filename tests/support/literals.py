@@ -1,11 +1,14 @@
-"""Reads the texts of messages from the source code."""
+"""Extracts message strings from source code."""
 
 import ast
 import re
 
 
 def template(node, names):
-    """The text of a literal. Constants are filled in, since a changed limit changes the text; variables become `{}`."""
+    """Return the text of a string literal, with variables replaced by `{}`.
+
+    Constants are replaced by their values, because changing a limit changes the message.
+    """
     if isinstance(node, ast.Constant):
         return node.value.decode("latin-1") if isinstance(node.value, bytes) else str(node.value)
     if isinstance(node, ast.JoinedStr):
@@ -19,7 +22,10 @@ def template(node, names):
 
 
 def texts(node, names, error=""):
-    """All prose and pieces of JSON under `node`, each with the code of the error that it is passed to."""
+    """Yield every prose string and JSON fragment under `node`.
+
+    If a string is an argument to an error's constructor, it is prefixed with that error's code.
+    """
     match node:
         case ast.Expr(ast.Constant()) | ast.Assert() | ast.Call(ast.Name("invariant")):
             return

@@ -1,14 +1,16 @@
-"""Load on a real cluster, and what its history must look like afterwards.
+"""Generates load on a real cluster, and checks the results afterwards.
 
-Laws:
+Invariants:
 
-* Every write has a hostile key and value of its own, and is tried again only after an answer that says "surely not
-  done". So each key was written at most once, and what the cluster holds can be judged key by key (`Load.check`): what
-  was acknowledged is there once, with the revision that was told; what was refused is not; what is unknown may be.
-* The register's writes are conditional on the value before, so a late one can't take it back: it only ever grows, and a
-  read that returns less than what was acknowledged before it began is stale.
+* Every write uses a unique key and value, chosen to be awkward to encode. It is retried only if it definitely wasn't
+  applied. Each key is therefore written at most once, and `Load.check` can verify the cluster key by key: an
+  acknowledged write must have been applied once, at the revision in its reply; a rejected write must be absent; and a
+  write with an unknown outcome may be either.
+* Each write to the register is conditional on the previous value, so a delayed write can't roll the register back. Its
+  value only increases. A read is therefore stale if it returns less than a value that was acknowledged before the read
+  began.
 
-The writers speak frames by themselves, like the harness: a broken client can't hide a broken server.
+Like the harness, the writers implement the frame protocol themselves, so a client bug can't mask a server bug.
 """
 
 from __future__ import annotations
@@ -28,26 +30,26 @@ from tests.support.harness import Cluster, NodeServer, ask, exchange, wait
 
 REPLY_TIMEOUT_S = 3.0
 LONG = os.environ.get("DDB_TEST_FAULTS") == "long"
-PAUSE_S = 0.002 if LONG else 0.01  # between two attempts, and two writes: load, not a benchmark
+PAUSE_S = 0.002 if LONG else 0.01  # pause between attempts and between writes; this isn't a benchmark
 REGISTER_PAUSE_S = 0.002 if LONG else 0.03
 
 
 @dataclass(slots=True)
 class Write:
-    """One write: when it began and ended (monotonic clock), how many attempts it took, what came of it."""
+    """The record of one write: its start and end times (on the monotonic clock), attempt count and outcome."""
 
     key: str
     value: Any
     began_s: float
     ended_s: float = 0.0
     tries: int = 0
-    rev: int | None = None  # where it was acknowledged
-    unknown: bool = False  # where it may have been done
-    why: str = ""  # the last failure
+    rev: int | None = None  # set if the write was acknowledged
+    unknown: bool = False  # true if the write may or may not have been applied
+    why: str = ""  # describes the most recent failure
 
 
 class Talker:
-    """A connection to one node at a time; to the next one where that fails."""
+    """A connection to one node at a time. It switches to the next node when the connection fails."""
 
     def __init__(self, nodes: list[NodeServer], first: int) -> None:
         self._nodes = nodes
@@ -55,7 +57,11 @@ class Talker:
         self._connection: socket.socket | None = None
 
     def ask(self, timeout_s: float = REPLY_TIMEOUT_S, **request: Any) -> tuple[dict[str, Any] | None, bool, str]:
-        """The reply (None where none came), whether the request may have been taken, and why there is no reply."""
+        """Send a request and return `(reply, sent, reason)`.
+
+        `sent` is true if the node may have received the request. If no reply arrived, `reply` is None and `reason` says
+        why.
+        """
         sent = False
         try:
             if self._connection is None:
@@ -70,7 +76,7 @@ class Talker:
             return None, sent, repr(error)
 
     def move_on(self) -> None:
-        """Ask another node from now on."""
+        """Close the connection, and send future requests to the next node."""
         self.close()
         self._position += 1
 
@@ -81,10 +87,11 @@ class Talker:
 
 
 class Load:
-    """`writers` threads that write to `cluster`, each beginning at another of `nodes` (all when not given).
+    """Runs `writers` threads that write to `cluster`. Use it as a context manager.
 
-    A context manager: at its end the threads stop, and `writes` holds all that they did. A writer whose request fails,
-    or whose connection breaks, asks another node next, unless it `stays`.
+    The writers are spread across `nodes`, which defaults to all nodes. When a request fails or a connection breaks, the
+    writer switches to another node, unless `stays` is set. On exit the threads stop, and `writes` holds a record of
+    every write.
     """
 
     def __init__(
@@ -97,7 +104,7 @@ class Load:
     ) -> None:
         self.prefix = prefix
         self.stays = stays
-        self.nodes = nodes or cluster.nodes  # the cluster's own list: who joins later is asked, too
+        self.nodes = nodes or cluster.nodes  # not a copy, so nodes that join later also get requests
         self.writes: list[Write] = []
         self._stopping = threading.Event()
         self._threads = [threading.Thread(target=self._run, args=(n,), daemon=True) for n in range(writers)]
@@ -112,7 +119,7 @@ class Load:
         self.stop()
 
     def stop(self) -> None:
-        """End the writers. May be called twice."""
+        """Stop the writers. Safe to call more than once."""
         self._stopping.set()
         for thread in self._threads:
             thread.join()
@@ -130,7 +137,7 @@ class Load:
         talker.close()
 
     def _write(self, talker: Talker, write: Write) -> None:
-        """Try until it is acknowledged, or nobody can know whether it was done."""
+        """Retry `write` until it is acknowledged or its outcome is unknown."""
         while not self._stopping.is_set():
             write.tries += 1
             reply, sent, why = talker.ask(op="put", key=write.key, value=write.value)
@@ -148,15 +155,15 @@ class Load:
                 return
             time.sleep(PAUSE_S)
 
-    # What came of it
+    # Results
 
     def acknowledged(self, since_s: float = 0.0) -> list[Write]:
-        """The acknowledged writes that began at `since_s` or later, the first to end first."""
+        """Return the acknowledged writes that began at or after `since_s`, in order of completion."""
         done = [w for w in list(self.writes) if w.rev is not None and w.began_s >= since_s]
         return sorted(done, key=lambda w: w.ended_s)
 
     def wait_for(self, count: int, since_s: float = 0.0, timeout_s: float = 15.0) -> Write:
-        """Wait until `count` writes that began at `since_s` or later are acknowledged; returns the first of them."""
+        """Wait until `count` writes that began at or after `since_s` are acknowledged, and return the first one."""
 
         def enough() -> list[Write]:
             done = self.acknowledged(since_s)
@@ -165,7 +172,7 @@ class Load:
         return wait(enough, timeout_s, f"{count} writes were acknowledged")[0]
 
     def check(self, nodes: list[NodeServer]) -> None:
-        """Hold what each of `nodes` itself has (they must have applied the same) against the history."""
+        """Check each node's local data against the recorded writes. All `nodes` must have applied the same entries."""
         for node in nodes:
             found = rows(node, self.prefix + "/")
             for write in self.writes:
@@ -186,7 +193,7 @@ class Load:
 
 
 def rows(node: NodeServer, prefix: str = "", read: str = "stale") -> dict[str, dict[str, Any]]:
-    """All items that `node` has under `prefix`, page by page."""
+    """Return all items that `node` has under `prefix`, fetching them page by page."""
     found: dict[str, dict[str, Any]] = {}
     request: dict[str, Any] = {"op": "scan", "start": prefix, "end": prefix + "\U0010ffff", "read": read, "limit": 2000}
     while True:
@@ -199,9 +206,10 @@ def rows(node: NodeServer, prefix: str = "", read: str = "stale") -> dict[str, d
 
 
 class Register:
-    """One key that only ever grows, written by one thread and read, linearizably, at each of `nodes` by another.
+    """Detects stale reads, using a single key whose value only increases. Use it as a context manager.
 
-    A context manager. `stale` lists the reads that returned less than what had been acknowledged before they began.
+    One thread increments the key, and one thread per node reads it linearizably. `stale` lists each read that returned
+    less than a value that was acknowledged before the read began.
     """
 
     KEY = "register"
@@ -258,7 +266,7 @@ class Register:
 
 
 def flood(node: NodeServer, count: int, prefix: str = "flood/") -> dict[str, int]:
-    """Put `count` keys through one connection to `node`, all requests at once; returns the revisions by key."""
+    """Put `count` keys by pipelining the requests on one connection to `node`. Return each key's revision."""
     keys = [f"{prefix}{n:06d}" for n in range(count)]
     requests = b"".join(
         b"%d\n%b\n" % (len(payload), payload)

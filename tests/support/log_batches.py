@@ -1,4 +1,4 @@
-"""Batches for the tests of the log."""
+"""Builds batches for the log tests."""
 
 from __future__ import annotations
 

@@ -1,4 +1,7 @@
-"""A mark for tests that need loopback addresses besides 127.0.0.1. Linux has all of 127/8, and macOS only that one."""
+"""A mark for tests that need loopback addresses other than 127.0.0.1.
+
+Linux provides all of 127.0.0.0/8, but macOS provides only 127.0.0.1.
+"""
 
 import sys
 

@@ -1,4 +1,4 @@
-"""Requests that a real node has applied, and whose replies the client does not get."""
+"""Simulates lost replies: a real node applies the request, but the client never receives the reply."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ Message = dict[str, Any]
 
 
 class Relay(FakeServer):
-    """Stands before a real node. A test can put its own `answer` in the place of `passed_on`."""
+    """A proxy for a real node. It forwards requests with `passed_on`, unless the test assigns another `answer`."""
 
     def __init__(self, node: NodeServer) -> None:
         super().__init__(self.passed_on)
@@ -26,14 +26,17 @@ class Relay(FakeServer):
         self.opened: list[int] = []
 
     def passed_on(self, request: Message) -> Message:
-        """The node's reply. It gets a long timeout, because after a pause it refuses writes with a short one."""
+        """Forward `request` to the node and return its reply.
+
+        The request is given a long timeout, because a node that was just paused rejects writes with short timeouts.
+        """
         reply = self.node.ask(HANG_S, **{**request, "timeout": HANG_S, "timeout_max": None, "deadline": None})
         if request["op"] == "session_open":
             self.opened.append(reply["client"])
         return reply
 
     def losing_first_replies(self, request: Message) -> Message | None:
-        """Each write is applied, but the reply to its first attempt is lost."""
+        """Forward `request`, but drop the reply to the first attempt of each write. The write is still applied."""
         reply = self.passed_on(request)
         is_write = properties(request["op"]).action is Action.WRITE and not request["op"].startswith("session")
         untimed = {"timeout": 0, "timeout_max": 0, "deadline": 0}
@@ -46,7 +49,7 @@ class Relay(FakeServer):
 
 
 def refuse_after(op: str, relay: Relay, has_healed: Callable[[], bool]) -> None:
-    """Let the relay have no leader after the first request with `op`, until `has_healed()`."""
+    """Make the relay answer `no_leader` after the first `op` request, until `has_healed()` returns true."""
 
     def answer(request: Message) -> Message:
         is_refused = op in relay.ops[:-1] and request["op"] != "status" and not has_healed()
@@ -56,7 +59,7 @@ def refuse_after(op: str, relay: Relay, has_healed: Callable[[], bool]) -> None:
 
 
 def lose_reply(db: Any, op: str) -> None:
-    """Let the first call with `op` raise Timeout, though the cluster has applied it."""
+    """Make the client's next `op` call raise Timeout, even though the cluster has applied it."""
     call = db._connections.call
 
     async def later(reply: Awaitable[Any]) -> None:

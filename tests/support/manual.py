@@ -1,4 +1,4 @@
-"""The examples in the documentation: finding them, running them in a shell, and comparing what they print."""
+"""Finds the examples in the documentation, runs them in a shell, and compares their output with the docs."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ print(args.after.replace("%{{http_code}}", str(response.status)).replace("\\\\n"
 
 @dataclass
 class Example:
-    """One command of a document, what it says that comes out, and where it stands."""
+    """A command from a document, with its documented output and its line number."""
 
     command: str
     expected: str
@@ -85,7 +85,7 @@ class Example:
 
 @dataclass
 class Translation:
-    """The document's ports and process ids, and what they are in this run."""
+    """Translates between the ports and process ids shown in a document and the real ones in this run."""
 
     ports: list[int]
     pids: dict[str, str] = field(default_factory=dict)
@@ -104,14 +104,17 @@ class Translation:
 
 
 def blocks(text: str, language: str) -> Iterator[tuple[int, str]]:
-    """The line numbers and contents of the fenced blocks in `language`, including those indented under a step."""
+    """Yield the line number and contents of each fenced block in `language`, including blocks indented in a list."""
     for found in re.finditer(rf"^( *)```{language}\n(.*?)^\1```$", text, re.MULTILINE | re.DOTALL):
         indent, content = found.groups()
         yield text.count("\n", 0, found.start()) + 2, re.sub(rf"^{indent}", "", content, flags=re.MULTILINE)
 
 
 def examples(text: str) -> Iterator[Example]:
-    """The commands of all `console` blocks: `$ ` begins one, `> ` goes on with it, the rest is its output."""
+    """Yield the commands in all `console` blocks.
+
+    A line starting with `$ ` begins a command, and one starting with `> ` continues it. Other lines are its output.
+    """
     for start, block in blocks(text, "console"):
         current: Example | None = None
         for offset, line in enumerate(block.splitlines()):
@@ -129,24 +132,25 @@ def examples(text: str) -> Iterator[Example]:
 
 
 def blank(text: str) -> str:
-    """`text` without what differs from run to run."""
+    """Return `text` with the parts that vary between runs, such as revisions and process ids, replaced by `#`."""
     text = re.sub(r'("(?:rev|created)":)\d+', r"\1#", text)
     text = re.sub(r"(revision )\d+", r"\1#", text)
     text = re.sub(r"(kill -9 |is process )\d+", r"\1#", text)
-    text = re.sub(r"^(id: )\d+$", r"\1#", text, flags=re.MULTILINE)  # of a server-sent event
+    text = re.sub(r"^(id: )\d+$", r"\1#", text, flags=re.MULTILINE)  # the id of a server-sent event
     text = re.sub(r"^\d+$", "#", text, flags=re.MULTILINE) if '{"ok":' in text else text  # the length of a frame
-    text = re.sub(r"^(n\d\s+\w+\s+)\d+(\s+\S+\s+\S+)(\s+\d+){2}$", r"\1#\2 # #", text, flags=re.MULTILINE)  # status
+    # Mask the numbers that vary in the output of `ddb status`.
+    text = re.sub(r"^(n\d\s+\w+\s+)\d+(\s+\S+\s+\S+)(\s+\d+){2}$", r"\1#\2 # #", text, flags=re.MULTILINE)
     return re.sub(r"[ \t]+", " ", text).strip()
 
 
 def matches(expected: str, actual: str) -> bool:
-    """Whether `actual` is `expected`, where `…` is anything."""
+    """Return whether `actual` matches `expected`, in which `…` is a wildcard."""
     pattern = ".*".join(map(re.escape, blank(expected).split("…")))
     return re.fullmatch(pattern, blank(actual), re.DOTALL) is not None
 
 
 class Shell:
-    """One bash, given one command after another."""
+    """A bash process that runs commands one at a time."""
 
     def __init__(self, directory: Path, env: dict[str, str]) -> None:
         self._process = subprocess.Popen(
@@ -162,7 +166,7 @@ class Shell:
         )
 
     def run(self, command: str) -> str:
-        """What `command` prints, on either stream."""
+        """Run `command` and return its combined stdout and stderr."""
         assert self._process.stdin and self._process.stdout
         watchdog = threading.Timer(COMMAND_TIMEOUT_S, self.close)
         watchdog.start()
@@ -177,7 +181,7 @@ class Shell:
         return output.removesuffix("\n")
 
     def run_quickly(self, command: str) -> str:
-        """The same as `run`. But a command line of ddb that needs no shell comes from the fork server."""
+        """Like `run`, but use the fork server for ddb commands that don't need any shell features."""
         found = re.fullmatch(r"(?:python3 -m )?ddb ([^$|&;<>\n]*)", command)
         if not found:
             return self.run(command)
@@ -197,8 +201,10 @@ class Shell:
 
 
 def free_ports(nodes: int = 3) -> list[int]:
-    """Adjoining free ports, for the registry and the nodes; below those that the system deals out to everybody
-    else. The UDP port with the first number stays taken, so that no other test chooses the same ones."""
+    """Return consecutive free ports for the registry and the nodes, below the system's range of ephemeral ports.
+
+    The first port number stays bound as a UDP port, which stops other tests from choosing the same range.
+    """
     for _ in range(100):
         start = random.randrange(12_000, 30_000, len(DOCUMENTED_PORTS))
         ports = list(range(start, start + 1 + nodes))
@@ -215,7 +221,7 @@ def free_ports(nodes: int = 3) -> list[int]:
 
 
 def make_place(parent: Path) -> tuple[Path, dict[str, str]]:
-    """A directory to run a document in, and an environment in which its commands mean this checkout."""
+    """Return a directory for running a document's examples, and an environment in which they use this checkout."""
     programs = parent / "bin"
     programs.mkdir(parents=True)
     (programs / "python3").symlink_to(Path(sys.executable).resolve())

@@ -1,4 +1,4 @@
-"""A pytest plugin that skips the tests whose packages aren't installed, so that pytest alone can run the others."""
+"""A pytest plugin that skips tests whose packages are missing, so that the rest can run with only pytest installed."""
 
 import functools
 import importlib.util
@@ -8,18 +8,21 @@ from unittest import mock
 
 import pytest
 
-IMPORTED = ["click", "consul", "hypothesis", "pexpect", "pydantic", "requests"]  # at the top of test files
+IMPORTED = ["click", "consul", "hypothesis", "pexpect", "pydantic", "requests"]  # packages that test files import
 MISSING = [name for name in IMPORTED if importlib.util.find_spec(name) is None]
 
 
 def needs(*packages):
-    """Marks a test that uses packages without importing them, for example in another process."""
+    """Return a mark that skips a test unless `packages` are installed.
+
+    Use it for tests that need packages without importing them, for example in another process.
+    """
     missing = [name for name in packages if importlib.util.find_spec(name) is None]
     return pytest.mark.skipif(bool(missing), reason=f"not installed: {', '.join(missing)}")
 
 
 def _replace_hypothesis():
-    """Many files have a few property tests among their other tests. Let them be imported, and skip only those few."""
+    """Install a stub for hypothesis, so that test files can still import it. Only the property tests are skipped."""
     skip = needs("hypothesis")
 
     class StateMachine:
@@ -31,7 +34,7 @@ def _replace_hypothesis():
     def skipped(test):
         @skip
         @functools.wraps(test)
-        def replacement(*_, **__):  # a mark doesn't skip a property that another test calls
+        def replacement(*_, **__):  # the mark alone wouldn't skip a property test that is called from another test
             pytest.skip(skip.kwargs["reason"])
 
         return replacement
@@ -65,7 +68,7 @@ def pytest_pycollect_makemodule(module_path, parent):
 
 @pytest.hookimpl(wrapper=True, tryfirst=True)
 def pytest_terminal_summary(terminalreporter):
-    """Replace the long list of tests that lack a package with one line."""
+    """Replace the long list of tests that were skipped for missing packages with a single line."""
     skipped = terminalreporter.stats.get("skipped", [])
     lacking = [report for report in skipped if "not installed: " in report.longrepr[2]]
     skipped[:] = [report for report in skipped if report not in lacking]

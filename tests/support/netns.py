@@ -1,24 +1,24 @@
-"""A network of a test's own, in the kernel, with a firewall in it: real TCP, really cut.
+"""Gives a test its own network namespace and firewall, so that it can disrupt real TCP connections.
 
-Laws:
+Invariants:
 
-1. A test's traffic reaches nobody else: a network namespace holds a loopback of its own and nothing besides. It ends
-   by itself when the last process in it does.
-2. Only the calling thread moves into the namespace, and what it starts from there on, threads and processes alike.
-   Leaving it moves the thread back.
-3. The rules in force are always those of the last call: they are replaced in one transaction, never added to.
+1. The test's traffic is isolated, because the namespace contains only its own loopback interface. The kernel removes
+   the namespace when the last process in it exits.
+2. Only the calling thread enters the namespace, along with any threads and processes that it starts afterwards. Exiting
+   the context moves the thread back.
+3. Only the rules from the most recent call apply. Each call replaces all rules in one transaction.
 
-Theory. A firewall in the output path sees each packet of the loopback once, with both addresses. As each node is bound
-to an address of its own, for listening and for dialling, a pair of addresses is a direction between two nodes. A
-direction can be broken in several ways (`Break`), which look different from above:
+A firewall on the output path sees each loopback packet once, with its source and destination addresses. Each node uses
+its own address for both incoming and outgoing connections, so a pair of addresses identifies one direction of the link
+between two nodes. A direction can be broken in several ways (`Break`), each of which looks different to the nodes:
 
-* SILENCE drops every packet. As the acknowledgements of the other direction are lost too, TCP stops there sooner or
-  later. That is a pulled cable.
-* MUTE drops only what the node says on connections that it has dialled. A node says all it has to say on these
-  (net/peers.py), so the other direction goes on undisturbed, with acknowledgements and all. That is one-way deafness
-  without end.
-* RESET answers every packet with a TCP reset. That is a firewall with manners, or a machine that was started again.
-* LOSS drops one packet in four, so TCP gets everything across, but late and in fits and starts.
+* SILENCE drops every packet, like an unplugged cable. This includes the acknowledgements for the opposite direction, so
+  TCP eventually stalls in that direction too.
+* MUTE drops only the packets that the node sends on connections that it opened. A node sends all its messages on those
+  connections (net/peers.py), so the opposite direction keeps working, including its acknowledgements. The result is a
+  one-way partition that can last indefinitely.
+* RESET answers every packet with a TCP reset, like a firewall that rejects traffic or a machine that has rebooted.
+* LOSS drops one packet in four. TCP still delivers everything, but late and in bursts.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ _libc = ctypes.CDLL(None, use_errno=True)
 
 
 class Break(Enum):
-    """How a direction is broken."""
+    """The ways in which one direction of a link can be broken."""
 
     SILENCE = "silence"
     MUTE = "mute"
@@ -55,20 +55,22 @@ class Break(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Way:
-    """A direction: what `src` says to `dst`."""
+    """One direction of a link: the traffic from `src` to `dst`."""
 
     src: NodeServer
     dst: NodeServer
 
 
 class Unavailable(Exception):
-    """This machine has no such network to give; the text says why."""
+    """Raised if this machine can't provide a network namespace or a firewall. The message says why."""
 
 
 class Namespace:
-    """A network namespace with a loopback, a context manager. Raises Unavailable on entering.
+    """A context manager that enters a new network namespace, or raises Unavailable if it can't.
 
-    It has these other `addresses`, too, by which other machines would reach this one."""
+    The namespace has a loopback interface. It also has the given `addresses`, which stand in for the machine's external
+    addresses.
+    """
 
     def __init__(self, *addresses: str) -> None:
         self._addresses = addresses
@@ -79,7 +81,8 @@ class Namespace:
         except FileNotFoundError:
             raise Unavailable("this system has no network namespaces") from None
         try:
-            _call("setns", self._outside, CLONE_NEWNET)  # where it is already: whoever may do that can come back later
+            # Re-enter the current namespace, to check that we will be allowed to return to it.
+            _call("setns", self._outside, CLONE_NEWNET)
             _call("unshare", CLONE_NEWNET)
             Server.inherits = True
         except OSError as error:
@@ -103,22 +106,23 @@ class Namespace:
 
 
 class Firewall:
-    """The rules of the namespace that the calling thread is in. Raises Unavailable where it can't have any."""
+    """The firewall of the calling thread's network namespace. Raises Unavailable if rules can't be set."""
 
     def __init__(self) -> None:
         self._load([])
 
     def cut(self, ways: Iterable[Way], how: Break = Break.SILENCE) -> None:
-        """When this returns, `ways` are broken, and all others are whole."""
+        """Break the links in `ways`, and restore all others. The change takes effect before this returns."""
         self._load([rule for way in ways for rule in _rules(way, how)])
 
     def heal(self) -> None:
-        """Let everything pass again."""
+        """Remove all rules, so that all traffic passes again."""
         self._load([])
 
     def _load(self, rules: list[str]) -> None:
         chain = "type filter hook output priority 0; policy accept;"
-        # Added first, so that it can be deleted whether or not it was there: the whole file is one transaction.
+        # Add the table first, so that deleting it succeeds even if it didn't exist. nft applies the whole script as one
+        # transaction.
         text = "\n".join(["add table ip faults", "delete table ip faults", "add table ip faults"])
         text += f"\nadd chain ip faults output {{ {chain} }}\n"
         text += "".join(f"add rule ip faults output {rule}\n" for rule in rules)
@@ -150,7 +154,7 @@ def _loopback_up() -> None:
 
 
 def _add(addresses: Iterable[str]) -> None:
-    """Give the loopback more addresses."""
+    """Add `addresses` to the loopback interface."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as any_socket:
         for number, address in enumerate(addresses):
             name, family = b"lo:%d" % number, struct.pack("H2x", socket.AF_INET)
@@ -158,7 +162,7 @@ def _add(addresses: Iterable[str]) -> None:
 
 
 def _call(name: str, *arguments: int) -> None:
-    """A system call that Python 3.11 has no function for."""
+    """Make a system call through libc, for calls that Python 3.11 doesn't expose."""
     if getattr(_libc, name)(*arguments) != 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))

@@ -1,4 +1,4 @@
-"""The real client of an earlier release, in a process that evaluates expressions."""
+"""Runs the real client from an earlier release in a subprocess, which evaluates expressions sent by the test."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ for line in sys.stdin:
 
 
 class Old:
-    """A process with the client of `release`. It evaluates expressions, in which `db` is that client."""
+    """A process that evaluates Python expressions, in which `db` is a client from `release`."""
 
     def __init__(self, release: str, process: subprocess.Popen[str]) -> None:
         self.release = release
@@ -33,7 +33,7 @@ class Old:
         print(expression, file=self._process.stdin, flush=True)
 
     def result(self) -> Any:
-        """The value of the expression, or the name of its error."""
+        """Return the value of the pending expression, or the name of the error that it raised."""
         assert self._process.stdout is not None
         return ast.literal_eval(self._process.stdout.readline())
 
@@ -44,7 +44,7 @@ class Old:
 
 @contextlib.contextmanager
 def old_client(release: str, **names: Any) -> Iterator[Old]:
-    """Run such a process during the block. Its expressions may use `names`, whose values are literals."""
+    """Run an `Old` process for the duration of the block. Its expressions can use `names`, which must be literals."""
     command = [sys.executable, "-c", PROGRAM, ascii(names)]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(command, env=releases.environment(release), **pipes) as process:

@@ -1,7 +1,7 @@
-"""Every operation of docs/protocol.md, in one table.
+"""A table of test cases that covers every operation in docs/protocol.md.
 
-`table` says for each operation the request, what the reply must hold, and the HTTP status. A row may name the
-operation's own HTTP path, its command line and its method of the Python client.
+Each row of `table` gives a request, the expected fields of the reply, and the HTTP status. A row may also give the
+equivalent HTTP endpoint, command line and Python client method.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ Reply = dict[str, Any]
 
 @dataclass(frozen=True)
 class Place:
-    """An operation's own place in HTTP: `body` is text if it is a string, else JSON."""
+    """A request to an operation's dedicated HTTP endpoint. A string `body` is sent as text, and any other as JSON."""
 
     method: str
     target: str
@@ -31,7 +31,11 @@ class Place:
 
 @dataclass(frozen=True)
 class Row:
-    """`reply` holds what the reply must say; a type stands for any value of it. `status` is that of POST /rpc."""
+    """One test case: a request and its expected results.
+
+    `reply` holds the expected fields of the reply. If a field is given as a type, any value of that type matches.
+    `status` is the HTTP status expected from POST /rpc.
+    """
 
     op: str
     fields: Reply
@@ -44,8 +48,11 @@ class Row:
 
 @dataclass(frozen=True)
 class Given:
-    """What is there before a pass: a prefix of its own, under it the key `a` in its second version, which had its first
-    at `rev`, two leases and two sessions."""
+    """The state that must exist before each run through the table.
+
+    It consists of a unique key prefix, two leases, two sessions, and the key `a` under the prefix. That key is at
+    version 2, and its first version was written at revision `rev`.
+    """
 
     prefix: str = "p"
     leader: str = "n1"
@@ -56,12 +63,15 @@ class Given:
     ending_session: int = 4
 
     def key(self, name: str) -> str:
-        """A hostile key under the prefix."""
+        """Return a key that starts with the prefix and contains hard-to-escape characters."""
         return f'{self.prefix}{name}"\\\n\0 /%+é\u2028🐬'
 
 
 def table(g: Given) -> list[Row]:
-    """All operations, in an order in which each finds what it needs."""
+    """Return the rows for all operations.
+
+    The order matters, because later rows depend on the effects of earlier ones.
+    """
     a, n, absent = g.key("a"), g.key("n"), g.key("absent")
     url = f"/kv/{quote(a, safe='')}"
     user = f'{g.prefix}"\\🐬'
@@ -190,7 +200,7 @@ def table(g: Given) -> list[Row]:
 
 
 def _of_a_value(key: str, value: Any) -> Iterator[Row]:
-    """It is put, and comes back as it was."""
+    """Yield two rows that put `value` and check that it is read back unchanged."""
     url = f"/kv/{quote(key, safe='')}"
     words = ["put", key, value] if isinstance(value, str) else ["put", key, json.dumps(value), "-t", "json"]
     yield Row("put", {"key": key, "value": value}, {"version": 1}, 200, Place("PUT", url, 201, value), words,

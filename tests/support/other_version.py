@@ -1,5 +1,8 @@
-"""A node of another version: `python -m tests.support.other_version` takes what `python -m ddb.node` takes, and then the
-first and the last feature level that it knows."""
+"""Runs a node that pretends to be a different version of ddb.
+
+This module takes the same arguments as `python -m ddb.node`, followed by the lowest and highest feature levels that the
+node should support.
+"""
 
 from __future__ import annotations
 

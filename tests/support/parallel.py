@@ -1,4 +1,4 @@
-"""Run independent cases of a test at the same time, if their processes mostly wait."""
+"""Runs a test's independent cases concurrently. This is useful when their processes spend most of the time waiting."""
 
 from __future__ import annotations
 
@@ -12,13 +12,13 @@ Case = TypeVar("Case")
 
 
 def groups(cases: Iterable[Case], *brief: Case) -> list[Any]:
-    """For `parametrize`: the `brief` cases as one test, and all others as a slow one."""
+    """Return two `parametrize` entries: one with the `brief` cases, and one marked `slow` with all the others."""
     others = [case for case in cases if case not in brief]
     return [pytest.param(list(brief), id="some"), pytest.param(others, id="others", marks=pytest.mark.slow)]
 
 
 def in_parallel(run: Callable[[Case], None], cases: Iterable[Case], at_once: int = 3) -> None:
-    """Call `run` for each case, some at a time. Raise the first error, with a note that says whose it is."""
+    """Call `run` for each case, `at_once` cases at a time. Raise the first error, with a note naming its case."""
 
     def run_named(case: Case) -> None:
         try:

@@ -1,7 +1,7 @@
-"""The shapes in which a network breaks, each aimed at the leader: which directions go, and who should go on.
+"""Network partition scenarios ("shapes"), each defined relative to the current leader.
 
-Laws: a shape is pure, and says for a cluster with `leader` and its `others` which ways are cut, and which nodes are
-`well`: a majority that can still elect a leader and take writes. Where nobody can, `well` is empty.
+A shape is a pure function of the `leader` and the `others`. It returns the one-way links to cut, and the nodes that
+stay `well`: a majority that can still elect a leader and accept writes. If there is no such majority, `well` is empty.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Nodes = list[NodeServer]
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """The directions that are broken, and the nodes that should go on without them."""
+    """The one-way links to cut, and the nodes that should keep working despite the partition."""
 
     ways: list[Way]
     well: Nodes
@@ -37,62 +37,62 @@ def _apart(some: Nodes, rest: Nodes) -> list[Way]:
 
 
 def leader_alone(leader: NodeServer, others: Nodes) -> Cut:
-    """Nothing passes between the leader and the others."""
+    """Isolate the leader from all other nodes."""
     return Cut(_apart([leader], others), others)
 
 
 def leader_unheard(leader: NodeServer, others: Nodes) -> Cut:
-    """The leader hears, and can't be heard."""
+    """Block the leader's outgoing traffic. It can still receive."""
     return Cut(_from([leader], others), others)
 
 
 def leader_deaf(leader: NodeServer, others: Nodes) -> Cut:
-    """The leader is heard, and hears nothing."""
+    """Block the leader's incoming traffic. It can still send."""
     return Cut(_from(others, [leader]), others)
 
 
 def follower_alone(leader: NodeServer, others: Nodes) -> Cut:
-    """Nothing passes between a follower and the rest."""
+    """Isolate one follower from all other nodes."""
     return Cut(_apart(others[:1], [leader, *others[1:]]), [leader, *others[1:]])
 
 
 def follower_unheard(leader: NodeServer, others: Nodes) -> Cut:
-    """A follower hears, and can't be heard."""
+    """Block one follower's outgoing traffic. It can still receive."""
     return Cut(_from(others[:1], [leader, *others[1:]]), [leader, *others[1:]])
 
 
 def follower_deaf(leader: NodeServer, others: Nodes) -> Cut:
-    """A follower is heard, and hears nothing: it may ask for an election again and again."""
+    """Block one follower's incoming traffic. It can still send, so it may keep trying to start elections."""
     return Cut(_from([leader, *others[1:]], others[:1]), [leader, *others[1:]])
 
 
 def link_lost(leader: NodeServer, others: Nodes) -> Cut:
-    """The leader and one follower don't reach each other; both reach everybody else."""
+    """Cut the link between the leader and one follower. Both can still reach all other nodes."""
     return Cut(_apart([leader], others[:1]), [leader, *others[1:]])
 
 
 def leader_in_minority(leader: NodeServer, others: Nodes) -> Cut:
-    """The leader is on the side of the minority."""
+    """Split the cluster in two, with the leader on the minority side."""
     side = [leader, *others[: (len(others) - 1) // 2]]
     rest = [node for node in others if node not in side]
     return Cut(_apart(side, rest), rest)
 
 
 def leader_in_majority(leader: NodeServer, others: Nodes) -> Cut:
-    """The leader is on the side of the majority."""
+    """Split the cluster in two, with the leader on the majority side."""
     half = len(others) // 2
     return Cut(_apart([leader, *others[:half]], others[half:]), [leader, *others[:half]])
 
 
 def bridge(leader: NodeServer, others: Nodes) -> Cut:
-    """Two halves, and one node that reaches both; the leader is in one of the halves."""
+    """Split the cluster into two halves and one node that can reach both. The leader is in one of the halves."""
     half = len(others) // 2
     left, middle, right = [leader, *others[: half - 1]], others[half - 1], others[half:]
     return Cut(_apart(left, right), [*left, middle])
 
 
 def ring(leader: NodeServer, others: Nodes) -> Cut:
-    """Each node reaches its two neighbours only."""
+    """Arrange the nodes in a ring, in which each can reach only its two neighbours."""
     circle = [leader, *others]
     size = len(circle)
     near = {(i, j) for i in range(size) for j in (i, (i + 1) % size, (i - 1) % size)}
@@ -101,12 +101,12 @@ def ring(leader: NodeServer, others: Nodes) -> Cut:
 
 
 def one_way_chain(leader: NodeServer, others: Nodes) -> Cut:
-    """Each node is heard only by those after it: nobody can get an answer, so nobody can lead for long."""
+    """Let each node send only to later nodes in the list. No request gets a reply, so no leader can last long."""
     return Cut([Way(b, a) for i, a in enumerate([leader, *others]) for b in [leader, *others][i + 1 :]], [])
 
 
 def nobody(leader: NodeServer, others: Nodes) -> Cut:
-    """Nothing passes between any two."""
+    """Isolate every node from every other node."""
     return Cut(_from([leader, *others], [leader, *others]), [])
 
 

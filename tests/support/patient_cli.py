@@ -1,7 +1,8 @@
-"""The command line on a clock that doesn't race with a `FakeServer`.
+"""Runs the CLI on a fake clock, so that its timeouts can't race with a `FakeServer`.
 
-The client resends a request after a second of silence, and a busy machine can stall the server's thread for that long.
-Here, a reply takes no time however late it comes. Time passes only when the client sleeps or asks a frozen server.
+The client resends a request after a second without a reply, and a busy machine can stall the server's thread for that
+long. On the fake clock, waiting for a reply takes no time, however late the reply is. The clock advances only when the
+client sleeps or waits for a frozen server.
 
 Use `patient_clock` in the test's own process, or run this module instead of `python -m ddb`.
 """
@@ -22,7 +23,7 @@ from tests.support.timeouts import HANG_S
 
 
 class Clock(threading.local):
-    """Replaces the `time` module. Each thread has its own time, so that a wait in one can't time out another."""
+    """Replaces the `time` module. Each thread has its own clock, so waiting in one can't cause a timeout in another."""
 
     def __init__(self):
         self.now = time.monotonic()
@@ -36,7 +37,7 @@ class Clock(threading.local):
 
 @contextlib.contextmanager
 def patient_clock():
-    """Yields a set, to which a test adds the socket addresses of servers that will never answer."""
+    """Install the fake clock. Yields a set, to which the test adds the socket addresses of servers that never reply."""
     clock, frozen, real_wait = Clock(), set(), connections.Link._wait
 
     def wait(link, writing, patience_s, end_at):

@@ -1,10 +1,10 @@
-"""A stand-in for a worker thread, for tests that decide when each job runs and how it ends."""
+"""A stand-in for a worker thread, for tests that control when each job runs and whether it fails."""
 
 from tests.support.storing_member import at_once
 
 
 class PausableWorker:
-    """A `Background` that runs each job immediately. While it is paused, the `jobs` wait."""
+    """A `Background` that runs each job immediately. While it is paused, it queues jobs in `jobs` instead."""
 
     def __init__(self):
         self.jobs = []
@@ -23,7 +23,7 @@ class PausableWorker:
         at_once(*self.jobs.pop(0))
 
     def fail(self, error):
-        """End the oldest job with `error`, without running it."""
+        """Fail the oldest job with `error`, without running it."""
         _, done = self.jobs.pop(0)
         done(None, error)
 

@@ -1,4 +1,4 @@
-"""The fork server of processes.py loads all this once, so that no server or command that it starts has to."""
+"""The fork server in processes.py imports these modules once, so that the processes it starts don't have to."""
 
 import importlib
 import pkgutil

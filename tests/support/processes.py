@@ -1,8 +1,8 @@
-"""Servers and commands of ddb as processes that start in a moment.
+"""Starts ddb servers and commands quickly, by using a fork server.
 
-They are forked from a process that has imported ddb already, because imports take most of a start. What has changed
-around the tests since they began, like their limits, that process does not know. It imports this module last, and
-freezes what it has, so that no collector of a child looks at that.
+Imports account for most of the startup time, so each process is forked from one that has already imported ddb. The fork
+server doesn't see later changes to the test process, such as new resource limits. It imports this module last and calls
+`gc.freeze`, so that the children's garbage collectors skip the preloaded objects.
 """
 
 from __future__ import annotations
@@ -37,10 +37,11 @@ TIMEOUT_S = 60.0
 HAS_PROC = Path("/proc/self/stat").exists()
 DDB = [sys.executable, "-m", "ddb"]
 
-Stream = Path | connection.Connection  # the second carries a descriptor into the new process
+Stream = Path | connection.Connection  # a Connection passes a file descriptor to the new process
 
 _EXECUTE = inspect.signature(subprocess.Popen._execute_child)
-_polling = threading.RLock()  # only one thread may read an exit code, and each start reads all that have come
+# Only one thread may read a process's exit code, and starting a process reads all pending exit codes.
+_polling = threading.RLock()
 
 _context = multiprocessing.get_context("forkserver")
 _context.set_forkserver_preload(["tests.support.preloaded", __name__])
@@ -48,31 +49,32 @@ gc.freeze()
 
 
 def environment(**extra: str) -> dict[str, str]:
-    """The environment for a ddb process: this checkout first on the path, no DDB_… settings from outside.
+    """Return the environment for a ddb process, with this checkout first on the path and no inherited DDB_… settings.
 
-    The processes share their bytecode, whatever the tests themselves do: compiling it takes half of a node's start.
+    The processes always share a bytecode cache, even if the tests run without one, because compiling accounts for half
+    of a node's startup time.
     """
     clean = {name: value for name, value in os.environ.items() if not name.startswith("DDB_")}
     clean.pop("PYTHONDONTWRITEBYTECODE", None)
     ours = {"PYTHONPATH": str(REPOSITORY), "PYTHONPYCACHEPREFIX": str(BYTECODE), "PYTHONUNBUFFERED": "1"}
     variables = {**clean, **ours, "DDB_BALLAST": "1", **extra}
-    clock = os.environ.get("DDB_TEST_CLOCK_FILE")  # the tests themselves run with a shifted clock
+    clock = os.environ.get("DDB_TEST_CLOCK_FILE")  # set if the tests themselves run with a skewed clock
     return with_clock(variables, Path(clock)) if clock else variables
 
 
 def with_clock(variables: dict[str, str], file: Path) -> dict[str, str]:
-    """`variables` for a process whose clocks go as `file` says (skew/sitecustomize.py)."""
+    """Return `variables`, extended so that `file` controls the process's clocks (see skew/sitecustomize.py)."""
     path = f"{Path(__file__).with_name('skew')}{os.pathsep}{variables['PYTHONPATH']}"
     return {**variables, "PYTHONPATH": path, "DDB_TEST_CLOCK_FILE": str(file)}
 
 
 def state(pid: int) -> str:
-    """The kernel's letter for the process: R runs, S sleeps, Z has ended. It needs /proc."""
+    """Return the kernel's state letter for the process: R (running), S (sleeping) or Z (exited). Requires /proc."""
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
 def gone(pid: int) -> bool:
-    """Whether the process has ended, even if its parent has not noticed yet. It needs /proc."""
+    """Return whether the process has exited, even if its parent hasn't reaped it yet. Requires /proc."""
     try:
         return state(pid) == "Z"
     except OSError:
@@ -80,24 +82,26 @@ def gone(pid: int) -> bool:
 
 
 def ps(*options: object) -> str:
-    """The output of `ps`, with lines of any length. Skips the test on a system without it."""
+    """Run `ps` and return its output, without truncating long lines. Skips the test if `ps` isn't installed."""
     if shutil.which("ps") is None:
-        import pytest  # imported here, so that the forked servers don't carry it
+        import pytest  # imported here so that the forked servers don't load pytest
 
         pytest.skip("ps is not installed")
     return subprocess.run(["ps", "-ww", *map(str, options)], capture_output=True, text=True, errors="replace").stdout
 
 
 def servers_of(pid: int) -> dict[str, int]:
-    """The process ids of the servers that the process `pid` has started, by the names of their logs. Skips the test on
-    a system without /proc, like macOS."""
+    """Return the process ids of the servers started by process `pid`, keyed by the names of their log files.
+
+    Skips the test on systems without /proc, such as macOS.
+    """
     if not HAS_PROC:
-        import pytest  # imported here, so that the forked servers don't carry it
+        import pytest  # imported here so that the forked servers don't load pytest
 
         pytest.skip("this system has no /proc")
     found = {}
     for children in Path(f"/proc/{pid}/task").glob("*/children"):
-        with contextlib.suppress(OSError):  # it has ended meanwhile
+        with contextlib.suppress(OSError):  # the thread has exited in the meantime
             for child in children.read_text().split():
                 with contextlib.suppress(OSError):
                     log = Path(f"/proc/{child}/fd/1").readlink()
@@ -107,13 +111,13 @@ def servers_of(pid: int) -> dict[str, int]:
 
 
 def _run_module(command: list[str], directory: Path, variables: dict[str, str]) -> NoReturn:
-    """Go on as `python -m COMMAND`."""
+    """Run the equivalent of `python -m COMMAND` in the current process, then exit."""
     module, *arguments = command
     os.chdir(directory)
     os.environ.clear()
     os.environ.update(variables)
     tempfile.tempdir = None
-    if module.startswith(("ddb.", "tests.")):  # runpy would load them a second time
+    if module.startswith(("ddb.", "tests.")):  # runpy would load these modules a second time
         sys.exit(importlib.import_module(module).main(arguments))
     sys.argv = command
     runpy.run_module(module, run_name="__main__", alter_sys=True)
@@ -121,8 +125,10 @@ def _run_module(command: list[str], directory: Path, variables: dict[str, str]) 
 
 
 class Fork(_context.Process):
-    """What `python -m COMMAND` does, in a session of its own. `streams` are its standard input, output and errors. It
-    has the methods of `subprocess.Popen` that `Child` needs."""
+    """A forked process that runs the equivalent of `python -m COMMAND` in a new session.
+
+    `streams` are its stdin, stdout and stderr. The class implements the `subprocess.Popen` methods that `Child` uses.
+    """
 
     def __init__(
         self, command: list[str], directory: Path, streams: tuple[Stream, ...], variables: dict[str, str]
@@ -133,38 +139,41 @@ class Fork(_context.Process):
             self.start()
 
     def run(self) -> None:
-        """In the new process."""
+        """Set up the standard streams and run the command. This method is called in the new process."""
         command, directory, streams, variables = self._work
         os.setsid()
-        self.daemon = False  # or it could not use multiprocessing itself
+        self.daemon = False  # daemon processes aren't allowed to use multiprocessing themselves
         for number, (stream, flags) in enumerate(zip(streams, STREAMS)):
             os.dup2(os.open(stream, flags, 0o600) if isinstance(stream, Path) else stream.fileno(), number)
-        sys.stdin = os.fdopen(0, encoding="utf-8")  # until now, it was nothing
+        sys.stdin = os.fdopen(0, encoding="utf-8")  # multiprocessing had redirected sys.stdin to /dev/null
         is_buffered = not variables.get("PYTHONUNBUFFERED")
         output = os.fdopen(1, "wb", -1 if is_buffered else 0, closefd=False)
         sys.stdout = sys.__stdout__ = io.TextIOWrapper(output, "utf-8", write_through=not is_buffered)
         sys.stderr = os.fdopen(2, "w", 1, "utf-8", "backslashreplace", closefd=False)
-        if parent.PID in variables:  # the server still ends with its standard input
+        if parent.PID in variables:  # the fork server is the parent now; the server still exits when its stdin closes
             variables[parent.PID] = str(os.getppid())
         subprocess.Popen = _ForkingServers
         _run_module(command, directory, variables)
 
     def poll(self, timeout_s: float | None = 0.0) -> int | None:
-        """The exit code, or None if the process does not end within `timeout_s`."""
+        """Return the exit code, or None if the process doesn't exit within `timeout_s`."""
         if timeout_s != 0:
             connection.wait([self.sentinel], timeout_s)
         with _polling:
             return self.exitcode
 
     def send_signal(self, number: int) -> None:
-        # The fork server reaps the process, so it may be gone before this process hears of that.
+        # The fork server reaps the process, so it may already be gone before we are notified.
         with contextlib.suppress(ProcessLookupError):
             os.kill(self.pid, number)
 
 
 class Forked(subprocess.Popen):
-    """A `Popen` of `[sys.executable, "-m", MODULE, …]` that is a `Fork`. It heeds the streams, `cwd` and `env`, which is
-    `environment()` unless it is given. Of the variables that Python reads when it starts, only PYTHONUNBUFFERED counts."""
+    """A `Popen` for `[sys.executable, "-m", MODULE, …]` that starts the process as a `Fork`.
+
+    It supports the stream arguments, `cwd`, and `env`, which defaults to `environment()`. Of the variables that Python
+    reads at startup, only PYTHONUNBUFFERED has an effect.
+    """
 
     def _execute_child(self, *arguments: Any) -> None:
         given = _EXECUTE.bind(self, *arguments).arguments
@@ -187,18 +196,23 @@ class Forked(subprocess.Popen):
 
 
 class _ForkingServers(subprocess.Popen):
-    """The `Popen` in a `Fork`, such as `ddb up`: its servers are forks of itself, and so its real children."""
+    """Replaces `Popen` inside a `Fork`, such as one that runs `ddb up`.
+
+    It starts ddb servers by forking the current process, so that they are real children of that process.
+    """
 
     def _execute_child(self, *arguments: Any) -> None:
         command = self.args[self.args.index("-m") + 1 :] if self.args[0] == sys.executable and "-m" in self.args else []
-        # Another thread may hold a lock, which the fork would then wait for.
+        # Don't fork if there are other threads: one of them might hold a lock, and the child would deadlock on it.
         if command[:1] not in (["ddb"], ["ddb.node"], ["ddb.registry"]) or threading.active_count() > 1:
             super()._execute_child(*arguments)
             return
         given = _EXECUTE.bind(self, *arguments).arguments
         sys.stdout.flush()
         sys.stderr.flush()
-        gc.collect()  # or the server would later close descriptors whose numbers it has used again
+        # Collect garbage before forking. If the server collected it later, finalizers could close file descriptors
+        # whose numbers the server had reused.
+        gc.collect()
         blocked = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
         self.pid = os.fork()
         if self.pid == 0:
@@ -209,7 +223,7 @@ class _ForkingServers(subprocess.Popen):
 
 
 def _become_server(command: list[str], given: dict[str, Any]) -> NoReturn:
-    """Drop what `exec` would drop, and run `command`. Never returns into the code of the parent."""
+    """Reset the process state that `exec` would reset, then run `command`. Never returns to the parent's code."""
     try:
         if given["start_new_session"]:
             os.setsid()
@@ -234,7 +248,7 @@ def _become_server(command: list[str], given: dict[str, Any]) -> NoReturn:
 
 
 def _streams_in(given: dict[str, Any]) -> list[int]:
-    """The descriptors that `Popen` has chosen for the three streams of the new process."""
+    """Return the file descriptors that `Popen` chose for the new process's stdin, stdout and stderr."""
     ends = given["p2cread"], given["c2pwrite"], given["errwrite"]
     return [number if end == -1 else end for number, end in enumerate(ends)]
 
@@ -246,7 +260,7 @@ def _close_other_ends(process: subprocess.Popen, given: dict[str, Any]) -> None:
 
 
 def run(*command: object, stdin: bytes = b"", cwd: Path | None = None, **variables: str) -> CompletedProcess[bytes]:
-    """Run `python -m COMMAND` to its end."""
+    """Run `python -m COMMAND` to completion."""
     argv = [str(word) for word in command]
     with tempfile.TemporaryDirectory() as directory:
         streams = stdin_path, out, err = Path(directory, "in"), Path(directory, "out"), Path(directory, "err")
@@ -260,6 +274,6 @@ def run(*command: object, stdin: bytes = b"", cwd: Path | None = None, **variabl
 
 
 def ddb(server: str, *argv: str, **options: Any) -> CompletedProcess[str]:
-    """Run a command line that asks `server`. `options` are those of `run`."""
+    """Run a ddb command against `server`. `options` are passed to `run`."""
     done = run("ddb.tools.cli.main", "--server", server, *argv, **options)
     return CompletedProcess(done.args, done.returncode, done.stdout.decode(), done.stderr.decode())

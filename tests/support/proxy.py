@@ -1,4 +1,4 @@
-"""A proxy between a client and one server, which delays bytes, or holds them and delivers them much later."""
+"""A proxy between a client and one server. It can add latency, or hold data back and deliver it much later."""
 
 from __future__ import annotations
 
@@ -12,13 +12,16 @@ from ddb import wire
 
 
 class Proxy:
-    """Carries bytes between its `address` and `server`. A round trip takes `round_trip_s`. A context manager."""
+    """Forwards bytes between `address` and `server`, adding `round_trip_s` per round trip.
+
+    Use it as a context manager.
+    """
 
     def __init__(self, server, round_trip_s=0.0, listener=None):
         self.server = server
         self.round_trip_s = round_trip_s
         self.held = bytearray()
-        self._holding = set()  # the clients' sockets whose bytes are held
+        self._holding = set()  # the client sockets whose data is being held back
         self._clients = []
         self._sockets = []
         self._listener = listener or socket.create_server(("127.0.0.1", 0))
@@ -27,11 +30,11 @@ class Proxy:
         self._start(self._accept)
 
     def hold(self):
-        """Keep what clients send on the connections that are open now, and then close their side."""
+        """Hold back the data that clients send on the currently open connections, and hang up on each sender."""
         self._holding = set(self._clients)
 
     def deliver(self):
-        """Send the requests that were held to the server, and return its replies."""
+        """Send the held requests to the server, and return its replies."""
         count = len(wire.FrameBuffer(1 << 30).feed(bytes(self.held)))
         parser = wire.FrameBuffer(1 << 30)
         replies = []
@@ -59,7 +62,7 @@ class Proxy:
                     continue
                 self._clients.append(client)
                 self._sockets += [client, server]
-                connected_at = time.monotonic() + self.round_trip_s  # TCP's own handshake
+                connected_at = time.monotonic() + self.round_trip_s  # allow one round trip for the TCP handshake
                 for source, sink in ((client, server), (server, client)):
                     source.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                     under_way = queue.SimpleQueue()

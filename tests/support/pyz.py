@@ -1,4 +1,4 @@
-"""ddb as a single file."""
+"""Builds the single-file distribution of ddb."""
 
 import subprocess
 import sys

@@ -1,4 +1,4 @@
-"""A state machine with one queue. The leader's readings of the clock are given by hand."""
+"""A state machine with one queue. The test supplies the leader's clock readings."""
 
 from ddb.protocol.codec import encode_batch
 from ddb.protocol.grammar import at_level, timed, unwrapped
@@ -27,7 +27,7 @@ class Db(MemoryMachine):
         return self.ask("lease_grant", ttl=10)["lease"]
 
     def send(self, user=0, **request):
-        """Apply a write as a follower does: from the bytes of the leader's entry."""
+        """Apply a write the way a follower does, by decoding the bytes of the leader's log entry."""
         entry, command = prepare(request, user)
         assert well_formed(entry, decode_value(entry))
         entry, command = at_level(4, entry, command)

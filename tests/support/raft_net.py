@@ -1,16 +1,16 @@
-"""The one cluster in memory: members in one thread, with a network, disks and a clock that a test controls.
+"""An in-memory Raft cluster. All members run in one thread, and the test controls the network, disks and clock.
 
-Nothing happens by itself. Time passes when the test lets it pass, a message arrives when the test delivers it, and a
-disk finishes a save when the test allows it. After every step, the simulator's invariants (ddb/tools/sim/invariants.py) are
-checked over the whole history. So a test need not look for a violation to find one.
+Nothing happens on its own: the test advances the time, delivers each message, and lets each disk finish its saves.
+After every step, the simulator's invariants (ddb/tools/sim/invariants.py) are checked against the whole history, so a
+test catches violations without checking for them explicitly.
 
-A member is a `Peer`. A crash loses what its `Disk` has not written yet, and the messages that waited for that were
-never sent. A `RaftPeer` has only the `Raft` of production, and handles each `Ready` in the order save, send, apply,
-answer. Its state is a chain of checksums, so two states are equal if the same entries were applied. The peers of
-replica_cluster.py have a whole `Replica`.
+Each member is a `Peer`. A crash loses everything that its `Disk` hasn't written yet, and messages that were waiting for
+those writes are never sent. A `RaftPeer` wraps only the production `Raft`, and handles each `Ready` in the order save,
+send, apply, answer. Its state is a running checksum, so two peers have the same state if they applied the same entries.
+The peers in replica_cluster.py have a full `Replica`.
 
-`wire` is a list of messages, the oldest first. A test may drop, repeat or reorder them. Nothing passes between the
-pairs in `cut`.
+`wire` lists the messages in flight, oldest first. A test may drop, duplicate or reorder them. Messages are dropped if
+their (source, destination) pair is in `cut`.
 """
 
 from __future__ import annotations
@@ -47,12 +47,12 @@ from ddb.tools.sim.invariants import History, Invariants
 from ddb.tracing.observer import hook
 
 Record = HardState | Batch | tuple[int, int]
-"""What a disk holds: a term and a vote, a batch, or (index, term) of a snapshot after which the log begins anew."""
+"""A record on disk: a term and vote, a batch, or the (index, term) of a snapshot from which the log restarts."""
 
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """The state machine at `index`."""
+    """A snapshot of the state machine at `index`."""
 
     index: int = 0
     term: int = 0
@@ -70,7 +70,7 @@ class Snapshot:
 
 @dataclass(slots=True)
 class Ticket:
-    """What one Ready handed out for saving, and what waits for it."""
+    """The records that one `Ready` asked to save, and the messages to send once they are saved."""
 
     save_id: int
     records: list[Record]
@@ -78,7 +78,7 @@ class Ticket:
 
     @property
     def saved(self) -> tuple[int, int, HardState | None]:
-        """What to tell `Raft.saved`."""
+        """The arguments to pass to `Raft.saved`."""
         batches = [r for r in self.records if isinstance(r, Batch)]
         states = [r for r in self.records if isinstance(r, HardState)]
         index, term = (batches[-1].last, batches[-1].term) if batches else (0, 0)
@@ -87,17 +87,19 @@ class Ticket:
 
 @dataclass(slots=True)
 class Disk:
-    """An append-only log and a snapshot. It stands in the place of a `LogWriter`. `writes`: whether it finishes its
-    tickets by itself."""
+    """An append-only log and a snapshot, standing in for a `LogWriter`.
+
+    If `writes` is true, saves complete automatically. Otherwise they stay queued.
+    """
 
     snapshot: Snapshot
     records: list[Record] = field(default_factory=list)
     queue: deque[Ticket] = field(default_factory=deque)
     writes: bool = True
-    pruned: int = 0  # so many records stand for what was dropped before them, and are never lost
-    hard_state: HardState = field(default_factory=HardState)  # the last durable one
-    last: tuple[int, int] = (0, 0)  # index and term at which the durable log ends
-    data: dict[int, bytes] = field(default_factory=dict)  # the bytes of each batch, by its first index
+    pruned: int = 0  # number of leading records that summarize the pruned log; these are never lost
+    hard_state: HardState = field(default_factory=HardState)  # the latest durable hard state
+    last: tuple[int, int] = (0, 0)  # index and term of the last durable entry
+    data: dict[int, bytes] = field(default_factory=dict)  # the bytes of each batch, keyed by its first index
     save_id: int = 0
     saved: int = 0
     is_awaited: bool = True
@@ -131,7 +133,7 @@ class Disk:
         return ticket
 
     def recover(self) -> tuple[RaftLog, HardState]:
-        """The log and the hard state that the durable records amount to."""
+        """Replay the durable records, and return the resulting log and hard state."""
         base, state, batches = (0, 0), HardState(), list[Batch]()
         for record in self.records:
             if isinstance(record, HardState):
@@ -144,18 +146,18 @@ class Disk:
                 base, batches = record, []
         by_first = {b.first: b.data for b in batches}
         log = RaftLog(by_first.__getitem__, *base, batches)
-        if log.term_at(self.snapshot.index) != self.snapshot.term:  # the snapshot knows more than the log
+        if log.term_at(self.snapshot.index) != self.snapshot.term:  # the log lacks the snapshot's last entry
             log.reset(self.snapshot.index, self.snapshot.term)
         return log, state
 
     def forget(self, count: int) -> None:
-        """Lose the last `count` durable records, as a lying disk does."""
+        """Lose the last `count` durable records, like a disk that falsely reported them as synced."""
         count = min(count, len(self.records) - self.pruned)
         if count > 0:
             del self.records[-count:]
 
     def prune(self, upto: int) -> None:
-        """Drop what lies wholly below `upto`, as the log drops segments."""
+        """Drop the batches that lie entirely below `upto`, as the real log drops old segments."""
         log, state = self.recover()
         log.compact(upto)
         self.records = [state, (log.base_index, log.base_term), *log.batches()]
@@ -163,7 +165,7 @@ class Disk:
 
 
 class Peer:
-    """One member: a Raft core, a disk and a state machine. `raft` is None while it is down."""
+    """A cluster member, made of a Raft core, a disk and a state machine. `raft` is None while the member is down."""
 
     applied: int
     digest: int
@@ -180,12 +182,12 @@ class Peer:
 
     @property
     def up(self) -> Raft:
-        """The core of a peer that runs."""
+        """The peer's Raft core. The peer must be running."""
         assert self.raft is not None, f"{self.id} is down"
         return self.raft
 
     def start(self) -> None:
-        """Begin from what the disk holds."""
+        """Start the peer from the state on its disk."""
         net, disk = self.net, self.disk
         log, state = disk.recover()
         if log.base_index == disk.snapshot.index and disk.snapshot.index:
@@ -200,13 +202,13 @@ class Peer:
         self.checker = Checker(self)
 
     def crash(self, torn: int = 0) -> None:
-        """Stop at once. Of what was being written `torn` records happen to be on disk."""
+        """Stop the peer immediately. The first `torn` records of its unfinished saves still reach the disk."""
         self.disk.records += [r for ticket in self.disk.queue for r in ticket.records][:torn]
         self.disk.queue.clear()
         self.raft = None
 
     def write(self) -> bool:
-        """Finish the oldest ticket. Returns whether there was one."""
+        """Complete the oldest pending save. Return whether there was one."""
         if not self.disk.queue:
             return False
         ticket = self.disk.finish()
@@ -214,14 +216,14 @@ class Peer:
         self.saved(ticket)
         return True
 
-    # --- what each kind of peer does in its own way
+    # --- methods for subclasses to override
 
     def opened(self, log: RaftLog) -> RaftLog:
-        """The log that Raft gets at a start."""
+        """Return the log to give to Raft at startup."""
         return log
 
     def begin(self) -> None:
-        """Make all that a new `raft` needs around it."""
+        """Set up the components that surround a newly created `raft`."""
         raise NotImplementedError
 
     def step(self, message: Any) -> None:
@@ -240,21 +242,21 @@ class Peer:
         raise NotImplementedError
 
     def work(self) -> None:
-        """Work off a Ready: save, send, apply, answer."""
+        """Process one `Ready`: save, send, apply, then answer."""
         raise NotImplementedError
 
 
 class RaftPeer(Peer):
-    """The least that a `Raft` needs around it."""
+    """A minimal peer, with just enough code to run `Raft`."""
 
     def __init__(self, net: Net, id: str, config: Configuration) -> None:
         super().__init__(net, id, config)
         self.applied = 0
         self.digest = 0
-        self.answered: list[tuple[int, int]] = []  # reads: (ticket, index) once applied so far
+        self.answered: list[tuple[int, int]] = []  # (ticket, index) of each read whose index has been applied
         self._reads: list[tuple[int, int]] = []
-        self.diverged = False  # the state is known to be wrong, and waits for the leader's
-        self.sending: dict[str, float] = {}  # snapshots under way: to whom, since when
+        self.diverged = False  # true if the state is known to be wrong and awaits the leader's snapshot
+        self.sending: dict[str, float] = {}  # the start time of each snapshot in flight, keyed by recipient
 
     def begin(self) -> None:
         self.applied, self.digest = self.disk.snapshot.index, self.disk.snapshot.digest
@@ -298,7 +300,7 @@ class RaftPeer(Peer):
         self._reads = [(t, i) for t, i in self._reads if i > self.applied]
 
     def checkpoint(self, keep: int = 0) -> None:
-        """Snapshot the state, and drop the log below it but for a tail of `keep` entries."""
+        """Snapshot the state, and drop the log entries that the snapshot covers, except for the last `keep`."""
         raft = self.up
         term = raft.log.term_at(self.applied)
         if term is None or self.diverged or raft.durable < self.applied or self.applied <= self.disk.snapshot.index:
@@ -309,14 +311,14 @@ class RaftPeer(Peer):
             self.disk.prune(self.applied - keep)
 
     def distrust(self) -> None:
-        """The state here proves wrong: apply nothing more, until the leader's snapshot has replaced it."""
+        """Mark this peer's state as corrupt. It applies nothing more until the leader's snapshot replaces the state."""
         self.diverged = True
         self.digest = -1
         self.up.may_campaign = False
         self.up.resign()
 
     def _give_up_snapshots(self) -> None:
-        """A snapshot that has not arrived within a time-out was lost on the way."""
+        """Treat a snapshot as lost if it was sent more than an election timeout ago."""
         for peer, since in list(self.sending.items()):
             if self.net.now - since > self.net.timing.election_timeout_s:
                 del self.sending[peer]
@@ -366,10 +368,10 @@ class RaftPeer(Peer):
 
 
 class Net:
-    """The cluster. `Net(3)` has peers n1, n2, n3, all voters and all connected; or give their names.
+    """An in-memory cluster. `Net(3)` creates the connected voters n1, n2 and n3. You can also pass a list of names.
 
-    `election`: the strategy's name. `seed`: of every chance taken. `start=False` leaves the peers down, so that their
-    disks can be prepared. `new_peer` makes each member.
+    `election` names the election strategy, and `seed` seeds all random choices. `start=False` leaves the peers down, so
+    that the test can prepare their disks. `new_peer` is the factory for members.
     """
 
     def __init__(
@@ -405,32 +407,32 @@ class Net:
             for id in self.peers:
                 self.start(id)
 
-    # --- looking ------------------------------------------------------------------------------------------------
+    # --- inspection ---------------------------------------------------------------------------------------------
 
     def __getitem__(self, id: str) -> Raft:
         return self.peers[id].up
 
     @property
     def running(self) -> list[Any]:
-        """The peers that are up, sorted."""
+        """The running peers, sorted by id."""
         return [p for _, p in sorted(self.peers.items()) if p.raft is not None]
 
     @property
     def leader(self) -> str | None:
-        """The leader of the highest term, if any."""
+        """The id of the leader with the highest term, or None if there is no leader."""
         leaders = [p.up for p in self.running if p.up.role is Role.LEADER]
         return max(leaders, key=lambda r: r.term).id if leaders else None
 
     @property
     def leading(self) -> Raft:
-        """The leader's core."""
+        """The leader's Raft core."""
         assert self.leader is not None, "nobody leads"
         return self[self.leader]
 
     # --- one step at a time -------------------------------------------------------------------------------------
 
     def start(self, id: str) -> None:
-        """Start a peer that is down, and connect it to whoever is up and not cut off."""
+        """Start a stopped peer, and connect it to every running peer that it isn't partitioned from."""
         self.peers[id].start()
         for other in self.running:
             if other.id != id:
@@ -438,12 +440,12 @@ class Net:
         self.look_after(id)
 
     def join(self, id: str) -> None:
-        """Start a peer that no configuration knows yet."""
+        """Create and start a peer that isn't part of any configuration yet."""
         self.peers[id] = self._new_peer(self, id, Configuration("test", self.election))
         self.start(id)
 
     def crash(self, id: str, torn: int = 0, forget: int = 0, noticed: bool = True) -> None:
-        """Kill a peer. `forget`: so many records that were durable are gone."""
+        """Kill a peer. Its disk loses the last `forget` records, even though they were durable."""
         self.peers[id].crash(torn)
         if forget:
             self.peers[id].disk.forget(forget)
@@ -453,27 +455,30 @@ class Net:
             self._unlink(id, other.id, noticed)
 
     def tick(self, id: str | None = None, seconds: float = 0.0) -> None:
-        """Let `seconds` pass, and tell `id` (or everybody) of it."""
+        """Advance the clock by `seconds`, then tick the peer `id`, or all running peers if `id` is None."""
         self.now += seconds
         for peer in [self.peers[id]] if id else self.running:
             peer.tick()
             self.look_after(peer.id)
 
     def deliver(self, position: int = 0, repeat: bool = False) -> bool:
-        """Deliver the message at `position` of the wire; with `repeat` it stays there too. False where none is."""
+        """Deliver the message at `position` in `wire`. Return False if no messages are in flight.
+
+        With `repeat`, the message also stays in `wire`, so it can be delivered again.
+        """
         if not self.wire:
             return False
         message = self.wire[position] if repeat else self.wire.pop(position)
         return self.hand(message)
 
     def hand(self, message: RaftMessage) -> bool:
-        """Deliver `message`, wherever it comes from."""
+        """Deliver `message` directly. It doesn't have to come from `wire`."""
         if self.receive(message):
             self.look_after(message.dst)
         return True
 
     def receive(self, message: Any) -> bool:
-        """Let `message` arrive, and leave the work that comes of it for later. Returns False if it is lost."""
+        """Pass `message` to its recipient, but defer the resulting work. Return False if the message is dropped."""
         peer = self.peers.get(message.dst)
         if peer is None or peer.raft is None or (message.src, message.dst) in self.cut:
             return False
@@ -483,7 +488,7 @@ class Net:
         return True
 
     def write(self, id: str) -> bool:
-        """Let the disk of `id` finish its oldest ticket. Returns whether there was one."""
+        """Complete the oldest pending save on the disk of `id`. Return whether there was one."""
         did = self.peers[id].write()
         if did:
             self.look_after(id)
@@ -498,8 +503,10 @@ class Net:
     # --- many steps ---------------------------------------------------------------------------------------------
 
     def settle(self, keep: Callable[[RaftMessage], bool] | None = None) -> None:
-        """Deliver everything, and what comes of it, without time passing. `keep` names messages to leave on the
-        wire."""
+        """Deliver messages until none are left, including new ones, without advancing the clock.
+
+        Messages for which `keep` returns true stay on the wire.
+        """
         for _ in range(20_000):
             position = next((i for i, m in enumerate(self.wire) if not keep or not keep(m)), None)
             if position is None:
@@ -508,7 +515,7 @@ class Net:
         raise AssertionError(f"the cluster doesn't come to rest: {self.wire[:5]}")
 
     def run(self, seconds: float, until: Callable[[], bool] | None = None) -> bool:
-        """Let time pass tick by tick, delivering everything. Returns whether `until` came true (then it stops)."""
+        """Advance the clock tick by tick, delivering all messages. Stop and return True as soon as `until` holds."""
         for _ in range(max(1, round(seconds / self.timing.tick_s))):
             if until and until():
                 return True
@@ -517,7 +524,7 @@ class Net:
         return bool(until and until())
 
     def elect(self, id: str | None = None, within: float = 20.0) -> Raft:
-        """Wait for a leader; or make `id` the leader, by having it told to stand. Returns its core."""
+        """Wait for a leader and return its Raft core. If `id` is given, make that peer campaign and win."""
         if id is None:
             assert self.run(within, lambda: self.leader is not None and self.leading.has_committed_in_term), (
                 self.running
@@ -530,14 +537,14 @@ class Net:
         return raft
 
     def provoke(self, id: str, transfer: bool = True) -> None:
-        """Make `id` a candidate at once, without asking anybody, if it may be one. Nothing is delivered."""
+        """Make `id` a candidate immediately if it is eligible, without consulting its peers. Delivers no messages."""
         if self[id]._is_eligible:
             self.peers[id].checker.allow_campaign()
             self[id]._campaign(transfer)
             self.look_after(id)
 
     def put(self, value: object = "v", count: int = 1, id: str | None = None) -> Batch:
-        """Propose a batch of `count` writes at the leader (or at `id`). Nothing is delivered."""
+        """Propose a batch of `count` writes on the leader, or on `id` if given. Delivers no messages."""
         raft = self[id] if id else self.leading
         commands = [["put", "k", value]] * count
         batch = raft.propose([json.dumps(c, separators=(",", ":")).encode() for c in commands], commands, 0)
@@ -545,20 +552,20 @@ class Net:
         return batch
 
     def change(self, config: Configuration) -> Batch:
-        """Propose `config` at the leader."""
+        """Propose `config` on the leader."""
         batch = self.leading.change(config, 0)
         self.look_after(self.leading.id)
         return batch
 
     def read(self, id: str, ticket: int) -> bool:
-        """Ask `id` for a linearizable read; the answer must not be older than what anybody has committed by now."""
+        """Start a linearizable read on `id`. The invariants require it to see everything that is committed by now."""
         asked = self[id].read(ticket)
         if asked:
             self.look_after(id)
         return asked
 
     def isolate(self, *ids: str, noticed: bool = False) -> None:
-        """Cut `ids` off from the rest (not from each other)."""
+        """Partition `ids` from the other peers. They can still reach each other."""
         for a in self.peers:
             for b in self.peers:
                 if (a in ids) != (b in ids):
@@ -569,7 +576,7 @@ class Net:
                     self._unlink(a, b, True)
 
     def heal(self) -> None:
-        """Mend every cut, and connect everybody who is up."""
+        """Heal all partitions, and reconnect all running peers."""
         self.cut.clear()
         for a in self.running:
             for b in self.running:
@@ -577,7 +584,7 @@ class Net:
                     self._link(a.id, b.id)
 
     def disconnect(self, a: str, b: str) -> None:
-        """Break the connection between two; what was on it is lost. Running members connect again at once."""
+        """Break the connection between `a` and `b`, losing the messages in flight. They reconnect immediately."""
         self.wire = [m for m in self.wire if {m.src, m.dst} != {a, b}]
         self._unlink(a, b, noticed=True)
         self._link(a, b)
@@ -600,7 +607,7 @@ class Net:
                 self.look_after(x)
 
     def look_after(self, id: str) -> None:
-        """Work off what `id` has to do, let its disk finish if it `writes`, and check the invariants."""
+        """Process the pending work of `id`, complete its saves unless its disk is stalled, and check the invariants."""
         peer = self.peers[id]
         peer.work()
         while peer.disk.writes and peer.write():
@@ -609,7 +616,10 @@ class Net:
 
 
 class Checker(Invariants):
-    """The simulator's invariants, for one life of a peer. They look at a node, so this shows them the peer as one."""
+    """Checks the simulator's invariants for one peer, from its start until it crashes.
+
+    `Invariants` expects a full node, so this class makes the peer look like one.
+    """
 
     def __init__(self, peer: Peer) -> None:
         self._peer = peer
@@ -624,13 +634,13 @@ class Checker(Invariants):
 
     @property
     def machine(self) -> Any:
-        """How far the peer has applied, its digest, and how far its snapshot goes."""
+        """A stand-in state machine that exposes the peer's applied index, digest and snapshot index."""
         peer = self._peer
         snapshot = SimpleNamespace(applied=peer.disk.snapshot.index)
         return SimpleNamespace(applied=peer.applied, table=SimpleNamespace(digest=peer.digest, meta=snapshot))
 
     def allow_campaign(self) -> None:
-        """The test makes the peer stand without support."""
+        """Allow the peer to campaign without its peers' support, because the test is forcing it to."""
         self._got_timeout_now = True
 
     def fail(self, invariant: str, evidence: str) -> None:
@@ -642,14 +652,14 @@ class Checker(Invariants):
 
 
 def entry(index: int, term: int, count: int = 1) -> Batch:
-    """The batch of `count` writes that the leader of `term` would have made at `index`."""
+    """Return a batch of `count` writes, as the leader of `term` would have created it at `index`."""
     commands = [["put", "k", f"{index}@{term}"]] * count
     texts = [json.dumps(c, separators=(",", ":")).encode() for c in commands]
     return codec.encode_batch(index, term, 0, texts, commands)
 
 
 def with_log(net: Net, id: str, terms: Iterable[int], term: int | None = None, vote: str | None = None) -> None:
-    """Give `id`, which is down, a log whose entries have these `terms`, and the hard state (`term`, `vote`)."""
+    """Give the stopped peer `id` a log with one entry for each of `terms`, and a saved `term` and `vote`."""
     batches = [entry(i, t) for i, t in enumerate(terms, 1)]
     term = term if term is not None else (batches[-1].term if batches else 0)
     disk = net.peers[id].disk
@@ -662,20 +672,20 @@ def with_log(net: Net, id: str, terms: Iterable[int], term: int | None = None, v
 
 
 def terms(raft: Raft) -> list[int]:
-    """The term of every entry in the log of `raft`, from its base on."""
+    """Return the term of every entry that is still in the log of `raft`."""
     return [b.term for b in raft.log.batches() for _ in range(b.first, b.last + 1)]
 
 
 def appends(net: Net, dst: str | None = None) -> list[Append]:
-    """The appends on the wire (to `dst`)."""
+    """Return the Append messages in flight, optionally only those addressed to `dst`."""
     return [m for m in net.wire if isinstance(m, Append) and dst in (None, m.dst)]
 
 
-# --- what many tests begin with --------------------------------------------------------------------------------------
+# --- common setup ----------------------------------------------------------------------------------------------------
 
 
 def led_by(id: str, size: int, election: str, learners: Iterable[str] = ()) -> Net:
-    """A cluster in which `id` leads in term 1, everybody has its no-op, and knows that it is committed."""
+    """Return a cluster in which `id` leads in term 1, and all members know that its no-op entry is committed."""
     net = Net(size, election, learners=learners)
     net.elect(id)
     net.run(0.2)
@@ -683,7 +693,7 @@ def led_by(id: str, size: int, election: str, learners: Iterable[str] = ()) -> N
 
 
 def append(net: Net, src: str, dst: str, prev: tuple[int, int], *batches: Batch) -> None:
-    """Deliver an Append to `dst` that `src` could have sent in its term."""
+    """Deliver an Append from `src` to `dst`, using the current term of `src`."""
     net.hand(Append(src, dst, net[src].term, *prev, 0, 0, batches))
 
 
@@ -691,7 +701,7 @@ Kind = TypeVar("Kind", bound=RaftMessage)
 
 
 def take(net: Net, kind: type[Kind], dst: str | None = None) -> list[Kind]:
-    """Take the messages of one kind (to `dst`) off the wire."""
+    """Remove the messages of type `kind` from the wire and return them, optionally only those addressed to `dst`."""
     taken = [m for m in net.wire if isinstance(m, kind) and dst in (None, m.dst)]
     net.wire = [m for m in net.wire if m not in taken]
     return taken

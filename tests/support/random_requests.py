@@ -1,4 +1,4 @@
-"""The strategies of the property tests for write requests of every kind, on a few hostile keys."""
+"""Hypothesis strategies for every kind of write request, using a small set of hard-to-escape keys."""
 
 from __future__ import annotations
 

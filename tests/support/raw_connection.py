@@ -1,7 +1,8 @@
-"""Raw conversations with a server, for tests that must be able to say anything, right or wrong.
+"""Raw connections to a server, for tests that need to send arbitrary bytes, whether valid or not.
 
-`Talk` is one connection: bytes go out exactly as given, and come back cut as the dialect asks, without any judgement.
-Everything has a time limit, so a server that falls silent fails the test instead of hanging it.
+A `Talk` is one connection. It sends bytes exactly as given, and splits the incoming bytes into lines, frames or HTTP
+responses without checking their contents. Every operation has a timeout, so an unresponsive server fails the test
+instead of hanging it.
 """
 
 from __future__ import annotations
@@ -16,25 +17,27 @@ TIMEOUT_S = 15.0
 
 
 def frame(content: Any) -> bytes:
-    """`content` (bytes as they are, else as JSON) as a frame."""
+    """Wrap `content` in a frame. Bytes are used unchanged, and anything else is encoded as JSON."""
     payload = content if isinstance(content, bytes) else json.dumps(content).encode()
     return b"%d\n%b\n" % (len(payload), payload)
 
 
 def line(content: Any) -> bytes:
-    """`content` (bytes as they are, else as JSON) as a line."""
+    """Return `content` as a line. Bytes are used unchanged, and anything else is encoded as JSON."""
     return (content if isinstance(content, bytes) else json.dumps(content).encode()) + b"\n"
 
 
 def words(request: dict[str, Any]) -> bytes:
-    """`request` as a line of words, in which each field has its name."""
+    """Encode `request` as a line with the operation followed by `name=value` pairs."""
     fields = [f"{name}={json.dumps(value)}" for name, value in request.items() if name != "op"]
     return " ".join([request["op"], *fields]).encode() + b"\n"
 
 
 def http(method: str, target: str, body: bytes = b"", **headers: str) -> bytes:
-    """An HTTP/1.1 request with a Host, a Content-Length where it has a body, and `headers` (`if_match` →
-    `if-match`)."""
+    """Build an HTTP/1.1 request with a Host header, a Content-Length if needed, and the given `headers`.
+
+    Underscores in header names become hyphens, so `if_match` is sent as `if-match`.
+    """
     head = [f"{method} {target} HTTP/1.1", "Host: localhost"]
     if body or method in ("PUT", "POST"):
         head.append(f"Content-Length: {len(body)}")
@@ -52,12 +55,12 @@ class Response:
 
     @property
     def json(self) -> Any:
-        """The body, decoded."""
+        """The body, decoded as JSON."""
         return json.loads(self.body)
 
 
 class Talk:
-    """One raw connection to `address` ("HOST:PORT"), closed with the context."""
+    """A raw connection to `address` ("HOST:PORT"). It is closed when the `with` block exits."""
 
     def __init__(self, address: str, timeout_s: float = TIMEOUT_S) -> None:
         host, _, port = address.rpartition(":")
@@ -74,55 +77,55 @@ class Talk:
         self.socket.close()
 
     def send(self, *parts: bytes) -> Self:
-        """Send `parts`, each in a call of its own."""
+        """Send each of `parts` with a separate socket call."""
         for part in parts:
             self.socket.sendall(part)
         return self
 
     def finish(self) -> Self:
-        """Shut down the sending side: the server sees the end of the stream."""
+        """Shut down the sending side of the connection, so that the server sees EOF."""
         self.socket.shutdown(socket.SHUT_WR)
         return self
 
-    # -- what comes back
+    # -- receiving
 
     def line(self) -> bytes:
-        """The next line, without its LF. Raises EOFError where the stream ends first."""
+        """Read the next line and return it without its newline. Raises EOFError if the stream ends first."""
         return self._until(b"\n")
 
     def frame(self) -> bytes:
-        """The next frame's payload."""
+        """Read the next frame and return its payload."""
         size = int(self._until(b"\n"))
         payload = self._exactly(size + 1)
         assert payload.endswith(b"\n"), "a frame ends with a line feed"
         return payload[:-1]
 
     def reply(self) -> Any:
-        """The next frame's payload, decoded."""
+        """Read the next frame and return its payload, decoded as JSON."""
         return json.loads(self.frame())
 
     def ask(self, **request: Any) -> Any:
-        """Send one request as a frame, and return its reply. Heartbeats may come before it."""
+        """Send one request as a frame and return its reply, skipping any heartbeats that arrive first."""
         self.send(frame(request))
         while (reply := self.reply()) == {"event": "heartbeat"}:
             pass
         return reply
 
     def response(self, method: str = "GET") -> Response:
-        """The next HTTP response, to a request of `method`."""
+        """Read the next HTTP response. `method` is the method of the corresponding request."""
         head = self._until(b"\r\n\r\n").decode("latin-1")
         status_line, *lines = head.split("\r\n")
         headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
         status = int(status_line.split(" ")[1])
         bodiless = method == "HEAD" or status in (100, 204, 304)
         if not bodiless and headers.get("content-type", "").startswith("text/event-stream"):
-            # A stream has no end, so this is its first event.
+            # An event stream never ends, so return its first event as the body.
             return Response(status, headers, self._until(b"\n\n").partition(b"data: ")[2])
         body = b"" if bodiless else self._exactly(int(headers["content-length"]))
         return Response(status, headers, body)
 
     def rest(self) -> bytes:
-        """All that still comes until the server closes. Raises ConnectionResetError where it resets instead."""
+        """Read until the server closes the connection. Raises ConnectionResetError if the server resets it instead."""
         while data := self.socket.recv(1 << 16):
             self._received += data
         rest = bytes(self._received)

@@ -1,13 +1,13 @@
-"""Clients that crowd on a few keys, and whose whole history must be linearizable (ddb/tools/verify/checker.py).
+"""Clients that contend for a few keys and record a history, which must be linearizable (ddb/tools/verify/checker.py).
 
-Laws:
+Invariants:
 
-* Every attempt is an operation of its own, with the times at which it was called and at which its reply was there.
-  Nothing is tried again under the same name.
-* What got no reply stays unknown; what was never sent is no operation.
+* Every attempt is recorded as a separate operation, with the times of its call and its reply. An operation is never
+  retried.
+* A request that got no reply is recorded with an unknown outcome. A request that was never sent isn't recorded.
 
-The recorders speak frames by themselves, like the harness. Where tests/support/load.py proves that nothing acknowledged
-is lost, they prove that what everybody was told makes one story.
+Like the harness, these clients implement the frame protocol themselves. tests/support/load.py checks that no
+acknowledged write is lost, whereas these clients check that all replies are consistent with a single order of events.
 """
 
 from __future__ import annotations
@@ -27,14 +27,18 @@ from tests.support.harness import NodeServer
 from tests.support.load import LONG, Talker
 
 REPLY_TIMEOUT_S = 2.0
-PAUSE_S = 0.004 if LONG else 0.03  # between two operations of a client; more would take long to judge
-AGE_S = 2.0  # then the keys are others: a key's history stays short, however many outcomes are unknown
+PAUSE_S = 0.004 if LONG else 0.03  # pause between operations; a longer history would be slow to check
+# How often to switch to fresh keys, so that each key's history stays short even if many outcomes are unknown.
+AGE_S = 2.0
 
 Request = dict[str, Any]
 
 
 class RecordingClients:
-    """`count` clients of `nodes`, whose requests are drawn from `seed`. A context manager; `check` comes after it."""
+    """Runs `count` clients that send random requests, generated from `seed`, to `nodes`.
+
+    Use it as a context manager, and call `check` after the block.
+    """
 
     def __init__(self, nodes: list[NodeServer], seed: int, count: int = 5, keys: int = 2) -> None:
         self.history: list[Operation] = []
@@ -42,7 +46,7 @@ class RecordingClients:
         self._keys = keys
         self._stopping = threading.Event()
         self._began_s = time.monotonic()
-        self._prefix = f"witness{time.monotonic_ns()}"  # a history begins with no keys
+        self._prefix = f"witness{time.monotonic_ns()}"  # unique, because a history must start with no existing keys
         lots = [random.Random(f"{seed}/{number}") for number in range(count)]
         self._threads = [threading.Thread(target=self._run, args=(n, lot), daemon=True) for n, lot in enumerate(lots)]
 
@@ -57,7 +61,7 @@ class RecordingClients:
             thread.join()
 
     def check(self, evidence: Path) -> None:
-        """Judge the history; where it can't be explained it is kept in the file `evidence`."""
+        """Assert that the history is linearizable. If it isn't, save it to the file `evidence`."""
         verdict = check(self.history)
         if not verdict.ok:
             evidence.write_text("".join(json.dumps(operation.to_json()) + "\n" for operation in self.history))
@@ -83,7 +87,10 @@ class RecordingClients:
         talker.close()
 
     def _draw(self, lot: random.Random, value: str) -> Request:
-        """A request on one of the keys of this time, or on two of them at once; every value is written once."""
+        """Return a random request for one of the current keys, or a transaction on two keys.
+
+        Each `value` is unique to its request.
+        """
         age = int((time.monotonic() - self._began_s) / AGE_S)
         one = f"{self._prefix}/{age}/{lot.randrange(self._keys)}"
         pair = [f"{self._prefix}/{age}/pair{n}" for n in range(2)]

@@ -1,18 +1,16 @@
-"""A network between nodes that a test can cut, in user space: no firewall, no privileges.
+"""A user-space relay that lets a test disrupt the network between nodes, without a firewall or root privileges.
 
-Each node listens on a loopback address of its own (127.0.0.11, .12, …), which its outgoing connections come from, too;
-and it advertises a port of this network, which carries what arrives there to the node. So every connection among nodes
-passes here, and shows who is at its two ends.
+Each node listens on its own loopback address (127.0.0.11, .12, …), which is also the source address of its outgoing
+connections. It advertises a port on the relay, which forwards the traffic to the node. Every connection between nodes
+therefore passes through the relay, which can identify the nodes at both ends.
 
-`cut(node)` is a dropped route: connections stay open, and nothing comes through any more. That is what a firewall's
-DROP does, and the hardest case: nobody is told that anything broke. `heal` lets flow what had been held back, like
-TCP's own retransmissions would.
+`cut(node)` acts like a firewall's DROP rule: connections stay open, but no data gets through. This is the hardest case
+for the nodes, because they get no error. `heal` delivers the data that was held back, as TCP retransmissions would.
 
-`slow` makes the way long: what arrives is passed on only after a while, in its order. Where a kernel can't delay
-(netem), that is how it is done.
+`slow` adds latency, by forwarding data in order after a delay. It is an alternative for kernels without netem.
 
-`throttle` makes the way narrow. The connections between two nodes share it evenly, and the rest of their bytes
-wait in the buffers here and in the kernel.
+`throttle` limits bandwidth. The connections between two nodes share the bandwidth evenly, and excess data waits in the
+buffers of the relay and the kernel.
 """
 
 from __future__ import annotations
@@ -33,15 +31,15 @@ BUFFER_BYTES_MAX = 1 << 20
 
 @dataclass(eq=False)
 class _Flow:
-    """One direction of one connection: bytes from `source` to `sink`."""
+    """One direction of a connection, carrying bytes from `source` to `sink`."""
 
     source: socket.socket
     sink: socket.socket
-    ends: frozenset[str]  # the hosts of the nodes at its two ends
-    under_way: deque[tuple[float, bytes]] = field(default_factory=deque)  # with the time at which each arrives
+    ends: frozenset[str]  # the host addresses of the nodes at both ends
+    under_way: deque[tuple[float, bytes]] = field(default_factory=deque)  # chunks in flight, each with its arrival time
     held: bytearray = field(default_factory=bytearray)
     ended: bool = False
-    sent_at: float = field(default_factory=time.monotonic)  # when it last had its share of a narrow way
+    sent_at: float = field(default_factory=time.monotonic)  # when this flow was last given its share of the bandwidth
 
     @property
     def full(self) -> bool:
@@ -53,7 +51,10 @@ class _Flow:
 
 
 class Network:
-    """The network of a `cluster` that is not started yet and whose nodes have a host each. A context manager."""
+    """Relays the traffic between the nodes of `cluster`. Use it as a context manager.
+
+    The cluster must not have been started yet, and each node must have its own host address.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._nodes = {node.host: node for node in cluster.nodes}
@@ -75,22 +76,21 @@ class Network:
         self._thread.start()
 
     def cut(self, *nodes: NodeServer) -> None:
-        """When this returns, nothing passes any more between any of `nodes` and any other node."""
+        """Partition `nodes` from all other nodes. The partition takes effect before this returns."""
         with self._changed:
             self._cut = {node.host for node in nodes}
             self._changed.wait_for(lambda: self._cut_seen == self._cut, 5.0)
 
     def slow(self, least_s: float, most_s: float) -> None:
-        """From now on each piece of a stream takes so many seconds, drawn between these bounds; those before it go
-        first."""
+        """Delay each chunk of data by a random time between `least_s` and `most_s`, without reordering chunks."""
         self._delay_s = (least_s, most_s)
 
     def throttle(self, bytes_per_s: float) -> None:
-        """From now on so much passes between each two nodes."""
+        """Limit the bandwidth between each pair of nodes to `bytes_per_s`."""
         self._bytes_per_s = bytes_per_s
 
     def heal(self) -> None:
-        """Let everything pass again, without delay."""
+        """Remove all partitions, delays and bandwidth limits."""
         self._bytes_per_s = 0.0
         self._delay_s = (0.0, 0.0)
         self.cut()
@@ -128,7 +128,7 @@ class Network:
                     self._send(flow)
 
     def _held_back(self, flow: _Flow, cut: set[str]) -> bool:
-        """Whether exactly one end is on the other side of the cut."""
+        """Return whether `flow` crosses the partition, meaning that exactly one of its two nodes is in `cut`."""
         return len(flow.ends & cut) == 1 and len(flow.ends) == 2
 
     def _accept(self, listener: socket.socket, node: NodeServer) -> None:
@@ -160,7 +160,7 @@ class Network:
         flow.under_way.append((arrives_at, data))
 
     def _share(self, flow: _Flow) -> int:
-        """How many of its bytes `flow` may pass on now."""
+        """Return the number of bytes that `flow` may forward now."""
         before, flow.sent_at = flow.sent_at, time.monotonic()
         if not self._bytes_per_s or not flow.held:
             return len(flow.held)

@@ -1,4 +1,4 @@
-"""The real code of earlier releases, taken from the history of this repository."""
+"""Extracts the code of earlier releases from this repository's git history, and runs it."""
 
 from __future__ import annotations
 
@@ -31,13 +31,13 @@ RELEASES = {
 
 
 def since(first: str) -> list[str]:
-    """The release `first` and all later ones, the newest first."""
+    """Return the release `first` and all later releases, newest first."""
     names = list(RELEASES)
     return names[names.index(first) :][::-1]
 
 
 def extract(release: str, folder: str, directory: Path) -> None:
-    """Put a `folder` of `release` into `directory`. Skips the test if there is no history to take it from."""
+    """Extract `folder` from `release` into `directory`. Skips the test if the git history isn't available."""
     if shutil.which("git") is None:
         pytest.skip(f"git is not installed, so the code of {release} can't be taken from the history")
     command = ["git", "-C", str(processes.REPOSITORY), "archive", "--format=zip", RELEASES[release], folder]
@@ -50,9 +50,9 @@ def extract(release: str, folder: str, directory: Path) -> None:
 
 @cache
 def checkout(release: str) -> Path:
-    """A directory that holds the package `ddb` of `release`.
+    """Return a directory that contains the `ddb` package from `release`.
 
-    It stays for other workers and later runs, because compiling a release takes longer than most tests.
+    The directory is kept for other workers and later runs, because compiling a release takes longer than most tests.
     """
     directory = CHECKOUTS / RELEASES[release]
     if directory.exists():
@@ -60,24 +60,24 @@ def checkout(release: str) -> Path:
     CHECKOUTS.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=CHECKOUTS) as draft:
         extract(release, "ddb", Path(draft, "all"))
-        with contextlib.suppress(OSError):  # another worker was first
+        with contextlib.suppress(OSError):  # another worker created the directory first
             Path(draft, "all").rename(directory)
     return directory
 
 
 def environment(release: str, **extra: str) -> dict[str, str]:
-    """The environment in which `python -m ddb` and `import ddb` mean `release`, whatever the current directory is."""
+    """Return an environment in which `python -m ddb` and `import ddb` load `release`, from any working directory."""
     return processes.environment(PYTHONPATH=str(checkout(release)), PYTHONSAFEPATH="1", **extra)
 
 
 def install(release: str | None, *servers: Server) -> None:
-    """From their next start on, `servers` run `release`, or today's code if that is None."""
+    """Make `servers` run `release` the next time they start. None selects the current code."""
     for server in servers:
         server.environment = environment(release) if release else processes.environment()
 
 
 def ddb(release: str, *arguments: object, cwd: Path) -> str:
-    """Run the command line of `release`, which must succeed. Returns its output."""
+    """Run a ddb command using `release`, assert that it succeeds, and return its output."""
     command = [sys.executable, "-m", "ddb", *map(str, arguments)]
     done = subprocess.run(command, env=environment(release), cwd=cwd, capture_output=True, text=True, timeout=60)
     assert done.returncode == 0, done.stderr

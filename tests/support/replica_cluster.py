@@ -1,8 +1,8 @@
-"""The cluster of raft_net.py with whole replicas as its members, and clients that ask them.
+"""Extends the cluster in raft_net.py with full replicas as its members, and clients that send them requests.
 
-It runs the production code from replica/replica.py down to raft.py, in turns of a millisecond. A message passes through
-protocol/codec.py and arrives in the next turn, unless its link is cut. A save ends in the next turn, too. Nothing here is random
-but the seeded elections, so a test can say what happens when.
+It runs the production code from replica/replica.py down to raft.py, in turns of one millisecond. Each message passes
+through protocol/codec.py and arrives in the next turn, unless its link is cut. Each save also completes in the next
+turn. Only the elections use randomness, and they are seeded, so a test can predict exactly when things happen.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from ddb.tools.sim.memory_table import MemoryTable
 from tests.support.raft_net import Disk, Net, Peer, Ticket
 
 TURN_S = 0.001
-IDLE_TURN_S = 0.01  # while `until` finds nothing under way; a real node ticks more rarely still
+IDLE_TURN_S = 0.01  # the length of a turn in `until` while the cluster is idle; a real node ticks even less often
 
 
 class Asked:
-    """Somebody who waits for a reply, and keeps it."""
+    """A pending request. It acts as the responder, and stores the reply in `body`."""
 
     is_writable = True
     connection = None
@@ -53,14 +53,14 @@ class Asked:
 
 @dataclass
 class FakeCheckpoints:
-    """The answers that a member's checkpoints would give its replica."""
+    """Stands in for a member's `Checkpoints`, with flags that the test can set to control the replica."""
 
     may_apply: bool = True
     holds_writes: bool = False
 
 
 class ReplicaPeer(Peer):
-    """A member with the `Replica` of production around its Raft."""
+    """A member that wraps its Raft core in the production `Replica`."""
 
     replica: Replica
 
@@ -77,7 +77,7 @@ class ReplicaPeer(Peer):
         return self.replica.machine.table.digest
 
     def opened(self, log: RaftLog) -> RaftLog:
-        """As after a real start, the batches have no bytes in memory."""
+        """Return a log whose batches have no data cached in memory, as after a real restart."""
         self.disk.data = {batch.first: batch.data for batch in log.batches()}
         return RaftLog(self.disk.data.__getitem__, batches=[replace(b, data=b"", commands=None) for b in log.batches()])
 
@@ -121,12 +121,16 @@ class ReplicaPeer(Peer):
 
 
 class ReplicaCluster:
-    """Lets the time of a `Net` pass in turns, and asks its replicas. `names` are the voters; each is its own id."""
+    """Runs a `Net` turn by turn, and sends requests to its replicas.
+
+    `names` are the voters' names and also their ids.
+    """
 
     def __init__(
         self, names: str = "abc", election: str = "bully", bounds: Bounds | None = None, **config: Any
     ) -> None:
-        self.turn_clock: Callable[[], float] = lambda: 0.0  # what a replica reads to see how long its turn has taken
+        # The clock with which a replica measures the length of its turn.
+        self.turn_clock: Callable[[], float] = lambda: 0.0
         self.checkpoints = {name: FakeCheckpoints() for name in names}
         self.replicas: dict[str, Replica] = {}
         self.net = Net(names, election, bounds=bounds, start=False, new_peer=partial(ReplicaPeer, self))
@@ -141,21 +145,21 @@ class ReplicaCluster:
         return self.net.now
 
     def start(self, name: str) -> None:
-        """Start `name` with what its disk holds. If it runs, it crashes first."""
+        """Start `name` from the state on its disk. If it is already running, crash it first."""
         if self.net.peers[name].raft is not None:
             self.net.crash(name)
         self.net.start(name)
 
     def isolate(self, name: str) -> None:
-        """Cut every link of `name`, silently: no connection breaks."""
+        """Silently drop all traffic to and from `name`, without closing any connections."""
         self.net.isolate(name)
 
     def heal(self) -> None:
-        """Mend every cut. No connection is new."""
+        """Heal all partitions, without reconnecting any members."""
         self.net.cut.clear()
 
     def turn(self) -> None:
-        """One millisecond passes."""
+        """Run one turn, which advances the clock by a millisecond."""
         net = self.net
         net.now += TURN_S
         arriving, net.wire = net.wire, []
@@ -169,9 +173,9 @@ class ReplicaCluster:
             peer.checker.turn_done()
 
     def until(self, condition: Callable[[], object], within_s: float = 10.0) -> None:
-        """Let time pass until `condition` holds; an AssertionError after `within_s` virtual seconds."""
+        """Run turns until `condition` holds. Raises AssertionError after `within_s` virtual seconds."""
         end = self.now + within_s
-        is_idle = False  # the test may have asked for something
+        is_idle = False  # the test may have just submitted a request
         while not condition():
             assert self.now < end, f"not within {within_s} s: {list(self.replicas.values())}"
             if is_idle:
@@ -180,8 +184,10 @@ class ReplicaCluster:
             is_idle = not self.net.wire and not any(disk.queue and disk.writes for disk in self.disks.values())
 
     def leader(self, other_than: str = "") -> str:
-        """Wait until one member leads and all that can hear it agree; return its name. `other_than` is one that doesn't
-        count."""
+        """Wait for a single leader that is recognized by all members it can reach, and return its name.
+
+        The member `other_than` doesn't count as a leader.
+        """
 
         def leaders() -> list[str]:
             found = [n for n, r in self.replicas.items() if n != other_than and r.raft.has_committed_in_term]
@@ -192,19 +198,19 @@ class ReplicaCluster:
         return leaders()[0]
 
     def write(self, at: str, op: str = "put", timeout_s: float = 5.0, **fields: object) -> Asked:
-        """Ask the member `at` to write; the reply comes as time passes."""
+        """Submit a write to the member `at`. The reply arrives in a later turn."""
         asked = Asked(self.now + timeout_s)
         self.replicas[at].writes.add(*prepare({"op": op, **fields}), asked)
         return asked
 
     def read(self, at: str, key: str, timeout_s: float = 5.0) -> Asked:
-        """Ask the member `at` for a linearizable read."""
+        """Submit a linearizable read to the member `at`."""
         asked = Asked(self.now + timeout_s)
         self.replicas[at].reads.linearizable(prepare_read({"op": "get", "key": key}), asked)
         return asked
 
     def answer(self, asked: Asked) -> dict[str, object]:
-        """Wait for the reply."""
+        """Wait for the reply to `asked` and return it."""
         self.until(lambda: asked.done)
         assert asked.body is not None
         return asked.body

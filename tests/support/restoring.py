@@ -1,4 +1,4 @@
-"""Backups of simulated clusters, and new clusters that start from them."""
+"""Backs up simulated clusters, and restores new clusters from those backups."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ FILE = Path("/backups/today.db")
 
 
 class Operator:
-    """A client of a simulated cluster, whose time passes while it asks."""
+    """A blocking client for a simulated cluster. Each call runs the simulation until the reply arrives."""
 
     def __init__(self, cluster: Simulated) -> None:
         self.cluster = cluster
@@ -37,14 +37,17 @@ class Operator:
 
 
 def saved(cluster: Simulated, disk: SimDisk | None = None) -> tuple[SimDisk, dict[str, Any]]:
-    """A disk with a backup of `cluster`, and what the command said."""
+    """Back up `cluster`. Return the disk that holds the backup, and the result of `back_up`."""
     disk = disk or SimDisk()
     disk.make_directory(FILE.parent)
     return disk, back_up(Operator(cluster), FILE, 30.0, lambda line: None, disk)  # type: ignore[arg-type]
 
 
 def started(name: str, disk: SimDisk, nodes: int = 1, crash_in: int | None = None) -> Simulated:
-    """Another cluster, whose node `name` starts with `disk`. It may be killed after `crash_in` effects."""
+    """Return a new cluster whose node `name` starts with the files on `disk`.
+
+    If `crash_in` is given, the node crashes after that many I/O operations.
+    """
     new = Simulated(nodes)
     host, invariants = new.cluster.hosts[name], new.cluster.lease_invariants
     host.die(power=True)
@@ -54,7 +57,7 @@ def started(name: str, disk: SimDisk, nodes: int = 1, crash_in: int | None = Non
 
     def boot(system: SimOperatingSystem) -> Node:
         node = new.cluster._boot_node(host, system)
-        if not invariants._last:  # nothing new was applied
+        if not invariants._last:  # no entries have been applied since the restore
             leases = node.engine.replica.machine.leases.ttl_ms
             invariants.leases = {lease: _Lease(ttl_ms / 1000, new.clock.now, 0.0) for lease, ttl_ms in leases.items()}
         return node

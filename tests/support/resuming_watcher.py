@@ -1,8 +1,8 @@
-"""A watcher for tests of real clusters, which resumes by itself as docs/protocol.md says, and believes nothing.
+"""A watcher for tests of real clusters. It resumes as docs/protocol.md describes, and validates the events it gets.
 
-Laws: it speaks frames by itself, like the harness: a broken client can't hide a broken server. It resumes from the last
-revision that it has seen, and skips as many events of that revision as it had: what is told twice otherwise, or out of
-order, is an error that it keeps.
+Like the harness, it implements the frame protocol itself, so a client bug can't mask a server bug. It resumes from the
+last revision that it saw, and skips the events from that revision that it already has. It records any other duplicate
+or out-of-order event in `errors`.
 """
 
 from __future__ import annotations
@@ -16,13 +16,14 @@ from typing import Any, Self
 
 from tests.support.harness import NodeServer, wait
 
-SILENCE_MAX_S = 8.0  # there is progress every 5 s
+SILENCE_MAX_S = 8.0  # the server sends a progress event every 5 s
 
 
 class ResumingWatcher:
-    """A thread that watches `what` (`key` or `prefix`) through `nodes`: the first, and the next one where that fails.
+    """A thread that watches the `key` or `prefix` in `what`. It starts at the first of `nodes`, and fails over in
+    order.
 
-    `events` are the changes in the order in which they came; `resumed` is how often it had to begin again.
+    `events` lists the changes in order of arrival. `resumed` counts how many times the watch had to be resumed.
     """
 
     def __init__(self, nodes: list[NodeServer], *, since: int | None = None, **what: str) -> None:
@@ -57,10 +58,10 @@ class ResumingWatcher:
         assert not self._thread.is_alive()
 
     def wait_for(self, rev: int, timeout_s: float = 30.0) -> None:
-        """Wait until everything up to `rev` was told."""
+        """Wait until all events up to revision `rev` have arrived."""
         wait(lambda: max(self._last, self.progress) >= rev, timeout_s, f"told everything up to {rev}")
 
-    # -- the thread
+    # -- code that runs in the watcher's thread
 
     def _run(self) -> None:
         position = 0
@@ -104,7 +105,7 @@ class ResumingWatcher:
                 self.errors.append(f"ended: {event}")
             raise ConnectionResetError(event["message"])
         rev = event["rev"]
-        event.pop("more", None)  # this client was written before there was such a field
+        event.pop("more", None)  # this watcher predates the `more` field, and ignores it
         if event["event"] == "progress":
             self.progress = max(self.progress, rev)
             return 0 if rev > self._last else to_skip

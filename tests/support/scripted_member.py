@@ -1,4 +1,4 @@
-"""One member, "a". The test plays the other members, and decides when time passes and when a save ends."""
+"""Runs a single cluster member, "a". The test plays the other members, and controls the clock and the disk."""
 
 import random
 from typing import NamedTuple
@@ -38,7 +38,10 @@ def configuration(voters="abc", learners=""):
 
 
 class ScriptedMember:
-    """The steps of a script. A subclass provides `replica`, `now`, the messages `sent`, and `finish_saves()`."""
+    """A base class with methods that drive a member step by step.
+
+    Subclasses provide `replica`, `now`, a list of `sent` messages, and `finish_saves()`.
+    """
 
     @property
     def raft(self):
@@ -53,7 +56,7 @@ class ScriptedMember:
         return self.replica.machine.applied
 
     def flush(self):
-        """End the turn. Returns whether work is left for another one."""
+        """Finish the current turn. Return whether there is work left for another turn."""
         return self.replica.flush(self.now)
 
     def receive(self, *messages):
@@ -76,14 +79,14 @@ class ScriptedMember:
         return asked
 
     def follow(self, leader="b"):
-        """Let `leader` begin the next term."""
+        """Make the member follow `leader` in a new term."""
         log = self.raft.log
         self.receive(Append(leader, "a", self.raft.term + 1, log.last_index, log.last_term, 0, 0))
         self.finish_saves()
         return self
 
     def append(self, *requests, commit=None, digest=None):
-        """Let the leader send one batch for each write. By default, it has committed them all."""
+        """Deliver an Append from the leader with one batch per request. By default, they are all marked committed."""
         raft, last = self.raft, self.raft.log.last_index
         batches = tuple(
             decode_batch(encode_batch(index, raft.term, 0, [prepare(request)[0]]).data)
@@ -93,14 +96,14 @@ class ScriptedMember:
         return self.receive(Append(raft.leader, "a", raft.term, last, raft.log.last_term, commit, 0, batches, digest))
 
     def confirm(self, index=0, request=None):
-        """Let the leader answer a `request` for a read index: by default, the newest one."""
+        """Deliver the leader's reply to a read index `request`, which defaults to the most recent one."""
         if self.replica.reads.waiting:
             self.flush()
         request = request or self.messages(ReadRequest)[-1]
         return self.receive(ReadReply(request.dst, "a", request.term, request.ticket, index, int(1000 * self.now)))
 
     def elect(self):
-        """Make the member the leader. Nobody has acknowledged its first entry yet."""
+        """Make the member the leader. No follower has acknowledged its first entry yet."""
         self.receive(TimeoutNow("b", "a", self.raft.term))
         self.finish_saves()
         self.receive(*[VoteReply(id, "a", self.raft.term, True) for id in self.raft.config.voters[1:]])
@@ -108,14 +111,14 @@ class ScriptedMember:
         return self
 
     def lead(self):
-        """Make the member a leader that has committed an entry, and confirmed a read index."""
+        """Make the member the leader, with an entry committed and a read index confirmed."""
         self.elect()
         self.acknowledge()
         self.acknowledge()
         return self
 
     def acknowledge(self, by="bc", digest=None):
-        """Let followers acknowledge all that this leader has to send."""
+        """Have the followers in `by` acknowledge the leader's entire log."""
         self.flush()
         raft, round = self.raft, self.messages(Append)[-1].round
         replies = [AppendReply(id, "a", raft.term, True, raft.log.last_index, round, digest=digest) for id in by]
@@ -129,7 +132,7 @@ class Save(NamedTuple):
 
 
 class ManualWriter:
-    """Stands in for a `LogWriter`. It finishes a save by itself only if it `is_quick` and may save in place."""
+    """Stands in for a `LogWriter`. A save completes immediately only if both `is_quick` and `in_place` are set."""
 
     def __init__(self):
         self.saves = []
@@ -144,12 +147,12 @@ class ManualWriter:
 
 
 class ScriptedReplica(ScriptedMember):
-    """A `Replica` with its data in memory. It knows no leader at first."""
+    """A `Replica` that keeps its data in memory. Initially it has no known leader."""
 
     def __init__(self, voters="abc", learners="", bounds=None):
         self.now = 100.0
-        self.read_s = 0.0  # how long answering a read takes
-        self.apply_s = 0.0  # how long applying a batch takes
+        self.read_s = 0.0  # the time it takes to answer a read
+        self.apply_s = 0.0  # the time it takes to apply a batch
         self.holds_reads = False
         self.may_apply = True
         self.sent = []
@@ -179,7 +182,7 @@ class ScriptedReplica(ScriptedMember):
         self.pushed = list(self.sent)
 
     def work(self, for_s):
-        """Let time pass within a turn."""
+        """Advance the clock within the current turn."""
         self.now += for_s
 
     def tick(self, after_s=0.0):

@@ -1,5 +1,7 @@
-"""Servers by script, without sockets or a real clock, for tests of a client's decisions in
-client/transport/failover.py."""
+"""Scripted servers for testing the client's failover decisions (client/transport/failover.py).
+
+They use neither sockets nor a real clock.
+"""
 
 from __future__ import annotations
 
@@ -37,18 +39,18 @@ Server = Callable[[dict[str, Any]], Answer]
 
 
 class Highest(random.Random):
-    """Chance that always draws the most."""
+    """A fake random number generator that always picks the largest possible value."""
 
     def uniform(self, a: float, b: float) -> float:
-        """The upper end."""
+        """Return the upper bound."""
         return b
 
 
 class World:
-    """A network by script, and a clock that goes on by a moment with each exchange.
+    """A scripted network, with a clock that advances by MOMENT_S on each exchange.
 
-    `servers` maps an address to what its server answers, in order (the last answer for ever), or to a function of
-    the request. Where LOST comes back, the exchange takes all of its time.
+    `servers` maps each server to a sequence of answers, the last of which repeats forever, or to a function that takes
+    the request and returns the answer. If an answer is LOST, the clock advances to the exchange's deadline.
     """
 
     def __init__(self, **servers: Iterable[Answer] | Server) -> None:
@@ -90,7 +92,7 @@ class World:
 
     @property
     def asked(self) -> list[tuple[str, str]]:
-        """Who was asked what, in order."""
+        """The (address, operation) of each request sent, in order."""
         return [(e.address, json.loads(payload)["op"]) for e in self.exchanges for payload in e.payloads]
 
     @property
@@ -115,7 +117,7 @@ def no(code: str, **fields: Any) -> dict[str, Any]:
 
 
 def knowing(*addresses: str, **fields: Any) -> ClusterView:
-    """What a client knows that was given these addresses and is to learn no others. All have answered before."""
+    """Return a `ClusterView` that knows only `addresses`, has discovery off, and treats every server as responsive."""
     return ClusterView(addresses, **{"discover": False, "answering": set(addresses), **fields})
 
 
@@ -129,7 +131,7 @@ STALE = {**GET, "read": "stale"}
 
 
 def eventful() -> tuple[World, ClusterView]:
-    """A world in which a call takes every kind of step."""
+    """Return a world and a cluster view in which a single call goes through every kind of step."""
     puts = in_turn([no("no_leader"), REFUSED, ok(rev=1)])
     status = ok(members=[{"address": A}, {"address": B}], leader={"address": B})
     world = World(

@@ -1,40 +1,41 @@
-"""Scripted traces: what happens in a cluster, as a text that a person can read.
+"""Runs scripted traces, which describe what happens in a cluster as readable text.
 
-A script (tests/scripts/*.txt) is made of
+A script (tests/scripts/*.txt) consists of:
 
-    # remarks, which tell the story,
-    commands, one a line, which `perform` carries out,
-        and, indented below a command, what it makes happen: each message delivered, and each change of role.
+    # comments, which explain the scenario,
+    commands, one per line, which `perform` executes,
+        and, indented below each command, its effects: every message delivered and every change of role.
 
-It opens with two sentences on what would go wrong without its rule, and then states the rule.
+Each script illustrates one rule. It opens with two sentences on what would go wrong without the rule, then states it.
 
-Only commands make anything happen. The commands:
+Nothing happens unless a command causes it. The commands are:
 
     cluster NAME… [leader=NAME] [election=bully|raft] [learners=NAME,…] [down] [one-by-one]
-                                          make a cluster that is connected and at rest, or still down. With
-                                          `one-by-one`, an append carries one batch only. Without `election`, the
-                                          script must hold for both kinds
-    log NAME TERM… [term=N] [vote=NAME]   give a member that is down a log whose entries have these terms
+                                          create a connected, idle cluster, or a stopped one with `down`. With
+                                          `one-by-one`, each append carries only one batch. Without `election`, the
+                                          script must pass with both strategies
+    log NAME TERM… [term=N] [vote=NAME]   give a stopped member a log whose entries have these terms
     start NAME… · crash NAME… [forget=N]
-    silence NAME…                         stop them, without breaking their connections
-    cut NAME… · heal                      cut them off from the rest; mend all cuts
-    stand NAME [uninvited]                make it a candidate without asking anybody. As in a transfer, even members
-                                          that hear a leader consider it, unless it is `uninvited`
-    stall NAME… · sync NAME               their disks finish no save; its disk catches up, and works again
+    silence NAME…                         stop these members without closing their connections
+    cut NAME… · heal                      partition these members from the rest; heal all partitions
+    stand NAME [uninvited]                make the member a candidate without consulting its peers. As in a leadership
+                                          transfer, even members that hear from a leader consider voting for it, unless
+                                          it is `uninvited`
+    stall NAME… · sync NAME               stop completing saves on these members' disks; let a disk catch up and resume
     put NAME [N] · read NAME · transfer NAME NAME
-    add NAME · promote NAME · remove NAME change the members, at the leader
-    checkpoint NAME                       snapshot the state, and drop the log below it
-    tick NAME [SECONDS]                   let time pass for one of them
-    pass SECONDS                          let time pass for all, and deliver everything
-    deliver [FROM->TO] [KIND]             deliver the messages that are on their way now (from, to, of a kind)
-    lose [FROM->TO] [KIND]                lose them instead
-    repeat [FROM->TO] [KIND]              deliver them, and leave a copy on its way
-    delay [FROM->TO] [KIND] · arrive      put them aside; deliver those that were put aside, however late
-    settle                                deliver all messages, and what comes of them
-    quietly COMMAND                       do it, and keep silent about messages
-    show                                  each member's state, and its log: 1×3 is three entries of term 1
-    applied · voters                      how far each member has applied its log; whom each takes for the voters
-    disk NAME                             the term and the vote on its disk, and the entries that were saved there
+    add NAME · promote NAME · remove NAME propose a membership change on the leader
+    checkpoint NAME                       snapshot the state, and drop the log entries that the snapshot covers
+    tick NAME [SECONDS]                   advance the clock, ticking only this member
+    pass SECONDS                          advance the clock for all members, and deliver all messages
+    deliver [FROM->TO] [KIND]             deliver the messages now in flight, filtered by sender, recipient or kind
+    lose [FROM->TO] [KIND]                drop those messages instead
+    repeat [FROM->TO] [KIND]              deliver those messages, and leave a copy of each in flight
+    delay [FROM->TO] [KIND] · arrive      hold those messages back; deliver all held messages, however late
+    settle                                deliver messages until none are left, including new ones
+    quietly COMMAND                       run the command without printing the messages that it delivers
+    show                                  print each member's state and log (1×3 means three entries from term 1)
+    applied · voters                      print each member's applied index; print each member's list of voters
+    disk NAME                             print the term, vote and entries saved on the member's disk
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ KINDS: dict[type[RaftMessage], str] = {
 
 
 def tell(m: RaftMessage) -> str:
-    """`m` in one line."""
+    """Describe the message `m` in one line."""
     return f"{m.src} -> {m.dst}  @{m.term} {KINDS[type(m)]}{_details(m)}"
 
 
@@ -111,7 +112,7 @@ def _details(m: RaftMessage) -> str:
 
 
 def show(peer: RaftPeer) -> str:
-    """A peer's state in one line."""
+    """Describe a peer's state in one line."""
     if peer.raft is None:
         return f"{peer.id} is down"
     raft = peer.raft
@@ -121,7 +122,7 @@ def show(peer: RaftPeer) -> str:
 
 
 class Script:
-    """Carries out the commands of one script."""
+    """Executes the commands of one script."""
 
     def __init__(self, election: str) -> None:
         self._election = election
@@ -132,7 +133,7 @@ class Script:
         self._tickets = 0
 
     def do(self, command: str) -> list[str]:
-        """What `command` makes happen, line by line."""
+        """Execute `command`, and return the lines that describe its effects."""
         self.said = []
         name, *words = command.split()
         quietly = name == "quietly"
@@ -233,11 +234,11 @@ class Script:
         self.net.peers[name].checkpoint()
 
     def do_tick(self, name: str, seconds: str = "0") -> None:
-        """Let time pass as it does for a process that runs: a single long step would be a process that stood still."""
+        """Advance the clock in small ticks. A single large jump would look as if the process had been paused."""
         steps = max(1, round(float(seconds) / self.net.timing.tick_s))
         for _ in range(steps):
             self.net.tick(name, float(seconds) / steps)
-        for peer in self.net.running:  # the others did not stand still either; only nobody's time-out has ended there
+        for peer in self.net.running:  # the others weren't paused either; their timeouts just haven't fired
             peer.up._ticked_at = self.net.now
 
     def do_pass(self, seconds: str) -> None:
@@ -306,7 +307,10 @@ class Script:
 
 
 def perform(text: str, election: str = "bully") -> str:
-    """`text` with what happens now in place of what it expects. `election` is for clusters that name none."""
+    """Run the script `text`, and return it with the actual output in place of the expected output.
+
+    `election` is the strategy for clusters that don't specify one.
+    """
     script = Script(election)
     lines: list[str] = []
     for line in text.splitlines():

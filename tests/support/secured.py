@@ -1,5 +1,8 @@
-"""A simulated secured cluster, and users who ask its nodes. There is no TLS in the simulator, so a connection only says
-that it is encrypted; who asks, and what they may do, is decided by the real code."""
+"""A simulated secured cluster, and users who send requests to its nodes.
+
+The simulator has no TLS, so connections merely claim to be encrypted. Authentication and authorization use the real
+code.
+"""
 
 from __future__ import annotations
 
@@ -19,13 +22,13 @@ Reply = dict[str, Any]
 
 
 def always(value: object) -> property:
-    """An attribute that ignores assignments."""
+    """Return a property that always evaluates to `value` and ignores assignments."""
     return property(lambda self: value, lambda self, other: None)
 
 
 @contextmanager
 def secured() -> Iterator[None]:
-    """Within it, the nodes of simulated clusters are secured."""
+    """Make the nodes of simulated clusters act as secured nodes for the duration of the block."""
     with (
         mock.patch.object(NodeIdentity, "has_certificate", True),
         mock.patch.object(ServedConnection, "is_encrypted", always(True)),
@@ -36,7 +39,10 @@ def secured() -> Iterator[None]:
 
 
 class Talk:
-    """One connection to the node `at`, of the user with the `token`, or through the Unix socket if that is None."""
+    """A connection to the node `at`, authenticated with `token`.
+
+    If `token` is None, the node treats the connection as if it came through its Unix socket.
+    """
 
     def __init__(self, simulated: Simulated, at: str, token: str | None) -> None:
         self._simulated = simulated
@@ -52,22 +58,22 @@ class Talk:
 
     @property
     def is_over(self) -> bool:
-        """Whether the connection has ended."""
+        """Whether the connection has closed."""
         return bool(self._channel.reason)
 
     def ask(self, **request: Any) -> Reply:
-        """The reply to one request."""
+        """Send one request and return its reply."""
         count = len(self.received)
         self.send(**request)
         self._simulated.wait(lambda: len(self.received) > count or self.is_over)
         return self.received[count] if len(self.received) > count else {"over": self._channel.reason}
 
     def send(self, **request: Any) -> None:
-        """Send a request, and don't wait."""
+        """Send a request without waiting for the reply."""
         self._host.post(self._channel.send, wire.frame(wire.encode(request)))
 
 
 def add_user(simulated: Simulated, name: str, allow: dict[str, str]) -> None:
-    """Add a user, whose token is its name."""
+    """Add a user whose token is the same as their name."""
     local = Talk(simulated, simulated.leader, None)
     assert local.ask(op="user_add", name=name, hash=hash_token(name), allow=allow)["ok"]

@@ -1,4 +1,4 @@
-"""A server in this process, whose loop runs on a thread, and plain sockets to talk to it."""
+"""Runs an in-process server on a background thread, with helpers for talking to it over plain sockets."""
 
 from __future__ import annotations
 
@@ -24,7 +24,10 @@ TIMEOUT_S = 10.0
 
 
 class Echo:
-    """Answers `echo` with its `value`; keeps the slots of `hold`, until `release`; fails on `bug`."""
+    """A test service that echoes requests, delays them, or fails.
+
+    `echo` returns its `value`, `hold` gets no reply until a `release` request arrives, and `bug` raises an exception.
+    """
 
     def __init__(self, routes: Routes | None = None) -> None:
         self.routes = node_routes() if routes is None else routes
@@ -56,7 +59,7 @@ class Echo:
 
 
 class Running:
-    """A server whose loop runs on a thread of its own."""
+    """A server whose event loop runs on its own thread."""
 
     def __init__(
         self,
@@ -80,11 +83,11 @@ class Running:
             self.failure = error
 
     def connect(self) -> socket.socket:
-        """A connection to the server."""
+        """Open a connection to the server."""
         return socket.create_connection(self.server.address, timeout=TIMEOUT_S)
 
     def call(self, fn: Callable[[], Any]) -> Any:
-        """What `fn()` answers on the loop's thread."""
+        """Call `fn` on the event loop's thread, and return its result."""
         answered = threading.Event()
         box: list[Any] = []
 
@@ -97,13 +100,13 @@ class Running:
         return box[0]
 
     def join(self) -> BaseException | None:
-        """Wait until the loop has ended by itself; what it ended with."""
+        """Wait for the event loop to exit on its own. Return the exception that it raised, if any."""
         self._thread.join(TIMEOUT_S)
         assert not self._thread.is_alive()
         return self.failure
 
     def close(self) -> None:
-        """Stop the loop, end everything."""
+        """Stop the event loop and close the server."""
         self.loop.stop()
         self._thread.join(TIMEOUT_S)
         self.server.close()
@@ -118,7 +121,7 @@ def running(
     access: Access | None = None,
     socket_path: Path | None = None,
 ) -> Iterator[Running]:
-    """A running server; fails where its loop ended by an exception that nobody asked about."""
+    """Run a server for the duration of the block. Any exception from its event loop is stored in its `failure`."""
     one = Running(service or Echo(), limits, host, access, socket_path)
     try:
         yield one
@@ -127,7 +130,7 @@ def running(
 
 
 def read_all(client: socket.socket) -> bytes:
-    """What `client` receives until the server closes."""
+    """Read from `client` until the server closes the connection, and return the data."""
     received = bytearray()
     while data := client.recv(1 << 20):
         received += data
@@ -135,7 +138,7 @@ def read_all(client: socket.socket) -> bytes:
 
 
 def read_frames(client: socket.socket, count: int) -> list[dict[str, Any]]:
-    """The next `count` replies, as frames."""
+    """Read the next `count` frames and return the decoded replies."""
     parser = wire.FrameBuffer(1 << 30)
     replies: list[bytes] = []
     while len(replies) < count:
@@ -147,12 +150,12 @@ def read_frames(client: socket.socket, count: int) -> list[dict[str, Any]]:
 
 
 def frames(*requests: dict[str, Any]) -> bytes:
-    """`requests` as frames."""
+    """Encode `requests` as frames."""
     return b"".join(wire.frame(wire.encode(request)) for request in requests)
 
 
 def talk(server: Running, data: bytes) -> bytes:
-    """Send `data`, shut down the sending side, return all that comes back."""
+    """Send `data`, shut down the sending side of the connection, and return everything that the server sends back."""
     with server.connect() as client:
         client.sendall(data)
         client.shutdown(socket.SHUT_WR)
@@ -160,7 +163,7 @@ def talk(server: Running, data: bytes) -> bytes:
 
 
 def turn_until(loop: Loop, condition: Callable[[], object]) -> None:
-    """Turn `loop` until `condition` holds."""
+    """Run `loop` one turn at a time until `condition` holds."""
     deadline_s = time.monotonic() + TIMEOUT_S
     while not condition():
         assert time.monotonic() < deadline_s, "it never came"

@@ -1,7 +1,8 @@
-"""Runs the real commands of `ddb` on simulated time.
+"""Runs real `ddb` commands on simulated time.
 
-A command blocks, so it gets a thread. That thread and the simulator take turns, and never run at once. The command's
-client is a stand-in, which has a simulated program make each call with the asyncio client.
+Commands block, so each one runs in its own thread. That thread and the simulator take turns, and never run
+concurrently. The command gets a stand-in client, which hands each call to a simulated program that uses the asyncio
+client.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class Result(NamedTuple):
 
 
 async def run_command(db: aio.Client, words: Sequence[str], rng: random.Random) -> Result:
-    """In a simulated program, run `ddb WORDS` with the client `db`. Only one command may run at a time."""
+    """Run `ddb WORDS` with the client `db`. Call this from a simulated program, one command at a time."""
     command = arguments.find(words[0])
     args = arguments.parse(command, words[1:])
     args.timeout = args.timeout or command.timeout_s
@@ -43,15 +44,18 @@ async def run_command(db: aio.Client, words: Sequence[str], rng: random.Random) 
 
 
 class _LockStep:
-    """A thread that runs only while the simulator waits for it. It has a `stdout` and a `stderr` of its own."""
+    """A thread that runs only while the simulator is waiting for it. It has its own `stdout` and `stderr`."""
 
     def __init__(self) -> None:
         self.stdout, self.stderr = io.StringIO(), io.StringIO()
-        self._calls = queue.SimpleQueue()  # from the thread; None when it ends
-        self._outcomes = queue.SimpleQueue()  # to the thread, each a result and an error
+        self._calls = queue.SimpleQueue()  # calls requested by the thread, then None when it exits
+        self._outcomes = queue.SimpleQueue()  # (result, error) pairs sent back to the thread
 
     async def run(self, work: Callable[[], Any]) -> Any:
-        """Do `work` in the thread, and make its calls. If this is cancelled, the call raises that in the thread."""
+        """Run `work` in the thread, and execute the calls that it requests.
+
+        If this coroutine is cancelled, the thread's pending call raises CancelledError.
+        """
         ending = []
 
         def main() -> None:
@@ -80,7 +84,7 @@ class _LockStep:
             return self._calls.get()
 
     def call(self, function: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        """In the thread, have the program call `function` and await its result."""
+        """Ask the simulated program to call `function`, and block until the result is ready. Runs in the thread."""
         self._calls.put(lambda: function(*args, **options))
         result = _unwrap(*self._outcomes.get())
         return _Blocking(result, self) if hasattr(result, "__aenter__") or hasattr(result, "__anext__") else result
@@ -93,7 +97,7 @@ def _unwrap(result: Any, error: BaseException | None) -> Any:
 
 
 class _Blocking:
-    """Makes an object of the asyncio client look like its twin in the blocking client."""
+    """Wraps an object from the asyncio client so that it behaves like its counterpart in the blocking client."""
 
     def __init__(self, twin: Any, thread: _LockStep) -> None:
         self._twin = twin
@@ -117,7 +121,7 @@ class _Blocking:
 
 @contextlib.contextmanager
 def _simulated_library(thread: _LockStep, rng: random.Random) -> Iterator[None]:
-    """Within it, the commands' modules have the simulated clock, and random numbers from `rng`."""
+    """Patch the CLI modules to use the simulated clock and to take random numbers from `rng`."""
     now = asyncio.get_running_loop().time
     time = types.SimpleNamespace(monotonic=now, sleep=lambda for_s: thread.call(asyncio.sleep, for_s))
     stand_ins = [("time", sys.modules["time"], time), ("now", clock.now, now), ("random", random, rng)]

@@ -1,10 +1,10 @@
-"""An asyncio event loop on the simulator's clock and network, on which `ddb.aio` runs unchanged.
+"""An asyncio event loop that uses the simulator's clock and network, so that `ddb.aio` can run on it unchanged.
 
-Each simulated program has a host and a loop of its own, so one can be paused or killed while the others go on. A turn
-of the loop is one event of the simulated clock. As in asyncio's own loops, it handles input before timers.
+Each simulated program has its own host and loop, so it can be paused or killed while the others keep running. Each turn
+of the loop is one event on the simulated clock. Like asyncio's own loops, it handles input before timers.
 
-The client also asks the standard library for the time, random numbers and sockets. `simulated_library` gives its
-modules stand-ins for those, so that a run depends on its seed alone.
+The client also gets the time, random numbers and sockets from the standard library. `simulated_library` replaces those
+in the client's modules, so that a run depends only on its seed.
 """
 
 from __future__ import annotations
@@ -23,20 +23,23 @@ from collections.abc import Callable, Iterator
 from typing import Any
 from unittest import mock
 
-import ddb.aio  # noqa: F401  (loads the modules that get stand-ins)
+import ddb.aio  # noqa: F401  (loads the modules that `simulated_library` patches)
 from ddb.client import undo
 from ddb.tools.sim.clock import Clock
 from ddb.tools.sim.host import Host
 from ddb.util import clock as real_clock
 from tests.support.sim_sockets import Line, Socket, Transport
 
-TURN_S = 0.00002  # so that time passes for a program that never waits
+TURN_S = 0.00002  # each turn takes some time, so the clock advances even if a program never waits
 LAST_TURNS_MAX = 10_000
-PID = -1  # no real process has it, so the end of this one cleans up for no simulated client
+PID = -1  # not a real pid, so the test process doesn't clean up simulated clients when it exits
 
 
 class SimEventLoop(asyncio.BaseEventLoop):
-    """The loop of the program on `host`. The simulated clock drives it. `errors` collects what asyncio would log."""
+    """The event loop of the program on `host`, driven by the simulated clock.
+
+    `errors` collects the errors that asyncio would normally log.
+    """
 
     def __init__(self, host: Host) -> None:
         super().__init__()
@@ -46,9 +49,9 @@ class SimEventLoop(asyncio.BaseEventLoop):
         self.set_exception_handler(lambda _, context: self.errors.append(context))
         self._soon = deque[asyncio.Handle]()
         self._due = list[asyncio.TimerHandle]()
-        self._has_turn = False  # the next one is scheduled
+        self._has_turn = False  # whether the next turn is already scheduled
         self._is_dead = False
-        self._thread_id = threading.get_ident()  # it counts as running until it is closed
+        self._thread_id = threading.get_ident()  # makes `is_running()` true until the loop is closed
 
     def time(self) -> float:
         return self.host.clock.now
@@ -87,13 +90,16 @@ class SimEventLoop(asyncio.BaseEventLoop):
         return transport, protocol
 
     def kill(self, power: bool = False) -> None:
-        """End the program at once, as SIGKILL does. With `power`, nobody closes its connections."""
+        """Kill the program, as SIGKILL would.
+
+        With `power`, simulate a power failure instead, so that peers aren't told that its connections have closed.
+        """
         self._is_dead = True
         self.host.die(power)
         self.host.down = True
 
     def close(self) -> None:
-        """Kill the program, and let its tasks unwind. They reach nobody any more, and no time passes."""
+        """Kill the program and let its tasks unwind. They can no longer use the network, and no time passes."""
         if self.is_closed():
             return
         self.kill()
@@ -116,7 +122,8 @@ class SimEventLoop(asyncio.BaseEventLoop):
     def _wake(self) -> None:
         if not self._has_turn and not self._is_dead:
             self._has_turn = True
-            self.host.clock.after(TURN_S, self.host, self.host.post, self._turn)  # behind the input of a paused host
+            # Use `post`, so that a host that was paused handles its queued input first.
+            self.host.clock.after(TURN_S, self.host, self.host.post, self._turn)
 
     def _turn(self) -> None:
         self._has_turn = False
@@ -141,7 +148,7 @@ def _like(module: types.ModuleType, **changes: Any) -> Any:
 
 @contextlib.contextmanager
 def simulated_library(clock: Clock, rng: random.Random) -> Iterator[None]:
-    """Within it, the asyncio client has the simulated `clock`, random numbers from `rng`, and simulated sockets."""
+    """Patch the asyncio client to use the simulated `clock`, random numbers from `rng`, and simulated sockets."""
 
     def now() -> float:
         return clock.now
@@ -159,7 +166,7 @@ def simulated_library(clock: Clock, rng: random.Random) -> Iterator[None]:
         "socket": _like(
             socket,
             socket=lambda *_: Socket(asyncio.get_running_loop().line),
-            inet_pton=lambda *_: b"",  # the name of a simulated host needs no look-up
+            inet_pton=lambda *_: b"",  # simulated host names need no DNS lookup
             gethostname=lambda: asyncio.get_running_loop().host.name,
         ),
     }

@@ -1,8 +1,9 @@
 """Sockets and asyncio transports on the simulated network.
 
-A program's host has one `Line` to the network, like a home's line to its provider. The line may be thin, and then all
-connections share it. It may also hold the bytes of a connection and deliver them later, as a proxy does, even if the
-program has closed that connection since. Latency, partitions and resets are those of ddb/tools/sim/network.py.
+Each program's host has one link to the network (a `Line`), like a home internet connection. The link may have limited
+bandwidth, which all connections share. Like a proxy, it can also hold back a connection's data and deliver it later,
+even after the program has closed the connection. Latency, partitions and resets are simulated by
+ddb/tools/sim/network.py.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from collections.abc import Callable
 from ddb.tools.sim.host import Host
 from ddb.tools.sim.network import Connection
 
-SEGMENT_BYTES = 8 << 10  # connections take turns on a thin line, with so many bytes each
-CONNECT_S_MAX = 127.0  # Linux gives up then
+SEGMENT_BYTES = 8 << 10  # on a link with limited bandwidth, connections take turns sending this many bytes
+CONNECT_S_MAX = 127.0  # Linux's default timeout for connecting
 ERRORS = {
     "Connection refused": errno.ECONNREFUSED,
     "Connection reset by peer": errno.ECONNRESET,
@@ -27,7 +28,7 @@ ERRORS = {
 
 
 class Line:
-    """The line of one host. `bytes_per_s` is its speed in each direction, or 0 for no limit."""
+    """A host's link to the network. `bytes_per_s` is its bandwidth in each direction, or 0 for no limit."""
 
     def __init__(self, host: Host) -> None:
         self.host = host
@@ -36,19 +37,22 @@ class Line:
         self.free_at = {"up": 0.0, "down": 0.0}
 
     def hold(self, for_s: float, direction: str = "up") -> None:
-        """Hold back what the open connections send ("up") or receive ("down"). New connections are not affected."""
+        """Hold back the data that open connections send ("up") or receive ("down").
+
+        New connections are not affected.
+        """
         for sock in self.host.ends.values():
             flow = sock.flows[direction]
             flow.held_until = max(flow.held_until, self.host.clock.now + for_s)
 
     def break_off(self) -> None:
-        """Tell the program that its connections are reset. The bytes that it has sent still arrive."""
+        """Report a reset to the program on all its connections. Data that it has already sent still arrives."""
         for sock in self.host.ends.values():
             sock.end("Connection reset by peer")
 
 
 class Flow:
-    """One direction of one connection on a line. It passes bytes on to `deliver` in order. None stands for the end."""
+    """One direction of a connection on a link. It passes data to `deliver` in order, with None marking EOF."""
 
     def __init__(self, line: Line, direction: str, deliver: Callable[[bytes | None], None]) -> None:
         self.held_until = 0.0
@@ -83,7 +87,10 @@ class Flow:
 
 
 class Socket(Connection):
-    """A program's side of a connection. It calls `on_event` on its host when it has connected, received or ended."""
+    """A program's end of a connection.
+
+    It calls `on_event` on its host when it connects, receives data or reaches EOF.
+    """
 
     def __init__(self, line: Line) -> None:
         super().__init__(line.host.network, line.host, dialled=True)
@@ -94,7 +101,7 @@ class Socket(Connection):
         self.error: OSError | None = None
         self.on_event: Callable[[], None] = lambda: None
 
-    # -- for the program
+    # -- methods called by the program
 
     def setblocking(self, blocking: bool) -> None:
         assert not blocking, "nothing may block on simulated time"
@@ -108,7 +115,7 @@ class Socket(Connection):
             self.flows["up"].put(data)
 
     def close(self) -> None:
-        """The end of the connection follows the bytes that are still on their way."""
+        """Close the socket. The peer sees EOF after any data that is still in flight."""
         self.on_event = lambda: None
         if not self.closed:
             self.flows["up"].put(None)
@@ -118,7 +125,7 @@ class Socket(Connection):
     def is_readable(self) -> bool:
         return bool(self.received) or self.has_ended
 
-    # -- for the network
+    # -- methods called by the network
 
     def opened(self) -> None:
         self.established = True
@@ -154,7 +161,10 @@ class Socket(Connection):
 
 
 class Transport(asyncio.Transport):
-    """Joins a connected socket and a protocol. The kernel takes all bytes at once, as it does for small messages."""
+    """Connects a socket to an asyncio protocol.
+
+    Writes are accepted in full, as a real kernel accepts small messages.
+    """
 
     def __init__(self, loop: asyncio.AbstractEventLoop, sock: Socket, protocol: asyncio.Protocol) -> None:
         super().__init__({"socket": sock})

@@ -1,6 +1,6 @@
-"""A simulated cluster without random faults, for tests that say what happens when.
+"""A simulated cluster with no random faults, for tests that control exactly what happens and when.
 
-`Simulated` has the nodes. `SimulatedPrograms` adds programs that use the real asyncio client, `ddb.aio`:
+`Simulated` provides the nodes. `SimulatedPrograms` adds programs that use the real asyncio client, `ddb.aio`:
 
     with SimulatedPrograms() as sim:                # three nodes that have agreed on a leader
 
@@ -9,20 +9,22 @@
                 await asyncio.sleep(60)             # simulated seconds
 
         async def main():
-            holder = sim.start(hold(), on="other")  # a program on a host of its own
+            holder = sim.start(hold(), on="other")  # a program on its own host
             await asyncio.sleep(1)
-            sim.pause("other", for_s=10)            # as SIGSTOP does; nodes can be paused, too
+            sim.pause("other", for_s=10)            # like SIGSTOP; this also works for nodes
             began_at = sim.now
             async with sim.connect(exactly_once=True) as db, db.lock("printer"):
                 assert sim.now - began_at < 6
             with pytest.raises(aio.LockLost):
                 await sim.result(holder)
 
-        sim.play(main())                            # on the host "main"
+        sim.play(main())                            # runs on the host "main"
 
-Other faults are `set_round_trip`, `line`, `kill`, `cut_off`, and those of `cluster`, its `network` and its `hosts`: for
-example `sim.cluster.hosts["n1"].fsync_s = 1.1`. Never `run`, `wait` or `settle` within a program: await `until` there.
-Within the block, the client's modules read the simulated clock, so no real client may be at work in this process.
+To inject other faults, use `set_round_trip`, `line`, `kill` or `cut_off`. You can also use `cluster`, its `network` or
+its `hosts` directly, as in `sim.cluster.hosts["n1"].fsync_s = 1.1`.
+
+Never call `run`, `wait` or `settle` from inside a program; await `until` instead. Inside the `with` block, the client's
+modules read the simulated clock, so no real client may be running in the same process.
 """
 
 from __future__ import annotations
@@ -51,14 +53,14 @@ PLAN = Plan(
     policy=CheckpointPolicy(), segment_bytes_max=1 << 20, replace_after_s=5.0, skew=False,
 )  # fmt: skip
 CALM = Timing(tick_s=0.1, heartbeat_s=0.2)
-"""A simulated second takes 20 ms of processor time with the default `timing`, and a third of that with this one."""
+"""Timing with fewer ticks, which cuts the CPU time per simulated second from 20 ms to about a third of that."""
 WITHIN_PROGRAM = "a program lets time pass with `await asyncio.sleep(…)` or `await sim.until(…)`"
 
 
 class Simulated:
-    """A registry and nodes, which all start at 0 s. `plan` overrides the settings in PLAN."""
+    """A registry and nodes, all of which start at time 0. `plan` overrides the settings in PLAN."""
 
-    is_traced = False  # whether `trace` gets the lines that `ddb sim --trace` prints
+    is_traced = False  # whether to collect the output of `ddb sim --trace` in `trace`
 
     def __init__(self, nodes: int = 3, seed: int = 1, **plan: Any) -> None:
         self.clock = Clock()
@@ -70,12 +72,12 @@ class Simulated:
         )  # fmt: skip
 
     def run(self, for_s: float) -> None:
-        """Let simulated time pass."""
+        """Run the simulation for `for_s` seconds."""
         assert asyncio._get_running_loop() is None, WITHIN_PROGRAM
         self.clock.run(self.clock.now + for_s, 1 << 40)
 
     def wait(self, condition: Callable[[], Any], within_s: float = 30.0) -> float:
-        """Let time pass until `condition` holds. Returns how long that took."""
+        """Run the simulation until `condition` holds, and return the simulated time that this took."""
         assert asyncio._get_running_loop() is None, WITHIN_PROGRAM
         begun_s = self.clock.now
         while not condition():
@@ -87,7 +89,7 @@ class Simulated:
         self.wait(lambda: self.cluster.why_not_settled() is None)
 
     def put(self, at: str, key: str = "k") -> dict[str, Any]:
-        """Have the node `at` write, and return its reply."""
+        """Write `key` through the node `at`, and return the reply."""
         replies = list[Any]()
         self.cluster.ask({"op": "put", "key": key, "value": 1}, at=at, done=replies.append)
         self.wait(lambda: replies)
@@ -120,7 +122,7 @@ class Simulated:
 
     @property
     def config(self) -> Configuration:
-        """The newest configuration of the leader. It is empty while there is no leader."""
+        """The leader's latest configuration, or an empty one if there is no leader."""
         return self.raft(self.leader).config if self.cluster.leader else Configuration("none")
 
     @property
@@ -139,22 +141,25 @@ class Simulated:
         return [(a, b) for a in self.cluster.nodes for b in self.cluster.nodes if a != b]
 
     def cut_off(self, *names: str) -> list[tuple[str, str]]:
-        """Block all links between `names` and the other nodes. Returns them, for `cluster.network.unblock`."""
+        """Block all links between `names` and the other nodes. Return the links, for `cluster.network.unblock`."""
         others = [name for name in self.cluster.nodes if name not in names]
         links = [link for a in names for b in others for link in ((a, b), (b, a))]
         self.cluster.network.block(links)
         return links
 
     def pause(self, name: str, for_s: float) -> None:
-        """Stop the node or program on the host `name` for so long. Its connections stay open."""
+        """Pause the node or program on the host `name` for `for_s` seconds. Its connections stay open."""
         host = self.cluster.hosts[name]
         host.pause()
         self.clock.after(for_s, None, host.resume)
 
 
 class SimulatedPrograms(Simulated):
-    """A settled cluster, and hosts for programs. Leaving its block kills the programs, and fails if asyncio would have
-    logged an error of one."""
+    """A cluster whose nodes are in agreement, plus hosts for client programs.
+
+    Exiting the `with` block kills the programs, and fails the test if asyncio would have logged an error for any of
+    them.
+    """
 
     def __init__(self, nodes: int = 3, seed: int = 1, **plan: Any) -> None:
         super().__init__(nodes, seed, **{"expect": nodes, **plan})
@@ -180,11 +185,11 @@ class SimulatedPrograms(Simulated):
         return f"{node}:{PORT}"
 
     def connect(self, *nodes: str, **options: Any) -> aio.Client:
-        """A client that is given the addresses of `nodes`, or of all."""
+        """Return a client for the given `nodes`, or for all nodes by default."""
         return aio.connect([self.address(node) for node in nodes or self.cluster.nodes], **options)
 
     def loop(self, name: str = "main") -> SimEventLoop:
-        """The event loop of the host `name`. The first call creates the host."""
+        """Return the event loop of the host `name`, creating the host on first use."""
         if name not in self.loops:
             self.loops[name] = SimEventLoop(self.cluster._host(name))
             self._exit.callback(self.loops[name].close)
@@ -195,35 +200,41 @@ class SimulatedPrograms(Simulated):
         return self.loop(on).create_task(work)
 
     def play(self, work: Coroutine[Any, Any, Any], on: str = "main", within_s: float = 600.0) -> Any:
-        """Let time pass until `work` has ended. Returns its result, or raises its error."""
+        """Run the simulation until `work` finishes. Return its result, or raise its exception."""
         task = self.start(work, on)
         self.wait(task.done, within_s)
         return task.result()
 
     async def until(self, condition: Callable[[], Any], within_s: float = 60.0) -> None:
-        """In a program, wait until `condition` holds. It is asked every 10 ms."""
+        """Wait until `condition` holds, polling every 10 ms. For use inside a program."""
         end_at = self.now + within_s
         while not condition():
             assert self.now < end_at, f"not within {within_s} s"
             await asyncio.sleep(0.01)
 
     async def result(self, task: asyncio.Task[Any], within_s: float = 60.0) -> Any:
-        """In a program, wait for the `task` of another host."""
+        """Wait for a `task` that runs on another host, and return its result. For use inside a program."""
         await self.until(task.done, within_s)
         return task.result()
 
     def set_round_trip(self, name: str, round_trip_s: float) -> None:
-        """Move the host `name` so far from all nodes."""
+        """Set the round-trip time between the host `name` and every node."""
         for node in self.cluster.nodes:
             if node != name:
                 self.cluster.network.slow |= {(name, node): round_trip_s / 2, (node, name): round_trip_s / 2}
 
     def line(self, name: str = "main") -> Line:
-        """The line of a program's host: set its `bytes_per_s`, or let it `hold` bytes."""
+        """Return the network link of a program's host.
+
+        Use it to limit bandwidth (`bytes_per_s`) or `hold` data back.
+        """
         return self.loop(name).line
 
     def kill(self, name: str, power: bool = False, restart_s: float = 1e9) -> None:
-        """Kill a program, or a node, which starts again `restart_s` later. With `power`, no connection is closed."""
+        """Kill a program or a node. A node restarts after `restart_s` seconds.
+
+        With `power`, simulate a power failure, so that peers aren't told that its connections have closed.
+        """
         if name in self.loops:
             self.loops[name].kill(power)
         else:

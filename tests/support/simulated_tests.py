@@ -1,11 +1,11 @@
-"""Tests that are programs on simulated time, and that see or disturb single requests where the nodes receive them.
+"""Runs tests as programs on simulated time, and lets them inspect or disrupt each request as it reaches a node.
 
     @simulated()
     async def test_a_get_is_one_request(sim):
         await sim.connect().get("k")
         assert sim.ops == ["get"]
 
-simulated.py has the hosts, and the faults of nodes and networks.
+See simulated.py for the hosts, and for node and network faults.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ from ddb.tools.sim.network import Network
 from tests.support.sim_loop import SimEventLoop, simulated_library
 from tests.support.simulated import SimulatedPrograms
 
-TIMING = Timing(tick_s=0.1, heartbeat_s=0.2)  # fewer ticks than by default, because they take most of the time
-ASIDES = ("ping", "status", "watch")  # a client sends these to get to know a node, and to wait
-LOST_AFTER_S = 0.02  # by then a node has applied a request
+TIMING = Timing(tick_s=0.1, heartbeat_s=0.2)  # tick less often than usual, because ticks dominate the run time
+ASIDES = ("ping", "status", "watch")  # not recorded; clients use these to probe a node or to wait for changes
+LOST_AFTER_S = 0.02  # long enough for a node to apply a request
 
 
 class Asked(dict[str, Any]):
@@ -45,11 +45,11 @@ class Asked(dict[str, Any]):
 
     @property
     def reply(self) -> Any:
-        """What the node has answered."""
+        """The node's reply to this request."""
         return wire.decode(self.responder.out.partition(b"\n")[2])
 
     def lose_reply(self) -> None:
-        """Drop what the node sends from now on, and soon end the connection."""
+        """Drop everything that the node sends on this connection from now on, and close it shortly afterwards."""
         flow = self.connection.far.flows["down"]
         put = flow.put
         flow.put = lambda data: data or put(data)
@@ -58,11 +58,11 @@ class Asked(dict[str, Any]):
 
 
 class Observed(SimulatedPrograms):
-    """`asked` has the requests of the programs, without the ASIDES.
+    """A simulated cluster that records the programs' requests in `asked`, except for the operations in ASIDES.
 
-    `on_request` gets each of these before its node does. It may answer in the node's place, with `responder.reply`.
-    A node begins the operations in `delays_s` so much later, and sends heartbeats meanwhile. The share `loss` of the
-    replies is lost, if the client can repeat the request.
+    `on_request` is called with each recorded request before the node sees it. It can use `responder.reply` to answer
+    instead of the node. `delays_s` maps operations to the time that a node waits before starting them, during which it
+    sends heartbeats. `loss` is the fraction of replies to drop, among requests that the client can safely retry.
     """
 
     def __init__(self, nodes: int, seed: int, **plan: Any) -> None:
@@ -89,7 +89,7 @@ class Observed(SimulatedPrograms):
     def _receive(self, request: Asked, begin: Callable[[dict[str, Any], Any], None]) -> None:
         def begin_late() -> None:
             request.responder.connection.arrived_at = request.connection.host.now()
-            try:  # it was in time, and only the commit is slow
+            try:  # clear the deadline: the request arrived in time, and the delay simulates a slow commit
                 begin({**request, "deadline": None}, request.responder)
             except DdbError as error:
                 request.responder.fail(error)
@@ -105,12 +105,12 @@ class Observed(SimulatedPrograms):
 
     @property
     def ops(self) -> list[str]:
-        """The operations that were asked for, in order."""
+        """The operation names of the recorded requests, in order."""
         return [request["op"] for request in self.asked]
 
     @property
     def leases(self) -> dict[int, int]:
-        """The milliseconds of each lease's ttl, as the leader has them."""
+        """The TTL of each lease in milliseconds, according to the leader."""
         return dict(self.node(self.leader).engine.replica.machine.leases.ttl_ms)
 
     async def operate(self, **request: Any) -> dict[str, Any]:
@@ -122,11 +122,11 @@ class Observed(SimulatedPrograms):
         return replies[0]
 
     async def end_lease(self, lease: int) -> None:
-        """End a lease behind its holder's back."""
+        """Revoke a lease without telling its holder."""
         await self.operate(op="lease_revoke", lease=lease)
 
     async def fail_leader(self, fault: str = "kill") -> None:
-        """Kill or freeze the leader for two seconds, and wait until it follows the next one."""
+        """Kill or freeze the leader for two seconds, then allow half a second for it to rejoin as a follower."""
         await self.until(lambda: self.cluster.leader)
         if fault == "kill":
             self.kill(self.leader, restart_s=2.0)
@@ -136,15 +136,17 @@ class Observed(SimulatedPrograms):
 
     @contextlib.contextmanager
     def takes(self, least_s: float, most_s: float) -> Iterator[None]:
-        """Assert how long the block takes."""
+        """Assert that the block takes between `least_s` and `most_s` simulated seconds."""
         began_at = self.now
         yield
         assert least_s <= self.now - began_at <= most_s, f"it took {self.now - began_at:.3f} s"
 
 
 def simulated(nodes: int = 1, **plan: Any) -> Callable[[Callable[..., Any]], Callable[..., None]]:
-    """Run an `async` test as a program on the host "main". Its first argument is an `Observed` cluster, which takes
-    the test's argument `seed` if it has one."""
+    """Return a decorator that runs an `async` test as a program on the host "main".
+
+    The test's first argument is an `Observed` cluster. If the test has a `seed` argument, the cluster uses that seed.
+    """
 
     def decorate(test: Callable[..., Any]) -> Callable[..., None]:
         @functools.wraps(test)
@@ -161,7 +163,7 @@ def simulated(nodes: int = 1, **plan: Any) -> Callable[[Callable[..., Any]], Cal
 
 
 def play_alone(work: Coroutine[Any, Any, Any], within_s: float = 600.0) -> Any:
-    """Run `work` on simulated time, in a network without nodes. Returns its result."""
+    """Run `work` on simulated time, in a network with no nodes, and return its result."""
     clock, rng = Clock(), random.Random(1)
     loop = SimEventLoop(Host("main", clock, Network(clock, rng, lambda fault: None), rng))
     with simulated_library(clock, rng), contextlib.closing(loop):

@@ -1,4 +1,4 @@
-"""Real nodes, each in a small file system of its own, which a filler file takes up and gives back. Needs root."""
+"""Runs real nodes, each on its own small file system that a test can fill up and free again. Requires root."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ import pytest
 from tests.support.harness import Cluster, NodeServer
 
 DISK_BYTES = 8 << 20
-BALLAST_MIB = 8  # the writes under way when a disk turns out to be full must fit in it
+BALLAST_MIB = 8  # must be large enough for the writes that are in flight when a disk fills up
 
 
 class Disk:
-    """A tmpfs at the path of a node's data directory. `fill` leaves no byte; `free` gives the room back."""
+    """A tmpfs mounted on a node's data directory. `fill` uses up all free space, and `free` releases it again."""
 
     def __init__(self, path: Path, size_bytes: int = DISK_BYTES) -> None:
         path.mkdir(parents=True)
@@ -28,7 +28,7 @@ class Disk:
         self.path = path
 
     def fill(self) -> None:
-        """Take up all the room there is."""
+        """Use up all free space by writing a filler file."""
         with (self.path / "filler").open("ab", buffering=0) as file:
             for size in (1 << 16, 1):
                 try:
@@ -38,11 +38,11 @@ class Disk:
                     continue
 
     def free(self) -> None:
-        """Give the room back."""
+        """Delete the filler file to release its space."""
         (self.path / "filler").unlink()
 
     def close(self) -> None:
-        """Take the file system away, with all that is in it."""
+        """Unmount the file system, discarding its contents."""
         subprocess.run(["umount", "-l", str(self.path)], check=False, capture_output=True)
 
 
@@ -51,7 +51,7 @@ Small = Callable[..., tuple[Cluster, dict[str, Disk]]]
 
 @pytest.fixture
 def small(tmp_path: Path) -> Iterator[Small]:
-    """Makes a started cluster of so many nodes, and the disks by the nodes' names."""
+    """A factory that starts a cluster of `count` nodes, and returns it along with the disks, keyed by node name."""
     disks: dict[str, Disk] = {}
     clusters: list[Cluster] = []
 
@@ -73,11 +73,11 @@ def small(tmp_path: Path) -> Iterator[Small]:
 
 
 def use_up_reserve(cluster: Cluster) -> None:
-    """Write more than the log of any node has reserved."""
+    """Write enough data to exhaust the space that each node has preallocated for its log."""
     for _ in range(6):
         cluster.leader().ask(10, op="put", key="much", value="x" * 250_000)
 
 
 def read_only(node: NodeServer) -> bool:
-    """Whether the node says that its disk is full."""
+    """Return whether the node reports that it is read-only because its disk is full."""
     return bool(node.status()["read_only"])

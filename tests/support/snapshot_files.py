@@ -1,4 +1,4 @@
-"""Snapshot files in real SQLite, whose statements a test can watch and make fail."""
+"""Real SQLite snapshot files, with hooks that let a test observe SQL statements or make them fail."""
 
 import sqlite3
 from contextlib import closing, contextmanager, nullcontext
@@ -16,9 +16,10 @@ KEY = 'k"\\😀'
 
 
 class WatchedDisk(Disk):
-    """The real disk, but it never waits for a sync or a lock, and reports `room_bytes` as free.
+    """A real disk that never waits for a sync or a lock, and reports `room_bytes` as its free space.
 
-    It calls `on_statement(path, sql)` before each statement. `connections` has those that are open."""
+    It calls `on_statement(path, sql)` before each SQL statement. `connections` lists the open SQLite connections.
+    """
 
     def __init__(self):
         self.room_bytes = 1 << 40
@@ -26,7 +27,7 @@ class WatchedDisk(Disk):
         self.on_statement = lambda path, sql: None
 
     def refuse(self, pattern, code=sqlite3.SQLITE_FULL, file="*"):
-        """Make the statements that match the shell `pattern` fail."""
+        """Make the SQL statements that match the glob `pattern` fail."""
 
         def on_statement(path, sql):
             if fnmatchcase(sql, pattern) and fnmatchcase(path.name, file):
@@ -67,7 +68,7 @@ class WatchedConnection(sqlite3.Connection):
 
 @contextmanager
 def watched_store(directory):
-    """An empty store on a `WatchedDisk`. It has no row cache, so its reads reach the file."""
+    """Yield an empty store on a `WatchedDisk`. It has no row cache, so its reads go to the file."""
     with (
         mock.patch.object(sqlite_snapshot, "SYNCHRONOUS", "OFF"),
         Store.open(directory / "state.db", disk=WatchedDisk(), cache_bytes_max=0) as store,
@@ -77,7 +78,7 @@ def watched_store(directory):
 
 @contextmanager
 def tables_in_memory():
-    """A connection to the empty tables of a snapshot."""
+    """Yield a connection to an in-memory database with the snapshot's tables, all empty."""
     with closing(sqlite3.connect(":memory:")) as connection:
         for table in sqlite_snapshot.TABLES:
             connection.execute(table)
@@ -85,7 +86,7 @@ def tables_in_memory():
 
 
 def other_program(store):
-    """Another connection to the store's file, for a `with` block."""
+    """Open a second connection to the store's file, as another program would. Use it in a `with` block."""
     return closing(sqlite3.connect(store.path, isolation_level=None))
 
 
@@ -97,7 +98,7 @@ def set_record(store, name, value):
 
 
 def put_expiring(store, key, ends_ms):
-    """Add a new key that ends at `ends_ms`."""
+    """Add a new key that expires at `ends_ms`."""
     set_record(store, "expiry_clock", b"0")
     row = (b"1", 1, 1, 1, checksum(key, b"1", 1, 1, 1, ends_ms), ends_ms)
     store.put(key, row, None)
@@ -105,7 +106,7 @@ def put_expiring(store, key, ends_ms):
 
 
 def change(rev, row, old=None, *, key=KEY, user="", old_end=0):
-    """A record of the history, whose time is ten times its revision."""
+    """Return a history record whose timestamp is ten times its revision."""
     return rev, key, row, 0, 1, 10 * rev, user, old, old_end
 
 

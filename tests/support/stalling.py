@@ -1,5 +1,4 @@
-"""A way to a server that stalls after so many bytes. A test can then interrupt a program half-way, however quick that
-is."""
+"""A proxy that stalls after a set number of bytes, so that a test can interrupt even a fast program midway."""
 
 from __future__ import annotations
 
@@ -12,8 +11,10 @@ from ddb.wire import parse_address
 
 
 class Stalling:
-    """Carries `bytes_max` bytes in all between its `address` and `server`, and then no more. Its connections end with
-    the `with` block."""
+    """Forwards a total of `bytes_max` bytes between `address` and `server`, then stalls.
+
+    Its connections are closed when the `with` block exits.
+    """
 
     def __init__(self, server: str, bytes_max: int) -> None:
         self.stalled = threading.Event()

@@ -1,4 +1,4 @@
-"""State machines in memory that take requests, and the digests that their tables should have."""
+"""In-memory state machines that accept requests, and helpers that compute the expected digests of their tables."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from ddb.wire import decode, encode
 
 
 def digest_of(rows: Iterable[tuple[str, Row]]) -> int:
-    """The digest that a table with these `rows` should have."""
+    """Return the expected digest of a table that contains `rows`."""
     return sum(row[4] * row[4] for _, row in rows) & DIGEST_MASK
 
 
@@ -31,7 +31,7 @@ def batch_of(first: int, *requests: dict[str, Any]) -> Batch:
 
 
 class Database:
-    """A state machine in memory, which takes requests and gives decoded replies."""
+    """An in-memory state machine. Call it with a request to get the decoded reply."""
 
     def __init__(self) -> None:
         self.table = MemoryTable()
@@ -49,7 +49,7 @@ class Database:
 
 
 class Machine:
-    """A state machine that takes requests. `raw` returns the reply as bytes, `ask` decodes it."""
+    """A state machine that accepts requests. `raw` returns the reply as bytes, and `ask` returns it decoded."""
 
     machine: StateMachine
 
@@ -63,7 +63,7 @@ class Machine:
 
 
 class MemoryMachine(Machine):
-    """The same on a table in memory."""
+    """A `Machine` backed by an in-memory table."""
 
     def __init__(self) -> None:
         self.table = MemoryTable()
@@ -73,7 +73,7 @@ class MemoryMachine(Machine):
         return int(self.ask("session_open")["client"])
 
     def restore(self) -> None:
-        """Start again with only the table, as after a snapshot."""
+        """Rebuild the state machine from its table alone, as if it had been restored from a snapshot."""
         table = MemoryTable()
         for key, row in self.table.rows():
             table.put(key, row, None)
@@ -87,7 +87,7 @@ class MemoryMachine(Machine):
         return self.apply(command)
 
     def apply(self, command: list[Any]) -> dict[str, Any]:
-        """Apply an entry that only the leader proposes."""
+        """Apply an internal `command`, of the kind that only the leader proposes."""
         batch = encode_batch(self.machine.applied + 1, 1, 0, [encode(command)])
         (reply,) = self.machine.apply_batch(batch)
         decoded: dict[str, Any] = decode(reply)
@@ -95,6 +95,6 @@ class MemoryMachine(Machine):
 
 
 def whole_digest(table: MemoryTable | Store) -> int:
-    """The digest of all rows and records, computed anew."""
+    """Compute the digest of all rows and system records from scratch."""
     records = sum(record_checksum(name, value) ** 2 for name, value in table.system_records.by_name.items())
     return (digest_of(table.rows()) + records) & DIGEST_MASK

@@ -1,9 +1,9 @@
-"""A pytest plugin that measures what each test costs, to help choose its tier. It needs Linux.
+"""A pytest plugin that measures the cost of each test, to help choose its tier. Requires Linux.
 
     bin/test -e py -- -p tests.support.stopwatch --costs=costs.tsv tests/storage
 
-Each line of the file has processor seconds, elapsed seconds, and the test. Processor time includes the servers that the
-test runs. A shared fixture counts towards the first test that uses it.
+Each line of the output file gives the CPU seconds, the elapsed seconds and the test id. CPU time includes any servers
+that the test runs. A shared fixture counts towards the first test that uses it.
 """
 
 import contextlib
@@ -19,11 +19,11 @@ def pytest_addoption(parser):
 
 
 def processor_s(pid):
-    """The processor time that a process and all its descendants have used."""
+    """Return the CPU time used by a process and all its descendants."""
     used_s = 0.0
-    with contextlib.suppress(OSError):  # it has just exited
+    with contextlib.suppress(OSError):  # the process has just exited
         fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
-        used_s = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")  # its own, and that of exited children
+        used_s = sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")  # includes children that have exited
         for thread in os.listdir(f"/proc/{pid}/task"):
             with contextlib.suppress(OSError):
                 used_s += sum(map(processor_s, Path(f"/proc/{pid}/task/{thread}/children").read_text().split()))
@@ -35,7 +35,8 @@ def pytest_runtest_protocol(item):
     before_s, started_at = processor_s(os.getpid()), time.monotonic()
     result = yield
     used_s, elapsed_s = processor_s(os.getpid()) - before_s, time.monotonic() - started_at
-    used_s = max(used_s, 0)  # an orphan, such as a process of a closed browser, takes its time with it
+    # The total can drop, because orphaned processes, such as a closed browser's, are no longer counted.
+    used_s = max(used_s, 0)
     with open(item.config.option.costs, "a", encoding="utf-8") as file:
         file.write(f"{used_s:.2f}\t{elapsed_s:.2f}\t{item.nodeid}\n")
     return result

@@ -1,4 +1,4 @@
-"""Changes a `Store` directly, as a state machine and its checkpoints would."""
+"""Helpers that modify a `Store` directly, as a state machine and its checkpoints would."""
 
 from __future__ import annotations
 

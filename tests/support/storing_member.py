@@ -1,4 +1,4 @@
-"""A member with a real store and real checkpoints on a simulated disk, and no consensus."""
+"""A member with a real store and real checkpoints on a simulated disk, but without consensus."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ HOME = Path("/data/n2")
 
 
 def at_once(work: Callable[[], Any], done: Callable[[Any, Exception | None], None]) -> None:
-    """A background that does its work before it returns."""
+    """Run `work` synchronously and pass its outcome to `done`. This is a stand-in for a `Background` worker."""
     try:
         result = work()
     except Exception as error:
@@ -32,7 +32,7 @@ def at_once(work: Callable[[], Any], done: Callable[[Any, Exception | None], Non
 
 
 class StoringMember:
-    """A member that applies batches, and writes checkpoints of them at once, or when `maintenance` lets it."""
+    """A member that applies batches and writes checkpoints, either immediately or when `maintenance` runs the job."""
 
     def __init__(
         self,
@@ -79,7 +79,7 @@ class StoringMember:
 
 
 def loader(store, history):
-    """The function with which `Checkpoints` gets a state machine after it has installed a snapshot."""
+    """Return the callback that `Checkpoints` uses to create a state machine after installing a snapshot."""
 
     def load():
         machine = StateMachine(store, store.meta.applied)

@@ -1,8 +1,8 @@
-"""A pytest plugin for CI, where a skipped test fails unless its reason is listed here. .ci/run loads it."""
+"""A pytest plugin for CI that makes a skipped test fail unless its reason is listed here. .ci/run loads it."""
 
 import pytest
 
-# A part of the skip's message, and why CI can't avoid it.
+# Maps a substring of the skip message to the reason why CI can't avoid that skip.
 ALLOWED = {
     "IPv6": "many containers have no IPv6, and no package can add it",
     "ext4 can't be mounted": "it needs a loop device, which many containers lack",

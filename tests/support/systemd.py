@@ -1,4 +1,4 @@
-"""systemd's side of a service: the socket that takes its reports, and the command that its unit runs."""
+"""Emulates systemd's side of a service: the notification socket, and the command that a unit file runs."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.support.processes import REPOSITORY
 
 
 class Manager(contextlib.ExitStack):
-    """A datagram socket, whose `name` goes into NOTIFY_SOCKET."""
+    """A datagram socket that receives the service's notifications. Set NOTIFY_SOCKET to its `name`."""
 
     def __init__(self, is_abstract=False):
         super().__init__()
@@ -25,7 +25,7 @@ class Manager(contextlib.ExitStack):
         self._fields = {}
 
     def lines(self):
-        """The latest line of each field that was reported."""
+        """Return the most recent `FIELD=value` line for each field that the service has reported."""
         with contextlib.suppress(BlockingIOError):
             while True:
                 for line in self._socket.recv(4096, socket.MSG_DONTWAIT).decode().splitlines():
@@ -40,13 +40,16 @@ class Manager(contextlib.ExitStack):
 
 
 def unit(name, program, directory):
-    """The text of ddb-NAME.service, for a ddb at `program` that has its settings and its data in `directory`."""
+    """Return the text of ddb-NAME.service, adapted to run `program` with its settings and data in `directory`."""
     text = (REPOSITORY / f"systemd/ddb-{name}.service").read_text()
     return re.sub("/etc|/var/lib", str(directory), text).replace("/usr/local/bin/ddb", str(program))
 
 
 def command_of(text):
-    """The command and the variables of the unit `text`. Raises KeyError for a variable that is used but not set."""
+    """Return the command and environment variables of the unit file `text`.
+
+    Raises KeyError if the command uses a variable that isn't set.
+    """
     settings = re.findall(r"^Environment=(.*)$", text, re.MULTILINE)
     for is_optional, file in re.findall(r"^EnvironmentFile=(-?)(.*)$", text, re.MULTILINE):
         if not is_optional or Path(file).exists():

@@ -1,7 +1,8 @@
-"""A program in a real terminal, for tests: a person's keys go in, and the screen comes out.
+"""Runs a program in a real terminal, so that a test can send it keystrokes and read the screen.
 
-With tmux the screen is tmux's own: what a person would see, colours and cursor movements carried out. Without it, what
-the program wrote to a pseudo-terminal, less its escape sequences: enough to look for a text.
+If tmux is available, the screen is what a user would see, after tmux has processed colours and cursor movements.
+Otherwise, it is the program's output to a pseudo-terminal with the escape sequences removed, which is good enough to
+search for text.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ class _Kind(Protocol):
 
 
 class Terminal:
-    """`argv` in a terminal. A context manager."""
+    """Runs `argv` in a terminal. Use it as a context manager."""
 
     def __init__(
         self, argv: Sequence[str], directory: Path, env: dict[str, str], tmux: bool | None = None, size=(COLUMNS, LINES)
@@ -50,15 +51,15 @@ class Terminal:
         self._kind: _Kind = (_Tmux if with_tmux else _Pty)(argv, directory, env, *size)
 
     def type(self, keys: str) -> None:
-        """What a person types."""
+        """Send `keys` to the program, as if a user had typed them."""
         self._kind.type(keys)
 
     def screen(self) -> str:
-        """What stands on the screen now."""
+        """Return the text that is currently on the screen."""
         return self._kind.screen()
 
     def wait_for(self, text: str, timeout_s: float = 10.0) -> None:
-        """Wait until `text` stands on the screen."""
+        """Wait until `text` appears on the screen."""
         try:
             wait(lambda: text in self.screen(), timeout_s, f"{text!r} on the screen")
         except AssertionError:
@@ -66,8 +67,8 @@ class Terminal:
             raise
 
     def interrupt(self, prompt: str) -> None:
-        """Ctrl-C, and wait for another `prompt`: what is typed before that, is lost."""
-        # Python's `input` overlooks a signal that comes after it has shown the prompt, and before it waits for a key.
+        """Press Ctrl-C and wait for a new `prompt`. Anything typed before the prompt appears would be lost."""
+        # Python's `input` misses a signal that arrives after it prints the prompt but before it blocks on a read.
         wait(lambda: not HAS_PROC or state(self._kind.pid()) == "S", what="the program waits")
         before = self.screen().count(prompt)
         self.type(CTRL_C)
@@ -78,13 +79,16 @@ class Terminal:
             raise
 
     def leave(self, prompt: str) -> None:
-        """Ctrl-D at the next `prompt`, and wait for the end of the program. The terminal loses whatever is typed before that."""
+        """Wait for `prompt`, press Ctrl-D, and wait for the program to exit.
+
+        The terminal would discard anything typed before the prompt appears.
+        """
         wait(lambda: self.screen().rstrip().endswith(prompt), what=f"{prompt!r} at the end of the screen")
         self.type(CTRL_D)
         self.wait_ended()
 
     def wait_ended(self) -> None:
-        """Wait until the program has ended."""
+        """Wait for the program to exit."""
         wait(lambda: not self._kind.alive(), what="the program ends")
 
     def __enter__(self) -> Terminal:
@@ -105,7 +109,8 @@ class _Tmux:
 
     def _tmux(self, *argv: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         assert TMUX is not None
-        whole = [TMUX, "-S", "tmux", *argv]  # a server of its own, at a short path. It ends with its only session
+        # Use a private tmux server with a short socket path; it exits when its only session does.
+        whole = [TMUX, "-S", "tmux", *argv]
         env = {**self._env, "LC_ALL": "C.UTF-8"}
         return subprocess.run(
             whole, capture_output=True, encoding="utf-8", cwd=self._directory, env=env, check=check, timeout=20
@@ -133,7 +138,7 @@ class _Pty:
         fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", lines, columns, 0, 0))
         self._process = subprocess.Popen(
             argv, cwd=directory, env=env, stdin=theirs, stdout=theirs, stderr=theirs,
-            preexec_fn=lambda: os.login_tty(0),  # its controlling terminal, so that Ctrl-C becomes a signal
+            preexec_fn=lambda: os.login_tty(0),  # make this the controlling terminal, so that Ctrl-C sends SIGINT
         )  # fmt: skip
         os.close(theirs)
         self._ours = ours
@@ -143,7 +148,7 @@ class _Pty:
         os.write(self._ours, keys.replace("\n", "\r").encode())
 
     def screen(self) -> str:
-        with contextlib.suppress(OSError):  # the other side is closed
+        with contextlib.suppress(OSError):  # the program has closed its end of the terminal
             while select.select([self._ours], [], [], 0)[0]:
                 data = os.read(self._ours, 65536)
                 if not data:
@@ -155,7 +160,7 @@ class _Pty:
         return self._process.pid
 
     def alive(self) -> bool:
-        self.screen()  # so that its output doesn't fill up
+        self.screen()  # drain the output, so that the program doesn't block on a full buffer
         return self._process.poll() is None
 
     def close(self) -> None:

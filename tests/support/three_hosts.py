@@ -1,4 +1,4 @@
-"""Form and check a cluster on the hosts of hosts.py, with the commands that a user would type."""
+"""Creates and checks a cluster on the hosts from hosts.py, using the commands that a user would type."""
 
 import re
 import shutil
@@ -33,7 +33,10 @@ def expect_cluster(host, check, addresses):
 
 
 def form(hosts, options="", registry_at="10.0.0.1"):
-    """Paste the registry's line on each host. Returns all servers, and the command that checks the cluster."""
+    """Start a registry, then start a node on each host with the command that the registry prints.
+
+    Returns all the servers, and the command that checks the cluster.
+    """
     registry = hosts[0].start(f"{REGISTRY} {options}")
     line = registry.advice("To add a node").replace("10.0.0.1", registry_at)
     nodes = [host.start(line) for host in hosts]

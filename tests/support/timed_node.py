@@ -1,7 +1,6 @@
-"""A node whose `longest_turn` is in processor time: `python -m tests.support.timed_node` takes what `python -m
-ddb.node` takes.
+"""Runs a node that measures `longest_turn` in CPU time. Takes the same arguments as `python -m ddb.node`.
 
-The processors of a test are shared with others, so wall time says little about what a request costs.
+Tests share the CPUs with other processes, so wall-clock time says little about the cost of a request.
 """
 
 from __future__ import annotations
@@ -14,7 +13,7 @@ from ddb.net.loop import Loop
 
 
 class TimedLoop(Loop):
-    """See the module."""
+    """An event loop that measures its longest turn in CPU time instead of wall-clock time."""
 
     def turn(self, timeout_s: float | None = None) -> None:
         longest_s, began_s = self.longest_turn_s, time.thread_time()

@@ -1,7 +1,8 @@
-"""How the client's tests show that a call ends in time, though the machine may be slow.
+"""Helpers for testing the client's timeouts reliably, even on a slow machine.
 
-No test measures a call. Each time-out that must not count is an hour, so a call that waits for the wrong one hangs, and
-tests/client/conftest.py fails the test. Or the clock stands still, and the test counts requests.
+No test measures how long a call takes. Instead, a test sets every irrelevant timeout to an hour. A call that waits for
+the wrong timeout then hangs, and tests/client/conftest.py fails the test. Alternatively, a test freezes the clock and
+counts requests.
 """
 
 from __future__ import annotations
@@ -17,12 +18,15 @@ if TYPE_CHECKING:
     import pytest
 
 HOUR_S = 3600.0
-HANG_S = 60.0  # only a call that hangs takes so long
+HANG_S = 60.0  # only a hung call takes this long
 
 
 def each_request_takes(seconds: float, server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stop the clock of the client's calls. It moves on by `seconds` with each request that `server` gets, but only
-    when the client has stopped waiting for the reply. Otherwise the two would race."""
+    """Freeze the client's clock, and advance it by `seconds` for each request that `server` receives.
+
+    The clock advances only after the client has stopped waiting for the reply. Otherwise, the timeout would race with
+    the reply.
+    """
     began_at, answered, exchange = time.monotonic(), 0, failover.Call.exchange
 
     def counting(call: failover.Call, step: Exchange) -> Steps[list[Answer]]:
@@ -39,7 +43,7 @@ def each_request_takes(seconds: float, server: FakeServer, monkeypatch: pytest.M
 
 
 def bytes_take(byte_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The blocking client receives ten bytes at a time, and its clock jumps ahead by `byte_s` for each of them."""
+    """Make the blocking client receive ten bytes at a time, and advance its clock by `byte_s` per byte."""
     ahead_s, monotonic, receive = 0.0, time.monotonic, connections.Link._receive
 
     def slowly(link: connections.Link) -> list[bytes]:

@@ -10,7 +10,7 @@ from ddb.net.streams import Event
 
 
 class Reader:
-    """A client that reads the trace, in the place of its Responder, its connection and its stream."""
+    """Collects trace events. It stands in for a client's `Responder`, connection and stream."""
 
     def __init__(self) -> None:
         self.events: list[dict[str, Any]] = []

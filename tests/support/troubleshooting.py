@@ -1,4 +1,4 @@
-"""The messages that docs/troubleshooting.md quotes."""
+"""Extracts the messages quoted in docs/troubleshooting.md."""
 
 import re
 from typing import NamedTuple

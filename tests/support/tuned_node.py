@@ -1,7 +1,8 @@
-"""A node with smaller sizes or shorter times than its flags allow, so that a test needs less data and less waiting.
+"""Runs a node with smaller sizes or shorter intervals than its flags allow, so that tests need less data and time.
 
-It takes a JSON object, and then what `python -m ddb.node` takes. A name in that object is a constant, like
-`ddb.service.watchers.PROGRESS_S`, or a field of the settings, like `segment_bytes_max` or `policy.bytes`.
+The first argument is a JSON object, and the rest are the same as for `python -m ddb.node`. Each key in the object names
+either a constant, such as `ddb.service.watchers.PROGRESS_S`, or a field of the settings, such as `segment_bytes_max` or
+`policy.bytes`.
 """
 
 from __future__ import annotations

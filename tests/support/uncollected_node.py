@@ -1,7 +1,7 @@
-"""A node without a garbage collector: `python -m tests.support.uncollected_node` takes what `python -m ddb.node` takes.
+"""Runs a node with the garbage collector disabled. Takes the same arguments as `python -m ddb.node`.
 
-The collector counts objects and not bytes, so a reference cycle may hold megabytes for hours. On SIGUSR1, this node
-logs how much the cycles hold that have become garbage since the last time, and which kinds of objects they are.
+Python triggers collections by object count rather than by size, so a reference cycle can hold on to megabytes for
+hours. On SIGUSR1, this node logs the size and the object types of the cyclic garbage created since the last report.
 """
 
 from __future__ import annotations
@@ -20,7 +20,10 @@ from tests.support.harness import NodeServer, wait
 
 
 def garbage(server: NodeServer) -> dict[str, Any]:
-    """The `bytes` and the `kinds` of the garbage in the process of `server`, which is such a node."""
+    """Return the size (`bytes`) and object types (`kinds`) of the uncollected garbage in `server`.
+
+    The server must have been started from this module.
+    """
     known = len(server.log)
     server.send_signal(signal.SIGUSR1)
     return json.loads(wait(lambda: re.findall(r"garbage: (\{.*\})\n", server.log[known:]), 60.0)[0])
@@ -34,7 +37,7 @@ def _report(*_: object) -> None:
     kinds = Counter(getattr(one, "__qualname__", type(one).__name__) for one in gc.garbage)
     found = {id(one): one for one in gc.garbage}
     latest = list(found.values())
-    while latest:  # the collector lists neither strings nor the containers that hold nothing else
+    while latest:  # add the objects that the collector doesn't track: strings, and containers that hold only strings
         held = {id(one): one for one in gc.get_referents(*latest) if not gc.is_tracked(one) and id(one) not in found}
         found |= held
         latest = list(held.values())
@@ -42,7 +45,8 @@ def _report(*_: object) -> None:
     found.clear()
     gc.garbage.clear()
     gc.collect()
-    os.write(2, f"garbage: {json.dumps(said, default=repr)}\n".encode())  # the signal may have interrupted sys.stderr
+    # Bypass sys.stderr, because the signal may have interrupted a write to it.
+    os.write(2, f"garbage: {json.dumps(said, default=repr)}\n".encode())
 
 
 def main(arguments: list[str]) -> int:

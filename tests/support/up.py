@@ -1,4 +1,4 @@
-"""The local clusters that ddb starts itself: `ddb up` in the background, and `ddb.testing`."""
+"""Helpers for the local clusters that ddb starts itself, through `ddb up` or `ddb.testing`."""
 
 from __future__ import annotations
 
@@ -21,13 +21,16 @@ _numbers = itertools.count()
 
 
 def forked_servers() -> contextlib.AbstractContextManager[object]:
-    """Within the block, the servers of `ddb.testing` come from the fork server."""
+    """Return a context manager that makes `ddb.testing` start its servers through the fork server."""
     return mock.patch("ddb.tools.local.child.subprocess", SimpleNamespace(Popen=Forked))
 
 
 class Up:
-    """`ddb up` on free ports, and what it has said so far. Unless it `is_forked`, it and each of its servers start a new
-    Python. A `with` block ends it."""
+    """Runs `ddb up` in the background on free ports, and captures its output in `said`.
+
+    If `is_forked` is false, the command and each of its servers start a fresh Python interpreter. Exiting the `with`
+    block kills them all.
+    """
 
     def __init__(self, directory: Path, *arguments: str, is_forked: bool = True) -> None:
         self.said_in = directory / f"up{next(_numbers)}.txt"
@@ -51,13 +54,13 @@ class Up:
 
     @property
     def addresses(self) -> list[str]:
-        """The nodes' addresses, as it tells them."""
+        """The node addresses that `ddb up` printed."""
         found = re.search(r"export DDB_SERVER=(\S+)", self.said)
         assert found is not None
         return found[1].split(",")
 
     def children(self) -> dict[str, int]:
-        """The process ids of its servers, by name."""
+        """Return the process ids of the servers that `ddb up` started, keyed by name."""
         return servers_of(self.process.pid)
 
     def stop(self, number: int = signal.SIGINT) -> int:

@@ -1,4 +1,4 @@
-"""Steps of an upgrade, for tests that mix releases in one cluster."""
+"""Upgrade steps for tests that mix releases in one cluster."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.support.harness import Cluster, Server, wait
 
 
 def replace(release: str | None, *servers: Server) -> None:
-    """Stop `servers`, and start them again with the code of `release`, or with today's if that is None."""
+    """Stop `servers` and restart them on `release`. None selects the current code."""
     for server in servers:
         if server.alive:
             assert server.term() == 0
@@ -19,7 +19,7 @@ def replace(release: str | None, *servers: Server) -> None:
 
 
 def agreed(cluster: Cluster) -> None:
-    """Wait until all nodes have applied the same entries, and make sure that they have the same data then."""
+    """Wait until all nodes have applied the same entries, then assert that they have the same data."""
 
     def states() -> list[tuple[int, str]]:
         found = [(status["log"]["applied"], status["digest"]) for status in cluster.statuses().values()]

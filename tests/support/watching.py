@@ -1,4 +1,4 @@
-"""The connection of a watcher, in the hands of a test."""
+"""Fakes that give a test control over a watcher's connection."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from ddb.net.streams import Stream, as_frame
 
 
 class FakeConnection:
-    """A connection that takes output only when the test drains it."""
+    """A connection whose output stays buffered until the test drains it."""
 
     def __init__(self) -> None:
         self.sock: object | None = object()
@@ -43,7 +43,7 @@ class FakeConnection:
         self.closing = True
 
     def drain(self, pieces: int | None = None) -> None:
-        """The client takes some pieces of the output (None: all, until nothing more comes)."""
+        """Simulate the client reading `pieces` chunks of output. With None, keep reading until there is no more."""
         while True:
             del self.waiting[: len(self.waiting) if pieces is None else pieces]
             if self.stream is None or self.sock is None or not self.stream.is_ready:
@@ -53,13 +53,13 @@ class FakeConnection:
                 return
 
     def events(self) -> list[dict[str, Any]]:
-        """All that was sent, as JSON."""
+        """Return all the messages sent so far, decoded from JSON."""
         parser = wire.FrameBuffer(1 << 30)
         return [json.loads(payload) for payload in parser.feed(b"".join(self.sent))]
 
 
 class FakeResponder:
-    """A responder that opens a stream or fails."""
+    """A responder that records the stream that was opened on it, or the error that it failed with."""
 
     def __init__(self) -> None:
         self.connection = FakeConnection()

@@ -1,4 +1,4 @@
-"""A node that never logs the time of leases or of keys that expire. So its digest changes only if a client writes."""
+"""Runs a node that never writes lease or key expiry time to its log, so its digest changes only on client writes."""
 
 from __future__ import annotations
 

@@ -13,9 +13,10 @@ TMPDIR_BYTES = len("/private/var/folders/xx/") + 30 + len("/T")
 
 @contextlib.contextmanager
 def emulation() -> Iterator[tuple[str, str]]:
-    """Yield a Python that has this one's packages and macOS's restrictions, and the TMPDIR to run it with.
+    """Yield a Python executable that has macOS's restrictions, and the TMPDIR to run it with.
 
-    It is a virtual environment, so the restrictions also reach a child process that gets other variables.
+    The executable sees the same packages as the current interpreter. It belongs to a virtual environment, so the
+    restrictions also apply to child processes that are started with different environment variables.
     """
     with tempfile.TemporaryDirectory(dir="/tmp") as root:
         os.chmod(root, 0o755)  # some tests switch to another user

@@ -1,4 +1,4 @@
-"""`python -m tests.support.macos ARGUMENTS` runs pytest under the emulation."""
+"""Runs pytest under the macOS emulation: `python -m tests.support.macos ARGUMENTS`."""
 
 import os
 import subprocess

@@ -1,4 +1,4 @@
-"""A process that imports this file finds no /proc and no O_PATH, and can't use socket paths over 103 bytes."""
+"""Importing this module hides /proc and O_PATH from the process, and limits its socket paths to 103 bytes."""
 
 import errno
 import os
@@ -27,7 +27,7 @@ def stat(path, **options):
 
 
 sys.addaudithook(_audit)
-os.stat = stat  # it has no audit event
+os.stat = stat  # patched directly, because os.stat raises no audit event
 for supported in (os.supports_dir_fd, os.supports_fd, os.supports_follow_symlinks):
     supported.add(stat)
 vars(os).pop("O_PATH", None)

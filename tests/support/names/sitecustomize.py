@@ -1,6 +1,6 @@
-"""Host names of a test's own: with this directory on PYTHONPATH, Python imports this file before anything else.
+"""Lets a test define its own host names. Python imports this file at startup if its directory is on PYTHONPATH.
 
-DDB_TEST_NAMES is a JSON object with the addresses of each name. No other name that ends in `.example` exists.
+DDB_TEST_NAMES is a JSON object that maps each name to its addresses. Any other `.example` name fails to resolve.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 
 
 def resolver(names: Mapping[str, Sequence[str]]) -> Callable[..., list[Any]]:
-    """A `getaddrinfo` that knows these `names`, and asks no server for others of their kind."""
+    """Return a `getaddrinfo` that resolves `.example` names from `names`, without querying a DNS server."""
     real = socket.getaddrinfo
 
     def getaddrinfo(host: Any, *more: Any, **options: Any) -> list[Any]:

@@ -1,13 +1,14 @@
-/* A disk that fails when it is told to: preloaded into a process (LD_PRELOAD), it stands before the C library's calls.
+/* Injects disk faults. When preloaded into a process (LD_PRELOAD), this library intercepts the C library's file calls.
  *
- * DDB_TEST_FAULTS_FILE names a file that is read again before every call, so a test changes the rules while the process
- * runs. A rule is a line:
+ * DDB_TEST_FAULTS_FILE names a file of rules. It is reread before every call, so a test can change the rules while the
+ * process is running. Each line is one rule:
  *
  *     CALL PART ACTION NUMBER
  *
- * CALL is `sync` (fsync, fdatasync), `write` (write, pwrite, ftruncate) or `read` (read, pread); PART is a part of the file's
- * path; ACTION is `errno`, which fails the call with that number, or `delay_ms`, which holds it up. All rules that fit count.
- * The rules are applied before the call, which then is not made at all if one of them fails it.
+ * CALL is `sync` (fsync, fdatasync), `write` (write, pwrite, ftruncate) or `read` (read, pread). PART is a substring of
+ * the file's path. ACTION is `errno`, which fails the call with the error NUMBER, or `delay_ms`, which delays it by
+ * NUMBER milliseconds. Matching rules are applied in order, before the real call. If a rule fails the call, the real
+ * call is never made.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -23,7 +24,7 @@
 
 #define RULES_BYTES_MAX 4096
 
-/* Straight to the kernel: read and pread are what is being replaced here. */
+/* Read the rules file into `text`. Use raw system calls, because this library intercepts read and pread. */
 static int rules(char *text) {
     const char *path = getenv("DDB_TEST_FAULTS_FILE");
     int file = path ? (int)syscall(SYS_openat, AT_FDCWD, path, O_RDONLY | O_CLOEXEC) : -1;
@@ -39,7 +40,7 @@ static void hold_up(int ms) {
     while (nanosleep(&left, &left) != 0 && errno == EINTR) {}
 }
 
-/* Whether the call may be made; if not, errno says why. */
+/* Apply the rules, and return whether the call may proceed. If it may not, set errno. */
 static int permitted(const char *call, int file) {
     int error = errno;
     char text[RULES_BYTES_MAX], link[32], path[1024];

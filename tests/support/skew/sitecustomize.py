@@ -1,8 +1,8 @@
-"""A process whose clocks go wrong: with this directory on PYTHONPATH, Python imports this file before anything else.
+"""Skews the clocks of a process. Python imports this file at startup if its directory is on PYTHONPATH.
 
-DDB_TEST_CLOCK_FILE names a file that holds two numbers, read again every few milliseconds: how many seconds the wall
-clock is off, and at what rate time passes (1.5: half as fast again). The wall clock jumps when the first changes; the
-monotonic clock never does, and never goes back. Waits inside the kernel go by the kernel's clock, as ever.
+DDB_TEST_CLOCK_FILE names a file that is reread every 20 ms. It holds two numbers: the wall clock's offset in seconds,
+and the rate at which time passes (1.5 means 50% faster). The wall clock jumps when the offset changes. The monotonic
+clock never jumps or runs backwards. Waits inside the kernel still use the kernel's real clock.
 """
 
 from __future__ import annotations
@@ -15,20 +15,21 @@ READ_EVERY_S = 0.02
 
 _path = os.environ["DDB_TEST_CLOCK_FILE"]
 _monotonic, _time, _clock_gettime = time.monotonic, time.time, time.clock_gettime
-_STEADY = (time.CLOCK_MONOTONIC, getattr(time, "CLOCK_BOOTTIME", None))  # ddb/util/clock.py reads one of them
+_STEADY = (time.CLOCK_MONOTONIC, getattr(time, "CLOCK_BOOTTIME", None))  # ddb/util/clock.py reads one of these
 
 
 class Clocks:
-    """What the clocks showed when they were last set, and how they go on from there."""
+    """The skewed clocks. They extrapolate from their last recorded readings at the configured rate."""
 
     def __init__(self) -> None:
         now_s = _monotonic()
-        self._set = (now_s, now_s, _time(), 0.0, 1.0)  # real, steady, wall, off, rate: one tuple, changed in one go
+        # A single tuple, so that updates are atomic: (real time, monotonic time, wall time, offset, rate).
+        self._set = (now_s, now_s, _time(), 0.0, 1.0)
         self._setting = threading.Lock()
         self._read_at_s = 0.0
 
     def _look(self) -> tuple[float, float, float]:
-        """How much time has passed since the clocks were set; what the steady and the wall clock showed then."""
+        """Return the skewed time elapsed since the last update, and the monotonic and wall times at that update."""
         now_s = _monotonic()
         if now_s - self._read_at_s > READ_EVERY_S and self._setting.acquire(blocking=False):
             self._read_at_s = now_s
@@ -45,15 +46,15 @@ class Clocks:
                 off_s, rate = (float(word) for word in file.read().split())
             return off_s, rate
         except (OSError, ValueError):
-            return self._set[3:]  # there is no such order
+            return self._set[3:]  # the file is missing or invalid, so keep the current settings
 
     def monotonic(self) -> float:
-        """The monotonic clock."""
+        """Return the skewed monotonic time."""
         passed_s, steady_s, _ = self._look()
         return steady_s + passed_s
 
     def time(self) -> float:
-        """The wall clock."""
+        """Return the skewed wall-clock time."""
         passed_s, _, wall_s = self._look()
         return wall_s + passed_s
 
