@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.mutants.planting import Mutant, Patch
-from tests.mutation.operators import changes, replaced
+from tests.mutation import operators
+from tests.mutation.arguments import without_an_argument
 
 PROBE = "__reached__"  # the name of a builtin function, while the probes are planted
 
@@ -39,8 +40,12 @@ class Mutation:
         return self.edits[0][0].where
 
     def bug(self):
-        patches = [function.patch(replaced(function.tree, old, new)) for function, old, new in self.edits]
+        patches = [function.patch(operators.replaced(function.tree, old, new)) for function, old, new in self.edits]
         return Mutant(str(self), self.description, tuple(patches))
+
+
+def changes(tree):
+    return operators.changes(tree, without_an_argument)
 
 
 def mutations(file):

@@ -11,8 +11,9 @@ CALLS = {"min": "max", "max": "min", "any": "all", "all": "any"}
 LOG_LEVELS = {"debug", "info", "warning", "error", "exception", "critical"}
 
 
-def changes(function):
-    """Yields (statement, node, replacement) for each mutant of a function's syntax tree."""
+def changes(function, of_call=lambda call: ()):
+    """Yields (statement, node, replacement) for each mutant of a function's syntax tree. `of_call` yields additional
+    replacements for a call."""
 
     def visit(node, statement):
         if isinstance(node, ast.Assert | ast.JoinedStr) or _logs(node):
@@ -21,6 +22,8 @@ def changes(function):
         if isinstance(node, ast.If | ast.IfExp):
             yield statement, node.test, ast.UnaryOp(ast.Not(), node.test)
         for replacement in _replacements(node, function):
+            yield statement, node, replacement
+        for replacement in of_call(node) if isinstance(node, ast.Call) else ():
             yield statement, node, replacement
         for child in ast.iter_child_nodes(node):
             yield from visit(child, statement)
