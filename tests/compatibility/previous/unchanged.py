@@ -1,9 +1,11 @@
-"""Find the test files that are the same in a release and in this checkout, apart from their tiers."""
+"""Find the test files that are the same in a release and in this checkout, apart from their tiers and test names."""
 
+import ast
 import re
 from pathlib import Path
 
 TIER = re.compile(rb"^(@pytest\.mark\.(slow|release|proof|ci_cases\(.*)|import pytest|)\n", re.MULTILINE)
+TEST_NAME = re.compile(rb"(?<=def test_)\w+")
 
 
 def unchanged(old: Path, new: Path) -> list[Path]:
@@ -12,5 +14,6 @@ def unchanged(old: Path, new: Path) -> list[Path]:
     return [file for file in files if (new / file).exists() and _content(old / file) == _content(new / file)]
 
 
-def _content(path: Path) -> bytes:
-    return TIER.sub(b"", path.read_bytes())
+def _content(path: Path) -> str:
+    # Compare syntax trees, because a longer name can change how the formatter wraps a signature.
+    return ast.dump(ast.parse(TEST_NAME.sub(b"", TIER.sub(b"", path.read_bytes()))))
