@@ -200,14 +200,14 @@ def test_no_folder_of_the_course_has_an_import_cycle_among_its_entries() -> None
     assert {"course/checker", "course/rules"} <= set(cycle_in(between_entries(course, graph)))
 
 
-def test_the_maps_of_the_course_name_all_its_files() -> None:
+def test_each_course_package_docstring_lists_all_of_its_files() -> None:
     for path in COURSE_FILES:
         entry = path.parent if path.name == "__init__.py" else path
         if entry.parent != REPOSITORY and not re.fullmatch(r"v\d_\d", entry.stem):
             assert entry.name in ast.get_docstring(parsed(entry.with_name("__init__.py"))), name_of(path)
 
 
-def test_a_cycle_between_packages_is_found_though_no_files_form_one() -> None:
+def test_a_cycle_between_packages_is_detected_even_without_a_cycle_between_files() -> None:
     graph = {**import_graph(), PACKAGE / "storage/ballast.py": {PACKAGE / "store.py"}}
     assert cycle_in(graph) == []
     assert set(cycle_in(between_entries(PACKAGE, graph))) == {"ddb/storage", "ddb/store.py"}
@@ -218,7 +218,7 @@ def test_no_server_imports_the_client_or_a_tool() -> None:
     assert "raft" in reached and not reached & {"client", "aio", "tools", "testing"}
 
 
-def test_each_package_says_where_to_begin() -> None:
+def test_each_package_docstring_points_to_a_source_file() -> None:
     for path in PACKAGE.rglob("__init__.py"):
         assert re.search(r"\w\.(py|js)\b", ast.get_docstring(parsed(path)) or ""), name_of(path)
 
@@ -238,7 +238,7 @@ def test_a_cycle_is_found_wherever_its_import_hides(planted: str) -> None:
     assert set(cycle_in(graph)) == {"ddb/raft.py", "ddb/replication.py"}
 
 
-def test_the_cluster_knows_no_keys() -> None:
+def test_the_cluster_package_does_not_depend_on_the_key_value_code() -> None:
     """Not even through what it imports. tests/cluster/test_without_keys.py runs it so."""
     reached = reached_from(set(PACKAGE.glob("cluster/*.py")))
     assert not {top_of(path) for path in reached} & {"state", "store", "client"}
@@ -246,7 +246,7 @@ def test_the_cluster_knows_no_keys() -> None:
     assert imports(PACKAGE / "replica/__init__.py") == []
 
 
-def test_the_consul_front_stands_on_the_public_client_and_only_its_command_knows_it() -> None:
+def test_the_consul_gateway_uses_the_public_client_and_only_its_cli_command_imports_it() -> None:
     inside = set(PACKAGE.glob("tools/consul/*.py"))
     used = {name_of(path) for path in set().union(*(import_graph()[path] for path in inside)) - inside}
     of_http = {"ddb/net/http.py", "ddb/net/http_api.py", "ddb/net/addresses.py", "ddb/net/aio_reads.py"}
@@ -279,7 +279,7 @@ def test_no_assertion_assigns_a_name() -> None:
     assert not found
 
 
-def test_no_statement_is_squeezed_past_the_formatter() -> None:
+def test_no_source_file_bypasses_the_formatter_with_fmt_skip() -> None:
     assert [name_of(path) for path in FILES if "# fmt: skip" in path.read_text(encoding="utf-8")] == []
 
 
@@ -290,7 +290,7 @@ def test_nothing_but_the_standard_library_is_imported() -> None:
 
 
 @pytest.mark.parametrize("name", PURE)
-def test_what_decides_has_no_effects(name: str) -> None:
+def test_pure_modules_use_no_io_clock_threads_or_global_randomness(name: str) -> None:
     path = PACKAGE / f"{name}.py"
     assert not {module.split(".")[0] for module in imports(path)} & EFFECTS
     for node in ast.walk(parsed(path)):
@@ -309,7 +309,7 @@ def test_the_files_that_the_documentation_names_exist() -> None:
             assert [*REPOSITORY.glob(name), *PACKAGE.glob(name)], f"{document.name} names {name}"
 
 
-def test_a_put_passes_the_functions_that_the_documentation_names_in_their_order() -> None:
+def test_a_put_calls_the_functions_listed_in_the_architecture_doc_in_order() -> None:
     text = (REPOSITORY / "docs" / "architecture.md").read_text(encoding="utf-8")
     _, *rows = text.split("| step | file | functions |\n")[1].partition("\n\n")[0].splitlines()
     cluster, called = Simulated(), []
@@ -336,6 +336,6 @@ def test_the_files_that_comments_name_exist() -> None:
             assert any((folder / name).exists() for folder in path.parents), f"{name_of(path)} names {name}"
 
 
-def test_the_version_is_the_changelogs() -> None:
+def test_the_version_matches_the_latest_changelog_entry() -> None:
     newest = re.search(r"^## (\d+\.\d+\.\d+)", (REPOSITORY / "CHANGELOG.md").read_text(encoding="utf-8"), re.MULTILINE)
     assert newest is not None and newest[1] == ddb.__version__

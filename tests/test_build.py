@@ -42,7 +42,9 @@ def test_the_same_source_gives_the_same_bytes(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("is_same_python", [True, False])
-def test_the_bytecode_is_for_one_python_and_the_sources_for_all(tmp_path: Path, is_same_python: bool) -> None:
+def test_the_zipapp_uses_its_bytecode_on_the_same_python_and_its_sources_on_others(
+    tmp_path: Path, is_same_python: bool
+) -> None:
     """Either way, a traceback shows the lines of the source."""
     with ZipFile(build(tmp_path)) as built, ZipFile(tmp_path / "renamed", "w") as copy:
         for name in built.namelist():
@@ -64,7 +66,7 @@ def test_the_bytecode_is_for_one_python_and_the_sources_for_all(tmp_path: Path, 
 
 
 @pytest.mark.slow
-def test_a_program_imports_the_client_from_the_file_by_either_path(tmp_path: Path) -> None:
+def test_the_client_can_be_imported_from_the_zipapp_by_its_public_or_full_module_path(tmp_path: Path) -> None:
     code = "import ddb; from ddb.client.client import Client; assert Client is ddb.Client; print(ddb.__file__)"
     environment = {"PYTHONPATH": str(build(tmp_path))}
     done = subprocess.run([sys.executable, "-c", code], cwd=tmp_path, env=environment, capture_output=True, text=True)
@@ -85,7 +87,7 @@ def test_a_program_starts_a_node_from_the_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_one_file_starts_a_cluster(tmp_path: Path) -> None:
+def test_the_zipapp_alone_can_start_a_cluster(tmp_path: Path) -> None:
     """Its servers come from the same file, and import nothing from the current directory."""
     plant_modules(tmp_path)
     environment = {"PATH": os.environ["PATH"], "HOME": str(tmp_path), "DDB_BALLAST": "1"}
@@ -111,7 +113,7 @@ def test_one_file_starts_a_cluster(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-def test_the_scripts_of_a_checkout_import_no_other_file_from_it(tmp_path: Path) -> None:
+def test_the_bin_scripts_do_not_import_stray_modules_from_the_checkout(tmp_path: Path) -> None:
     plant_modules(tmp_path)
     for folder in ("ddb", "bin"):
         shutil.copytree(REPOSITORY / folder, tmp_path / folder)
@@ -138,7 +140,7 @@ def test_the_scripts_of_a_checkout_import_no_other_file_from_it(tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_the_processes_of_the_simulator_import_nothing_from_the_current_directory(tmp_path: Path) -> None:
+def test_simulator_subprocesses_import_nothing_from_the_current_directory(tmp_path: Path) -> None:
     plant_modules(tmp_path)
     as_on_macos = (
         "import multiprocessing, sys; multiprocessing.set_start_method('spawn'); from ddb.__main__ import main"
@@ -150,7 +152,7 @@ def test_the_processes_of_the_simulator_import_nothing_from_the_current_director
 
 
 @pytest.mark.slow
-def test_the_file_can_be_given_another_python_as_the_units_say(tmp_path: Path) -> None:
+def test_the_zipapp_can_be_repackaged_to_use_another_python_interpreter(tmp_path: Path) -> None:
     recipe = ["-m", "zipapp", build(tmp_path), "-p", sys.executable, "-o", tmp_path / "own.pyz"]
     subprocess.run([sys.executable, *recipe], check=True)
     done = subprocess.run([tmp_path / "own.pyz", "--version"], env={"PATH": str(tmp_path)}, capture_output=True)

@@ -105,7 +105,7 @@ def costs_of(work):
 
 
 @pytest.mark.parametrize("work", few([put, get, item]))
-def test_a_request_costs_what_is_recorded(work):
+def test_the_cost_of_a_request_matches_the_recorded_baseline(work):
     """If a count has grown, spare the request that work. If it has fallen, record the gain, so that it lasts."""
     assert costs_of(work) == pytest.approx(RECORDED[work.__name__], rel=TOLERANCE)
 
@@ -249,5 +249,5 @@ def bulk_costs_of(work):
 
 @pytest.mark.ci_cases(4)
 @pytest.mark.parametrize("work", few(RECORDED_IN_BULK))
-def test_a_bulk_operation_costs_what_is_recorded(work):
+def test_the_cost_of_a_bulk_operation_matches_the_recorded_baseline(work):
     assert bulk_costs_of(work) == pytest.approx(RECORDED_IN_BULK[work], rel=TOLERANCE)

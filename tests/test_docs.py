@@ -100,7 +100,7 @@ def test_every_page_that_the_code_names_exists() -> None:
 
 
 @pytest.mark.parametrize("document", [*DOCUMENTS, REPOSITORY / "CONTRIBUTING.md"], ids=lambda path: path.name)
-def test_every_program_named_is_there(document: Path) -> None:
+def test_every_script_shown_in_the_docs_exists_and_is_executable(document: Path) -> None:
     for program in re.findall(r"^ {4}\./(\S+)", document.read_text(encoding="utf-8"), re.MULTILINE):
         assert os.access(REPOSITORY / program, os.X_OK), program
 
@@ -116,7 +116,7 @@ def test_the_reference_is_up_to_date() -> None:
         assert path.read_text(encoding="utf-8") == text, "run python3 bin/reference.py"
 
 
-def test_the_help_states_how_long_a_waiter_outlasts_an_outage_and_how_early_a_job_may_start() -> None:
+def test_the_help_states_the_outage_limit_for_waiters_and_how_early_a_job_may_start() -> None:
     text = " ".join((REPOSITORY / "docs" / "cli.md").read_text(encoding="utf-8").split())
     helps = {part.split()[0]: part for part in text.split("### ddb ")}
     for command in ("lock", "elect"):
@@ -139,7 +139,7 @@ def test_only_the_upgrade_notes_speak_of_earlier_releases() -> None:
             assert not re.search(r"\b(4\.0|5\.[0-3])\.0\b", prose(document)), document.name
 
 
-def test_the_first_steps_send_nobody_to_the_node_that_they_have_killed() -> None:
+def test_the_tutorial_does_not_use_the_address_of_a_node_after_killing_it() -> None:
     text = (REPOSITORY / "docs" / "start.md").read_text(encoding="utf-8")
     killed = re.search(r"^n\d +unreachable +- +(\S+)", text, re.MULTILINE)
     assert killed is not None

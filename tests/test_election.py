@@ -54,7 +54,7 @@ VOTES = [
 
 
 @pytest.mark.parametrize(("request_", "voted_for", "hears_leader", "vote"), VOTES)
-def test_a_voter_in_term_3_whose_log_ends_with_entry_5_of_term_2(
+def test_a_vote_depends_on_the_term_the_log_a_previous_vote_and_a_live_leader(
     request_: tuple[int, tuple[int, int], bool], voted_for: str | None, hears_leader: bool, vote: Vote
 ) -> None:
     term, last_entry, transfer = request_
@@ -89,7 +89,7 @@ def moves(election: Election, view: View, start: float, seconds: float) -> Itera
 
 @both
 @pytest.mark.parametrize("seed", range(20))
-def test_a_heard_leader_is_trusted_for_a_time_out_and_no_more_than_two(election: str, seed: int) -> None:
+def test_a_pre_vote_starts_between_one_and_two_timeouts_after_the_last_heartbeat(election: str, seed: int) -> None:
     when, move = next(moves(strategy(election, seed), view_of("a"), 0.0, 10.0))
     assert move is Move.PRE_VOTE
     assert TIMEOUT_S <= when <= 2 * TIMEOUT_S + TICK_S
@@ -97,7 +97,7 @@ def test_a_heard_leader_is_trusted_for_a_time_out_and_no_more_than_two(election:
 
 @both
 @pytest.mark.parametrize("seed", range(20))
-def test_a_broken_connection_is_suspicion_enough(election: str, seed: int) -> None:
+def test_a_broken_connection_to_the_leader_starts_an_election_early(election: str, seed: int) -> None:
     suspicious = strategy(election, seed)
     suspicious.suspect_leader(0.1)
     when, _ = next(moves(suspicious, view_of("a"), 0.1, 10.0))
@@ -105,7 +105,7 @@ def test_a_broken_connection_is_suspicion_enough(election: str, seed: int) -> No
 
 
 @both
-def test_every_message_of_the_leader_begins_a_new_time_out(election: str) -> None:
+def test_every_message_from_the_leader_resets_the_election_timeout(election: str) -> None:
     calm, view = strategy(election), view_of("a")
     for i in range(1, 100):
         calm.suspect_leader(i * 0.1)
@@ -114,12 +114,12 @@ def test_every_message_of_the_leader_begins_a_new_time_out(election: str) -> Non
 
 
 @both
-def test_a_single_voter_stands_without_asking(election: str) -> None:
+def test_a_single_voter_campaigns_without_a_pre_vote(election: str) -> None:
     assert strategy(election).tick(10.0, view_of("a", voters=("a",))) is Move.CAMPAIGN
 
 
 @both
-def test_a_member_that_may_not_stand_only_answers(election: str) -> None:
+def test_a_member_that_may_not_campaign_answers_pre_votes_but_never_starts_one(election: str) -> None:
     quiet, view = strategy(election), view_of("e", may_campaign=False)
     assert list(moves(quiet, view, 1.0, 10.0)) == []
     assert quiet.on_pre_vote(11.0, view, rank("a")) in (Answer.YIELD, Answer.ALIVE)
@@ -127,13 +127,13 @@ def test_a_member_that_may_not_stand_only_answers(election: str) -> None:
 
 
 @both
-def test_a_member_that_hears_a_leader_says_so_to_any_rank(election: str) -> None:
+def test_a_member_with_a_live_leader_rejects_pre_votes_regardless_of_rank(election: str) -> None:
     listener, view = strategy(election), view_of("a", hears_leader=True)
     assert [listener.on_pre_vote(0.1, view, rank(id, (9, 9))) for id in "be"] == [Answer.LEADER, Answer.LEADER]
 
 
 @both
-def test_a_member_with_the_better_log_does_not_yield(election: str) -> None:
+def test_a_member_with_a_more_up_to_date_log_does_not_yield_in_a_pre_vote(election: str) -> None:
     member, view = strategy(election), view_of("a", (2, 5))
     assert member.on_pre_vote(0.1, view, rank("e", (2, 4))) is Answer.ALIVE
     assert member.on_pre_vote(0.1, view, rank("e", (1, 9))) is Answer.ALIVE
@@ -141,7 +141,7 @@ def test_a_member_with_the_better_log_does_not_yield(election: str) -> None:
 
 
 @both
-def test_a_majority_must_yield(election: str) -> None:
+def test_a_member_campaigns_only_after_a_majority_grants_its_pre_vote(election: str) -> None:
     view = view_of("e", reachable=frozenset("ab"))
     asker = asking(election, view)
     assert asker.on_pre_vote_reply(10.01, view, "a", Answer.YIELD) is None
@@ -149,7 +149,7 @@ def test_a_majority_must_yield(election: str) -> None:
 
 
 @both
-def test_half_is_no_majority(election: str) -> None:
+def test_half_of_the_voters_is_not_a_majority(election: str) -> None:
     view = view_of("d", voters=("a", "b", "c", "d"), reachable=frozenset("ab"))
     asker = asking(election, view)
     assert asker.on_pre_vote_reply(10.01, view, "a", Answer.YIELD) is None
@@ -164,14 +164,14 @@ def test_a_repeated_answer_counts_once(election: str) -> None:
 
 
 @both
-def test_the_answer_of_no_voter_counts_for_nothing(election: str) -> None:
+def test_pre_vote_replies_from_non_voters_are_ignored(election: str) -> None:
     view = view_of("e", reachable=frozenset("axyz"))
     asker = asking(election, view)
     assert [asker.on_pre_vote_reply(10.01, view, id, Answer.YIELD) for id in "axyz"] == [None] * 4
 
 
 @both
-def test_an_answer_to_an_election_that_is_over_counts_for_nothing(election: str) -> None:
+def test_pre_vote_replies_are_ignored_after_the_election_is_over(election: str) -> None:
     view = view_of("e")
     asker = asking(election, view)
     asker.heard_leader(10.0)
@@ -190,7 +190,7 @@ EVENTS = st.sampled_from(["heard_leader", "suspect_leader", "tick", "asked", "an
 
 
 @both
-def test_no_member_waits_for_ever(election: str) -> None:
+def test_a_member_without_a_leader_always_starts_an_election_within_two_timeouts(election: str) -> None:
     """Whatever came before: a member that hears nobody holds a pre-vote or campaigns within two timeouts."""
 
     @settings(deadline=None)
@@ -274,7 +274,7 @@ def test_a_minority_elects_nobody_and_raises_no_term(election: str) -> None:
 
 
 @both
-def test_a_member_that_alone_lost_the_leader_is_told_that_it_lives(election: str) -> None:
+def test_a_member_cut_off_from_only_the_leader_is_told_that_the_leader_is_alive(election: str) -> None:
     net = Net(5, election)
     net.elect("n3")
     net.run(0.2)
@@ -320,7 +320,7 @@ def test_once_the_network_has_healed_there_is_a_leader_within_a_bound(election: 
 @pytest.mark.parametrize(
     "dead", [{"n5"}, {"n5", "n4"}, {"n5", "n3"}, {"n5", "n1"}, {"n5", "n2"}], ids=lambda dead: "+".join(sorted(dead))
 )
-def test_the_highest_name_among_the_living_wins_with_equal_logs(seed: int, dead: set[str]) -> None:
+def test_with_equal_logs_the_live_member_with_the_highest_name_wins(seed: int, dead: set[str]) -> None:
     net = Net(5, "bully", seed)
     net.elect("n5")
     net.run(0.2)
@@ -332,7 +332,7 @@ def test_the_highest_name_among_the_living_wins_with_equal_logs(seed: int, dead:
 
 
 @pytest.mark.parametrize("seed", few(range(10), 3))
-def test_an_older_log_under_the_highest_name_neither_wins_nor_blocks(seed: int) -> None:
+def test_the_highest_named_member_neither_wins_nor_blocks_the_election_if_its_log_is_behind(seed: int) -> None:
     net = Net(3, "bully", seed)
     net.elect("n2")
     net.run(0.2)
@@ -357,7 +357,7 @@ def test_the_best_log_wins_under_any_name(ahead: str) -> None:
 
 
 @pytest.mark.parametrize("seed", few(range(10), 3))
-def test_a_highest_name_that_can_be_pinged_but_not_win_blocks_nobody(seed: int) -> None:
+def test_a_top_ranked_member_that_replies_but_cannot_win_does_not_block_the_election(seed: int) -> None:
     """n5's pre-votes and vote requests are lost, but its answer `alive` reaches everybody."""
     net = Net(5, "bully", seed)
     net.elect("n1")
@@ -376,13 +376,13 @@ def test_a_highest_name_that_can_be_pinged_but_not_win_blocks_nobody(seed: int) 
     assert net.leader in ("n2", "n3", "n4")
 
 
-def test_a_higher_rank_answers_alive_and_asks_itself() -> None:
+def test_a_higher_ranked_member_replies_alive_and_starts_its_own_pre_vote() -> None:
     bully, view = strategy("bully"), view_of("c")
     assert bully.on_pre_vote(0.1, view, rank("b")) is Answer.ALIVE
     assert bully.tick(0.1, view) is Move.PRE_VOTE
 
 
-def test_a_lower_rank_yields_and_waits_for_the_victory() -> None:
+def test_a_lower_ranked_member_yields_and_gives_the_other_member_time_to_win() -> None:
     bully, view = strategy("bully"), view_of("c")
     bully.suspect_leader(0.1)
     assert bully.on_pre_vote(0.1, view, rank("d")) is Answer.YIELD
@@ -391,14 +391,14 @@ def test_a_lower_rank_yields_and_waits_for_the_victory() -> None:
     assert TIMEOUT_S / 2 <= when - 0.1 <= TIMEOUT_S + TICK_S
 
 
-def test_the_name_is_the_last_word_and_the_id_behind_it() -> None:
+def test_members_are_ranked_by_log_first_and_ties_are_broken_by_name_and_id() -> None:
     bully = strategy("bully")
     assert bully.on_pre_vote(0.1, view_of("c"), (1, 1, "c", "b")) is Answer.ALIVE
     assert bully.on_pre_vote(0.1, view_of("c"), (1, 1, "c", "d")) is Answer.YIELD
     assert bully.on_pre_vote(0.1, view_of("c"), (1, 2, "a", "a")) is Answer.YIELD
 
 
-def test_a_higher_rank_that_is_alive_is_awaited_though_all_others_yield() -> None:
+def test_a_member_defers_to_a_live_higher_ranked_member_even_if_all_others_yield() -> None:
     view = view_of("d")
     bully = asking("bully", view)
     assert [bully.on_pre_vote_reply(10.0, view, id, Answer.YIELD) for id in "abc"] == [None] * 3
@@ -408,7 +408,7 @@ def test_a_higher_rank_that_is_alive_is_awaited_though_all_others_yield() -> Non
     assert TIMEOUT_S / 2 <= when - 10.0 <= TIMEOUT_S + TICK_S
 
 
-def test_a_member_that_did_not_win_in_time_is_not_awaited_again() -> None:
+def test_a_member_stops_deferring_to_a_peer_that_failed_to_win_in_time() -> None:
     view = view_of("d")
     bully = asking("bully", view)
     bully.on_pre_vote_reply(10.0, view, "e", Answer.ALIVE)
@@ -417,7 +417,7 @@ def test_a_member_that_did_not_win_in_time_is_not_awaited_again() -> None:
     assert [bully.on_pre_vote_reply(11.0, view, id, Answer.YIELD) for id in "abc"] == [None, None, Move.CAMPAIGN]
 
 
-def test_nobody_makes_way_again_for_a_member_that_did_not_win_in_time() -> None:
+def test_a_new_pre_vote_from_a_peer_that_failed_to_win_does_not_delay_a_campaign() -> None:
     view = view_of("d")
     bully = asking("bully", view)
     bully.on_pre_vote_reply(10.0, view, "e", Answer.ALIVE)
@@ -427,7 +427,7 @@ def test_nobody_makes_way_again_for_a_member_that_did_not_win_in_time() -> None:
     assert [bully.on_pre_vote_reply(11.0, view, id, Answer.YIELD) for id in "abc"] == [None, None, Move.CAMPAIGN]
 
 
-def test_after_a_leader_was_heard_every_member_is_awaited_again() -> None:
+def test_a_member_defers_to_higher_ranked_peers_again_after_hearing_from_a_leader() -> None:
     view = view_of("d")
     bully = asking("bully", view)
     bully.on_pre_vote_reply(10.0, view, "e", Answer.ALIVE)
@@ -438,7 +438,7 @@ def test_after_a_leader_was_heard_every_member_is_awaited_again() -> None:
     assert [bully.on_pre_vote_reply(20.0, view, id, Answer.YIELD) for id in "abc"] == [None] * 3, "waiting for e again"
 
 
-def test_the_answer_of_a_connected_voter_is_awaited_but_not_for_long() -> None:
+def test_a_pre_vote_waits_only_briefly_for_a_connected_voter_to_reply() -> None:
     """A connected voter that has not answered yet may rank higher, so the asker waits a fifth of a timeout for it."""
     view = view_of("d")
     bully = asking("bully", view)
@@ -452,7 +452,7 @@ def test_the_answer_of_an_unreachable_voter_is_not_awaited() -> None:
     assert [bully.on_pre_vote_reply(10.0, view, id, Answer.YIELD) for id in "abc"] == [None, None, Move.CAMPAIGN]
 
 
-def test_a_member_that_is_told_of_a_leader_asks_again_soon() -> None:
+def test_a_member_retries_its_pre_vote_soon_if_peers_report_a_live_leader() -> None:
     view = view_of("d")
     bully = asking("bully", view)
     for id in "abc":
@@ -461,7 +461,7 @@ def test_a_member_that_is_told_of_a_leader_asks_again_soon() -> None:
     assert (when, move) == (pytest.approx(10.0 + TIMEOUT_S / 8, abs=TICK_S), Move.PRE_VOTE)
 
 
-def test_a_candidate_that_lost_stands_aside_for_a_round() -> None:
+def test_a_candidate_that_lost_sits_out_one_round() -> None:
     bully, view = strategy("bully"), view_of("e")
     bully.lost(1.0)
     assert bully.on_pre_vote(1.1, view, rank("a")) is Answer.YIELD, "though it outranks the asker"
@@ -471,7 +471,7 @@ def test_a_candidate_that_lost_stands_aside_for_a_round() -> None:
     assert bully.on_pre_vote(when, view, rank("a")) is Answer.ALIVE, "in the next round it is what it was"
 
 
-def test_suspicion_hurries_only_an_idle_member() -> None:
+def test_suspecting_the_leader_does_not_shorten_the_wait_after_losing_or_voting() -> None:
     bully, view = strategy("bully"), view_of("e")
     bully.lost(1.0)
     bully.suspect_leader(1.1)
@@ -481,7 +481,7 @@ def test_suspicion_hurries_only_an_idle_member() -> None:
     assert bully.tick(2.1, view) is None, "it still waits for the victory"
 
 
-def test_a_candidate_that_hears_nothing_has_lost() -> None:
+def test_a_candidate_that_gets_no_replies_gives_up_after_the_election_timeout() -> None:
     view = view_of("e", reachable=frozenset("ab"))
     bully = asking("bully", view)
     bully.on_pre_vote_reply(10.0, view, "a", Answer.YIELD)
@@ -491,7 +491,7 @@ def test_a_candidate_that_hears_nothing_has_lost() -> None:
     assert bully.on_pre_vote(10.0 + TIMEOUT_S, view, rank("a")) is Answer.YIELD
 
 
-def test_the_waits_of_the_bully_are_random() -> None:
+def test_bully_election_delays_are_randomized() -> None:
     """With equal waits, members that deferred to the same one would campaign and fail together, for ever."""
     first_asks = set()
     for seed in range(20):

@@ -43,7 +43,7 @@ def test_the_modules_that_are_slow_to_import_exist() -> None:
 @pytest.mark.parametrize(
     "line", few(["put a 1", "incr n", "scan", "count", "del --prefix b", 'txn {"then":[{"op":"get","key":"a"}]}'])
 )
-def test_a_data_command_imports_only_what_sends_a_request(address: str, line: str) -> None:
+def test_a_data_command_imports_only_the_modules_needed_to_send_a_request(address: str, line: str) -> None:
     code = "import sys; from ddb.__main__ import main; assert main() == 0; print(*sys.modules)"
     loaded = set(output_of(code, *line.split(), "--server", address, "--timeout", "60"))
     by_python = {"pathlib"} if sys.version_info >= (3, 15) else set()  # there, `logging` imports it
@@ -66,7 +66,7 @@ def test_the_garbage_collector_is_on_again_after_the_imports() -> None:
         ("import ddb.aio", "aio"),
     ],
 )
-def test_a_program_imports_all_recipes_with_the_client(statement: str, folder: str) -> None:
+def test_importing_the_client_also_imports_all_recipe_modules(statement: str, folder: str) -> None:
     """It may first use one in a signal handler, after a fork or at exit, where an import can hang or fail."""
     loaded = output_of(f"import sys; {statement}; print(*sys.modules)")
     parts = {path.stem for path in (REPOSITORY / "ddb" / "client" / folder).glob("[a-z]*.py")} - {"api"}
@@ -75,6 +75,6 @@ def test_a_program_imports_all_recipes_with_the_client(statement: str, folder: s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("server", ["ddb.node", "ddb.registry"])
-def test_a_server_imports_at_its_start_what_tokens_need(server: str) -> None:
+def test_a_server_imports_hashlib_and_secrets_at_startup(server: str) -> None:
     """Later it may have no file descriptor left for an import."""
     assert {"hashlib", "secrets"} <= set(output_of(f"import sys, {server}; print(*sys.modules)"))

@@ -40,9 +40,9 @@ def work_of(item: pytest.Item) -> tuple[Callable[[], Any], Mutant | None] | None
     """What the test `item` has done in a process of its own, and with which mutant."""
     call: Any = getattr(item, "callspec", None)
     name, values = getattr(item, "originalname", ""), call.params if call is not None else {}
-    if name == test_a_claim_notices_the_mutant.__name__:
+    if name == test_each_mutant_is_caught_by_its_designated_test.__name__:
         return partial(check, values["bug"].claim), values["bug"]
-    if name == test_without_a_mutant_the_claim_holds.__name__:
+    if name == test_each_designated_test_passes_without_its_mutant.__name__:
         return partial(check, values["claim"]), None
     if name == test_the_simulator_finds_the_mutant.__name__:
         found = FOUND[values["bug"].name]
@@ -74,7 +74,7 @@ def outcome(forks: Forks, request: pytest.FixtureRequest) -> Any:
     return forks.result(request.node.nodeid)
 
 
-def test_the_catalogue_is_long_and_names_each_bug_once() -> None:
+def test_the_catalogue_has_at_least_55_mutants_with_unique_names() -> None:
     names = [bug.name for bug in CATALOGUE]
     assert len(set(names)) == len(names) >= 55
 
@@ -83,11 +83,11 @@ def test_every_mutant_is_caught_by_something() -> None:
     assert [bug.name for bug in CATALOGUE if not bug.claim and bug.name not in FOUND] == []
 
 
-def test_what_was_found_is_of_bugs_that_there_are() -> None:
+def test_every_recorded_simulator_run_refers_to_an_existing_mutant() -> None:
     assert FOUND.keys() <= {bug.name for bug in CATALOGUE}
 
 
-def test_every_mutant_fits_the_code_and_is_taken_out_again() -> None:
+def test_every_mutant_can_be_applied_to_the_current_code_and_reverted() -> None:
     rotten = []
     for bug in CATALOGUE:
         try:
@@ -99,13 +99,13 @@ def test_every_mutant_fits_the_code_and_is_taken_out_again() -> None:
 
 
 @pytest.mark.parametrize("bug", sampled(CLAIMED, SAMPLE), ids=str)
-def test_a_claim_notices_the_mutant(bug: Mutant, outcome: str | None) -> None:
+def test_each_mutant_is_caught_by_its_designated_test(bug: Mutant, outcome: str | None) -> None:
     assert outcome is not None, f"{bug.claim} does not notice: {bug.wrong}"
     assert_is_the_planted_bug(outcome)
 
 
 @pytest.mark.parametrize("claim", sampled(CLAIMS, [bug.claim for bug in SAMPLE]), ids=str)
-def test_without_a_mutant_the_claim_holds(claim: str, outcome: str | None) -> None:
+def test_each_designated_test_passes_without_its_mutant(claim: str, outcome: str | None) -> None:
     assert outcome is None
 
 
@@ -117,7 +117,7 @@ def test_the_simulator_finds_the_mutant(bug: Mutant, outcome: str | None) -> Non
 
 
 @pytest.mark.slow
-def test_the_simulator_notices_strings_that_a_restart_spoils_within_ten_seeds() -> None:
+def test_the_simulator_finds_a_string_escaping_bug_in_log_replay_within_ten_seeds() -> None:
     (bug,) = [bug for bug in CATALOGUE if bug.name == "a replay does not escape strings"]
     with planted(bug):
         assert search("rot", range(1, 11)) is not None  # these faults restart nodes
@@ -174,7 +174,7 @@ HERE = f"{__name__}:Box."
         ),
     ],
 )
-def test_a_planted_function_does_something_else_until_it_is_taken_out(
+def test_a_mutant_changes_the_behavior_of_a_function_until_it_is_reverted(
     bug: Mutant, look: Callable[[], object], right: object, wrong: object
 ) -> None:
     assert look() == right
@@ -193,6 +193,6 @@ def test_a_planted_function_does_something_else_until_it_is_taken_out(
     ],
     ids=["not there", "there twice", "no such function", "no function"],
 )
-def test_a_mutant_that_does_not_fit_is_rotten(patch: Patch) -> None:
+def test_a_mutant_whose_patch_does_not_apply_raises_an_error(patch: Patch) -> None:
     with pytest.raises(Rotten), planted(Mutant("m", "", (patch,))):
         pass

@@ -46,7 +46,7 @@ def test_a_node_without_a_name_is_called_after_its_host_and_port(tmp_path: Path)
     assert len(names) == 2
 
 
-def test_no_part_holds_the_node(tmp_path: Path) -> None:
+def test_no_component_holds_a_direct_reference_to_the_node_object(tmp_path: Path) -> None:
     """The parts get some bound methods of the node, but never the node itself."""
     node = Node(NodeSettings(tmp_path, port=0))
     holders = {type(holder) for holder in gc.get_referrers(node)}

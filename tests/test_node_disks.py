@@ -47,7 +47,7 @@ def test_a_member_whose_disk_stalls_is_named_counts_as_failed_and_does_not_lead(
     assert not any(node.service.status.warnings() for node in sim.cluster.running)
 
 
-def test_a_spare_takes_the_vote_of_a_leader_whose_disk_stalls_and_the_cluster_survives_another_failure() -> None:
+def test_a_spare_replaces_a_leader_with_a_stalled_disk_and_restores_fault_tolerance() -> None:
     sim = settled(4)
     stalled = sim.leader
     others = sim.followers
@@ -61,7 +61,7 @@ def test_a_spare_takes_the_vote_of_a_leader_whose_disk_stalls_and_the_cluster_su
 
 
 @pytest.mark.slow
-def test_a_leader_whose_disk_stalls_counts_itself_as_failed_if_it_can_not_hand_over() -> None:
+def test_a_leader_with_a_stalled_disk_counts_as_failed_if_it_cannot_transfer_leadership() -> None:
     sim = settled()
     leader = sim.node(sim.leader)
     leader.cluster.autopilot.transfer_leadership = lambda: False
@@ -72,7 +72,7 @@ def test_a_leader_whose_disk_stalls_counts_itself_as_failed_if_it_can_not_hand_o
 
 
 @pytest.mark.slow
-def test_a_process_that_was_stopped_in_a_save_does_not_blame_its_disk() -> None:
+def test_a_process_paused_during_a_disk_write_does_not_report_a_stalled_disk() -> None:
     sim = settled()
     name = sim.followers[0]
     host, replica = sim.cluster.hosts[name], sim.node(name).engine.replica
@@ -158,7 +158,9 @@ class Accident:
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("writes", "loss", "leads"), few(product([1, 5], ["copy", "tail"], ["forgetful", "away"])))
-def test_the_member_that_has_lost_writes_sets_them_aside_and_names_them(monkeypatch, loss, leads, writes) -> None:
+def test_a_member_holding_writes_that_the_cluster_lost_preserves_and_reports_them(
+    monkeypatch, loss, leads, writes
+) -> None:
     accident = Accident(monkeypatch, loss, leads, writes)
     (warning,) = accident.heal()
     first, last = accident.revisions[0], accident.revisions[-1]
@@ -172,7 +174,9 @@ def test_the_member_that_has_lost_writes_sets_them_aside_and_names_them(monkeypa
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("later_writes", "leader_changes"), few([(9, True), (0, False), (2, False), (9, False)]))
-def test_lost_writes_are_noticed_if_the_others_use_their_term_again(monkeypatch, later_writes, leader_changes) -> None:
+def test_lost_writes_are_detected_even_if_the_other_members_reuse_the_same_term(
+    monkeypatch, later_writes, leader_changes
+) -> None:
     accident = Accident(monkeypatch, "copy of an earlier term", leads="")
     sim = accident.sim
     assert sim.raft(sim.leader).term == accident.term
@@ -191,7 +195,7 @@ def test_an_old_copy_that_lacks_no_write_is_taken_in_without_a_warning(monkeypat
 
 @pytest.mark.slow
 @pytest.mark.parametrize("later_writes", few([0, 60]))
-def test_lost_writes_are_noticed_if_the_logs_no_longer_reach_back_to_them(monkeypatch, later_writes) -> None:
+def test_lost_writes_are_detected_even_after_the_logs_are_compacted(monkeypatch, later_writes) -> None:
     monkeypatch.setattr("ddb.engine.log_retention.CATCH_UP_TIMEOUT_S", 0.0)  # a member may have joined by a snapshot
     policy = CheckpointPolicy(entries=3, retain_entries=0)
     accident = Accident(monkeypatch, "copy", "forgetful", writes=40, policy=policy, segment_bytes_max=1 << 10)
@@ -219,7 +223,7 @@ def test_entries_that_were_never_committed_are_dropped_without_a_warning() -> No
 # --- the simulator's operator knows why a node has ended
 
 
-def test_a_loss_that_no_fault_explains_is_a_violation(monkeypatch) -> None:
+def test_the_simulator_reports_lost_writes_that_no_injected_fault_explains(monkeypatch) -> None:
     accident = Accident(monkeypatch, "tail", leads="")
     accident.sim.cluster.may_lose_writes = False
     with pytest.raises(Violation, match=re.escape(cluster.NO_FALSE_ALARM)):
@@ -227,7 +231,7 @@ def test_a_loss_that_no_fault_explains_is_a_violation(monkeypatch) -> None:
 
 
 @pytest.mark.parametrize("file", ["identity.json", "state.db", "log/00000001.log"])
-def test_damage_that_no_fault_explains_is_a_violation(file: str) -> None:
+def test_the_simulator_reports_file_corruption_that_no_injected_fault_explains(file: str) -> None:
     sim = settled(1)
     host, path = sim.cluster.hosts["n1"], Path("/n1", file)
     host.die(power=False)

@@ -28,7 +28,7 @@ SPARSE = Timing(tick_s=0.1, heartbeat_s=0.2)
 """Fewer ticks and heartbeats, for tests that simulate tens of seconds and would spend their time on those."""
 
 
-def test_a_lost_reply_of_the_registry_delays_the_first_cluster_and_no_more() -> None:
+def test_a_cluster_still_forms_if_the_bootstrap_reply_from_the_registry_is_lost() -> None:
     sim = Simulated(1)
     operations = sim.registry.service._operations
     bootstrap = operations["bootstrap"]
@@ -76,7 +76,9 @@ def test_a_repeated_change_is_confirmed_only_once_it_is_committed() -> None:
     assert again.reply.call_args == responder.reply.call_args
 
 
-def test_a_node_that_the_others_refuse_answers_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_node_rejected_by_its_peers_returns_a_no_leader_error_instead_of_hanging(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     sim = Simulated(1)
     sim.wait(lambda: sim.cluster.leader)
     monkeypatch.setattr(sim.node("n1").cluster, "may_take_part", lambda now: False)
@@ -103,7 +105,9 @@ def test_a_second_node_whose_disk_hangs_does_not_get_a_vote() -> None:
     sim.wait(lambda: sim.voters == "n1 n2")
 
 
-def test_a_leader_whose_disk_hangs_hands_over_before_it_can_take_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_leader_with_a_hung_disk_transfers_leadership_before_its_write_backlog_is_full(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(raft, "UNSAVED_BATCHES_MAX", 20)
     monkeypatch.setattr(engine, "UNSAVED_BATCHES_MAX", 20)
     sim = Simulated(3)
@@ -117,7 +121,7 @@ def test_a_leader_whose_disk_hangs_hands_over_before_it_can_take_no_more(monkeyp
 
 
 @pytest.mark.slow
-def test_healthy_members_are_alive_also_between_rare_heartbeats() -> None:
+def test_healthy_members_count_as_alive_between_infrequent_heartbeats() -> None:
     sim = Simulated(3, timing=replace(Timing.of(10.0), tick_s=0.1))
     sim.wait(lambda: sim.voters == "n1 n2 n3", 120.0)
     sim.run(5.0)
@@ -128,7 +132,7 @@ def test_healthy_members_are_alive_also_between_rare_heartbeats() -> None:
         assert failures_survived(sim.config, leader.identity.id, autopilot.health(), autopilot.timeouts) == 1
 
 
-def test_a_leader_that_leaves_hands_over_to_a_member_that_is_there() -> None:
+def test_a_stopping_leader_transfers_leadership_to_a_responsive_member() -> None:
     sim = Simulated(3)
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     sim.run(1.0)
@@ -180,7 +184,7 @@ def test_a_node_that_was_started_by_mistake_never_votes_and_is_forgotten() -> No
     assert sim.config.removed == ()
 
 
-def test_a_removed_node_is_refused_and_its_machine_too_unless_another_node_uses_its_certificate() -> None:
+def test_removing_a_node_also_bans_its_machine_unless_another_node_shares_its_certificate() -> None:
     sim = Simulated(3, timing=SPARSE)
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     node, raft = sim.node(sim.followers[0]), sim.raft(sim.leader)
@@ -211,7 +215,7 @@ def test_members_of_one_name_are_told_apart_by_id_and_address() -> None:
     assert "Several members are called 'twin': a at a:1 and b at b:1. Specify an id instead." in str(replies[0])
 
 
-def test_a_spare_is_not_promoted_by_hand_if_that_helps_nobody() -> None:
+def test_manually_promoting_a_spare_is_refused_if_it_adds_no_fault_tolerance() -> None:
     sim = Simulated(3)
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     sim.cluster.join()
@@ -223,7 +227,9 @@ def test_a_spare_is_not_promoted_by_hand_if_that_helps_nobody() -> None:
     assert "4 voters tolerate no more failures than 3" in str(replies[0])
 
 
-def test_a_newcomer_that_says_a_wrong_address_is_named_in_a_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_joining_node_that_advertises_a_wrong_address_triggers_a_status_warning(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     sim = Simulated(1)
     sim.wait(lambda: sim.voters == "n1")
     monkeypatch.setattr(cluster, "NodeSettings", partial(NodeSettings, advertise="operator:1"))
@@ -250,7 +256,7 @@ def test_a_node_that_refuses_the_leader_is_named_with_its_reason(monkeypatch: py
     assert warning.endswith(" is rejecting connections from this node: The data of this node is outdated.")
 
 
-def test_a_second_node_votes_after_ten_seconds_and_a_third_at_once() -> None:
+def test_a_second_node_becomes_a_voter_after_ten_seconds_and_a_third_immediately() -> None:
     sim = Simulated(1)
     sim.wait(lambda: sim.voters == "n1")
     sim.cluster.join()
@@ -292,7 +298,7 @@ def test_a_newcomer_is_taken_in_by_a_leader_that_cannot_reach_the_registry() -> 
     assert sim.cluster.leader == leader
 
 
-def test_the_address_that_a_member_said_last_wins_over_the_registrys() -> None:
+def test_the_latest_address_advertised_by_a_member_overrides_a_stale_registry_entry() -> None:
     sim = Simulated(3, registry_ttl_s=3600.0)
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     leader = sim.leader
@@ -311,7 +317,7 @@ def test_the_address_that_a_member_said_last_wins_over_the_registrys() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes, down, mistakes", [(1, 0, 1), (3, 0, 4), (3, 1, 2)])
 @pytest.mark.parametrize("pause_s", few([0.0, 3.0]))
-def test_nodes_that_were_started_by_mistake_may_stop_again(
+def test_stopping_recently_added_voters_returns_the_cluster_to_its_original_size(
     monkeypatch: pytest.MonkeyPatch, nodes: int, down: int, mistakes: int, pause_s: float
 ) -> None:
     monkeypatch.setattr(cluster, "JOINING_MAX", mistakes)
@@ -332,7 +338,7 @@ def test_nodes_that_were_started_by_mistake_may_stop_again(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("order", few(["n1 n2 n3", "n3 n2 n1", "n2 n3 n1"]))
-def test_three_voters_that_are_stopped_in_turn_stay_voters_and_any_two_serve_again(order: str) -> None:
+def test_three_voters_stopped_one_by_one_remain_voters_and_any_two_can_restart_the_cluster(order: str) -> None:
     sim = Simulated(3, timing=SPARSE)
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     for name in order.split():
@@ -346,7 +352,7 @@ def test_three_voters_that_are_stopped_in_turn_stay_voters_and_any_two_serve_aga
     assert sim.put(sim.leader)["ok"]
 
 
-def test_a_leader_that_was_started_by_mistake_may_stop_again() -> None:
+def test_stopping_a_recently_added_leader_leaves_the_original_node_as_the_only_voter() -> None:
     sim = Simulated(1)
     sim.wait(lambda: sim.voters == "n1")
     sim.cluster.join()
@@ -422,7 +428,7 @@ def test_a_node_that_is_no_member_yet_contacts_all_nodes_that_the_registry_knows
     assert sim.cluster.node(leader) is None
 
 
-def test_a_member_that_hears_nobody_contacts_nodes_that_are_new_to_it() -> None:
+def test_an_isolated_member_contacts_newly_registered_nodes() -> None:
     """All members that it knows may have been replaced."""
     sim = Simulated(3)
     sim.settle()
@@ -434,7 +440,7 @@ def test_a_member_that_hears_nobody_contacts_nodes_that_are_new_to_it() -> None:
     assert sim.raft(away).config.member(sim.node("n4").identity.id) is None
 
 
-def test_a_leader_that_knows_of_its_removal_ends_though_nobody_can_tell_it() -> None:
+def test_a_leader_exits_after_committing_its_own_removal_even_if_it_is_partitioned() -> None:
     sim = Simulated(3)
     sim.settle()
     name, node, raft = sim.leader, sim.node(sim.leader), sim.raft(sim.leader)
@@ -474,7 +480,7 @@ class OtherTime(OperatingSystem):
         return self._wall_ms
 
 
-def test_a_founder_that_lost_its_first_entry_founds_the_cluster_with_the_same_bytes(tmp_path: Path) -> None:
+def test_a_founding_node_that_lost_its_first_log_entry_recreates_it_byte_for_byte(tmp_path: Path) -> None:
     """Other members may have that entry already. A crash may have spared the term."""
     firsts = set()
     for wall_ms, term in ((1_700_000_000_000, 1), (1_700_000_009_999, 3), (1_700_000_009_999, 3)):

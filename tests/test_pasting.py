@@ -62,7 +62,7 @@ def test_no_command_in_the_manual_is_only_for_bash_on_linux() -> None:
         "ddb node --host 127.0.0.2",
     ],
 )
-def test_a_mistake_is_found_in_each_kind_of_block(command: str) -> None:
+def test_a_non_portable_command_is_detected_in_every_kind_of_code_block(command: str) -> None:
     for block in ("```console\n$ {}\n```", "   host1$ {}", "```bash\n{}\n```", "    {}"):
         assert len(mistakes(block.format(command))) == 1, block
         assert not mistakes(block.format(f"echo {shlex.quote(command)}"))
@@ -77,7 +77,9 @@ def test_a_mistake_is_found_in_each_kind_of_block(command: str) -> None:
     ],
     ids=["join", "repair"],
 )
-def test_a_shell_keeps_the_arguments_of_a_command_in_a_message(shell: str, message: str, argument: str) -> None:
+def test_commands_suggested_in_messages_are_quoted_correctly_for_bash_and_zsh(
+    shell: str, message: str, argument: str
+) -> None:
     if shutil.which(shell) is None:
         pytest.skip(f"there is no {shell}")
     arguments = message.partition(" -m ")[2]

@@ -46,7 +46,7 @@ def test_every_public_member_has_an_entry_or_appears_in_that_of_its_class() -> N
             assert any(re.search(mention, ENTRIES[CLASSES[base]]) for base in bases), f"{name}.{member}"
 
 
-def test_an_attribute_without_a_description_does_not_borrow_that_of_its_class() -> None:
+def test_an_undocumented_attribute_does_not_inherit_the_docstring_of_its_class() -> None:
     assert "IncrResult.ttl_s" not in ENTRIES
 
 
@@ -126,7 +126,7 @@ def test_entries_say_how_asyncio_differs(name: str, expected: str) -> None:
     assert prose(name).partition("**With asyncio:** ")[2] == expected
 
 
-def test_parameters_are_not_linked_and_only_text_is_escaped() -> None:
+def test_parameter_names_are_not_linked_and_code_spans_are_not_escaped() -> None:
     reference = Reference({"a.md": "<!-- api: Client.lease Client.get -->\n<!-- end -->"})
     text = reference.prose(Entry("a.md", ddb.Client, "put"), "`lease` `get` ``a <\n$b`` <b> $A")
     assert text == r"`lease` [`get`](#clientget) `a < $b` \<b> \$A"

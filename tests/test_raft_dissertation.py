@@ -35,7 +35,7 @@ def promote(net: Net, id: str) -> Configuration:
     return net.leading.config.with_member(member(id))
 
 
-def test_only_one_voter_comes_or_goes(election: str) -> None:
+def test_a_membership_change_may_add_or_remove_only_one_voter(election: str) -> None:
     """Diss. §4.1: majorities of old and new overlap only if one server is added or removed."""
     net = led_by("n1", 3, election)
     with pytest.raises(BadRequest):
@@ -44,7 +44,7 @@ def test_only_one_voter_comes_or_goes(election: str) -> None:
         net.change(net["n1"].config.without("n2").with_member(member("n4")))
 
 
-def test_the_last_voter_stays(election: str) -> None:
+def test_the_last_voter_cannot_be_removed(election: str) -> None:
     """Diss. §4.1: without any voter, there would be no majority to decide anything."""
     net = led_by("n1", 1, election, learners=["n2"])
     with pytest.raises(BadRequest):
@@ -58,7 +58,7 @@ def test_only_a_leader_changes_the_members(election: str) -> None:
         net["n2"].change(net["n2"].config.without("n3"), 0)
 
 
-def test_a_learner_never_stands(election: str) -> None:
+def test_a_learner_never_starts_an_election(election: str) -> None:
     """Diss. §4.2.1: non-voting members don't start elections."""
     net = led_by("n1", 1, election, learners=["n2"])
     net.crash("n1")
@@ -84,7 +84,7 @@ def test_a_new_member_catches_up_and_is_promoted(election: str) -> None:
     assert net["n1"].commit == net["n4"].commit == batch.last
 
 
-def test_a_removed_member_disturbs_nobody(election: str) -> None:
+def test_a_removed_member_cannot_disrupt_the_cluster_by_starting_elections(election: str) -> None:
     """Diss. §4.2.3: a member that hears a leader neither follows the term of a candidate nor votes for it."""
     net = led_by("n1", 4, election)
     net.isolate("n4")
@@ -102,7 +102,7 @@ def test_a_removed_member_disturbs_nobody(election: str) -> None:
 # --- §7 snapshots (the consensus' side) ------------------------------------------------------------------------------
 
 
-def test_a_follower_that_meets_the_compacted_log_at_its_base_needs_no_snapshot(election: str) -> None:
+def test_a_follower_that_matches_the_last_compacted_entry_needs_no_snapshot(election: str) -> None:
     """§7: the index and term of the last entry that a snapshot replaces support the consistency check of the next."""
     net = Net(3, election, start=False)
     for id, log in (("n1", [1] * 4 + [3]), ("n2", [1] * 4 + [3]), ("n3", [1] * 4 + [2] * 3)):
@@ -119,7 +119,7 @@ def test_a_follower_that_meets_the_compacted_log_at_its_base_needs_no_snapshot(e
     assert net["n3"].log.base_index == 0
 
 
-def test_an_append_below_the_snapshot_is_known_to_match(election: str) -> None:
+def test_an_append_that_starts_before_the_snapshot_index_is_accepted(election: str) -> None:
     """§7: what the snapshot covers is committed, so it can't differ."""
     net = led_by("n1", 3, election)
     for _ in range(3):
@@ -149,13 +149,13 @@ def test_many_reads_share_one_exchange(election: str) -> None:
     assert len(appends(net)) == 2
 
 
-def test_nobody_reads_without_a_leader(election: str) -> None:
+def test_a_read_is_refused_when_there_is_no_leader(election: str) -> None:
     """Diss. §6.4: no leader, no read index."""
     net = Net(3, election)
     assert not net["n1"].read(1)
 
 
-def test_echoes_of_a_former_leadership_confirm_nothing(election: str) -> None:
+def test_heartbeat_replies_from_an_earlier_term_do_not_confirm_a_read(election: str) -> None:
     """Diss. §6.4: the acknowledgements are of this term's heartbeats."""
     net = led_by("n1", 3, election)
     net["n1"].read(1)
@@ -205,7 +205,7 @@ def test_a_leader_without_a_majority_steps_down(election: str) -> None:
     assert net["n1"].role is not Role.LEADER
 
 
-def test_a_leader_that_was_stopped_steps_down_at_its_next_tick(election: str) -> None:
+def test_a_leader_resuming_from_a_long_pause_steps_down_at_its_next_tick(election: str) -> None:
     """Diss. §6.2: answers that queued up while the process was stopped are stale, although they were read just now."""
     net = led_by("n1", 3, election)
     net.tick("n1", net.timing.heartbeat_s)
@@ -220,7 +220,7 @@ def test_a_leader_that_was_stopped_steps_down_at_its_next_tick(election: str) ->
     assert net["n1"].role is Role.FOLLOWER
 
 
-def test_a_leader_that_was_stopped_neither_commits_nor_reads_in_the_past(election: str) -> None:
+def test_a_deposed_leader_neither_commits_old_entries_nor_serves_stale_reads(election: str) -> None:
     """§5.4, diss. §6.4: whatever was sent before the stop, majorities overlap: the new leader has moved on."""
     net = led_by("n1", 3, election)
     net.put("old")
@@ -241,7 +241,7 @@ def test_a_leader_that_was_stopped_neither_commits_nor_reads_in_the_past(electio
     assert [terms(p.up) for p in net.running] == [[1, 2, 2]] * 3
 
 
-def test_a_leader_alone_never_misses_a_majority(election: str) -> None:
+def test_the_leader_of_a_single_node_cluster_never_steps_down(election: str) -> None:
     """Diss. §6.2: a cluster of one has its majority at hand, whatever its clock does."""
     net = led_by("n1", 1, election)
     net.tick(seconds=60.0)
@@ -260,7 +260,7 @@ def test_a_member_cut_off_does_not_raise_its_term(election: str) -> None:
     assert (net.leader, net["n1"].term) == ("n1", 1)
 
 
-def test_a_member_that_hears_a_leader_lets_nobody_stand(election: str) -> None:
+def test_a_member_with_a_live_leader_rejects_pre_votes(election: str) -> None:
     """Diss. §9.6, §4.2.3: a server that has heard from a leader within the time-out grants no (pre-)vote."""
     net = led_by("n1", 3, election)
     net["n3"].disconnected("n1", net.now)  # n3 alone suspects the leader
@@ -278,7 +278,7 @@ def test_a_killed_leader_is_replaced_without_waiting_for_a_time_out(election: st
     assert net.run(net.timing.election_timeout_s / 2, lambda: net.leader in ("n2", "n3"))
 
 
-def test_an_asker_ahead_in_terms_hears_the_answers_it_gets(election: str) -> None:
+def test_a_member_with_a_higher_term_accepts_pre_vote_replies_from_lower_terms(election: str) -> None:
     """Diss. §9.6: a pre-vote changes no term, so the answers may come from lower ones."""
     net = Net(3, election, start=False)
     with_log(net, "n3", [1, 1], term=7)
@@ -288,7 +288,7 @@ def test_an_asker_ahead_in_terms_hears_the_answers_it_gets(election: str) -> Non
     assert net.elect().id == "n3"
 
 
-def test_a_new_leader_knows_whom_it_has_not_heard_yet(election: str) -> None:
+def test_a_new_leader_tracks_which_followers_have_not_replied_yet(election: str) -> None:
     """A new leader must not count a voter as alive before it has answered (cluster/voters.py relies on that)."""
     net = Net(3, election=election)
     net.crash("n3")

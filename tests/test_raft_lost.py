@@ -28,7 +28,7 @@ def unheard(probing: bool) -> Net:
 
 
 @pytest.mark.parametrize("probing", [False, True])
-def test_a_member_whose_answers_were_lost_gets_a_snapshot_once_it_is_heard(probing: bool) -> None:
+def test_a_member_whose_replies_were_lost_catches_up_by_snapshot_once_the_link_heals(probing: bool) -> None:
     net = unheard(probing)
     net.cut.clear()  # the link heals without any member seeing a new connection
     net.put()
@@ -36,7 +36,7 @@ def test_a_member_whose_answers_were_lost_gets_a_snapshot_once_it_is_heard(probi
 
 
 @pytest.mark.parametrize("probing", [False, True])
-def test_no_snapshot_is_made_for_a_member_that_is_not_heard(probing: bool) -> None:
+def test_no_snapshot_is_sent_to_an_unresponsive_member(probing: bool) -> None:
     net = unheard(probing)
     assert not net.run(5.0, lambda: net["n1"].progress["n3"].sending is Sending.SNAPSHOT)
     assert net.leader == "n1"
@@ -57,14 +57,14 @@ def forgetful(dispensable: bool) -> Net:
     return net
 
 
-def test_a_member_that_has_less_than_it_acknowledged_gives_its_data_up() -> None:
+def test_a_member_that_lost_acknowledged_entries_gives_up_its_data() -> None:
     with pytest.raises(Superseded, match="acknowledged 3 log entries, but only 2 are on its disk"):
         net = forgetful(dispensable=True)
         net.start("n3")
         net.run(0.5)
 
 
-def test_a_member_that_the_majority_needs_keeps_what_it_has() -> None:
+def test_a_member_that_lost_entries_keeps_its_data_if_it_is_needed_for_a_majority() -> None:
     with pytest.raises(Fatal, match="Start another node") as ended:
         net = forgetful(dispensable=False)
         net.now += 0.8  # n2 has now been silent for more than an election timeout
@@ -83,7 +83,7 @@ def test_a_term_that_no_election_can_have_reached_is_refused() -> None:
 
 
 @pytest.mark.parametrize(("voters", "removed"), [(2, "n2"), (4, "n4")])
-def test_reads_are_answered_after_the_member_whose_answer_was_awaited_is_removed(voters: int, removed: str) -> None:
+def test_a_pending_read_completes_after_the_member_it_was_waiting_for_is_removed(voters: int, removed: str) -> None:
     net = Net(voters)
     net.elect("n1")
     net.put()
@@ -103,7 +103,7 @@ def test_reads_are_answered_after_the_member_whose_answer_was_awaited_is_removed
 @pytest.mark.slow
 @pytest.mark.parametrize("election", ["bully", "raft"])
 @pytest.mark.parametrize("delay_s", [0.1, 0.2, 0.3])
-def test_an_election_ends_though_messages_take_long(election: str, delay_s: float) -> None:
+def test_an_election_completes_despite_high_network_latency(election: str, delay_s: float) -> None:
     """Answers to a pre-vote still count if they arrive after it was repeated."""
     for seed in range(5):
         net = Net(5, election=election, seed=seed)

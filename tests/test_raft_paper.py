@@ -113,7 +113,7 @@ def test_entries_that_were_overwritten_before_they_were_saved_are_not_acknowledg
     assert [(m.dst, m.match) for m in ready.after_save if isinstance(m, AppendReply)] == [("n3", 2)]
 
 
-def test_a_save_that_was_overtaken_makes_nothing_durable(election: str) -> None:
+def test_a_finished_disk_write_of_replaced_entries_does_not_advance_the_durable_index(election: str) -> None:
     """Figure 2: the disk reports entries that a new leader has replaced meanwhile; the replacements are not on it
     yet."""
     net = led_by("n1", 3, election)
@@ -127,6 +127,6 @@ def test_a_save_that_was_overtaken_makes_nothing_durable(election: str) -> None:
     assert net["n2"].durable == 3
 
 
-def test_the_core_prints_in_one_line(election: str) -> None:
+def test_repr_summarizes_the_raft_state_in_one_line(election: str) -> None:
     """Logs, traces and tests all show a member in this form."""
     assert repr(led_by("n2", 3, election)["n2"]) == "n2@1 leader last=1@1 commit=1"

@@ -163,7 +163,7 @@ A, B, C = Batch(1, 3, 1, b"aaaa"), Batch(4, 4, 2, b"bbbb"), Batch(5, 9, 2, b"ccc
 
 
 @pytest.mark.parametrize("batch", [Batch(5, 5, 2, b"x"), Batch(3, 3, 2, b"x"), Batch(6, 6, 2, b"x")])
-def test_batches_adjoin(batch: Batch) -> None:
+def test_appending_a_non_contiguous_batch_is_rejected(batch: Batch) -> None:
     log = log_of(A) if batch.first != 6 else log_of(A, B)
     with pytest.raises(InvariantError, match="right after"):
         log.append(batch)
@@ -196,7 +196,7 @@ def test_a_compaction_inside_a_batch_keeps_it_whole() -> None:
     assert (log.base_index, log.base_term, log.batches()) == (4, 2, [C])
 
 
-def test_old_bytes_are_let_go_and_read_back() -> None:
+def test_old_batches_are_evicted_from_memory_and_read_back_from_disk() -> None:
     log = log_of(A, B, C, bytes_max=4)
     log.release(9)
     assert [b.data for b in log.batches()] == [b"", b"", b"cccc"]
@@ -213,7 +213,7 @@ def test_bytes_that_are_not_yet_durable_are_kept() -> None:
 @pytest.mark.parametrize(
     "forget", [lambda log: log.truncate(1), lambda log: log.reset(0, 0)], ids=["truncate", "reset"]
 )
-def test_after_a_cut_new_bytes_are_let_go_like_any_others(forget: Callable[[RaftLog], None]) -> None:
+def test_batches_appended_after_a_truncate_or_reset_are_evicted_normally(forget: Callable[[RaftLog], None]) -> None:
     log = log_of(A, B, C, bytes_max=4)
     log.release(9)
     forget(log)

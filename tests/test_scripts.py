@@ -22,7 +22,7 @@ from tests.support.scripts import SCRIPTS, Script, perform
 
 
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_the_script_tells_what_happens(path: Path) -> None:
+def test_each_script_produces_its_recorded_trace(path: Path) -> None:
     expected = path.read_text()
     happened = perform(expected)
     if os.environ.get("DDB_REWRITE"):
@@ -34,11 +34,11 @@ def test_the_script_tells_what_happens(path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
-def test_the_script_holds_with_the_election_of_the_paper_too(path: Path) -> None:
+def test_each_script_produces_the_same_trace_with_the_standard_raft_election(path: Path) -> None:
     assert perform(path.read_text(), election="raft") == path.read_text()
 
 
-def test_every_script_opens_with_two_sentences_and_then_its_rule() -> None:
+def test_every_script_starts_with_a_two_sentence_summary_and_the_rule_it_shows() -> None:
     for path in SCRIPTS:
         opening, rule, _ = path.read_text().partition("\n#\n# The rule")
         assert rule and len(re.findall(r"\.(?:\s|$)", opening)) == 2, path.name
@@ -55,7 +55,7 @@ def test_every_command_is_explained() -> None:
     assert commands and missing == []
 
 
-def test_a_story_is_compared_to_what_happens_and_told_anew() -> None:
+def test_running_a_script_replaces_its_outdated_trace_with_the_actual_one() -> None:
     told = "# Alone.\n\ncluster n1\n    * n1 is leader @3\n    and more\nquietly pass 1\nshow\n"
     happened = "# Alone.\n\ncluster n1\n    * n1 is follower @0\nquietly pass 1\n    * n1 is leader @1\nshow\n"
     happened += "    n1@1 leader last=1@1 commit=1  | 1\n"
@@ -64,6 +64,6 @@ def test_a_story_is_compared_to_what_happens_and_told_anew() -> None:
 
 
 @pytest.mark.parametrize("command", ["dance", "put", "deliver gossip", "start nobody", "log n1 one"])
-def test_a_command_that_makes_no_sense_ends_the_story(command: str) -> None:
+def test_an_invalid_script_command_raises_an_error(command: str) -> None:
     with pytest.raises((AssertionError, AttributeError, KeyError, TypeError, ValueError)):
         perform(f"cluster n1 down\n{command}\n")

@@ -78,7 +78,9 @@ LOADS: dict[str, list[dict[str, Any]]] = {
         ]
     ),
 )
-def test_a_narrow_link_unseats_nobody_and_holds_up_no_keepalive_and_no_read(load: str, role: str) -> None:
+def test_large_transfers_on_a_slow_link_cause_no_election_and_delay_no_keepalives_or_reads(
+    load: str, role: str
+) -> None:
     sim = settled()
     talks = [Talk(sim, name, "") for name in sim.cluster.nodes]
     assert talks[0].ask(op="put", key="old", value=LARGE)["ok"]
@@ -99,7 +101,7 @@ def test_a_narrow_link_unseats_nobody_and_holds_up_no_keepalive_and_no_read(load
 
 
 @pytest.mark.slow
-def test_a_snapshot_crosses_a_narrow_link_once_and_its_receiver_keeps_hearing_the_leader() -> None:
+def test_a_snapshot_is_sent_only_once_over_a_slow_link_and_does_not_block_heartbeats() -> None:
     sim = settled(policy=CheckpointPolicy(entries=3, retain_entries=0), bounds=Bounds(snapshot_chunk_bytes=64 << 10))
     leader, away = sim.leader, sim.followers[0]
     sim.cluster.hosts[away].die(power=False)
@@ -131,7 +133,7 @@ def test_a_leader_that_freezes_during_a_large_put_is_replaced_as_quickly_as_ever
 # --- the two connections ------------------------------------------------------------------------------------------
 
 
-def test_if_the_urgent_connection_breaks_the_owner_learns_it_and_both_are_opened_again() -> None:
+def test_a_broken_urgent_connection_is_noticed_by_both_peers_and_reopened() -> None:
     sim = settled()
     a, b = sim.followers
     broken, lost = urgent(sim, a, b), list[str]()
@@ -142,7 +144,7 @@ def test_if_the_urgent_connection_breaks_the_owner_learns_it_and_both_are_opened
     assert set(lost) == {a, b}
 
 
-def test_a_member_that_gives_no_welcome_gets_all_messages_on_one_connection() -> None:
+def test_a_peer_with_the_old_handshake_gets_all_messages_on_one_connection() -> None:
     accept = Peers.accept
 
     def as_before_5_2(peers: Peers, channel: Any, contact: Any, introduction: dict[str, Any]) -> None:
@@ -173,7 +175,9 @@ def test_no_connection_with_the_leader_is_idle_for_long() -> None:
 @pytest.mark.parametrize("seed", few(range(6)))
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 @pytest.mark.parametrize("election", ["bully", "raft"])
-def test_distant_members_keep_their_leader_and_replace_it_in_time(election: str, fault: str, seed: int) -> None:
+def test_a_high_latency_cluster_keeps_a_healthy_leader_and_replaces_a_failed_one_in_time(
+    election: str, fault: str, seed: int
+) -> None:
     sim = settled(seed=seed, election=election)
     (term,), old = terms(sim), sim.leader
     move_apart(sim)
@@ -186,7 +190,7 @@ def test_distant_members_keep_their_leader_and_replace_it_in_time(election: str,
     assert took_s < (1.0 + 3 * ROUND_TRIP_S if election == "bully" else 12.0)
 
 
-def test_distant_members_hand_over_while_writes_go_on() -> None:
+def test_a_leadership_transfer_over_high_latency_links_succeeds_during_writes() -> None:
     sim = settled()
     move_apart(sim)
     (term,), old, new = terms(sim), sim.leader, sim.followers[0]
@@ -202,7 +206,7 @@ def test_distant_members_hand_over_while_writes_go_on() -> None:
     assert terms(sim) == {term + 1} and all(reply["ok"] for reply in writer.received)
 
 
-def test_a_distant_follower_knows_the_leaders_clock_but_for_the_way_of_one_message() -> None:
+def test_a_follower_estimates_the_leader_clock_to_within_the_one_way_latency() -> None:
     sim = settled()
     move_apart(sim)
     ahead_s = sim.node(sim.followers[0]).engine.replica.state.leader_ahead_s
@@ -227,7 +231,7 @@ def test_five_members_with_slow_disks_replace_their_leader(
     assert sim.raft(sim.leader).term <= term + 2
 
 
-def test_a_leader_stays_while_saves_in_place_hold_up_all_its_followers() -> None:
+def test_a_leader_does_not_step_down_while_all_followers_are_blocked_on_disk_writes() -> None:
     sim = settled()
     leader, followers, before = sim.leader, sim.followers, terms(sim)
     for name in followers:

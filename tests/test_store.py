@@ -82,7 +82,7 @@ def small_step_patches() -> list[tuple[Any, str, Any]]:
 # ------------------------------------------------------------ checkpoints
 
 
-def test_a_checkpoint_survives_and_later_changes_wait_for_the_log(path: Path) -> None:
+def test_reopening_restores_the_last_checkpoint_but_not_later_changes(path: Path) -> None:
     with Store.open(path) as first:
         rows = fill(first, 10)
         remove(first, "key00003")
@@ -97,7 +97,7 @@ def test_a_checkpoint_survives_and_later_changes_wait_for_the_log(path: Path) ->
         assert (second.digest, second.key_count) == (digest_of(iter(rows.items())), 9)
 
 
-def test_an_empty_store_is_a_state_too(path: Path) -> None:
+def test_an_empty_store_can_be_read_reopened_and_checkpointed(path: Path) -> None:
     for _ in range(2):
         with Store.open(path) as empty:
             assert empty.meta == Meta()
@@ -122,7 +122,7 @@ def test_plain_sqlite_shows_readable_json(path: Path) -> None:
     assert meta["configuration"].startswith('{"cluster":"c1",')
 
 
-def test_a_checkpoint_writes_what_changed_since_it_was_begun_with_the_next(path: Path) -> None:
+def test_a_checkpoint_excludes_changes_made_after_it_began(path: Path) -> None:
     with Store.open(path) as target:
         put(target, "a", b"1", 1)
         begun = target.begin_checkpoint(1, 1, None)
@@ -136,7 +136,7 @@ def test_a_checkpoint_writes_what_changed_since_it_was_begun_with_the_next(path:
         assert dict(again.rows()) == {"a": row_of("a", b"1", 1)}
 
 
-def test_there_is_one_checkpoint_at_a_time_and_it_does_not_go_back(path: Path) -> None:
+def test_checkpoints_cannot_overlap_or_go_back_to_an_earlier_revision(path: Path) -> None:
     with Store.open(path) as target:
         begun = target.begin_checkpoint(5, 1, None)
         assert target.checkpointing
@@ -171,7 +171,7 @@ def test_values_and_keys_of_every_size_and_kind_come_back(path: Path) -> None:
         assert [key for key, _ in again.rows()] == sorted(keys, key=lambda key: key.encode())
 
 
-def test_a_value_of_any_size_takes_the_place_of_one_of_any_other_size(path: Path) -> None:
+def test_a_value_can_be_overwritten_by_a_value_of_any_other_size(path: Path) -> None:
     sizes = [0, 10, 900, 950, 1000, 1008, 1009, 2500, 4030, 4033, 9000, 70_000]
     text = b"".join(b"%d," % i for i in range(20_000))
     with Store.open(path, cache_bytes_max=0) as target:
@@ -211,7 +211,7 @@ def test_a_file_is_little_larger_than_its_data_and_shrinks_when_they_are_deleted
         target.verify()
 
 
-def test_a_scan_reads_no_row_from_the_file_that_was_deleted_or_replaced_since(path: Path) -> None:
+def test_a_scan_does_not_load_rows_deleted_or_overwritten_since_the_checkpoint(path: Path) -> None:
     with Store.open(path, cache_bytes_max=0) as target:
         keys = ["a\x00b", "a\x00c", *(f"k{number:03}" for number in range(500)), "ключ"]
         for key in keys:
@@ -265,7 +265,7 @@ def test_data_may_be_larger_than_the_cache(path: Path) -> None:
             assert target._cache.bytes <= 100_000
 
 
-def test_another_program_that_looks_into_the_file_takes_nothing_from_under_the_store(path: Path) -> None:
+def test_another_program_that_reads_the_file_does_not_delete_the_wal(path: Path) -> None:
     look = f"import sqlite3; sqlite3.connect({str(path)!r}).execute('SELECT count(*) FROM kv').fetchone()"
     with Store.open(path) as target:
         fill(target, 10)
@@ -291,7 +291,7 @@ def test_a_checkpoint_does_not_wait_for_another_program_that_reads(path: Path) -
         assert wal.stat().st_size == 0
 
 
-def test_a_checkpoint_gives_way_to_another_program_that_writes_and_the_next_one_has_all(path: Path) -> None:
+def test_a_checkpoint_blocked_by_an_external_writer_fails_and_the_retry_loses_nothing(path: Path) -> None:
     with Store.open(path) as target, contextlib.closing(sqlite3.connect(path, isolation_level=None)) as other:
         fill(target, 10)
         other.execute("BEGIN IMMEDIATE")
@@ -528,7 +528,7 @@ def test_scans_and_counts_are_right_while_keys_come_and_go(
                 assert target.count("d", "m") == sum("d" <= key < "m" for key in rows)
 
 
-def test_a_scan_does_not_walk_over_all_keys_that_came_and_went(path: Path) -> None:
+def test_deleted_keys_do_not_pile_up_and_slow_down_scans(path: Path) -> None:
     with Store.open(path) as target:
         for rev in range(1, 2000):
             put(target, f"lock/{rev}", b"1", rev)
@@ -540,7 +540,9 @@ def test_a_scan_does_not_walk_over_all_keys_that_came_and_went(path: Path) -> No
 @pytest.mark.proof
 @settings(max_examples=size(15, 60), deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(REQUESTS, max_size=40), st.integers(1, 5))
-def test_the_machine_answers_alike_on_a_store_and_in_memory(requests: list[dict[str, Any]], size: int) -> None:
+def test_the_state_machine_gives_the_same_results_on_disk_and_in_memory(
+    requests: list[dict[str, Any]], size: int
+) -> None:
     with small_steps_taken() as directory, Store.open(Path(directory) / "store.db", cache_bytes_max=2000) as target:
         on_disk, in_memory = StateMachine(target), StateMachine(MemoryTable())
         begun: Checkpoint | None = None
@@ -678,7 +680,7 @@ def test_a_crash_during_an_install_leaves_the_old_file_or_the_new(path: Path, tm
         assert (after.meta.applied, after.count()) == ((9, 50) if point else (5, 10))
 
 
-def test_what_a_crash_left_of_an_unfinished_or_removed_store_does_no_harm(path: Path) -> None:
+def test_leftover_files_from_a_crash_are_cleaned_up_and_do_no_harm(path: Path) -> None:
     Path(f"{path}.new").write_bytes(b"half a database")
     Path(f"{path}-wal").write_bytes(b"of a file that is gone")
     with Store.open(path) as target:
@@ -763,7 +765,9 @@ def test_a_disk_that_is_broken_is_not_taken_for_a_full_one() -> None:
             target.begin_checkpoint(1, 1, None).write()
 
 
-def test_a_full_disk_after_the_commit_is_no_failure(path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_full_disk_after_the_commit_is_logged_but_does_not_fail_the_checkpoint(
+    path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
     class Full:
         def execute(self, sql: str) -> None:
             error = sqlite3.OperationalError("database or disk is full")
@@ -774,7 +778,9 @@ def test_a_full_disk_after_the_commit_is_no_failure(path: Path, caplog: pytest.L
     assert "disk is full" in caplog.text
 
 
-def test_a_failure_after_the_commit_counts_as_finished(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_checkpoint_that_fails_after_its_commit_counts_as_finished(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def fail(connection: sqlite3.Connection, path: Path) -> bool:
         raise OSError("the disk failed")
 
@@ -826,7 +832,7 @@ def positions(data: bytes, chance: random.Random, count: int) -> list[int]:
 
 @pytest.mark.slow
 @pytest.mark.proof
-def test_no_flipped_bit_is_served_by_a_store_that_was_verified(
+def test_a_verified_store_never_returns_data_with_a_flipped_bit(
     path: Path, healthy: tuple[bytes, dict[str, Row]]
 ) -> None:
     data, rows = healthy
@@ -849,7 +855,7 @@ def test_no_flipped_bit_is_served_by_a_store_that_was_verified(
     assert refused > 2 * count // 3  # the rest hit free space
 
 
-def test_prefetching_large_values_stops_at_its_budget_and_hides_none(path: Path) -> None:
+def test_prefetching_large_values_stops_at_its_budget_and_all_rows_stay_readable(path: Path) -> None:
     with Store.open(path) as target:
         rows = {f"k{n}": put(target, f"k{n}", b'"%b"' % (b"x" * 30_000), 1) for n in range(50)}
         checkpoint(target, 5)
@@ -873,7 +879,7 @@ def test_no_damaged_row_is_prefetched(path: Path) -> None:
             target.prefetch(rows)
 
 
-def test_work_is_given_up_where_the_process_ends_and_the_last_checkpoint_stays(path: Path) -> None:
+def test_shutdown_aborts_checkpoints_and_verification_and_keeps_the_last_checkpoint(path: Path) -> None:
     with Store.open(path) as target:
         fill(target, 10)
         checkpoint(target, 5)
@@ -903,7 +909,7 @@ def test_a_store_reports_progress_while_it_reads_many_rows_from_the_file(path: P
         assert len(calls) == (2 if together else 4)
 
 
-def test_a_store_is_cold_while_what_is_asked_for_has_to_be_read_from_the_file(path: Path) -> None:
+def test_the_cold_flag_is_set_only_while_reads_miss_the_cache(path: Path) -> None:
     with Store.open(path) as target:
         rows = fill(target, 700)
         checkpoint(target, 5)
@@ -944,7 +950,7 @@ def test_changed_rows_take_their_memory_from_the_cache(path: Path) -> None:
         assert 0 < target._cache.bytes <= 400_000 - target.changed.bytes
 
 
-def test_what_has_changed_is_not_prefetched_from_the_file(path: Path) -> None:
+def test_prefetching_does_not_load_stale_versions_of_changed_rows(path: Path) -> None:
     with Store.open(path) as target:
         before = fill(target, 10)
         checkpoint(target, 5)
@@ -958,7 +964,7 @@ def test_what_has_changed_is_not_prefetched_from_the_file(path: Path) -> None:
         assert target.row("none") is None
 
 
-def test_a_damaged_schema_is_refused_also_where_sqlite_quotes_what_is_no_utf_8(
+def test_a_damaged_schema_is_rejected_even_if_the_sqlite_error_is_not_valid_utf_8(
     path: Path, healthy: tuple[bytes, dict[str, Row]]
 ) -> None:
     data, _ = healthy
@@ -1078,7 +1084,7 @@ def test_a_free_list_that_holds_a_used_page_is_refused(path: Path, healthy: tupl
         Store.open(path)
 
 
-def test_a_bad_row_is_found_by_the_read_that_wants_it(path: Path) -> None:
+def test_a_corrupt_row_is_detected_when_it_is_read(path: Path) -> None:
     with Store.open(path) as target:
         fill(target, 10)
         checkpoint(target, 5)
@@ -1093,7 +1099,7 @@ def test_a_bad_row_is_found_by_the_read_that_wants_it(path: Path) -> None:
 @pytest.mark.parametrize(
     "content", [b"", b"x", b"SQLite format 3\0", b"SQLite format 3\0" + b"\0" * 5000, b"hello" * 2000]
 )
-def test_a_file_that_is_no_database_is_refused(path: Path, content: bytes) -> None:
+def test_a_file_that_is_not_a_database_is_rejected(path: Path, content: bytes) -> None:
     path.write_bytes(content)
     with pytest.raises(CorruptStore):
         Store.open(path)
@@ -1109,7 +1115,7 @@ def test_a_truncated_file_is_refused(path: Path, healthy: tuple[bytes, dict[str,
             Store.open(path)
 
 
-def test_a_file_of_a_later_version_is_refused_kindly(path: Path) -> None:
+def test_a_file_in_a_newer_format_is_rejected_with_a_clear_error(path: Path) -> None:
     Store.open(path).close()
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         sqlite_snapshot.write_meta(connection, Meta(format=9))
@@ -1124,7 +1130,7 @@ def test_a_file_of_a_later_version_is_refused_kindly(path: Path) -> None:
         "CREATE INDEX by_revision ON kv (rev)", "CREATE VIEW k AS SELECT key FROM kv", "PRAGMA page_size=8192; VACUUM",
     ],
 )  # fmt: skip
-def test_what_people_do_to_the_file_with_sqlite3_is_no_damage(path: Path, script: str) -> None:
+def test_harmless_changes_made_with_sqlite3_are_not_reported_as_corruption(path: Path, script: str) -> None:
     Store.open(path).close()
     with closing(sqlite3.connect(path, isolation_level=None)) as connection:
         connection.executescript(script)
@@ -1137,7 +1143,7 @@ def test_a_path_may_begin_with_two_slashes(path: Path) -> None:
     Store.open(Path(f"/{path}")).close()
 
 
-def test_a_place_that_can_not_be_written_is_a_sentence(tmp_path: Path) -> None:
+def test_an_unwritable_path_raises_a_clear_startup_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     (tmp_path / "directory").mkdir()
     for path in (tmp_path / "missing" / "store.db", tmp_path / "file" / "store.db", tmp_path / "directory"):
@@ -1208,7 +1214,7 @@ def test_an_installed_copy_replaces_everything(path: Path, tmp_path: Path) -> No
     assert not copied.path.exists()
 
 
-def test_a_copy_that_is_not_right_is_refused(tmp_path: Path, path: Path) -> None:
+def test_a_corrupt_or_truncated_copy_is_rejected(tmp_path: Path, path: Path) -> None:
     with Store.open(path) as target:
         fill(target, 300)
         checkpoint(target, 1)

@@ -57,7 +57,7 @@ def after_crashes(work: Callable[[SimDisk, Store], None]) -> list[int]:
     return found
 
 
-def test_a_crash_at_every_change_of_a_checkpoint_leaves_the_old_one_or_the_new() -> None:
+def test_a_crash_at_any_point_in_a_checkpoint_leaves_the_old_or_new_state() -> None:
     def work(disk: SimDisk, one: Store) -> None:
         put(one, "key00001", b'"new"', 2)
         remove(one, "key00002")
@@ -67,7 +67,7 @@ def test_a_crash_at_every_change_of_a_checkpoint_leaves_the_old_one_or_the_new()
 
 
 @pytest.mark.slow
-def test_a_crash_at_every_change_of_a_checkpoint_in_a_new_file_leaves_the_old_one_or_the_new() -> None:
+def test_a_crash_at_any_point_in_a_checkpoint_to_a_new_file_leaves_the_old_or_new_state() -> None:
     full = ReadOnly("The disk is full.")
     full.__cause__ = sqlite_error(sqlite3.SQLITE_FULL, "database or disk is full")
 
@@ -92,7 +92,7 @@ def test_a_finished_checkpoint_survives_a_loss_of_power() -> None:
             assert (again.meta.applied, again.row("key00002")) == (2, None)
 
 
-def test_a_crash_at_every_change_of_an_install_leaves_the_old_state_or_the_new() -> None:
+def test_a_crash_at_any_point_in_a_snapshot_install_leaves_the_old_or_new_state() -> None:
     source_disk, source = begun()
     put(source, "key00009", b'"theirs"', 5)
     checkpoint(source, 5)

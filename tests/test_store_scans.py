@@ -106,7 +106,7 @@ def restart(store, cache_bytes):
 
 @both_ways
 @all_layers
-def test_a_page_does_not_pass_its_rewritten_neighbours(store, work, layers, reverse):
+def test_a_scan_page_does_not_visit_overwritten_keys_outside_the_page(store, work, layers, reverse):
     keys = arrange(store, layers, lambda key: put(store, key, b"2", 2))
     work.clear()
     assert page(store, 10, reverse) == sorted(keys, reverse=reverse)[:10]
@@ -119,7 +119,7 @@ def test_a_page_does_not_pass_its_rewritten_neighbours(store, work, layers, reve
 @both_ways
 @pytest.mark.parametrize("layers", ["file changed", "flushing changed"])
 @pytest.mark.parametrize("stuck", [0, 2])
-def test_no_take_passes_the_items_that_are_done(store, work, layers, reverse, stuck):
+def test_taking_the_next_queue_item_does_not_rescan_deleted_items(store, work, layers, reverse, stuck):
     keys = sorted(arrange(store, layers), reverse=reverse)
     for key in keys[stuck:1000]:
         work.clear()
@@ -143,7 +143,7 @@ def test_a_drained_queue_is_cheap_to_fill_and_to_count(store, work, layers):
 
 
 @both_ways
-def test_scans_learn_to_jump_between_a_few_survivors(store, work, reverse):
+def test_repeated_scans_learn_to_skip_long_runs_of_deleted_keys(store, work, reverse):
     keys = arrange(store, "file changed", lambda key: key.endswith("500") or remove(store, key))
     for _ in range(10):
         work.clear()
@@ -158,7 +158,7 @@ def test_scattered_deletions_cause_few_queries(store, work):
     assert work.count("query") < 10 * 30
 
 
-def test_a_gap_that_is_filled_again_leaves_no_splinters(store, work):
+def test_scans_stay_cheap_after_a_deleted_range_is_refilled(store, work):
     keys = arrange(store, "file changed", lambda key: remove(store, key))
     assert page(store, 1) == []
     for key in random.Random(1).sample(keys, KEYS):
@@ -168,7 +168,7 @@ def test_a_gap_that_is_filled_again_leaves_no_splinters(store, work):
     assert len(work) < 2.2 * KEYS
 
 
-def test_a_gap_lasts_as_long_as_its_deleted_keys(store, work):
+def test_a_deleted_range_is_skipped_until_a_checkpoint_removes_its_keys(store, work):
     for key in arrange(store, "flushing changed"):
         remove(store, key)
     assert page(store, 1) == []
@@ -180,7 +180,7 @@ def test_a_gap_lasts_as_long_as_its_deleted_keys(store, work):
     assert store._gaps.bounds == []
 
 
-def test_a_scan_of_one_key_sorts_nothing(store):
+def test_a_single_key_scan_does_not_sort_the_memtable(store):
     rows = fill(store, 100)
     remove(store, "key00008")
     assert list(store.rows("key00007", "key00007\0")) == [("key00007", rows["key00007"])]
@@ -353,7 +353,7 @@ def damage(store, old, new):
 @both_ways
 @pytest.mark.parametrize("is_cached", [False, True])
 @pytest.mark.parametrize("key", [b"key00002", b"key00008", b"key00010", b"key00017", b"key0000x", b"key0000\xff"])
-def test_no_page_hides_a_damaged_key(store, reverse, is_cached, key):
+def test_a_scan_of_any_page_size_never_silently_skips_a_damaged_key(store, reverse, is_cached, key):
     fill(store, 20)
     pages = {limit: listing(store, limit=limit, reverse=reverse) for limit in range(1, 21)}
     if is_cached:
@@ -369,7 +369,9 @@ def test_no_page_hides_a_damaged_key(store, reverse, is_cached, key):
 
 @pytest.mark.parametrize(("reverse", "key"), [(False, b"zey00013"), (True, b"aey00013")])
 @pytest.mark.parametrize("cache_bytes", [0, 1 << 20])
-def test_a_key_that_damage_moved_out_of_the_range_does_not_end_the_listing(store, reverse, key, cache_bytes):
+def test_a_key_corrupted_to_lie_outside_the_range_fails_the_scan_instead_of_truncating_it(
+    store, reverse, key, cache_bytes
+):
     fill(store, 20)
     restart(store, cache_bytes)
     listing(store)
@@ -387,7 +389,7 @@ def test_a_damaged_value_is_neither_listed_nor_cached(store):
             listing(store)
 
 
-def test_a_page_leaves_no_statement_open_that_would_hide_the_next_checkpoint(store):
+def test_a_partial_scan_does_not_pin_later_reads_to_an_old_checkpoint(store):
     fill(store, 100)
     restart(store, 0)
     listing(store, limit=5)

@@ -84,7 +84,7 @@ def test_a_node_that_is_cut_off_stops_reporting_progress_within_a_second(electio
 
 
 @pytest.mark.slow
-def test_while_the_leader_stops_no_write_takes_100_ms(election: str, seed: int) -> None:
+def test_writes_take_under_100_ms_while_the_leader_shuts_down(election: str, seed: int) -> None:
     sim = three(election, seed)
     old, follower = sim.leader, sim.followers[0]
     sim.cluster.terminate(old, restart_s=60.0)
@@ -116,7 +116,9 @@ def test_after_the_leaders_disk_fills_up_a_write_succeeds_within_three_seconds(e
     assert pause_s(sim, fill) < 3.0
 
 
-def test_a_follower_the_leader_and_the_last_node_each_end_within_two_seconds(election: str, seed: int) -> None:
+def test_a_follower_the_leader_and_the_last_node_each_exit_within_two_seconds_of_sigterm(
+    election: str, seed: int
+) -> None:
     sim = three(election, seed)
     follower, last = sim.followers
     for name in (follower, sim.leader, last):

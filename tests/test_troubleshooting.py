@@ -36,12 +36,12 @@ def is_true(quote):
     )
 
 
-def test_every_quote_is_true():
+def test_every_message_quoted_in_the_troubleshooting_guide_exists_in_the_source():
     assert len(QUOTES) > 50
     assert [quote for quote in QUOTES if not is_true(quote)] == []
 
 
-def test_a_wrong_word_or_exception_is_noticed():
+def test_a_quote_with_the_wrong_wording_or_exception_is_detected():
     assert is_true(Quote("", "Conflict", "The transaction conflicted on … attempt. …"))
     assert not is_true(Quote("", "Conflict", "The transaction failed on … attempt. …"))
     assert not is_true(Quote("", "BadRequest", "The transaction conflicted on … attempt. …"))

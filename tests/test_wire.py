@@ -36,7 +36,7 @@ def test_the_opening_example_works() -> None:
 
 @pytest.mark.slow
 @given(st.dictionaries(TEXT, JSON))
-def test_what_json_writes_is_read_as_json_reads_it(value: dict[str, Any]) -> None:
+def test_decode_reads_back_the_output_of_json_dumps(value: dict[str, Any]) -> None:
     for ascii_only in (True, False):
         assert wire.decode(json.dumps(value, ensure_ascii=ascii_only).encode()) == value
 
@@ -97,7 +97,7 @@ def test_encoding_is_idempotent(value: Any) -> None:
         (b'{"a":-' + b"9" * 4301 + b"}", "more than 4300 digits"),
     ],
 )
-def test_each_way_to_be_wrong_gets_its_sentence(payload: bytes, sentence: str) -> None:
+def test_each_kind_of_invalid_json_gets_a_specific_error_message(payload: bytes, sentence: str) -> None:
     with pytest.raises(BadRequest) as caught:
         wire.decode(payload)
     assert sentence in caught.value.message
@@ -119,7 +119,7 @@ def test_each_way_to_be_wrong_gets_its_sentence(payload: bytes, sentence: str) -
         (b'{"":{}}', {"": {}}),
     ],
 )
-def test_odd_but_right_json_is_taken(payload: bytes, value: Any) -> None:
+def test_unusual_but_valid_json_is_accepted(payload: bytes, value: Any) -> None:
     assert wire.decode(payload) == value
 
 
@@ -138,7 +138,7 @@ def test_128_levels_pass_and_129_do_not(kind: str) -> None:
             wire.decode_value(payload)
 
 
-def test_width_and_brackets_in_strings_are_not_depth() -> None:
+def test_wide_arrays_and_brackets_in_strings_do_not_count_as_nesting() -> None:
     wide = {"rows": [[[n]] for n in range(1000)], "text": '[{"' * 1000, "[" * 500: "\\"}
     assert wire.decode(wire.encode(wide)) == wide
 
@@ -152,7 +152,7 @@ def test_an_integer_has_at_most_4300_digits() -> None:
         wire.encode(10**4300)
 
 
-def test_bytes_of_our_own_may_be_deeper_but_must_be_json() -> None:
+def test_trusted_input_may_exceed_the_nesting_limit_but_must_be_valid_json() -> None:
     assert wire.decode_trusted(nested(140, "array"))
     assert wire.decode_trusted(b"[1] ") == [1]
     with pytest.raises(BadRequest):
@@ -163,7 +163,7 @@ def test_bytes_of_our_own_may_be_deeper_but_must_be_json() -> None:
 
 @given(st.binary(max_size=60) | st.text('{}[]",:\\ud8c019eE+-.ntfalsru ', max_size=60).map(str.encode))
 @examples(500)
-def test_any_bytes_give_a_value_or_a_sentence(payload: bytes) -> None:
+def test_arbitrary_bytes_either_decode_or_raise_bad_request(payload: bytes) -> None:
     try:
         value = wire.decode_value(payload)
     except BadRequest:
@@ -182,12 +182,12 @@ def test_a_string_is_quoted_as_json_quotes_it(text: str) -> None:
 @pytest.mark.parametrize(
     "value", [float("nan"), float("inf"), {"a": {1, 2}}, b"bytes", "\ud800", {"\udfff": 1}, {(1, 2): 3}]
 )
-def test_what_json_lacks_is_refused(value: Any) -> None:
+def test_values_that_json_cannot_represent_are_rejected(value: Any) -> None:
     with pytest.raises(BadRequest):
         wire.encode(value)
 
 
-def test_a_circle_is_refused() -> None:
+def test_a_circular_reference_is_rejected() -> None:
     circle: list[Any] = []
     circle.append(circle)
     with pytest.raises(BadRequest, match="deep"):
@@ -203,7 +203,7 @@ def test_a_circle_is_refused() -> None:
     ],
     ids=["unfinished", "escapes", "deep"],
 )
-def test_no_text_takes_long_to_be_checked(payload: bytes) -> None:
+def test_pathological_json_is_validated_within_a_second(payload: bytes) -> None:
     began_s = time.process_time()
     with contextlib.suppress(DdbError):
         wire.decode_value(payload)
@@ -211,27 +211,27 @@ def test_no_text_takes_long_to_be_checked(payload: bytes) -> None:
 
 
 @pytest.mark.parametrize("text", [rb"\ud83d", rb"\ud83d\ud83d\ude00", rb"\ude00", rb"\ud83d\ude00\ude00", rb"\\\ude00"])
-def test_half_a_surrogate_pair_is_refused_wherever_it_stands(text: bytes) -> None:
+def test_an_unpaired_surrogate_is_rejected_in_any_position(text: bytes) -> None:
     with pytest.raises(BadRequest):
         wire.decode_value(b'["' + text + b'"]')
     assert wire.decode_value(rb'["\\ud83d\ud83d\ude00"]') == [r"\ud83d" + "\U0001f600"]
 
 
-def test_a_lone_surrogate_is_no_string() -> None:
+def test_encoding_a_lone_surrogate_is_rejected() -> None:
     with pytest.raises(BadRequest, match="surrogate"):
         wire.encode_string("a\ud800")
 
 
 @pytest.mark.slow
 @given(st.dictionaries(TEXT, JSON), JSON)
-def test_a_spliced_reply_is_the_reply_and_the_field(reply: dict[str, Any], id: Any) -> None:
+def test_splicing_a_field_into_an_encoded_reply_preserves_the_other_fields(reply: dict[str, Any], id: Any) -> None:
     reply = {"ok": True, **reply}
     reply.pop("id", None)
     spliced = wire.splice(wire.encode(reply), b'"id":' + wire.encode(id))
     assert wire.decode_value(spliced) == {**reply, "id": id}
 
 
-def test_a_failure_carries_code_sentence_and_fields() -> None:
+def test_an_error_reply_contains_the_code_message_and_extra_fields() -> None:
     reply = wire.decode(wire.failure(NotLeader("Ask n2.", leader="127.0.0.1:8051")))
     assert reply == {"ok": False, "error": "not_leader", "message": "Ask n2.", "leader": "127.0.0.1:8051"}
 
@@ -261,7 +261,7 @@ def test_frames_survive_any_chunking(payloads: list[bytes], cuts: list[int]) -> 
 @pytest.mark.parametrize(
     "stream", [b"2\n{}\n", b"3\n\n\n\n\n", b"2\n{}x", b"02\n{}\n", b"0\n\n", b"-1\n", b"4\nlong\n", b""]
 )
-def test_a_frame_that_comes_alone_is_read_as_one_that_comes_in_pieces(stream: bytes) -> None:
+def test_a_frame_parses_the_same_whether_it_arrives_whole_or_in_chunks(stream: bytes) -> None:
     whole, parts = wire.FrameBuffer(3), wire.FrameBuffer(3)
     assert feed_all(whole, [stream]) == feed_all(parts, [stream[:1], stream[1:]])
     assert type(whole.error) is type(parts.error)
@@ -279,7 +279,7 @@ def test_lines_survive_any_chunking(texts: list[str], crlf: bool, cuts: list[int
 @pytest.mark.slow
 @given(st.binary(max_size=80), st.lists(st.integers(0)))
 @examples(500)
-def test_garbage_gives_the_same_error_however_it_is_cut(stream: bytes, cuts: list[int]) -> None:
+def test_garbage_gives_the_same_error_however_it_is_chunked(stream: bytes, cuts: list[int]) -> None:
     for make in (wire.FrameBuffer, wire.LineBuffer):
         whole, parts = make(20), make(20)
         assert feed_all(whole, [stream]) == feed_all(parts, chunked(stream, cuts))
@@ -321,7 +321,7 @@ def test_each_bad_frame_is_refused_after_the_good_ones(stream: bytes, error: typ
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sizes", [[1], [3, 5000], [4097], [8192, 1, 2], [65536], [70_007, 9], [300_000]])
-def test_long_frames_survive_pieces_of_any_size(sizes: list[int]) -> None:
+def test_long_frames_survive_chunks_of_any_size(sizes: list[int]) -> None:
     payloads = [(b'%d\n"\\' % size * size)[:size] for size in (70_000, 1, 4096, 20_000, 70_000)]
     stream = b"".join(map(wire.frame, payloads))
     buffer = wire.FrameBuffer(1 << 20)
@@ -356,7 +356,7 @@ def test_a_line_over_the_limit_is_refused_before_it_ends() -> None:
     assert len(parser) == 0
 
 
-def test_a_line_over_the_limit_stops_the_lines_behind_it() -> None:
+def test_lines_after_an_oversized_line_are_not_delivered() -> None:
     parser = wire.LineBuffer(3)
     assert parser.feed(b"abc\r\nabcd\nab\n") == [b"abc"]
     assert type(parser.error) is TooLarge
@@ -398,7 +398,7 @@ def test_deep_and_wide_json_is_judged_in_linear_time() -> None:
         (" localhost:0 ", ("localhost", 0)),
     ],
 )
-def test_an_address_is_taken_in_each_form(text: str, address: tuple[str, int]) -> None:
+def test_every_supported_address_format_is_parsed(text: str, address: tuple[str, int]) -> None:
     assert wire.parse_address(text) == address
     assert wire.parse_address(wire.format_address(*address)) == address
 
@@ -408,6 +408,6 @@ def test_an_address_is_taken_in_each_form(text: str, address: tuple[str, int]) -
     ["", ":", "host", "host:", ":80", "host:x", "host:65536", "host:-1", "host:٣", "::1:80", "[::1]", "[host]:80",
      "ftp://host:80", "http://host:80/x", "a b:80", "u@h:80", "host:000080", "http://", "[]:80", "a/b:80"],
 )  # fmt: skip
-def test_what_is_no_address_gets_a_sentence(text: str) -> None:
+def test_an_invalid_address_is_rejected_with_an_error_message(text: str) -> None:
     with pytest.raises(BadRequest, match="Invalid address"):
         wire.parse_address(text)

@@ -65,7 +65,9 @@ def outcomes(function: Callable[[Any], object], inputs: list[Any]) -> list[objec
 
 @pytest.mark.parametrize("has_c", [True, False])
 @pytest.mark.parametrize("kind", INTERNALS)
-def test_other_internals_change_nothing(monkeypatch: pytest.MonkeyPatch, kind: str, has_c: bool) -> None:
+def test_results_are_unchanged_if_the_json_module_internals_are_missing_or_different(
+    monkeypatch: pytest.MonkeyPatch, kind: str, has_c: bool
+) -> None:
     def decoder(**options: Any) -> SimpleNamespace:
         return SimpleNamespace(raw_decode=json.JSONDecoder(**options).raw_decode, **INTERNALS[kind])
 

@@ -42,7 +42,7 @@ async def age_s(db, key):
 @pytest.mark.slow
 @pytest.mark.parametrize("checkpoint", [False, True])
 @simulated(**FORGETFUL)
-async def test_the_oldest_item_may_stand_behind_newer_ones(sim, checkpoint):
+async def test_queue_status_reports_the_oldest_item_even_if_newer_items_are_ahead_of_it(sim, checkpoint):
     async with sim.connect(timeout_s=60) as db:
         queue = db.queue(NAME)
         await queue.put_all([0] * 40, delay_s=60)
@@ -90,7 +90,7 @@ async def test_a_queue_is_stalled_after_a_minute_without_a_sign_of_a_consumer(si
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["lock", "semaphore", "readers"])
 @simulated(**FORGETFUL)
-async def test_a_hold_counts_from_its_turn_and_not_from_its_wait(sim, kind):
+async def test_lock_hold_time_counts_from_acquisition_and_excludes_waiting(sim, kind):
     async with sim.connect(timeout_s=60) as db:
         make = {
             "lock": lambda: db.lock(NAME, ttl_s=300),
@@ -118,7 +118,7 @@ async def test_a_hold_counts_from_its_turn_and_not_from_its_wait(sim, kind):
 
 @pytest.mark.slow
 @simulated(3, **FORGETFUL)
-async def test_a_new_node_gets_the_ages_with_the_snapshot(sim):
+async def test_a_node_that_joins_by_snapshot_reports_exact_queue_item_ages(sim):
     async with sim.connect(timeout_s=60) as db:
         await db.queue(NAME).put(1)
         put_at = sim.now
@@ -134,7 +134,7 @@ async def test_a_new_node_gets_the_ages_with_the_snapshot(sim):
 
 
 @simulated(timing=CALM)
-async def test_jobs_that_fail_die_or_stay_away_are_counted(sim):
+async def test_work_status_counts_failed_and_overdue_jobs(sim):
     async def hang():
         async with sim.connect() as other:
             await other.once("dies", partial(asyncio.sleep, 600), every_s=3600)

@@ -43,7 +43,7 @@ def act(db, rng):
 
 
 @pytest.mark.parametrize("seed", few(range(20), 2))
-def test_the_count_is_that_of_the_keys(seed, monkeypatch):
+def test_incremental_queue_counts_match_a_full_scan_of_the_keys(seed, monkeypatch):
     monkeypatch.setattr(census, "READ_ROWS", 1)
     db, rng, times = Db(), random.Random(seed), RevisionTimes((), 0)
     db.machine.on_changes = lambda batch, changes: times.note(batch.first, 1000 * batch.first)

@@ -16,7 +16,7 @@ YEAR_MS = 365 * 86_400_000
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("pace", ["random", "quickening"])
-def test_each_age_is_right_over_ten_years(seed, pace):
+def test_revision_ages_stay_accurate_over_ten_years(seed, pace):
     rng = random.Random(seed)
     ago_ms = [
         (10 * YEAR_MS) ** rng.random() if pace == "quickening" else 10 * YEAR_MS * rng.random() for _ in range(9000)
@@ -32,7 +32,7 @@ def test_each_age_is_right_over_ten_years(seed, pace):
         assert len(times.spans) < 1500
 
 
-def test_a_clock_that_is_set_back_gives_no_negative_age_and_spoils_no_later_one():
+def test_setting_the_clock_back_causes_no_negative_ages_and_keeps_later_ages_accurate():
     times = RevisionTimes((), 0)
     times.note(1, START_MS + YEAR_MS)
     for rev in range(2, 5000):
@@ -51,7 +51,7 @@ def test_an_unknown_time_gives_a_lower_bound():
     assert [str(times.age(rev, START_MS + 7_200_000)) for rev in (5, 19, 20)] == [">3h", "3h", ">2h"]
 
 
-def test_a_backlog_of_days_needs_few_groups_and_knows_its_oldest_item():
+def test_the_oldest_item_of_a_multi_day_backlog_is_tracked_with_little_memory():
     times = RevisionTimes((), 0)
     arrivals, revs = Arrivals(times), [*range(1, 3000)]
     for rev in revs:

@@ -16,7 +16,7 @@ def bars(svg: ElementTree.Element) -> list[tuple[float, float]]:
     return [(float(one.attrib["x"]), float(one.attrib["x"]) + float(one.attrib["width"])) for one in found]
 
 
-def test_bars_begin_at_the_line_and_grow_with_the_logarithm() -> None:
+def test_bars_start_at_the_1x_line_and_use_a_log_scale() -> None:
     svg = ElementTree.fromstring(chart.draw({"keys": {"put": {"a": 2.0, "b": 0.5}, "get": {"a": 4.0}}}))
     [level] = [float(one.attrib["x1"]) for one in svg if one.get("class") == "level"]
     step = bars(svg)[0][1] - level
@@ -25,7 +25,7 @@ def test_bars_begin_at_the_line_and_grow_with_the_logarithm() -> None:
 
 
 @pytest.mark.parametrize("ratio", [0.001, 1.0, 5000.0])
-def test_any_ratio_fits(ratio: float) -> None:
+def test_bars_for_extreme_ratios_fit_inside_the_plot(ratio: float) -> None:
     [(left, right)] = bars(ElementTree.fromstring(chart.draw({"keys": {"put": {"a": ratio}}})))
     assert chart.PLOT_LEFT <= left <= right <= chart.PLOT_RIGHT
 
@@ -35,7 +35,7 @@ def test_text_is_escaped() -> None:
     assert {"<keys>", 'put & "get" 🐢', "of </text>"} <= {one.text for one in svg}
 
 
-def test_ratios_are_of_medians_and_leave_out_a_database_that_served_nothing() -> None:
+def test_ratios_use_medians_and_omit_a_database_with_zero_throughput() -> None:
     rounds = Rounds()
     for title, rates in {"ddb": (900, 300, 200), "a": (100, 400, 600), "b": (0, 0, 0), "no peer": (1, 1, 1)}.items():
         for rate in rates:

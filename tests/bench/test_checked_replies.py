@@ -66,7 +66,7 @@ def test_only_a_complete_listing_succeeds(case: str, step: int) -> None:
 
 
 @in_pieces
-def test_the_pages_of_a_listing_count_once(step: int) -> None:
+def test_a_paginated_listing_counts_as_one_operation(step: int) -> None:
     codec = ddb.ListingCodec(VALUE)
     codec.listing(5, 10)
     assert feed(codec, page(range(5, 9), more=True), step) == []
@@ -75,11 +75,11 @@ def test_the_pages_of_a_listing_count_once(step: int) -> None:
 
 
 @in_pieces
-def test_the_plain_codec_also_drops_the_middle_of_long_replies(step: int) -> None:
+def test_the_basic_codec_parses_long_replies_that_arrive_in_chunks(step: int) -> None:
     assert feed(ddb.Codec(VALUE), 2 * page(range(10)), step) == ["", ""]
 
 
-def test_the_window_for_replies_is_reopened(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_etcd_codec_replenishes_the_http2_receive_window(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(etcd, "WINDOW", 100)
     codec = etcd.ListingCodec(VALUE)
     codec.listing(0, 10)
@@ -112,20 +112,20 @@ def test_each_event_counts_once(step: int) -> None:
 
 
 @pytest.mark.parametrize("count", [2, 4])
-def test_a_missing_or_extra_event_fails_the_turn(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_or_extra_watch_event_fails_the_measurement(count: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(load, "NO_REPLY_S", 0.0)
     with pytest.raises(RuntimeError, match=f"{count} events for 3 puts"):
         watches.await_events(None, [SimpleNamespace(count=3), SimpleNamespace(count=count)], 3)
 
 
-def test_an_error_fails_the_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_request_error_fails_the_measurement(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("bench.rounds.measure", lambda *_: {"errors": {"incomplete": 1}})
     with pytest.raises(RuntimeError, match="incomplete"):
         checked_turn(ddb.Cluster, Work("list", load.Workload()))
 
 
 @pytest.mark.parametrize(("saved_rev", "in_file"), [(4, False), (5, True)])
-def test_rows_in_the_wrong_place_fail_the_listings(saved_rev: int, in_file: bool) -> None:
+def test_the_listings_benchmark_fails_if_the_checkpoint_state_is_not_as_expected(saved_rev: int, in_file: bool) -> None:
     status = {"ok": True, "snapshot": {"rev": saved_rev}}
     with FakeServer(lambda request: page([0]) if request["op"] == "scan" else status) as server:
         clusters = [SimpleNamespace(title="ddb", await_leader=lambda: server)]

@@ -79,7 +79,7 @@ def test_the_table_has_medians_ratios_and_failures() -> None:
     assert rows[2:] == [["put", "300 (1.00 / 3.3)", "400 (1.00 / 2.5)", "0.75×"], ["failed requests", "0", "6", ""]]
 
 
-def test_tls_is_set_against_the_same_database_without_it() -> None:
+def test_tls_results_are_compared_with_the_same_database_without_tls() -> None:
     rounds = Rounds()
     turns = {"a": (1000, 5, 20), "a+": (800, 8, 29), "b": (400, 9, 90), "b+": (200, 12, 89)}
     for title, turn in turns.items():

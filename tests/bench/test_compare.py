@@ -43,47 +43,47 @@ def type_command(monkeypatch: pytest.MonkeyPatch, *arguments: str | Path) -> Non
 
 
 @pytest.mark.release
-def test_the_part_client_measures_each_row(tmp_path: Path) -> None:
+def test_the_client_benchmark_measures_every_row(tmp_path: Path) -> None:
     rows = measured(tmp_path, "client")
     assert list(rows)[1:] == [row.title for row in client.ROWS.values()]
     assert all(number(rows[row.title][0]) > 0 for row in client.ROWS.values())
 
 
 @pytest.mark.release
-def test_the_part_lone_measures_the_generator_and_both_clients(tmp_path: Path) -> None:
+def test_the_single_client_benchmark_measures_the_load_generator_and_both_python_clients(tmp_path: Path) -> None:
     rows = measured(tmp_path, "lone")
     assert all(number(rows[title][0]) > 0 for title in ("put", "get", "`db.put`", "`db.get`", "`await db.get`"))
 
 
 @pytest.mark.release
-def test_the_part_batches_writes_with_and_without_a_ttl(tmp_path: Path) -> None:
+def test_the_batches_benchmark_writes_with_and_without_a_ttl(tmp_path: Path) -> None:
     rows = measured(tmp_path, "batches")
     assert all(number(rows[f"ddb, ttl {ttl}"][0]) > 0 for ttl in ("none", 5, 3600))
 
 
 @pytest.mark.release
-def test_the_part_overload_counts_large_requests_beside_locks(tmp_path: Path) -> None:
+def test_the_overload_benchmark_reports_large_requests_and_locks_for_each_load(tmp_path: Path) -> None:
     rows = measured(tmp_path, "overload", "ddb", "--loads", "scan,forwarded")
     for row in (rows["ddb, 64 × scan"], rows["ddb, 30 × forwarded"]):
         assert number(row[1]) > 0 and row[5].endswith(" of 6")
 
 
 @pytest.mark.release
-def test_the_part_listings_measures_each_state(tmp_path: Path) -> None:
+def test_the_listings_benchmark_measures_small_and_large_listings(tmp_path: Path) -> None:
     rows = measured(tmp_path, "listings", "ddb,etcd" if shutil.which("etcd") else "ddb")
     assert rows["listings a second"][-1] == "puts"
     assert all(number(rows[title][0]) > 0 for title in ("list 10 keys, 16 clients", "list 30 keys, 4 clients"))
 
 
 @pytest.mark.release
-def test_the_part_reads_measures_each_way_to_read(tmp_path: Path) -> None:
+def test_the_reads_benchmark_measures_each_read_method(tmp_path: Path) -> None:
     rows = measured(tmp_path, "reads", "ddb,etcd" if shutil.which("etcd") else "ddb")
     titles = ("`dict(db.items())`, 30 texts", "`dict(db.items())`, 30 records", "first load of a view of those records")
     assert all(number(rows[title][0]) > 0 for title in (*titles, "a watch catches up on 30 texts"))
 
 
 @pytest.mark.slow
-def test_a_turn_of_reads_fails_if_the_client_returns_other_values(alone: Any) -> None:
+def test_the_reads_benchmark_fails_if_the_client_returns_wrong_values(alone: Any) -> None:
     turn = reads_turn.Turn("ddb", alone.addresses, reads_turn.Keys("r/", 150, None))
     first_rev = turn.write()
     assert turn.read("watch", first_rev, 0.0)["ops_per_s"] > 0
@@ -93,7 +93,7 @@ def test_a_turn_of_reads_fails_if_the_client_returns_other_values(alone: Any) ->
 
 
 @pytest.mark.release
-def test_the_parts_transactions_and_watches_measure_each_row(tmp_path: Path) -> None:
+def test_the_transaction_and_watch_benchmarks_measure_every_row(tmp_path: Path) -> None:
     rows = measured(tmp_path, "transactions,watches", "ddb,etcd" if shutil.which("etcd") else "ddb")
     titles = ("transaction, 64 clients", "300 watchers, 1 writer", "30 watchers, 64 writers")
     assert all(number(rows[title][0].split()[0]) > 0 for title in titles)
@@ -111,19 +111,19 @@ def test_bulk_writes_are_compared_by_speed() -> None:
 
 
 @pytest.mark.release
-def test_the_part_command_times_each_command_that_is_installed(tmp_path: Path) -> None:
+def test_the_command_benchmark_times_each_installed_cli(tmp_path: Path) -> None:
     has_etcd = bool(shutil.which("etcd") and shutil.which("etcdctl"))
     rows = measured(tmp_path, "command", "ddb,etcd" if has_etcd else "ddb")
     titles = ["`python -S -m ddb put`", "`python -S ddb.pyz put`", *["`etcdctl put`"] * has_etcd, command.BARE]
     assert list(rows)[1:] == titles and all(number(rows[title][0]) > 0 for title in titles)
 
 
-def test_commands_are_compared_with_bare_python_and_with_the_first() -> None:
+def test_command_times_are_shown_relative_to_bare_python_and_the_first_command() -> None:
     rows = rows_of(command.table_of({"module": 0.09, "archive": 0.18, command.BARE: 0.03}))
     assert rows[1:3] == [["module", "90.0", "3.00×", "1.00×"], ["archive", "180.0", "6.00×", "2.00×"]]
 
 
-def test_a_program_caches_bytecode_and_imports_the_given_checkout(
+def test_a_benchmarked_program_caches_bytecode_and_imports_the_given_checkout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
@@ -139,7 +139,7 @@ def test_a_program_caches_bytecode_and_imports_the_given_checkout(
 
 @on_linux
 @pytest.mark.slow
-def test_the_part_idle_sees_less_than_a_clock_tick(tmp_path: Path) -> None:
+def test_the_idle_benchmark_detects_cpu_usage_below_one_clock_tick(tmp_path: Path) -> None:
     rows = measured(tmp_path, "idle")
     assert list(rows) == ["of one core", "leader", "each follower"]
     assert number(rows["leader"][0]) > 0 and number(rows["each follower"][0]) > 0
@@ -168,7 +168,7 @@ def test_the_processor_time_of_a_thread_that_has_ended_counts(tmp_path: Path) ->
 
 @on_linux
 @pytest.mark.release
-def test_the_part_memory_has_a_peak_for_each_load(tmp_path: Path) -> None:
+def test_the_memory_benchmark_reports_peak_usage_for_each_workload(tmp_path: Path) -> None:
     peaks = {title: list(map(number, cells)) for title, cells in list(measured(tmp_path, "memory").items())[1:]}
     assert list(peaks) == [
         "idle, no data",
@@ -182,7 +182,7 @@ def test_the_part_memory_has_a_peak_for_each_load(tmp_path: Path) -> None:
 
 
 @pytest.mark.release
-def test_the_part_features_prints_three_tables_without_goals(tmp_path: Path) -> None:
+def test_the_features_benchmark_prints_three_tables_without_goals(tmp_path: Path) -> None:
     rows = measured(tmp_path, "features")
     assert rows[""] == ["measured", "note"] and number(rows["longest put while 200 keys end, s"][0]) > 0
     assert rows["8"][0] == "30" and number(rows["8"][1]) > 0
@@ -190,12 +190,12 @@ def test_the_part_features_prints_three_tables_without_goals(tmp_path: Path) -> 
 
 
 @pytest.mark.release
-def test_the_parts_queues_and_lists_take_their_sizes_from_the_comparison(tmp_path: Path) -> None:
+def test_the_queue_and_list_benchmarks_use_the_sizes_set_by_the_comparison(tmp_path: Path) -> None:
     rows = measured(tmp_path, "queues,lists")
     assert rows["waiting"][0] == "2,000" and {"idle workers", "30 queues of 1 item"} <= rows.keys()
 
 
-def test_a_part_takes_over_clusters_only_if_they_have_its_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_cluster_is_reused_between_benchmarks_only_if_the_key_count_matches(monkeypatch: pytest.MonkeyPatch) -> None:
     events = []
 
     @contextlib.contextmanager
@@ -219,7 +219,7 @@ def test_a_part_takes_over_clusters_only_if_they_have_its_keys(monkeypatch: pyte
 
 
 @pytest.mark.parametrize("error", [RuntimeError("n1 ended"), KeyError("n1 ended")])
-def test_a_part_that_fails_loses_neither_the_others_nor_the_chart(
+def test_a_failed_benchmark_does_not_prevent_later_benchmarks_or_the_chart(
     error: Exception, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def failing(comparison: Comparison) -> Iterator[str]:
@@ -252,7 +252,7 @@ def test_a_part_that_fails_loses_neither_the_others_nor_the_chart(
         ("chart.svg", ["--databases", "etcd,zookeeper"], "needs ddb and another"),
     ],
 )
-def test_a_chart_that_cannot_be_drawn_is_refused_with_the_options(
+def test_an_unusable_chart_option_is_rejected_during_argument_parsing(
     file: str,
     arguments: list[str],
     problem: str,

@@ -133,7 +133,7 @@ def test_an_etcd_batch_is_one_transaction_in_one_frame() -> None:
     assert all(len(data) <= etcd.FRAME_BYTES_MAX for *_, data in frames(codec.batch(0, codec.batch_keys_max)))
 
 
-def test_a_large_etcd_put_goes_on_as_the_windows_open() -> None:
+def test_a_large_etcd_put_resumes_when_the_flow_control_windows_open() -> None:
     value = databases.value(100_000)
     codec = etcd.Codec(value)
     sent = frames(codec.put(7))[1:]

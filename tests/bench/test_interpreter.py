@@ -22,7 +22,7 @@ from bench import interpreter
         (None, None, "venv", "x86_64", None),
     ],
 )
-def test_the_build_is_recognised(
+def test_the_python_build_is_described_and_only_an_unoptimized_one_triggers_a_warning(
     arguments: str | None,
     flags: str | None,
     scheme: str,

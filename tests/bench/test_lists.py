@@ -7,7 +7,7 @@ from tests.bench.running import output_of, rows_of
 
 
 @pytest.mark.release
-def test_the_commands_and_the_open_page_are_measured(tmp_path):
+def test_queue_listing_is_measured_for_the_cli_and_the_web_page(tmp_path):
     sizes = ("--queues", "3", "--items", "1001", "--rounds", "1", "--nodes", "1", "--keys", "10", "--warm-up", "0")
     output = output_of("lists", tmp_path, *sizes, forked=False)
     rows = [row for row in rows_of(output) if row[0] != "data"]

@@ -69,7 +69,7 @@ def test_fill_puts_every_key() -> None:
         assert sorted(keys) == [f"k{number:07d}" for number in range(2500)]
 
 
-def test_fill_repeats_what_an_overloaded_server_has_refused() -> None:
+def test_preloading_retries_batches_rejected_by_an_overloaded_server() -> None:
     numbers, written = itertools.count(), set()
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:
@@ -84,6 +84,6 @@ def test_fill_repeats_what_an_overloaded_server_has_refused() -> None:
 
 
 @pytest.mark.slow
-def test_a_server_that_is_not_there_is_an_error_message() -> None:
+def test_an_unreachable_server_gives_an_error_message_without_a_traceback() -> None:
     done = processes.run("bench.load", "--server", "127.0.0.1:1")
     assert done.returncode == 1 and b"refused" in done.stderr and b"Traceback" not in done.stderr

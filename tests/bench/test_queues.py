@@ -19,7 +19,7 @@ TINY = ("--rounds", "1", "--workers", "2", "--items", "40", "--waiting", "100", 
         pytest.param("idle", ["3"], [3], marks=pytest.mark.slow),
     ],
 )
-def test_each_part_measures_its_rows(tmp_path, part, titles, least):
+def test_each_queue_benchmark_prints_the_expected_rows(tmp_path, part, titles, least):
     _, *rows = rows_of(output_of("queues", tmp_path, "--only", part, *TINY, forked=False))
     assert [row[0] for row in rows] == titles
     assert all(float(row[column].replace(",", "")) >= low for row in rows for column, low in enumerate(least, 1))

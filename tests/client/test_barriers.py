@@ -31,7 +31,7 @@ def test_a_barrier_stands_until_the_outermost_of_its_blocks_ends(client: Client)
     assert client.barrier("b").wait(-3), "less than no time is no time"
 
 
-def test_a_double_barrier_is_left_before_it_is_entered_again(client: Client) -> None:
+def test_entering_a_double_barrier_twice_without_leaving_is_an_error(client: Client) -> None:
     barrier = client.double_barrier("d", 1)
     assert barrier.enter()
     with pytest.raises(errors.BadRequest, match="'d' already"):
@@ -40,7 +40,7 @@ def test_a_double_barrier_is_left_before_it_is_entered_again(client: Client) -> 
     assert not client.leases()
 
 
-def test_a_thread_that_leaves_a_double_barrier_after_its_lease_ran_out_is_told_that_the_others_may_be_gone(
+def test_leaving_a_double_barrier_after_losing_the_lease_raises_lock_lost(
     client: Client,
 ) -> None:
     barrier = client.double_barrier("d", 1)
@@ -62,7 +62,7 @@ def test_a_thread_leaves_a_double_barrier_only_with_the_others(client: Client) -
         assert barrier.leave() and left.result()
 
 
-def test_a_waiting_thread_looks_again_from_time_to_time(
+def test_a_waiting_thread_polls_the_barrier_in_case_its_watch_misses_the_release(
     relay: Relay, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ddb.client.generated.recipe.POLL_S", 0.01)
@@ -74,7 +74,7 @@ def test_a_waiting_thread_looks_again_from_time_to_time(
         assert waiting.result()
 
 
-def test_a_lasting_barrier_whose_put_got_no_answer_does_not_stay(
+def test_a_persistent_barrier_is_deleted_if_its_put_gets_no_reply(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     each_request_takes(100, server, monkeypatch)
@@ -88,7 +88,7 @@ def test_a_lasting_barrier_whose_put_got_no_answer_does_not_stay(
     assert drop["op"] == "delete" and drop["key"] == raised["key"]
 
 
-def test_a_double_barrier_is_entered_though_the_changes_that_completed_it_are_no_longer_kept(
+def test_entering_a_double_barrier_succeeds_even_if_the_watch_history_was_compacted(
     server: FakeServer,
 ) -> None:
     keys: list[str] = []
@@ -116,7 +116,7 @@ SEEDS = st.integers(0, 10_000)
 @pytest.mark.parametrize("kind", ["lasting barrier", "double barrier"])
 @pytest.mark.parametrize("seed", few(range(5), 2))
 @simulated()
-async def test_tasks_that_release_for_others_at_the_same_time_each_end_another_hold(
+async def test_concurrent_barrier_releases_from_other_tasks_each_release_a_different_hold(
     sim: Observed, kind: str, seed: int
 ) -> None:
     db = sim.connect()
@@ -134,7 +134,7 @@ async def test_tasks_that_release_for_others_at_the_same_time_each_end_another_h
 
 @pytest.mark.parametrize("then", ["cancel", "close"])
 @simulated()
-async def test_a_lasting_barrier_falls_though_its_release_is_cut_short(sim: Observed, then: str) -> None:
+async def test_a_persistent_barrier_is_released_even_if_the_release_is_interrupted(sim: Observed, then: str) -> None:
     db = sim.connect()
     barrier = db.barrier("b")
     await barrier.hold()
@@ -152,7 +152,7 @@ async def test_a_lasting_barrier_falls_though_its_release_is_cut_short(sim: Obse
 
 
 @simulated()
-async def test_a_barrier_that_tasks_share_falls_when_the_last_one_has_left(sim: Observed) -> None:
+async def test_a_barrier_shared_by_tasks_is_released_when_the_last_task_exits(sim: Observed) -> None:
     db = sim.connect()
     barrier = db.barrier("b", ttl_s=10)
 
@@ -215,7 +215,7 @@ async def test_a_task_leaves_a_double_barrier_when_the_last_other_one_has_left_o
 
 
 @simulated(policy=CheckpointPolicy(entries=3, retain_entries=0))
-async def test_a_waiter_looks_again_if_the_changes_since_its_last_look_are_no_longer_kept(sim: Observed) -> None:
+async def test_a_waiter_rereads_the_barrier_if_the_watch_history_was_compacted(sim: Observed) -> None:
     async def wait_for_it() -> bool:
         return await sim.connect(timeout_s=30).barrier("b").wait()
 

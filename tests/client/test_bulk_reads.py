@@ -57,7 +57,9 @@ def test_an_empty_range_has_no_rows(client: ddb.Client) -> None:
 
 
 @pytest.mark.parametrize("mark", ESCAPED_MARKS)
-def test_bytes_are_found_however_their_writer_escaped_them(alone: Cluster, client: ddb.Client, mark: bytes) -> None:
+def test_bytes_values_are_decoded_however_the_writer_escaped_the_b64_marker(
+    alone: Cluster, client: ddb.Client, mark: bytes
+) -> None:
     with client.watch("k") as watch, Talk(alone.addresses) as raw:
         raw.send(wire.frame(b'{"op":"put","key":"k","value":[{"%b":"/w=="},{"$%b":1}]}' % (mark, mark)))
         assert next(watch).value == dict(client.items())["k"] == [b"\xff", {"$b64": 1}]
@@ -65,7 +67,9 @@ def test_bytes_are_found_however_their_writer_escaped_them(alone: Cluster, clien
 
 @pytest.mark.parametrize("mark", ESCAPED_MARKS)
 @pytest.mark.parametrize("rows", [b'"keys":["k"],"values":[%b]', b'"items":[{"key":"k","value":%b}]'])
-def test_bytes_are_found_however_the_node_escaped_them(server: FakeServer, mark: bytes, rows: bytes) -> None:
+def test_bytes_values_are_decoded_however_the_node_escaped_the_b64_marker(
+    server: FakeServer, mark: bytes, rows: bytes
+) -> None:
     value = b'{"in":[{"%b":"/w=="}]}' % mark
     page = wire.frame(b'{"ok":true,%b,"more":false,"rev":7}' % (rows % value))
     changes = frames(WATCH_HEAD) + wire.frame(b'{"event":"put","key":"k","value":%b,"rev":8}' % value)
@@ -89,7 +93,7 @@ def test_each_result_of_a_pipelined_scan_has_its_own_values(client: ddb.Client) 
     assert page.result.items[0].value == [1]
 
 
-def test_items_and_events_from_replies_are_like_constructed_ones() -> None:
+def test_items_and_events_parsed_from_replies_behave_like_directly_constructed_ones() -> None:
     fields = {"key": "k", "value": "v", "rev": 3, "created": 1, "version": 2, "ttl": 0.5}
     (item,) = results.scan_result({"items": [fields], "more": False, "rev": 3})
     event = results.event({**fields, "event": "put", "reason": "why", "user": "ada"})

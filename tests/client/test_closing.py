@@ -116,7 +116,7 @@ def test_an_item_that_can_not_be_put_back_is_named_in_a_warning(
     assert caplog.text.count(f"{item} of the queue 'q' may be lost") == 1
 
 
-def test_a_lasting_barrier_does_not_stay_after_a_hold_that_failed(
+def test_close_removes_a_persistent_barrier_left_by_a_failed_hold(
     do: Program, relay: Relay, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ddb.client.transport.timeouts.BRIEF_S", 0.05)
@@ -135,7 +135,7 @@ def test_a_lasting_barrier_does_not_stay_after_a_hold_that_failed(
     assert client.barrier("b").wait(0)
 
 
-def test_close_takes_its_timeout_while_a_node_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_close_keeps_retrying_its_cleanup_as_long_as_a_node_responds(monkeypatch: pytest.MonkeyPatch) -> None:
     def answer(request: Message) -> Message:
         if request["op"] in ("lease_revoke", "session_close") and server.ops.count(request["op"]) < 4:
             return failure("no_leader")
@@ -149,7 +149,7 @@ def test_close_takes_its_timeout_while_a_node_answers(monkeypatch: pytest.Monkey
         assert server.ops.count("lease_revoke") == server.ops.count("session_close") == 4
 
 
-def test_after_close_nothing_is_left_and_nothing_is_sent(server: FakeServer) -> None:
+def test_close_releases_sockets_and_threads_and_rejects_later_calls(server: FakeServer) -> None:
     threads = threading.active_count()
     db = client_of(server)
     db.ping()
@@ -163,7 +163,7 @@ def test_after_close_nothing_is_left_and_nothing_is_sent(server: FakeServer) -> 
         db.ping()
 
 
-def test_a_callback_may_close_what_it_is_told_about(server: FakeServer) -> None:
+def test_an_on_lost_callback_can_close_its_own_lease(server: FakeServer) -> None:
     server.answer = lambda r: {"ok": True, "lease": 5} if r["op"] == "lease_grant" else failure("bad_request", lease=5)
     told: list[str] = []
 
@@ -184,7 +184,7 @@ def test_a_callback_may_close_what_it_is_told_about(server: FakeServer) -> None:
         wait(lambda: told == ["asyncio", "threads"])
 
 
-def test_a_closed_client_holds_nothing_any_more(alone: Cluster, client: Client) -> None:
+def test_closing_a_client_releases_its_locks_semaphores_and_kept_leases(alone: Cluster, client: Client) -> None:
     def hold_and_close() -> None:
         with ddb.connect(alone.addresses) as db:
             ended, kept = db.lease(60).keep(), db.lease(60).keep()
@@ -205,7 +205,7 @@ def test_a_closed_client_holds_nothing_any_more(alone: Cluster, client: Client) 
     assert not client.get("ended") and client.get("kept")
 
 
-def test_closing_a_client_whose_threads_wait_for_a_lock_leaves_it_free(alone: Cluster, client: Client) -> None:
+def test_closing_a_client_whose_threads_wait_for_a_lock_leaves_the_lock_free(alone: Cluster, client: Client) -> None:
     db, refused = ddb.connect(alone.addresses), []
 
     def want() -> None:
@@ -226,7 +226,7 @@ def test_closing_a_client_whose_threads_wait_for_a_lock_leaves_it_free(alone: Cl
     assert client.count("ddb/lock/wanted/") == 0
 
 
-def test_a_client_that_no_node_answers_is_closed_soon_and_without_an_error(
+def test_close_returns_promptly_without_an_error_when_no_node_responds(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ddb.client.transport.timeouts.BRIEF_S", 0.05)
@@ -258,7 +258,7 @@ def test_closing_during_a_write_does_not_claim_that_nothing_was_done(server: Fak
     asyncio.run(work())
 
 
-def test_ended_threads_and_forgotten_watches_leave_little_behind(client: Client) -> None:
+def test_finished_threads_and_abandoned_watches_do_not_leak_descriptors_or_threads(client: Client) -> None:
     before, old = descriptors(), threads()
     workers = [threading.Thread(target=lambda: client.get("k")) for _ in range(200)]
     for worker in workers:

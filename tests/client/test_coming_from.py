@@ -51,7 +51,9 @@ TASKS: dict[str, tuple[Callable[[Client], Any], Any]] = {
 
 
 @pytest.mark.parametrize("code, answer", TASKS.values(), ids=TASKS)
-def test_a_short_piece_of_code_does_it(client: Client, code: Callable[[Client], Any], answer: Any) -> None:
+def test_common_kazoo_etcd_and_consul_tasks_have_working_ddb_equivalents(
+    client: Client, code: Callable[[Client], Any], answer: Any
+) -> None:
     client.update(TOWNS)
     assert code(client) == answer
 
@@ -59,7 +61,7 @@ def test_a_short_piece_of_code_does_it(client: Client, code: Callable[[Client], 
 # Locks
 
 
-def test_a_lock_is_given_to_the_next_who_waits_and_everybody_sees_who_that_is(client: Client) -> None:
+def test_waiters_acquire_a_lock_in_order_and_are_listed_as_contenders(client: Client) -> None:
     lock, got = client.lock("l", value="first"), []
 
     def work(name: str) -> None:
@@ -76,7 +78,7 @@ def test_a_lock_is_given_to_the_next_who_waits_and_everybody_sees_who_that_is(cl
 
 
 @pytest.mark.parametrize("kind", ["lock", "read_lock", "write_lock", "semaphore", "election"])
-def test_who_holds_a_lock_gets_it_a_second_time_only_after_release(client: Client, kind: str) -> None:
+def test_a_lock_is_not_reentrant_but_can_be_reacquired_after_release(client: Client, kind: str) -> None:
     lock = client.semaphore("l", 1) if kind == "semaphore" else getattr(client, kind)("l")
     assert lock.acquire(wait_s=0) and lock.held and client.get(lock.key)
     assert lock.acquire(wait_s=0) is False and lock.held
@@ -88,7 +90,7 @@ def test_who_holds_a_lock_gets_it_a_second_time_only_after_release(client: Clien
     assert not lock.held and lock.acquire(wait_s=0)
 
 
-def test_one_of_many_threads_that_do_not_wait_gets_the_lock(client: Client) -> None:
+def test_exactly_one_of_many_threads_wins_a_non_blocking_acquire(client: Client) -> None:
     lock, all_have_tried = client.lock("l"), threading.Barrier(8, timeout=60)
 
     def work(_: int) -> bool:
@@ -100,7 +102,7 @@ def test_one_of_many_threads_that_do_not_wait_gets_the_lock(client: Client) -> N
         assert sum(pool.map(work, range(8))) == 1
 
 
-def test_a_cancelled_wait_raises_in_the_block_and_leaves_the_line(client: Client) -> None:
+def test_cancelling_a_semaphore_waiter_raises_not_in_time_and_removes_the_waiter(client: Client) -> None:
     with client.semaphore("s", 1, value="Ada") as ada, ThreadPoolExecutor(1) as pool:
         bob = client.semaphore("s", 1, value="Bob")
         waiting = pool.submit(bob.__enter__)
@@ -117,7 +119,7 @@ def test_a_lock_without_a_lease_outlives_its_holder(client: Client, alone: Any) 
     assert client.delete("upgrade", if_={"value": "by Ada"})
 
 
-def test_of_three_candidates_the_next_leads_and_not_one_that_gave_up(client: Client) -> None:
+def test_leadership_passes_to_the_next_candidate_skipping_one_that_cancelled(client: Client) -> None:
     elections = {name: client.election("e", value=name) for name in "abc"}
     led, resign = [], {name: threading.Event() for name in "abc"}
 
@@ -142,7 +144,7 @@ def test_of_three_candidates_the_next_leads_and_not_one_that_gave_up(client: Cli
 # Who is here
 
 
-def test_a_service_is_found_while_it_lives_and_says_how_it_is(client: Client) -> None:
+def test_a_registered_service_and_its_status_are_visible_until_its_lease_ends(client: Client) -> None:
     with client.lease(5) as lease:
         for status in ("passing", "maintenance"):
             client.put("service/web/1", {"address": "10.0.0.5:80", "status": status}, lease=lease)
@@ -150,7 +152,7 @@ def test_a_service_is_found_while_it_lives_and_says_how_it_is(client: Client) ->
     assert not list(client.children("service"))
 
 
-def test_who_vanished_from_a_party_can_still_leave_it(client: Client) -> None:
+def test_a_party_member_whose_key_was_deleted_can_still_leave(client: Client) -> None:
     party = client.party("p", value="Ada")
     assert party.acquire() and client.party("p").members() == ["Ada"]
     client.delete(party.key)
@@ -159,7 +161,7 @@ def test_who_vanished_from_a_party_can_still_leave_it(client: Client) -> None:
     assert not party.held
 
 
-def test_a_service_reports_that_it_is_healthy_until_its_time_is_over(client: Client) -> None:
+def test_a_health_key_exists_until_its_lease_is_revoked(client: Client) -> None:
     lease = client.lease(30)
     assert client.put("healthy/web", 1, if_={"exists": False}, lease=lease)
     assert not client.put("healthy/web", 2, if_={"exists": False})
@@ -173,7 +175,7 @@ def test_a_service_reports_that_it_is_healthy_until_its_time_is_over(client: Cli
 # Changes
 
 
-def test_a_function_is_called_with_each_change_also_if_it_is_an_empty_list(client: Client) -> None:
+def test_on_change_calls_its_callback_even_if_the_callback_object_is_falsy(client: Client) -> None:
     class Told(list[Any]):
         def __call__(self, event: ddb.Event) -> None:
             self.append(event.value)
@@ -186,7 +188,7 @@ def test_a_function_is_called_with_each_change_also_if_it_is_an_empty_list(clien
         wait(lambda: told == [b"\xff", None, b"\xff"])
 
 
-def test_changes_of_one_step_have_one_revision_and_can_be_read_again(client: Client) -> None:
+def test_the_changes_in_a_batch_share_one_revision_and_can_be_replayed(client: Client) -> None:
     rev = client.batch([{"op": "put", "key": f"event/{name}", "value": name} for name in "ab"])
     with client.watch(prefix="event/", from_rev=rev) as watch:
         assert [(event.rev, event.value) for event in (next(watch), next(watch))] == [(rev, "a"), (rev, "b")]

@@ -30,7 +30,7 @@ WRONG_PUTS = [
 
 
 @pytest.mark.slow
-def test_a_wrong_argument_raises_at_its_call_and_the_other_calls_go_on(do, client):
+def test_an_invalid_pipeline_call_raises_immediately_without_affecting_the_other_calls(do, client):
     db = do.connect(client.servers, timeout_s=HANG_S)
     pipe = db.pipeline()
     visits = pipe.incr("visits")
@@ -64,7 +64,7 @@ def test_a_transaction_refuses_a_wrong_write_at_once_and_commits_the_others(clie
     assert dict(client.items()) == {"k": nested(125)}
 
 
-def test_a_value_is_written_as_it_was_handed_over(client):
+def test_mutating_a_value_after_a_deferred_put_does_not_change_what_is_written(client):
     word = enum.StrEnum("Word", {"OWL": '"\\🦉\n'}).OWL
     rest = [b"\xff", {"$b64": "AA=="}, 10**400, word]
 
@@ -108,7 +108,7 @@ def test_the_calls_of_an_interrupted_pipeline_have_an_unknown_outcome(client):
     assert client["n"] == 1
 
 
-def test_the_error_of_a_half_deleted_prefix_is_not_definite(server):
+def test_a_prefix_delete_that_fails_partway_raises_an_indefinite_error(server):
     replies = [{"ok": True, "deleted": 5, "more": True}, failure("forbidden"), failure("forbidden")]
     server.answer = lambda request: replies.pop(0) if request["op"] == "delete_range" else {"ok": True}
     with ddb.connect(server.address, timeout_s=HANG_S) as db:
@@ -118,7 +118,7 @@ def test_the_error_of_a_half_deleted_prefix_is_not_definite(server):
             assert raised.value.definite is definite
 
 
-def test_a_success_that_cannot_be_read_is_no_definite_error(server):
+def test_a_malformed_success_reply_raises_an_indefinite_error(server):
     server.answer = lambda request: {"ok": True}
     with ddb.connect(server.address, timeout_s=HANG_S) as db, pytest.raises(errors.BadFrame) as raised:
         db.incr("n")

@@ -25,7 +25,7 @@ async def drained(queue):
 @pytest.mark.parametrize("is_same_producer", [True, False])
 @pytest.mark.usefixtures("either_level")
 @simulated()
-async def test_a_counter_that_went_back_costs_neither_items_nor_their_order(sim, counter, is_same_producer):
+async def test_resetting_a_queues_counter_neither_loses_nor_reorders_items(sim, counter, is_same_producer):
     db = sim.connect()
     queue = db.queue(NAME)
     for value in ("done", "a", "b", "c"):
@@ -55,7 +55,7 @@ async def test_two_producers_that_got_the_same_number_both_keep_their_items(sim)
 
 @pytest.mark.usefixtures("either_level")
 @simulated()
-async def test_the_item_of_a_failed_get_replaces_no_newer_one(sim, caplog):
+async def test_requeuing_after_a_failed_get_does_not_overwrite_a_newer_item(sim, caplog):
     db = sim.connect()
     queue = db.queue(NAME)
     await queue.put("old")
@@ -71,7 +71,7 @@ async def test_the_item_of_a_failed_get_replaces_no_newer_one(sim, caplog):
 
 
 @pytest.mark.slow
-def test_the_most_items_still_fit_into_one_put(client):
+def test_put_all_accepts_the_maximum_number_of_items(client):
     assert client.queue(NAME).put_all(range(10_000)) == client.queue(NAME).size() == 10_000
 
 
@@ -97,7 +97,7 @@ async def test_a_holder_learns_of_its_deleted_key_with_the_next_renewal(sim, kin
 
 @pytest.mark.parametrize("how", ["delete", "revoke"])
 @simulated()
-async def test_a_short_hold_learns_of_it_from_its_release_without_another_request(sim, how):
+async def test_releasing_a_lock_detects_that_it_was_lost_without_an_extra_request(sim, how):
     with pytest.raises(errors.LockLost):
         async with sim.connect().lock(NAME) as lock:
             await (sim.operate(op="delete", key=lock.key) if how == "delete" else sim.end_lease(lock.lease.id))
@@ -105,7 +105,7 @@ async def test_a_short_hold_learns_of_it_from_its_release_without_another_reques
 
 
 @simulated()
-async def test_a_release_that_is_repeated_is_no_loss(sim):
+async def test_a_retried_release_is_not_reported_as_a_lost_lock(sim):
     async with sim.connect().lock(NAME):
         sim.on_request = lambda request: sim.ops.count("lease_revoke") == 1 and request.lose_reply()
     assert sim.ops.count("lease_revoke") == 2
@@ -119,7 +119,7 @@ def test_the_command_fails_if_its_key_is_deleted(client, then):
     assert done.returncode == 1 and "may have been lost" in done.stderr
 
 
-def test_a_holder_with_threads_learns_of_it_too(client):
+def test_the_blocking_client_detects_a_deleted_lock_key(client):
     with pytest.raises(errors.LockLost), client.lock(NAME, ttl_s=TTL_S) as lock:
         client.delete_prefix("ddb/")
         wait(lambda: lock.lost)
@@ -129,7 +129,7 @@ def test_a_holder_with_threads_learns_of_it_too(client):
 @pytest.mark.parametrize("deleted", ["", "claim/", "item/"])
 @pytest.mark.usefixtures("either_level")
 @simulated()
-async def test_a_worker_learns_that_its_claim_or_item_is_gone_though_a_rival_has_the_same_key(sim, deleted):
+async def test_a_worker_detects_its_deleted_claim_or_item_even_if_another_worker_reuses_the_key(sim, deleted):
     db = sim.connect()
     queue = db.queue(NAME)
     await queue.put("letter")
@@ -149,7 +149,7 @@ async def test_a_worker_learns_that_its_claim_or_item_is_gone_though_a_rival_has
 
 @pytest.mark.parametrize("goes_on_s", [0, RENEWAL_S])
 @simulated()
-async def test_a_job_whose_lock_is_deleted_ends_as_lost(sim, goes_on_s):
+async def test_a_job_whose_lock_is_deleted_is_recorded_as_lost(sim, goes_on_s):
     db = sim.connect()
 
     async def job():
@@ -174,7 +174,7 @@ async def test_a_cleared_barrier_can_be_held_again(sim, ttl_s):
 
 
 @simulated()
-async def test_a_waiting_participant_whose_key_is_deleted_arrives_again(sim):
+async def test_a_double_barrier_waiter_rejoins_if_its_key_is_deleted(sim):
     db = sim.connect()
     first = asyncio.create_task(db.double_barrier(NAME, 2, ttl_s=TTL_S).enter())
     await asyncio.sleep(0.5)

@@ -69,7 +69,7 @@ def test_an_asyncio_client_works_with_transports_of_another_class(
     asyncio.run(work())
 
 
-def test_a_callback_that_awaits_something_cancelled_ends_only_itself(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_callback_that_awaits_a_cancelled_future_does_not_cancel_its_caller(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
         cancelled = asyncio.get_running_loop().create_future()
         cancelled.cancel()

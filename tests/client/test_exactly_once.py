@@ -112,7 +112,7 @@ def test_a_repeated_read_of_a_pipeline_sees_no_later_write(do: Program, db: Any,
     assert seen.result.value == 2
 
 
-def test_call_once_needs_no_exactly_once(do: Program, relay: Relay) -> None:
+def test_call_once_deduplicates_a_write_even_with_exactly_once_disabled(do: Program, relay: Relay) -> None:
     relay.answer = relay.losing_first_replies
     db = do.connect(relay.address, discover=False, exactly_once=False)
     assert do(db.call_once({"op": "incr", "key": KEY}))["value"] == 1
@@ -160,7 +160,7 @@ def test_a_session_that_ends_after_a_lost_reply_leaves_the_outcome_unknown(do: P
     assert not caught.value.definite and do(db.incr(KEY)).value == 3
 
 
-def test_a_session_that_may_have_expired_gets_no_write(
+def test_a_session_that_may_have_expired_is_replaced_before_the_next_write(
     do: Program, db: Any, relay: Relay, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     do(db.incr(KEY))
@@ -172,7 +172,7 @@ def test_a_session_that_may_have_expired_gets_no_write(
     assert relay.ops == ["session_open", "incr", "session_close", "session_open", "incr", "incr"]
 
 
-def test_a_session_of_a_block_stays_the_programs_own(relay: Relay) -> None:
+def test_an_explicit_session_is_not_replaced_automatically_when_it_expires(relay: Relay) -> None:
     with ddb.connect(relay.address, discover=False, timeout_s=HANG_S, exactly_once=True) as db:
         with db.session() as session:
             db.incr(KEY)
@@ -184,7 +184,7 @@ def test_a_session_of_a_block_stays_the_programs_own(relay: Relay) -> None:
 
 
 @pytest.mark.slow
-def test_rights_decide_as_without_sessions(do: Program, secured: Cluster) -> None:
+def test_permissions_apply_the_same_way_with_exactly_once_enabled(do: Program, secured: Cluster) -> None:
     node = secured.nodes[0]
     name = do.module.__name__.replace(".", "-")
     assert node.ask(HANG_S, op="user_add", name=name, hash=hash_token(name), allow={"": "r"})["ok"]
@@ -225,7 +225,7 @@ def test_many_threads_or_tasks_share_few_sessions(do: Program, alone: Cluster, c
     assert sessions(alone) == before
 
 
-def test_a_slow_conditional_write_holds_up_no_other(do: Program, db: Any, relay: Relay) -> None:
+def test_a_slow_conditional_write_does_not_block_other_writes(do: Program, db: Any, relay: Relay) -> None:
     go = threading.Event()
     relay.answer = lambda request: (request.get("key") != "slow" or go.wait(HANG_S)) and relay.passed_on(request)
     slow = do.start(lambda: db.setdefault("slow", 1))
@@ -257,7 +257,7 @@ def test_writes_wait_in_order_if_the_cluster_gives_no_more_sessions(do: Program,
 
 
 @pytest.mark.slow
-def test_a_long_pipeline_keeps_its_order_in_few_rounds(
+def test_a_long_pipeline_keeps_its_order_and_needs_few_round_trips(
     do: Program, alone: Cluster, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ddb.client.transport.timeouts.READ_ATTEMPT_S", HOUR_S)
@@ -287,7 +287,7 @@ async def test_the_timeout_covers_opening_a_session(sim: Observed, timeout_s: fl
     assert (await db.incr(KEY)).value == 1
 
 
-def test_threads_that_wait_for_a_session_give_up_with_nothing_done(relay: Relay) -> None:
+def test_a_timeout_while_waiting_for_a_session_is_a_definite_failure(relay: Relay) -> None:
     relay.silent = True
     with client_of(relay, exactly_once=True, timeout_s=HOUR_S) as db, ThreadPoolExecutor(20) as pool:
         calls = [pool.submit(db.incr, KEY, timeout_s=0.05) for _ in range(20)]
@@ -343,7 +343,7 @@ def test_a_client_that_does_not_write_opens_no_session(do: Program, db: Any, rel
 
 
 @pytest.mark.parametrize("then", [5, "get", [5], [{"op": []}]])
-def test_the_node_judges_a_malformed_write(do: Program, db: Any, then: Any) -> None:
+def test_a_malformed_transaction_is_rejected_as_a_bad_request(do: Program, db: Any, then: Any) -> None:
     with pytest.raises(errors.BadRequest):
         do(db.call({"op": "txn", "then": then}))
 
@@ -355,7 +355,7 @@ def test_it_works_over_a_unix_socket(do: Program, alone: Cluster, client: Client
 
 
 @pytest.mark.slow
-def test_it_works_with_a_node_of_5_0_0(cluster: Callable[..., Cluster]) -> None:
+def test_exactly_once_works_with_a_version_5_0_0_node(cluster: Callable[..., Cluster]) -> None:
     old = cluster(1, registry=False, start=False)
     releases.install("5.0.0", *old.nodes)
     with Relay(old.start().nodes[0]) as relay:

@@ -106,7 +106,7 @@ def empty(cluster: Cluster) -> None:
 
 
 @pytest.mark.parametrize("text", shown(BLOCKING))
-def test_an_example_answers_what_it_says(alone: Cluster, text: str) -> None:
+def test_each_blocking_docstring_example_produces_its_documented_output(alone: Cluster, text: str) -> None:
     empty(alone)
     before = set(threading.enumerate())
     with ddb.connect(alone.addresses) as db, contextlib.closing(asyncio.new_event_loop()) as loop:
@@ -116,7 +116,7 @@ def test_an_example_answers_what_it_says(alone: Cluster, text: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("text", shown(ASYNCIO))
-def test_an_example_for_asyncio_answers_what_it_says(alone: Cluster, text: str) -> None:
+def test_each_asyncio_docstring_example_produces_its_documented_output(alone: Cluster, text: str) -> None:
     empty(alone)
     with contextlib.closing(asyncio.new_event_loop()) as loop:
         db = aio_client.connect(alone.addresses)

@@ -39,7 +39,7 @@ def test_each_process_gets_the_answers_to_its_own_questions(client: Client) -> N
         assert [child.result() for child in children] == list(range(8))
 
 
-def test_what_is_counted_in_children_is_counted_once_each(client: Client) -> None:
+def test_counter_increments_from_forked_children_are_each_applied_once(client: Client) -> None:
     counter = client.counter("visits")
     assert counter.incr() == 1
 
@@ -55,7 +55,7 @@ def test_what_is_counted_in_children_is_counted_once_each(client: Client) -> Non
     assert counter.incr() == 42
 
 
-def test_a_write_of_a_child_is_not_taken_for_one_of_its_parents_session(client: Client) -> None:
+def test_a_child_cannot_write_in_its_parents_session_but_can_open_its_own(client: Client) -> None:
     def work() -> str:
         with pytest.raises(errors.BadRequest, match="open one here"):
             client.incr("n")
@@ -68,7 +68,7 @@ def test_a_write_of_a_child_is_not_taken_for_one_of_its_parents_session(client: 
         assert client.incr("n").value == 3
 
 
-def test_a_child_holds_nothing_and_gives_nothing_back_of_its_parents_blocks(client: Client) -> None:
+def test_a_child_neither_holds_nor_releases_its_parents_locks_leases_or_sessions(client: Client) -> None:
     def leave(session: Any, lease: Any, lock: Any) -> bool:
         session.__exit__(None, None, None)
         lease.__exit__(None, None, None)
@@ -128,13 +128,13 @@ def test_parent_and_child_are_told_of_every_change(client: Client) -> None:
         assert child.result() == keys
 
 
-def test_a_watch_that_calls_a_function_is_closed_in_a_child(client: Client) -> None:
+def test_an_on_change_watch_is_closed_in_the_child_but_not_in_the_parent(client: Client) -> None:
     with client.on_change(lambda event: None, "k") as watch:
         assert in_child(lambda: [watch.closed, watch.wait(HANG_S), list(watch)]) == [True, None, []]
         assert not watch.closed
 
 
-def test_a_child_ends_nothing_that_its_parent_has_taken(client: Client) -> None:
+def test_a_child_cannot_release_its_parents_lease_barrier_or_queue_task(client: Client) -> None:
     def work() -> float:
         remaining_s = lease.remaining_s
         with pytest.raises(errors.BadRequest, match="get one here"):
@@ -154,9 +154,7 @@ def test_a_child_ends_nothing_that_its_parent_has_taken(client: Client) -> None:
 
 
 @pytest.mark.parametrize("running", [False, True])
-def test_an_asyncio_client_goes_on_in_the_loop_of_a_child_and_in_that_of_its_parent(
-    client: Client, running: bool
-) -> None:
+def test_an_asyncio_client_keeps_working_in_both_parent_and_child(client: Client, running: bool) -> None:
     db = aio.connect(client.servers, timeout_s=HANG_S)
 
     async def begin() -> tuple[aio.Watch, aio.Watch, aio.Lock]:

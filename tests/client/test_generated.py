@@ -93,7 +93,7 @@ def test_pickles_of_earlier_releases_load() -> None:
     assert pickle.loads(b"cddb.client.client\nconnect\n.") is ddb.connect
 
 
-def test_ddb_itself_uses_no_earlier_path() -> None:
+def test_ddb_itself_uses_no_legacy_import_paths() -> None:
     earlier = re.compile(rf"(from|import) ddb\.client(\.| import )({ALIASES.replace(' ', '|')})\b")
     sources = (REPOSITORY / "ddb").rglob("*.py")
     assert not [path for path in sources if earlier.search(path.read_text(encoding="utf-8"))]
@@ -114,5 +114,5 @@ def test_ddb_itself_uses_no_earlier_path() -> None:
         ('"""The task ends."""\ntask = 1  # the task', '"""The thread ends."""\ntask = 1  # the thread'),
     ],
 )
-def test_what_becomes_of_await(asynchronous: str, plain: str) -> None:
+def test_the_generator_converts_async_code_to_blocking_code(asynchronous: str, plain: str) -> None:
     assert blocking_client.blocking(asynchronous, "aio/x.py").endswith("\n" + plain)

@@ -47,7 +47,7 @@ async def test_a_lock_that_is_not_held_has_no_token_and_needs_no_release(sim):
 
 
 @simulated()
-async def test_a_task_releases_its_own_hold_first_and_that_of_a_running_task_last(sim):
+async def test_release_frees_the_callers_permit_first_and_a_running_tasks_permit_last(sim):
     semaphore = sim.connect().semaphore(NAME, 3)
     await running_holder(semaphore.acquire)
     await in_task(semaphore.acquire)
@@ -62,7 +62,7 @@ async def test_a_task_releases_its_own_hold_first_and_that_of_a_running_task_las
 
 
 @simulated()
-async def test_a_block_protects_its_hold_only_while_it_runs(sim):
+async def test_another_task_cannot_release_a_lock_while_the_holders_with_block_is_running(sim):
     lock = sim.connect().lock(NAME)
     async with lock:
         with pytest.raises(errors.BadRequest):
@@ -84,7 +84,7 @@ async def test_a_block_may_end_in_another_task(sim):
 
 
 @simulated()
-async def test_the_end_of_a_block_leaves_the_block_of_another_task_alone(sim):
+async def test_exiting_a_with_block_does_not_release_another_tasks_permit(sim):
     semaphore = sim.connect().semaphore(NAME, 2)
     await running_holder(semaphore.__aenter__)
     other = await tokens(semaphore)

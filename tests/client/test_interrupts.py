@@ -196,7 +196,7 @@ def test_after_ctrl_c_at_any_line_of_an_event_loop_no_task_gets_the_reply_of_ano
 
 
 @pytest.mark.parametrize("links_max", [1, 8])
-def test_no_call_follows_a_cancelled_one_whose_reply_is_missing(
+def test_a_connection_is_not_reused_while_a_cancelled_calls_reply_is_outstanding(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch, links_max: int
 ) -> None:
     monkeypatch.setattr(aio_connections, "LINKS_MAX", links_max)
@@ -216,7 +216,7 @@ def test_no_call_follows_a_cancelled_one_whose_reply_is_missing(
     asyncio.run(work())
 
 
-def test_a_connection_serves_again_once_the_reply_to_a_cancelled_call_has_come(server: FakeServer) -> None:
+def test_a_connection_is_reused_once_the_reply_to_a_cancelled_call_arrives(server: FakeServer) -> None:
     cancelled = threading.Event()
     server.answer = lambda request: {"ok": cancelled.wait(HANG_S), "key": request["key"]}
 
@@ -249,7 +249,7 @@ def test_ctrl_c_ends_a_wait_for_a_change_and_the_watch_goes_on_afterwards(server
         assert next(watch).rev == 8
 
 
-def test_an_old_error_of_a_block_gives_back_nothing_of_a_later_one() -> None:
+def test_garbage_collecting_an_old_exception_does_not_release_a_reacquired_resource() -> None:
     class Thing:
         taken: object = None
 
@@ -282,7 +282,7 @@ def test_ctrl_c_leaves_the_client_usable(alone: Cluster, client: Client) -> None
         assert sum(map(bool, done)) < db.incr(KEY).value <= len(done) + 1
 
 
-def test_an_interrupt_ends_a_wait_for_a_lock_and_leaves_nothing(alone: Cluster, client: Client) -> None:
+def test_interrupting_a_lock_wait_leaves_no_key_or_thread_behind(alone: Cluster, client: Client) -> None:
     before = set(threading.enumerate())
     with ddb.connect(alone.addresses) as db, db.lock("resource"):
         interrupt = threading.Thread(
@@ -296,7 +296,7 @@ def test_an_interrupt_ends_a_wait_for_a_lock_and_leaves_nothing(alone: Cluster, 
     wait(lambda: set(threading.enumerate()) <= before, HANG_S, "the watch that was being opened ends")
 
 
-def test_an_interrupt_while_a_waiter_opens_its_watch_leaves_nothing(
+def test_an_interrupt_while_a_lock_waiter_opens_its_watch_leaves_no_key_or_watch_behind(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Stream, "receive", mock.Mock(side_effect=KeyboardInterrupt))
@@ -306,7 +306,7 @@ def test_an_interrupt_while_a_waiter_opens_its_watch_leaves_nothing(
         wait(lambda: client.count("ddb/lock/") == 1 and not client.status()["watchers"])
 
 
-def test_a_barrier_that_could_not_be_raised_keeps_no_lease_alive(client: Client) -> None:
+def test_an_interrupted_barrier_hold_revokes_its_lease(client: Client) -> None:
     class Interrupted(Client):
         def call(self, request: Any, **named: Any) -> Any:
             if request["op"] == "put":

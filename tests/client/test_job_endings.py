@@ -89,7 +89,7 @@ HANDLERS = {
 @pytest.mark.slow
 @EVERY_WAY
 @pytest.mark.parametrize(("code", "result"), [(0, "ok"), (None, "ok"), (3, "failed"), ("", "failed"), (0.0, "failed")])
-def test_the_exit_code_decides_and_nobody_retries(client, way, code, result):
+def test_the_exit_code_determines_the_result_and_the_job_is_not_retried(client, way, code, result):
     assert ending(client, way, partial(sys.exit, code)) == (code, result)
 
 
@@ -111,12 +111,12 @@ def test_an_exit_from_a_signal_handler_is_an_interruption(client, way, handler):
 
 @IN_MAIN_THREAD
 @pytest.mark.parametrize("handler", [signal.default_int_handler, lambda *_: click.get_current_context().exit(1)])
-def test_an_interruption_that_click_turns_into_an_exit_stays_one(client, way, handler):
+def test_an_interrupt_that_click_turns_into_an_exit_is_still_recorded_as_interrupted(client, way, handler):
     signal.signal(signal.SIGTERM, handler)
     assert ending(client, way, as_command(partial(signal.raise_signal, signal.SIGTERM))) == (1, "interrupted")
 
 
-def test_an_exit_from_a_signal_handler_of_the_jobs_own_event_loop_is_an_interruption(client):
+def test_an_exit_from_an_asyncio_signal_handler_in_the_job_is_recorded_as_interrupted(client):
     async def job():
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, sys.exit, 0)
         signal.raise_signal(signal.SIGTERM)

@@ -42,7 +42,7 @@ def test_the_error_names_the_right_keyword(module: Any, said: str) -> None:
 
 
 @BOTH
-def test_so_do_connect_and_every_method_that_takes_a_time(module: Any) -> None:
+def test_every_function_with_a_duration_parameter_lists_it_in_unknown_keyword_errors(module: Any) -> None:
     functions = [module.connect, module.Client.__init__]
     for cls in filter(inspect.isclass, (getattr(module, name) for name in dir(module))):
         functions += [method for name, method in inspect.getmembers(cls, inspect.isfunction) if name[0] != "_"]
@@ -69,5 +69,5 @@ def test_other_type_errors_stay_as_they_are() -> None:
         run()
 
 
-def test_an_async_method_still_is_one() -> None:
+def test_a_decorated_async_method_is_still_a_coroutine_function() -> None:
     assert inspect.iscoroutinefunction(ddb.aio.Client.put) and not inspect.iscoroutinefunction(ddb.Client.put)

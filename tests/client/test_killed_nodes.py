@@ -98,7 +98,9 @@ def assert_counted(cluster: Cluster, acknowledged: list[int]) -> None:
     indirect=["do"],
     ids=lambda value: getattr(value, "__name__", value),
 )
-def test_no_call_fails_and_none_counts_twice_when_the_leader_fails(do: Program, three: Cluster, fault: str) -> None:
+def test_exactly_once_calls_neither_fail_nor_apply_twice_when_the_leader_fails(
+    do: Program, three: Cluster, fault: str
+) -> None:
     db = do.connect(three.addresses, exactly_once=True)
     counted: list[int] = []
     over = threading.Event()
@@ -173,7 +175,7 @@ def assert_each_once(events: list[Event], written: dict[int, tuple[str, Any]]) -
 @pytest.mark.proof
 @pytest.mark.slow
 @pytest.mark.parametrize("position", size([None], [None, 1]))
-def test_a_watch_tells_each_change_once_and_in_order_through_kills(
+def test_a_watch_delivers_each_change_once_and_in_order_across_leader_kills(
     three: Cluster, position: int | None, record_property: State
 ) -> None:
     kills = size(1, 15)
@@ -216,7 +218,7 @@ print(lock.lost, db.put("page", "stale", if_=lock.guard).applied)
 
 
 @pytest.mark.slow
-def test_a_frozen_holder_knows_that_it_lost_its_lock_and_what_it_guards_stays_as_it_is(three: Cluster) -> None:
+def test_a_frozen_holder_detects_its_lost_lock_and_its_guarded_write_is_rejected(three: Cluster) -> None:
     command = [sys.executable, "-c", HOLDER, three.addresses]
     pipes: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with (
@@ -243,7 +245,7 @@ def test_the_registry_is_enough_to_find_the_cluster(three: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_members_are_promoted_and_removed_and_each_node_tells_its_own_log(three: Cluster) -> None:
+def test_promote_remove_snapshot_and_log_calls_work_on_a_real_cluster(three: Cluster) -> None:
     fourth = three.new_node()
     fourth.start()
     with ddb.connect(three.addresses, timeout_s=30) as db:

@@ -17,7 +17,7 @@ from tests.support.simulated_tests import Observed, simulated
 from tests.support.timeouts import HOUR_S
 
 
-def test_a_lease_is_kept_alive_by_one_thread_that_ends_with_its_block(
+def test_a_lease_is_kept_alive_by_one_thread_that_stops_when_the_with_block_exits(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ddb.client.generated.leases.KEEPALIVES_PER_TTL", 100 * HOUR_S)
@@ -47,7 +47,7 @@ def test_a_lease_ends_with_its_block_though_no_thread_can_start(
         assert lease.lost and "lease_revoke" in server.ops
 
 
-def test_a_lease_that_can_not_be_kept_alive_is_lost_and_tells_once(server: FakeServer) -> None:
+def test_a_lease_that_cannot_be_renewed_is_lost_and_calls_on_lost_once(server: FakeServer) -> None:
     leases = FakeLeases(server)
     told: list[str] = []
     with client_of(server) as db:
@@ -61,7 +61,7 @@ def test_a_lease_that_can_not_be_kept_alive_is_lost_and_tells_once(server: FakeS
     assert len(told) == 1
 
 
-def test_a_lease_that_the_cluster_has_ended_is_lost_at_the_next_sign_of_life(
+def test_a_lease_unknown_to_the_cluster_is_marked_lost_at_the_next_keepalive(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ddb.client.generated.leases.KEEPALIVES_PER_TTL", 100 * HOUR_S)
@@ -74,7 +74,9 @@ def test_a_lease_that_the_cluster_has_ended_is_lost_at_the_next_sign_of_life(
             lease.keepalive()
 
 
-def test_a_callback_that_fails_harms_nobody(server: FakeServer, caplog: pytest.LogCaptureFixture) -> None:
+def test_an_exception_in_a_callback_is_logged_and_the_client_keeps_working(
+    server: FakeServer, caplog: pytest.LogCaptureFixture
+) -> None:
     leases = FakeLeases(server)
     with client_of(server) as db:
         lease = db.lease(0.01, on_lost=lambda: 1 / 0).keep()
@@ -101,7 +103,7 @@ def test_all_leases_are_listed(server: FakeServer) -> None:
 
 
 @simulated()
-async def test_a_lease_is_renewed_three_times_in_its_ttl_by_a_task_that_ends_with_its_block(sim: Observed) -> None:
+async def test_a_lease_is_renewed_three_times_per_ttl_until_its_with_block_exits(sim: Observed) -> None:
     async with sim.connect().lease(3) as lease:
         await asyncio.sleep(10.5)
         assert not lease.lost and list(sim.leases) == [lease.id]
@@ -114,7 +116,7 @@ async def test_a_lease_is_renewed_three_times_in_its_ttl_by_a_task_that_ends_wit
     [("the node is frozen", 2.99, 3.01), ("the lease is revoked", 0.99, 1.01), ("the program is frozen", 10, 10.01)],
 )
 @simulated()
-async def test_a_lease_tells_once_that_it_is_lost_and_stays_lost(
+async def test_a_lost_lease_calls_on_lost_once_and_stays_lost(
     sim: Observed, fault: str, least_s: float, most_s: float
 ) -> None:
     told = asyncio.Queue[str]()

@@ -41,7 +41,7 @@ async def take_locks_until_one_is_prefetched(db):
 
 @pytest.mark.parametrize(("takes_s", "renewals", "left_s"), [(0.5, 0, 2.5), (1.5, 1, 3)])
 @simulated()
-async def test_a_lease_counts_from_its_request_and_is_renewed_if_that_was_slow(sim, takes_s, renewals, left_s):
+async def test_a_lease_ttl_counts_from_the_request_and_a_slow_grant_triggers_a_renewal(sim, takes_s, renewals, left_s):
     sim.delays_s["lease_grant"] = takes_s
     lease = await sim.connect().lease(3)
     assert sim.ops.count("lease_keepalive") == renewals and lease.remaining_s == pytest.approx(left_s, abs=0.05)
@@ -68,7 +68,7 @@ async def test_a_refused_keepalive_is_retried_after_a_twentieth_of_the_ttl(sim):
 
 @pytest.mark.parametrize(("ttl_s", "timeout_s"), [(1.5, 1), (4.5, 2), (9, 3)])
 @simulated()
-async def test_a_keepalive_gets_half_of_the_remaining_time_or_two_seconds_if_they_are_left(
+async def test_a_keepalive_times_out_after_half_the_remaining_ttl_with_a_two_second_floor(
     sim, caplog, ttl_s, timeout_s
 ):
     caplog.set_level(logging.DEBUG, "ddb.client")
@@ -110,7 +110,7 @@ async def test_a_renewal_task_that_is_cancelled_from_outside_warns(sim, caplog):
 
 
 @simulated()
-async def test_a_keepalive_that_overlaps_the_change_to_the_next_item_is_no_loss(sim):
+async def test_a_keepalive_racing_with_the_next_queue_item_does_not_mark_the_claim_lost(sim):
     async def work(task):
         if task.value == "first":
             sim.delays_s["scan"] = 0.2  # the keepalive looks for this claim only after it is completed
@@ -131,7 +131,7 @@ async def test_a_keepalive_that_overlaps_the_change_to_the_next_item_is_no_loss(
 
 @pytest.mark.parametrize(("how", "is_revoked"), [("close", False), ("revoke", True), ("give_back", True)])
 @simulated()
-async def test_a_lease_ends_quietly_and_can_not_be_kept_again(sim, caplog, how, is_revoked):
+async def test_a_closed_or_revoked_lease_logs_no_warning_and_cannot_be_kept_alive_again(sim, caplog, how, is_revoked):
     async with sim.connect() as db:
         lease = (await db.lease(3)).keep().keep()
         await db.put(KEY, 1, lease=lease)
@@ -210,7 +210,7 @@ async def test_closing_the_client_ends_a_running_callback_and_refuses_to_keep_mo
 
 @pytest.mark.parametrize(("how", "least_s", "most_s"), [("give_back", 3.5, 4.1), ("close the client", 0, 2.5)])
 @simulated()
-async def test_only_a_closing_client_gives_up_early_on_a_dead_cluster(sim, caplog, how, least_s, most_s):
+async def test_revoking_a_lease_on_a_dead_cluster_gives_up_early_only_during_close(sim, caplog, how, least_s, most_s):
     db = sim.connect(timeout_s=4)
     lease = (await db.lease(60)).keep()
     sim.kill("n1")
@@ -281,7 +281,7 @@ async def test_a_lock_asks_for_a_new_lease_if_it_has_no_usable_prefetched_one(si
 
 
 @simulated()
-async def test_a_lock_in_a_series_may_be_released_after_its_client_is_closed(sim, caplog):
+async def test_a_lock_with_a_prefetched_lease_can_be_released_after_the_client_closes(sim, caplog):
     async with sim.connect() as db:
         await take_locks_until_one_is_prefetched(db)
         lock = db.lock(KEY)
@@ -291,7 +291,7 @@ async def test_a_lock_in_a_series_may_be_released_after_its_client_is_closed(sim
 
 
 @simulated()
-async def test_a_forked_child_sends_nothing_when_it_releases_a_lock_of_a_series(sim):
+async def test_a_forked_child_sends_nothing_when_releasing_a_lock_with_a_prefetched_lease(sim):
     db = sim.connect()
     await take_locks_until_one_is_prefetched(db)
     lock = db.lock(KEY)
@@ -303,7 +303,7 @@ async def test_a_forked_child_sends_nothing_when_it_releases_a_lock_of_a_series(
 
 
 @simulated()
-async def test_a_busy_consumer_reuses_its_lease_only_while_that_is_young(sim):
+async def test_a_busy_queue_consumer_reuses_its_lease_only_while_the_lease_is_fresh(sim):
     async def lease_of_a_take(works_s=0):
         async with queue.take():
             await asyncio.sleep(works_s)

@@ -53,7 +53,7 @@ def threads(name: str = "ddb") -> set[threading.Thread]:
 
 
 @pytest.mark.parametrize("exactly_once", [False, True])
-def test_a_lock_in_a_series_takes_two_round_trips_and_no_thread(
+def test_back_to_back_locks_take_two_round_trips_each_and_start_no_threads(
     alone: Cluster, client: Client, exactly_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runtime, "POLL_S", HANG_S)
@@ -74,7 +74,7 @@ def test_a_lock_in_a_series_takes_two_round_trips_and_no_thread(
     assert all_leases(client) <= leases_before and threads() <= threads_before
 
 
-def test_locks_in_a_series_are_kept_alive_though_the_on_lost_of_another_hangs(
+def test_a_lock_is_kept_alive_even_while_another_locks_on_lost_callback_hangs(
     db: Client, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(runtime, "POLL_S", 0.02)
@@ -109,7 +109,7 @@ def test_postponed_work_waits_until_a_thread_can_start(
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.slow
-def test_an_interrupt_at_any_moment_of_a_series_releases_the_lock_at_once(db: Client) -> None:
+def test_an_interrupt_at_any_point_releases_a_lock_with_a_prefetched_lease(db: Client) -> None:
     for moment in itertools.count():
         if not interrupted_at(moment, lambda: series(db, 1)):
             break
@@ -119,9 +119,7 @@ def test_an_interrupt_at_any_moment_of_a_series_releases_the_lock_at_once(db: Cl
 
 
 @pytest.mark.parametrize("refused_releases", [0, 1])
-def test_a_release_does_not_wait_for_a_prefetched_lease_that_is_refused(
-    server: FakeServer, refused_releases: int
-) -> None:
+def test_a_release_does_not_retry_a_refused_lease_prefetch(server: FakeServer, refused_releases: int) -> None:
     refusals: dict[str, float] = {}
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:
@@ -143,7 +141,7 @@ def test_a_release_does_not_wait_for_a_prefetched_lease_that_is_refused(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("exactly_once", [False, True])
-def test_locks_change_hands_at_a_node_of_5_0_0(cluster: Callable[..., Cluster], exactly_once: bool) -> None:
+def test_contended_locks_work_with_a_version_5_0_0_node(cluster: Callable[..., Cluster], exactly_once: bool) -> None:
     def count(db: Client, lock: Any) -> None:
         for _ in range(2 * prefetched_leases.SERIES_MIN):
             with lock:
@@ -169,7 +167,7 @@ def test_a_waiter_needs_no_thread_for_its_watch_and_can_be_cancelled(db: Client,
         assert waiting.result(HANG_S) is False
 
 
-def test_a_prefetched_lease_hides_no_lease_of_another_cluster_and_ends_quietly(
+def test_a_prefetched_lease_neither_hides_another_clusters_leases_nor_warns_on_close(
     cluster: Callable[..., Cluster], caplog
 ) -> None:
     one, other = cluster(1, registry=False), cluster(1, registry=False)

@@ -41,7 +41,7 @@ SEEDS = st.integers(0, 10_000)
 )
 @examples(size(40, 320))
 @simulated()
-async def test_no_more_than_the_limit_hold_at_a_time_and_tokens_grow(
+async def test_a_semaphore_never_exceeds_its_limit_and_issues_unique_fencing_tokens(
     sim: Observed, seed: int, count: int, limit: int, loss: float, shared: bool
 ) -> None:
     sim.loss = loss
@@ -124,7 +124,9 @@ async def series(db: Client, ttl_s: float = 10.0) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", few(["lock", "semaphore", "read_lock", "write_lock", "election", "party"], 2))
 @simulated()
-async def test_in_a_series_each_hold_gets_its_own_lease_with_the_release_before(sim: Observed, kind: str) -> None:
+async def test_back_to_back_locks_each_get_a_new_lease_prefetched_by_the_previous_release(
+    sim: Observed, kind: str
+) -> None:
     db = sim.connect()
     lock = db.semaphore("l", 2) if kind == "semaphore" else getattr(db, kind)("l")
     await series(db)
@@ -145,7 +147,7 @@ async def test_in_a_series_each_hold_gets_its_own_lease_with_the_release_before(
 
 
 @simulated()
-async def test_a_prefetched_lease_is_used_only_while_it_is_young_and_counts_from_before_it_was_asked_for(
+async def test_a_prefetched_lease_is_used_only_while_fresh_and_its_ttl_counts_from_the_request(
     sim: Observed,
 ) -> None:
     db = sim.connect()
@@ -165,7 +167,7 @@ async def test_a_prefetched_lease_is_used_only_while_it_is_young_and_counts_from
 
 
 @simulated()
-async def test_a_free_lock_is_got_at_once_though_the_prefetched_lease_was_revoked(sim: Observed) -> None:
+async def test_a_free_lock_is_acquired_immediately_even_if_the_prefetched_lease_was_revoked(sim: Observed) -> None:
     db = sim.connect()
     await series(db)
     await sim.end_lease(*sim.leases)
@@ -187,7 +189,7 @@ async def test_a_client_that_releases_many_locks_keeps_few_prefetched_leases(sim
 @pytest.mark.parametrize("loss", [0, 0.7])
 @pytest.mark.parametrize("limit", [1, 2])
 @simulated()
-async def test_a_line_that_is_too_long_for_the_transaction_keeps_its_order(
+async def test_waiters_keep_their_order_when_there_are_too_many_to_read_in_one_transaction(
     sim: Observed, limit: int, loss: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(aio_recipes, "SHORT_LINE", 3)
@@ -205,7 +207,7 @@ async def test_a_line_that_is_too_long_for_the_transaction_keeps_its_order(
 
 
 @simulated()
-async def test_a_waiter_asks_again_if_the_state_of_its_leader_is_old(sim: Observed) -> None:
+async def test_a_waiter_falls_back_to_a_linearizable_read_if_its_stale_read_is_out_of_date(sim: Observed) -> None:
     old = b'{"ok":true,"items":[],"more":false,"rev":1}'
     sim.on_request = lambda request: request.get("read") == "stale" and request.responder.reply(old)
     db = sim.connect()
@@ -218,7 +220,7 @@ async def test_a_waiter_asks_again_if_the_state_of_its_leader_is_old(sim: Observ
 
 
 @simulated()
-async def test_a_waiter_that_loses_its_lease_begins_again_at_the_end_of_the_line(sim: Observed) -> None:
+async def test_a_waiter_that_loses_its_lease_rejoins_at_the_back_of_the_queue(sim: Observed) -> None:
     db = sim.connect()
     async with db.lock("l"):
         first, second = db.lock("l"), db.lock("l")
@@ -235,7 +237,7 @@ async def test_a_waiter_that_loses_its_lease_begins_again_at_the_end_of_the_line
 
 
 @simulated()
-async def test_a_waiter_looks_again_from_time_to_time_because_its_node_may_tell_it_nothing(sim: Observed) -> None:
+async def test_a_waiter_polls_the_lock_in_case_its_watch_misses_the_release(sim: Observed) -> None:
     db = sim.connect()
     async with db.lock("l", 600):
         waiting = asyncio.create_task(db.lock("l", 600).acquire())
@@ -246,7 +248,7 @@ async def test_a_waiter_looks_again_from_time_to_time_because_its_node_may_tell_
 
 
 @simulated()
-async def test_a_waiter_that_knows_no_leader_watches_at_any_node(sim: Observed) -> None:
+async def test_a_waiter_watches_any_node_when_the_leader_is_unknown(sim: Observed) -> None:
     db = sim.connect()
     async with sim.connect().lock("l") as holder:
         with mock.patch.object(type(db._cluster), "follow"):
@@ -259,7 +261,7 @@ async def test_a_waiter_that_knows_no_leader_watches_at_any_node(sim: Observed) 
 
 
 @simulated()
-async def test_a_task_that_got_a_lock_through_wait_for_holds_it_while_other_tasks_wait_in_vain(sim: Observed) -> None:
+async def test_a_lock_acquired_through_wait_for_belongs_to_the_calling_task(sim: Observed) -> None:
     db = sim.connect()
     for recipe, ask in ((db.lock("l"), "acquire"), (db.election("e"), "campaign")):
 
@@ -279,7 +281,9 @@ async def test_a_task_that_got_a_lock_through_wait_for_holds_it_while_other_task
 
 @pytest.mark.parametrize("through", [asyncio.create_task, asyncio.shield, lambda work: asyncio.wait_for(work, 5)])
 @simulated()
-async def test_another_task_may_carry_out_what_the_holder_calls(sim: Observed, through: Callable[[Any], Any]) -> None:
+async def test_acquire_and_release_work_through_create_task_shield_and_wait_for(
+    sim: Observed, through: Callable[[Any], Any]
+) -> None:
     db = sim.connect()
     election, double, barrier = db.election("e"), db.double_barrier("d", 1), db.barrier("b")
     for take, leave in (
@@ -296,7 +300,7 @@ async def test_another_task_may_carry_out_what_the_holder_calls(sim: Observed, t
 
 
 @simulated()
-async def test_a_block_that_lost_its_lock_and_got_it_anew_gives_it_back(sim: Observed) -> None:
+async def test_a_lock_lost_and_reacquired_inside_a_with_block_is_released_on_exit(sim: Observed) -> None:
     sim.set_round_trip("main", 0.02)  # so that the block sees the loss
     db = sim.connect()
     lock = db.lock("l", 3, on_lost=lambda: lock.acquire())
@@ -316,7 +320,7 @@ async def test_a_block_that_lost_its_lock_and_got_it_anew_gives_it_back(sim: Obs
 
 
 @simulated()
-async def test_a_lock_is_kept_alive_and_lost_in_the_moment_in_which_the_cluster_may_end_its_lease(
+async def test_a_partitioned_holder_reports_its_lock_lost_before_the_cluster_expires_the_lease(
     sim: Observed,
 ) -> None:
     told = []
@@ -332,7 +336,7 @@ async def test_a_lock_is_kept_alive_and_lost_in_the_moment_in_which_the_cluster_
 
 
 @simulated()
-async def test_a_block_and_on_lost_may_both_ask_for_the_lost_lock_and_one_gets_it(sim: Observed) -> None:
+async def test_only_one_acquire_succeeds_if_both_the_holder_and_on_lost_reacquire_a_lost_lock(sim: Observed) -> None:
     sim.set_round_trip("main", 0.02)  # so that the block sees the loss
     got = []
 
@@ -388,7 +392,9 @@ async def test_a_task_that_is_cancelled_at_any_moment_of_its_block_leaves_nothin
 
 
 @simulated()
-async def test_a_semaphore_takes_as_few_writes_as_a_lock_and_no_export_keeps_its_keys(sim: Observed) -> None:
+async def test_a_semaphore_needs_no_more_writes_than_a_lock_and_its_keys_are_excluded_from_exports(
+    sim: Observed,
+) -> None:
     db = sim.connect()
     async with db.semaphore("s", 2):
         assert sim.ops == ["lease_grant", "txn"]
@@ -397,7 +403,9 @@ async def test_a_semaphore_takes_as_few_writes_as_a_lock_and_no_export_keeps_its
 
 @pytest.mark.parametrize("kind", ["lock", "semaphore"])
 @simulated()
-async def test_a_contender_that_loses_its_lease_before_it_stands_in_line_begins_again(sim: Observed, kind: str) -> None:
+async def test_a_contender_retries_if_its_lease_is_lost_before_it_joins_the_wait_queue(
+    sim: Observed, kind: str
+) -> None:
     db = sim.connect()
     sim.delays_s["txn"] = 0.1
     acquiring = asyncio.create_task((db.lock("l") if kind == "lock" else db.semaphore("s", 1)).acquire())
@@ -418,7 +426,7 @@ async def test_a_semaphore_with_another_limit_is_refused(sim: Observed) -> None:
 
 
 @simulated()
-async def test_a_call_without_a_time_waits_as_long_as_the_object_was_told(sim: Observed) -> None:
+async def test_acquire_and_campaign_default_to_the_wait_s_given_at_construction(sim: Observed) -> None:
     db = sim.connect()
     async with db.lock("l"), db.election("e"):
         for ask in (db.lock("l", wait_s=5).acquire, db.election("e", wait_s=5).campaign):
@@ -443,7 +451,7 @@ async def test_a_wait_for_a_lock_can_be_cancelled(sim: Observed) -> None:
 
 
 @simulated()
-async def test_a_client_that_is_closed_leaves_no_prefetched_lease(sim: Observed) -> None:
+async def test_closing_a_client_revokes_its_prefetched_lease(sim: Observed) -> None:
     async with sim.connect() as db:
         await series(db)
         assert len(sim.leases) == 1
@@ -451,7 +459,7 @@ async def test_a_client_that_is_closed_leaves_no_prefetched_lease(sim: Observed)
 
 
 @simulated()
-async def test_the_leader_follows_from_the_changes(sim: Observed) -> None:
+async def test_observing_an_election_yields_each_new_leader_and_proclaimed_value(sim: Observed) -> None:
     db, seen = sim.connect(), []
 
     async def look() -> None:
@@ -473,7 +481,7 @@ async def test_the_leader_follows_from_the_changes(sim: Observed) -> None:
 
 
 @simulated()
-async def test_members_of_a_party_share_out_the_work_and_few_items_move(sim: Observed) -> None:
+async def test_party_members_split_work_evenly_and_few_items_move_when_a_member_joins(sim: Observed) -> None:
     db, items = sim.connect(), [str(n) for n in range(60)]
     async with db.party("p", value="a") as a, db.party("p", value="b") as b:
         before = [await party.share(items) for party in (a, b)]
@@ -488,7 +496,7 @@ async def test_members_of_a_party_share_out_the_work_and_few_items_move(sim: Obs
 
 @pytest.mark.parametrize("power", [False, True], ids=["killed", "without power"])
 @simulated(3)
-async def test_a_lock_passes_on_when_its_holder_dies_and_not_before_its_ttl(sim: Observed, power: bool) -> None:
+async def test_a_dead_holders_lock_passes_to_the_next_waiter_only_after_its_ttl(sim: Observed, power: bool) -> None:
     async def acquire() -> aio.Lock:
         lock = sim.connect().lock("l", ttl_s=3)
         await lock.acquire()
@@ -503,7 +511,7 @@ async def test_a_lock_passes_on_when_its_holder_dies_and_not_before_its_ttl(sim:
 
 
 @simulated(3)
-async def test_a_frozen_holder_knows_that_it_lost_its_lock_and_can_not_change_what_that_guards(sim: Observed) -> None:
+async def test_a_frozen_holder_detects_its_lost_lock_and_its_guarded_write_is_rejected(sim: Observed) -> None:
     async def hold() -> tuple[bool, bool]:
         db = sim.connect()
         lock = db.lock("l", ttl_s=2)
@@ -540,7 +548,7 @@ async def test_an_election_passes_on_when_its_leader_is_killed(sim: Observed) ->
 
 @pytest.mark.parametrize("fault", ["kill", "freeze"])
 @simulated(3)
-async def test_a_waiter_watches_at_the_leader_and_gets_the_lock_though_that_fails(sim: Observed, fault: str) -> None:
+async def test_a_waiter_acquires_the_lock_even_if_the_leader_serving_its_watch_fails(sim: Observed, fault: str) -> None:
     db, leader = sim.connect(), sim.leader
     async with db.lock("l", 600):
         waiting = asyncio.create_task(db.lock("l", 600).acquire())
@@ -554,7 +562,7 @@ async def test_a_waiter_watches_at_the_leader_and_gets_the_lock_though_that_fail
 # Threads
 
 
-def test_a_thread_that_loses_its_lease_while_it_waits_begins_again(client: ddb.Client) -> None:
+def test_a_waiting_thread_that_loses_its_lease_rejoins_the_wait_queue(client: ddb.Client) -> None:
     semaphore = client.semaphore("s", 1, HOUR_S)
     with ThreadPoolExecutor(1) as pool:
         with client.semaphore("s", 1, HOUR_S) as holder:
@@ -567,7 +575,7 @@ def test_a_thread_that_loses_its_lease_while_it_waits_begins_again(client: ddb.C
         assert waiting.result() and semaphore.token > lost
 
 
-def test_a_thread_sees_who_leads(client: ddb.Client) -> None:
+def test_the_blocking_client_observes_election_leader_changes(client: ddb.Client) -> None:
     ada, bob = client.election("e", HOUR_S), client.election("e", HOUR_S)
     with contextlib.closing(ada.observe()) as leaders, ThreadPoolExecutor(1) as pool:
         assert next(leaders) is None
@@ -580,7 +588,7 @@ def test_a_thread_sees_who_leads(client: ddb.Client) -> None:
 
 
 @pytest.mark.parametrize("trouble", ["refuses", "is silent"])
-def test_a_waiting_thread_goes_on_if_the_leader_does_not_serve_its_watch(
+def test_a_waiter_retries_if_the_leader_refuses_or_ignores_its_watch(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch, trouble: str
 ) -> None:
     keys = ["ddb/lock/l/" + "0" * 16]

@@ -34,7 +34,7 @@ async def collect(iterator):
 
 
 @simulated()
-async def test_a_lock_refuses_a_limit_and_a_value_that_was_not_awaited(sim):
+async def test_a_lock_rejects_both_a_holder_limit_and_a_value_that_is_a_pending_pipeline_call(sim):
     db = sim.connect()
     with pytest.raises(errors.BadRequest, match="ttl_s"):
         aio.Lock(db, NAME, 30)
@@ -83,7 +83,7 @@ async def test_the_loss_of_a_lock_does_not_hide_the_error_of_its_block(sim):
 
 
 @simulated()
-async def test_a_lease_that_expires_during_the_release_is_no_loss(sim):
+async def test_a_lease_that_expires_during_release_does_not_raise_lock_lost(sim):
     async with sim.connect().lock(NAME, 0.3):
         sim.delays_s["lease_revoke"] = 0.7
     assert sim.asked[-1].reply["error"] == "bad_request"
@@ -133,7 +133,7 @@ async def test_cancel_ends_a_wait_immediately_even_before_it_has_begun(sim):
 
 @pytest.mark.parametrize(("limit", "named"), [(1, ["Ada"]), (4, ["Ada", "Bob", "Cyd"])])
 @simulated()
-async def test_a_block_that_times_out_names_the_first_holders(sim, limit, named):
+async def test_an_acquire_timeout_error_lists_the_first_three_holders(sim, limit, named):
     db, names = sim.connect(), ["Ada", "Bob", "Cyd", "Dan", "Eve"]
     for name in names[:limit]:
         await db.semaphore(NAME, limit, value=name).acquire()
@@ -155,7 +155,7 @@ async def test_a_block_that_times_out_waits_only_briefly_to_learn_the_holders(si
 
 
 @simulated()
-async def test_a_waiter_reads_no_values_and_no_keys_behind_its_own(sim):
+async def test_a_waiter_fetches_neither_values_nor_the_keys_of_later_waiters(sim):
     db = sim.connect()
     async with db.lock(NAME):
         first, _ = await waiter(db.lock(NAME)), await waiter(db.lock(NAME))
@@ -167,7 +167,7 @@ async def test_a_waiter_reads_no_values_and_no_keys_behind_its_own(sim):
 
 @pytest.mark.parametrize("flaw", ["refused", "incomplete", "not newer"])
 @simulated()
-async def test_a_waiter_reads_again_after_a_useless_stale_read(sim, flaw):
+async def test_a_waiter_rereads_the_lock_after_an_unusable_stale_read(sim, flaw):
     db = sim.connect()
     async with db.lock(NAME):
         waiting = await waiter(db.lock(NAME))
@@ -214,7 +214,7 @@ async def test_a_contender_whose_reply_is_lost_keeps_its_place(sim):
 
 
 @simulated()
-async def test_the_holders_of_a_write_lock_are_the_first_readers_or_one_writer(sim):
+async def test_a_read_write_lock_lists_the_active_readers_or_the_single_writer_as_holders(sim):
     db = sim.connect()
     writer = db.write_lock(NAME, value="writer")
     async with db.read_lock(NAME, value="Ada"), db.read_lock(NAME, value="Bob", wait_s=0):
@@ -224,7 +224,7 @@ async def test_the_holders_of_a_write_lock_are_the_first_readers_or_one_writer(s
 
 
 @simulated()
-async def test_only_a_leader_can_proclaim_and_its_value_lasts_into_the_next_campaign(sim):
+async def test_only_the_leader_can_proclaim_and_the_next_campaign_reuses_the_value(sim):
     db = sim.connect()
     election = db.election(NAME)
     assert await election.campaign("first") and (await election.leader()).value == "first"
@@ -237,7 +237,7 @@ async def test_only_a_leader_can_proclaim_and_its_value_lasts_into_the_next_camp
 
 
 @simulated()
-async def test_an_observer_sees_each_later_value_once_and_ends_with_its_client(sim):
+async def test_an_election_observer_sees_each_new_value_once_and_stops_when_its_client_closes(sim):
     election = sim.connect().election(NAME)
     await election.campaign("oldest")
     for value in ("older", "current"):
@@ -264,7 +264,7 @@ async def test_a_member_hears_of_its_share_only_when_it_changes(sim):
 
 
 @simulated()
-async def test_shares_are_the_same_in_every_process_and_release(sim):
+async def test_party_work_assignment_is_stable_across_processes_and_releases(sim):
     """Each member computes its own share, so any difference would give an item to two members, or to none."""
     db = sim.connect()
     while (await db.put("k", 0)).rev < 10:  # the shares depend on the tokens

@@ -105,7 +105,7 @@ def test_asyncio_awaits_what_a_lambda_returns(client: ddb.Client) -> None:
     assert asyncio.run(main()) and client.get("done").value == 1
 
 
-def test_a_plain_function_leaves_the_event_loop_free_and_keeps_the_lock_if_cancelled(client: ddb.Client) -> None:
+def test_a_synchronous_job_runs_off_the_event_loop_and_keeps_its_lock_if_cancelled(client: ddb.Client) -> None:
     has_begun, may_end = threading.Event(), threading.Event()
 
     async def main() -> None:
@@ -123,7 +123,7 @@ def test_a_plain_function_leaves_the_event_loop_free_and_keeps_the_lock_if_cance
 
 
 @pytest.mark.slow
-def test_the_right_to_the_keys_of_the_job_is_enough(secured) -> None:
+def test_access_to_the_jobs_key_prefix_is_the_only_permission_needed(secured) -> None:
     node = secured.nodes[0]
     assert node.ask(HANG_S, op="user_add", name="cron", hash=hash_token("cron"), allow={PREFIX: "rw"})["ok"]
     credentials = dataclasses.replace(Credentials.load(secured.directory / "registry" / "admin.ddb"), token="cron")
@@ -149,7 +149,7 @@ async def test_only_the_clock_of_the_leader_counts(sim) -> None:
 
 
 @simulated()
-async def test_a_clock_that_is_set_back_costs_one_period(sim) -> None:
+async def test_setting_the_clock_back_delays_the_job_by_at_most_one_period(sim) -> None:
     assert await call(sim, every_s=4)
     sim.cluster.hosts[sim.leader].wall_ahead_ms -= 24 * HOUR_S * 1000
     assert not await call(sim, every_s=4)
@@ -158,7 +158,7 @@ async def test_a_clock_that_is_set_back_costs_one_period(sim) -> None:
 
 
 @simulated()
-async def test_a_caller_that_was_paused_does_not_take_later_runs_for_a_clock_that_was_set_back(sim) -> None:
+async def test_a_paused_caller_does_not_mistake_later_runs_for_a_backward_clock_jump(sim) -> None:
     def pause(request) -> None:
         if request["op"] == "history":
             sim.on_request = lambda request: None
@@ -176,7 +176,7 @@ async def test_a_caller_that_was_paused_does_not_take_later_runs_for_a_clock_tha
 
 
 @simulated()
-async def test_the_time_is_asked_again_if_the_history_has_moved_on(sim) -> None:
+async def test_reading_the_cluster_time_is_retried_if_the_history_was_compacted(sim) -> None:
     def compact(request) -> None:
         if request["op"] == "history" and sim.ops.count("history") != 3:
             request.responder.fail(Compacted("It is gone.", oldest=1000))
@@ -199,7 +199,7 @@ async def test_a_caller_that_is_not_due_takes_no_lock(sim) -> None:
 
 @pytest.mark.parametrize("retry", [False, True])
 @simulated()
-async def test_a_host_that_dies_means_a_missed_run_or_one_other_attempt(sim, retry: bool) -> None:
+async def test_a_run_whose_host_dies_is_retried_once_only_if_retry_is_set(sim, retry: bool) -> None:
     sim.start(call(sim, for_ever, ttl_s=2), on="dying")
     await asyncio.sleep(0.5)
     others = [asyncio.create_task(call(sim, retry=retry)) for _ in range(3)]
@@ -213,7 +213,7 @@ async def test_a_host_that_dies_means_a_missed_run_or_one_other_attempt(sim, ret
 
 
 @simulated()
-async def test_a_host_that_dies_with_the_lock_before_its_start_costs_no_run(sim) -> None:
+async def test_another_host_runs_the_job_if_the_lock_holder_dies_before_starting_it(sim) -> None:
     def die(request) -> None:
         if request["op"] == "scan" and "lease_grant" in sim.ops:
             sim.on_request = lambda request: None
@@ -243,7 +243,7 @@ async def test_callers_of_later_periods_do_not_wait_for_a_long_run(sim) -> None:
 
 @pytest.mark.parametrize("exactly_once", [False, True])
 @simulated()
-async def test_lost_replies_record_one_start_and_one_end(sim, exactly_once: bool) -> None:
+async def test_a_runs_start_and_end_are_each_recorded_once_despite_lost_replies(sim, exactly_once: bool) -> None:
     ran, writes = [], []
 
     async def job() -> None:
@@ -316,7 +316,7 @@ async def force(sim: Any, job: Any = nothing, every_s: float = 20) -> bool:
 
 
 @simulated()
-async def test_a_forced_run_leaves_the_schedule_alone_even_if_it_is_the_first_or_is_due(sim) -> None:
+async def test_a_forced_run_never_changes_the_schedule(sim) -> None:
     assert await force(sim) and await call(sim, every_s=20)
     assert await force(sim, every_s=0.001) and not await call(sim, every_s=20)
     await asyncio.sleep(18)
@@ -355,7 +355,7 @@ async def test_callers_do_not_pile_up_behind_a_forced_run_and_do_not_retry_it(si
 
 @pytest.mark.slow
 @simulated()
-async def test_a_call_that_is_turned_away_is_recorded_unless_it_is_for_the_same_run(sim) -> None:
+async def test_a_skipped_call_is_recorded_unless_it_duplicates_the_current_run(sim) -> None:
     async with sim.connect() as db:
         running = asyncio.create_task(call(sim, for_ever, 80))
         for wait_s, expected_s in ((3, 0), (37, 40), (3, 40), (37, 80)):  # the last one is due, but would overlap

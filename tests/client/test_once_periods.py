@@ -43,7 +43,7 @@ def cron(rng: random.Random, at: float, every_s: float) -> list[float]:
     return [at + every_s * rng.choice([-0.1, 0.1, rng.uniform(-0.1, 0.1)]) for _ in range(rng.randint(1, 3))]
 
 
-def test_starts_within_a_tenth_of_the_period_are_one_run_at_any_phase() -> None:
+def test_calls_within_a_tenth_of_a_period_of_the_scheduled_time_cause_exactly_one_run() -> None:
     rng = random.Random(1)
     for _ in range(200):
         job, every_s, first_at = Job(), rng.choice([1, 60, HOUR_S, DAY_S]), TODAY_AT + rng.uniform(0, DAY_S)
@@ -53,7 +53,7 @@ def test_starts_within_a_tenth_of_the_period_are_one_run_at_any_phase() -> None:
 
 
 @pytest.mark.parametrize("has_run_before", [False, True])
-def test_a_run_by_hand_replaces_at_most_the_next_run_of_cron(has_run_before: bool) -> None:
+def test_a_manual_run_replaces_at_most_the_next_cron_run(has_run_before: bool) -> None:
     rng = random.Random(2)
     for percent in range(100):
         job = Job()
@@ -63,7 +63,7 @@ def test_a_run_by_hand_replaces_at_most_the_next_run_of_cron(has_run_before: boo
         assert counts[0] <= 1 and set(counts[1:]) == {1}, percent
 
 
-def test_daylight_saving_neither_doubles_nor_skips_whenever_the_job_was_first_tried() -> None:
+def test_daylight_saving_changes_neither_repeat_nor_skip_a_daily_run() -> None:
     days_s = [DAY_S] * 5 + [23 * HOUR_S] + [DAY_S] * 5 + [25 * HOUR_S]
     nights = list(itertools.accumulate(days_s * 2, initial=TODAY_AT))
     for minutes in range(10, 24 * 60, 10):
@@ -101,7 +101,7 @@ def test_a_new_period_counts_from_the_last_start() -> None:
     assert job.runs([last_at + 120, last_at + HOUR_S], HOUR_S) == [last_at + HOUR_S]
 
 
-def test_only_a_success_puts_off_being_overdue_and_the_record_stays_short() -> None:
+def test_only_a_success_extends_the_overdue_deadline_and_only_recent_runs_are_kept() -> None:
     job = Job()
     for hour in range(30):
         job.ask(hour * HOUR_S, HOUR_S, "ok" if hour == 3 else "failed")
@@ -110,7 +110,7 @@ def test_only_a_success_puts_off_being_overdue_and_the_record_stays_short() -> N
 
 
 @pytest.mark.parametrize("value", [None, "text", [], {}, dict.fromkeys(periods.Record.__annotations__, 1)])
-def test_a_foreign_value_is_no_record(value: object) -> None:
+def test_a_value_that_is_not_a_job_record_is_rejected(value: object) -> None:
     with pytest.raises(BadRequest, match="Delete it"):
         periods.record_of("key", value)
 
@@ -154,7 +154,7 @@ def faults(line: str, every: str, overdue: str, zone: str) -> set[str]:
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("zone", ["Europe/Berlin", "America/New_York"])
-def test_each_line_of_the_guide_runs_once_each_time_and_is_never_overdue(zone: str) -> None:
+def test_every_cron_schedule_in_the_guide_runs_once_per_trigger_and_is_never_overdue(zone: str) -> None:
     assert len(TABLE) == GUIDE.count("\n| `") > 0
     wrong = {row: found for row in TABLE if (found := faults(*row, zone))}
     assert wrong == {}
@@ -170,5 +170,7 @@ def test_each_line_of_the_guide_runs_once_each_time_and_is_never_overdue(zone: s
         ("0 3 * * 1-5", "1d", "overdue"),
     ],
 )
-def test_the_usual_gap_is_not_enough_for_an_uneven_schedule(line: str, every: str, fault: str) -> None:
+def test_an_irregular_schedule_misses_runs_or_goes_overdue_if_its_usual_gap_is_the_period(
+    line: str, every: str, fault: str
+) -> None:
     assert fault in faults(line, every, "", "Europe/Berlin")

@@ -21,7 +21,7 @@ def db(alone: Cluster) -> Iterator[Client]:
         yield client
 
 
-def test_what_is_put_is_got_until_it_is_deleted(db: Client) -> None:
+def test_get_returns_the_last_value_put_until_the_key_is_deleted(db: Client) -> None:
     first = db.put("a", {"x": [1, None, "ø"]})
     second = db.put("a", b"\x00\xff")
     assert (first.version, second.version) == (1, 2) and second.rev > first.rev
@@ -32,7 +32,7 @@ def test_what_is_put_is_got_until_it_is_deleted(db: Client) -> None:
     assert db.get("a") is None and db.delete("a").deleted == 0
 
 
-def test_a_condition_decides_and_shows_what_is_there(db: Client) -> None:
+def test_a_conditional_write_either_applies_or_returns_the_current_value(db: Client) -> None:
     rev = db.put("c", 1, if_={"exists": False}).rev
     refused = db.put("c", 2, if_=[{"rev": rev}, {"value": 5}])
     assert (refused.applied, refused.found, refused.value, refused.rev) == (False, True, 1, rev)
@@ -50,7 +50,7 @@ def test_ranges_are_scanned_counted_and_paged(db: Client) -> None:
     assert [i.value for i in db.scan_all("r/", end="r/1200")] == list(range(1200))
 
 
-def test_paging_goes_on_behind_the_longest_key_there_can_be(db: Client) -> None:
+def test_pagination_continues_after_a_maximum_length_key(db: Client) -> None:
     keys = ["y" * 4096, "y" * 4095 + "z", "z"]
     db.batch([{"op": "put", "key": key, "value": 1} for key in keys])
     request: dict[str, Any] = {"op": "scan", "start": "y", "limit": 1}
@@ -62,7 +62,7 @@ def test_paging_goes_on_behind_the_longest_key_there_can_be(db: Client) -> None:
     assert found == keys
 
 
-def test_counters_and_transactions(db: Client) -> None:
+def test_incr_and_txn_apply_their_operations_and_return_the_results(db: Client) -> None:
     assert [db.incr("n").value, db.incr("n", -5).value] == [1, -4]
     db.put("text", "x")
     with pytest.raises(errors.BadRequest, match="not an integer"):
@@ -76,7 +76,7 @@ def test_counters_and_transactions(db: Client) -> None:
     assert not db.txn({"key": "n", "exists": False}).succeeded
 
 
-def test_questions_about_the_node_and_the_cluster(db: Client, alone: Cluster) -> None:
+def test_ping_status_members_and_log_describe_the_node_and_cluster(db: Client, alone: Cluster) -> None:
     address = alone.nodes[0].address
     assert db.ping()["node"] == "n1"
     assert db.status(at=address)["role"] == "leader"
@@ -86,7 +86,7 @@ def test_questions_about_the_node_and_the_cluster(db: Client, alone: Cluster) ->
     assert db.call({"op": "log", "from": rev})["entries"][0]["command"] == ["put", "k", "v"]
 
 
-def test_errors_come_as_their_class(db: Client) -> None:
+def test_server_errors_are_raised_as_the_matching_exception_class(db: Client) -> None:
     with pytest.raises(errors.BadRequest):
         db.put("", 1)
     with pytest.raises(errors.TooLarge):
@@ -123,14 +123,14 @@ def test_every_value_comes_back_as_it_was_put(client: Client) -> None:
         ] == (value)
 
 
-def test_a_write_with_a_condition_is_repeated_only_in_a_session(client: Client) -> None:
+def test_repeat_on_a_conditional_write_is_rejected_outside_a_session(client: Client) -> None:
     for write in (lambda **named: client.put("k", 1, **named), lambda **named: client.delete("k", **named)):
         with pytest.raises(errors.BadRequest, match="session"):
             write(if_={"exists": False}, repeat=True)
     assert client.put("k", 1, repeat=True) and client.delete("k", repeat=True)
 
 
-def test_results_are_true_if_something_was_done(client: Client) -> None:
+def test_write_results_are_truthy_only_if_the_write_took_effect(client: Client) -> None:
     assert client.put("k", 1, if_={"exists": False}) and not client.put("k", 1, if_={"exists": False})
     assert client.txn({"key": "k", "exists": True}) and not client.txn({"key": "k", "exists": False})
     assert client.delete("k") and not client.delete("k")
@@ -158,7 +158,7 @@ def test_a_value_that_contains_itself_or_is_very_deep_is_refused(client: Client)
                 write()
 
 
-def test_what_is_wrong_with_an_argument_is_said_in_the_clients_words(client: Client) -> None:
+def test_argument_errors_use_the_python_apis_parameter_names(client: Client) -> None:
     wrong: dict[str, Callable[[], object]] = {
         "grant one with `db.lease`": lambda: client.put("k", 1, lease=999),
         "`ttl_s` is how long a lease lives": lambda: client.lease(0),

@@ -70,7 +70,7 @@ def test_a_later_change_is_reported_with_its_key_and_the_line_of_the_put(client,
 
 
 @pytest.mark.parametrize("then", ["", "tx[KEY] = tx[KEY] + ['egg']", "for n in range(50): tx[KEY] += [n]"])
-def test_the_milk_is_not_dropped_in_silence(client, caplog, then):
+def test_appending_to_a_list_after_put_warns_that_the_change_was_not_stored(client, caplog, then):
     assert "milk" not in run(client, f"items = tx[KEY] = tx.get(KEY, [])\nitems.append('milk')\n{then}")
     assert [message[:10] for message in caplog.messages] == ["shop.py:1:"]
 
@@ -94,7 +94,7 @@ def test_the_milk_is_not_dropped_in_silence(client, caplog, then):
         "db['n'] = 0\nwith db.view('n') as view: tx.put(KEY, view)",
     ],
 )
-def test_a_program_that_reuses_a_value_or_loses_no_change_gets_no_warning(client, caplog, how, code):
+def test_reusing_a_value_after_put_does_not_warn_if_no_change_is_lost(client, caplog, how, code):
     assert run(client, code, how) == {"n": 0}
     assert caplog.messages == []
 
@@ -122,12 +122,14 @@ def test_a_program_that_reuses_a_value_or_loses_no_change_gets_no_warning(client
         ("Guarded()", "tx[KEY]['a'] = 1", {"a": 1}),
     ],
 )
-def test_a_value_that_is_read_back_has_its_class_and_its_changes_are_written(client, caplog, value, use, stored):
+def test_a_value_read_back_in_a_transaction_keeps_its_class_and_its_mutations_are_stored(
+    client, caplog, value, use, stored
+):
     assert run(client, f"import http, types; v = tx[KEY] = {value}\n{use}\nassert v == {value}") == stored
     assert caplog.messages == []
 
 
-def test_a_change_to_the_copy_is_reported_if_the_original_replaces_it(client, caplog):
+def test_overwriting_a_mutated_copy_with_the_original_value_logs_a_warning(client, caplog):
     assert run(client, "items = tx[KEY] = []; tx[KEY].append('milk'); tx[KEY] = items") == []
     assert len(caplog.messages) == 1
 
@@ -147,13 +149,13 @@ VALUES = [*STRINGS, *SCALARS, (1,), b"\xff", {"$b64": "AA=="}, {"$$b64": 1}, "$b
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["transaction", "task"])
-def test_the_copy_stores_what_a_plain_put_stores(client, how):
+def test_a_put_in_a_transaction_or_task_stores_the_same_value_as_a_plain_put(client, how):
     for number, value in enumerate(VALUES):
         client.put("plain", [value])
         assert repr(run(client, f"tx.put(KEY, [VALUES[{number}]])", how)) == repr(client["plain"])
 
 
-def test_the_asyncio_client_does_the_same(client, caplog):
+def test_the_asyncio_client_also_copies_values_and_warns_about_later_mutations(client, caplog):
     async def work(tx):
         tx.put("counts", collections.Counter())
         (await tx.get("counts"))["ada"] += 1

@@ -14,7 +14,7 @@ from ddb.tools.cli import console
 from tests.support.processes import environment
 
 
-def test_errors_are_also_those_that_python_programs_catch() -> None:
+def test_ddb_errors_subclass_the_matching_builtin_exceptions() -> None:
     assert issubclass(ddb.Unreachable, ConnectionError) and issubclass(ddb.Timeout, TimeoutError)
     assert issubclass(ddb.NotInTime, TimeoutError) and issubclass(ddb.OutcomeUnknown, TimeoutError)
     assert ddb.errors.DdbError is ddb.DdbError and ddb.Lock and ddb.Lease and ddb.Item and ddb.Event
@@ -46,7 +46,7 @@ def test_importing_the_package_loads_nothing(package: str, loaded: list[str]) ->
     assert shown == f"{loaded}\n"
 
 
-def test_what_did_not_come_in_time_is_no_unknown_outcome() -> None:
+def test_only_unknown_outcome_errors_use_exit_code_6_and_not_in_time_does_not() -> None:
     every = [error for error in vars(errors).values() if isinstance(error, type) and issubclass(error, errors.DdbError)]
     assert errors.NotInTime("").exit_code == console.CONDITION_NOT_MET
     assert {error for error in every if error.exit_code == 6} == {

@@ -12,7 +12,7 @@ from tests.support.simulated_tests import Observed, simulated
 
 
 @pytest.mark.slow
-def test_a_pipeline_sends_everything_before_it_reads_and_more_than_fits_into_any_buffer(server: FakeServer) -> None:
+def test_a_pipeline_larger_than_the_socket_buffers_does_not_deadlock(server: FakeServer) -> None:
     server.answer = lambda request: {"ok": True, "found": False, "key": "k", "pad": "x" * 100_000}
     with client_of(server, timeout_s=30) as db:
         with db.pipeline() as pipe:
@@ -37,7 +37,7 @@ def test_a_pipeline_raises_the_first_error_and_keeps_the_others_with_their_calls
 
 @pytest.mark.parametrize("exactly_once", [False, True])
 @simulated(3)
-async def test_a_far_pipeline_stays_together_if_there_is_no_time_to_find_the_leader(
+async def test_a_pipeline_sent_to_a_follower_over_a_slow_link_finishes_within_a_tight_timeout(
     sim: Observed, exactly_once: bool
 ) -> None:
     sim.set_round_trip("main", 0.5)
@@ -49,7 +49,7 @@ async def test_a_far_pipeline_stays_together_if_there_is_no_time_to_find_the_lea
 
 @pytest.mark.parametrize("exactly_once", [False, True])
 @simulated(bounds=Bounds(batch_cost_max=10))
-async def test_a_pipeline_that_runs_out_of_time_says_how_far_it_got(sim: Observed, exactly_once: bool) -> None:
+async def test_a_pipeline_timeout_reports_how_many_calls_succeeded(sim: Observed, exactly_once: bool) -> None:
     sim.cluster.hosts["n1"].fsync_s = 0.7
     db = sim.connect(exactly_once=exactly_once)
     pipe = db.pipeline()

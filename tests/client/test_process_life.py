@@ -113,7 +113,7 @@ def test_a_lock_that_outlives_its_event_loop_is_named_in_a_warning(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("block", ["queue.take(ttl_s=600)", "db.barrier('b')", "db.lease(600)", "db.lock('l', 600)"])
-def test_a_program_ends_while_a_generator_is_in_a_block(
+def test_a_program_exits_cleanly_while_a_generator_is_suspended_in_a_with_block(
     alone: Cluster, client: Client, tmp_path: Path, block: str
 ) -> None:
     program = f"""
@@ -224,7 +224,9 @@ def warnings_of(caplog: pytest.LogCaptureFixture, *calls: Any) -> Any:
 
 
 @forks
-def test_a_child_is_warned_once_that_on_change_has_ended(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_forked_child_is_warned_once_that_on_change_callbacks_have_stopped(
+    client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
     with client.on_change(print, "flag"), client.on_change(print, "other"):
         for use in (client.count, client.counter("n").incr, lambda: client.watch("k").close()):
             (warning,) = warnings_of(caplog, use, use)
@@ -236,7 +238,7 @@ def test_a_child_is_warned_once_that_on_change_has_ended(client: Client, caplog:
 
 
 @forks
-def test_a_child_with_an_event_loop_is_warned_too(
+def test_a_forked_asyncio_child_is_warned_once_that_on_change_callbacks_have_stopped(
     alone: Cluster, client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:
     db = aio.connect(alone.addresses)

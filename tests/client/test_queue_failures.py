@@ -29,7 +29,7 @@ async def take_one(queue, wait_s=None):
 
 @pytest.mark.parametrize("loss", [0, 0.3])
 @simulated()
-async def test_an_item_is_set_aside_after_its_attempts_and_a_retry_starts_it_afresh(sim, loss):
+async def test_an_item_is_dead_lettered_after_its_last_attempt_and_retry_resets_its_attempts(sim, loss):
     sim.loss = loss
     db = sim.connect()
     queue = db.queue(NAME, attempts_max=3)
@@ -45,7 +45,7 @@ async def test_an_item_is_set_aside_after_its_attempts_and_a_retry_starts_it_afr
 
 @pytest.mark.parametrize(("text", "kept"), [("😀", "😀"), ("\ud800", "\\ud800"), ("\0", "\0")], ids=ascii)
 @simulated()
-async def test_the_start_of_any_error_is_kept(sim, text, kept):
+async def test_a_failed_item_keeps_the_start_of_a_very_long_error_message(sim, text, kept):
     queue = sim.connect().queue(NAME, attempts_max=1)
     await queue.put(VALUE)
     await fail(queue, text * 100_000)
@@ -99,7 +99,7 @@ async def test_a_delayed_item_never_comes_early(sim, fault):
 
 
 @simulated()
-async def test_a_task_enqueues_only_with_its_completion(sim):
+async def test_items_enqueued_by_a_task_appear_only_if_the_task_completes(sim):
     db = sim.connect()
     queue, receipts = db.queue(NAME), db.queue("receipts")
     await queue.put(VALUE)
@@ -145,7 +145,7 @@ async def test_a_transaction_enqueues_once_though_it_has_conflicts(sim):
 
 
 @simulated()
-async def test_clear_leaves_a_worker_its_item_and_drop_does_not(sim):
+async def test_clear_skips_a_claimed_item_but_drop_removes_it(sim):
     db = sim.connect()
     queue = db.queue(NAME, attempts_max=1)
     await queue.put_all(range(1200))
@@ -163,7 +163,7 @@ async def test_clear_leaves_a_worker_its_item_and_drop_does_not(sim):
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("seed", range(3))
 @simulated()
-async def test_an_operator_beside_producers_and_workers_loses_no_item(sim, seed, monkeypatch):
+async def test_retry_drop_and_clear_alongside_producers_and_workers_lose_no_items(sim, seed, monkeypatch):
     monkeypatch.setattr("ddb.state.queues.CLEARED_ROWS_MAX", 2)
     sim.loss = 0.1
     db, removed = sim.connect(), 0
@@ -246,7 +246,7 @@ async def test_a_queue_can_be_emptied_on_a_full_disk(sim):
 
 @pytest.mark.slow
 @simulated(3)
-async def test_one_put_among_many_idle_workers_logs_a_handful_of_entries(sim):
+async def test_one_put_with_many_idle_workers_writes_only_a_few_log_entries(sim):
     db = sim.connect()
     workers = [asyncio.create_task(take_one(sim.connect(f"n{n % 3 + 1}").queue(NAME))) for n in range(40)]
     await asyncio.sleep(1)
@@ -261,7 +261,7 @@ async def test_one_put_among_many_idle_workers_logs_a_handful_of_entries(sim):
 
 
 @simulated()
-async def test_called_workers_that_hang_delay_an_item_only_briefly(sim):
+async def test_notified_workers_that_hang_delay_an_item_only_briefly(sim):
     async def work():
         return await take_one(sim.connect().queue(NAME))
 
@@ -290,7 +290,7 @@ async def test_an_idle_worker_gets_an_item_after_a_change_of_leader(sim, fault):
 
 
 @simulated()
-async def test_a_take_that_is_cancelled_before_its_block_uses_no_attempt(sim):
+async def test_a_take_cancelled_before_work_starts_does_not_count_as_an_attempt(sim):
     db = sim.connect()
     queue = db.queue("q", attempts_max=1)
     await queue.put(1)

@@ -70,7 +70,7 @@ async def test_an_item_is_retried_after_its_first_hang_but_not_during_a_second(s
 
 @pytest.mark.release
 @simulated()
-async def test_a_retry_that_ends_when_its_guard_fails_has_its_error_and_its_backoff(sim):
+async def test_a_timed_out_retry_stopped_by_its_guard_records_its_error_and_backs_off(sim):
     db = sim.connect()
     await db.queue(NAME).put("bad")
     for limit_s in (1, 2):
@@ -94,7 +94,7 @@ async def test_a_last_attempt_that_hangs_sets_its_item_aside(sim):
 
 @pytest.mark.slow
 @simulated()
-async def test_the_claim_and_the_marks_outlast_an_outage(sim):
+async def test_the_claim_and_markers_of_a_hung_item_survive_an_outage(sim):
     async with hanging(sim, "hangs hangs succeeds") as tasks:
         sim.kill("n1", restart_s=30)
         await asyncio.sleep(90)
@@ -103,7 +103,7 @@ async def test_the_claim_and_the_marks_outlast_an_outage(sim):
 
 @pytest.mark.slow
 @simulated()
-async def test_a_full_disk_does_not_let_the_item_hang_a_third_worker(sim):
+async def test_an_item_cannot_hang_a_third_worker_even_when_the_disk_is_full(sim):
     sim.on_request = lambda request: request["op"] in ("put", "txn") and request.responder.fail(errors.ReadOnly("full"))
     async with hanging(sim, "hangs hangs succeeds") as tasks:
         assert len(tasks) == 2
@@ -114,7 +114,7 @@ def kept_item(client):
 
 
 @pytest.mark.slow
-def test_the_third_thread_does_the_other_items(client, caplog):
+def test_a_third_thread_processes_other_items_while_two_hang_on_a_bad_item(client, caplog):
     queue, stop = client.queue(NAME, time_limit_s=0.5, attempts_max=5), threading.Event()
     queue.put("bad")
 
@@ -136,7 +136,7 @@ def test_the_third_thread_does_the_other_items(client, caplog):
 
 
 @pytest.mark.slow
-def test_a_wait_in_c_code_blocks_only_two_processes(client, tmp_path):
+def test_an_item_that_hangs_in_c_code_blocks_at_most_two_worker_processes(client, tmp_path):
     program = """
 import sqlite3, sys, ddb
 def function(task):

@@ -41,7 +41,7 @@ async def test_only_the_first_poll_after_an_item_writes(sim, wait_s):
 
 
 @simulated()
-async def test_a_poll_finds_the_item_behind_more_claimed_ones_than_it_reads(sim, monkeypatch):
+async def test_a_poll_finds_an_item_even_if_claimed_items_fill_its_read_limit(sim, monkeypatch):
     monkeypatch.setattr(queue_line, "LOOKED_AT_MAX", 2)
     other = sim.connect().queue(NAME)
     await other.put_all([1, 2, 3])
@@ -50,7 +50,7 @@ async def test_a_poll_finds_the_item_behind_more_claimed_ones_than_it_reads(sim,
 
 
 @simulated()
-async def test_a_poll_finds_an_item_if_one_was_free_all_the_time(sim):
+async def test_a_poll_racing_with_other_consumers_finds_an_item_if_one_was_always_available(sim):
     queue, other = sim.connect().queue(NAME), sim.connect().queue(NAME)
     first_keys = queue._inner._first_keys
 

@@ -72,7 +72,7 @@ async def test_an_item_costs_one_round_trip(sim):
 
 
 @simulated()
-async def test_no_ending_of_an_item_ends_the_worker(sim, caplog):
+async def test_a_worker_keeps_running_however_an_item_fails(sim, caplog):
     db = sim.connect()
     queue = db.queue(NAME, attempts_max=1)
     raised = [KeyError("k"), SystemExit(3), asyncio.CancelledError(), errors.NotInTime("own"), BaseException("panic")]
@@ -95,7 +95,7 @@ async def test_no_ending_of_an_item_ends_the_worker(sim, caplog):
 
 
 @simulated()
-async def test_without_options_a_bad_item_does_not_keep_the_worker_busy(sim):
+async def test_a_failing_item_backs_off_by_default_instead_of_being_retried_in_a_tight_loop(sim):
     queue, seen = sim.connect().queue(NAME), []
     await queue.put_all([0, 1])
 
@@ -154,7 +154,7 @@ async def test_an_idle_worker_is_quiet_and_stops_at_once(sim):
 
 
 @simulated()
-async def test_a_cancelled_worker_ends_and_has_used_an_attempt(sim):
+async def test_cancelling_a_worker_stops_it_and_counts_as_a_failed_attempt(sim):
     queue = sim.connect().queue(NAME, attempts_max=1)
     await queue.put_all([1, 2])
 
@@ -196,7 +196,7 @@ def crash_at(sim, op, is_applied, down_s):
 @pytest.mark.parametrize("is_applied", [False, True])
 @pytest.mark.parametrize("op", ["lease_grant", "queue_take", "queue_complete", "queue_give_back"])
 @simulated()
-async def test_a_long_outage_at_any_request_repeats_nothing_and_fails_nothing(sim, op, is_applied, caplog):
+async def test_a_long_outage_during_any_request_neither_repeats_nor_fails_an_item(sim, op, is_applied, caplog):
     queue, seen = sim.connect().queue(NAME, attempts_max=1), []
     await queue.put_all([1, 2, 0, 3])
     crash_at(sim, op, is_applied, 50)
@@ -215,7 +215,7 @@ async def test_a_long_outage_at_any_request_repeats_nothing_and_fails_nothing(si
 @pytest.mark.parametrize("is_applied", [False, True])
 @pytest.mark.usefixtures("either_level")
 @simulated()
-async def test_a_block_tries_to_complete_for_as_long_as_its_claim_may_last(sim, is_applied):
+async def test_completing_an_item_is_retried_for_as_long_as_the_claim_may_be_valid(sim, is_applied):
     db = sim.connect()
     await db.queue(NAME).put(VALUE)
     async with db.queue(NAME).take(ttl_s=60) as task:
@@ -242,7 +242,7 @@ async def test_long_work_keeps_its_item_through_an_outage(sim):
 
 
 @simulated()
-async def test_a_block_that_gives_up_says_that_the_outcome_is_unknown(sim):
+async def test_a_completion_that_times_out_raises_outcome_unknown(sim):
     queue = sim.connect(timeout_s=2).queue(NAME)
     await queue.put(VALUE)
     with sim.takes(19, 23), pytest.raises(errors.OutcomeUnknown):
@@ -251,7 +251,7 @@ async def test_a_block_that_gives_up_says_that_the_outcome_is_unknown(sim):
 
 
 @simulated()
-async def test_a_completion_that_a_full_disk_refuses_costs_no_attempt(sim):
+async def test_a_completion_rejected_by_a_full_disk_does_not_count_as_an_attempt(sim):
     queue = sim.connect().queue(NAME, attempts_max=1)
     await queue.put(VALUE)
     sim.on_request = lambda request: request["op"] == "txn" and request.responder.fail(errors.ReadOnly("full"))
@@ -284,7 +284,7 @@ HUNG = f"The time limit of 5 s ran out at {__file__}, line {inspect.getsourcelin
 @pytest.mark.slow
 @pytest.mark.parametrize("swallowed", [0, 1, 3])
 @simulated()
-async def test_work_that_hangs_fails_at_its_line_and_writes_nothing(sim, swallowed):
+async def test_a_hung_task_fails_with_the_line_where_it_hung_and_its_writes_are_discarded(sim, swallowed):
     db = sim.connect()
     queue = db.queue(NAME, attempts_max=1, time_limit_s=5)
     await queue.put_all(["hangs", "slow", "slow"])
@@ -303,7 +303,7 @@ async def test_work_that_hangs_fails_at_its_line_and_writes_nothing(sim, swallow
 
 
 @simulated()
-async def test_a_block_is_cancelled_at_its_limit_and_cleans_up_with_its_claim(sim):
+async def test_a_task_is_cancelled_at_its_time_limit_and_keeps_its_claim_during_cleanup(sim):
     db = sim.connect()
     queue = db.queue(NAME, attempts_max=1, time_limit_s=5)
     await queue.put(VALUE, delay_s=20)  # the wait for an item does not count
@@ -357,7 +357,7 @@ class Unprintable(Exception):
 @pytest.mark.parametrize("error", [OSError("\ud800\0😀"), OSError("long" * 10_000), Unprintable()], ids=type)
 @pytest.mark.parametrize("in_block", [False, True])
 @simulated(3)
-async def test_a_failed_item_has_the_frames_of_the_program_and_the_cause(sim, error, in_block, caplog):
+async def test_a_failed_items_traceback_shows_only_user_frames_and_the_chained_cause(sim, error, in_block, caplog):
     caplog.set_level("CRITICAL", "ddb.client")  # pytest-xdist can't report a log that holds a lone surrogate
     queue = sim.connect(sim.followers[0]).queue(NAME, attempts_max=1)
     await queue.put("secret")

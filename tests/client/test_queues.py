@@ -20,7 +20,7 @@ from tests.support.proving import examples, size
 from tests.support.simulated_tests import Observed, simulated
 
 
-def test_a_queue_gives_what_is_urgent_first(client: Client) -> None:
+def test_a_queue_returns_items_in_priority_order(client: Client) -> None:
     with client.queue("q") as queue:
         queue.put_all(["b", "c"])
         queue.put("d", priority=200)
@@ -32,7 +32,7 @@ def test_a_queue_gives_what_is_urgent_first(client: Client) -> None:
 
 @pytest.mark.usefixtures("not_upgraded")
 @simulated()
-async def test_without_waiting_a_consumer_gets_an_item_though_others_took_the_first_ones(sim: Observed) -> None:
+async def test_a_non_blocking_get_finds_an_item_even_if_other_consumers_take_the_first_ones(sim: Observed) -> None:
     class Slow(PlainQueue):
         async def _unclaimed(self) -> Any:
             found = await super()._unclaimed()
@@ -71,7 +71,7 @@ SEEDS = st.integers(0, 10_000)
 @given(seed=SEEDS, items=st.integers(1, size(6, 12)), consumers=st.integers(1, 5), loss=st.sampled_from([0, 0.3]))
 @examples(size(20, 320))
 @simulated()
-async def test_each_item_of_a_queue_is_got_by_one_consumer_also_if_they_are_impatient(
+async def test_each_item_goes_to_exactly_one_consumer_even_if_gets_time_out(
     sim: Observed, seed: int, items: int, consumers: int, loss: float
 ) -> None:
     values = [(n, STRINGS[n % len(STRINGS)]) for n in range(items)]
@@ -98,7 +98,7 @@ async def test_each_item_of_a_queue_is_got_by_one_consumer_also_if_they_are_impa
 @pytest.mark.slow
 @pytest.mark.usefixtures("either_level")
 @simulated()
-async def test_a_large_item_is_got_though_somebody_claims_it_first_or_no_answer_comes(sim: Observed) -> None:
+async def test_a_large_item_survives_a_competing_claim_and_a_lost_reply(sim: Observed) -> None:
     queue = sim.connect().queue("q")
     await queue.put("x" * 40_000)
     claim = f"{queue.prefix}claim/64{1:014x}"
@@ -124,7 +124,7 @@ async def test_a_large_item_is_got_though_somebody_claims_it_first_or_no_answer_
 @given(seed=SEEDS, items=st.integers(1, 8), workers=st.integers(1, 4), deaths=st.integers(0, 4))
 @examples(size(20, 320))
 @simulated()
-async def test_each_item_of_a_queue_is_finished_once_however_often_workers_lose_it(
+async def test_each_item_is_completed_once_however_often_workers_lose_their_claims(
     sim: Observed, seed: int, items: int, workers: int, deaths: int
 ) -> None:
     db, tokens, lost = sim.connect(), {}, 0
@@ -151,7 +151,7 @@ async def test_each_item_of_a_queue_is_finished_once_however_often_workers_lose_
 
 @pytest.mark.usefixtures("not_upgraded")
 @simulated()
-async def test_an_item_that_was_put_back_shortly_before_its_claim_is_finished(sim: Observed) -> None:
+async def test_an_item_requeued_just_before_it_is_claimed_can_still_be_completed(sim: Observed) -> None:
     queue = sim.connect().queue("q")
     await queue.put("letter")
     sim.asked.clear()
@@ -206,7 +206,7 @@ async def test_an_item_costs_two_requests_however_many_workers_there_are(sim: Ob
 
 
 @simulated()
-async def test_a_block_writes_nothing_of_an_earlier_block_of_the_same_task(sim: Observed) -> None:
+async def test_reusing_a_task_object_does_not_replay_writes_from_its_previous_use(sim: Observed) -> None:
     db = sim.connect()
     await db.queue("q").put_all(["a", "b"])
     task = db.queue("q").take()
@@ -222,7 +222,7 @@ async def test_a_block_writes_nothing_of_an_earlier_block_of_the_same_task(sim: 
 
 @pytest.mark.usefixtures("either_level")
 @simulated()
-async def test_a_worker_that_waits_longer_than_its_lease_lives_takes_another_one(sim: Observed) -> None:
+async def test_a_waiting_worker_gets_a_new_lease_if_its_lease_expires(sim: Observed) -> None:
     queue = sim.connect().queue("q")
     task = asyncio.create_task(queue.take().__aenter__())
     await asyncio.sleep(1)
@@ -240,7 +240,7 @@ async def take_one(queue: aio.Queue) -> Any:
 
 
 @simulated()
-async def test_a_lone_producer_needs_one_request_for_an_item_and_a_lone_worker_two(sim: Observed) -> None:
+async def test_an_item_costs_a_single_producer_one_request_and_a_single_worker_two(sim: Observed) -> None:
     queue = sim.connect().queue("q")
     await queue.put_all(range(4))
     await queue.put(4)
@@ -259,7 +259,9 @@ async def test_a_lone_producer_needs_one_request_for_an_item_and_a_lone_worker_t
 @given(seed=SEEDS, loss=st.sampled_from([0, 0.2]))
 @examples(size(12, 200))
 @simulated()
-async def test_two_clients_keep_order_and_priorities(sim: Observed, seed: int, loss: float) -> None:
+async def test_order_and_priorities_are_preserved_when_two_clients_share_a_queue(
+    sim: Observed, seed: int, loss: float
+) -> None:
     sim.loss = loss
     queues = [sim.connect().queue("q") for _ in range(2)]
     queued: list[tuple[int, int]] = []  # the priority and the number of each item, which are also its value
@@ -296,7 +298,7 @@ async def test_a_value_that_a_producer_cannot_store_is_refused_and_blocks_nothin
 
 
 @simulated()
-async def test_a_lease_is_used_again_only_while_it_is_young_and_can_have_no_claim(sim: Observed) -> None:
+async def test_a_worker_reuses_a_lease_only_while_it_is_fresh_and_holds_no_claim(sim: Observed) -> None:
     db = sim.connect()
     queue = db.queue("q")
     await queue.put_all(range(16))
@@ -320,7 +322,7 @@ async def test_a_lease_is_used_again_only_while_it_is_young_and_can_have_no_clai
 
 
 @pytest.mark.slow
-def test_a_write_that_would_fail_the_completion_is_refused_at_its_call(client: Client) -> None:
+def test_an_invalid_write_in_a_task_is_rejected_immediately_rather_than_at_completion(client: Client) -> None:
     queue = client.queue("q")
     queue.put("letter")
     with queue.take(ttl_s=600) as task:

@@ -47,7 +47,7 @@ def db(request: pytest.FixtureRequest) -> Any:
         ("/" * (KEY_BYTES_MAX // 3), errors.TooLarge, "is .* bytes too long"),
     ],
 )
-def test_a_name_that_can_be_nobodys_is_refused_at_once(db: Any, name: Any, kinds: type[Exception], said: str) -> None:
+def test_an_invalid_recipe_name_is_rejected_immediately(db: Any, name: Any, kinds: type[Exception], said: str) -> None:
     for kind in MAKERS:
         with pytest.raises(kinds, match=f"^The {kind}'s name {said}") as refused:
             MAKERS[kind](db, name)
@@ -56,7 +56,7 @@ def test_a_name_that_can_be_nobodys_is_refused_at_once(db: Any, name: Any, kinds
 
 @pytest.mark.slow
 @pytest.mark.parametrize("filler", ["x", "ø", "%", "\0"])
-def test_the_longest_name_there_can_be_and_any_character_make_a_recipe_that_works(client: Client, filler: str) -> None:
+def test_recipes_work_with_maximum_length_names_and_special_characters(client: Client, filler: str) -> None:
     fits = recipe_keys.PREFIX_BYTES_MAX - len("ddb/semaphore//")
     name = filler * (fits // len(recipe_keys.prefix_of("lock", filler)[len("ddb/lock/") : -1].encode()))
     with client.lock(name) as lock, client.semaphore(name, 1), client.election(name), client.barrier(name):
@@ -69,22 +69,20 @@ def test_the_longest_name_there_can_be_and_any_character_make_a_recipe_that_work
 
 
 @pytest.mark.parametrize("number", [0, -1, 1.5, "2", None, float("nan"), True])
-def test_how_many_is_a_whole_number_from_one_on(db: Any, number: Any) -> None:
+def test_semaphore_and_double_barrier_counts_must_be_positive_integers(db: Any, number: Any) -> None:
     for make in (db.semaphore, db.double_barrier):
         with pytest.raises(errors.BadRequest, match="must be a whole number, at least 1"):
             make("name", number)
 
 
-def test_a_time_to_live_is_never_taken_for_the_number_of_a_locks_holders(client: Client) -> None:
+def test_a_positional_ttl_is_rejected_rather_than_used_as_a_locks_holder_limit(client: Client) -> None:
     assert ddb.Lock(client, "l", ttl_s=5).limit == 1
     with pytest.raises(errors.BadRequest, match="one holder, not 5"):
         ddb.Lock(client, "l", 5)
 
 
 @pytest.mark.parametrize("wait_s", ["5", b"5", [], float("nan"), 1j])
-def test_a_call_that_waits_for_no_number_of_seconds_is_told_so_and_waits_for_nothing(
-    client: Client, wait_s: Any
-) -> None:
+def test_a_non_numeric_timeout_is_rejected_without_side_effects(client: Client, wait_s: Any) -> None:
     lease = client.lease(60)
     calls = [
         client.lock("l").acquire,
@@ -109,7 +107,7 @@ def test_a_call_that_waits_for_no_number_of_seconds_is_told_so_and_waits_for_not
 
 
 @pytest.mark.parametrize("wait_s", [float("inf"), 1e300, 10**400, None])
-def test_a_call_that_has_for_ever_waits_as_long_as_it_takes(client: Client, wait_s: Any) -> None:
+def test_an_infinite_or_huge_timeout_waits_until_the_call_succeeds(client: Client, wait_s: Any) -> None:
     with client.queue("q") as queue, client.barrier("b") as barrier, client.watch("k") as watch:
         taken: list[Any] = []
         waits = [lambda: taken.append(queue.get(wait_s)), lambda: taken.append(client.barrier("b").wait(wait_s))]

@@ -74,7 +74,7 @@ def test_a_missing_key_is_none(server: FakeServer) -> None:
         assert db.get("k") is None
 
 
-def test_a_put_whose_condition_fails_shows_the_key_as_it_is(server: FakeServer) -> None:
+def test_a_put_whose_condition_fails_returns_the_current_value(server: FakeServer) -> None:
     server.answer = lambda request: {"ok": True, "applied": False, "found": True, "value": {"$b64": "AQI="}, "rev": 4}
     with client_of(server) as db:
         result = db.put("k", 1, if_={"rev": 3})
@@ -85,7 +85,7 @@ def test_a_put_whose_condition_fails_shows_the_key_as_it_is(server: FakeServer) 
 @pytest.mark.parametrize(
     "value", [b"", b"\x00\xff", [b"a", {"x": b"b"}], {"$b64": 3}, {"$b64": "AA==", "y": 1}, "s", None]
 )
-def test_bytes_survive_the_wire_wherever_they_stand(value: Any) -> None:
+def test_bytes_round_trip_through_the_wire_format_at_any_nesting_level(value: Any) -> None:
     assert from_wire(json.loads(json.dumps(to_wire(value)))) == value
 
 
@@ -93,7 +93,7 @@ def test_an_object_that_only_looks_like_bytes_stays_an_object() -> None:
     assert from_wire({"$b64": "not base64!"}) == {"$b64": "not base64!"}
 
 
-def test_scan_all_goes_on_behind_the_last_key(server: FakeServer) -> None:
+def test_scan_all_resumes_each_page_after_the_last_key(server: FakeServer) -> None:
     keys = ["a1", "a2", "a3"]
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:
@@ -125,7 +125,7 @@ def test_the_next_page_goes_on_from_the_last_key_and_stays_in_the_range() -> Non
 
 
 @pytest.mark.parametrize("reply", [{}, {"found": True}, {"count": "many"}, {"items": 1}])
-def test_an_answer_that_says_nothing_of_what_was_asked_is_an_error_with_a_sentence(
+def test_a_reply_without_the_expected_fields_raises_a_descriptive_error(
     server: FakeServer, reply: dict[str, Any]
 ) -> None:
     server.answer = lambda request: {"ok": True, **reply}
@@ -140,7 +140,7 @@ def test_an_answer_that_says_nothing_of_what_was_asked_is_an_error_with_a_senten
             _ = put.result
 
 
-def test_a_key_of_bytes_is_refused_with_a_way_out(server: FakeServer) -> None:
+def test_a_bytes_key_is_rejected_with_a_hint_to_decode_it(server: FakeServer) -> None:
     with client_of(server) as db, pytest.raises(errors.BadRequest, match=r"use key.decode\(\)"):
         db.get(b"k")  # type: ignore[call-overload]
 
@@ -157,7 +157,7 @@ def test_a_condition_that_is_none_is_refused_rather_than_left_out(server: FakeSe
 
 
 @pytest.mark.parametrize("lease", [1.5, "7", b"7"])
-def test_what_is_no_lease_is_sent_for_the_server_to_refuse_or_refused(server: FakeServer, lease: Any) -> None:
+def test_an_invalid_lease_argument_raises_bad_request(server: FakeServer, lease: Any) -> None:
     server.answer = lambda request: failure("bad_request")
     with client_of(server) as db, pytest.raises(errors.BadRequest):
         db.put("a", 1, lease=lease)

@@ -18,7 +18,7 @@ from tests.support.harness import Cluster
 from tests.support.timeouts import HANG_S
 
 
-def test_writes_of_a_block_are_numbered_and_others_are_not(server: FakeServer) -> None:
+def test_only_writes_inside_a_session_block_get_sequence_numbers(server: FakeServer) -> None:
     server.answer = lambda request: {"ok": True, "rev": 1, "client": 9, "value": 1, "found": False, "count": 0}
     with client_of(server) as db, client_of(server) as stranger:
         db.incr("n")
@@ -46,7 +46,7 @@ def test_writes_of_a_block_are_numbered_and_others_are_not(server: FakeServer) -
     ]
 
 
-def test_a_write_of_a_session_is_repeated_with_its_number_until_it_is_answered(server: FakeServer) -> None:
+def test_a_session_write_is_retried_with_the_same_sequence_number_until_answered(server: FakeServer) -> None:
     def answer(request: dict[str, Any]) -> dict[str, Any] | None:
         if request["op"] != "incr":
             return {"ok": True, "client": 9}
@@ -58,7 +58,7 @@ def test_a_write_of_a_session_is_repeated_with_its_number_until_it_is_answered(s
     assert [r["seq"] for r in server.requests if r["op"] == "incr"] == [1, 1, 1, 1]
 
 
-def test_a_write_with_a_large_reply_goes_alone_whatever_ends_meanwhile(server: FakeServer) -> None:
+def test_a_write_with_a_large_reply_keeps_its_session_exclusive_until_it_completes(server: FakeServer) -> None:
     server.answer = lambda request: {"ok": True, "client": 9}
     with client_of(server) as db, db.session() as session:
         large = session.begin([{"op": "txn"}], 0)
@@ -69,7 +69,7 @@ def test_a_write_with_a_large_reply_goes_alone_whatever_ends_meanwhile(server: F
         end(session.begin([{"op": "put"}, {"op": "put"}], 0))
 
 
-def test_a_write_that_must_go_alone_is_not_overtaken_by_later_ones_of_other_tasks(server: FakeServer) -> None:
+def test_a_write_that_needs_the_session_exclusively_is_not_starved_by_other_tasks(server: FakeServer) -> None:
     server.answer = lambda request: {"ok": True, "client": 9, "rev": 1}
 
     async def work() -> None:
@@ -90,7 +90,7 @@ def test_a_write_that_must_go_alone_is_not_overtaken_by_later_ones_of_other_task
     asyncio.run(work())
 
 
-def test_a_task_begun_in_a_sessions_block_may_go_on_after_it(alone: Cluster) -> None:
+def test_a_task_started_in_a_session_block_can_still_write_after_the_block_exits(alone: Cluster) -> None:
     async def work() -> None:
         async with aio.connect(alone.addresses) as db:
             ended = asyncio.Event()
@@ -108,7 +108,9 @@ def test_a_task_begun_in_a_sessions_block_may_go_on_after_it(alone: Cluster) -> 
     asyncio.run(work())
 
 
-def test_queues_and_counters_share_the_clients_sessions_and_close_them_with_it(alone: Cluster, client: Client) -> None:
+def test_queues_and_counters_share_the_clients_sessions_which_close_with_the_client(
+    alone: Cluster, client: Client
+) -> None:
     def sessions() -> int:
         return int(alone.nodes[0].ask(op="status")["sessions"])
 

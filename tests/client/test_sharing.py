@@ -89,7 +89,7 @@ def test_a_task_may_release_what_another_one_holds(alone: Cluster, client: Clien
     asyncio.run(work())
 
 
-def test_tasks_that_take_a_blocking_lock_in_the_same_thread_of_a_pool_exclude_one_another(client: Client) -> None:
+def test_tasks_acquiring_a_blocking_lock_on_the_same_pool_thread_exclude_each_other(client: Client) -> None:
     lock = client.lock("l")
 
     async def work() -> None:
@@ -108,7 +108,7 @@ def test_tasks_that_take_a_blocking_lock_in_the_same_thread_of_a_pool_exclude_on
     assert not client.count("ddb/")
 
 
-def test_a_caller_that_did_not_get_a_shared_lock_can_not_release_that_of_a_block(
+def test_a_lock_held_by_a_with_block_cannot_be_released_by_another_thread_or_task(
     alone: Cluster, client: Client
 ) -> None:
     lock = client.lock("l")
@@ -131,7 +131,7 @@ def test_a_caller_that_did_not_get_a_shared_lock_can_not_release_that_of_a_block
     asyncio.run(work())
 
 
-def test_a_block_whose_lock_was_released_within_leaves_only_a_running_holder_alone(client: Client) -> None:
+def test_exiting_a_with_block_releases_another_threads_lock_only_if_that_thread_has_ended(client: Client) -> None:
     lock = client.lock("l")
     with ThreadPoolExecutor(1) as other:
         with lock:
@@ -146,7 +146,7 @@ def test_a_block_whose_lock_was_released_within_leaves_only_a_running_holder_alo
     assert not client.count("ddb/")
 
 
-def test_calls_in_the_threads_of_a_pool_release_their_own_place(client: Client) -> None:
+def test_a_task_releases_its_own_semaphore_permit_from_any_pool_thread(client: Client) -> None:
     semaphore = client.semaphore("s", 2)
     assert semaphore.acquire()
     token = semaphore.token
@@ -165,7 +165,7 @@ def test_calls_in_the_threads_of_a_pool_release_their_own_place(client: Client) 
         assert [holder.token for holder in semaphore.holders()] == [token]
 
 
-def test_a_thread_is_one_holder_within_its_event_loop_and_outside(client: Client) -> None:
+def test_a_thread_counts_as_the_same_holder_inside_and_outside_its_event_loop(client: Client) -> None:
     """A task that waited for another one's blocking lock would stop the loop for ever."""
     lock = client.lock("l")
 
@@ -182,7 +182,7 @@ def test_a_thread_is_one_holder_within_its_event_loop_and_outside(client: Client
         thread.submit(work).result()
 
 
-def test_a_thread_releases_its_own_place_first_and_that_of_a_running_thread_last(client: Client) -> None:
+def test_release_frees_the_callers_permit_first_and_a_running_threads_permit_last(client: Client) -> None:
     semaphore = client.semaphore("s", 4)
 
     def acquire() -> int:
@@ -203,7 +203,7 @@ def test_a_thread_releases_its_own_place_first_and_that_of_a_running_thread_last
     assert not tokens()
 
 
-def test_a_lock_that_is_got_anew_while_it_is_released_belongs_to_nobody(client: Client) -> None:
+def test_reacquiring_a_lock_while_it_is_being_released_leaves_it_unheld(client: Client) -> None:
     lock, taken = client.lock("l"), []
     assert lock.acquire()
     (hold,) = lock._holds

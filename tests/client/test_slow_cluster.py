@@ -45,7 +45,7 @@ WAITS: dict[str, Callable[[Client, float | None], Awaitable[Any]]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", WAITS)
 @simulated()
-async def test_a_call_that_waits_for_nobody_else_succeeds_on_a_slow_cluster(sim: Observed, kind: str) -> None:
+async def test_an_uncontended_non_blocking_call_succeeds_on_a_slow_cluster(sim: Observed, kind: str) -> None:
     slow_down(sim, 2.5)
     db = client(sim)
     await db.queue("q").put("letter")
@@ -72,7 +72,7 @@ async def test_a_lock_is_kept_though_each_keep_alive_is_slow(sim: Observed) -> N
 
 @pytest.mark.parametrize("kind", ["lease", "lock", "barrier"])
 @simulated()
-async def test_a_grant_that_takes_longer_than_the_ttl_gives_a_lease_that_lives(sim: Observed, kind: str) -> None:
+async def test_a_lease_is_usable_even_if_granting_it_takes_longer_than_its_ttl(sim: Observed, kind: str) -> None:
     sim.delays_s["lease_grant"] = 12
     db = client(sim)
     async with db.lease(10) if kind == "lease" else getattr(db, kind)("name", 10) as held:
@@ -80,7 +80,7 @@ async def test_a_grant_that_takes_longer_than_the_ttl_gives_a_lease_that_lives(s
 
 
 @simulated()
-async def test_a_ttl_that_is_shorter_than_a_round_trip_ends_the_call(sim: Observed) -> None:
+async def test_a_ttl_shorter_than_a_round_trip_raises_lock_lost(sim: Observed) -> None:
     sim.set_round_trip("main", 0.5)
     db = sim.connect(timeout_s=10)
     await db.queue("q").put("letter")
@@ -92,7 +92,7 @@ async def test_a_ttl_that_is_shorter_than_a_round_trip_ends_the_call(sim: Observ
 
 
 @simulated()
-async def test_such_a_ttl_also_ends_a_call_that_would_wait_for_ever(sim: Observed) -> None:
+async def test_a_ttl_shorter_than_a_round_trip_raises_lock_lost_even_without_a_wait_limit(sim: Observed) -> None:
     sim.set_round_trip("main", 0.5)
     db = sim.connect(timeout_s=10)
     await db.queue("q").put("letter")
@@ -102,7 +102,7 @@ async def test_such_a_ttl_also_ends_a_call_that_would_wait_for_ever(sim: Observe
 
 
 @simulated()
-async def test_the_block_of_a_lost_lease_does_not_begin(sim: Observed) -> None:
+async def test_entering_a_with_block_on_a_lost_lease_raises(sim: Observed) -> None:
     lease = await client(sim).lease(10)
     await asyncio.sleep(11)
     with pytest.raises(errors.BadRequest, match="lost"):
@@ -147,7 +147,7 @@ async def test_a_waiter_raises_an_error_if_the_outage_lasts(sim: Observed, kind:
 @pytest.mark.parametrize("kind", ["barrier", "take"])
 @pytest.mark.parametrize("is_renewed", [True, False], ids=["for the client", "for the cluster too"])
 @simulated()
-async def test_no_block_begins_with_a_lease_that_was_lost_while_its_key_was_put(
+async def test_a_lease_lost_while_acquiring_is_replaced_before_the_with_block_starts(
     sim: Observed, kind: str, is_renewed: bool
 ) -> None:
     db = client(sim)
@@ -162,7 +162,7 @@ async def test_no_block_begins_with_a_lease_that_was_lost_while_its_key_was_put(
 
 
 @simulated()
-async def test_a_client_gets_more_sessions_on_a_slow_cluster(sim: Observed) -> None:
+async def test_the_session_pool_grows_on_a_slow_cluster(sim: Observed) -> None:
     slow_down(sim, 1.1)
     db = client(sim)
     await db.counter("n").incr()
@@ -172,7 +172,7 @@ async def test_a_client_gets_more_sessions_on_a_slow_cluster(sim: Observed) -> N
 
 
 @simulated(3)
-async def test_a_pause_during_the_last_attempt_does_not_hide_that_there_is_no_leader(sim: Observed) -> None:
+async def test_a_node_pause_during_the_last_retry_does_not_mask_the_no_leader_error(sim: Observed) -> None:
     left, other = sim.followers
     sim.kill(sim.leader), sim.kill(other)
     await asyncio.sleep(5)
@@ -183,7 +183,7 @@ async def test_a_pause_during_the_last_attempt_does_not_hide_that_there_is_no_le
 
 
 @simulated(3)
-async def test_after_many_refusals_a_silent_node_does_not_take_all_the_time(sim: Observed) -> None:
+async def test_an_unresponsive_node_does_not_use_up_the_timeout_after_many_refused_connections(sim: Observed) -> None:
     silent, *others = sim.cluster.nodes
     for node in sim.cluster.nodes:
         sim.kill(node, restart_s=4)

@@ -53,7 +53,7 @@ def fill(db: Client, count: int) -> None:
 
 
 @pytest.mark.slow
-def test_a_transaction_in_a_session_has_10_000_writes(db: Client) -> None:
+def test_a_transaction_in_a_session_allows_up_to_10_000_writes(db: Client) -> None:
     with db.session():
         tx = db.transact(puts(10_000))
         assert tx.committed and tx.committed.results == ({"ok": True, "rev": tx.commit_rev, "version": 1},) * 10_000
@@ -62,7 +62,7 @@ def test_a_transaction_in_a_session_has_10_000_writes(db: Client) -> None:
 
 
 @pytest.mark.slow
-def test_a_txn_in_a_session_has_10_000_conditions_besides_10_000_writes(db: Client) -> None:
+def test_a_txn_in_a_session_allows_10_000_conditions_plus_10_000_writes(db: Client) -> None:
     absent: list[Any] = [{"key": f"r/{n}", "rev": 0} for n in range(10_000)]
     with db.session():
         done = db.txn(absent, [{"op": "incr", "key": "n"}] * 10_000)
@@ -83,7 +83,7 @@ def test_writes_in_a_session_return_large_values(db: Client) -> None:
         assert db.pop("huge") == huge and "huge" not in db
 
 
-def test_a_queue_takes_large_items_and_tasks_with_many_writes(db: Client) -> None:
+def test_a_queue_supports_large_items_and_tasks_with_many_writes(db: Client) -> None:
     queue = db.queue("q")
     queue.put_all([BIG, BIG])
     assert queue.get() == BIG
@@ -108,7 +108,7 @@ def test_a_transaction_reads_20_000_keys_in_20_ranges(db: Client) -> None:
 
 
 @pytest.mark.slow
-def test_a_transaction_reads_16_mib_in_ranges(db: Client) -> None:
+def test_a_transaction_can_read_up_to_16_mib_from_ranges(db: Client) -> None:
     for n in range(4):
         db.put(f"r/{n}", "x" * ((4 << 20) - 2))
     with db.session():
@@ -127,7 +127,9 @@ def test_a_transaction_whose_reads_use_up_its_time_says_so(monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-def test_a_long_reply_survives_a_snapshot_a_restart_and_its_leader(cluster: Callable[..., Cluster]) -> None:
+def test_a_large_cached_session_reply_survives_a_snapshot_and_a_cluster_restart(
+    cluster: Callable[..., Cluster],
+) -> None:
     three = cluster(3)
     db = three.client(timeout_s=HANG_S)
     db.put("big", BIG)
@@ -146,7 +148,7 @@ def test_a_long_reply_survives_a_snapshot_a_restart_and_its_leader(cluster: Call
 
 
 @pytest.mark.slow
-def test_a_cluster_of_5_0_0_keeps_its_limits_until_the_upgrade_which_the_errors_name(
+def test_a_version_5_0_0_cluster_keeps_its_old_limits_until_it_is_upgraded(
     cluster: Callable[..., Cluster],
 ) -> None:
     one = cluster(1, start=False, registry=False)
@@ -175,7 +177,7 @@ def test_a_cluster_of_5_0_0_keeps_its_limits_until_the_upgrade_which_the_errors_
 # Revisions
 
 
-def test_an_attempt_shows_the_items_that_it_read_and_not_its_own_writes(db: Client) -> None:
+def test_tx_item_returns_the_stored_item_and_ignores_the_transactions_own_writes(db: Client) -> None:
     db.update({"a": 1, "blind": 2, "r/1": b"\xff", "r/2": None})
     stored = {key: db.get(key) for key in ("a", "blind", "r/1", "r/2", "r/new", "absent")}
 
@@ -194,7 +196,7 @@ def test_an_attempt_shows_the_items_that_it_read_and_not_its_own_writes(db: Clie
     assert [item.key for item in db.scan() if item.rev == tx.commit_rev] == ["a", "blind", "r/new"]
 
 
-def test_a_key_starts_over_only_if_it_is_put_anew(db: Client) -> None:
+def test_a_keys_version_is_reset_only_by_a_put_with_the_anew_flag(db: Client) -> None:
     first = db.batch([{"op": "put", "key": key, "value": 1} for key in ("anew", "changed", "gone")])
 
     def change(tx: Attempt) -> Attempt:
@@ -212,7 +214,7 @@ def test_a_key_starts_over_only_if_it_is_put_anew(db: Client) -> None:
 
 
 @simulated()
-async def test_a_task_deletes_keys_and_puts_them_anew(sim: Observed) -> None:
+async def test_an_asyncio_transaction_can_delete_and_recreate_keys(sim: Observed) -> None:
     async def change(tx: Any) -> None:
         tx.put("anew", 2, anew=True)
         tx.delete("gone")
@@ -223,7 +225,7 @@ async def test_a_task_deletes_keys_and_puts_them_anew(sim: Observed) -> None:
     assert [(item.key, item.value, item.version) for item in await db.scan()] == [("anew", 2, 1)]
 
 
-def test_an_item_is_a_read_so_its_change_repeats_the_transaction(db: Client) -> None:
+def test_a_concurrent_change_to_a_key_read_with_tx_item_retries_the_transaction(db: Client) -> None:
     attempts = []
     for attempt in db.transaction():
         with attempt as tx:
@@ -266,7 +268,7 @@ def test_the_blocking_client_refuses_a_coroutine_instead_of_writing_nothing(clie
 # Conflicts
 
 
-def test_a_transaction_that_is_left_after_it_was_overtaken_is_not_passed_over_in_silence(
+def test_breaking_out_of_a_transaction_loop_after_a_conflict_logs_a_warning(
     server: FakeServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     server.answer = lambda r: {"ok": True, "found": False, "key": "k", "succeeded": False, "results": [], "rev": 1}
@@ -287,7 +289,7 @@ def test_a_transaction_whose_error_is_caught_within_the_loop_does_not_count_as_c
     assert server.ops == ["txn"] and attempt.committed is None
 
 
-def test_a_transaction_that_is_overtaken_again_and_again_ends_in_time_and_did_nothing(
+def test_a_transaction_that_keeps_conflicting_times_out_with_a_definite_error(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     each_request_takes(100, server, monkeypatch)
@@ -306,7 +308,7 @@ def test_a_transaction_without_a_time_limit_is_tried_again(server: FakeServer) -
 
 
 @pytest.mark.parametrize("prefix", ["seat/", '"\\\n\U0001f600'])
-def test_a_transaction_that_reads_a_range_notices_who_else_writes_there(client: Client, prefix: str) -> None:
+def test_a_transaction_that_reads_a_range_detects_concurrent_writes_to_that_range(client: Client, prefix: str) -> None:
     def book(n: int) -> bool:
         def take(tx: ddb.Attempt) -> bool:
             taken = list(tx.items(prefix))

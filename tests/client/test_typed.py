@@ -149,11 +149,11 @@ def test_a_program_that_uses_the_client_is_strictly_typed(said: str) -> None:
     assert "program.py" not in said
 
 
-def test_a_program_that_misuses_the_client_is_told_so(said: str) -> None:
+def test_mypy_reports_misuse_of_the_client(said: str) -> None:
     assert len(re.findall(r"^misuse\.py:\d+: error:", said, re.MULTILINE)) >= len(MISTAKES)
 
 
-def test_the_earlier_path_of_the_client_keeps_its_types(said: str) -> None:
+def test_the_legacy_import_path_of_the_client_keeps_its_type_annotations(said: str) -> None:
     assert "earlier_path.py" not in said
 
 

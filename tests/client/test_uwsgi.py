@@ -101,7 +101,7 @@ def until_respawned(ask):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", few(FORKING))
-def test_an_application_may_use_any_thread_that_ends_while_it_loads(uwsgi, options):
+def test_an_application_can_use_background_threads_that_finish_during_loading(uwsgi, options):
     with uwsgi(options, ENDED + "import sys, threading") as ask:
         assert ask("seen, dropped") == [{"flags/a": 1}] * 2
         assert ask("'(ddb-' in str(threading.enumerate()), sys.gettrace()") == [False, None]
@@ -111,17 +111,17 @@ def test_an_application_may_use_any_thread_that_ends_while_it_loads(uwsgi, optio
 @pytest.mark.parametrize(
     ("method", "options"), few(zip(LASTING, itertools.cycle([*FORKING, f"{WORKERS} --module wsgi"])))
 )
-def test_an_application_that_leaves_a_thread_for_the_fork_is_refused(uwsgi, client, method, options):
+def test_an_application_with_a_background_thread_still_running_at_fork_fails_to_load(uwsgi, client, method, options):
     with uwsgi(options, f"{IMPATIENT}; {LASTING[method]}", error=(f"`{method}`", ADVISED)):
         wait(lambda: client.count("ddb/lock/") == 0, HANG_S, "the lock is free")
 
 
-def test_that_refusal_hides_no_error_of_the_application(uwsgi):
+def test_the_running_thread_check_does_not_mask_an_application_load_error(uwsgi):
     with uwsgi(WORKERS, f"{IMPATIENT}; kept = db.watch(); 1 / 0", error=["ZeroDivisionError"]):
         pass
 
 
-def test_a_debugger_keeps_its_place(uwsgi, tmp_path):
+def test_the_client_does_not_replace_a_debuggers_trace_function(uwsgi, tmp_path):
     traced = "import sys; sys.settrace(mine := lambda *_: None); db.watch().close(); is_kept = sys.gettrace() is mine"
     with uwsgi(WORKERS, traced) as ask:
         assert ask("is_kept") and ADVISED in (tmp_path / "log").read_text()
@@ -131,7 +131,7 @@ def test_a_debugger_keeps_its_place(uwsgi, tmp_path):
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("options", ["", "--enable-threads", "--lazy-apps", ADVISED])
-def test_calls_sessions_and_blocks_work_with_any_options(uwsgi, options):
+def test_calls_sessions_and_with_blocks_work_with_any_uwsgi_options(uwsgi, options):
     with uwsgi(f"{RESPAWNING} {options}", f"work(); {COUNT_THREADS}") as ask:
         assert "lazy" in options or ask("threads") == 1
         counts = [ask("work()") for _ in range(4)]
@@ -141,7 +141,9 @@ def test_calls_sessions_and_blocks_work_with_any_options(uwsgi, options):
 
 
 @pytest.mark.parametrize("options", few(["--master --lazy-apps", ""]))
-def test_without_threads_a_view_serves_the_request_that_opens_it_or_waits_for_it(uwsgi, client, options, tmp_path):
+def test_without_threads_a_view_is_readable_only_in_a_request_that_opens_or_waits_on_it(
+    uwsgi, client, options, tmp_path
+):
     with uwsgi(options, "import uwsgi; views = [db.view('flags/')]") as ask:
         has_threads, first = ask("uwsgi.has_threads, attempt('views[0].copy()')")
         if has_threads:
@@ -161,7 +163,7 @@ def test_without_threads_a_view_serves_the_request_that_opens_it_or_waits_for_it
 @pytest.mark.parametrize(
     "options", [f"{RESPAWNING} {ADVISED}", f"{RESPAWNING} --enable-threads --py-call-uwsgi-fork-hooks"]
 )
-def test_a_view_is_current_in_old_and_new_workers(uwsgi, client, options):
+def test_a_view_stays_up_to_date_in_original_and_respawned_workers(uwsgi, client, options):
     with uwsgi(options, "flags = db.view('flags/'); watch = db.watch('other')") as ask:
         assert ask("flags.copy()") == {}
         until_respawned(ask)
@@ -171,7 +173,7 @@ def test_a_view_is_current_in_old_and_new_workers(uwsgi, client, options):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [f"{WORKERS} {ADVISED}", "--enable-threads"], ids=["advised", "no fork"])
-def test_threads_work_between_requests(uwsgi, client, options):
+def test_background_threads_keep_running_between_requests(uwsgi, client, options):
     copy = "lambda event: flags.wait(event.rev) and db.put('seen', flags['flags/a'])"
     with uwsgi(options, f"flags = db.view('flags/'); watch = db.on_change({copy}, 'flags/a')") as ask:
         assert ask("flags.copy()") == {}

@@ -93,7 +93,7 @@ def test_bad_arguments_are_refused(do: Program, db: Any) -> None:
         do(view.wait(wait_s="1"))
 
 
-def test_each_change_is_reported_once_even_if_each_wait_has_a_task_of_its_own(do: Program, db: Any) -> None:
+def test_wait_reports_each_change_once_even_when_called_from_different_tasks(do: Program, db: Any) -> None:
     view = do(db.view(P))
     assert not do(view.wait(wait_s=0))
     assert do(view.wait(do(db.put(P + "a", 1)).rev))
@@ -127,7 +127,7 @@ def test_a_dropped_view_ends_its_threads(client: ddb.Client, monkeypatch: pytest
 
 
 @pytest.mark.slow
-def test_an_open_view_lets_the_program_exit_in_silence(alone: Cluster) -> None:
+def test_a_program_exits_cleanly_with_a_view_still_open(alone: Cluster) -> None:
     program = (
         f"import asyncio, ddb, ddb.aio; one = ddb.connect({alone.addresses!r}).view('')\n"
         f"async def main(): return await ddb.aio.connect({alone.addresses!r}).view('')\n"
@@ -141,7 +141,7 @@ def test_an_open_view_lets_the_program_exit_in_silence(alone: Cluster) -> None:
 # Whole transactions
 
 
-def test_lookups_that_belong_to_an_iteration_see_its_revision(client: ddb.Client, monkeypatch: Any) -> None:
+def test_lookups_of_iterated_keys_see_the_same_revision_as_the_iteration(client: ddb.Client, monkeypatch: Any) -> None:
     def replace_all() -> None:
         """Replace both keys, and let the view have that without a call of `wait`."""
         keys = [f"{P}{client.incr('n')}" for _ in range(2)]
@@ -190,7 +190,9 @@ def test_lookups_that_belong_to_an_iteration_see_its_revision(client: ddb.Client
 
 
 @pytest.mark.slow
-def test_no_way_to_read_all_keys_tears_while_transactions_come(do: Program, db: Any, client: ddb.Client) -> None:
+def test_every_way_of_reading_a_whole_view_is_consistent_during_concurrent_transactions(
+    do: Program, db: Any, client: ddb.Client
+) -> None:
     def write() -> None:
         for n in range(60):
             puts = [{"op": "put", "key": f"{P}{n + i}", "value": n} for i in range(200)]
@@ -258,7 +260,7 @@ def test_a_key_that_is_larger_than_a_page_counts_in_full(
         do(db.view(P))
 
 
-def test_a_view_reloads_if_it_must_measure_a_value_that_the_program_has_modified(
+def test_a_view_reloads_if_its_size_check_finds_a_value_that_the_program_mutated(
     do: Program, db: Any, client: ddb.Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     tune(monkeypatch, BYTES_MAX=5000, SCAN_BYTES_MAX=4000, BACKOFF_MAX_S=0.02)
@@ -326,7 +328,7 @@ def test_a_view_follows_a_restored_backup_and_then_an_empty_cluster(do: Program,
         assert do(view.wait(other.put(P + "new", 1, repeat=True).rev)) and view == {P + "new": 1}
 
 
-def test_a_view_does_not_mix_in_a_new_cluster_that_has_passed_its_revision(tmp_path: Path) -> None:
+def test_a_view_reloads_from_a_replacement_cluster_even_if_its_revision_is_higher(tmp_path: Path) -> None:
     async def opened() -> aio.View:
         return await db.view(P)
 
@@ -371,7 +373,7 @@ def test_a_view_works_against_an_earlier_release(release: str, tmp_path: Path, m
 
 @pytest.mark.slow
 @forks
-def test_a_child_has_a_current_view_before_its_first_read(client: ddb.Client) -> None:
+def test_a_forked_childs_view_is_up_to_date_before_its_first_read(client: ddb.Client) -> None:
     def work() -> Any:
         wait(lambda: view._follower.snapshot.rev >= client.get(P + "k").rev)  # this does not use the view
         first = view[P + "k"]
@@ -389,7 +391,9 @@ def test_a_child_has_a_current_view_before_its_first_read(client: ddb.Client) ->
 
 
 @forks
-def test_a_child_of_subprocess_gets_no_thread(client: ddb.Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_view_starts_no_thread_in_a_child_forked_by_subprocess(
+    client: ddb.Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def count_threads() -> None:
         time.sleep(0.1)
         os.write(1, b"%d" % len(sys._current_frames()))
@@ -404,7 +408,7 @@ def test_a_child_of_subprocess_gets_no_thread(client: ddb.Client, monkeypatch: p
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("when", ["early", "late"])
 @pytest.mark.parametrize("library", ["gevent", "eventlet"])
-def test_a_view_goes_on_in_a_child_with_green_threads(alone: Cluster, library: str, when: str) -> None:
+def test_a_view_keeps_updating_in_a_forked_child_with_green_threads(alone: Cluster, library: str, when: str) -> None:
     if importlib.util.find_spec(library) is None:
         pytest.skip(f"not installed: {library}")
     command = [sys.executable, str(Path(__file__).with_name("programs") / "green_view.py"), library, when]
@@ -416,7 +420,7 @@ def test_a_view_goes_on_in_a_child_with_green_threads(alone: Cluster, library: s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["closed", "stopped", pytest.param("forked", marks=forks)])
-def test_an_asyncio_view_resumes_in_the_loop_that_reads_it_and_warns_if_it_is_old(
+def test_an_asyncio_view_resumes_in_the_event_loop_that_reads_it_and_warns_if_stale(
     alone: Cluster, client: ddb.Client, how: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def opened() -> aio.View:

@@ -19,7 +19,7 @@ def watched_node(sim: SimulatedPrograms, view: aio.View) -> str:
     return view._follower._feed._stream.handshake._address.partition(":")[0]
 
 
-def test_a_view_leaves_a_follower_that_is_cut_off_and_tells_its_age_until_then() -> None:
+def test_a_view_fails_over_from_a_partitioned_follower_and_reports_its_age_meanwhile() -> None:
     async def main() -> None:
         async with sim.connect(*sim.followers, discover=False) as db, db.view(P) as view:
             await asyncio.sleep(1)
@@ -37,7 +37,7 @@ def test_a_view_leaves_a_follower_that_is_cut_off_and_tells_its_age_until_then()
 
 
 @pytest.mark.slow
-def test_without_a_cluster_a_view_keeps_its_state_and_grows_old() -> None:
+def test_during_an_outage_a_view_keeps_its_data_and_its_age_increases() -> None:
     async def main() -> None:
         async with sim.connect() as db:
             await db.put(P + "k", 1)
@@ -61,7 +61,7 @@ def test_without_a_cluster_a_view_keeps_its_state_and_grows_old() -> None:
 
 
 @pytest.mark.slow
-def test_a_view_loads_its_pages_again_when_the_history_has_passed_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_view_reloads_if_the_history_was_compacted_past_its_revision(monkeypatch: pytest.MonkeyPatch) -> None:
     async def write() -> None:
         async with sim.connect() as db:
             for n in itertools.count():
@@ -88,7 +88,7 @@ def test_a_view_loads_its_pages_again_when_the_history_has_passed_it(monkeypatch
         sim.play(main())
 
 
-def test_two_loops_over_wait_each_get_a_change_that_comes_while_one_of_them_is_busy() -> None:
+def test_two_wait_loops_both_see_the_latest_change_even_if_one_is_busy() -> None:
     async def follow(view: aio.View, busy_s: float) -> list[int]:
         seen = []
         while await view.wait():

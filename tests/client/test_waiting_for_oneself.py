@@ -41,7 +41,7 @@ async def test_a_second_read_lock_warns_only_behind_a_writer(sim, caplog):
 
 @pytest.mark.parametrize("own", [0, 1, 2])
 @simulated()
-async def test_a_semaphore_warns_only_if_the_waiter_has_all_its_places(sim, caplog, own):
+async def test_a_semaphore_warns_only_if_the_waiter_already_holds_every_permit(sim, caplog, own):
     async def acquire(wait_s):
         return await db.semaphore(NAME, 2).acquire(wait_s)
 
@@ -73,7 +73,7 @@ async def test_a_job_that_waits_for_its_own_end_warns(sim, caplog):
 
 
 @simulated()
-async def test_reusing_a_lock_object_is_not_advised_to_nest_another(sim):
+async def test_reacquiring_the_same_lock_object_raises_a_not_reentrant_error(sim):
     async with sim.connect().lock(NAME) as lock:
         with pytest.raises(aio.BadRequest, match=r"not reentrant\. Release it"):
             await lock.acquire()

@@ -22,7 +22,7 @@ from tests.support.simulated_tests import Observed, simulated
 from tests.support.timeouts import HANG_S, HOUR_S, bytes_take
 
 
-def test_a_watch_stands_when_it_is_returned_and_tells_what_it_is_told(server: FakeServer) -> None:
+def test_a_watch_is_established_on_return_and_yields_the_servers_events(server: FakeServer) -> None:
     server.answer = watch_stream(put_event(8, {"$b64": "AQI="}), {"event": "delete", "key": "k", "rev": 9})
     with client_of(server) as db, db.watch("k") as watch:
         assert watch.rev == 7
@@ -31,7 +31,7 @@ def test_a_watch_stands_when_it_is_returned_and_tells_what_it_is_told(server: Fa
 
 
 @pytest.mark.usefixtures("patient")
-def test_a_watch_goes_on_behind_what_it_told_when_its_node_dies() -> None:
+def test_a_watch_resumes_after_its_last_event_when_its_node_dies() -> None:
     with FakeServer() as one, FakeServer() as other:
         for each in (one, other):
             each.answer = lambda request: frames(
@@ -45,7 +45,7 @@ def test_a_watch_goes_on_behind_what_it_told_when_its_node_dies() -> None:
             assert second.requests[-1]["from"] == 9
 
 
-def test_a_wait_for_a_change_ends_in_time_and_misses_nothing(server: FakeServer) -> None:
+def test_a_wait_that_times_out_mid_frame_loses_no_event(server: FakeServer) -> None:
     server.answer = watch_stream()
     with client_of(server) as db, db.watch("k") as watch:
         began_s = time.monotonic()
@@ -57,7 +57,7 @@ def test_a_wait_for_a_change_ends_in_time_and_misses_nothing(server: FakeServer)
         assert watch.wait(HANG_S) == Event("put", "k", None, 8, 1)
 
 
-def test_a_change_may_take_long_to_reach_a_thread_while_its_bytes_come(
+def test_a_blocking_watch_does_not_time_out_while_a_large_event_is_still_arriving(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ddb.client.generated.watch.SILENCE_S", HOUR_S)
@@ -70,7 +70,7 @@ def test_a_change_may_take_long_to_reach_a_thread_while_its_bytes_come(
 
 
 @simulated()
-async def test_a_change_may_take_long_to_reach_a_task_while_its_bytes_come(sim: Observed) -> None:
+async def test_an_asyncio_watch_does_not_time_out_while_a_large_event_is_still_arriving(sim: Observed) -> None:
     async with sim.connect().watch("k") as watch:
         sim.line().bytes_per_s = 10_000
         await sim.operate(op="put", key="k", value="x" * 200_000)
@@ -93,7 +93,7 @@ def test_a_watch_may_be_closed_from_another_thread_while_it_waits(server: FakeSe
         watch.close()
 
 
-def test_a_refused_watch_says_why_and_leaves_nothing_open(server: FakeServer) -> None:
+def test_a_rejected_watch_raises_the_servers_error_and_leaves_nothing_open(server: FakeServer) -> None:
     server.answer = lambda request: failure("compacted", oldest=40)
     with client_of(server) as db, pytest.raises(errors.Compacted) as caught:
         db.watch("k", from_rev=3)
@@ -102,7 +102,7 @@ def test_a_refused_watch_says_why_and_leaves_nothing_open(server: FakeServer) ->
         client_of(server).watch("k", prefix="k")
 
 
-def test_a_callback_is_followed_by_the_error_that_ends_its_calls(server: FakeServer) -> None:
+def test_on_end_receives_the_error_that_stops_an_on_change_watch(server: FakeServer) -> None:
     server.answer = watch_stream()
     ended: queue.Queue[errors.DdbError] = queue.Queue()
     with client_of(server) as db, db.on_change(print, "k", on_end=ended.put):
@@ -111,7 +111,9 @@ def test_a_callback_is_followed_by_the_error_that_ends_its_calls(server: FakeSer
         assert isinstance(ended.get(timeout=20), errors.Compacted)
 
 
-def test_no_error_ends_a_watch_in_silence(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_watch_retries_connection_errors_and_raises_unexpected_errors(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     server.answer = watch_stream(put_event(8))
     failures: list[Exception] = [ConnectionResetError("connection reset")]
     send = Stream._send
@@ -131,7 +133,7 @@ def test_no_error_ends_a_watch_in_silence(server: FakeServer, monkeypatch: pytes
 
 
 @simulated()
-async def test_an_asyncio_watch_may_be_cancelled_and_goes_on(sim: Observed) -> None:
+async def test_an_asyncio_watch_remains_usable_after_a_wait_is_cancelled(sim: Observed) -> None:
     async with sim.connect() as db, db.watch("k") as watch:
         with sim.takes(5, 5.01):
             assert await watch.wait(5) is None
@@ -184,7 +186,7 @@ async def test_a_watch_stops_reading_while_its_buffer_is_full_and_misses_nothing
         assert [(await anext(watch)).rev for _ in revs] == revs
 
 
-def test_an_error_that_no_other_node_mends_ends_a_watch(server: FakeServer) -> None:
+def test_a_non_retryable_error_terminates_a_watch(server: FakeServer) -> None:
     server.answer = watch_stream({"event": "error", "error": "forbidden", "message": "Not any more."})
     with client_of(server) as db, pytest.raises(errors.Forbidden, match="Not any more"), db.watch("k") as watch:
         next(watch)

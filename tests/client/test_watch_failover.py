@@ -142,7 +142,7 @@ def refusal(code: str, **fields: Any) -> Message:
     start=st.sampled_from([None, 2, 4]),
 )
 @examples(size(200, 400))
-def test_each_change_is_told_once_and_in_order_wherever_the_connections_break(
+def test_each_change_is_delivered_once_and_in_order_wherever_the_connection_breaks(
     sizes: list[int], seed: int, start: int | None
 ) -> None:
     log, rng = Log(sizes), random.Random(seed)
@@ -172,7 +172,7 @@ def test_each_change_is_told_once_and_in_order_wherever_the_connections_break(
         assert [(event.rev, event.key) for event in events] == [(m["rev"], m["key"]) for m in wanted]
 
 
-def test_it_asks_for_no_revision_until_it_knows_one_and_then_for_what_is_behind() -> None:
+def test_a_reconnecting_watch_resumes_after_the_last_known_revision_if_it_has_one() -> None:
     answers = [Failed("connection refused", sent=False, connected=False), [head(7)], [head(7), progress(9)], [head(9)]]
     answers.append([head(9), {"event": "delete", "key": "k", "rev": 12}])
     nodes = Nodes(lambda address, request: answers.pop(0))
@@ -181,7 +181,7 @@ def test_it_asks_for_no_revision_until_it_knows_one_and_then_for_what_is_behind(
     assert nodes.rev == 12
 
 
-def test_the_position_is_what_has_been_told() -> None:
+def test_a_watchs_revision_advances_only_as_events_are_delivered() -> None:
     nodes = Nodes(lambda a, r: [head(7), *Log([1]).messages, progress(9)], from_rev=2)
     nodes.run(0)
     assert nodes.rev == 1
@@ -189,7 +189,7 @@ def test_the_position_is_what_has_been_told() -> None:
     assert nodes.rev == 2
 
 
-def test_a_position_within_a_revision_is_left_only_with_its_last_change() -> None:
+def test_a_watch_interrupted_mid_revision_resumes_without_losing_or_repeating_events() -> None:
     first, last = Log([2]).messages
     nodes = Nodes(lambda a, r: [head(1), first, last], A)
     nodes.run(2)
@@ -198,7 +198,7 @@ def test_a_position_within_a_revision_is_left_only_with_its_last_change() -> Non
     assert [event.key for event in broken.run(2)] == ["k0", "k1"] and broken.requests[1][1]["from"] == 2
 
 
-def test_a_silent_node_is_left_after_a_while() -> None:
+def test_a_watch_abandons_a_silent_node_after_the_silence_timeout() -> None:
     log = Log([1])
     nodes = Nodes(lambda a, r: [head(1), None] if len(nodes.requests) == 1 else [head(1), *log.messages])
     nodes.run(1)
@@ -206,7 +206,7 @@ def test_a_silent_node_is_left_after_a_while() -> None:
 
 
 @pytest.mark.parametrize(("addresses", "bounds_s"), [((A, B), (1.5, 2.0)), ((A,), (8.0, 9.0))])
-def test_a_node_with_heartbeats_is_left_within_two_seconds_if_there_is_another(
+def test_a_watch_fails_over_within_two_seconds_of_heartbeats_stopping_if_another_node_exists(
     addresses: tuple[str, ...], bounds_s: tuple[float, float]
 ) -> None:
     log = Log([1])
@@ -216,7 +216,7 @@ def test_a_node_with_heartbeats_is_left_within_two_seconds_if_there_is_another(
     assert bounds_s[0] < nodes.lasted_s < bounds_s[1]
 
 
-def test_a_node_that_broke_off_is_asked_last() -> None:
+def test_a_watch_reconnects_to_a_different_node_after_a_disconnect() -> None:
     log = Log([1, 1])
     nodes = Nodes(lambda a, r: [head(1), *log.messages[: len(nodes.requests)]], from_rev=2)
     nodes.run(2)
@@ -226,7 +226,7 @@ def test_a_node_that_broke_off_is_asked_last() -> None:
 # What it gives up with
 
 
-def test_compacted_on_every_node_is_given_up_with_at_once_and_names_the_oldest() -> None:
+def test_a_watch_compacted_on_every_node_fails_immediately_and_reports_the_oldest_revision() -> None:
     oldest = {A: 50, B: 40, C: 60}
     nodes = Nodes(lambda address, r: [refusal("compacted", oldest=oldest[address])], from_rev=3)
     with pytest.raises(errors.Compacted) as caught:
@@ -234,13 +234,13 @@ def test_compacted_on_every_node_is_given_up_with_at_once_and_names_the_oldest()
     assert caught.value.fields["oldest"] == 40 and len(nodes.requests) == 3
 
 
-def test_compacted_on_one_node_is_no_reason_to_give_up_while_another_has_it() -> None:
+def test_a_watch_compacted_on_one_node_continues_on_a_node_that_still_has_the_history() -> None:
     log = Log([1])
     nodes = Nodes(lambda a, r: [head(2), *log.messages] if a == C else [refusal("compacted", oldest=9)], from_rev=2)
     assert len(nodes.run(1)) == 1
 
 
-def test_a_node_that_may_still_have_it_is_waited_for_but_not_for_ever() -> None:
+def test_a_compacted_watch_waits_a_limited_time_for_an_unreachable_node() -> None:
     def serve(address: str, request: Message) -> list[Message] | Failed:
         if address == C:
             return Failed("connection refused", sent=False, connected=False)
@@ -252,14 +252,14 @@ def test_a_node_that_may_still_have_it_is_waited_for_but_not_for_ever() -> None:
     assert 4.9 < nodes.lasted_s < 7.0
 
 
-def test_a_watch_that_never_began_is_given_up_with_in_time() -> None:
+def test_a_watch_that_cannot_connect_raises_unreachable_at_its_timeout() -> None:
     nodes = Nodes(lambda a, r: Failed("connection refused", sent=False, connected=False), patience_s=2.0)
     with pytest.raises(errors.Unreachable, match="connection refused"):
         nodes.run(1)
     assert 1.9 < nodes.lasted_s < 2.1 and nodes.cluster.state == "lost"
 
 
-def test_nodes_that_are_frozen_cost_no_more_than_the_patience() -> None:
+def test_frozen_nodes_do_not_delay_a_watch_beyond_its_timeout() -> None:
     nodes = Nodes(lambda a, r: [Failed("it is silent", sent=True)], patience_s=2.5)
     nodes.frozen_s = 1.0
     with pytest.raises(errors.Unreachable):
@@ -267,7 +267,7 @@ def test_nodes_that_are_frozen_cost_no_more_than_the_patience() -> None:
     assert 2.4 < nodes.lasted_s < 2.6
 
 
-def test_after_its_client_was_closed_a_watch_asks_no_further_node() -> None:
+def test_a_watch_contacts_no_more_nodes_after_its_client_is_closed() -> None:
     def serve(address: str, request: Message) -> Failed:
         nodes.cluster.closed = True
         return Failed("no answer in time", sent=False, connected=False)
@@ -278,7 +278,7 @@ def test_after_its_client_was_closed_a_watch_asks_no_further_node() -> None:
     assert len(nodes.requests) == 1
 
 
-def test_a_watch_that_has_begun_goes_on_for_ever() -> None:
+def test_an_established_watch_keeps_reconnecting_beyond_its_timeout() -> None:
     log = Log([1])
 
     def serve(address: str, request: Message) -> list[Message] | Failed:
@@ -293,7 +293,7 @@ def test_a_watch_that_has_begun_goes_on_for_ever() -> None:
 
 
 @pytest.mark.parametrize("code", ["bad_request", "forbidden", "unauthorized"])
-def test_what_no_node_will_ever_serve_is_raised_at_once(code: str) -> None:
+def test_a_permanent_rejection_is_raised_without_trying_other_nodes(code: str) -> None:
     nodes = Nodes(lambda a, r: [refusal(code)])
     with pytest.raises(errors.BY_CODE[code]):
         nodes.run(1)
@@ -302,13 +302,13 @@ def test_what_no_node_will_ever_serve_is_raised_at_once(code: str) -> None:
 
 @pytest.mark.parametrize("message", [b"nonsense", b"7", b"[]", {"ok": True}, {"event": "put", "key": "k"}, {"rev": 5}])
 @pytest.mark.parametrize("before", [[], [head(1)]], ids=["at first", "later"])
-def test_nonsense_from_a_node_is_another_nodes_turn(before: list[Message], message: Any) -> None:
+def test_a_malformed_message_makes_the_watch_fail_over_to_another_node(before: list[Message], message: Any) -> None:
     log = Log([1])
     nodes = Nodes(lambda a, r: [*before, message] if len(nodes.requests) == 1 else [head(1), *log.messages])
     assert len(nodes.run(1)) == 1 and len(nodes.requests) == 2
 
 
-def test_an_error_that_no_other_node_mends_is_raised() -> None:
+def test_a_non_retryable_error_event_is_raised_to_the_caller() -> None:
     nodes = Nodes(lambda a, r: [head(1), {"event": "error", "error": "internal", "message": "A bug."}])
     with pytest.raises(errors.Internal, match="A bug"):
         nodes.run(1)

@@ -71,7 +71,7 @@ def test_one_signal_lets_the_function_finish_and_a_second_cuts_it_short(run, bod
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("script", "left"), few([("exit 255", [2, 3]), ("kill $$", [1, 2, 3])]))
-def test_after_a_stop_event_only_a_killed_subprocess_excuses_a_failure(run, script, left):
+def test_after_a_stop_event_a_failure_counts_as_an_attempt_unless_a_subprocess_was_killed(run, script, left):
     source = f"""
         stop = threading.Event()
         queue().work(lambda task: stop.set() or subprocess.run({script!r}, shell=True, check=True), stop=stop)
@@ -80,7 +80,7 @@ def test_after_a_stop_event_only_a_killed_subprocess_excuses_a_failure(run, scri
 
 
 @pytest.mark.slow
-def test_the_signal_is_logged_even_if_it_interrupts_the_log(run):
+def test_a_signal_is_logged_even_if_it_arrives_during_a_logging_call(run):
     source = """
         import logging.handlers, queue as queues
         lines = queues.Queue()
@@ -139,7 +139,7 @@ def test_an_asyncio_programs_own_handler_gets_the_signal_once(run, number, insta
         [("lambda *_: sys.exit(7)", 0, 0), ("lambda *_: sys.exit(7)", 999, 7), ("signal.default_int_handler", 999, -2)]
     ),
 )
-def test_a_handler_that_exits_lets_the_code_after_the_worker_run(run, handler, rest_s, code):
+def test_a_signal_handler_that_exits_still_lets_the_code_after_the_worker_run(run, handler, rest_s, code):
     source = f"""
         signal.signal(SIGTERM, {handler})
         async def function(task):
@@ -160,7 +160,7 @@ def test_a_handler_that_exits_lets_the_code_after_the_worker_run(run, handler, r
     few([("task.cancel()", "CancelledError"), ("loop.stop()", "loop stopped"), ("file.close()", "closed file")]),
 )
 @pytest.mark.parametrize("has_remedy", [True, False])
-def test_the_upgrade_guide_protects_the_code_after_the_worker_from_a_handler(run, has_remedy, action, error):
+def test_the_upgrade_guides_workaround_shields_shutdown_code_from_a_signal_handler(run, has_remedy, action, error):
     page = (REPOSITORY / "docs/upgrade-notes.md").read_text(encoding="utf-8")
     (remedy,) = (block for _, block in blocks(page, "py") if "queue.work" in block)
     work = textwrap.indent(remedy, " " * 12).strip() if has_remedy else "await queue.work(send)"
@@ -190,7 +190,7 @@ def test_the_blocking_worker_returns_without_calling_the_programs_handler(run):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), few([("SIGTERM", -15), ("SIGINT", -2)]))
-def test_a_handler_that_a_server_has_saved_swallows_no_signal_after_the_worker(run, number, code):
+def test_a_worker_signal_handler_restored_after_the_worker_stops_does_not_swallow_signals(run, number, code):
     source = f"""
         saved = []
         queue().work(lambda task: raise_signal(SIGTERM) or saved.append(signal.signal({number}, print)))
@@ -255,7 +255,7 @@ def test_a_job_can_stop_a_process_that_it_has_just_started(run, call, start_and_
 
 
 @pytest.mark.slow
-def test_the_time_limits_signal_goes_to_the_functions_thread(run):
+def test_the_time_limit_signal_is_sent_to_the_thread_running_the_task(run):
     """While the main thread blocks the signal, one for the whole process would go to another thread."""
     source = """
         def function(task):
@@ -303,7 +303,7 @@ def test_a_signal_stops_all_workers_of_an_event_loop(run, signals, left):
 @pytest.mark.slow
 @pytest.mark.parametrize("call", few(["with queue().take() as task: body(task)", "queue().work(body, stop=never)"]))
 @pytest.mark.parametrize(("handler", "code"), few([("sys.exit(0)", 0), ("1 / 0", 1)]))
-def test_the_programs_own_handler_ends_the_work_without_an_attempt(run, call, handler, code):
+def test_an_exit_from_the_programs_signal_handler_does_not_count_as_an_attempt(run, call, handler, code):
     source = f"""
         signal.signal(SIGTERM, lambda *_: {handler})
         body, never = lambda task: raise_signal(SIGTERM), threading.Event()
@@ -314,7 +314,7 @@ def test_the_programs_own_handler_ends_the_work_without_an_attempt(run, call, ha
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), few([("SIGINT", -2), ("SIGTERM", 0)]))
-def test_a_signal_that_asyncio_turns_into_a_cancellation_costs_no_attempt(run, number, code):
+def test_a_signal_that_asyncio_turns_into_a_cancellation_does_not_count_as_an_attempt(run, number, code):
     source = f"""
         signal.signal(SIGTERM, lambda *_: sys.exit(0))
         async def main():
@@ -327,7 +327,7 @@ def test_a_signal_that_asyncio_turns_into_a_cancellation_costs_no_attempt(run, n
 
 
 @pytest.mark.slow
-def test_the_programs_own_alarm_is_a_failure(run):
+def test_an_exit_from_the_programs_sigalrm_handler_counts_as_a_failed_attempt(run):
     source = """
         signal.signal(SIGALRM, lambda *_: sys.exit("too slow"))
         queue(time_limit_s=999).work(lambda task: raise_signal(SIGALRM if task.value == 1 else SIGTERM))
@@ -364,7 +364,7 @@ def test_a_forked_child_can_be_terminated_and_becomes_no_worker(run):
         ]
     ),
 )
-def test_the_main_thread_is_interrupted_each_time_and_goes_on(run, hang):
+def test_the_time_limit_interrupts_each_hang_in_the_main_thread_and_the_worker_continues(run, hang):
     source = f"""
         def function(task):
             if task.value == 2:
@@ -393,7 +393,7 @@ def test_the_main_thread_is_interrupted_each_time_and_goes_on(run, hang):
         ]
     ),
 )
-def test_work_that_cannot_be_stopped_loses_its_claim_and_its_result(run, client, call):
+def test_an_uninterruptible_task_loses_its_claim_and_its_result_at_the_time_limit(run, client, call):
     source = f"""
         stop, limited = threading.Event(), lambda module=ddb: queue(module, time_limit_s=1)
         def function(task):
@@ -408,6 +408,6 @@ def test_work_that_cannot_be_stopped_loses_its_claim_and_its_result(run, client,
 
 
 @pytest.mark.slow
-def test_a_generator_completes_no_item(run):
+def test_a_work_function_that_returns_a_generator_fails_its_item(run):
     left, (error,) = run("stop = threading.Event(); queue().work(lambda _: stop.set() or (x for x in ()), stop=stop)")
     assert left == [2, 3] and "generator" in error

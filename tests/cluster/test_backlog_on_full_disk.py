@@ -96,7 +96,7 @@ async def test_new_workers_empty_the_backlog_of_a_cluster(sim, full):
 
 @pytest.mark.release
 @simulated(**PLAN)
-async def test_results_that_outgrow_their_items_stop_takes_and_neither_completions_nor_deletions(sim):
+async def test_results_larger_than_their_items_block_new_takes_but_not_completions_or_deletions(sim):
     count = await fill(sim)
     assert await asyncio.gather(*[work(sim, VALUE * 3) for _ in range(2)]) == [errors.ReadOnly] * 2
     db = sim.connect()
@@ -120,7 +120,7 @@ async def test_a_burst_of_large_results_leaves_room_for_deletions(sim):
 
 @pytest.mark.release
 @simulated(**PLAN)
-async def test_an_item_that_always_fails_and_a_refused_lock_do_not_use_up_the_reserve(sim):
+async def test_repeated_task_failures_and_refused_locks_do_not_use_up_the_disk_reserve(sim):
     count = await fill(sim)
     db = sim.connect()
     for _ in range(2 * BALLAST_BYTES // 1000):
@@ -152,7 +152,7 @@ async def test_a_refused_completion_does_not_block_the_later_writes_of_its_sessi
 
 @pytest.mark.slow
 @simulated(**PLAN)
-async def test_a_worker_that_writes_its_own_claims_goes_on(sim):
+async def test_a_worker_that_writes_its_own_claims_can_finish_an_item_on_a_full_disk(sim):
     count = await fill(sim)
     db = sim.connect()
     queue = db.queue(NAME)
@@ -165,7 +165,7 @@ async def test_a_worker_that_writes_its_own_claims_goes_on(sim):
 
 @pytest.mark.release
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_a_backlog_that_has_filled_a_real_disk_is_worked_off(small, nodes):
+def test_workers_drain_a_backlog_that_filled_a_real_disk(small, nodes):
     one, _ = small(nodes, 40 << 20)
     address = one.leader().address
     with ddb.connect(address) as db, pytest.raises(errors.ReadOnly):
@@ -181,7 +181,7 @@ def test_a_backlog_that_has_filled_a_real_disk_is_worked_off(small, nodes):
 
 @pytest.mark.slow
 @simulated(**PLAN)
-async def test_deletions_work_after_another_program_has_taken_all_that_the_workers_released(sim):
+async def test_deletions_work_after_another_program_uses_up_the_space_that_workers_freed(sim):
     db = sim.connect()
     await db.queue(NAME).put_all(range(2000))
     await db.call({"op": "snapshot"})
@@ -202,7 +202,7 @@ async def test_deletions_work_after_another_program_has_taken_all_that_the_worke
 
 
 @simulated(**PLAN)
-async def test_looking_for_free_space_does_not_end_a_node_whose_directory_is_being_moved(sim):
+async def test_a_node_survives_a_failed_free_space_check_while_its_directory_is_being_moved(sim):
     db = sim.connect()
     await db.queue(NAME).put(VALUE)
     with mock.patch.object(sim.cluster.hosts["n1"].disk, "free_bytes", side_effect=FileNotFoundError) as looked:

@@ -83,7 +83,7 @@ def sentence(reply: dict[str, Any], code: str) -> None:
         (b"16777217\n", "too_large"),
     ],
 )
-def test_a_bad_frame_gets_a_sentence_and_the_next_connection_is_served(
+def test_a_bad_frame_gets_an_error_and_the_next_connection_is_served(
     node: NodeServer, stream: bytes, code: str
 ) -> None:
     with Talk(node.address) as talk:
@@ -158,7 +158,7 @@ PAYLOADS = [
 
 
 @pytest.mark.parametrize("payload", PAYLOADS, ids=lambda payload: payload[:40].decode("latin-1"))
-def test_a_bad_payload_gets_a_sentence_in_each_dialect_and_the_connection_goes_on(
+def test_a_bad_payload_gets_an_error_in_every_wire_format_and_the_node_keeps_serving(
     node: NodeServer, payload: bytes
 ) -> None:
     with Talk(node.address) as talk:
@@ -186,7 +186,7 @@ def test_keys_and_values_over_their_limit_are_too_large(node: NodeServer) -> Non
     still_serves(node)
 
 
-def test_a_read_of_the_past_that_would_take_too_long_is_refused_and_the_node_goes_on(node: NodeServer) -> None:
+def test_an_expensive_historical_read_is_refused_and_the_node_keeps_serving(node: NodeServer) -> None:
     with Talk(node.address) as talk:
         before = talk.ask(op="put", key="past", value=1)["rev"]
         for value in range(2):
@@ -211,7 +211,9 @@ THINGS = st.recursive(
 @pytest.mark.proof
 @given(st.sampled_from(OPS), st.dictionaries(st.sampled_from(FIELDS + OTHER_FIELDS), THINGS, max_size=6))
 @settings(max_examples=size(50, 400), deadline=None, suppress_health_check=list(HealthCheck))
-def test_no_combination_of_fields_is_a_bug(talk_all_along: Talk, op: str, fields: dict[str, Any]) -> None:
+def test_no_combination_of_request_fields_causes_an_internal_error(
+    talk_all_along: Talk, op: str, fields: dict[str, Any]
+) -> None:
     fields = {**fields, "timeout": 1} if type(fields.get("timeout")) in (int, float) else fields
     reply = talk_all_along.ask(**fields, op=op)
     assert reply["ok"] is True or reply["error"] in {"bad_request", "too_large", "no_leader", "not_leader", "timeout"}
@@ -227,13 +229,13 @@ def talk_all_along(node: NodeServer) -> Iterator[Talk]:
 @pytest.mark.proof
 @given(st.binary(min_size=1, max_size=300))
 @settings(max_examples=size(50, 400), deadline=None, suppress_health_check=list(HealthCheck))
-def test_no_bytes_harm_the_node(node: NodeServer, stream: bytes) -> None:
+def test_random_bytes_never_produce_a_traceback(node: NodeServer, stream: bytes) -> None:
     with Talk(node.address) as talk, contextlib.suppress(ConnectionError):
         talk.send(stream).finish()
         assert b"Traceback" not in talk.rest()
 
 
-def test_after_all_of_this_the_node_serves(node: NodeServer) -> None:
+def test_the_node_still_serves_after_the_preceding_bad_input(node: NodeServer) -> None:
     still_serves(node)
     assert "Traceback" not in node.log
 
@@ -258,7 +260,9 @@ def test_after_all_of_this_the_node_serves(node: NodeServer) -> None:
         (b"OK HTTP/1.1\n\n", 400),
     ],
 )
-def test_a_bad_http_request_gets_its_status_and_a_sentence(node: NodeServer, stream: bytes, status: int) -> None:
+def test_a_bad_http_request_gets_the_right_status_and_an_error_message(
+    node: NodeServer, stream: bytes, status: int
+) -> None:
     with Talk(node.address) as talk:
         with contextlib.suppress(ConnectionError):
             talk.send(stream).finish()
@@ -297,7 +301,7 @@ def test_clients_that_never_read_do_not_fill_the_memory(node: NodeServer) -> Non
 
 
 @pytest.mark.slow
-def test_unfinished_giants_do_not_fill_the_memory(node: NodeServer) -> None:
+def test_huge_incomplete_frames_do_not_exhaust_memory(node: NodeServer) -> None:
     before = memory_bytes(node)
     refused = 0
     with contextlib.ExitStack() as stack:
@@ -337,7 +341,7 @@ def hello(server: NodeServer, **changes: Any) -> dict[str, Any]:
         ({"name": None}, "bad_request"),
     ],
 )
-def test_a_wrong_introduction_is_refused(node: NodeServer, change: dict[str, Any], code: str) -> None:
+def test_an_invalid_peer_handshake_is_refused(node: NodeServer, change: dict[str, Any], code: str) -> None:
     with Talk(node.address) as talk:
         sentence(talk.send(frame(hello(node, **change))).reply(), code)
     still_serves(node)
@@ -369,7 +373,7 @@ MESSAGES = [
 ]
 
 
-def test_malformed_messages_of_a_peer_end_its_connection_and_nothing_else(victim: NodeServer) -> None:
+def test_the_node_keeps_serving_after_malformed_peer_messages(victim: NodeServer) -> None:
     introduction = frame(hello(victim))
     for message in MESSAGES:
         with Talk(victim.address) as talk, contextlib.suppress(ConnectionError):
@@ -384,7 +388,7 @@ def test_malformed_messages_of_a_peer_end_its_connection_and_nothing_else(victim
 
 
 @pytest.mark.slow
-def test_a_node_of_another_cluster_is_told_so_and_goes_on_with_its_own(tmp_path: Path) -> None:
+def test_a_node_of_another_cluster_is_refused_by_the_registry_and_keeps_its_own_cluster(tmp_path: Path) -> None:
     registry = RegistryServer("registry", tmp_path / "registry")
     ours, theirs = (NodeServer(name, tmp_path / name) for name in ("ours", "theirs"))
     try:

@@ -36,7 +36,7 @@ def hide_key(cluster, node):
 
 
 @pytest.mark.parametrize("others", [None, releases.since("5.5.0")[0]])
-def test_doctor_reports_the_damaged_member_and_it_gets_its_key_back(tmp_path, capsys, others):
+def test_doctor_reports_a_corrupt_member_which_then_recovers_from_the_leader(tmp_path, capsys, others):
     with Cluster(tmp_path, 3) as cluster:
         n1, *rest = cluster.nodes
         for node in rest if others else ():
@@ -52,7 +52,7 @@ def test_doctor_reports_the_damaged_member_and_it_gets_its_key_back(tmp_path, ca
         assert "replaced it with the leader's copy" in message
 
 
-def test_a_lone_node_tells_doctor_why_it_stops(tmp_path, capsys):
+def test_a_single_node_with_corrupt_data_exits_and_advises_restoring_a_backup(tmp_path, capsys):
     with Cluster(tmp_path, 1) as cluster:
         (node,) = cluster.nodes
         hide_key(cluster, node)

@@ -23,7 +23,7 @@ def network() -> Iterator[None]:
         pytest.skip(str(error))
 
 
-def test_a_server_that_nobody_has_decided_about_does_not_start(tmp_path: Path) -> None:
+def test_an_externally_reachable_server_refuses_to_start_unless_secured_or_marked_insecure(tmp_path: Path) -> None:
     def refusal(server: Server) -> str:
         server.spawn()
         assert server.wait_ended() == 1

@@ -125,7 +125,7 @@ def restored(judge: Node, **flags: bool) -> Node:
     return second.starts_again(backup, **flags)
 
 
-def test_a_restart_is_no_reason_to_refuse_a_member() -> None:
+def test_a_member_is_accepted_after_any_number_of_restarts() -> None:
     judge, member = Node("b"), Node("a")
     for _ in range(2 * STARTS_MAX):  # more than a directory remembers
         member = member.starts_again()
@@ -136,7 +136,7 @@ def test_a_restart_is_no_reason_to_refuse_a_member() -> None:
     assert judge.meets(member) is None
 
 
-def test_a_member_on_an_older_copy_is_refused_also_after_a_restart_of_the_one_that_refuses() -> None:
+def test_a_peer_refuses_a_member_with_outdated_data_even_after_the_peer_restarts() -> None:
     judge = Node("b")
     member = restored(judge)
     for one in (judge, judge.starts_again()):
@@ -144,14 +144,14 @@ def test_a_member_on_an_older_copy_is_refused_also_after_a_restart_of_the_one_th
         assert refusal is not None and refusal["error"] == "outdated" and refusal["dispensable"] is False
 
 
-def test_a_member_learns_that_its_data_is_outdated_from_those_that_dial_it_and_remembers_it() -> None:
+def test_a_member_learns_from_incoming_peers_that_it_is_outdated_and_remembers_after_a_restart() -> None:
     judge = Node("b")
     member = restored(judge)
     assert (member.meets(judge) or {})["error"] == "shutting_down"
     assert member.aside and member.starts_again().aside
 
 
-def test_the_only_voter_waits_for_others_only_if_there_may_be_some() -> None:
+def test_a_sole_voter_delays_its_start_only_if_it_may_have_peers() -> None:
     member = Node("a")
     alone = Configuration("c", "raft", (Member("a", "a", "a:1", voter=True),))
     assert member.incarnations.may_take_part(0.0), "three voters need no such care"
@@ -161,7 +161,7 @@ def test_the_only_voter_waits_for_others_only_if_there_may_be_some() -> None:
     assert member.incarnations.may_take_part(0.0)
 
 
-def test_an_outdated_member_keeps_its_data_until_a_leader_does_without_it() -> None:
+def test_an_outdated_member_keeps_its_data_until_the_leader_has_a_majority_without_it() -> None:
     judge = Node("b")
     member = restored(judge)
     member.incarnations.refused(judge.id, judge.meets(member) or {})
@@ -177,7 +177,7 @@ def test_an_outdated_member_keeps_its_data_until_a_leader_does_without_it() -> N
         member.incarnations.refused(leader.id, leader.meets(member) or {})
 
 
-def test_an_outdated_member_that_nobody_can_do_without_ends_and_says_what_to_do() -> None:
+def test_an_outdated_member_that_the_cluster_still_needs_exits_with_instructions() -> None:
     judge = Node("b")
     member = restored(judge)
     member.incarnations.refused(judge.id, judge.meets(member) or {})
@@ -185,7 +185,7 @@ def test_an_outdated_member_that_nobody_can_do_without_ends_and_says_what_to_do(
         member.incarnations.may_take_part(REFUSED_TIMEOUT_S)
 
 
-def test_a_person_may_say_that_there_is_no_newer_data() -> None:
+def test_the_accept_outdated_flag_lets_a_member_with_old_data_rejoin() -> None:
     judge = Node("b")
     member = restored(judge, accept_outdated=True)
     member.incarnations.refused(judge.id, judge.meets(member) or {})
@@ -194,7 +194,7 @@ def test_a_person_may_say_that_there_is_no_newer_data() -> None:
     assert judge.meets(member.starts_again()) is None, "once is enough"
 
 
-def test_a_copy_beside_its_running_original_is_refused_and_ends() -> None:
+def test_a_copy_of_a_running_node_is_refused_and_exits() -> None:
     judge, original = Node("b"), Node("a")
     judge.meets(original)
     copy = Node("a", original.disk.copy())
@@ -211,7 +211,7 @@ def test_a_copy_beside_its_running_original_is_refused_and_ends() -> None:
         copy.incarnations.may_take_part(REFUSED_TIMEOUT_S)
 
 
-def test_a_member_that_restarts_and_meets_the_copy_before_the_original_refuses_it() -> None:
+def test_a_restarted_member_refuses_a_copy_that_connects_before_the_original() -> None:
     judges, original = [Node("b"), Node("c")], Node("a")
     copy = Node("a", original.disk.copy())
     for judge in judges:
@@ -225,7 +225,7 @@ def test_a_member_that_restarts_and_meets_the_copy_before_the_original_refuses_i
         assert judges[0].meets(original) is None
 
 
-def test_a_running_majority_never_gives_way_to_copies_of_it() -> None:
+def test_a_running_majority_is_never_displaced_by_copies_of_its_nodes() -> None:
     originals = [Node(id) for id in IDS]
     for node in originals:
         for other in originals:
@@ -251,7 +251,7 @@ def test_a_running_majority_never_gives_way_to_copies_of_it() -> None:
 
 
 @pytest.mark.parametrize("address, timeout_s", [("a:1", GIVE_IN_S), ("elsewhere:1", REFUSED_TIMEOUT_S)])
-def test_an_outdated_member_with_a_majority_is_taken_when_no_other_leader_was_found(address, timeout_s) -> None:
+def test_an_outdated_member_with_a_majority_is_accepted_if_no_other_leader_appears_in_time(address, timeout_s) -> None:
     judge = Node("b")
     judge.name = "b"
     member = restored(judge)
@@ -274,7 +274,7 @@ def test_an_outdated_member_with_a_majority_is_refused_by_a_node_that_follows_an
     assert judge.meets(member) is None
 
 
-def test_a_stranger_can_not_condemn_the_data_of_a_node_that_has_just_started() -> None:
+def test_an_unknown_peer_cannot_mark_the_data_of_a_newly_started_node_as_outdated() -> None:
     node = Node("a")
     stranger = {"id": "nobody", "name": "x", "address": "x:1", "starts": [], "missing": None, "seen": "99-x"}
     with pytest.raises(BadRequest, match="rejects the claim"):
@@ -288,7 +288,7 @@ def test_a_stranger_can_not_condemn_the_data_of_a_node_that_has_just_started() -
         node.incarnations.check(stranger)
 
 
-def test_a_backup_whose_other_members_were_all_replaced_is_noticed_in_time() -> None:
+def test_a_restored_node_whose_peers_were_all_replaced_is_marked_outdated_after_a_timeout() -> None:
     judge = Node("b")
     member = restored(judge)
     others = tuple(Member(id, id, f"{id}:1", voter=True) for id in ("a", "x", "y"))
@@ -301,7 +301,7 @@ def test_a_backup_whose_other_members_were_all_replaced_is_noticed_in_time() -> 
     assert member.aside
 
 
-def test_an_only_voter_believes_members_that_joined_after_its_backup() -> None:
+def test_a_restored_sole_voter_learns_that_it_is_outdated_from_members_that_joined_later() -> None:
     for learns in ("from its own introduction", "from theirs"):
         judge = Node("b")
         member = restored(judge)
@@ -313,7 +313,7 @@ def test_an_only_voter_believes_members_that_joined_after_its_backup() -> None:
         assert member.aside
 
 
-def test_a_backup_from_before_a_node_joined_is_given_up_at_once_if_a_leader_does_without_it() -> None:
+def test_a_node_restored_from_a_pre_join_backup_abandons_its_data_if_the_leader_does_not_need_it() -> None:
     judge = Node("b")
     member = restored(judge)
     member.state.raft.config = Configuration("")
@@ -324,7 +324,7 @@ def test_a_backup_from_before_a_node_joined_is_given_up_at_once_if_a_leader_does
     assert member.aside
 
 
-def test_an_older_copy_beside_its_running_original_is_told_that_it_is_one_if_nobody_does_without_it() -> None:
+def test_an_older_copy_of_a_running_node_is_refused_with_identity_in_use() -> None:
     judge, original = Node("b"), Node("a")
     judge.meets(original)
     older = original.disk.copy()
@@ -347,7 +347,7 @@ def test_a_copy_that_was_refused_stays_so_when_its_original_restarts() -> None:
     assert judge.meets(original.starts_again()) is None
 
 
-def test_a_member_that_moved_is_accepted_once_its_old_machine_counts_as_vanished() -> None:
+def test_a_moved_member_is_accepted_once_its_old_machine_is_considered_gone() -> None:
     judge, member = Node("b"), Node("a")
     judge.meets(member)
     moved = member.starts_again()
@@ -357,7 +357,7 @@ def test_a_member_that_moved_is_accepted_once_its_old_machine_counts_as_vanished
     assert judge.meets(moved, "elsewhere:1") is None
 
 
-def test_data_is_set_aside_whole_whenever_that_is_interrupted() -> None:
+def test_setting_data_aside_is_atomic_across_crashes() -> None:
     def data(disk: SimDisk) -> DataDirectory:
         return DataDirectory(HOME, disk=disk, new_id=lambda: f"{random.getrandbits(40):x}")
 
@@ -393,7 +393,7 @@ def test_data_is_set_aside_whole_whenever_that_is_interrupted() -> None:
 
 
 @pytest.mark.slow
-def test_copies_are_refused_by_the_running_nodes_also_when_one_of_these_restarts(tmp_path: Path) -> None:
+def test_running_nodes_keep_refusing_copies_even_if_an_original_restarts(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster:
         originals = list(cluster.nodes)
         ids = [node.status()["id"] for node in originals]
@@ -413,7 +413,7 @@ def test_copies_are_refused_by_the_running_nodes_also_when_one_of_these_restarts
 
 
 @pytest.mark.slow
-def test_a_member_whose_old_data_is_restored_joins_anew_and_loses_nothing(tmp_path: Path) -> None:
+def test_a_member_restored_from_an_old_copy_rejoins_as_a_new_member_without_data_loss(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, replace_after=1) as cluster:
         restored = cluster.followers()[0]
         old_id = restored.status()["id"]
@@ -442,7 +442,7 @@ def test_a_member_whose_old_data_is_restored_joins_anew_and_loses_nothing(tmp_pa
 
 
 @pytest.mark.slow
-def test_an_old_copy_of_the_founder_that_was_removed_never_leads_by_itself(tmp_path: Path) -> None:
+def test_an_old_copy_of_a_removed_founder_exits_without_becoming_leader(tmp_path: Path) -> None:
     backup = tmp_path / "backup"
     with Cluster(tmp_path, 1) as cluster:
         (founder,) = cluster.nodes
@@ -478,7 +478,7 @@ def listed(cluster: Cluster) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("secure", few([False, True]))
-def test_a_clone_of_a_lone_node_ends_and_the_original_stays_listed(tmp_path: Path, secure: bool) -> None:
+def test_a_clone_of_a_single_node_exits_and_the_original_stays_registered(tmp_path: Path, secure: bool) -> None:
     patient: dict[str, object] = {"ddb.cluster.incarnations.ALONE_S": 60}
     with Cluster(tmp_path, 1, secure=secure, registry_flags=["--ttl", "6"], tuned=patient) as cluster:
         original, clone = cluster.nodes[0], clone_of(cluster)
@@ -493,7 +493,7 @@ def test_a_clone_of_a_lone_node_ends_and_the_original_stays_listed(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_the_advice_saves_an_original_whose_clone_started_first(tmp_path: Path) -> None:
+def test_the_printed_advice_recovers_the_original_node_if_its_clone_started_first(tmp_path: Path) -> None:
     patient: dict[str, object] = {"ddb.cluster.incarnations.ALONE_S": 60}
     with Cluster(tmp_path, 1, registry_flags=["--ttl", "6"], tuned=patient) as cluster:
         original, clone = cluster.nodes[0], clone_of(cluster)
@@ -523,7 +523,7 @@ def test_a_killed_lone_node_restarts_at_a_new_address_without_a_wait(tmp_path: P
 
 
 @pytest.mark.slow
-def test_a_lone_node_whose_host_fell_silent_restarts_elsewhere_and_stays_listed(tmp_path: Path) -> None:
+def test_a_single_node_whose_host_froze_restarts_elsewhere_and_stays_registered(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster:
         silent, moved = cluster.nodes[0], clone_of(cluster)
         silent.stop_signal()
@@ -535,7 +535,7 @@ def test_a_lone_node_whose_host_fell_silent_restarts_elsewhere_and_stays_listed(
 
 
 @pytest.mark.slow
-def test_a_clone_of_an_earlier_release_stays_unlisted_while_its_original_restarts(tmp_path: Path) -> None:
+def test_a_clone_running_an_older_release_cannot_register_while_its_original_restarts(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, registry_flags=["--ttl", "6"]) as cluster:
         original, clone = cluster.nodes[0], clone_of(cluster)
         releases.install("5.4.0", clone)

@@ -75,7 +75,7 @@ def warns(node: NodeServer, words: str = "saved its data") -> bool:
 @pytest.mark.slow
 @pytest.mark.ci_cases(4)
 @pytest.mark.parametrize("accident", few(list(ACCIDENTS), 3))
-def test_a_node_writes_its_files_again_says_so_and_goes_on(tmp_path: Path, accident: str) -> None:
+def test_a_node_recreates_its_deleted_or_truncated_files_and_warns(tmp_path: Path, accident: str) -> None:
     with node_alone(tmp_path, "--retain", "0", tuned=SMALL_SEGMENTS) as node:
         writes, id = Writes(node), node.status()["id"]
         happen(node, ACCIDENTS[accident])
@@ -107,7 +107,7 @@ def test_a_busy_node_notices_that_its_log_was_cut_short(tmp_path: Path, script: 
 
 
 @pytest.mark.slow
-def test_a_deleted_file_without_data_interrupts_nothing(tmp_path: Path) -> None:
+def test_deleting_the_lock_ballast_and_socket_files_does_not_interrupt_the_node(tmp_path: Path) -> None:
     with node_alone(tmp_path) as node:
         happen(node, "rm lock ballast ddb.sock")
         wait(lambda: warns(node, "deleted ballast and ddb.sock"))
@@ -144,7 +144,9 @@ def test_a_checkpoint_that_is_still_in_the_write_ahead_log_is_saved(tmp_path: Pa
 
 @pytest.mark.slow
 @pytest.mark.parametrize("script", few(["rm -r ../n1", "rm -r ./*", "rm -r ../n1; kill {}"]))
-def test_the_data_of_a_wiped_directory_is_set_aside(tmp_path: Path, script: str) -> None:
+def test_a_node_whose_directory_is_wiped_saves_its_data_to_a_set_aside_folder_and_exits(
+    tmp_path: Path, script: str
+) -> None:
     with node_alone(tmp_path) as node:
         writes = Writes(node)
         happen(node, script.format(node.pid))
@@ -163,7 +165,7 @@ def test_the_data_of_a_wiped_directory_is_set_aside(tmp_path: Path, script: str)
 @pytest.mark.parametrize(
     "script", few(["cd ..; mv n1 new; ln -s new n1", "cp identity.json a; mv a identity.json; ln state.db ../link"])
 )
-def test_harmless_changes_are_no_accident(tmp_path: Path, script: str) -> None:
+def test_harmless_file_changes_such_as_adding_links_cause_no_warning(tmp_path: Path, script: str) -> None:
     with node_alone(tmp_path, "--retain", "0", tuned=SMALL_SEGMENTS) as node:
         happen(node, script)
         writes = Writes(node)
@@ -190,7 +192,9 @@ def refusal_of(node: NodeServer) -> str:
 
 
 @pytest.mark.parametrize("restarts", few([0, 1]))
-def test_a_lone_node_refuses_an_older_copy_and_prints_the_way_out(tmp_path: Path, restarts: int) -> None:
+def test_a_single_node_refuses_an_older_copy_and_prints_a_working_recovery_command(
+    tmp_path: Path, restarts: int
+) -> None:
     (home := tmp_path / "Zoë's $data").mkdir()
     with node_alone(home) as node:
         writes = Writes(node)
@@ -221,7 +225,7 @@ def test_an_older_copy_needs_to_be_accepted_only_once(tmp_path: Path, restarts: 
 
 
 @pytest.mark.slow
-def test_a_link_that_is_made_after_the_node_has_ended_leads_to_the_newest_data(tmp_path: Path) -> None:
+def test_the_newest_data_is_recovered_if_a_moved_directory_is_symlinked_after_the_node_exits(tmp_path: Path) -> None:
     with node_alone(tmp_path) as node:
         writes = Writes(node)
         move_to_another_disk(node, writes.put, links=False)
@@ -235,7 +239,7 @@ def test_a_link_that_is_made_after_the_node_has_ended_leads_to_the_newest_data(t
 
 
 @pytest.mark.slow
-def test_a_copy_that_lacks_no_write_starts(tmp_path: Path) -> None:
+def test_a_node_starts_normally_on_an_up_to_date_copy_of_its_directory(tmp_path: Path) -> None:
     with node_alone(tmp_path) as node:
         writes = Writes(node)
         move_to_another_disk(node, lambda: None)
@@ -251,7 +255,7 @@ def test_a_member_on_an_older_copy_gets_the_rest_from_its_cluster(tmp_path: Path
 
 
 @pytest.mark.slow
-def test_files_larger_than_the_ballast_are_saved_on_a_full_disk(small: Small) -> None:  # noqa: F811
+def test_deleted_files_larger_than_the_ballast_are_recreated_on_a_full_disk(small: Small) -> None:  # noqa: F811
     cluster, disks = small(1, 64 << 20)
     (node,) = cluster.nodes
     writes = Writes(node, 500_000)
@@ -262,7 +266,7 @@ def test_files_larger_than_the_ballast_are_saved_on_a_full_disk(small: Small) ->
 
 
 @pytest.mark.slow
-def test_a_node_that_has_no_space_for_its_files_waits_for_some(small: Small) -> None:  # noqa: F811
+def test_a_node_waits_for_free_disk_space_to_recreate_its_files(small: Small) -> None:  # noqa: F811
     cluster, disks = small(1, 64 << 20)
     (node,) = cluster.nodes
     writes = Writes(node, 500_000)
@@ -278,7 +282,7 @@ def test_a_node_that_has_no_space_for_its_files_waits_for_some(small: Small) -> 
 
 @pytest.mark.release
 @pytest.mark.parametrize("accident", few(["clean-up", "copytruncate"]))
-def test_a_secured_cluster_survives_the_same_accident_on_all_hosts(tmp_path: Path, accident: str) -> None:
+def test_a_secured_cluster_survives_file_deletion_on_all_hosts(tmp_path: Path, accident: str) -> None:
     with Cluster(tmp_path, 3, secure=True) as cluster:
         registry = cluster.registry
         assert registry
@@ -299,7 +303,7 @@ def test_a_secured_cluster_survives_the_same_accident_on_all_hosts(tmp_path: Pat
 
 
 @pytest.mark.slow
-def test_a_wiped_registry_sets_the_key_of_its_authority_aside(tmp_path: Path) -> None:
+def test_a_registry_whose_directory_is_wiped_saves_its_ca_key_to_a_set_aside_folder(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=True) as cluster:
         registry = cluster.registry
         assert registry
@@ -313,7 +317,7 @@ def test_a_wiped_registry_sets_the_key_of_its_authority_aside(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-def test_a_registry_without_members_forgets_its_cluster_if_the_record_is_deleted(tmp_path: Path) -> None:
+def test_a_registry_without_members_does_not_recreate_its_deleted_cluster_record(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1) as cluster:
         registry = cluster.registry
         assert registry

@@ -87,7 +87,9 @@ STOPS = {
         *((kind, True, target) for kind in ("tool", "blocking tool", "aio tool") for target in ("group", "service")),
     ],
 )
-def test_a_deploy_loses_no_item_and_repeats_none_that_fits_the_grace(client, tmp_path, kind, fits, target):
+def test_redeploying_workers_loses_no_item_and_repeats_none_that_finishes_within_the_grace_period(
+    client, tmp_path, kind, fits, target
+):
     rng, queue, events = random.Random(kind), client.queue("q"), tmp_path / "events"
     words = ["-c", PYTHON, client.servers[0], kind]
     if kind in SCRIPTS:

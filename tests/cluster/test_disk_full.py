@@ -49,7 +49,7 @@ def test_a_cluster_goes_on_while_a_followers_disk_is_full(small: Small) -> None:
 
 
 @pytest.mark.slow
-def test_the_leadership_leaves_a_full_disk_and_nothing_acknowledged_is_lost(small: Small) -> None:
+def test_a_leader_with_a_full_disk_is_replaced_and_no_acknowledged_write_is_lost(small: Small) -> None:
     three, disks = small(3)
     with Load(three) as load, Register(three):
         full = three.wait_ready()
@@ -66,7 +66,9 @@ def test_the_leadership_leaves_a_full_disk_and_nothing_acknowledged_is_lost(smal
 
 
 @pytest.mark.parametrize("count", few([1, 3]))
-def test_with_every_disk_full_reads_go_on_and_writes_are_refused_until_there_is_room(small: Small, count: int) -> None:
+def test_with_every_disk_full_reads_continue_and_writes_are_refused_until_space_is_freed(
+    small: Small, count: int
+) -> None:
     some, disks = small(count)
     leader = some.leader()
     assert leader.ask(op="put", key="k", value="before")["ok"]
@@ -111,7 +113,7 @@ def put_until_refused(node: NodeServer, prefix: str, value_bytes: int = 400_000)
 
 
 @pytest.mark.slow
-def test_three_full_nodes_take_a_fourth_and_deletions_and_restart(small: Small) -> None:
+def test_a_cluster_with_full_disks_can_add_a_node_restart_and_delete_keys(small: Small) -> None:
     three, _ = small(3)
     leader, follower = three.leader(), three.followers()[0]
     assert leader.ask(op="user_add", name="app", hash="0" * 64, allow={"": "rw"})["ok"]
@@ -162,7 +164,7 @@ def test_deleting_a_range_of_large_values_frees_the_disks_of_three_full_nodes(sm
 
 
 @pytest.mark.slow
-def test_a_checkpoint_of_deletions_needs_no_more_room_than_what_is_left(tmp_path: Path) -> None:
+def test_a_checkpoint_of_deletions_succeeds_on_a_nearly_full_disk(tmp_path: Path) -> None:
     """The keys that go lie on the same pages as those that stay, so SQLite would write nearly all pages to its log."""
     if os.geteuid() != 0:
         pytest.skip("a small file system can't be mounted here: that needs root")
@@ -203,7 +205,7 @@ def test_a_checkpoint_of_deletions_needs_no_more_room_than_what_is_left(tmp_path
         disk.close()
 
 
-def test_a_checkpoint_with_more_keys_that_take_less_space_may_borrow_the_whole_reserve(tmp_path):
+def test_a_checkpoint_that_adds_keys_but_shrinks_the_data_may_use_the_whole_reserve(tmp_path):
     with closing(Disk(tmp_path / "disk", 24 << 20)) as disk, Store.open(disk.path / "state.db") as store:
         for n in range(100):
             put(store, f"item/{n}", b"x" * 100_000, n + 1)
@@ -222,7 +224,7 @@ def test_a_checkpoint_with_more_keys_that_take_less_space_may_borrow_the_whole_r
         assert store.verify().count == 109
 
 
-def test_a_program_that_takes_each_loan_gets_only_half_of_the_reserve(tmp_path):
+def test_another_program_that_grabs_all_freed_space_gets_only_half_of_the_reserve(tmp_path):
     with closing(Disk(tmp_path / "disk")) as disk, Store.open(disk.path / "state.db") as store:
         put(store, "k", b"1", 1)
         checkpoint(store, 1)
@@ -266,7 +268,7 @@ print(os.path.getsize("filler"))
 
 @pytest.mark.slow
 @pytest.mark.parametrize("user", ["root", "rootless"])
-def test_the_free_space_on_ext4_is_what_the_process_can_write(tmp_path: Path, user: str) -> None:
+def test_reported_free_space_on_ext4_matches_what_the_process_can_write(tmp_path: Path, user: str) -> None:
     with closing(Disk(tmp_path / "disk", 100 << 20)) as disk:
         mount = "truncate -s 96M image; mkfs.ext4 -q -m 50 image; mkdir ext4; mount -o loop image ext4"
         if subprocess.run(["sh", "-ec", mount], cwd=disk.path).returncode:

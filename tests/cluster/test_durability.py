@@ -52,7 +52,7 @@ def kill_all(nodes: Cluster) -> None:
 
 
 @pytest.mark.proof
-def test_after_kill_9_of_every_node_each_has_every_acknowledged_write_every_time(cluster: Clusters) -> None:
+def test_acknowledged_writes_survive_repeated_kill_9_of_all_nodes(cluster: Clusters) -> None:
     three = cluster(3, checkpoint_every=size(40, 300), retain=size(10, 50))
     loads = []
     for n in range(size(1, 6)):
@@ -110,7 +110,7 @@ def test_a_follower_that_was_down_past_the_logs_compaction_catches_up_by_snapsho
 
 @pytest.mark.slow
 @pytest.mark.parametrize("victim", few(["receiver", "sender"]))
-def test_a_snapshot_whose_receiver_or_sender_dies_on_the_way_is_sent_anew(
+def test_a_snapshot_is_resent_if_its_sender_or_receiver_dies_mid_transfer(
     victim: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Only the simulated clock can say when the snapshot is half way."""
@@ -164,7 +164,7 @@ def tear(node: NodeServer) -> None:
 
 
 @pytest.mark.slow
-def test_two_torn_logs_make_a_majority_while_the_third_member_is_away(three: Cluster) -> None:
+def test_two_members_with_torn_logs_form_a_majority_while_the_third_is_down(three: Cluster) -> None:
     revs = flood(three.leader(), 50, "torn/")
     three.wait_equal()
     kill_all(three)
@@ -181,7 +181,7 @@ def test_two_torn_logs_make_a_majority_while_the_third_member_is_away(three: Clu
 
 
 @pytest.mark.slow
-def test_a_member_whose_disk_forgot_what_it_acknowledged_joins_anew(cluster: Clusters) -> None:
+def test_a_member_whose_disk_lost_acknowledged_entries_rejoins_as_a_new_member(cluster: Clusters) -> None:
     three = cluster(3, replace_after=1)
     revs = flood(three.leader(), 200)
     three.wait_equal()
@@ -280,7 +280,7 @@ def test_a_damaged_snapshot_is_refused_until_it_is_repaired_from_the_leader(thre
 
 
 @pytest.mark.slow
-def test_a_missing_log_is_refused_for_the_node_can_not_know_what_it_promised(three: Cluster) -> None:
+def test_a_node_whose_log_is_missing_refuses_to_start(three: Cluster) -> None:
     revs = flood(three.leader(), 50, "missing/")
     lost = three.followers()[0]
     lost.kill()
@@ -293,7 +293,7 @@ def test_a_missing_log_is_refused_for_the_node_can_not_know_what_it_promised(thr
 
 
 @pytest.mark.slow
-def test_a_missing_snapshot_is_made_anew_from_the_log_or_refused_where_that_begins_too_late(cluster: Clusters) -> None:
+def test_a_missing_snapshot_is_rebuilt_from_the_log_unless_the_log_was_compacted(cluster: Clusters) -> None:
     three = cluster(3, checkpoint_every=30, retain=1, replace_after=1, tuned={"segment_bytes_max": SEGMENT_BYTES})
     revs = flood(three.leader(), 100)
     lost = three.followers()[0]

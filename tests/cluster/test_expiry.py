@@ -29,7 +29,7 @@ def times(db):
     return {item.key: item.ttl_s for item in db.scan_all() if not item.key.startswith("ddb.mirror/")}
 
 
-def test_python_sets_and_reads_the_time(source):
+def test_the_python_client_sets_and_reads_ttls(source):
     source.put("put", b"\0", ttl_s=3600)
     assert source.incr("incr", ttl_s=3600).ttl_s == HOUR and source.incr("permanent").ttl_s is None
     with source.pipeline() as pipe:
@@ -43,7 +43,7 @@ def test_python_sets_and_reads_the_time(source):
             source.put("wrong", 1, ttl_s=wrong)
 
 
-def test_http_sets_and_reads_the_time(source):
+def test_a_ttl_can_be_set_and_read_over_http(source):
     url = f"http://{source.servers[0]}/kv/k"
     urllib.request.urlopen(urllib.request.Request(f"{url}?ttl=3600", b"1", method="PUT")).close()
     with urllib.request.urlopen(url) as response:
@@ -53,7 +53,7 @@ def test_http_sets_and_reads_the_time(source):
         assert "X-Ddb-Ttl" not in response.headers
 
 
-def test_the_command_line_sets_the_time_and_shows_why_a_key_ended(source):
+def test_the_command_line_sets_ttls_and_shows_that_a_key_expired(source):
     server = source.servers[0]
     ddb(server, "put", KEY, "1", "--ttl", "1h")
     ddb(server, "incr", "incr", "--ttl", "3600")
@@ -67,7 +67,7 @@ def test_the_command_line_sets_the_time_and_shows_why_a_key_ended(source):
     assert ddb(server, "history", "short").stdout.endswith("(expired)\n")
 
 
-def test_an_export_and_its_import_keep_the_time(source, target, tmp_path):
+def test_export_and_import_preserve_ttls(source, target, tmp_path):
     source.put(KEY, 1, ttl_s=3600)
     source.put("permanent", 1)
     file = tmp_path / "all.jsonl"
@@ -79,7 +79,7 @@ def test_an_export_and_its_import_keep_the_time(source, target, tmp_path):
     assert "left out" in foreign.stderr and target.get("redis").ttl_s is None
 
 
-def test_a_mirror_copies_the_time_even_if_the_value_is_the_same(source, target):
+def test_a_mirror_copies_the_ttl_even_if_the_value_is_unchanged(source, target):
     source.put(KEY, 1, ttl_s=3600)
     source.put("other", 1)
     target.put(KEY, 1)
@@ -92,7 +92,7 @@ def test_a_mirror_copies_the_time_even_if_the_value_is_the_same(source, target):
 
 
 @pytest.mark.slow
-def test_a_restored_key_goes_on_with_the_time_that_it_had_left(cluster, tmp_path):
+def test_a_key_restored_from_a_backup_keeps_its_remaining_ttl(cluster, tmp_path):
     one = cluster(1, registry=False)
     (node,) = one.nodes
     with one.client() as db:
@@ -109,7 +109,7 @@ def test_a_restored_key_goes_on_with_the_time_that_it_had_left(cluster, tmp_path
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", ["4.0.0", "5.0.0", "5.1.0"])
-def test_the_client_stores_no_key_at_a_node_that_would_ignore_its_time(cluster, release):
+def test_the_client_refuses_to_send_a_ttl_to_a_node_too_old_to_support_it(cluster, release):
     one = cluster(1, start=False)
     releases.install(release, *one.servers)
     one.start()
@@ -123,7 +123,7 @@ def test_the_client_stores_no_key_at_a_node_that_would_ignore_its_time(cluster, 
 
 
 @pytest.mark.slow
-def test_a_ttl_is_refused_until_the_upgrade_and_the_way_back_stays_open(cluster):
+def test_ttls_are_refused_until_ddb_upgrade_so_rollback_remains_possible(cluster):
     three = cluster(3, start=False)
     releases.install("5.1.0", *three.nodes)
     three.start()
@@ -149,7 +149,7 @@ def test_a_ttl_is_refused_until_the_upgrade_and_the_way_back_stays_open(cluster)
 
 
 @pytest.mark.slow
-def test_a_new_leader_ends_overdue_keys_for_followers_of_5_2_0_and_the_way_back_stays_open(cluster):
+def test_an_upgraded_leader_expires_keys_for_5_2_0_followers_and_can_be_rolled_back(cluster):
     three = cluster(3, start=False)
     releases.install("5.2.0", *three.nodes)
     three.start()

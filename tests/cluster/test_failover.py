@@ -38,7 +38,7 @@ def test_after_kill_9_of_the_leader_writes_go_on_and_none_is_lost(cluster: Clust
 
 @pytest.mark.slow
 @pytest.mark.proof
-def test_a_frozen_leader_is_replaced_and_steps_down_when_it_goes_on(cluster: Clusters) -> None:
+def test_a_frozen_leader_is_replaced_and_steps_down_when_it_resumes(cluster: Clusters) -> None:
     three = cluster(3)
     with Load(three, writers=6, stays=True) as load, Register(three) as register:
         for _ in range(size(1, 5)):
@@ -58,7 +58,7 @@ def test_a_frozen_leader_is_replaced_and_steps_down_when_it_goes_on(cluster: Clu
 
 @pytest.mark.slow
 @pytest.mark.proof
-def test_sigterm_of_the_leader_fails_no_request_that_is_retried_once(cluster: Clusters) -> None:
+def test_writes_need_at_most_one_retry_when_the_leader_gets_sigterm(cluster: Clusters) -> None:
     three = cluster(3, election_timeout=3)
     with Load(three) as load, Register(three):
         for _ in range(size(1, 10)):
@@ -75,7 +75,7 @@ def test_sigterm_of_the_leader_fails_no_request_that_is_retried_once(cluster: Cl
 
 
 @pytest.mark.slow
-def test_a_node_that_stands_still_twice_does_no_write_that_waited_too_long(cluster: Clusters) -> None:
+def test_a_node_paused_twice_rejects_the_writes_that_timed_out_during_each_pause(cluster: Clusters) -> None:
     node = cluster(1, registry=False).nodes[0]
     for pause_s in (0.4, 0.8):
         node.stop_signal()

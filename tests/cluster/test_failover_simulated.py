@@ -34,7 +34,7 @@ def test_a_leader_cut_off_from_the_rest_answers_neither_a_write_nor_a_linearizab
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("nodes", "election"), few([(3, "raft"), (5, "bully")]))
-def test_a_network_that_breaks_in_any_shape_stops_no_majority_and_spoils_nothing(nodes: int, election: str) -> None:
+def test_a_majority_keeps_serving_and_no_data_is_lost_in_any_partition_shape(nodes: int, election: str) -> None:
     sim = Healthy(nodes=nodes, election=election)
     writes = Writes(sim, every_s=0.25)
     for shape in SHAPES:
@@ -49,7 +49,7 @@ def test_a_network_that_breaks_in_any_shape_stops_no_majority_and_spoils_nothing
     writes.check()
 
 
-def test_on_equal_logs_the_highest_living_name_wins_after_the_leaders_death() -> None:
+def test_with_equal_logs_the_surviving_node_with_the_highest_name_wins_the_election() -> None:
     sim = Healthy(nodes=5)
     for _ in range(2):
         sim.run(0.3)
@@ -59,7 +59,7 @@ def test_on_equal_logs_the_highest_living_name_wins_after_the_leaders_death() ->
         sim.settle()
 
 
-def test_a_node_that_returns_with_an_older_log_and_the_highest_name_neither_wins_nor_blocks() -> None:
+def test_a_node_with_the_highest_name_but_an_older_log_neither_wins_nor_blocks_an_election() -> None:
     sim = Healthy()
     sim.kill("n3")
     leader = sim.next_leader("n3")

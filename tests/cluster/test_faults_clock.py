@@ -52,7 +52,7 @@ def test_wall_clocks_that_jump_by_hours_and_decades_break_nothing(
     assert statistics.median(elections) == 0, f"a jump is no reason for an election: {elections}"
 
 
-def test_an_entry_keeps_the_time_that_its_leader_gave_it_and_a_jump_causes_no_election() -> None:
+def test_wall_clock_jumps_cause_no_election_and_all_nodes_agree_on_entry_timestamps() -> None:
     sim = Healthy()
     writes, term = Writes(sim), sim.raft(sim.first).term
     for off_s in (HOUR_S, -HOUR_S, FAR_S[1] / 2, -FAR_S[1] / 2):

@@ -22,7 +22,7 @@ HOSTS = [f"127.0.9.{n}" for n in range(1, 4)]
 @pytest.mark.slow
 @pytest.mark.parametrize("election", cases("bully", "raft", brief=1))
 @pytest.mark.parametrize("most_s", cases(0.05, 0.2, brief=1))  # there and back in less than an election takes (§5.6)
-def test_a_cluster_whose_messages_are_late_is_slow_and_nothing_worse(
+def test_the_cluster_stays_correct_under_high_network_latency(
     cluster: Clusters, tmp_path: Path, election: str, most_s: float
 ) -> None:
     three = cluster(3, start=False, hosts=HOSTS, election=election, checkpoint_every=500, retain=50)

@@ -68,7 +68,7 @@ def ended(node: NodeServer, *words: str) -> None:
     "role,call",
     few(cases(("leader", "sync"), ("follower", "write"), ("leader", "write"), ("follower", "sync"), brief=2)),
 )
-def test_a_node_whose_log_fails_ends_and_takes_nothing_with_it(
+def test_a_node_exits_on_a_log_io_error_and_the_cluster_loses_no_writes(
     failing: Failing, tmp_path: Path, role: str, call: str
 ) -> None:
     three, disks = failing
@@ -100,7 +100,7 @@ def test_when_every_disk_fails_at_once_nothing_acknowledged_is_lost(failing: Fai
 
 @pytest.mark.slow
 @pytest.mark.parametrize("call", cases("sync", "write", brief=1))
-def test_a_node_whose_snapshot_fails_ends_and_takes_nothing_with_it(
+def test_a_node_exits_on_a_snapshot_io_error_and_the_cluster_loses_no_writes(
     failing: Failing, tmp_path: Path, call: str
 ) -> None:
     three, disks = failing
@@ -116,7 +116,7 @@ def test_a_node_whose_snapshot_fails_ends_and_takes_nothing_with_it(
 
 
 @pytest.mark.slow
-def test_a_leader_that_can_not_read_its_log_leaves_the_lead_to_one_that_can(shim: Path, tmp_path: Path) -> None:
+def test_a_leader_that_cannot_read_its_log_exits_so_another_node_can_lead(shim: Path, tmp_path: Path) -> None:
     # This cluster keeps its whole log. Otherwise the leader might send a snapshot, and never read the log.
     three = Cluster(tmp_path, 3, checkpoint_every=10**6, retain=10**6)
     disks = {node.name: FailingDisk(node, shim) for node in three.nodes}
@@ -137,9 +137,7 @@ def test_a_leader_that_can_not_read_its_log_leaves_the_lead_to_one_that_can(shim
 
 @pytest.mark.slow
 @pytest.mark.parametrize("role", cases("leader", "follower", brief=1))
-def test_one_disk_that_takes_a_second_for_each_fsync_holds_up_nobody(
-    failing: Failing, tmp_path: Path, role: str
-) -> None:
+def test_one_disk_with_slow_fsyncs_does_not_delay_writes(failing: Failing, tmp_path: Path, role: str) -> None:
     three, disks = failing
     with judged(three, tmp_path) as load:
         node = three.leader() if role == "leader" else three.followers()[0]
@@ -149,7 +147,7 @@ def test_one_disk_that_takes_a_second_for_each_fsync_holds_up_nobody(
 
 
 @pytest.mark.slow
-def test_a_majority_of_slow_disks_makes_writes_slow_and_nothing_worse(failing: Failing, tmp_path: Path) -> None:
+def test_the_cluster_stays_correct_when_a_majority_of_disks_are_slow(failing: Failing, tmp_path: Path) -> None:
     three, disks = failing
     with judged(three, tmp_path) as load:
         for disk in list(disks.values())[:2]:
@@ -160,7 +158,7 @@ def test_a_majority_of_slow_disks_makes_writes_slow_and_nothing_worse(failing: F
 
 
 @pytest.mark.slow
-def test_a_quota_ends_no_node_and_writing_goes_on_when_it_is_raised(failing: Failing) -> None:
+def test_nodes_survive_an_exceeded_disk_quota_and_writes_resume_when_it_is_raised(failing: Failing) -> None:
     three, disks = failing
     three.wait_equal()
     for node in three.nodes:  # so that no checkpoint is due by itself

@@ -61,7 +61,7 @@ def name(case: Shape | Break) -> str:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shape,how", few(CASES if LONG else FEW), ids=name)
-def test_a_network_that_breaks_stops_no_majority_and_spoils_nothing(
+def test_a_majority_keeps_serving_and_no_data_is_lost_during_a_partition(
     some: Cluster, firewall: Firewall, tmp_path: Path, shape: Shape, how: Break
 ) -> None:
     leader = some.wait_ready()
@@ -77,7 +77,7 @@ def test_a_network_that_breaks_stops_no_majority_and_spoils_nothing(
 
 
 @pytest.mark.slow
-def test_an_old_leader_that_is_cut_off_answers_no_read_that_others_have_overtaken(
+def test_a_partitioned_old_leader_never_answers_a_linearizable_read_with_stale_data(
     some: Cluster, firewall: Firewall
 ) -> None:
     old = some.wait_ready()

@@ -153,7 +153,7 @@ class Swarm:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed,count,election", RUNS)
-def test_no_history_breaks_whatever_fails_together(
+def test_client_histories_stay_consistent_under_random_combinations_of_faults(
     firewall: Firewall, shim: Path, tmp_path: Path, seed: int, count: int, election: str
 ) -> None:
     some = Cluster(tmp_path, count, hosts=HOSTS[:count], election=election, checkpoint_every=100, retain=20)

@@ -161,7 +161,7 @@ class Harm:
 
 @pytest.mark.slow
 @pytest.mark.proof
-def test_no_stale_holder_writes_where_its_token_is_checked_while_holders_and_leaders_are_frozen_and_killed(
+def test_fencing_tokens_block_stale_lock_holders_while_holders_and_leaders_are_frozen_and_killed(
     cluster: Callable[..., Cluster], record_property: State
 ) -> None:
     three = cluster(3, retain=1_000_000)

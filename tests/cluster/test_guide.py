@@ -163,7 +163,7 @@ def hosts_of(step: Step) -> list[str]:
     return ["host1", "host2", "host3"]
 
 
-def test_every_page_with_commands_for_hosts_is_run() -> None:
+def test_every_docs_page_with_shell_sessions_is_covered_by_the_guide_test() -> None:
     pages = (REPOSITORY / "docs").glob("*.md")
     assert {page.name for page in pages if "```shell-session" in page.read_text(encoding="utf-8")} == set(PAGES)
 

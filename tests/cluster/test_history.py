@@ -14,7 +14,7 @@ from tests.support.upgrading import agreed, replace
 NAME = 'Ada "🦉"'
 
 
-def test_history_and_watches_name_the_user_to_a_reader(cluster, tmp_path):
+def test_history_and_watches_show_which_user_made_each_change(cluster, tmp_path):
     one = cluster(1, secure=True)
     (node,) = one.nodes
     admin = Credentials.load(one.registry.directory / "admin.ddb")
@@ -41,7 +41,7 @@ def test_history_and_watches_name_the_user_to_a_reader(cluster, tmp_path):
 
 
 @pytest.mark.release
-def test_a_node_keeps_replaced_values_among_older_nodes_and_can_go_back(cluster):
+def test_a_node_in_a_mixed_version_cluster_keeps_previous_values_and_can_be_rolled_back(cluster):
     three = cluster(3, start=False, retain=8)
     releases.install("5.1.0", *three.nodes)
     three.start()

@@ -22,7 +22,7 @@ def messages(response):
     return (json.loads(line[6:]) for line in response.iter_lines(decode_unicode=True) if line.startswith("data: "))
 
 
-def test_requests_gets_an_event_unchanged_and_before_the_next_one_is_sent(alone, client):
+def test_the_requests_library_receives_each_event_intact_and_without_buffering(alone, client):
     with requests.get(f"http://{alone.addresses}/watch?key=Zürich", stream=True, timeout=60) as response:
         assert (response.encoding, response.raw.chunked) == ("utf-8", True)
         events = messages(response)
@@ -33,7 +33,7 @@ def test_requests_gets_an_event_unchanged_and_before_the_next_one_is_sent(alone,
 
 
 @pytest.mark.slow
-def test_every_stream_comes_in_chunks_and_ends_properly_when_its_node_stops(cluster):
+def test_every_stream_uses_chunked_encoding_and_terminates_cleanly_when_the_node_stops(cluster):
     node = cluster(1).leader()
     url = f"http://{node.address}"
     paths = ("/watch", "/watch?queue=mail", "/trace")
@@ -46,7 +46,7 @@ def test_every_stream_comes_in_chunks_and_ends_properly_when_its_node_stops(clus
         assert first["ok"]
 
 
-def test_clients_of_both_versions_of_http_share_an_event_in_their_own_forms(alone, client):
+def test_http_1_0_and_1_1_watchers_each_get_an_event_in_the_right_framing(alone, client):
     with Talk(alone.addresses) as old, requests.get(f"http://{alone.addresses}/watch", stream=True, timeout=60) as new:
         assert "transfer-encoding" not in old.send(b"GET /watch HTTP/1.0\r\n\r\n").response().headers
         client.put("a", 1)
@@ -65,14 +65,14 @@ def test_requests_reads_every_kind_of_response_as_utf8(alone, client, path):
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="curl is not installed")
-def test_curl_may_send_a_query_as_it_was_typed(alone, client):
+def test_curl_can_send_a_non_ascii_query_without_percent_encoding(alone, client):
     client.put("Zürich/à✅", TEXT)
     done = subprocess.run(["curl", "-s", f"http://{alone.addresses}/kv?prefix=Zü"], capture_output=True, timeout=60)
     assert [item["key"] for item in json.loads(done.stdout)["items"]] == ["Zürich/à✅"]
 
 
 @pytest.mark.parametrize("start", [b"/kv/", b"/kv?key="])
-def test_a_raw_target_is_utf8_or_is_told_that_it_is_not(alone, client, start):
+def test_an_unescaped_url_is_accepted_if_it_is_utf8_and_rejected_otherwise(alone, client, start):
     client.put("à✅ü", "found")
     request = b"GET %b%b HTTP/1.1\r\nHost: localhost\r\n\r\n"
     with Talk(alone.addresses) as talk:

@@ -75,20 +75,20 @@ WAYS = {
 
 
 @pytest.mark.parametrize("way", WAYS)
-def test_the_value_changes_and_the_time_stays(db, way):
+def test_keep_ttl_changes_the_value_and_preserves_the_ttl(db, way):
     db.put("k", 1, ttl_s=3600)
     WAYS[way](db)
     item = db.get("k")
     assert (str(item.value), item.ttl_s) == ("2", HOUR)
 
 
-def test_a_busy_key_ends(db):
+def test_a_key_expires_even_if_it_is_constantly_rewritten_with_keep_ttl(db):
     db.put(KEY, 1, ttl_s=0.5)
     wait(lambda: not db.put(KEY, 2, keep_ttl=True, if_={"exists": True}), 30, "the key has expired")
 
 
 @pytest.mark.slow
-def test_two_writes_in_a_transaction_give_the_end_that_they_give_outside(db):
+def test_two_writes_give_the_same_expiry_inside_and_outside_a_transaction(db):
     lease = db.lease(3600)
     firsts = [None, {}, {"ttl_s": 7200}, {"lease": lease}, {"keep_ttl": True}, {"keep_ttl": True, "ttl_s": 7200}]
 
@@ -116,7 +116,7 @@ def test_two_writes_in_a_transaction_give_the_end_that_they_give_outside(db):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", ["5.2.0", pytest.param("5.0.0", marks=pytest.mark.slow)])
-def test_every_node_of_a_mixed_cluster_refuses_it_until_the_upgrade(cluster, release):
+def test_a_mixed_version_cluster_refuses_keep_ttl_until_ddb_upgrade(cluster, release):
     three = cluster(3, start=False)
     new, old, other = three.nodes
     releases.install(release, *three.servers)

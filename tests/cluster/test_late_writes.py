@@ -61,7 +61,7 @@ GIVEN_UP = {
 @pytest.mark.parametrize("hang_up", [True, False])
 @pytest.mark.parametrize("write", GIVEN_UP)
 @simulated()
-async def test_a_write_that_was_given_up_does_not_undo_the_write_of_another_client(sim, write, hang_up):
+async def test_an_abandoned_write_that_arrives_late_does_not_overwrite_a_newer_one(sim, write, hang_up):
     db = sim.connect(exactly_once=write == "delete_prefix")
     await db.put(KEY, "first")
     held = Held(sim, hang_up)
@@ -73,7 +73,7 @@ async def test_a_write_that_was_given_up_does_not_undo_the_write_of_another_clie
 
 @pytest.mark.slow
 @pytest.mark.parametrize("write", few(["put", "delete_prefix"]))
-def test_the_blocking_client_gives_a_write_up_in_the_same_way(alone, client, write):
+def test_a_write_abandoned_by_the_blocking_client_is_refused_if_it_arrives_late(alone, client, write):
     options = {"discover": False, "timeout_s": HANG_S, "exactly_once": write == "delete_prefix"}
     with Proxy(alone.addresses) as proxy, ddb.connect(proxy.address, **options) as db:
         db.put(KEY, "first")
@@ -136,7 +136,7 @@ async def test_a_pipeline_keeps_its_order_across_a_pause_of_the_node(sim, exactl
 
 
 @simulated(3)
-async def test_a_write_of_a_session_waits_for_the_one_that_it_names(sim):
+async def test_a_session_write_is_refused_until_the_write_it_depends_on_is_applied(sim):
     db = sim.connect()
 
     async def put(client, seq, **fields):
@@ -158,7 +158,7 @@ async def test_a_write_of_a_session_waits_for_the_one_that_it_names(sim):
     assert (await db.get(KEY)).version == 2, "the log is replayed in the same way"
 
 
-def test_a_deadline_must_be_a_moment_in_the_next_hour_of_the_nodes_clock(alone):
+def test_a_deadline_must_be_within_the_next_hour_on_the_node_clock(alone):
     node = alone.nodes[0]
     clock = node.ask(HANG_S, op="ping")["clock"]
 
@@ -173,7 +173,7 @@ def test_a_deadline_must_be_a_moment_in_the_next_hour_of_the_nodes_clock(alone):
 
 
 @pytest.mark.slow
-def test_secured_clients_work_far_from_their_node(cluster):
+def test_secured_clients_work_over_a_high_latency_link(cluster):
     near = cluster(1, secure=True).client(timeout_s=HANG_S)
     near.put("ready", True)
     options = {"credentials": near._cluster.credentials, "discover": False}

@@ -16,7 +16,7 @@ from tests.support.harness import Cluster, wait
 
 
 @pytest.mark.slow
-def test_a_node_without_a_majority_says_that_it_runs_and_no_more(tmp_path: Path) -> None:
+def test_a_leaderless_secured_node_tells_unverified_users_only_that_it_is_running(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3, secure=True) as cluster:
         assert cluster.registry
         file, node = cluster.registry.directory / "admin.ddb", cluster.nodes[0]

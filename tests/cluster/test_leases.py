@@ -47,7 +47,7 @@ def gone_at(sim: Healthy, at: str) -> float:
 # ---------------------------------------------------------------- sessions
 
 
-def test_a_write_sent_again_to_another_node_after_the_leader_s_death_gets_its_first_reply() -> None:
+def test_a_write_retried_on_another_node_after_the_leader_dies_gets_its_original_reply() -> None:
     sim = Healthy()
     incr = {"op": "incr", "key": "n", "client": sim.ask(sim.first, op="session_open")["client"]}
     firsts = {seq: sim.insist(sim.first, **incr, seq=seq) for seq in range(1, 6)}
@@ -59,7 +59,7 @@ def test_a_write_sent_again_to_another_node_after_the_leader_s_death_gets_its_fi
     assert sim.insist(sim.follower, **incr, seq=6)["value"] == 6
 
 
-def test_a_write_whose_reply_the_leader_s_death_took_is_done_once_however_often_it_is_sent() -> None:
+def test_a_write_whose_reply_was_lost_in_a_leader_crash_is_applied_exactly_once() -> None:
     sim = Healthy()
     incr = {"op": "incr", "key": "n", "client": sim.ask(sim.first, op="session_open")["client"]}
     for seq in range(1, 9):
@@ -106,7 +106,7 @@ def test_sessions_and_leases_survive_the_restart_of_all_nodes_with_and_without_a
 
 
 @pytest.mark.slow
-def test_a_node_that_was_sent_a_snapshot_knows_the_sessions_and_leases_in_it(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_node_restores_sessions_and_leases_from_a_received_snapshot(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "ddb")
     sim = Healthy(policy=CheckpointPolicy(entries=20, retain_entries=5))
     lost = sim.follower
@@ -142,7 +142,7 @@ def test_a_lease_ends_after_its_ttl_and_never_before(asked: str) -> None:
     assert (reply["error"], reply["lease"]) == ("bad_request", lease)
 
 
-def test_a_lease_lives_through_the_leader_s_death_and_then_for_its_ttl() -> None:
+def test_a_lease_survives_a_leader_crash_and_expires_one_ttl_later() -> None:
     sim = Healthy()
     keep_alive(sim, sim.first, leased(sim, sim.first), 1)
     sim.kill(sim.first)
@@ -164,7 +164,7 @@ def test_a_leader_that_was_frozen_ends_no_lease_that_was_kept_alive_meanwhile() 
 
 
 @pytest.mark.slow
-def test_a_short_pause_of_the_only_leader_ends_no_lease_whose_keepalive_waits_in_its_socket(tmp_path: Path) -> None:
+def test_a_paused_single_node_reads_pending_keepalives_before_expiring_leases(tmp_path: Path) -> None:
     """Only the real loop shows that the socket is read before the timer acts."""
     with node_alone(tmp_path) as node, Talk(node.address) as talk:
         lease = talk.ask(op="lease_grant", ttl=TTL_S)["lease"]
@@ -182,7 +182,7 @@ def test_a_short_pause_of_the_only_leader_ends_no_lease_whose_keepalive_waits_in
 
 
 @pytest.mark.slow
-def test_pipelined_requests_see_the_leases_before_them(tmp_path: Path) -> None:
+def test_a_pipelined_lease_list_includes_the_leases_granted_before_it(tmp_path: Path) -> None:
     with node_alone(tmp_path) as node, Talk(node.address) as talk:
         for _ in range(20):
             talk.send(frame({"op": "lease_grant", "ttl": 100}))

@@ -13,7 +13,7 @@ def restart_at(node, registry):
     node.start()
 
 
-def test_a_node_that_was_only_read_joins_and_keeps_its_files(cluster):
+def test_a_node_that_was_never_written_to_joins_another_cluster_and_sets_its_files_aside(cluster):
     ours, (node,) = cluster(1), cluster(1, registry=False).nodes
     assert node.ask(op="get", key="k")["ok"]
     restart_at(node, ours.registry)
@@ -22,7 +22,7 @@ def test_a_node_that_was_only_read_joins_and_keeps_its_files(cluster):
 
 
 @pytest.mark.parametrize("use", ["a deleted key", "a lease", "a compacted log", "a former member"])
-def test_a_node_without_keys_stays_if_it_was_used(cluster, use):
+def test_an_empty_node_stays_in_its_own_cluster_if_it_was_ever_used(cluster, use):
     ours, theirs = cluster(1), cluster(2 if use == "a former member" else 1)
     assert ours.leader().ask(op="put", key="k", value=1)["ok"]
     node = theirs.leader()

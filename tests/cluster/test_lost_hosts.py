@@ -99,7 +99,7 @@ def site(tmp_path, options):
 
 
 @pytest.mark.parametrize(("options", "has_copy"), [(SECURED, True), (SECURED, False), (OPEN, False)])
-def test_each_host_is_lost_in_turn(site, options, has_copy):
+def test_the_cluster_recovers_from_losing_each_host_in_turn(site, options, has_copy):
     first, *others = site.hosts
     site.lose(first)
     if has_copy:
@@ -124,7 +124,7 @@ def test_each_host_is_lost_in_turn(site, options, has_copy):
 
 
 @pytest.mark.parametrize("options", [SECURED])
-def test_the_registry_returns_at_another_address(site, options):
+def test_the_cluster_recovers_when_the_registry_moves_to_another_address(site, options):
     first, *others = site.hosts
     site.lose(first)
     first.move_to("10.0.0.7")
@@ -174,7 +174,7 @@ def test_the_operator_chooses_if_both_clusters_have_data(site, options):
 
 
 @pytest.mark.parametrize(("options", "lost"), [(OPEN, 2), (SECURED, 2), (SECURED, 0)])
-def test_a_member_that_is_restored_by_mistake_serves_nobody_and_rejoins(site, options, lost):
+def test_a_member_restored_by_mistake_refuses_clients_and_can_rejoin(site, options, lost):
     host = site.hosts[lost]
     host.run(f"{LOCAL} backup old.db")
     site.lose(host)
@@ -198,7 +198,7 @@ def test_a_member_that_is_restored_by_mistake_serves_nobody_and_rejoins(site, op
 
 
 @pytest.mark.parametrize(("before", "after"), [(SECURED, OPEN), (OPEN, SECURED)])
-def test_a_new_registry_notices_members_with_other_security(tmp_path, before, after):
+def test_a_new_registry_detects_members_with_a_different_security_mode(tmp_path, before, after):
     with bridged(tmp_path, 2) as (first, second):
         registry = first.start(f"{REGISTRY} {before}")
         second.start(registry.advice("To add a node"))

@@ -68,7 +68,7 @@ def test_a_node_without_a_registry_is_a_complete_database(cluster: Clusters) -> 
 
 
 @pytest.mark.slow
-def test_a_node_goes_on_and_ends_while_sqlite3_has_its_snapshot_open(cluster: Clusters) -> None:
+def test_a_node_serves_and_exits_cleanly_while_sqlite3_has_its_snapshot_open(cluster: Clusters) -> None:
     (node,) = cluster(1, registry=False).nodes
     assert node.ask(op="put", key="k", value=1)["ok"]
     with closing(sqlite3.connect(node.directory / "state.db", isolation_level=None)) as other:
@@ -106,7 +106,7 @@ def test_a_database_of_one_node_becomes_a_cluster_with_all_its_data(cluster: Clu
 
 
 @pytest.mark.slow
-def test_nodes_that_listen_on_every_address_are_found_where_they_say(cluster: Clusters) -> None:
+def test_nodes_listening_on_all_interfaces_are_reached_at_their_advertised_addresses(cluster: Clusters) -> None:
     three = cluster(3, start=False, hosts=["0.0.0.0"] * 3, insecure=True)
     for node in three.nodes:  # the port must be known to be advertised
         node.address = f"0.0.0.0:{hold_port(node, '0.0.0.0')}"
@@ -151,7 +151,7 @@ def test_any_node_takes_any_request(three: Cluster) -> None:
     assert follower.ask(op="get", key="k")["value"] == 1
 
 
-def test_status_and_members_tell_what_is(three: Cluster) -> None:
+def test_status_and_members_report_the_actual_cluster_state(three: Cluster) -> None:
     leader = three.leader()
     three.wait_equal()
     for node in three.nodes:
@@ -182,7 +182,7 @@ def voters(asked: NodeServer) -> set[str]:
 
 
 @pytest.mark.slow
-def test_a_removed_leader_ends_and_is_refused_for_good(cluster: Clusters) -> None:
+def test_a_removed_leader_exits_and_cannot_rejoin_with_its_old_data(cluster: Clusters) -> None:
     three = cluster(3)
     removed, others = three.leader(), three.followers()
     with Load(three, nodes=others) as load:
@@ -228,7 +228,7 @@ def test_a_node_that_returns_on_another_port_is_found_again(cluster: Clusters) -
 
 
 @pytest.mark.slow
-def test_all_nodes_may_move_at_once(cluster: Clusters) -> None:
+def test_the_cluster_recovers_when_all_nodes_change_address_simultaneously(cluster: Clusters) -> None:
     three = cluster(3)
     three.client().put("k", 1)
     for node in three.nodes:
@@ -244,7 +244,7 @@ def test_all_nodes_may_move_at_once(cluster: Clusters) -> None:
 
 
 @pytest.mark.slow
-def test_nodes_of_two_clusters_keep_apart(three: Cluster, cluster: Clusters) -> None:
+def test_nodes_of_different_clusters_refuse_to_merge(three: Cluster, cluster: Clusters) -> None:
     ours, theirs = three, cluster(1, registry=False)
     stranger = theirs.nodes[0]
     their_id = stranger.status()["cluster"]

@@ -25,7 +25,7 @@ def test_nodes_started_at_the_same_instant_form_one_cluster_every_time() -> None
         assert len({sim.ask(name, op="status")["cluster"] for name in sim.running}) == 1, seed
 
 
-def test_expect_holds_the_cluster_back_until_so_many_nodes_are_there() -> None:
+def test_the_expect_option_delays_cluster_creation_until_enough_nodes_have_registered() -> None:
     sim = Simulated(2, expect=3)
     sim.run(3.0)
     assert len(sim.registry.service.nodes) == 2
@@ -38,7 +38,7 @@ def test_expect_holds_the_cluster_back_until_so_many_nodes_are_there() -> None:
     assert sorted((m["name"], m["voter"]) for m in founding["members"]) == [("n1", True), ("n2", True), ("n3", True)]
 
 
-def test_the_clusters_election_wins_over_a_nodes_own() -> None:
+def test_a_joining_node_adopts_the_election_algorithm_of_the_cluster() -> None:
     sim = Healthy(nodes=1, election="raft")
     sim.cluster.plan = replace(sim.cluster.plan, election="bully")
     sim.join(), sim.join()
@@ -85,7 +85,7 @@ def test_a_member_is_shown_as_dead_after_two_seconds() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("election", ["bully", "raft"])
-def test_leadership_goes_where_it_is_sent(election: str) -> None:
+def test_a_transfer_moves_leadership_to_the_requested_node(election: str) -> None:
     sim = Healthy(election=election)
     for target in (sim.follower, sim.other, sim.first):
         assert sim.ask(sim.follower, op="transfer", to=target)["name"] == target  # it passes the request on
@@ -113,7 +113,7 @@ def test_a_removed_follower_ends_and_joins_again_as_a_new_member() -> None:
     writes.check()
 
 
-def test_the_last_majority_can_not_be_removed() -> None:
+def test_removing_a_member_is_refused_if_it_would_leave_no_live_majority() -> None:
     sim = Healthy()
     sim.kill(sim.other)
     sim.run(2.5)
@@ -144,7 +144,7 @@ def test_two_nodes_that_were_started_by_mistake_keep_their_votes_until_they_are_
 @pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("asked", ["a voter", "a spare"])
-def test_the_removal_of_the_leader_is_confirmed_though_its_commit_overtakes_the_reply(asked: str) -> None:
+def test_removing_the_leader_reports_success_even_if_the_commit_arrives_before_the_reply(asked: str) -> None:
     """The leader has two connections to each member. A member that learns of the removal on one of them closes both."""
     for seed in range(size(8, 300)):
         sim, lot = Healthy(seed, 3 if asked == "a voter" else 4), random.Random(seed)
@@ -189,7 +189,7 @@ def test_a_fourth_node_with_an_empty_directory_becomes_a_spare_and_serves_all_da
     assert sim.ask(fourth, op="count", prefix="load/")["count"] == len(writes.replies)
 
 
-def test_a_long_dead_voter_gives_way_to_a_newcomer_and_returns_as_a_spare() -> None:
+def test_a_long_dead_voter_is_replaced_by_a_new_node_and_returns_as_a_spare() -> None:
     sim = Healthy(replace_after_s=1.0)
     dead = sim.follower
     assert sim.put(sim.first)["ok"]
@@ -234,7 +234,7 @@ def test_a_wiped_node_under_its_old_name_is_a_new_member() -> None:
 
 
 @pytest.mark.slow
-def test_a_member_is_removed_right_after_a_pause_of_the_others() -> None:
+def test_a_member_can_be_removed_while_another_voter_is_briefly_paused() -> None:
     sim = Healthy()
     leader, kept, removed = sim.first, sim.other, sim.follower
     sim.pause(kept, 0.8)

@@ -118,7 +118,7 @@ def test_a_checkpoint_leaves_no_garbage(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_node_that_sets_its_data_aside_frees_their_memory(tmp_path: Path) -> None:
+def test_a_node_that_sets_its_data_aside_frees_the_memory_of_its_old_state(tmp_path: Path) -> None:
     program = """if True:
         import sys, weakref
         from ddb import errors, node
@@ -139,7 +139,7 @@ def test_a_node_that_sets_its_data_aside_frees_their_memory(tmp_path: Path) -> N
 # ------------------------------------------------- a follower's checkpoints
 
 
-def test_a_follower_that_may_not_apply_keeps_its_log_on_disk_and_counts_for_the_majority() -> None:
+def test_a_follower_that_cannot_apply_entries_keeps_them_on_disk_and_counts_toward_the_majority() -> None:
     some = ReplicaCluster()
     leader = some.leader()
     slow, other = sorted(some.replicas.keys() - {leader})
@@ -160,7 +160,7 @@ def test_a_follower_that_may_not_apply_keeps_its_log_on_disk_and_counts_for_the_
     assert some.answer(read)["value"] == LARGE[:5000] and follower.state.follows
 
 
-def test_a_leader_without_memory_for_more_changes_applies_what_it_has_proposed() -> None:
+def test_a_leader_at_its_memory_limit_still_applies_entries_it_already_proposed() -> None:
     some = ReplicaCluster()
     leader = some.leader()
     write = some.write(leader, key="k", value=1)
@@ -170,7 +170,7 @@ def test_a_leader_without_memory_for_more_changes_applies_what_it_has_proposed()
 
 
 @pytest.mark.slow
-def test_a_follower_whose_checkpoints_stand_still_stops_applying_and_catches_up_later(
+def test_a_follower_with_stalled_checkpoints_stops_applying_and_catches_up_later(
     cluster: Callable[..., Cluster],
 ) -> None:
     some = cluster(3, election_timeout=3, tuned={"policy.bytes": MIB // 16})
@@ -189,7 +189,7 @@ def test_a_follower_whose_checkpoints_stand_still_stops_applying_and_catches_up_
 
 
 @pytest.mark.release
-def test_requests_that_wait_for_a_leader_fill_no_memory(cluster: Callable[..., Cluster]) -> None:
+def test_requests_waiting_for_a_leader_use_bounded_memory(cluster: Callable[..., Cluster]) -> None:
     (node,) = cluster(1, start=False, expect=3).start(ready=False).nodes
     before_bytes = memory_bytes(node)
     read = http("GET", "/kv/k?timeout=3600", b"x" * (4 * MIB))
@@ -201,7 +201,7 @@ def test_requests_that_wait_for_a_leader_fill_no_memory(cluster: Callable[..., C
         assert memory_peak_bytes(node) - before_bytes < 420 * MIB  # the limit is 256, and the allocator takes some more
 
 
-def test_writes_of_many_small_operations_wait_within_the_limit_of_their_queue() -> None:
+def test_queued_batches_of_many_small_operations_use_bounded_memory() -> None:
     some = ReplicaCluster(bounds=Bounds(writes_waiting_bytes_max=MIB))
     ops = [{"op": "put", "key": f"k{n}", "value": n} for n in range(300)]
     tracemalloc.start()

@@ -47,7 +47,7 @@ def invite(registry: RegistryServer, *flags: object) -> str:
 @pytest.mark.release
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="there is no IPv6 here")
 @needs_loopback_range
-def test_three_nodes_with_names_of_several_addresses_join_with_one_file(tmp_path: Path) -> None:
+def test_three_nodes_with_multi_address_hostnames_join_using_one_join_file(tmp_path: Path) -> None:
     cluster, file = Cluster(tmp_path, 3, secure=True), tmp_path / "join.txt"
     registry = cluster.registry
     assert registry
@@ -85,7 +85,7 @@ def test_three_nodes_with_names_of_several_addresses_join_with_one_file(tmp_path
         cluster.close()
 
 
-def test_the_file_with_the_code_may_be_named_in_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_join_file_can_be_set_by_an_environment_variable(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DDB_JOIN", "OLD")
     monkeypatch.setenv("DDB_JOIN_FILE", "join.txt")
     assert node_settings([]).join == Path("join.txt")
@@ -143,7 +143,7 @@ def test_a_new_name_needs_a_code_but_a_new_ip_address_does_not(tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_a_code_takes_no_identity_after_the_registry_has_lost_who_joined(tmp_path: Path) -> None:
+def test_a_join_code_cannot_take_over_a_node_id_after_the_registry_loses_its_join_records(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=True) as cluster:
         (node,), registry = cluster.nodes, cluster.registry
         assert registry
@@ -164,7 +164,7 @@ def test_a_code_takes_no_identity_after_the_registry_has_lost_who_joined(tmp_pat
 
 
 @pytest.mark.slow
-def test_a_node_tells_each_new_cause_why_it_can_not_reach_its_registry(tmp_path: Path) -> None:
+def test_a_node_reports_each_new_reason_why_its_registry_is_unreachable(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=True) as cluster:
         (node,), registry = cluster.nodes, cluster.registry
         assert registry

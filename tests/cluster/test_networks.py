@@ -159,7 +159,7 @@ def test_a_moved_member_replicates_while_its_certificate_is_pending(hosts, liste
 
 
 @OPEN_AND_SECURED
-def test_a_member_moves_in_a_cluster_of_5_6(hosts, options):
+def test_a_member_can_change_address_in_a_cluster_running_5_6(hosts, options):
     for host in hosts[:2]:
         host.variables = releases.environment("5.6.0", PATH=host.variables["PATH"])
     (registry, *_, node), check = form(hosts, options)
@@ -180,7 +180,7 @@ def test_a_join_code_certifies_an_address_that_the_registry_cannot_see(hosts):
     wait(lambda: re.search(r"(leader|follower) +\d+ +10.0.0.1:8050", hosts[1].run(status, check=False)))
 
 
-def test_a_moved_member_uses_its_name_if_a_registry_of_5_6_resolves_it(hosts):
+def test_a_moved_member_advertises_its_hostname_if_a_5_6_registry_can_resolve_it(hosts):
     for host in hosts[:2]:
         host.variables = releases.environment("5.6.0", PATH=host.variables["PATH"])
     (*_, node), check = form(hosts)
@@ -216,14 +216,14 @@ def test_containers_keep_their_names_if_they_restart_during_a_dns_outage(hosts):
     wait(lambda: "check DNS" not in hosts[0].run(check, check=False))
 
 
-def test_the_registry_certifies_a_network_that_comes_up_later(hosts):
+def test_the_registry_certificate_covers_an_address_assigned_after_startup(hosts):
     hosts[0].start(REGISTRY).says("listening on")
     hosts[0].move_to("10.0.0.9")
     ask = "curl -sS --noproxy '*' --cacert ddb-data-registry/authority.pem https://10.0.0.9:8080/nodes"
     wait(lambda: '"nodes"' in hosts[0].run(ask, check=False))
 
 
-def test_a_registry_on_an_ipv6_host_suggests_its_wildcard(hosts):
+def test_a_registry_on_an_ipv6_host_suggests_listening_on_the_ipv6_wildcard_address(hosts):
     for number, host in enumerate(hosts, 1):
         host.run(f"ip addr flush dev eth0 && ip addr add fd00::{number}/64 dev eth0 nodad")
     registry = hosts[0].start(REGISTRY)

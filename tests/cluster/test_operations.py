@@ -240,7 +240,7 @@ def read_again(stages: Stages) -> None:
 
 
 @pytest.mark.parametrize(("dialect", "role"), few(PASSES, len(DIALECTS) + 1))
-def test_every_operation_answers_as_the_table_says(stages: Stages, dialect: str, role: str) -> None:
+def test_every_operation_returns_the_expected_reply(stages: Stages, dialect: str, role: str) -> None:
     go_through_table(stages, dialect, role)
 
 
@@ -252,7 +252,7 @@ def test_every_node_answers_the_same(stages: Stages) -> None:
 @pytest.mark.proof
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("dialect", "role"), few(size([*PASSES[:6:2], *PASSES[7::2]], PASSES)))  # each dialect once
-def test_every_operation_answers_as_the_table_says_after_a_restart(restarted: Stages, dialect: str, role: str) -> None:
+def test_every_operation_returns_the_expected_reply_after_a_restart(restarted: Stages, dialect: str, role: str) -> None:
     go_through_table(restarted, dialect, role)
 
 
@@ -341,7 +341,7 @@ def registry_table(node: Reply) -> list[Row]:
     ]
 
 
-def test_every_operation_of_the_registry_answers_as_its_table_says(stages: Stages) -> None:
+def test_every_registry_operation_returns_the_expected_reply(stages: Stages) -> None:
     registry = stages.cluster.registry
     assert registry is not None
     for dialect in ("frames", "lines", "words", "rpc", "HTTP"):
@@ -349,14 +349,14 @@ def test_every_operation_of_the_registry_answers_as_its_table_says(stages: Stage
             ask_in(dialect, registry, row)
 
 
-def test_a_node_and_the_registry_refuse_a_host_that_is_not_theirs(stages: Stages) -> None:
+def test_nodes_and_the_registry_reject_an_unknown_http_host_header(stages: Stages) -> None:
     for server in stages.cluster.servers:
         rebound = {"Host": "evil.example", "Origin": "http://evil.example"}
         assert requested(server, Place("POST", "/rpc", body={"op": "ping"}, headers=rebound))[0] == 403
         assert requested(server, Place("GET", "/status", headers=rebound))[0] == 403
 
 
-def test_the_tables_have_every_operation_of_the_services() -> None:
+def test_the_test_tables_cover_every_node_and_registry_operation() -> None:
     status = dict.fromkeys(("id", "address", "cluster", "node"), "")
     assert {row.op for row in table(Given())} == OPERATIONS.keys()
     assert {row.op for row in registry_table(status)} == Registry(Mock(), Mock()).operations.keys()

@@ -35,7 +35,7 @@ def sim() -> Iterator[Healthy]:
 
 
 @pytest.mark.parametrize("at", ["first", "follower"])
-def test_a_pipelined_read_never_shows_the_write_behind_it(sim: Healthy, at: str) -> None:
+def test_a_pipelined_read_never_sees_a_later_write(sim: Healthy, at: str) -> None:
     pipe = sim.pipe(getattr(sim, at))
     get = {"op": "get", "key": "k"}
     for n in range(0, 20, 2):
@@ -46,7 +46,7 @@ def test_a_pipelined_read_never_shows_the_write_behind_it(sim: Healthy, at: str)
         assert (pipe.replies[-2]["value"] or 0) <= n
 
 
-def test_a_pipelined_read_shows_the_write_before_it_though_another_one_failed_in_between(sim: Healthy) -> None:
+def test_a_pipelined_read_sees_an_earlier_write_even_if_a_request_in_between_failed(sim: Healthy) -> None:
     pipe = sim.pipe(sim.first)
     pipe.send(put("k", 1), {"op": "put", "key": "k"}, {"op": "get", "key": "k", "read": "stale"})
     sim.wait(lambda: len(pipe.replies) == 3)
@@ -56,7 +56,9 @@ def test_a_pipelined_read_shows_the_write_before_it_though_another_one_failed_in
 
 @pytest.mark.slow
 @pytest.mark.parametrize("at", ["first", "follower"])
-def test_a_write_behind_a_range_delete_stays(sim: Healthy, at: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_write_pipelined_after_a_range_delete_is_not_deleted(
+    sim: Healthy, at: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The server deletes a large range in steps. A later step must not delete a key that a client writes there
     afterwards."""
     monkeypatch.setattr(kv, "DELETED_ROWS_MAX", 2)
@@ -70,7 +72,7 @@ def test_a_write_behind_a_range_delete_stays(sim: Healthy, at: str, monkeypatch:
 
 
 @pytest.mark.slow
-def test_a_range_delete_that_is_held_up_says_how_far_it_has_come(sim: Healthy, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_stalled_range_delete_reports_its_partial_progress(sim: Healthy, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(kv, "DELETED_ROWS_MAX", 2)
     pipe = sim.pipe(sim.first)
     pipe.send(*(put(f"p{n}", 1) for n in range(7)))
@@ -84,7 +86,7 @@ def test_a_range_delete_that_is_held_up_says_how_far_it_has_come(sim: Healthy, m
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("at", "mode"), [("first", "linearizable"), ("follower", "linearizable"), ("first", "stale")])
-def test_a_worker_counts_a_part_of_very_many_keys_in_the_order_of_the_connection(
+def test_a_large_count_on_a_worker_thread_respects_pipeline_order(
     sim: Healthy, at: str, mode: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(reading, "COUNTED_AT_ONCE", 1)
@@ -130,7 +132,7 @@ def test_pipelined_writes_take_effect_in_their_order_while_the_leadership_moves(
 @pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", few(range(size(2, 20))))
-def test_pipelined_writes_take_effect_once_and_in_their_order_whatever_happens_to_the_nodes(seed: int) -> None:
+def test_pipelined_writes_are_applied_in_order_and_at_most_once_under_random_faults(seed: int) -> None:
     sim = Healthy(seed)
     cluster, rng = sim.cluster, random.Random(seed)
     pipes = [sim.pipe(name) for name in cluster.nodes for _ in range(2)]
@@ -164,7 +166,7 @@ def test_pipelined_writes_take_effect_once_and_in_their_order_whatever_happens_t
         assert not {n for n in own if told[n] not in ("ok", "timeout")}
 
 
-def test_a_forwarded_write_is_not_done_after_its_time(sim: Healthy) -> None:
+def test_a_forwarded_write_is_not_applied_after_its_timeout(sim: Healthy) -> None:
     """The leader stands still for less time than an election needs, and then finds the write in its socket."""
     assert sim.ask(sim.follower, **put("k", 1))["ok"]
     leader = sim.cluster.hosts[sim.first]
@@ -179,7 +181,7 @@ def test_a_forwarded_write_is_not_done_after_its_time(sim: Healthy) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("at", ["first", "follower"])
-def test_a_node_that_stood_still_does_none_of_the_writes_that_waited_too_long(sim: Healthy, at: str) -> None:
+def test_a_paused_node_rejects_writes_that_timed_out_during_the_pause(sim: Healthy, at: str) -> None:
     name = getattr(sim, at)
     pipe = sim.pipe(name)
     sim.cluster.hosts[name].pause()
@@ -194,7 +196,7 @@ def test_a_node_that_stood_still_does_none_of_the_writes_that_waited_too_long(si
     assert sim.ask(name, **put("k", "newest"))["ok"]
 
 
-def test_a_change_of_members_that_waited_too_long_on_its_way_to_the_leader_is_not_made(sim: Healthy) -> None:
+def test_a_forwarded_membership_change_is_not_applied_after_its_timeout(sim: Healthy) -> None:
     leader = sim.cluster.hosts[sim.first]
     leader.pause()
     request = {"op": "member_remove", "name": sim.other, "timeout": 0.1}
@@ -205,7 +207,7 @@ def test_a_change_of_members_that_waited_too_long_on_its_way_to_the_leader_is_no
     assert len(sim.ask(sim.first, op="members")["members"]) == 3
 
 
-def test_a_request_that_is_passed_on_to_a_former_leader_gets_no_error_that_its_client_has_not_asked_for(
+def test_a_request_forwarded_to_a_former_leader_fails_with_no_leader_instead_of_not_leader(
     sim: Healthy,
 ) -> None:
     sim.run(1.0)  # until the followers are connected, too

@@ -14,7 +14,7 @@ from tests.support.harness import Cluster
 
 
 @pytest.mark.skipif(shutil.which("node") is None, reason="there is no Node.js")
-def test_a_client_in_javascript_counts_exactly_and_misses_nothing_while_nodes_are_killed(
+def test_a_javascript_client_increments_exactly_once_and_misses_no_events_while_nodes_are_killed(
     cluster: Callable[..., Cluster],
 ) -> None:
     three = cluster(3)

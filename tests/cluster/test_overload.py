@@ -53,7 +53,7 @@ def waits_during_flood(kind, role, seed=1):
 @pytest.mark.ci_cases(2)
 @pytest.mark.parametrize("role", few(["leader", "follower"]))
 @pytest.mark.parametrize("kind", REQUESTS)
-def test_a_flood_costs_no_lock_starves_nobody_and_delays_small_requests_little(kind, role):
+def test_a_request_flood_does_not_expire_locks_or_starve_small_requests(kind, role):
     one_s = LARGE_READ_S if "scan" in kind else LARGE_WRITE_S
     waits_s = waits_during_flood(kind, role)
     assert max(waits_s.values()) < 3 * one_s, waits_s
@@ -62,20 +62,20 @@ def test_a_flood_costs_no_lock_starves_nobody_and_delays_small_requests_little(k
 @pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", range(SEED, SEED + size(1, 100)))
-def test_a_random_flood_costs_no_lock(seed):
+def test_a_random_request_flood_does_not_expire_locks(seed):
     rng = random.Random(seed)
     waits_s = waits_during_flood(rng.choice(list(REQUESTS)), rng.choice(["leader", "follower"]), seed)
     assert max(waits_s.values()) < overload.CLIENTS * LARGE_WRITE_S / 3
 
 
 @pytest.mark.release
-def test_overload_is_a_fault_that_the_simulator_mixes_with_others():
+def test_the_simulator_combines_overload_with_other_faults():
     result = run(Options(seed=1, faults=("overload", "kill", "pause", "transfer")))
     assert result.violation is None and result.events["fault: overload"]
 
 
 @pytest.mark.slow
-def test_a_program_keeps_its_lock_beside_its_own_scans():
+def test_a_client_keeps_its_lock_while_running_many_large_scans():
     async def scan(db):
         while True:
             await db.call(REQUESTS["scan"], timeout_s=60)
@@ -94,7 +94,7 @@ def test_a_program_keeps_its_lock_beside_its_own_scans():
         sim.play(main())
 
 
-def test_a_read_that_waits_too_long_at_a_busy_leader_is_not_told_that_there_is_no_leader():
+def test_a_read_that_times_out_at_a_busy_leader_fails_with_overloaded_instead_of_no_leader():
     async def main():
         async with sim.connect() as db:
             await db.get(KEY)
@@ -137,7 +137,7 @@ def test_an_idle_cluster_without_a_majority_is_not_called_busy(frozen, call):
         sim.play(main())
 
 
-def test_a_worker_completes_its_item_after_it_was_paused_together_with_the_only_node():
+def test_a_worker_completes_its_item_after_both_it_and_the_only_node_were_paused():
     async def work():
         async with sim.connect() as db:
             queue = db.queue(KEY, attempts_max=1)

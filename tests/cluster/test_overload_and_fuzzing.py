@@ -182,7 +182,7 @@ REGISTRY_PAYLOADS = [
 ]  # fmt: skip
 
 
-def test_the_registry_answers_bad_payloads_in_each_dialect(registry: RegistryServer) -> None:
+def test_the_registry_rejects_bad_payloads_in_every_wire_format(registry: RegistryServer) -> None:
     for payload in REGISTRY_PAYLOADS:
         print(payload[:30])  # the last one names the case that fails
         with Talk(registry.address) as talk:
@@ -207,7 +207,7 @@ def test_the_registry_answers_bad_payloads_in_each_dialect(registry: RegistrySer
         (b"%d\n" % ((16 << 20) + 1), "too_large"),
     ],
 )
-def test_the_registry_answers_bad_frames(registry: RegistryServer, stream: bytes, code: str) -> None:
+def test_the_registry_rejects_bad_frames(registry: RegistryServer, stream: bytes, code: str) -> None:
     with Talk(registry.address) as talk:
         talk.send(frame({"op": "ping"}) + stream).finish()
         assert talk.reply()["ok"]
@@ -295,7 +295,9 @@ CHUNKS = {
 
 
 @pytest.mark.slow
-def test_what_can_be_read_in_two_ways_is_refused(node: NodeServer, registry: RegistryServer) -> None:
+def test_ambiguous_http_requests_are_refused_to_prevent_request_smuggling(
+    node: NodeServer, registry: RegistryServer
+) -> None:
     for name in SMUGGLINGS:
         print(name)  # the last one names the case that fails
         for server in (node, registry):
@@ -309,7 +311,7 @@ def test_what_can_be_read_in_two_ways_is_refused(node: NodeServer, registry: Reg
 
 
 @pytest.mark.parametrize("head", [b"GET /healthz", b"GET /healthz http/1.1\nHost: localhost"])
-def test_a_request_without_a_version_of_http_is_taken_for_words_and_hides_none(node: NodeServer, head: bytes) -> None:
+def test_a_request_without_a_valid_http_version_cannot_smuggle_another_request(node: NodeServer, head: bytes) -> None:
     with Talk(node.address) as talk:
         replies = talk.send(smuggling(head)).rest().splitlines()
     assert {json.loads(reply)["error"] for reply in replies} == {"bad_request"}
@@ -342,7 +344,7 @@ def test_a_chunked_body_may_not_grow_over_the_limit(node: NodeServer) -> None:
 
 
 @pytest.mark.release
-def test_a_thousand_half_messages_neither_fill_the_memory_nor_stop_the_others(node: NodeServer) -> None:
+def test_a_thousand_incomplete_messages_neither_exhaust_memory_nor_block_other_clients(node: NodeServer) -> None:
     before = memory_bytes(node)
     halves = (
         b"16000000\n",
@@ -367,7 +369,7 @@ def test_a_thousand_half_messages_neither_fill_the_memory_nor_stop_the_others(no
 
 
 @pytest.mark.slow
-def test_a_drip_holds_up_nobody(node: NodeServer, registry: RegistryServer) -> None:
+def test_clients_that_send_one_byte_at_a_time_do_not_block_others(node: NodeServer, registry: RegistryServer) -> None:
     drips = [
         b"16000000\n" + b"x" * 40,
         b'{"op":"ping"' + b" " * 40,
@@ -385,7 +387,7 @@ def test_a_drip_holds_up_nobody(node: NodeServer, registry: RegistryServer) -> N
 
 
 @pytest.mark.slow
-def test_connections_that_are_reset_take_nobody_along(node: NodeServer, registry: RegistryServer) -> None:
+def test_connection_resets_do_not_affect_other_clients(node: NodeServer, registry: RegistryServer) -> None:
     large = frame({"op": "put", "key": "reset", "value": "x" * 100_000})
     streams = [b"", b"1", b"100\n", large[:50_000], large, frame({"op": "scan"}) * 200, line({"op": "scan"}) * 200,
                http("GET", "/kv?prefix=kept") * 100, b"GET / HT", http("PUT", "/kv/reset", b"x" * 100)[:-50]]  # fmt: skip
@@ -404,7 +406,7 @@ def test_connections_that_are_reset_take_nobody_along(node: NodeServer, registry
 
 
 @pytest.mark.slow
-def test_a_flood_of_pipelined_requests_is_answered_whole_and_in_order(node: NodeServer) -> None:
+def test_a_flood_of_pipelined_requests_is_answered_completely_and_in_order(node: NodeServer) -> None:
     number = 3000  # a connection is paused at 1,024
     requests = b"".join(frame({"op": "get", "key": f"kept/{n % 50}", "id": n, "timeout": 60}) for n in range(number))
     with Talk(node.address) as flood, Talk(node.address) as other:
@@ -438,7 +440,7 @@ def large(node_with_large_value: NodeServer) -> NodeServer:
 
 
 @pytest.mark.release
-def test_who_reads_gets_all_of_many_large_replies(large: NodeServer) -> None:
+def test_a_client_receives_all_of_its_large_pipelined_replies_with_bounded_server_memory(large: NodeServer) -> None:
     with Talk(large.address) as talk:
         talk.send(b"".join(frame({"op": "get", "key": "large", "id": n, "timeout": 60}) for n in range(300)))
         for n in range(300):
@@ -449,7 +451,7 @@ def test_who_reads_gets_all_of_many_large_replies(large: NodeServer) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("read", few(["linearizable", "stale"]))
-def test_who_does_not_read_fills_no_memory(large: NodeServer, read: str) -> None:
+def test_clients_that_never_read_replies_do_not_exhaust_memory(large: NodeServer, read: str) -> None:
     with contextlib.ExitStack() as stack:
         for _ in range(20):
             deaf = stack.enter_context(Talk(large.address))
@@ -462,7 +464,7 @@ def test_who_does_not_read_fills_no_memory(large: NodeServer, read: str) -> None
 
 
 @pytest.mark.slow
-def test_small_writes_with_large_replies_cannot_fill_a_node_that_applies_them(large: NodeServer) -> None:
+def test_small_writes_with_large_replies_do_not_exhaust_memory(large: NodeServer) -> None:
     """Each of these answers with 1 MiB, in one batch that every node must apply, at each start again."""
     refused = {"op": "put", "key": "large", "value": 0, "if": {"rev": 0}, "timeout": 60}
     reading = {"op": "txn", "then": [{"op": "incr", "key": "n"}, {"op": "get", "key": "large"}], "timeout": 60}
@@ -487,7 +489,7 @@ def test_small_writes_with_large_replies_cannot_fill_a_node_that_applies_them(la
 
 
 @pytest.mark.release
-def test_writes_that_come_faster_than_the_disk_takes_them_fill_no_memory(tmp_path: Path) -> None:
+def test_writes_that_outpace_the_disk_do_not_exhaust_memory(tmp_path: Path) -> None:
     """200 MiB arrive while no checkpoint can be written, however quick the disk is. The limits are an eighth of the
     usual ones."""
     value = b"x" * (MIB // 2)
@@ -563,7 +565,7 @@ def busy(server: Server, seconds: float = 0.4) -> float:
 
 
 @pytest.mark.slow
-def test_clients_can_not_take_the_descriptors_that_the_disk_needs(poor: PoorNode) -> None:
+def test_clients_cannot_use_up_the_file_descriptors_needed_for_storage(poor: PoorNode) -> None:
     with Talk(poor.address) as early, contextlib.ExitStack() as stack:
         assert early.ask(op="put", key="early", value=1)["ok"]
         for _ in range(100):
@@ -576,7 +578,7 @@ def test_clients_can_not_take_the_descriptors_that_the_disk_needs(poor: PoorNode
 
 
 @pytest.mark.slow
-def test_without_any_descriptor_left_the_node_waits_and_does_not_spin(poor: PoorNode) -> None:
+def test_a_node_that_runs_out_of_file_descriptors_waits_without_spinning(poor: PoorNode) -> None:
     with Talk(poor.address) as early, contextlib.ExitStack() as stack:
         assert early.ask(op="put", key="early", value=1)["ok"]
         in_use = len(list(proc(f"{poor.pid}/fd").iterdir()))
@@ -655,7 +657,7 @@ LIES: list[tuple[int, bytes]] = [
 
 
 @pytest.mark.slow
-def test_a_stranger_has_no_say_while_the_leader_is_well(cluster: Callable[..., Cluster]) -> None:
+def test_messages_from_a_non_member_cannot_disrupt_a_healthy_leader(cluster: Callable[..., Cluster]) -> None:
     three = cluster(3, election_timeout=5)
     three.client().put("kept", 1)
     before = [(node.pid, node.status()["term"], node.status()["id"]) for node in three.nodes]
@@ -670,7 +672,7 @@ def test_a_stranger_has_no_say_while_the_leader_is_well(cluster: Callable[..., C
 @pytest.mark.parametrize(
     "dialect", [line, lambda request: http("POST", "/rpc", json.dumps(request).encode())], ids=["lines", "HTTP"]
 )
-def test_nodes_speak_frames_to_one_another(node: NodeServer, dialect: Any) -> None:
+def test_a_peer_handshake_is_refused_outside_the_framed_protocol(node: NodeServer, dialect: Any) -> None:
     with Talk(node.address) as talk:
         talk.send(dialect(introduction(node))).finish()
         assert b"bad_request" in talk.rest()
@@ -780,7 +782,7 @@ def hail(server: Server, make: Callable[[], bytes]) -> None:
 @pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("kind", ["noise", "accidents"])
-def test_fuzz_of_clients(node: NodeServer, registry: RegistryServer, kind: str) -> None:
+def test_servers_survive_fuzzed_client_input(node: NodeServer, registry: RegistryServer, kind: str) -> None:
     print(f"DDB_FUZZ_SEED={SEED}")
     for server in (node, registry):
         chance = random.Random(f"{SEED} {kind} {server.name}")
@@ -797,7 +799,7 @@ def test_fuzz_of_clients(node: NodeServer, registry: RegistryServer, kind: str) 
 
 @pytest.mark.slow
 @pytest.mark.proof
-def test_fuzz_of_peers(node: NodeServer) -> None:
+def test_a_node_survives_fuzzed_peer_messages(node: NodeServer) -> None:
     print(f"DDB_FUZZ_SEED={SEED}")
     chance = random.Random(f"{SEED} peers")
     hello = frame(introduction(node))
@@ -810,7 +812,9 @@ def test_fuzz_of_peers(node: NodeServer) -> None:
 
 
 @pytest.mark.slow
-def test_after_all_of_this_a_restart_finds_everything(node: NodeServer, registry: RegistryServer) -> None:
+def test_servers_restart_with_their_data_intact_after_the_preceding_abuse(
+    node: NodeServer, registry: RegistryServer
+) -> None:
     assert node.term() == 0
     node.start()
     wait_leading(node)

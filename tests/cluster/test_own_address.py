@@ -119,7 +119,7 @@ def lan(monkeypatch, caplog):
     return lambda network, **more: Lan(monkeypatch, caplog, **NETWORKS[network][0], **more)
 
 
-def test_wrong_guesses_are_replaced_without_an_election(lan):
+def test_wrongly_guessed_addresses_are_corrected_without_an_election(lan):
     sim = lan("NAT")
     sim.wait(lambda: sim.voters == "n1 n2 n3")
     term = sim.raft(sim.leader).term
@@ -175,7 +175,7 @@ def test_names_outlast_a_dns_outage(lan, reboots):
     assert (sim.changes, sim.raft(sim.leader).term) == (0, term)
 
 
-def test_names_are_given_up_if_dns_stays_down_but_frozen_time_does_not_count(lan):
+def test_nodes_fall_back_to_ip_addresses_after_a_long_dns_outage_but_paused_time_does_not_count(lan):
     sim = lan("DNS").form(NAMES)
     sim.with_dns.clear()
     sim.reconnect()
@@ -187,13 +187,13 @@ def test_names_are_given_up_if_dns_stays_down_but_frozen_time_does_not_count(lan
     sim.wait(lambda: sim.hosts == IPS, CONFIRMED_S)
 
 
-def test_a_restart_does_not_confirm_a_guess(lan):
+def test_a_wrongly_guessed_address_is_still_corrected_after_a_restart(lan):
     sim = lan("DNS at the registry").form(NAMES)
     sim.reboot(*NAMES)
     sim.form(IPS)
 
 
-def test_one_new_host_without_dns_renames_nobody(lan, monkeypatch):
+def test_a_new_host_without_dns_does_not_change_the_addresses_of_other_members(lan, monkeypatch):
     monkeypatch.setattr("ddb.cluster.own_address.CONFIRMED_S", GUESS_S)
     sim = lan("DNS").form(NAMES)
     sim.cluster.join()
@@ -202,7 +202,7 @@ def test_one_new_host_without_dns_renames_nobody(lan, monkeypatch):
     assert "n4 can't reach n1 at n1:8050, so replication goes to 10.0.0.1" in sim.warnings("n1")
 
 
-def test_members_on_different_networks_do_not_pull_an_address_back_and_forth(lan):
+def test_an_address_does_not_flap_when_members_are_on_different_networks(lan):
     sim = lan("no DNS")
     sim.seen_by["n3", "n1"] = "10.9.9.1"
     sim.form(IPS)
@@ -214,7 +214,7 @@ def test_members_on_different_networks_do_not_pull_an_address_back_and_forth(lan
 
 
 @pytest.mark.parametrize("option", [{"advertise": f"nowhere:{PORT}"}, {"host": "nowhere"}])
-def test_a_chosen_address_gets_no_detour(lan, option):
+def test_an_explicitly_configured_address_is_never_replaced_or_bypassed(lan, option):
     sim = lan("no DNS", n4=option).form(IPS)
     sim.cluster.join()
     sim.run(3 * GUESS_S)
@@ -232,7 +232,7 @@ def test_members_return_from_a_power_failure_at_new_or_swapped_addresses(lan, ne
 
 @pytest.mark.parametrize("network", NETWORKS)
 @pytest.mark.parametrize("is_frozen", [False, True])
-def test_a_clone_does_not_capture_a_running_member(lan, network, is_frozen):
+def test_a_clone_cannot_take_over_the_address_of_a_running_member(lan, network, is_frozen):
     hosts = NETWORKS[network][1]
     sim = lan(network).form(hosts)
     name = sim.followers[0]
@@ -255,7 +255,9 @@ def test_a_clone_does_not_capture_a_running_member(lan, network, is_frozen):
 
 @pytest.mark.parametrize(("for_s", "changes"), [(GUESS_S / 2, 0), (2 * GUESS_S, 2)])
 @pytest.mark.parametrize("is_outbound_only", [False, True])
-def test_a_member_returns_from_a_second_network(lan, for_s, changes, is_outbound_only):
+def test_a_member_that_temporarily_uses_a_second_network_ends_up_at_its_original_address(
+    lan, for_s, changes, is_outbound_only
+):
     sim = lan("no DNS").form(IPS)
     sim.ips["n3"] = "10.5.0.3"
     sim.firewalled = {"n3"} if is_outbound_only else set()

@@ -60,7 +60,7 @@ def test_no_join_code_is_printed(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("launcher", [["ddb", "node"], ["ddb-node"]])
-def test_a_node_that_a_launcher_has_started_prints_that_launcher(tmp_path: Path, launcher: list[str]) -> None:
+def test_printed_commands_use_the_launcher_that_started_the_node(tmp_path: Path, launcher: list[str]) -> None:
     command = [str(REPOSITORY / "bin" / launcher[0]), *launcher[1:], "--host", "0.0.0.0", "--port", "0"]
     done = subprocess.run([sys.executable, *command], cwd=tmp_path, env=environment(), capture_output=True, text=True)
     again = subprocess.run(f"{done.stderr.splitlines()[-1]} --help", shell=True, cwd=tmp_path, capture_output=True)

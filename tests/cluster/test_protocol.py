@@ -37,7 +37,7 @@ def test_any_json_value_comes_back_as_it_was(ask: Ask, p: str, value: Any) -> No
         assert math.copysign(1, got) == math.copysign(1, value)
 
 
-def test_the_deepest_value_that_may_be_sent_comes_back(ask: Ask, p: str) -> None:
+def test_a_value_at_the_maximum_nesting_depth_round_trips(ask: Ask, p: str) -> None:
     deep: Any = 0
     for _ in range(127):  # and the request around it is the 128th level
         deep = [deep]
@@ -47,7 +47,7 @@ def test_the_deepest_value_that_may_be_sent_comes_back(ask: Ask, p: str) -> None
     assert "128" in failed(ask(op="put", key=p + "deep", value=[deep]), "bad_request")
 
 
-def test_the_last_of_two_equal_names_counts(node: NodeServer, p: str) -> None:
+def test_the_last_duplicate_json_field_wins(node: NodeServer, p: str) -> None:
     with Talk(node.address) as talk:
         talk.send(frame(b'{"op":"put","key":"%bwrong","key":"%ba","value":1,"value":2}' % (p.encode(), p.encode())))
         ok(talk.reply())
@@ -77,7 +77,7 @@ def test_a_stale_read_says_how_old_it_may_be(ask: Ask, p: str) -> None:
 
 
 @pytest.mark.parametrize("bad", [0, -1, 3601, 10**400, "5", True, [5], {}])
-def test_a_timeout_is_seconds_above_0(ask: Ask, p: str, bad: Any) -> None:
+def test_an_invalid_timeout_is_rejected(ask: Ask, p: str, bad: Any) -> None:
     for request in ({"op": "put", "key": p, "value": 1}, {"op": "get", "key": p}, {"op": "status"}):
         failed(ask(**request, timeout=bad), "bad_request")
     assert ok(ask(op="get", key=p))["found"] is False
@@ -117,7 +117,7 @@ def test_a_prefix_is_read_page_by_page_at_one_revision(ask: Ask, p: str) -> None
     failed(ask(op="scan", prefix=p, rev=rev + 1000), "bad_request")
 
 
-def test_the_node_alone_needs_no_forwarding(ask: Ask, p: str) -> None:
+def test_a_single_node_serves_requests_without_forwarding(ask: Ask, p: str) -> None:
     reply = ok(ask(op="put", key=p + "a", value=1, forward=False))
     assert "leader" not in reply and "leader" not in ok(ask(op="get", key=p + "a"))
 
@@ -181,7 +181,7 @@ def test_replies_come_in_the_order_of_the_requests(node: NodeServer, p: str) -> 
 # ------------------------------------------------------------- the cluster
 
 
-def test_status_tells_what_the_contract_names(ask: Ask, node: NodeServer) -> None:
+def test_status_returns_the_documented_fields(ask: Ask, node: NodeServer) -> None:
     rev = ok(ask(op="put", key="status/a", value=1))["rev"]
     status = ok(ask(op="status"))
     assert status["node"] == "n1" and status["role"] == "leader" and status["election"] == "bully"
@@ -194,7 +194,7 @@ def test_status_tells_what_the_contract_names(ask: Ask, node: NodeServer) -> Non
     assert 0 <= status["snapshot"]["rev"] <= log["applied"]
 
 
-def test_a_snapshot_says_what_it_covers(ask: Ask) -> None:
+def test_a_snapshot_reports_the_revision_it_covers(ask: Ask) -> None:
     rev = ok(ask(op="put", key="snapshot/a", value=1))["rev"]
     assert ok(ask(op="snapshot", timeout=20))["rev"] >= rev
     assert ok(ask(op="status"))["snapshot"]["rev"] >= rev
@@ -223,7 +223,7 @@ def test_the_log_shows_what_was_written(ask: Ask, p: str) -> None:
         failed(ask(op="log", **bad), "bad_request")
 
 
-def test_a_node_alone_keeps_its_only_member_and_leader(ask: Ask) -> None:
+def test_a_single_node_refuses_member_removal_and_leadership_transfer(ask: Ask) -> None:
     failed(ask(op="member_remove", name="n1"), "bad_request")
     failed(ask(op="member_remove", name="nobody"), "bad_request")
     failed(ask(op="transfer"), "bad_request")
@@ -237,7 +237,7 @@ def test_a_node_alone_keeps_its_only_member_and_leader(ask: Ask) -> None:
 # -------------------------------------------------------------- pipelining
 
 
-def test_a_pipelined_read_shows_the_write_before_it_and_not_the_one_behind(node: NodeServer, p: str) -> None:
+def test_a_pipelined_read_sees_earlier_writes_but_not_later_ones(node: NodeServer, p: str) -> None:
     with Talk(node.address) as talk:
         for number in range(20):
             reads = {"op": "get", "key": p + "n", **({"read": "stale"} if number % 2 else {})}

@@ -31,14 +31,14 @@ def client(ask: Ask) -> Iterator[int]:
     ask(op="session_close", client=number)
 
 
-def test_a_session_says_who_it_is_and_where_it_began(ask: Ask) -> None:
+def test_session_open_returns_its_revision_as_the_client_id(ask: Ask) -> None:
     reply = ok(ask(op="session_open", id="x"))
     assert reply["client"] == reply["rev"] and reply["id"] == "x"
     assert ok(ask(op="session_close", client=reply["client"]))["closed"] == 1
     assert ok(ask(op="session_close", client=reply["client"]))["closed"] == 0
 
 
-def test_the_same_seq_gets_the_same_reply_in_every_dialect_and_with_any_id(
+def test_a_repeated_sequence_number_gets_the_same_reply_in_every_wire_format(
     ask: Ask, node: NodeServer, client: int, p: str
 ) -> None:
     request = {"op": "incr", "key": p + "n", "client": client, "seq": 1}
@@ -61,7 +61,7 @@ def test_writes_of_a_session_may_be_pipelined_and_repeated_at_once(node: NodeSer
     assert replies[40:] == replies[:40]
 
 
-def test_a_session_that_is_not_there_is_expired_in_every_write(ask: Ask, node: NodeServer, p: str) -> None:
+def test_every_write_with_an_unknown_session_fails_with_session_expired(ask: Ask, node: NodeServer, p: str) -> None:
     numbered = {"client": 999_999_999, "seq": 1}
     for request in (
         {"op": "put", "key": p, "value": 1},
@@ -82,7 +82,7 @@ def test_a_session_that_is_not_there_is_expired_in_every_write(ask: Ask, node: N
     "fields",
     [{"client": 1}, {"seq": 1}, {"client": "1", "seq": 1}, {"client": 1, "seq": -1}, {"client": 1.0, "seq": 1}],
 )
-def test_half_a_session_or_a_wrong_one_is_refused(ask: Ask, p: str, fields: dict[str, Any]) -> None:
+def test_incomplete_or_invalid_session_fields_are_rejected(ask: Ask, p: str, fields: dict[str, Any]) -> None:
     for request in (
         {"op": "put", "key": p, "value": 1},
         {"op": "delete", "key": p},
@@ -95,7 +95,7 @@ def test_half_a_session_or_a_wrong_one_is_refused(ask: Ask, p: str, fields: dict
     assert ok(ask(op="get", key=p))["found"] is False
 
 
-def test_a_lease_says_its_number_and_its_ttl(ask: Ask) -> None:
+def test_lease_grant_returns_the_lease_id_and_ttl(ask: Ask) -> None:
     reply = ok(ask(op="lease_grant", ttl=2.5))
     assert reply["lease"] == reply["rev"] and reply["ttl"] == 2.5
     assert ok(ask(op="lease_keepalive", lease=reply["lease"])) == {"ok": True, "lease": reply["lease"], "ttl": 2.5}
@@ -103,14 +103,14 @@ def test_a_lease_says_its_number_and_its_ttl(ask: Ask) -> None:
 
 
 @pytest.mark.parametrize("op", ["lease_keepalive", "lease_revoke", "lease_list", "put"])
-def test_a_lease_that_is_not_there_is_named_in_the_failure(ask: Ask, p: str, op: str) -> None:
+def test_the_error_for_an_unknown_lease_includes_its_id(ask: Ask, p: str, op: str) -> None:
     reply = ask(op=op, lease=77_777_777, key=p, value=1)
     assert "77777777" in failed(reply, "bad_request") and reply["lease"] == 77_777_777
 
 
 @pytest.mark.parametrize("wrong", [0, -1, "1", 1.5, True, [], {}, 2**53 + 1])
 @pytest.mark.parametrize("op", ["lease_keepalive", "lease_revoke", "lease_list", "put"])
-def test_what_is_no_number_of_a_lease_is_refused(ask: Ask, p: str, op: str, wrong: object) -> None:
+def test_an_invalid_lease_id_is_rejected(ask: Ask, p: str, op: str, wrong: object) -> None:
     assert "lease" in failed(ask(op=op, lease=wrong, key=p, value=1), "bad_request")
 
 
@@ -139,11 +139,11 @@ def test_leases_are_listed_in_pages(ask: Ask) -> None:
 @pytest.mark.parametrize(
     "fields", [{"limit": 0}, {"limit": 10_001}, {"limit": "9"}, {"from": -1}, {"from": "a"}, {"key": 1}]
 )
-def test_a_wrong_page_is_refused(ask: Ask, fields: dict[str, Any]) -> None:
+def test_lease_list_rejects_invalid_pagination_parameters(ask: Ask, fields: dict[str, Any]) -> None:
     failed(ask(op="lease_list", **fields), "bad_request")
 
 
-def test_a_list_shows_the_grant_before_it_on_its_connection(node: NodeServer) -> None:
+def test_a_pipelined_lease_list_includes_the_preceding_grant(node: NodeServer) -> None:
     with Talk(node.address) as talk:
         talk.send(frame({"op": "lease_grant", "ttl": 600}), frame({"op": "lease_list", "limit": 10_000}))
         granted = talk.reply()["lease"]

@@ -104,7 +104,7 @@ def fresh(file: GrantFile) -> Service:
 # --- who is there
 
 
-def test_a_node_is_listed_with_its_age_until_it_is_silent_for_the_ttl(fresh: Service) -> None:
+def test_a_node_stays_listed_until_its_registration_expires(fresh: Service) -> None:
     fresh.register(1)
     fresh.now_s = 1.5
     assert fresh.ask("nodes")["nodes"] == [{"id": "id1", "name": "n1", "address": "10.0.0.1:8050", "age": 1.5}]
@@ -122,7 +122,7 @@ def test_a_node_that_registers_again_is_logged_once(fresh: Service, caplog: pyte
     assert caplog.text.count("Registered node id1 at IP 10.0.0.1:8050") == 1
 
 
-def test_a_node_may_move_and_leave(fresh: Service) -> None:
+def test_a_node_can_change_its_address_and_unregister(fresh: Service) -> None:
     fresh.register(1)
     (listed,) = fresh.register(1, "c", address="10.0.0.9:8050")["nodes"]
     assert listed["address"] == "10.0.0.9:8050"
@@ -139,7 +139,7 @@ def test_a_node_may_move_and_leave(fresh: Service) -> None:
         {"cluster": 7}, {"cluster": ""}, {"holds": 7},
     ],
 )  # fmt: skip
-def test_a_field_that_does_not_fit_is_refused(fresh: Service, change: dict[str, Any]) -> None:
+def test_a_registration_with_an_invalid_field_is_rejected(fresh: Service, change: dict[str, Any]) -> None:
     with pytest.raises(BadRequest, match=next(iter(change))):
         fresh.ask("register", **{**node(1), **change})
     assert fresh.listed == []
@@ -155,7 +155,7 @@ def test_the_number_of_nodes_is_bounded(fresh: Service) -> None:
 # --- who founds the cluster
 
 
-def test_one_node_may_found_a_cluster_and_no_other_ever(fresh: Service) -> None:
+def test_only_one_node_is_ever_allowed_to_create_a_cluster(fresh: Service) -> None:
     assert fresh.may_found(1)
     assert fresh.file.load() == Grant("proposal1", "id1", False)
     for fresh.now_s in (0.0, 10.0, 1e9):
@@ -163,27 +163,27 @@ def test_one_node_may_found_a_cluster_and_no_other_ever(fresh: Service) -> None:
     assert fresh.registry.cluster == "proposal1"
 
 
-def test_the_founder_may_ask_again_and_gets_the_first_id(fresh: Service) -> None:
+def test_a_retried_bootstrap_request_gets_the_original_cluster_id(fresh: Service) -> None:
     fresh.may_found(1)
     assert fresh.may_found(1, cluster="another")
     assert fresh.registry.cluster == "proposal1"
 
 
-def test_nobody_may_found_a_cluster_once_a_member_has_registered(fresh: Service) -> None:
+def test_no_node_can_create_a_cluster_once_a_member_has_registered(fresh: Service) -> None:
     fresh.may_found(1)
     fresh.register(1, "proposal1")
     assert fresh.file.load() == Grant("proposal1", "id1", True)
     assert not fresh.may_found(1)
 
 
-def test_a_registry_without_a_file_listens_first(empty: Service) -> None:
+def test_a_registry_without_saved_state_waits_before_allowing_a_new_cluster(empty: Service) -> None:
     empty.now_s = LISTEN_S - 0.05
     assert not empty.may_found(1) and empty.file.load() is None
     empty.now_s = LISTEN_S
     assert empty.may_found(1)
 
 
-def test_a_registry_without_a_file_learns_of_the_cluster_that_there_is(empty: Service) -> None:
+def test_a_registry_without_saved_state_adopts_the_existing_cluster(empty: Service) -> None:
     empty.register(5, "old")
     assert empty.file.load() == Grant("old", None, True)
     empty.now_s = 1e6
@@ -191,7 +191,7 @@ def test_a_registry_without_a_file_learns_of_the_cluster_that_there_is(empty: Se
     assert empty.listed == [] and not empty.may_found(1)
 
 
-def test_a_node_of_another_cluster_is_refused_and_both_sides_are_told(
+def test_a_node_of_another_cluster_is_refused_and_the_existing_members_are_warned(
     empty: Service, caplog: pytest.LogCaptureFixture
 ) -> None:
     empty.register(1, "ours")
@@ -207,7 +207,7 @@ def test_a_node_of_another_cluster_is_refused_and_both_sides_are_told(
     assert "warning" not in empty.register(1, "ours")
 
 
-def test_a_cluster_that_was_made_of_old_data_replaces_one_that_has_ended(empty: Service) -> None:
+def test_a_restored_cluster_replaces_the_old_one_after_its_nodes_are_gone(empty: Service) -> None:
     """`ddb restore` and `ddb recover` make such a cluster."""
     empty.register(1, "old")
     empty.register(2, "old")
@@ -257,7 +257,9 @@ def refusal(service: Service, number: int, cluster: str, **fields: Any) -> Wrong
 
 @pytest.mark.parametrize("holds", [USED, None])
 @pytest.mark.parametrize("is_first", [True, False])
-def test_an_unused_node_gives_way_whichever_registers_first(empty: Service, is_first: bool, holds: Any) -> None:
+def test_an_unused_cluster_yields_to_one_with_data_regardless_of_registration_order(
+    empty: Service, is_first: bool, holds: Any
+) -> None:
     if is_first:
         empty.register(1, "empty", holds=UNUSED)
         refusal(empty, 2, "real", holds=holds)
@@ -268,13 +270,13 @@ def test_an_unused_node_gives_way_whichever_registers_first(empty: Service, is_f
     assert "warning" not in empty.register(2, "real", holds=holds)
 
 
-def test_an_old_copy_of_the_founder_does_not_give_its_cluster_away(empty: Service) -> None:
+def test_an_old_empty_copy_of_the_founder_does_not_make_its_cluster_yield_to_another(empty: Service) -> None:
     empty.register(2, "ours", holds=USED)
     refusal(empty, 3, "other", holds=USED)
     assert empty.register(1, "ours", holds=UNUSED)["cluster"] == "ours"
 
 
-def test_a_first_write_keeps_a_node_from_giving_way(empty: Service) -> None:
+def test_a_cluster_no_longer_yields_to_another_after_its_first_write(empty: Service) -> None:
     empty.register(1, "small", holds=UNUSED)
     refusal(empty, 2, "real", holds=USED)
     empty.register(1, "small", holds={"members": 1, "rev": 3, "keys": 1})
@@ -286,7 +288,9 @@ def test_a_first_write_keeps_a_node_from_giving_way(empty: Service) -> None:
     ("holds", "later_s"),
     [(USED, 4), (UNUSED, 0), (None, 0), ({"members": 0}, 0), ({**USED, "restored": True, "fenced": True}, 0)],
 )
-def test_no_node_gives_way_to_one_that_is_gone_empty_or_fenced(empty: Service, holds: Any, later_s: int) -> None:
+def test_an_unused_cluster_does_not_yield_to_one_that_is_gone_empty_or_fenced(
+    empty: Service, holds: Any, later_s: int
+) -> None:
     empty.register(1, "empty", holds=UNUSED)
     refusal(empty, 2, "other", holds=holds)
     empty.now_s += later_s
@@ -294,7 +298,7 @@ def test_no_node_gives_way_to_one_that_is_gone_empty_or_fenced(empty: Service, h
 
 
 @pytest.mark.parametrize("has_certificate", [True, False])
-def test_a_secured_node_gives_way_only_to_a_certified_member_of_a_secured_cluster(
+def test_a_secured_node_yields_only_to_a_certified_member_of_a_secured_cluster(
     empty: Service, has_certificate: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     empty.registry.security.begin(["localhost"])
@@ -305,7 +309,7 @@ def test_a_secured_node_gives_way_only_to_a_certified_member_of_a_secured_cluste
     assert empty.ask("status")["warning"] == "Detected a second cluster at 10.0.0.2:8050."  # anybody may ask
 
 
-def test_consent_overrules_old_nodes_only_if_they_have_no_majority(empty: Service) -> None:
+def test_operator_approval_replaces_the_old_cluster_only_if_it_has_no_majority(empty: Service) -> None:
     for number in (1, 2, 3):
         empty.register(number, "old", holds={**USED, "voters": 3, "learner": number == 3})
     empty.now_s = 3.0
@@ -335,14 +339,14 @@ def test_with_expect_the_founder_waits_for_that_many(fresh: Service) -> None:
     assert not fresh.may_found(1, expect=3)
 
 
-def test_with_expect_a_node_and_its_former_self_are_one(fresh: Service) -> None:
+def test_bootstrap_with_expect_counts_a_wiped_and_restarted_node_only_once(fresh: Service) -> None:
     fresh.register(1)
     fresh.register(2, address="10.0.0.1:8050")  # started again, with an empty directory
     assert not fresh.may_found(2, expect=2)
     assert fresh.listed == ["id2"]
 
 
-def test_with_expect_a_founder_that_asks_again_is_told_of_as_many(fresh: Service) -> None:
+def test_a_retried_bootstrap_with_expect_still_requires_enough_nodes(fresh: Service) -> None:
     fresh.register(1)
     fresh.register(2)
     assert fresh.may_found(1, expect=2)
@@ -358,7 +362,7 @@ def test_expect_must_be_a_number_of_nodes(fresh: Service, expect: Any) -> None:
         fresh.may_found(1, expect=expect)
 
 
-def test_a_lost_founder_is_reported_and_nobody_takes_its_place(
+def test_a_missing_founder_is_reported_and_no_other_node_may_create_the_cluster(
     fresh: Service, caplog: pytest.LogCaptureFixture
 ) -> None:
     def warnings() -> list[str]:
@@ -422,7 +426,7 @@ class FullDisk(Disk):
 
 
 @pytest.mark.slow
-def test_a_full_disk_keeps_nobody_from_the_list_and_no_removed_machine_in_the_cluster(tmp_path: Path) -> None:
+def test_a_registry_with_a_full_disk_still_lists_nodes_and_refuses_removed_machines(tmp_path: Path) -> None:
     disk = FullDisk()
     file = GrantFile(tmp_path, disk)
     try:
@@ -446,7 +450,7 @@ def test_a_full_disk_keeps_nobody_from_the_list_and_no_removed_machine_in_the_cl
         file.close()
 
 
-def test_a_disk_that_refuses_lets_nobody_found_a_cluster(tmp_path: Path) -> None:
+def test_no_cluster_can_be_created_while_the_registry_disk_is_full(tmp_path: Path) -> None:
     disk = FullDisk()
     file = GrantFile(tmp_path, disk)
     try:
@@ -467,13 +471,13 @@ def test_a_disk_that_refuses_lets_nobody_found_a_cluster(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("content", [b"", b"{", b"[]", b'{"cluster":7}', b'{"nonsense":1}', b"\xff"])
-def test_a_damaged_file_is_refused_with_what_to_do(file: GrantFile, content: bytes) -> None:
+def test_a_corrupt_registry_file_is_rejected_with_recovery_instructions(file: GrantFile, content: bytes) -> None:
     file.path.write_bytes(content)
     with pytest.raises(StartupError, match="Restore the file, or delete it"):
         file.load()
 
 
-def test_a_directory_belongs_to_one_registry(file: GrantFile) -> None:
+def test_two_registries_cannot_share_a_data_directory(file: GrantFile) -> None:
     with pytest.raises(StartupError, match="in use"):
         GrantFile(file.path.parent)
 
@@ -481,7 +485,7 @@ def test_a_directory_belongs_to_one_registry(file: GrantFile) -> None:
 # --- operations
 
 
-def test_every_operation_answers_as_the_protocol_says(fresh: Service) -> None:
+def test_every_operation_returns_the_documented_reply(fresh: Service) -> None:
     listed = {"id": "id1", "name": "n1", "address": "10.0.0.1:8050", "age": 0.0}
     assert fresh.register(1) == {"ok": True, "ttl": 3.0, "nodes": [listed], "cluster": None}
     assert fresh.ask("nodes") == {"ok": True, "nodes": [listed], "cluster": None}
@@ -530,7 +534,7 @@ def test_the_grant_survives_kill_9(server: RegistryServer) -> None:
 
 
 @pytest.mark.slow
-def test_of_twenty_that_ask_at_once_one_is_granted(server: RegistryServer) -> None:
+def test_exactly_one_of_twenty_concurrent_bootstrap_requests_is_granted(server: RegistryServer) -> None:
     server.remember_no_cluster()
     server.start()
     replies: list[dict[str, Any]] = []
@@ -552,7 +556,7 @@ def test_of_twenty_that_ask_at_once_one_is_granted(server: RegistryServer) -> No
 
 
 @pytest.mark.slow
-def test_a_registry_that_learns_of_its_cluster_grants_no_second_one(server: RegistryServer) -> None:
+def test_a_registry_that_has_adopted_a_cluster_refuses_to_bootstrap_another(server: RegistryServer) -> None:
     """test_failover_simulated.py wipes the registry of a running cluster, while a newcomer asks it."""
     server.start()
     assert register(server, **node(1, "proposal1"))["cluster"] == "proposal1"
@@ -607,7 +611,7 @@ def test_sigterm_and_sigint_end_it_cleanly(server: RegistryServer) -> None:
         ([], {"DDB_REGISTRY_TTL": "-1"}),
     ],
 )
-def test_a_setting_that_does_not_fit_ends_with_2_and_a_sentence(
+def test_an_invalid_setting_exits_2_with_a_one_line_error(
     flags: list[str], variables: dict[str, str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for name, value in variables.items():
@@ -619,7 +623,7 @@ def test_a_setting_that_does_not_fit_ends_with_2_and_a_sentence(
 
 
 @pytest.mark.slow
-def test_a_variable_sets_what_no_flag_does(tmp_path: Path) -> None:
+def test_an_environment_variable_applies_when_the_flag_is_omitted(tmp_path: Path) -> None:
     server = RegistryServer("registry", tmp_path / "registry")
     server.environment = environment(DDB_REGISTRY_TTL="1.5")
     try:

@@ -113,7 +113,7 @@ def test_clients_wait_while_the_old_members_are_slow_to_answer(sim):
     assert not sim.serves()
 
 
-def test_a_straggler_blocks_nothing_until_it_has_a_majority_again(sim):
+def test_a_restored_node_serves_until_the_old_cluster_regains_a_majority(sim):
     follower = sim.cluster.hosts["n1" if sim.leader == "n2" else "n2"]
     follower.die(power=True)  # for a moment, the other one still calls itself the leader
     sim.restore()
@@ -124,7 +124,7 @@ def test_a_straggler_blocks_nothing_until_it_has_a_majority_again(sim):
 
 
 @pytest.mark.slow
-def test_it_takes_over_if_the_old_nodes_are_stopped_within_a_minute(sim):
+def test_a_restored_node_takes_over_if_the_old_nodes_stop_within_a_minute(sim):
     sim.restore()
     sim.run(10)
     sim.stop_members()
@@ -134,7 +134,7 @@ def test_it_takes_over_if_the_old_nodes_are_stopped_within_a_minute(sim):
 
 
 @pytest.mark.slow
-def test_empty_nodes_that_met_a_straggler_join_the_restored_cluster(sim):
+def test_empty_nodes_that_contacted_a_leftover_old_member_still_join_the_restored_cluster(sim):
     sim.cluster.hosts["n1"].die(power=False)
     sim.run(2)
     sim.start("n1", "/empty")
@@ -149,7 +149,7 @@ def test_empty_nodes_that_met_a_straggler_join_the_restored_cluster(sim):
     assert not sim.cluster.hosts["n3"].disk.exists(Path("/restored/restored.json"))
 
 
-def test_it_keeps_watching_if_a_new_registry_accepts_it_before_the_members_boot(sim):
+def test_a_restored_node_accepted_by_a_new_registry_stops_serving_when_the_old_members_return(sim):
     for name in ("n1", "n2", "registry"):
         sim.cluster.hosts[name].die(power=True)
     sim.cluster.wipe("registry")
@@ -166,7 +166,7 @@ def test_it_keeps_watching_if_a_new_registry_accepts_it_before_the_members_boot(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["n3", "elsewhere", "firewalled"])
-def test_after_a_minute_in_total_it_needs_consent_whatever_restarts(sim, name):
+def test_a_restored_node_needs_approval_after_running_alongside_the_old_cluster_for_a_minute(sim, name):
     sim.restore(name)
     if name == "firewalled":
         sim.cut_off(name)

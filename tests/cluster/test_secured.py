@@ -56,7 +56,7 @@ def tool(*command: object, stdin: str = "") -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.slow
-def test_a_write_without_credentials_is_always_refused_and_never_in_doubt(cluster: Cluster) -> None:
+def test_a_write_without_credentials_always_fails_with_unauthorized(cluster: Cluster) -> None:
     for node in cluster.nodes * 4:
         with connect(node.address) as stranger, pytest.raises(Unauthorized, match="--credentials FILE"):
             stranger.put("a", VALUE)
@@ -64,7 +64,7 @@ def test_a_write_without_credentials_is_always_refused_and_never_in_doubt(cluste
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl here")
-def test_curl_speaks_to_a_node_with_its_authority_and_a_token(cluster: Cluster, tmp_path: Path) -> None:
+def test_curl_connects_using_the_ca_certificate_and_a_token(cluster: Cluster, tmp_path: Path) -> None:
     (tmp_path / "ca.pem").write_text(admin(cluster).authority)
     (tmp_path / "token").write_text(f"Authorization: Bearer {admin(cluster).token}")
     for node in cluster.nodes:
@@ -97,13 +97,13 @@ def test_programs_on_the_same_host_use_the_unix_socket_without_credentials(
         assert json.loads(found) == VALUE
 
 
-def test_the_only_administrator_stays(cluster: Cluster) -> None:
+def test_the_only_administrator_cannot_be_removed_or_demoted(cluster: Cluster) -> None:
     for words in (["remove", "admin"], ["allow", "admin", "--allow", "a/:r"]):
         done = processes.run("ddb.tools.cli.main", "--server", cluster.nodes[0].socket, "user", *words)
         assert done.returncode == 2 and b"admin is the only administrator. Add another first" in done.stderr
 
 
-def test_status_and_doctor_at_a_unix_socket_tell_what_that_node_knows(cluster: Cluster) -> None:
+def test_status_and_doctor_over_a_unix_socket_report_the_view_of_the_local_node(cluster: Cluster) -> None:
     leader, *others = cluster.leader(), *cluster.followers()
     for node in (leader, others[0]):
         closed = ", ".join(sorted(other.name for other in cluster.nodes if other is not node))
@@ -120,7 +120,7 @@ def test_status_and_doctor_at_a_unix_socket_tell_what_that_node_knows(cluster: C
 
 
 @pytest.mark.slow
-def test_strangers_and_impostors_are_refused_with_a_sentence(cluster: Cluster) -> None:
+def test_unauthenticated_peers_and_impostors_are_refused_with_an_error_message(cluster: Cluster) -> None:
     assert cluster.registry
     leader, other, third = cluster.leader(), *cluster.followers()
     ids = {node: node.status()["id"] for node in cluster.nodes}
@@ -159,7 +159,7 @@ def test_strangers_and_impostors_are_refused_with_a_sentence(cluster: Cluster) -
 
 
 @pytest.mark.slow
-def test_a_node_without_a_code_ends_and_one_that_can_not_listen_keeps_its_code(
+def test_a_node_exits_without_a_join_code_and_a_failed_start_does_not_use_up_the_code(
     cluster: Cluster, tmp_path: Path
 ) -> None:
     assert cluster.registry
@@ -176,7 +176,7 @@ def test_a_node_without_a_code_ends_and_one_that_can_not_listen_keeps_its_code(
 
 
 @pytest.mark.slow
-def test_the_cluster_survives_its_leader_and_a_restart_of_everything(cluster: Cluster) -> None:
+def test_a_secured_cluster_survives_a_leader_crash_and_a_full_restart(cluster: Cluster) -> None:
     db = cluster.client()
     db.put("kept", VALUE)
     cluster.leader().kill()
@@ -208,7 +208,7 @@ def test_a_node_with_damaged_data_is_repaired_and_keeps_its_certificate(cluster:
 
 
 @pytest.mark.slow
-def test_a_copied_node_that_was_removed_stays_out_while_its_original_goes_on(cluster: Cluster) -> None:
+def test_a_removed_copy_of_a_node_cannot_rejoin_and_the_original_keeps_running(cluster: Cluster) -> None:
     original = cluster.followers()[0]
     id = original.status()["id"]
     copy = cluster.new_node("copy")
@@ -233,7 +233,7 @@ def test_a_copied_node_that_was_removed_stays_out_while_its_original_goes_on(clu
 
 
 @pytest.mark.slow
-def test_only_a_removal_explains_how_to_remove_a_machine_that_is_no_member(cluster: Cluster) -> None:
+def test_only_member_remove_suggests_specifying_an_id_for_an_unknown_member(cluster: Cluster) -> None:
     assert "specify its id" in cluster.leader().ask(op="member_remove", name="n99")["message"]
     assert "remove" not in cluster.leader().ask(op="member_promote", name="n99")["message"]
 
@@ -307,7 +307,7 @@ def test_a_removed_member_is_refused_at_once_also_under_other_ids(cluster: Clust
 
 
 @pytest.mark.slow
-def test_all_members_come_back_while_the_registry_is_away(tmp_path: Path) -> None:
+def test_all_members_can_restart_while_the_registry_is_down(tmp_path: Path) -> None:
     with Cluster(tmp_path, 4, secure=True) as cluster:
         cluster.wait_ready()
         assert cluster.registry and cluster.leader().ask(op="member_remove", name=str(uuid.uuid4()))["ok"]
@@ -329,7 +329,7 @@ def test_all_members_come_back_while_the_registry_is_away(tmp_path: Path) -> Non
 
 
 @pytest.mark.slow
-def test_a_running_cluster_is_secured_without_a_break(tmp_path: Path) -> None:
+def test_a_running_cluster_can_be_secured_without_downtime(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         assert cluster.registry
         plain, stop, failures = cluster.client(timeout_s=30), threading.Event(), []
@@ -378,7 +378,7 @@ def test_a_running_cluster_is_secured_without_a_break(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_secured_registry_serves_another_cluster_only_with_the_operators_consent(tmp_path: Path) -> None:
+def test_a_secured_registry_switches_clusters_only_with_operator_approval(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=True) as cluster:
         (node,), registry = cluster.nodes, cluster.registry
         assert registry

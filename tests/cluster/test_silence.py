@@ -73,7 +73,7 @@ class Lines(contextlib.closing["Lines"]):
 
 
 @pytest.mark.slow
-def test_secured_calls_and_watches_leave_a_frozen_leader(
+def test_secured_calls_and_watches_fail_over_from_a_frozen_leader(
     cluster: Callable[..., Cluster], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in ("generated.watch", "aio.watch"):
@@ -144,7 +144,7 @@ def test_a_node_sends_heartbeats_while_a_tls_record_arrives(cluster: Callable[..
         wait(has_heartbeat, HANG_S)
 
 
-def test_a_node_that_wakes_up_does_not_begin_the_write_of_a_client_that_has_left(three: Cluster) -> None:
+def test_a_node_resuming_from_a_freeze_drops_the_write_of_a_disconnected_client(three: Cluster) -> None:
     three.wait_ready()
     node = three.followers()[0]
     with Lines(node) as lines, frozen(node):

@@ -78,7 +78,7 @@ def free_registry(cluster: Callable[..., Cluster], **options: Any) -> Any:
 # --- one node -----------------------------------------------------------------------------------------------------
 
 
-def test_a_node_serves_at_once_and_has_its_data_and_its_port_after_a_restart(
+def test_a_node_serves_immediately_and_keeps_its_data_and_port_across_restarts(
     start: Start, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     name = "-my 'data' 😀/" + "long" * 40
@@ -104,7 +104,9 @@ def test_a_node_serves_at_once_and_has_its_data_and_its_port_after_a_restart(
 
 
 @pytest.mark.slow
-def test_a_node_outlives_the_thread_that_started_it_and_leaves_though_that_blocked_signals(start: Start) -> None:
+def test_a_node_outlives_its_starting_thread_and_stops_cleanly_even_if_that_thread_blocked_sigterm(
+    start: Start,
+) -> None:
     def in_thread() -> ddb.NodeProcess:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
         return start()
@@ -173,7 +175,7 @@ def test_a_misspelt_option_is_a_type_error(start: Start) -> None:
         start(cache=1)
 
 
-def test_a_directory_with_other_files_is_refused_and_gets_no_log(start: Start, tmp_path: Path) -> None:
+def test_a_directory_with_unrelated_files_is_refused_and_left_untouched(start: Start, tmp_path: Path) -> None:
     (tmp_path / "notes").touch()
     with pytest.raises(ddb.StartupError, match="unrelated files, such as notes"):
         start(".")
@@ -183,7 +185,7 @@ def test_a_directory_with_other_files_is_refused_and_gets_no_log(start: Start, t
 
 
 @pytest.mark.slow
-def test_a_busy_port_a_directory_in_use_and_damaged_data_raise_the_message_of_the_node(start: Start) -> None:
+def test_startup_errors_explain_a_busy_port_a_locked_directory_or_damaged_data(start: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy, pytest.raises(ddb.StartupError) as raised:
         start(port=busy.getsockname()[1])
     assert re.fullmatch(r"The node did not start: Could not listen on .* \(its log: .*ddb.log\)", str(raised.value))
@@ -202,7 +204,7 @@ def test_a_busy_port_a_directory_in_use_and_damaged_data_raise_the_message_of_th
 
 @pytest.mark.release
 @pytest.mark.parametrize("secure", few([False, True]))
-def test_a_program_brings_up_its_whole_cluster_again_and_again(start: Start, secure: bool) -> None:
+def test_a_program_can_start_its_whole_cluster_repeatedly(start: Start, secure: bool) -> None:
     addresses = set()
     for visit in (1, 2):
         with ddb.start_registry("the registry", secure=secure, timeout_s=PATIENCE_S) as registry:
@@ -241,7 +243,7 @@ def test_of_two_starts_at_once_in_one_directory_one_succeeds(start: Start) -> No
 
 
 @pytest.mark.slow
-def test_a_registry_that_can_not_be_reached_is_named_at_the_timeout(
+def test_the_startup_timeout_error_mentions_the_unreachable_registry(
     start: Start, children: list[Child], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     registry = f"127.0.0.1:{hold_port(start, '127.0.0.1')}"
@@ -271,7 +273,9 @@ def test_ctrl_c_during_the_start_leaves_no_process(start: Start, children: list[
     assert is_gone(children[0].pid)
 
 
-def test_a_frozen_application_does_not_start_itself_again(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_start_node_fails_in_a_frozen_executable_instead_of_relaunching_it(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(sys, "frozen", True, raising=False)
     with pytest.raises(ddb.StartupError, match="is not a Python interpreter"):
         start()
@@ -281,7 +285,7 @@ def test_a_frozen_application_does_not_start_itself_again(start: Start, monkeypa
 
 
 @pytest.mark.release
-def test_one_thread_starts_three_nodes_in_turn_and_again_at_other_ports(
+def test_one_thread_can_start_three_nodes_sequentially_and_restart_them_on_new_ports(
     start: Start, cluster: Callable[..., Cluster]
 ) -> None:
     registry = free_registry(cluster).address
@@ -300,7 +304,9 @@ def test_one_thread_starts_three_nodes_in_turn_and_again_at_other_ports(
 
 
 @pytest.mark.slow
-def test_a_member_does_not_wait_for_a_majority_that_is_frozen(start: Start, cluster: Callable[..., Cluster]) -> None:
+def test_start_node_returns_without_waiting_for_a_frozen_majority(
+    start: Start, cluster: Callable[..., Cluster]
+) -> None:
     three = cluster(3)
     first, *others = three.nodes
     first.kill()
@@ -310,7 +316,7 @@ def test_a_member_does_not_wait_for_a_majority_that_is_frozen(start: Start, clus
 
 
 @pytest.mark.slow
-def test_a_node_joins_a_secured_cluster_with_a_code_that_other_users_do_not_see(
+def test_a_node_joins_a_secured_cluster_without_exposing_the_code_in_ps_or_its_log(
     start: Start, cluster: Callable[..., Cluster]
 ) -> None:
     registry = free_registry(cluster, secure=True)
@@ -373,7 +379,7 @@ def test_a_program_that_exits_stops_its_node_first(tmp_path: Path, code: str) ->
         pytest.param(f"os.execv(sys.executable, [sys.executable, '-c', {STAY!r}])", id="exec", marks=pytest.mark.slow),
     ],
 )
-def test_a_node_leaves_gracefully_after_a_program_that_could_not_stop_it(tmp_path: Path, code: str) -> None:
+def test_a_node_shuts_down_cleanly_when_its_parent_dies_without_stopping_it(tmp_path: Path, code: str) -> None:
     with program(tmp_path, code) as (_, pid):
         wait(lambda: is_gone(pid), PATIENCE_S, "the node ends")
         assert (tmp_path / "data" / embedded.LOG).read_text().endswith(": stopped\n")

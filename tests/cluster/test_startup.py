@@ -52,7 +52,7 @@ def test_a_busy_port_is_named(tmp_path: Path) -> None:
             assert code == 1 and f"127.0.0.1:{port}" in said and "in use" in said, said
 
 
-def test_an_address_that_is_not_of_this_machine_is_named(tmp_path: Path) -> None:
+def test_a_non_local_listen_address_exits_1_with_the_host_in_the_error(tmp_path: Path) -> None:
     for host in ("192.0.2.1", "no.such.host.invalid"):
         code, said = refusal("--host", host, "--port", 0, "--data-dir", tmp_path / "d")
         assert code == 1 and host in said, said
@@ -80,7 +80,7 @@ def test_a_data_directory_that_can_not_be_written_is_refused(tmp_path: Path, mod
 @pytest.mark.parametrize(
     "content", ["", "{}", "not json", '{"id":7}', '{"id":"","cluster":null}', '{"id":"a","what":1}', "[]", "\xff\xfe"]
 )
-def test_an_identity_that_is_none_is_refused(tmp_path: Path, content: str) -> None:
+def test_a_node_refuses_to_start_with_a_corrupt_identity_file(tmp_path: Path, content: str) -> None:
     directory = tmp_path / "d"
     directory.mkdir()
     (directory / "identity.json").write_bytes(content.encode("latin-1"))
@@ -91,7 +91,7 @@ def test_an_identity_that_is_none_is_refused(tmp_path: Path, content: str) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("content", ["", "{}x", '{"cluster":7}', "[]", "\xff"])
-def test_a_registrys_memory_that_is_none_is_refused(tmp_path: Path, content: str) -> None:
+def test_a_registry_refuses_to_start_with_a_corrupt_state_file(tmp_path: Path, content: str) -> None:
     directory = tmp_path / "d"
     directory.mkdir()
     (directory / "registry.json").write_bytes(content.encode("latin-1"))
@@ -130,7 +130,7 @@ BAD = [
 
 
 @pytest.mark.parametrize("flag,variable,values", BAD, ids=[flag for flag, _, _ in BAD])
-def test_a_value_that_does_not_fit_is_named_with_where_it_came_from(
+def test_the_error_for_an_invalid_value_includes_its_flag_or_environment_variable(
     flag: str, variable: str, values: list[str], monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def said(*flags: str) -> str:
@@ -147,7 +147,7 @@ def test_a_value_that_does_not_fit_is_named_with_where_it_came_from(
     assert variable in told and values[0] in told
 
 
-def test_hosts_are_allowed_one_by_one_or_with_commas_and_flags_overrule_the_variable(
+def test_allow_host_accepts_repeated_flags_and_commas_and_overrides_the_environment(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for parse, variable in ((node_settings, "DDB_ALLOW_HOST"), (registry_settings, "DDB_REGISTRY_ALLOW_HOST")):
@@ -156,7 +156,7 @@ def test_hosts_are_allowed_one_by_one_or_with_commas_and_flags_overrule_the_vari
         assert parse(["--allow-host", "c", "--allow-host=d,e"]).allow_hosts == ("c", "d", "e")
 
 
-def test_an_unknown_flag_or_word_is_named() -> None:
+def test_an_unknown_flag_or_argument_exits_2_and_appears_in_the_error() -> None:
     for module in ("ddb.node", "ddb.registry"):
         for word in ("--no-such-flag", "word", "--prt=1", "--port"):
             code, said = refusal(word, module=module)
@@ -164,7 +164,7 @@ def test_an_unknown_flag_or_word_is_named() -> None:
 
 
 @pytest.mark.slow
-def test_a_variable_says_what_a_flag_would(tmp_path: Path) -> None:
+def test_environment_variables_set_options_and_flags_override_them(tmp_path: Path) -> None:
     node = Started(tmp_path / "d")
     node.environment = environment(DDB_ELECTION="raft", DDB_NAME="overruled")
     try:
@@ -253,7 +253,7 @@ def serving() -> Iterator[Callable[[Callable[[socket.socket], None]], str]]:
 
 
 @pytest.mark.slow
-def test_what_answers_but_is_no_registry_is_named_once_and_waited_for(
+def test_a_node_warns_once_and_keeps_waiting_if_the_registry_address_is_another_service(
     tmp_path: Path, serving: Callable[[Callable[[socket.socket], None]], str], cluster: Clusters
 ) -> None:
     other = cluster(1, registry=False).nodes[0]
@@ -327,7 +327,7 @@ def ends(server: Server, number: signal.Signals) -> None:
 
 
 @pytest.mark.slow
-def test_a_signal_ends_every_server_in_whatever_state_with_0(cluster: Clusters) -> None:
+def test_servers_exit_0_on_sigterm_or_sigint_in_any_state(cluster: Clusters) -> None:
     three = cluster(3)
     assert three.registry is not None
     waiting = three.new_node(expect=9)
@@ -353,7 +353,7 @@ def test_a_signal_ends_every_server_in_whatever_state_with_0(cluster: Clusters) 
     assert alone.ask(op="put", key="k", value=1)["ok"]
 
 
-def test_a_terminal_that_closes_and_tools_that_rotate_logs_end_no_server(cluster: Clusters) -> None:
+def test_servers_survive_sighup_sigusr1_and_sigusr2(cluster: Clusters) -> None:
     one = cluster(1)
     for server in one.servers:
         for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2):
@@ -362,7 +362,7 @@ def test_a_terminal_that_closes_and_tools_that_rotate_logs_end_no_server(cluster
 
 
 @pytest.mark.slow
-def test_a_signal_in_the_middle_of_a_start_is_heard(cluster: Clusters) -> None:
+def test_sigterm_during_startup_causes_a_clean_exit(cluster: Clusters) -> None:
     one = cluster(1)
     for server in one.servers:
         for _ in range(2):
@@ -373,7 +373,7 @@ def test_a_signal_in_the_middle_of_a_start_is_heard(cluster: Clusters) -> None:
 
 
 @pytest.mark.slow
-def test_two_signals_are_one(cluster: Clusters) -> None:
+def test_a_second_signal_does_not_disrupt_a_clean_shutdown(cluster: Clusters) -> None:
     one = cluster(1)
     for server in one.servers:
         for number in (signal.SIGSTOP, signal.SIGTERM, signal.SIGINT, signal.SIGCONT):  # so both come before its end

@@ -19,7 +19,7 @@ __all__ = ["shim"]
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_spare_takes_the_vote_of_a_node_whose_disk_hangs_and_status_names_it(shim, tmp_path, role) -> None:
+def test_a_spare_replaces_a_voter_with_a_hung_disk_and_status_reports_the_disk(shim, tmp_path, role) -> None:
     cluster = Cluster(tmp_path, 3)
     hung = cluster.nodes[0]
     disk = FailingDisk(hung, shim)
@@ -45,7 +45,7 @@ def test_a_spare_takes_the_vote_of_a_node_whose_disk_hangs_and_status_names_it(s
 
 
 @pytest.mark.slow
-def test_writes_that_an_old_copy_made_the_cluster_lose_are_named_and_can_be_fetched(tmp_path) -> None:
+def test_writes_lost_by_restoring_an_old_copy_are_reported_and_recoverable(tmp_path) -> None:
     with Cluster(tmp_path, 3) as cluster:
         a, b, c = cluster.nodes
         c.kill()

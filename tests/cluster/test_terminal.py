@@ -24,7 +24,7 @@ def with_netcat(node, words):
 
 
 @pytest.mark.parametrize("options", ["", "--secure"])
-def test_a_registry_on_loopback_leads_to_three_nodes_that_explain_a_failover(host, options):
+def test_the_commands_printed_by_the_registry_start_three_nodes_that_log_a_failover_readably(host, options):
     registry = host.start(f"python3 -m ddb.registry {options}").says("listening on 127.0.0.1:8080")
     lines = [line for line in COMMAND.findall(registry.output) if NODE in line]
     first, *others = nodes = [host.start(line).says("is ready") for line in lines]
@@ -44,7 +44,7 @@ def test_a_registry_on_loopback_leads_to_three_nodes_that_explain_a_failover(hos
 
 
 @pytest.mark.parametrize("options", ["", "--data-dir 'my data' --name n1 --advertise localhost:8050"])
-def test_the_first_nodes_command_leads_to_a_second_node(host, options):
+def test_rerunning_a_node_command_suggests_a_working_command_for_a_second_node(host, options):
     host.start("python3 -m ddb.registry")
     first = host.start(f"{NODE} -ra 127.0.0.1:8080 {options}").says("is ready")
     again = host.start(first.command)
@@ -57,7 +57,7 @@ def test_the_first_nodes_command_leads_to_a_second_node(host, options):
     assert host.start(first.command).advice("another node") == command  # the same steps restart it with its data
 
 
-def test_a_node_whose_port_is_taken_keeps_its_data_on_a_free_one(host):
+def test_a_node_whose_port_is_taken_suggests_a_free_port_and_keeps_its_data(host):
     node = host.start(NODE)
     with_netcat(node, "put city Oslo")
     node.stop()
@@ -71,7 +71,7 @@ def test_netcat_reaches_a_socket_with_a_long_path(host):
 
 
 @pytest.mark.parametrize(("options", "at_terminal"), [("--log-level debug", True), ("", False)])
-def test_a_file_and_the_debug_level_have_the_full_lines(host, options, at_terminal):
+def test_logs_use_the_full_format_when_redirected_or_at_debug_level(host, options, at_terminal):
     node = host.start(f"{NODE} --name n1 {options}", at_terminal).says("is ready").says("n1@2 leader last=")
     assert " INFO n1 leads term 2, because it is the only voter.\n" in node.output
     assert all(re.match(r"[\d-]{10} [\d:,]{12} INFO ", line) for line in node.output.splitlines())

@@ -78,7 +78,7 @@ def test_another_node_leads_after_a_fault_and_a_healed_node_has_all_writes(three
 
 
 @pytest.mark.slow
-def test_without_a_majority_there_is_no_leader_but_nodes_can_be_broken_and_healed(three: Cluster) -> None:
+def test_without_a_majority_leader_lookup_fails_but_faults_can_still_be_injected_and_healed(three: Cluster) -> None:
     leader = three.leader()
     one, other = (node for node in three.nodes if node is not leader)
     one.kill()
@@ -94,7 +94,7 @@ def test_without_a_majority_there_is_no_leader_but_nodes_can_be_broken_and_heale
 
 
 @pytest.mark.slow
-def test_a_node_has_one_fault_at_a_time_and_a_restart_ends_any(three: Cluster) -> None:
+def test_a_node_has_one_fault_at_a_time_and_a_restart_clears_it(three: Cluster) -> None:
     node = three.followers()[0]
     node.heal()
     node.isolate()
@@ -133,7 +133,7 @@ def test_a_subprocess_finds_the_cluster_in_its_environment(three: Cluster) -> No
 
 @pytest.mark.slow
 @on_linux
-def test_a_cluster_ignores_its_surroundings_and_leaves_them_as_they_were(
+def test_a_test_cluster_ignores_ddb_variables_and_leaves_no_global_side_effects(
     three: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     for name, value in (("SERVER", three.address), ("CREDENTIALS", str(tmp_path / "none")), ("ELECTION", "wrong")):
@@ -162,7 +162,7 @@ def test_a_cluster_ignores_its_surroundings_and_leaves_them_as_they_were(
 
 @pytest.mark.slow
 @on_linux
-def test_a_killed_node_keeps_its_port_and_says_why_it_does_not_come_back() -> None:
+def test_a_killed_node_reserves_its_port_and_a_failed_restart_reports_the_reason() -> None:
     with Cluster() as cluster:
         node = cluster.leader()
         for wrong in ({"isolated": 1}, {"isolated": True, "do": "kill"}):
@@ -177,7 +177,7 @@ def test_a_killed_node_keeps_its_port_and_says_why_it_does_not_come_back() -> No
 
 
 @pytest.mark.slow
-def test_a_directory_keeps_the_data_and_options_reach_the_nodes(tmp_path: Path) -> None:
+def test_data_dir_persists_data_and_options_are_passed_to_the_nodes(tmp_path: Path) -> None:
     with Cluster(data_dir=tmp_path / "a b,é", election="raft") as cluster:
         cluster.connect(timeout_s=30).put(KEY, VALUE)
         assert cluster.connect(timeout_s=30).status()["election"] == "raft"
@@ -206,7 +206,9 @@ def test_a_wrong_number_of_nodes_is_refused(nodes: Any) -> None:
         Cluster(nodes)
 
 
-def test_a_start_that_fails_says_why_and_leaves_nothing(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_a_failed_start_reports_the_reason_and_leaves_no_files_behind(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     with pytest.raises(StartupError, match="'vote': must be bully or raft"):
         Cluster(election="vote")

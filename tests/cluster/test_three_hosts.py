@@ -45,7 +45,7 @@ def test_one_pasted_line_forms_a_cluster(hosts, kind, options, addresses):
             assert f"    {command}\n" in (REPOSITORY / "README.md").read_text(encoding="utf-8")
 
 
-def test_hosts_that_share_a_name_and_have_a_second_network(hosts):
+def test_hosts_with_the_same_hostname_and_a_second_network_form_a_cluster(hosts):
     for host in hosts:
         host.run("hostname clone")
         host.knows(clone=host.ip)
@@ -86,7 +86,7 @@ def test_nodes_start_before_the_registry_and_restart_without_it(hosts):
     expect_cluster(hosts[0], "python3 -m ddb --server 10.0.0.1 status", IPS)
 
 
-def test_a_script_gets_a_code_for_one_node(hosts):
+def test_a_script_gets_a_single_use_join_code(hosts):
     name(hosts, "all names")
     registry = hosts[0].start(REGISTRY, at_terminal=False).says("listening on")
     line = registry.advice("works once")

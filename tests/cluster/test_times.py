@@ -21,7 +21,7 @@ def takes_fractions(argument):
         return argument.convert("1.5") == 1.5
 
 
-def test_every_option_of_a_command_reads_times_alike():
+def test_every_command_option_parses_durations_the_same_way():
     times = [one for name in COMMANDS for one in find(name).options if takes_fractions(one)]
     assert {"ttl", "wait", "timeout", "every", "delay"} < {one.name for one in times}
     for one in times:
@@ -29,21 +29,21 @@ def test_every_option_of_a_command_reads_times_alike():
 
 
 @pytest.mark.parametrize("text", SPELLINGS)
-def test_the_options_and_variables_of_servers_read_times_alike(text, monkeypatch):
+def test_server_options_and_environment_variables_parse_durations_the_same_way(text, monkeypatch):
     monkeypatch.setenv("DDB_REPLACE_AFTER", text)
     node = config.node_settings(["--election-timeout", text])
     assert node.timing.election_timeout_s == node.replace_after_s == config.registry_settings(["--ttl", text]).ttl == 30
 
 
 @pytest.mark.slow
-def test_commands_run_with_such_times(alone):
+def test_commands_accept_durations_with_units(alone):
     for line in ("queue put q 1 --delay 0ms", "queue work q --ttl 30s --limit 1 -- true", "lock l --wait 5m -- true"):
         done = ddb(alone.addresses, "--timeout", "1m", *line.split())
         assert done.returncode == 0, done.stderr
     assert json.loads(ddb(alone.addresses, "lease", "grant", "1h30m", "--json").stdout)["ttl"] == 5400
 
 
-def test_words_read_a_time_in_each_field_of_seconds_and_in_no_other():
+def test_text_commands_parse_durations_only_in_fields_measured_in_seconds():
     for op, operation in OPERATIONS.items():
         for name in operation.known_fields - {"op"}:
             line = " ".join([op, *(f"{one}=5m" for one in {name, *operation.required})])
@@ -51,7 +51,7 @@ def test_words_read_a_time_in_each_field_of_seconds_and_in_no_other():
             assert words.parse(line.encode(), OPERATIONS)[name] == (300 if is_time else "5m"), line
 
 
-def test_a_node_takes_times_in_words_and_queries(alone, client):
+def test_a_node_accepts_durations_in_text_commands_and_http_queries(alone, client):
     with Talk(alone.addresses) as talk:
         assert json.loads(talk.send(b"lease_grant ttl=90min timeout=1m\n").line())["ttl"] == 5400
     with Talk(alone.addresses) as talk:

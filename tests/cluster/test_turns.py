@@ -69,7 +69,7 @@ def test_pipelined_requests_of_many_connections_do_not_hold_back_the_timers() ->
     assert any(0 < count < 1000 for count in at_timer)
 
 
-def test_reads_that_can_be_answered_all_at_once_are_answered_over_several_turns() -> None:
+def test_a_burst_of_reads_is_spread_over_several_event_loop_turns() -> None:
     cluster = ReplicaCluster()
     replica = cluster.replicas[cluster.leader()]
     looked = itertools.count()
@@ -83,7 +83,7 @@ def test_reads_that_can_be_answered_all_at_once_are_answered_over_several_turns(
     assert all(one.body and one.body["ok"] for one in asked)
 
 
-def test_a_start_applies_its_log_over_several_turns() -> None:
+def test_log_replay_at_startup_is_spread_over_several_event_loop_turns() -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
     for number in range(20):
@@ -101,7 +101,7 @@ def test_a_start_applies_its_log_over_several_turns() -> None:
 
 
 @pytest.mark.slow
-def test_entries_that_one_turn_has_no_time_for_are_applied_in_the_next() -> None:
+def test_entries_that_exceed_the_time_budget_of_a_turn_are_applied_in_later_turns() -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
     for value in [*hostile_values.STRINGS, [*hostile_values.STRINGS], 10**30, ""]:
@@ -124,7 +124,7 @@ def test_entries_that_one_turn_has_no_time_for_are_applied_in_the_next() -> None
 
 
 @pytest.mark.parametrize("election", ["bully", "raft"])
-def test_a_follower_that_was_busy_reads_its_heartbeats_before_it_misses_its_leader(election: str) -> None:
+def test_a_busy_follower_reads_pending_heartbeats_before_starting_an_election(election: str) -> None:
     net = led_by("n1", 3, election)
     take(net, ElectionRequest)
     net.now += 2.0
@@ -134,7 +134,7 @@ def test_a_follower_that_was_busy_reads_its_heartbeats_before_it_misses_its_lead
 
 @pytest.mark.slow
 @pytest.mark.parametrize("election", ["bully", "raft"])
-def test_a_leader_gives_its_followers_the_time_that_a_large_entry_takes(election: str) -> None:
+def test_a_leader_allows_followers_extra_time_to_acknowledge_a_large_entry(election: str) -> None:
     net = led_by("n1", 3, election)
     net["n1"].propose([encode(["put", "k", "x" * (16 << 20)])], [["noop"]], 0)
     for _ in range(50):
@@ -154,7 +154,9 @@ def test_a_message_of_a_million_values_is_refused_before_it_is_decoded() -> None
 
 @pytest.mark.parametrize("key", ["k", 'a "quoted" \\ key', "ключ\u2028\x00"])
 @pytest.mark.parametrize("value", ["x" * 100_000, 'a "\\\n' * 30_000, [10**30, {"é": [1.5, None]}] * 5000])
-def test_a_large_value_is_the_same_whether_it_was_encoded_here_or_taken_from_the_log(key: str, value: Any) -> None:
+def test_a_large_value_is_stored_identically_whether_applied_directly_or_decoded_from_the_log(
+    key: str, value: Any
+) -> None:
     entry, command = prepare({"op": "put", "key": key, "value": value})
     batch = encode_batch(1, 1, 0, [entry], [command])
     tables = MemoryTable(), MemoryTable()
@@ -179,7 +181,7 @@ def machine_with(rows: int, value: Any = "x") -> tuple[StateMachine, Callable[..
     return machine, apply
 
 
-def test_a_transaction_looks_at_so_many_keys_and_no_more() -> None:
+def test_a_transaction_that_examines_too_many_keys_is_rejected() -> None:
     machine, apply = machine_with(10_001)
     digest = machine.table.digest
     assert apply(op="txn", then=[{"op": "count", "prefix": "k0"}] * 2)["ok"]
@@ -194,7 +196,7 @@ def test_a_transaction_looks_at_so_many_keys_and_no_more() -> None:
 
 
 @pytest.mark.slow
-def test_conditions_decode_a_value_once_and_not_too_many_bytes() -> None:
+def test_conditions_decode_each_value_once_and_limit_the_total_bytes_compared() -> None:
     _, apply = machine_with(3, [1] * 100_000)
     started = time.thread_time()
     assert apply(op="txn", **{"if": [{"key": "k00000", "value": [1]}] * 10_000})["succeeded"] is False
@@ -206,7 +208,7 @@ def test_conditions_decode_a_value_once_and_not_too_many_bytes() -> None:
         assert apply(op="txn", **{"if": unequal})["error"] == "too_large"
 
 
-def test_a_range_is_deleted_in_steps_that_go_on_where_the_last_one_ended() -> None:
+def test_a_large_range_is_deleted_in_resumable_steps() -> None:
     machine, apply = machine_with(5001)
     apply(op="put", key="other", value=1)
     first = apply(op="delete_range", prefix="k")
@@ -219,13 +221,13 @@ def test_a_range_is_deleted_in_steps_that_go_on_where_the_last_one_ended() -> No
 @pytest.mark.parametrize(
     "request_", [{}, {"prefix": "a", "client": 1, "seq": 1}, {"prefix": "a", "if": {"key": "a", "rev": 1}}]
 )
-def test_a_delete_of_a_range_names_it_and_has_no_condition_or_session(request_: dict[str, Any]) -> None:
+def test_a_range_delete_requires_a_range_and_rejects_conditions_and_sessions(request_: dict[str, Any]) -> None:
     with pytest.raises(BadRequest):
         prepare({"op": "delete_range", **request_})
 
 
 @pytest.mark.release
-def test_no_request_keeps_a_cluster_from_its_heartbeats(tmp_path: Path) -> None:
+def test_expensive_requests_do_not_block_heartbeats(tmp_path: Path) -> None:
     """Requests that once deposed a leader. Each turn has 100 ms of processor time, and takes in one large message
     besides."""
     slownesses = []
@@ -282,7 +284,7 @@ def test_no_request_keeps_a_cluster_from_its_heartbeats(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("election", ["bully", "raft"])
-def test_a_leader_is_heard_while_a_long_message_arrives(election: str) -> None:
+def test_a_follower_starts_no_election_while_receiving_a_long_message_from_the_leader(election: str) -> None:
     net = led_by("n1", 3, election)
     for _ in range(100):
         net["n2"].receiving("n1", net.now)
@@ -292,7 +294,9 @@ def test_a_leader_is_heard_while_a_long_message_arrives(election: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", [[], [{"op": "hold"}]])
-def test_replies_that_nobody_takes_are_bounded_also_behind_a_request_without_one(first: list[dict[str, Any]]) -> None:
+def test_unread_replies_use_bounded_memory_even_when_queued_behind_a_pending_request(
+    first: list[dict[str, Any]],
+) -> None:
     with running(limits=Limits(held_bytes_max=8 << 20)) as server:
         clients = [server.connect() for _ in range(6)]
         for client in clients:
@@ -308,7 +312,7 @@ def test_replies_that_nobody_takes_are_bounded_also_behind_a_request_without_one
 
 
 @pytest.mark.slow
-def test_replies_to_forwarded_writes_fit_into_a_frame_together() -> None:
+def test_the_combined_replies_to_forwarded_writes_fit_in_one_frame() -> None:
     """Replies of 32 KiB escape the limit of a batch if a session repeats them, and a message forwards 4,096 writes."""
     sent: list[ForwardReply] = []
     request = Forward("b", "a", 1, 1, (0,) * 4096, (b"",) * 4096)

@@ -32,7 +32,7 @@ TEXT = 'C:\\temp\\new "\u0007🦉'
 @pytest.mark.slow
 @pytest.mark.ci_cases(2)
 @pytest.mark.parametrize(("sender", "receiver"), few([pair for old in ROLLING for pair in ((old, None), (None, old))]))
-def test_a_secured_newcomer_gets_a_snapshot_from_the_other_version(
+def test_a_new_secured_node_receives_a_snapshot_from_a_leader_of_a_different_version(
     cluster: Callable[..., Cluster], sender: str | None, receiver: str | None
 ) -> None:
     one = cluster(1, start=False, secure=True, retain=0)
@@ -57,7 +57,7 @@ def test_a_new_cluster_has_the_newest_level(alone: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_after_the_upgrade_a_lease_keeps_its_time_over_restarts_and_5_0_0_is_refused(
+def test_after_ddb_upgrade_leases_keep_their_remaining_ttl_across_restarts_and_5_0_0_is_refused(
     cluster: Callable[..., Cluster],
 ) -> None:
     one = cluster(1, start=False)
@@ -91,7 +91,7 @@ def test_after_the_upgrade_a_lease_keeps_its_time_over_restarts_and_5_0_0_is_ref
 @pytest.mark.parametrize(
     ("old", "level"), few([("5.1.0", 2), ("5.2.0", 3), ("5.3.0", 4), ("5.4.0", 5), ("5.5.0", 5), ("5.6.0", 5)])
 )
-def test_after_the_upgrade_the_data_stay_and_only_a_release_of_a_lower_level_is_refused(
+def test_ddb_upgrade_keeps_the_data_and_locks_out_only_releases_with_a_lower_feature_level(
     cluster: Callable[..., Cluster], old: str, level: int
 ) -> None:
     one = cluster(1, start=False)
@@ -121,7 +121,7 @@ def test_after_the_upgrade_the_data_stay_and_only_a_release_of_a_lower_level_is_
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("release", ROLLING)
-def test_the_command_line_of_a_release_works_with_todays_server(alone: Cluster, tmp_path: Path, release: str) -> None:
+def test_an_older_command_line_works_with_the_current_server(alone: Cluster, tmp_path: Path, release: str) -> None:
     """tests/compatibility/ does the same with the Python clients."""
 
     def old(*arguments: str) -> str:
@@ -186,7 +186,7 @@ def test_nodes_of_4_0_0_are_refused_until_they_are_upgraded_too(cluster: Callabl
 
 
 @pytest.mark.slow
-def test_feature_levels_work_together_and_go_back_until_the_cluster_is_upgraded(tmp_path: Path) -> None:
+def test_mixed_versions_interoperate_and_can_be_rolled_back_until_ddb_upgrade(tmp_path: Path) -> None:
     with Cluster(tmp_path) as cluster:
         n1, n2, n3 = nodes = list(cluster.nodes)
 

@@ -21,9 +21,7 @@ def lead(cluster: Cluster, node: NodeServer) -> None:
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("old", releases.since("5.0.0"))
-def test_a_release_is_upgraded_node_by_node_under_writes_and_can_go_back(
-    cluster: Callable[..., Cluster], old: str
-) -> None:
+def test_a_rolling_upgrade_and_rollback_succeed_under_write_load(cluster: Callable[..., Cluster], old: str) -> None:
     three = cluster(3, start=False)
     assert three.registry
     n1, n2, n3 = three.nodes

@@ -133,7 +133,7 @@ def test_a_write_that_is_forbidden_does_not_go_into_the_log(cluster: Cluster, ro
         assert talk.ask(op="put", key="p/large", value="x" * 100_000)["rev"] == last + 1
 
 
-def test_a_user_without_the_right_can_neither_take_nor_read_nor_await_an_item(cluster: Cluster) -> None:
+def test_a_user_without_permission_cannot_take_read_or_watch_queue_items(cluster: Cluster) -> None:
     assert cluster.leader().ask(op="queue_put", queue="secret", value=1)["ok"]
     with connect(cluster, cluster.followers()[0], by_frames, "writer") as talk:
         lease = talk.ask(op="lease_grant", ttl=60)["lease"]
@@ -186,7 +186,9 @@ def command(cluster: Cluster, *words: str) -> str:
 
 
 @pytest.mark.release
-def test_the_right_to_one_lock_is_enough_to_pass_it_from_hand_to_hand(cluster: Cluster, tmp_path: Path) -> None:
+def test_permission_on_a_single_lock_is_enough_for_waiters_to_acquire_it_in_turn(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     path = user(cluster, tmp_path, "turns", "ddb/lock/turns/:rw", "ddb/semaphore/turns/:rw")
     tokens: list[int] = []
 
@@ -205,7 +207,9 @@ def test_the_right_to_one_lock_is_enough_to_pass_it_from_hand_to_hand(cluster: C
     assert not cluster.client(credentials=path).leases()
 
 
-def test_a_right_that_is_taken_away_ends_at_every_node_also_for_watches(cluster: Cluster, tmp_path: Path) -> None:
+def test_revoking_a_permission_takes_effect_on_every_node_including_open_watches(
+    cluster: Cluster, tmp_path: Path
+) -> None:
     path = user(cluster, tmp_path, "app", "jobs/:rw", 'con"fig/:r', "ddb/lock/backup/:rw")
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     clients = [cluster.client(place, credentials=path, discover=False) for place in range(3)]
@@ -237,7 +241,9 @@ def test_a_right_that_is_taken_away_ends_at_every_node_also_for_watches(cluster:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("right", few([["--allow", "low/:rw"], ["--metrics"]]))
-def test_doctor_checks_what_a_user_may_see(cluster: Cluster, tmp_path: Path, right: list[str]) -> None:
+def test_doctor_runs_only_the_checks_that_the_user_has_permission_for(
+    cluster: Cluster, tmp_path: Path, right: list[str]
+) -> None:
     file = str(tmp_path / "low.ddb")
     command(cluster, "add", "low", "--file", file, *right)
     found = processes.ddb(cluster.nodes[0].address, "doctor", DDB_CREDENTIALS=file)
@@ -277,7 +283,9 @@ def by_asyncio(servers: Any, credentials: Any, large: str, unreachable_s: float 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("use", [by_blocking, by_asyncio])
-def test_both_clients_say_who_they_are(cluster: Cluster, use: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_blocking_and_asyncio_clients_both_authenticate(
+    cluster: Cluster, use: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert cluster.registry
     admins, large = cluster.registry.directory / "admin.ddb", '"\\\0🐬' * 30_000
     known = admin(cluster)
@@ -300,7 +308,7 @@ def test_both_clients_say_who_they_are(cluster: Cluster, use: Any, monkeypatch: 
             use(node.address, credentials, large, 0.0 if error is Unreachable else 30.0)
 
 
-def test_a_client_does_not_tell_its_token_to_a_server_that_speaks_no_tls(cluster: Cluster) -> None:
+def test_a_client_does_not_send_its_token_to_a_server_without_tls(cluster: Cluster) -> None:
     received: list[bytes] = []
 
     def serve() -> None:
@@ -322,14 +330,14 @@ def test_a_client_does_not_tell_its_token_to_a_server_that_speaks_no_tls(cluster
     assert received[0][0] == 0x16 and admin(cluster).token.encode() not in received[0]
 
 
-def test_a_worker_can_wait_for_an_item_with_http(cluster: Cluster) -> None:
+def test_a_worker_can_wait_for_a_queue_item_over_http(cluster: Cluster) -> None:
     assert cluster.leader().ask(op="queue_put", queue="p5", value=1)["ok"]
     with connect(cluster, cluster.followers()[0], by_http, "writer") as talk:
         talk.send(http("GET", "/watch?queue=p5", authorization="Bearer writer"))
         assert any(b"event: free" in talk.line() for _ in range(30))
 
 
-def test_taking_the_right_to_locks_says_who_stops(cluster: Cluster, capsys) -> None:
+def test_revoking_lock_permissions_warns_that_a_lock_holder_may_keep_running(cluster: Cluster, capsys) -> None:
     assert cluster.registry
     words = ["--server", cluster.leader().address, "--credentials", str(cluster.registry.directory / "admin.ddb")]
     allow = {"ddb/lock/": "rw", "ddb/queue/": "rw", "plain/": "rw"}
@@ -364,7 +372,7 @@ def test_the_list_of_locks_has_only_those_that_a_user_may_read(cluster: Cluster,
 
 
 @pytest.mark.slow
-def test_the_right_to_the_items_of_a_queue_is_enough_to_import_them(cluster: Cluster, tmp_path: Path) -> None:
+def test_write_permission_on_queue_items_is_enough_to_import_them(cluster: Cluster, tmp_path: Path) -> None:
     path = user(cluster, tmp_path, "importer", "ddb/queue/imported/item/:rw")
     file = tmp_path / "items.jsonl"
     for name, code in ("imported", 0), ("another", 1):

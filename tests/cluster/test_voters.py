@@ -58,7 +58,7 @@ def test_a_single_newcomer_waits_as_a_spare() -> None:
     assert change(config("123", "4")) is None
 
 
-def test_two_newcomers_vote_at_once() -> None:
+def test_two_new_nodes_are_promoted_to_voters_without_delay() -> None:
     assert change(config("1", "23")) == config("12", "3")
     assert settled(config("1", "23")) == config("123")
     assert settled(config("123", "45")) == config("12345")
@@ -71,13 +71,13 @@ def test_a_learner_is_promoted_when_it_has_caught_up_and_not_before() -> None:
     assert change(config("12", "3")) == config("123")
 
 
-def test_a_second_node_votes_when_it_has_been_there_for_long() -> None:
+def test_a_second_node_becomes_a_voter_after_a_waiting_period() -> None:
     assert change(config("1", "2"), _2=replace(ALIVE, present_s=9.9)) is None
     assert change(config("1", "2"), _2=replace(ALIVE, present_s=10.0)) == config("12")
     assert change(config("123", "4"), _4=replace(ALIVE, present_s=1e6)) is None
 
 
-def test_a_voter_whose_partner_died_before_it_could_vote_becomes_a_spare_again() -> None:
+def test_a_fourth_voter_is_demoted_if_the_fifth_node_dies_before_its_promotion() -> None:
     assert change(config("1234", "5"), _5=SILENT) == config("123", "45")
     assert change(config("1234")) == config("123", "4")
     assert change(config("1234", "5"), _5=BEHIND) is None, "it will soon have caught up"
@@ -91,7 +91,7 @@ def test_a_learner_that_is_gone_is_forgotten_but_not_banned() -> None:
     assert change(after, seen("2")) == config("1", "2")
 
 
-def test_a_newcomer_waits_while_a_dead_voter_may_yet_return() -> None:
+def test_a_spare_is_not_promoted_while_a_dead_voter_may_still_return() -> None:
     assert change(config("123", "4"), _3=MemberHealth(29.0, caught_up=False)) is None
 
 
@@ -102,7 +102,7 @@ def test_a_spare_takes_the_place_of_a_dead_voter_which_may_return() -> None:
     assert change(config("124"), seen("3")) == config("124", "3")
 
 
-def test_dead_voters_are_forgotten_without_a_spare_if_the_rest_survives_more_without_them() -> None:
+def test_dead_voters_are_dropped_without_a_spare_if_that_improves_fault_tolerance() -> None:
     assert settled(config("12345"), _4=DEAD, _5=DEAD) == config("123")
     assert change(config("12345"), _5=DEAD) is None
     assert change(config("12345"), _4=DEAD, _5=SILENT) is None, "one of them may yet return"
@@ -110,7 +110,7 @@ def test_dead_voters_are_forgotten_without_a_spare_if_the_rest_survives_more_wit
     assert change(config("123", "4"), _3=DEAD, _4=BEHIND) is None
 
 
-def test_voters_that_leave_become_learners_if_the_rest_needs_that() -> None:
+def test_departing_voters_are_demoted_if_that_improves_fault_tolerance() -> None:
     assert settled(config("12"), _2=LEAVING) == config("1", "2")
     assert settled(config("1234567"), _4=LEAVING, _5=LEAVING, _6=LEAVING, _7=LEAVING) == config("123", "4567")
     assert settled(config("12345"), _3=SILENT, _4=LEAVING, _5=LEAVING) == config("123", "45")
@@ -118,13 +118,13 @@ def test_voters_that_leave_become_learners_if_the_rest_needs_that() -> None:
     assert change(config("123"), _3=LEAVING) is None, "two voters survive no more failures than three with one away"
 
 
-def test_a_spare_votes_before_a_voter_leaves_that_the_rest_needs() -> None:
+def test_a_spare_is_promoted_before_a_voter_needed_for_the_majority_leaves() -> None:
     gone = MemberHealth(5.0, caught_up=False, connected=False)
     assert change(config("123", "4"), _2=gone, _3=LEAVING) == config("1234")
     assert settled(config("123", "4"), _2=gone, _3=LEAVING) == config("124", "3")
 
 
-def test_a_voter_at_whose_address_another_node_answers_is_replaced_at_once() -> None:
+def test_a_voter_is_replaced_immediately_if_another_node_takes_over_its_address() -> None:
     gone = MemberHealth(1.0, caught_up=False, connected=False)
     wiped = config("123").with_member(Member("4", "n3", "127.0.0.1:803", voter=False))
     assert settled(wiped, _3=gone).voters == ("1", "2", "4")
@@ -132,12 +132,12 @@ def test_a_voter_at_whose_address_another_node_answers_is_replaced_at_once() -> 
     assert change(wiped) is None, "both answer"
 
 
-def test_a_voter_that_has_left_gives_up_its_vote_before_one_that_can_still_commit_that() -> None:
+def test_a_voter_that_has_left_is_demoted_before_one_that_is_still_shutting_down() -> None:
     assert change(config("12345"), _2=LEAVING, _3=LEFT) == config("1245", "3")
     assert settled(config("12345"), _2=LEAVING, _3=LEFT) == config("145", "23")
 
 
-def test_three_voters_never_become_fewer() -> None:
+def test_the_number_of_voters_never_drops_below_three() -> None:
     assert change(config("123"), _2=LEAVING, _3=LEFT) is None
     assert len(settled(config("12345"), _2=LEAVING, _3=LEAVING, _4=LEAVING, _5=LEAVING).voters) == 3
     for now, health_by_id in states((ALIVE, DEAD, LEAVING, LEFT, STALLED), others_max=5):
@@ -152,7 +152,7 @@ def test_a_spare_takes_the_vote_of_a_member_whose_disk_has_stalled() -> None:
     assert change(config("12"), _2=STALLED) is None, "no write is acknowledged from one disk"
 
 
-def test_no_voter_is_given_up_where_the_rest_would_have_no_living_majority() -> None:
+def test_no_voter_is_removed_if_the_rest_would_lack_a_live_majority() -> None:
     assert change(config("1234", "5"), _2=DEAD, _3=DEAD, _4=DEAD) is None
 
 
@@ -174,7 +174,7 @@ def test_a_voter_that_has_just_fallen_silent_counts_as_failed(gone: MemberHealth
     assert failures_survived(config("123"), "1", {}, TIMEOUTS) == -1, "a member never heard of counts as failed"
 
 
-def test_no_change_needs_a_voter_that_could_not_save_it() -> None:
+def test_a_configuration_change_never_depends_on_a_lagging_voter() -> None:
     assert failures_survived(config("123"), "1", {"2": ALIVE, "3": BEHIND}, TIMEOUTS) == 0
     after = change(config("123", "4"), _2=LEAVING, _3=BEHIND)
     assert after is not None and "4" in after.voters, "first the spare votes, which has the data"
@@ -195,7 +195,7 @@ def states(
                 yield now, health_by_id
 
 
-def test_from_every_state_the_cluster_comes_to_survive_as_much_as_the_nodes_that_are_there_allow() -> None:
+def test_every_configuration_converges_to_the_best_possible_fault_tolerance() -> None:
     for begin, health_by_id in states():
         now, survives = begin, failures_survived(begin, "1", health_by_id, TIMEOUTS)
         for _ in range(20):

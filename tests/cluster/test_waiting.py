@@ -16,7 +16,7 @@ def waits(caplog):
 
 
 @pytest.mark.slow
-def test_new_nodes_at_a_registry_that_remembers_a_cluster_say_how_to_start_over(tmp_path):
+def test_wiped_nodes_explain_how_to_start_over_if_the_registry_remembers_their_old_cluster(tmp_path):
     with Cluster(tmp_path, 3, expect=None) as cluster:
         old = cluster.leader().status()["cluster"]
         for node in cluster.nodes:
@@ -38,7 +38,7 @@ def test_new_nodes_at_a_registry_that_remembers_a_cluster_say_how_to_start_over(
 
 
 @pytest.mark.slow
-def test_a_member_among_strangers_names_the_voters_that_it_misses_and_the_data_that_it_has(tmp_path):
+def test_a_member_without_a_majority_logs_the_unreachable_voters_and_its_own_revision(tmp_path):
     with Cluster(tmp_path, 3) as cluster:
         n1, n2, n3 = cluster.nodes
         n3.kill()  # so a write is acknowledged only once n1 has saved it
@@ -70,7 +70,7 @@ def web_server():
 
 
 @pytest.mark.slow
-def test_a_node_says_that_another_server_is_no_registry(tmp_path, web_server):
+def test_a_node_reports_that_the_server_at_its_registry_address_is_not_a_registry(tmp_path, web_server):
     with Cluster(tmp_path, 1, registry=False) as cluster:
         reasons = {cluster.nodes[0].address: "it is a node", web_server: "it sent an unexpected response"}
         nodes = {address: cluster.new_node(registry=address) for address in reasons}
@@ -103,7 +103,7 @@ def test_each_outage_is_logged_once_and_an_ordinary_start_not_at_all(caplog):
 
 
 @pytest.mark.slow
-def test_founders_say_how_many_of_them_have_registered(tmp_path):
+def test_founding_nodes_log_how_many_of_the_expected_nodes_have_registered(tmp_path):
     with contextlib.closing(Cluster(tmp_path, 2, expect=3)) as cluster:
         cluster.start(ready=False)
         wait(lambda: "waits for more nodes: 2 of 3 have registered" in cluster.nodes[0].log)
@@ -129,7 +129,7 @@ def test_a_node_that_joins_waits_to_catch_up_before_it_serves():
 
 
 @pytest.mark.slow
-def test_a_join_code_at_a_node_says_that_this_is_no_registry(tmp_path):
+def test_joining_via_a_node_address_fails_with_a_not_a_registry_error(tmp_path):
     with Cluster(tmp_path, 1, secure=True) as cluster:
         words = ["-ra", cluster.nodes[0].address, "--port", "0", "--data-dir", str(tmp_path / "new")]
         done = processes.run("ddb.node", *words, "--join", cluster.registry.ask(op="invite")["code"])

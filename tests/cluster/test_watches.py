@@ -49,7 +49,7 @@ def event(talk: Talk) -> dict[str, Any]:
 # ----------------------------------------------------------------- one node
 
 
-def test_a_watcher_is_told_each_change_of_its_key_and_of_nothing_else(node: NodeServer, talk: Talk) -> None:
+def test_a_key_watch_receives_every_change_to_that_key_and_no_others(node: NodeServer, talk: Talk) -> None:
     first = talk.ask(op="watch", key="w1/a")
     assert first == {"ok": True, "watch": True, "rev": first["rev"]}
     revs = [
@@ -71,14 +71,14 @@ def test_a_watcher_is_told_each_change_of_its_key_and_of_nothing_else(node: Node
     ]
 
 
-def test_a_prefix_includes_the_key_that_equals_it(node: NodeServer, talk: Talk) -> None:
+def test_a_prefix_watch_includes_the_key_equal_to_the_prefix(node: NodeServer, talk: Talk) -> None:
     talk.ask(op="watch", prefix="w2/a")
     for key in ("w2/", "w2/a", "w2/ab", "w2/b"):
         ask(node.address, op="put", key=key, value=1)
     assert [event(talk)["key"] for _ in range(2)] == ["w2/a", "w2/ab"]
 
 
-def test_all_changes_of_one_entry_have_one_revision_and_their_order(node: NodeServer, talk: Talk) -> None:
+def test_changes_in_one_transaction_share_a_revision_and_arrive_in_order(node: NodeServer, talk: Talk) -> None:
     talk.ask(op="watch", prefix="w3/")
     rev = ask(
         node.address, op="txn",
@@ -95,7 +95,7 @@ def test_all_changes_of_one_entry_have_one_revision_and_their_order(node: NodeSe
 
 
 @pytest.mark.slow
-def test_progress_comes_without_a_change(tmp_path: Path) -> None:
+def test_an_idle_watch_receives_progress_events(tmp_path: Path) -> None:
     with node_alone(tmp_path, tuned=EAGER) as node, Talk(node.address) as talk:
         later = ask(node.address, op="put", key="w4/other", value=1)["rev"]
         talk.ask(**{"op": "watch", "key": "w4/never", "from": 1})
@@ -107,7 +107,7 @@ def test_progress_comes_without_a_change(tmp_path: Path) -> None:
             assert (progress["event"], progress["id"]) == ("progress", str(later))
 
 
-def test_requests_before_a_watch_are_answered_first_and_those_behind_it_are_ignored(node: NodeServer) -> None:
+def test_requests_before_a_watch_are_answered_and_requests_after_it_are_ignored(node: NodeServer) -> None:
     with Talk(node.address) as one:
         one.send(
             frame({"op": "put", "key": "w5/a", "value": 1})
@@ -121,7 +121,7 @@ def test_requests_before_a_watch_are_answered_first_and_those_behind_it_are_igno
         assert event(one)["value"] == 4
 
 
-def test_a_watch_that_fails_lets_its_connection_go_on(node: NodeServer) -> None:
+def test_a_connection_remains_usable_after_a_failed_watch_request(node: NodeServer) -> None:
     with Talk(node.address) as one:
         one.send(
             frame({"op": "watch"}) + frame({"op": "ping"}) + frame({"op": "watch", "key": "w6/a", "from": "x"})
@@ -130,7 +130,7 @@ def test_a_watch_that_fails_lets_its_connection_go_on(node: NodeServer) -> None:
         assert [one.reply()["ok"] for _ in range(4)] == [False, True, False, True]
 
 
-def test_a_client_that_has_nothing_more_to_say_goes_on_listening(node: NodeServer) -> None:
+def test_a_watch_continues_after_the_client_half_closes_the_connection(node: NodeServer) -> None:
     with Talk(node.address) as one:
         one.send(line({"op": "watch", "key": "w7/a"})).finish()
         assert json.loads(one.line())["watch"]
@@ -138,7 +138,7 @@ def test_a_client_that_has_nothing_more_to_say_goes_on_listening(node: NodeServe
         assert json.loads(one.line())["value"] == "heard"
 
 
-def test_a_watch_of_what_is_to_come_begins_with_that(node: NodeServer, talk: Talk) -> None:
+def test_a_watch_from_a_future_revision_starts_at_that_revision(node: NodeServer, talk: Talk) -> None:
     rev = ask(node.address, op="put", key="w8/a", value=0)["rev"]
     assert talk.ask(**{"op": "watch", "key": "w8/a", "from": rev + 3})["rev"] == rev + 2
     for i in range(1, 5):
@@ -146,7 +146,7 @@ def test_a_watch_of_what_is_to_come_begins_with_that(node: NodeServer, talk: Tal
     assert [event(talk)["value"] for _ in range(2)] == [3, 4]
 
 
-def test_many_pipelined_writes_are_told_in_their_order(node: NodeServer, talk: Talk) -> None:
+def test_a_watcher_receives_pipelined_writes_in_order(node: NodeServer, talk: Talk) -> None:
     talk.ask(op="watch", prefix="w9/")
     with Talk(node.address) as writer:
         writer.send(b"".join(frame({"op": "put", "key": f"w9/{i % 10}", "value": i}) for i in range(1000)))
@@ -187,7 +187,7 @@ def events_from(node: NodeServer, target: str, **headers: str) -> Any:
     return stream
 
 
-def test_server_sent_events_carry_ids_to_resume_behind(node: NodeServer) -> None:
+def test_server_sent_events_can_be_resumed_with_last_event_id(node: NodeServer) -> None:
     with events_from(node, "/watch?prefix=h1/") as stream:
         status, headers = head(stream)
         assert status == 200 and headers["content-type"] == "text/event-stream; charset=utf-8"
@@ -207,7 +207,7 @@ def test_server_sent_events_carry_ids_to_resume_behind(node: NodeServer) -> None
         assert (gone["event"], gone["id"]) == ("delete", str(last)), "the header goes before `from`"
 
 
-def test_a_watch_over_http_that_can_not_be_is_a_plain_failure(node: NodeServer) -> None:
+def test_an_invalid_http_watch_request_gets_400_and_the_connection_stays_open(node: NodeServer) -> None:
     with Talk(node.address) as one:
         assert one.send(http("GET", "/watch?from=x")).response().status == 400
         assert one.send(http("GET", "/watch?key=a&prefix=b")).response().status == 400
@@ -217,7 +217,7 @@ def test_a_watch_over_http_that_can_not_be_is_a_plain_failure(node: NodeServer) 
         assert one.send(http("GET", "/kv/nothing")).response().status == 404, "the connection goes on"
 
 
-def test_a_watch_by_a_client_that_asks_for_one_reply_only_goes_on_too(node: NodeServer) -> None:
+def test_an_http_watch_keeps_streaming_despite_a_connection_close_header(node: NodeServer) -> None:
     with events_from(node, "/watch?key=h2", connection="close") as stream:
         head(stream)
         sse(stream)
@@ -237,7 +237,7 @@ def test_curl_shows_changes_as_they_come(node: NodeServer) -> None:
             curl.kill()
 
 
-def test_history_and_the_past_over_http(node: NodeServer) -> None:
+def test_history_and_past_values_can_be_read_over_http(node: NodeServer) -> None:
     with Talk(node.address) as one:
         first = ask(node.address, op="put", key="h4", value="Oslo")["rev"]
         ask(node.address, op="put", key="h4", value="Rome")
@@ -251,7 +251,7 @@ def test_history_and_the_past_over_http(node: NodeServer) -> None:
 
 
 @pytest.mark.slow
-def test_watchers_that_never_read_cost_little_and_others_are_served(tmp_path: Path) -> None:
+def test_watchers_that_never_read_use_bounded_memory_and_do_not_block_others(tmp_path: Path) -> None:
     with node_alone(tmp_path, "--retain", "200") as node:
         deaf = [Talk(node.address) for _ in range(8)]
         for one in deaf:
@@ -279,7 +279,7 @@ def test_watchers_that_never_read_cost_little_and_others_are_served(tmp_path: Pa
         assert ended == len(deaf)
 
 
-def test_a_client_that_goes_without_a_word_is_forgotten(tmp_path: Path) -> None:
+def test_the_node_closes_the_sockets_of_disconnected_watchers(tmp_path: Path) -> None:
     with node_alone(tmp_path) as node:
         for _ in range(3):
             with Talk(node.address) as one:
@@ -300,7 +300,7 @@ def open_sockets(node: NodeServer) -> int:
 
 
 @pytest.mark.slow
-def test_what_the_node_was_told_before_its_restart_is_told_after_it(tmp_path: Path) -> None:
+def test_watchers_resume_across_node_restarts_without_missing_changes(tmp_path: Path) -> None:
     with node_alone(tmp_path, "--retain", "500", "--checkpoint-every", "40", tuned=EAGER) as node:
         with ResumingWatcher([node], prefix="") as watcher, ResumingWatcher([node], key="k3") as one_key:
             for round_ in range(2):
@@ -319,7 +319,7 @@ def test_what_the_node_was_told_before_its_restart_is_told_after_it(tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_what_is_not_retained_is_compacted_also_after_a_restart(tmp_path: Path) -> None:
+def test_a_watch_older_than_the_retained_history_fails_as_compacted_even_after_a_restart(tmp_path: Path) -> None:
     with node_alone(tmp_path, "--retain", "50", "--checkpoint-every", "20") as node:
         for i in range(300):
             last = ask(node.address, op="put", key="a", value=i)["rev"]
@@ -468,7 +468,7 @@ def test_watchers_on_every_node_see_each_change_once_in_order_through_kills_and_
 
 
 @pytest.mark.slow
-def test_a_watcher_goes_on_behind_a_snapshot_that_its_node_was_sent(cluster: Clusters) -> None:
+def test_a_watcher_resumes_without_gaps_after_its_node_is_wiped_and_resynced(cluster: Clusters) -> None:
     three = cluster(3, retain=3000, checkpoint_every=20, replace_after=1)
     leader = three.leader()
     follower = three.followers()[0]
@@ -491,7 +491,7 @@ def test_a_watcher_goes_on_behind_a_snapshot_that_its_node_was_sent(cluster: Clu
 
 
 @pytest.mark.slow
-def test_a_node_that_leaves_says_so_to_its_watchers_and_is_not_held_up(cluster: Clusters) -> None:
+def test_a_stopping_node_notifies_its_watchers_and_exits_without_waiting_for_them(cluster: Clusters) -> None:
     three = cluster(3)
     leader = three.leader()
     with Talk(leader.address) as one, Talk(leader.address) as two:
@@ -503,7 +503,7 @@ def test_a_node_that_leaves_says_so_to_its_watchers_and_is_not_held_up(cluster: 
         assert b"event: error\ndata:" in two.rest()
 
 
-def test_history_and_watches_tell_what_sessions_and_leases_do(node: NodeServer, talk: Talk) -> None:
+def test_history_and_watches_show_session_writes_and_lease_deletions(node: NodeServer, talk: Talk) -> None:
     client = ask(node.address, op="session_open")["client"]
     lease = ask(node.address, op="lease_grant", ttl=60)["lease"]
     talk.ask(op="watch", prefix="s1/")

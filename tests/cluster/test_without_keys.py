@@ -12,7 +12,7 @@ from tests.support.processes import REPOSITORY, environment
 
 
 @pytest.mark.slow
-def test_members_join_elect_and_leave_without_any_key_value_code(tmp_path: Path) -> None:
+def test_membership_and_elections_work_without_the_key_value_code(tmp_path: Path) -> None:
     command = [sys.executable, str(REPOSITORY / "tests/cluster/programs/without_keys.py"), str(tmp_path)]
     done = subprocess.run(command, env=environment(), capture_output=True, text=True, timeout=300, check=False)
     assert done.stdout.splitlines() == [

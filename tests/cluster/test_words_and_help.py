@@ -36,7 +36,7 @@ def text_until(talk: Talk, last: bytes) -> str:
 @pytest.mark.skipif(shutil.which("nc") is None, reason="needs nc")
 @pytest.mark.slow
 @pytest.mark.parametrize("page", ["docs/start.md", "README.md"])
-def test_the_session_in_the_guide_goes_as_shown_with_the_real_nc(cluster: Callable[..., Cluster], page: str) -> None:
+def test_the_documented_netcat_session_works_as_shown(cluster: Callable[..., Cluster], page: str) -> None:
     three = cluster(3)
     three.wait_ready(30)
     node = three.followers()[0]
@@ -71,20 +71,20 @@ def test_the_examples_of_help_can_be_pasted(talk: Talk) -> None:
         assert reply["ok"] and "ignored" not in reply, example
 
 
-def test_help_is_text_only_in_words(talk: Talk) -> None:
+def test_help_returns_plain_text_for_a_text_command_and_json_for_a_json_request(talk: Talk) -> None:
     assert "  ttl  " in text_until(talk.send(b"help put\n"), b'{"op":"put"')
     assert "Did you mean `put`?" in json.loads(talk.send(b"help ptu\n").line())["message"]
     reply = json.loads(talk.send(line({"op": "help"})).line())
     assert reply["operations"][0]["example"]["op"] == "put" and "hint" not in reply
 
 
-def test_words_neither_delete_everything_nor_pose_as_a_member(talk: Talk) -> None:
+def test_text_commands_cannot_delete_all_keys_or_impersonate_a_peer(talk: Talk) -> None:
     for words, said in ((b"delete_range", "needs a `prefix`"), (b"peer", "framed protocol"), (b"SET a 1", "`put`")):
         assert said in json.loads(talk.send(words + b"\n").line())["message"]
 
 
 @pytest.mark.slow
-def test_a_secured_cluster_and_its_registry_explain_themselves(tmp_path: Path) -> None:
+def test_a_secured_node_and_registry_give_help_on_connecting_and_authenticating(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, secure=True) as one:
         assert one.registry
         admin = Credentials.load(one.registry.directory / "admin.ddb")
@@ -109,7 +109,7 @@ def test_a_secured_cluster_and_its_registry_explain_themselves(tmp_path: Path) -
 # --- typos
 
 
-def test_the_reply_names_ignored_fields_but_a_session_does_not_keep_them(talk: Talk) -> None:
+def test_a_reply_lists_ignored_fields_but_the_session_does_not_cache_that_list(talk: Talk) -> None:
     reply = talk.ask(op="scan", prefx="a", id=7)
     assert (reply["id"], reply["ignored"]) == (7, ["prefx"]) and "`prefix`" in reply["hint"]
     assert talk.ask(op="get", kye="a")["ignored"] == ["kye"], "also an error names them"
@@ -120,7 +120,7 @@ def test_the_reply_names_ignored_fields_but_a_session_does_not_keep_them(talk: T
     assert first.pop("ignored") == ["note"] and talk.ask(**incr) == first
 
 
-def test_a_typo_changes_no_write(alone: Cluster, talk: Talk) -> None:
+def test_a_write_with_a_misspelled_field_is_refused_with_a_suggestion(alone: Cluster, talk: Talk) -> None:
     rev = talk.ask(op="put", key="log/3", value=1)["rev"]
     assert "`end`" in talk.ask(op="delete_range", start="log/1", ned="log/2")["message"]
     assert "`by`" in talk.ask(op="incr", key="log/3", amount=5)["message"]
@@ -175,7 +175,7 @@ ATTEMPTS = """(async (server) => {
 
 @needs_chromium
 @pytest.mark.slow
-def test_no_web_page_can_make_a_browser_speak_words(alone: Cluster, talk: Talk, tmp_path: Path) -> None:
+def test_a_web_page_cannot_make_a_browser_send_text_commands(alone: Cluster, talk: Talk, tmp_path: Path) -> None:
     (tmp_path / "index.html").write_text("<title>elsewhere</title>")
     before = talk.ask(op="put", key="/door", value=0)["rev"]
     with Browser(tmp_path) as browser, served(tmp_path) as elsewhere:

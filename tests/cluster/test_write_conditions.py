@@ -56,7 +56,7 @@ MISNAMED = [
 ]
 
 
-def test_a_misnamed_condition_or_branch_is_refused_with_ddbs_word(alone: Cluster, talk: Talk) -> None:
+def test_a_misnamed_condition_or_branch_is_refused_with_the_correct_field_name(alone: Cluster, talk: Talk) -> None:
     rev = talk.ask(**{**PUT, "value": "kept"})["rev"]
     for request, name, word in MISNAMED:
         for reply in in_each_dialect(alone.addresses, request):
@@ -77,7 +77,7 @@ def test_other_unknown_fields_are_still_ignored(alone: Cluster, talk: Talk) -> N
     assert talk.ask(op="put", **item)["ok"], "a whole item may be put back"
 
 
-def test_a_charset_in_the_place_of_a_coding_is_ignored(talk: Talk) -> None:
+def test_a_charset_in_the_content_encoding_header_is_ignored(talk: Talk) -> None:
     assert talk.send(http("PUT", "/kv/coding", b"v", content_encoding="UTF-8")).response().status == 201
 
 
@@ -88,7 +88,9 @@ def test_a_charset_in_the_place_of_a_coding_is_ignored(talk: Talk) -> None:
         (["put", "dashes", "new", "--if-value", "other", "--if-value", "old"], "--if-value is given twice"),
     ],
 )
-def test_the_command_line_drops_no_condition(alone: Cluster, talk: Talk, words: list[str], cause: str) -> None:
+def test_the_command_line_rejects_a_malformed_or_repeated_condition_flag(
+    alone: Cluster, talk: Talk, words: list[str], cause: str
+) -> None:
     rev = talk.ask(op="put", key="dashes", value="old")["rev"]
     refused = ddb(alone.addresses, *words)
     assert refused.returncode == 2 and cause in refused.stderr
@@ -111,7 +113,7 @@ def test_a_condition_in_the_query_is_refused(talk: Talk) -> None:
     assert talk.send(http("GET", "/kv/query?cas=1")).response().body == b"kept"
 
 
-def test_if_match_holds_if_any_revision_of_its_list_does(alone: Cluster, talk: Talk) -> None:
+def test_if_match_succeeds_if_any_listed_revision_matches(alone: Cluster, talk: Talk) -> None:
     def put(value: bytes, tags: str, query: str = "") -> bytes:
         return http("PUT", f"/kv/list{query}", value, if_match=tags)
 
@@ -132,7 +134,7 @@ def test_if_match_holds_if_any_revision_of_its_list_does(alone: Cluster, talk: T
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
-def test_a_write_that_may_have_been_done_gets_504_and_counts_once_if_curl_repeats_it_in_a_session(
+def test_a_write_with_an_unknown_outcome_gets_504_and_a_session_retry_applies_it_once(
     cluster: Callable[..., Cluster],
 ) -> None:
     three = cluster(3)

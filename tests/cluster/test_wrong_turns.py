@@ -103,7 +103,9 @@ LEFTOVERS = {
         (OPEN, "certificate", "--host 0.0.0.0 --insecure", "from another registry", True),
     ],
 )
-def test_a_second_node_joins_after_one_correction(hosts, registry_options, leftover, options, message, exits):
+def test_a_misconfigured_second_node_joins_after_following_the_printed_advice(
+    hosts, registry_options, leftover, options, message, exits
+):
     first, second, _ = hosts
     registry = first.start(f"{REGISTRY} {registry_options}")
     line = registry.advice("To add a node")
@@ -130,7 +132,7 @@ def test_a_second_node_joins_after_one_correction(hosts, registry_options, lefto
 
 
 @pytest.mark.parametrize("options", ["", "--host 0.0.0.0 --insecure"])
-def test_a_first_node_with_unused_data_founds_a_secured_cluster(hosts, options):
+def test_a_node_with_an_unused_data_directory_can_create_a_secured_cluster(hosts, options):
     registry = hosts[0].start(REGISTRY)
     run_alone(hosts[1], options)
     hosts[1].start(registry.advice("To add a node"))
@@ -156,7 +158,7 @@ def test_a_join_code_does_not_expose_private_data(hosts, release, before, after)
     assert SOME_CODE not in node.output
 
 
-def test_private_data_is_secured_and_becomes_the_clusters(hosts):
+def test_a_local_only_database_can_be_secured_and_grown_into_a_cluster(hosts):
     registry = hosts[0].start(REGISTRY)
     line = registry.advice("To add a node")
     run_alone(hosts[1], writes=True)
@@ -207,7 +209,7 @@ for _ in range(5000):
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "10.0.0.2"])
-def test_a_new_node_stays_closed_while_it_copies_entries_from_before_the_cluster_was_secured(hosts, host):
+def test_a_new_node_refuses_anonymous_clients_while_replaying_entries_from_before_ddb_secure(hosts, host):
     line = hosts[0].start(REGISTRY).advice("To add a node")
     run_alone(hosts[1], f"--host {host} --insecure", writes=True)
     hosts[1].start(f"{line} --host {host}").says("leads term")
@@ -228,7 +230,7 @@ def test_a_new_node_stays_closed_while_it_copies_entries_from_before_the_cluster
     assert anonymous.output.count('"ok":true') == 0
 
 
-def test_a_cluster_keeps_its_data_when_the_registry_loses_its_own(hosts):
+def test_a_cluster_keeps_its_data_when_the_registry_is_wiped(hosts):
     registry = hosts[0].start(REGISTRY)
     node = hosts[1].start(registry.advice("To add a node"))
     hosts[0].run(registry.advice("To check the cluster").replace("status", "put city Tromsø"))
@@ -240,7 +242,7 @@ def test_a_cluster_keeps_its_data_when_the_registry_loses_its_own(hosts):
     assert "Tromsø" in hosts[1].run(registry.advice("To check the cluster").replace("status", "get city"))
 
 
-def test_a_running_open_cluster_is_secured(hosts):
+def test_a_running_unsecured_cluster_can_be_secured(hosts):
     registry = hosts[0].start(f"{REGISTRY} --insecure")
     nodes = [host.start(registry.advice("To add a node")) for host in hosts[:2]]
     expect_pair(hosts)
@@ -255,7 +257,7 @@ def test_a_running_open_cluster_is_secured(hosts):
 
 
 @pytest.mark.parametrize("options", ["", "--expect 2"])
-def test_nodes_that_all_listen_on_loopback(hosts, options):
+def test_nodes_listening_only_on_loopback_form_a_cluster_after_following_the_printed_advice(hosts, options):
     registry = hosts[0].start(f"{REGISTRY} --insecure")
     nodes = [host.start(f"{JOINING} {options}") for host in hosts[:2]]
     (ended,) = wait(lambda: [node for node in nodes if node.process.poll() == 1], 30)
@@ -266,7 +268,7 @@ def test_nodes_that_all_listen_on_loopback(hosts, options):
     expect_pair(hosts)
 
 
-def test_a_cluster_on_one_host_keeps_its_remote_registry(hosts):
+def test_a_single_host_cluster_can_use_a_registry_on_another_host(hosts):
     registry = hosts[0].start(f"{REGISTRY} --insecure")
     hosts[1].start(JOINING)
     registry.says("has joined")
@@ -277,7 +279,7 @@ def test_a_cluster_on_one_host_keeps_its_remote_registry(hosts):
     wait(lambda: "survives 1 more" in hosts[1].run("python3 -m ddb status", check=False))
 
 
-def test_a_trial_on_one_host_becomes_a_secured_cluster(hosts):
+def test_a_single_host_trial_setup_can_be_turned_into_a_secured_cluster(hosts):
     registry = hosts[0].start("python3 -m ddb.registry")
     hosts[0].start(f"{NODE} -ra 127.0.0.1:8080").says("leader").stop()
     assert "8080" not in hosts[0].run("ss -ltn").replace("127.0.0.1:8080", "")
@@ -288,14 +290,14 @@ def test_a_trial_on_one_host_becomes_a_secured_cluster(hosts):
     assert not is_open(hosts)
 
 
-def test_a_registry_that_was_secured_explains_why_it_stays_so(hosts):
+def test_a_secured_registry_explains_why_the_insecure_flag_has_no_effect(hosts):
     hosts[0].start(REGISTRY).says("listening on").stop()
     registry = hosts[0].start(f"{REGISTRY} --insecure").says("Secured.")
     assert follow(registry, "--insecure has no effect").advice("To add a node").endswith("--insecure")
 
 
 @pytest.mark.parametrize("blocked", [0, 1])
-def test_a_firewalled_port_is_named(hosts, blocked):
+def test_status_and_doctor_report_a_firewalled_port(hosts, blocked):
     hosts[blocked].block(8050)
     registry = hosts[0].start(REGISTRY)
     hosts[0].start(registry.advice("To add a node"))
@@ -309,7 +311,7 @@ def test_a_firewalled_port_is_named(hosts, blocked):
     wait(lambda: "firewall" not in hosts[0].run(check, check=False))
 
 
-def test_a_name_that_only_its_own_host_resolves(hosts):
+def test_a_cluster_forms_even_if_a_hostname_resolves_only_on_its_own_host(hosts):
     hosts[0].knows(h1="127.0.1.1")
     registry = hosts[0].start(REGISTRY)
     line = registry.advice("To add a node")

@@ -12,7 +12,7 @@ from tests.support.timeouts import HANG_S
 
 
 @pytest.mark.slow
-def test_the_lists_work_with_both_releases_and_ages_need_no_upgrade(tmp_path):
+def test_queue_listings_work_with_both_releases_and_show_item_ages_without_ddb_upgrade(tmp_path):
     cluster = Cluster(tmp_path, 1)
     (node,) = cluster.nodes
     releases.install("5.3.0", node)

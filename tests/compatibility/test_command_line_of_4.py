@@ -64,9 +64,7 @@ def test_every_format_prints_the_same_bytes(source: Client) -> None:
 
 
 @pytest.mark.slow
-def test_its_export_is_imported_and_an_interrupted_one_is_resumed(
-    source: Client, target: Client, tmp_path: Path
-) -> None:
+def test_an_export_from_4_0_0_can_be_imported_or_resumed(source: Client, target: Client, tmp_path: Path) -> None:
     whole, resumed = tmp_path / "whole", tmp_path / "resumed"
     assert old(source, "export", whole, "--start", "a", "--end", "🌊").returncode == 0
     assert new(target, "import", whole).returncode == 0
@@ -89,7 +87,7 @@ def test_its_interrupted_import_is_resumed(target: Client, tmp_path: Path) -> No
 
 
 @pytest.mark.slow
-def test_its_mirror_goes_on_without_a_new_copy(source: Client, target: Client) -> None:
+def test_a_mirror_started_by_4_0_0_resumes_without_a_full_copy(source: Client, target: Client) -> None:
     assert old(source, "mirror", target.servers[0], "--once").returncode == 0
     source.delete("d")
     ran = new(source, "mirror", target.servers[0], "--once")

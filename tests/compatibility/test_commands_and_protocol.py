@@ -60,7 +60,9 @@ def today(tmp_path_factory: pytest.TempPathFactory) -> Surface:
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("release", releases.since("4.0.0"))
 @pytest.mark.slow
-def test_the_lists_have_all_that_a_release_offered(tmp_path_factory: pytest.TempPathFactory, release: str) -> None:
+def test_the_recorded_api_covers_everything_each_release_offered(
+    tmp_path_factory: pytest.TempPathFactory, release: str
+) -> None:
     surface = probed(tmp_path_factory, releases.environment(release))
     assert {"ddb put --lease", "ddb-node $DDB_PORT", "ddb get --json prints .value"} <= surface.commands
     assert {"node get answers .value", "node GET /kv takes limit", "registry nodes"} <= surface.protocol
@@ -68,7 +70,7 @@ def test_the_lists_have_all_that_a_release_offered(tmp_path_factory: pytest.Temp
     assert_recorded("protocol", surface.protocol)
 
 
-def test_the_lists_have_all_that_is_offered_today(today: Surface) -> None:
+def test_the_recorded_api_covers_everything_the_current_version_offers(today: Surface) -> None:
     assert_recorded("commands", today.commands)
     assert_recorded("protocol", today.protocol)
 
@@ -81,7 +83,7 @@ def test_every_recorded_operation_route_and_field_is_still_there(today: Surface)
     assert_kept("protocol", today.protocol)
 
 
-def test_the_probe_asks_for_every_operation_of_a_node(today: Surface) -> None:
+def test_the_protocol_probe_exercises_every_node_operation(today: Surface) -> None:
     """The metrics name all of them. Only members use `peer`."""
     operations = set(re.findall(r'op="(\w+)"', today.metrics))
     assert operations - {request["op"] for request in protocol_probe.node_requests(1, 1, 1)} == {"peer"}

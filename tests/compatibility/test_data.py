@@ -101,12 +101,12 @@ def assert_items_keep_their_states(db: ddb.Client) -> None:
     assert queue.put("today") == queue_data.ENQUEUED + 1
 
 
-def test_every_release_has_its_files() -> None:
+def test_every_release_has_a_data_fixture() -> None:
     assert {path.stem for path in DATA.iterdir()} == RELEASES.keys()
 
 
 @pytest.mark.parametrize("release", few(RELEASES))
-def test_a_killed_cluster_goes_on_with_its_keys_history_leases_sessions_and_members(
+def test_a_cluster_started_on_old_release_data_keeps_its_keys_history_leases_sessions_and_members(
     release: str, tmp_path: Path
 ) -> None:
     answers = unpack(release, tmp_path)
@@ -137,7 +137,9 @@ def test_a_killed_cluster_goes_on_with_its_keys_history_leases_sessions_and_memb
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", few(WITH_RECIPES))
-def test_the_entries_of_later_levels_lead_to_the_same_digest_as_then(release: str, tmp_path: Path) -> None:
+def test_replaying_old_log_entries_of_higher_feature_levels_gives_the_original_digest(
+    release: str, tmp_path: Path
+) -> None:
     answers = unpack(release, tmp_path)
     written = b"".join(path.read_bytes() for path in (tmp_path / "n3" / "log").iterdir())
     for entry in (b'["level",2,["once",', b'["level",2,["put",', b'["lease_time",'):
@@ -160,7 +162,7 @@ def test_the_entries_of_later_levels_lead_to_the_same_digest_as_then(release: st
 
 
 @pytest.mark.parametrize("release", few(RELEASES))
-def test_the_data_of_one_node_recover_a_cluster(release: str, tmp_path: Path) -> None:
+def test_a_cluster_can_be_recovered_from_one_data_directory_of_each_release(release: str, tmp_path: Path) -> None:
     answers = unpack(release, tmp_path)
     done = processes.run("ddb.tools.cli.main", "recover", "--data-dir", tmp_path / "n1", "--yes")
     assert done.returncode == 0, done.stderr
@@ -222,7 +224,9 @@ def test_credentials_keep_their_rights(release: str, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", few(WITH_RECIPES))
-def test_recipes_replicated_objects_and_the_consul_front_go_on(release: str, tmp_path: Path) -> None:
+def test_recipes_replicated_objects_and_the_consul_gateway_work_on_old_release_data(
+    release: str, tmp_path: Path
+) -> None:
     answers = unpack(release, tmp_path)
     with cluster_on(tmp_path) as cluster:
         db = cluster.client(timeout_s=30)

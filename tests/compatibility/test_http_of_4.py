@@ -21,13 +21,13 @@ def response_to(talk: Talk, method: str, target: str, body: bytes = b"", **heade
     return talk.send(http(method, target, body, **headers)).response(method)
 
 
-def test_readyz_counts_no_keys_at_the_present_revision(talk: Talk) -> None:
+def test_readyz_returns_a_zero_count_and_the_current_revision(talk: Talk) -> None:
     rev = talk.send(http("PUT", "/kv/a", b"v")).response().json["rev"]
     assert response_to(talk, "GET", "/readyz").json == {"ok": True, "count": 0, "rev": rev}
 
 
 @pytest.mark.slow
-def test_a_secured_node_is_ready_for_everybody_and_tells_only_its_users_the_revision(
+def test_a_secured_node_answers_readyz_for_anyone_but_shows_the_revision_only_to_users(
     cluster: Callable[..., Cluster],
 ) -> None:
     secured = cluster(1, secure=True, registry_flags=["--ttl", "0.5"])
@@ -52,27 +52,27 @@ def test_a_secured_node_is_ready_for_everybody_and_tells_only_its_users_the_revi
         assert frames.ask(op="ready") == {"ok": True}
 
 
-def test_a_read_heeds_if_none_match_and_ignores_if_match_as_5_0_0_does(talk: Talk) -> None:
+def test_a_read_honors_if_none_match_and_ignores_if_match_like_5_0_0(talk: Talk) -> None:
     assert response_to(talk, "PUT", "/kv/read", b"v").status == 201
     assert response_to(talk, "GET", "/kv/read", if_match='"1"').status == 200
     assert response_to(talk, "GET", "/kv/nothing", if_match="*").status == 404
     assert response_to(talk, "GET", "/kv/read", if_none_match="*").status == 304
 
 
-def test_a_write_may_exclude_revisions(talk: Talk) -> None:
+def test_a_write_fails_if_its_if_none_match_lists_the_current_revision(talk: Talk) -> None:
     tag = response_to(talk, "PUT", "/kv/write", b"v").headers["etag"]
     assert response_to(talk, "PUT", "/kv/write", b"w", if_none_match=f'"1", {tag}').status == 412
     assert response_to(talk, "PUT", "/kv/write", b"w", if_match=f'"foreign", {tag}').status == 200
     assert response_to(talk, "DELETE", "/kv/write", if_none_match=tag).status == 204
 
 
-def test_numbers_need_not_be_json(talk: Talk) -> None:
+def test_query_parameters_accept_numbers_that_are_not_valid_json(talk: Talk) -> None:
     for key in "12":
         response_to(talk, "PUT", f"/kv/n/{key}", b"v")
     assert len(response_to(talk, "GET", "/kv?prefix=n/&limit=01&timeout=9.&read=stale&max_lag=.9e9").json["items"]) == 1
 
 
-def test_options_names_the_methods(talk: Talk) -> None:
+def test_an_options_request_lists_the_allowed_methods(talk: Talk) -> None:
     assert response_to(talk, "OPTIONS", "/kv/a").headers["allow"] == "DELETE, GET, HEAD, PUT"
 
 
@@ -82,12 +82,12 @@ def test_a_connection_of_http_1_0_stays_open_if_the_client_asks(talk: Talk) -> N
         assert response.headers["connection"] == "keep-alive"
 
 
-def test_a_target_may_be_a_whole_url_of_this_server(talk: Talk) -> None:
+def test_an_absolute_request_url_is_accepted_only_if_it_points_to_this_server(talk: Talk) -> None:
     assert response_to(talk, "GET", "http://localhost:1/kv?limit=1").status == 200
     assert response_to(talk, "GET", "http://other.example/kv").status == 403
 
 
-def test_trailers_are_skipped_and_are_no_headers(talk: Talk) -> None:
+def test_chunked_trailers_are_skipped_and_not_treated_as_headers(talk: Talk) -> None:
     head = b"PUT /kv/chunks HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: chunked\r\n\r\n"
     assert talk.send(head, b'2\r\n"\\\r\n0\r\nIf-Match: "1"\r\n\r\n').response().status == 201
     assert response_to(talk, "GET", "/kv/chunks").body == b'"\\'

@@ -37,18 +37,18 @@ def python(tmp_path):
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("file", "keyword"), SELECTIONS.values(), ids=SELECTIONS)
-def test_the_tests_of_recorded_data_pass_in_eleven_years(python, tmp_path, file, keyword):
+def test_the_data_fixture_tests_pass_with_the_clock_eleven_years_ahead(python, tmp_path, file, keyword):
     assert " passed" in python("-m", "pytest", file, "-k", keyword, "--basetemp", tmp_path / "t")
 
 
-def test_each_file_that_unpacks_recorded_data_is_selected():
+def test_every_test_file_that_uses_data_fixtures_is_run_with_the_future_clock():
     texts = {path: path.read_text(encoding="utf-8") for path in TESTS.rglob("test_*.py") if str(path) != __file__}
     unpacking = {path for path, text in texts.items() if "tests.compatibility.fixtures" in text}
     assert unpacking == {TESTS / file for file, _ in SELECTIONS.values()}
 
 
 @pytest.mark.slow
-def test_the_nodes_of_those_tests_have_the_shifted_clock(python, tmp_path):
+def test_nodes_started_by_the_future_clock_tests_see_the_shifted_time(python, tmp_path):
     program = """if True:
         import pathlib, sys
         from tests.support.harness import Cluster

@@ -127,7 +127,7 @@ def test_a_crash_at_any_step_leaves_the_old_state_or_the_new(data: Path, before:
 
 
 @pytest.mark.slow
-def test_a_disk_that_is_full_from_any_step_on_loses_nothing(data: Path, before: dict[str, Any]) -> None:
+def test_running_out_of_disk_space_at_any_migration_step_loses_no_data(data: Path, before: dict[str, Any]) -> None:
     def fill(steps: Iterator[int], method: str) -> None:
         if method in ("make_directory", "pwrite", "rename") and next(steps) <= 0:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
@@ -149,7 +149,7 @@ def test_a_disk_that_is_full_from_any_step_on_loses_nothing(data: Path, before: 
     assert_migrated(directory, before, files)
 
 
-def test_a_real_file_system_with_less_and_less_room_loses_nothing(data: Path, before: dict[str, Any]) -> None:
+def test_migration_on_a_real_nearly_full_file_system_loses_no_data(data: Path, before: dict[str, Any]) -> None:
     """SQLite writes past `Disk`, so only this reaches its failures."""
     small = data.with_name("small")
     small.mkdir()
@@ -184,7 +184,7 @@ def test_a_directory_in_use_is_left_alone(data: Path) -> None:
 
 
 @pytest.mark.slow
-def test_going_back_and_migrating_again_keeps_both_old_copies(data: Path, before: dict[str, Any]) -> None:
+def test_rolling_back_and_migrating_again_keeps_both_old_copies(data: Path, before: dict[str, Any]) -> None:
     files = old_files(data)
     migrate(data)
     shutil.rmtree(data / "log")
@@ -202,7 +202,7 @@ def keys_in_log(directory: Path, after: int) -> list[str]:
         return [json.loads(log.read(one.first))["entries"][0][1] for one in log.batches if one.first > after]
 
 
-def test_entries_that_a_later_leader_overruled_stay_void(data: Path, before: dict[str, Any]) -> None:
+def test_migration_does_not_resurrect_entries_overwritten_by_a_later_leader(data: Path, before: dict[str, Any]) -> None:
     last, term = before["log"]["last"], before["term"]
     append(data, batch(last + 1, term, "kept"), batch(last + 2, term, "void"))
     append(data, {"term": term + 1, "vote": "n9", "doubt": False}, {"cut": {"index": last + 1, "term": term}})
@@ -307,7 +307,7 @@ def ask_ok(node: NodeServer, **request: Any) -> dict[str, Any]:
 
 
 @pytest.mark.slow
-def test_strings_that_4_0_0_damaged_after_a_restart_are_mended(old: NodeServer) -> None:
+def test_migration_repairs_strings_that_4_0_0_corrupted_on_restart(old: NodeServer) -> None:
     start(old, "4.0.0")
     for number, text in enumerate(STRINGS):
         ask_ok(old, op="put", key=f"put/{number}", value=text)
@@ -327,7 +327,7 @@ def test_strings_that_4_0_0_damaged_after_a_restart_are_mended(old: NodeServer) 
 
 
 @pytest.mark.slow
-def test_writes_on_the_condition_of_a_misread_string_stay_done_and_doubtful_ones_are_named(old: NodeServer) -> None:
+def test_migration_keeps_writes_conditioned_on_a_corrupted_string_and_logs_ambiguous_ones(old: NodeServer) -> None:
     def put(key: str, **condition: Any) -> dict[str, Any]:
         return ask_ok(old, op="put", key=key, value=1, **{"if": {"key": "path", **condition}})
 
@@ -350,7 +350,7 @@ def test_writes_on_the_condition_of_a_misread_string_stay_done_and_doubtful_ones
 
 
 @pytest.mark.slow
-def test_broken_json_is_mended_also_without_the_log_and_ambiguous_history_is_dropped(old: NodeServer) -> None:
+def test_migration_repairs_broken_json_without_the_log_and_drops_ambiguous_history(old: NodeServer) -> None:
     start(old, "4.0.0")
     values = {"quotes": 'say "hi"', "lines": 'a\n7 0 "b"', "plain": "plain"}
     for key, value in values.items():
@@ -367,7 +367,7 @@ def test_broken_json_is_mended_also_without_the_log_and_ambiguous_history_is_dro
 
 
 @pytest.mark.slow
-def test_writes_beyond_todays_limits_stay_done(old: NodeServer) -> None:
+def test_migration_preserves_writes_that_exceed_current_limits(old: NodeServer) -> None:
     start(old, "4.0.0")
     lease = ask_ok(old, op="lease_grant", ttl=3600)["lease"]
     for part in range(3):
@@ -393,7 +393,7 @@ def test_writes_beyond_todays_limits_stay_done(old: NodeServer) -> None:
 
 
 @pytest.mark.slow
-def test_a_log_of_several_segments_is_read_whole_and_none_may_be_missing(old: NodeServer, tmp_path: Path) -> None:
+def test_migration_reads_every_log_segment_and_fails_if_one_is_missing(old: NodeServer, tmp_path: Path) -> None:
     start(old, "4.0.0")
     for number in range(40):
         ask_ok(old, op="put", key=f"k{number % 3}", value=f"{number}".ljust(1 << 20, "x"))
@@ -409,7 +409,7 @@ def test_a_log_of_several_segments_is_read_whole_and_none_may_be_missing(old: No
 
 
 @pytest.mark.slow
-def test_4_0_0_opens_the_files_that_were_set_aside_and_5_0_0_the_new_ones(old: NodeServer) -> None:
+def test_after_migration_4_0_0_can_open_the_old_files_and_5_0_0_the_new_ones(old: NodeServer) -> None:
     start(old, "4.0.0")
     ask_ok(old, op="put", key="city", value="Oslo")
     start(old, None)

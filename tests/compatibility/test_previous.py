@@ -26,7 +26,7 @@ def skipped(checkouts):
     return "".join(file.stem.removeprefix("test_") for file in unchanged(*checkouts))
 
 
-def test_a_file_that_was_deleted_since_the_release_runs(checkouts):
+def test_a_test_file_deleted_since_the_release_is_not_skipped(checkouts):
     (checkouts[1] / "tests/client/test_a.py").unlink()
     assert skipped(checkouts) == "b"
 
@@ -34,14 +34,14 @@ def test_a_file_that_was_deleted_since_the_release_runs(checkouts):
 @pytest.mark.parametrize(
     ("mark", "expected"), [("slow", "ab"), ("release", "ab"), ("ci_cases(2)", "ab"), ("skip", "b")]
 )
-def test_only_a_new_tier_does_not_count_as_a_change(checkouts, mark, expected):
+def test_adding_a_tier_marker_does_not_count_as_changing_a_test(checkouts, mark, expected):
     file = checkouts[1] / "tests/client/test_a.py"
     file.write_text(file.read_text().replace("def ", f"@pytest.mark.{mark}\ndef "))
     assert skipped(checkouts) == expected
 
 
 @pytest.mark.slow
-def test_the_command_leaves_tests_out_only_on_request_and_reports_a_failure(checkouts, monkeypatch, capfd):
+def test_the_runner_skips_unchanged_tests_only_on_request_and_reports_failures(checkouts, monkeypatch, capfd):
     old, new = checkouts
     (new / "ddb").symlink_to(previous.processes.REPOSITORY / "ddb")
     monkeypatch.setattr(previous.processes, "REPOSITORY", new)

@@ -56,7 +56,9 @@ def version_id(release: str | None) -> str:
     few([("4.0.0", "4.0.0"), ("5.0.0", None), ("4.0.0", None), ("5.0.0", "5.0.0")], 2),
     ids=version_id,
 )
-def test_a_program_of_a_release_works(cluster: Callable[..., Cluster], release: str, client: str | None) -> None:
+def test_programs_written_for_4_0_0_and_5_0_0_work_with_the_current_server(
+    cluster: Callable[..., Cluster], release: str, client: str | None
+) -> None:
     one = cluster(1, registry=False, start=False)
     install(None, one.nodes[0], client)
     assert_done(run_program(release, client, one.start().addresses), client)
@@ -69,7 +71,7 @@ def test_a_program_of_a_release_works(cluster: Callable[..., Cluster], release: 
     few([(old, *pair) for old in MIXABLE for pair in ((None, old), (old, None), (None, None))]),
     ids=version_id,
 )
-def test_the_program_of_a_release_works_with_a_client_and_a_node_of_either_version(
+def test_an_old_program_works_with_old_and_current_clients_and_nodes(
     cluster: Callable[..., Cluster], old: str, client: str | None, node: str | None
 ) -> None:
     one = cluster(1, registry=False, start=False)
@@ -82,9 +84,7 @@ def test_the_program_of_a_release_works_with_a_client_and_a_node_of_either_versi
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("old", MIXABLE)
-def test_the_program_of_a_release_works_through_a_follower_during_an_upgrade(
-    cluster: Callable[..., Cluster], old: str
-) -> None:
+def test_an_old_program_works_through_a_follower_during_an_upgrade(cluster: Callable[..., Cluster], old: str) -> None:
     mixtures = [  # of the client, the follower and the leader
         (None, None, old),
         (None, old, None),

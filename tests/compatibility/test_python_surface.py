@@ -24,7 +24,7 @@ from tests.support.proving import few
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", few(releases.since("4.0.0")))
-def test_the_list_has_all_that_a_release_offered(release: str) -> None:
+def test_the_recorded_api_covers_everything_each_release_offered(release: str) -> None:
     command = [sys.executable, python_surface.__file__]
     done = subprocess.run(command, env=releases.environment(release), capture_output=True, text=True, timeout=120)
     lines = done.stdout.splitlines()
@@ -33,11 +33,11 @@ def test_the_list_has_all_that_a_release_offered(release: str) -> None:
     assert_recorded("python", lines)
 
 
-def test_the_list_has_all_that_is_offered_today() -> None:
+def test_the_recorded_api_covers_everything_the_current_version_offers() -> None:
     assert_recorded("python", python_surface.surface())
 
 
-def test_all_of_the_list_is_offered_today() -> None:
+def test_everything_in_the_recorded_api_still_exists() -> None:
     assert_kept("python", python_surface.surface())
 
 

@@ -47,7 +47,7 @@ def old(request: pytest.FixtureRequest, processes: Callable[[str], Old], alone: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("make", ["db.lock(NAME, 60)", "db.semaphore(NAME, 1, 60)", "db.election(NAME, 60)"])
-def test_each_client_keeps_the_other_out_and_lets_it_in_afterwards(client: Client, old: Old, make: str) -> None:
+def test_locks_are_mutually_exclusive_between_old_and_new_clients(client: Client, old: Old, make: str) -> None:
     mine = eval(make, {"db": client, "NAME": NAME})
     assert mine.acquire(0)
     first = mine.token
@@ -77,7 +77,7 @@ def test_each_holder_of_a_semaphore_counts_once_for_both_clients(client: Client,
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", releases.since("5.0.0"), indirect=True)
-def test_a_limit_that_differs_from_that_of_an_old_holder_is_refused(client: Client, old: Old) -> None:
+def test_a_semaphore_limit_that_conflicts_with_an_old_client_is_refused(client: Client, old: Old) -> None:
     assert old("db.semaphore(NAME, 2, 60).acquire(0)") is True
     with pytest.raises(ddb.BadRequest, match="the limit 2, and not 3"):
         client.semaphore(NAME, 3).acquire(0)
@@ -85,7 +85,7 @@ def test_a_limit_that_differs_from_that_of_an_old_holder_is_refused(client: Clie
 
 @pytest.mark.slow
 @pytest.mark.parametrize("old", few(releases.since("5.0.0")), indirect=True)
-def test_read_locks_write_locks_and_parties_are_shared(client: Client, old: Old) -> None:
+def test_old_and_new_clients_share_read_locks_write_locks_and_parties(client: Client, old: Old) -> None:
     with client.write_lock(NAME):
         assert old("db.read_lock(NAME).acquire(0)") is False
     with client.read_lock(NAME):
@@ -99,7 +99,7 @@ def test_read_locks_write_locks_and_parties_are_shared(client: Client, old: Old)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ttl_s", [None, 60])
-def test_each_client_waits_at_the_barrier_of_the_other(client: Client, old: Old, ttl_s: float | None) -> None:
+def test_a_barrier_held_by_one_client_version_blocks_the_other(client: Client, old: Old, ttl_s: float | None) -> None:
     with client.barrier(NAME, ttl_s):
         assert old("db.barrier(NAME).wait(0)") is False
     assert old("db.barrier(NAME).wait(0)") is True
@@ -119,7 +119,7 @@ def test_both_clients_pass_a_double_barrier_together(client: Client, old: Old) -
 
 
 @pytest.mark.slow
-def test_each_item_of_a_queue_goes_to_one_client_whichever_put_it(client: Client, old: Old) -> None:
+def test_each_queue_item_goes_to_exactly_one_client_whichever_version_enqueued_it(client: Client, old: Old) -> None:
     queue = client.queue(NAME)
     old("[db.queue(NAME).put([n, NAME]) for n in (1, 2)]")
     queue.put_all([[3, NAME], [4, b"\xff"]])
@@ -132,7 +132,7 @@ def test_each_item_of_a_queue_goes_to_one_client_whichever_put_it(client: Client
 
 
 @pytest.mark.slow
-def test_an_old_client_may_come_between_the_items_of_a_lone_producer_or_worker(client: Client, old: Old) -> None:
+def test_old_and_new_clients_can_interleave_queue_puts_and_takes(client: Client, old: Old) -> None:
     queue = client.queue(NAME)
     for number in range(12):
         if number % 4 == 3:
@@ -189,7 +189,7 @@ def test_both_clients_share_a_queue_across_an_upgrade(tmp_path, processes: Calla
 
 @pytest.mark.slow
 @pytest.mark.parametrize("release", ["5.2.0", "5.1.0", "5.0.0"])
-def test_an_old_node_has_a_plain_queue_and_each_new_option_asks_for_an_upgrade(tmp_path, release) -> None:
+def test_an_old_node_supports_basic_queues_and_newer_features_require_an_upgrade(tmp_path, release) -> None:
     cluster = Cluster(tmp_path, 1, registry=False)
     releases.install(release, *cluster.nodes)
     with cluster:
@@ -226,7 +226,7 @@ def test_both_clients_add_to_one_counter(client: Client, old: Old) -> None:
 
 
 @pytest.mark.slow
-def test_many_items_go_into_a_cluster_whose_sessions_keep_only_short_replies(tmp_path) -> None:
+def test_a_large_put_all_works_on_5_0_0_whose_sessions_cache_only_short_replies(tmp_path) -> None:
     cluster = Cluster(tmp_path, 1, registry=False)
     releases.install("5.0.0", *cluster.nodes)
     with cluster:

@@ -57,7 +57,7 @@ def old(alone, client):
     return run
 
 
-def test_the_calls_of_5_1_0_keep_their_results(client, old):
+def test_calls_made_by_5_1_0_replay_with_the_same_results(client, old):
     told = old("""
         pool.call(Pool.add, [8, 1]), pool.call(Pool.take), pool.call(Pool.mark, Status.DONE, (1, 2))
         pool.call(Pool.mark, {"$set": [1]}, {"$b64": "AA=="})
@@ -68,7 +68,7 @@ def test_the_calls_of_5_1_0_keep_their_results(client, old):
 
 
 @pytest.mark.slow
-def test_an_object_of_5_1_0_gets_lists_for_tuples_until_it_is_converted(client, old, caplog):
+def test_an_object_created_by_5_1_0_turns_tuples_into_lists_until_it_is_converted(client, old, caplog):
     def last_pair(version, *migrations):
         pool = client.replicated("pool", Pool, version=version, migrations=migrations)
         pool.call(Pool.mark, "done", (1, 2))
@@ -82,7 +82,7 @@ def test_an_object_of_5_1_0_gets_lists_for_tuples_until_it_is_converted(client, 
 
 
 @pytest.mark.slow
-def test_both_share_plain_json_across_snapshots_until_a_new_type_locks_5_1_0_out(client, old):
+def test_old_and_new_clients_share_an_object_until_a_new_value_type_locks_out_5_1_0(client, old):
     pool = client.replicated("pool", Pool)
     for number in range(205):
         pool.call(Pool.add, [number])

@@ -46,7 +46,7 @@ def test_workers_of_both_releases_share_a_queue_in_a_mixed_cluster(tmp_path):
 
 
 @pytest.mark.slow
-def test_failures_and_repairs_work_at_each_stage_of_an_upgrade(tmp_path, caplog):
+def test_failed_queue_items_can_be_retried_at_each_stage_of_an_upgrade(tmp_path, caplog):
     cluster = Cluster(tmp_path, 3)
     releases.install("5.3.0", *cluster.nodes)
     with cluster:

@@ -68,7 +68,7 @@ def test_each_failure_points_to_the_method_that_comes_next(tmp_path: Path, stage
 
 
 @pytest.mark.slow
-def test_half_of_a_change_explains_the_failure_of_an_earlier_stage(tmp_path: Path) -> None:
+def test_a_regression_from_a_half_finished_change_is_attributed_to_the_missing_method(tmp_path: Path) -> None:
     failure = first_failure(file_before("snapshots", "propose"), [committing.commits_with_a_majority], tmp_path)
     expect_no_blame(failure, "no method `propose`")
 
@@ -76,20 +76,20 @@ def test_half_of_a_change_explains_the_failure_of_an_earlier_stage(tmp_path: Pat
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("stage", skeleton.STAGES)
-def test_the_code_decides_what_comes_next_and_not_the_comments(tmp_path: Path, stage: str) -> None:
+def test_the_next_task_is_determined_by_the_code_not_by_todo_comments(tmp_path: Path, stage: str) -> None:
     for method in [*skeleton.STAGES[stage], None]:
         text = file_before(stage, method)
         for variant in (with_all_todos(text), re.sub(r" +# TODO.*\n", "", text).replace(" pass\n", " print(1)\n")):
             assert method_in(next_task(source_of(variant, tmp_path), number_of(stage), False)) == (method or "")
 
 
-def test_a_task_that_is_done_in_another_way_is_not_named(tmp_path: Path) -> None:
+def test_a_task_solved_with_different_code_is_not_reported_as_unfinished(tmp_path: Path) -> None:
     text = with_all_todos(file_before("members")).replace("has(", "contains(").replace('{"op": "noop"}', "NOOP")
     assert next_task(source_of(text + 'NOOP = {"op": "noop"}', tmp_path), number_of("members"), False) == ""
 
 
 @pytest.mark.slow
-def test_a_mistake_is_blamed_though_later_methods_are_todos(tmp_path: Path) -> None:
+def test_a_rule_violation_is_reported_even_when_later_methods_are_unimplemented(tmp_path: Path) -> None:
     text = with_all_todos(file_before("voting", "hold_election"))
     failure = first_failure(text.replace('self.vote_for(request["candidate"])', "pass"), staged("voting"), tmp_path)
     assert failure.scenario is voting.votes_once and failure.blames_its_rule() and "TODO" not in str(failure)
@@ -123,7 +123,9 @@ NO_VOTE = ("granted = may_vote", "granted = False and may_vote")
         (saving.remembers_its_entries, ('"matches": True', '"matches": False'), "should have accepted"),
     ]),
 )  # fmt: skip
-def test_a_failed_setup_blames_no_rule(tmp_path: Path, scenario, change: tuple[str, str], said: str) -> None:
+def test_a_scenario_setup_failure_is_not_reported_as_a_rule_violation(
+    tmp_path: Path, scenario, change: tuple[str, str], said: str
+) -> None:
     expect_no_blame(first_failure(file_before("saving").replace(*change), [scenario], tmp_path), said)
 
 
@@ -133,7 +135,7 @@ def test_a_failed_setup_blames_no_rule(tmp_path: Path, scenario, change: tuple[s
 @pytest.mark.slow
 @pytest.mark.ci_cases(6)
 @pytest.mark.parametrize("slip", few([(slip,) for slip in SLIPS]), ids=lambda slip: slip.name)
-def test_a_slip_in_python_is_named_and_blames_no_rule(tmp_path: Path, slip: Slip) -> None:
+def test_a_python_mistake_is_diagnosed_and_not_reported_as_a_rule_violation(tmp_path: Path, slip: Slip) -> None:
     text = with_all_todos(file_before(slip.stage))
     assert text.count(slip.old) == 1
     failure = first_failure(text.replace(slip.old, slip.new), staged(slip.stage), tmp_path)
@@ -154,7 +156,9 @@ def test_a_slip_in_python_is_named_and_blames_no_rule(tmp_path: Path, slip: Slip
         (f"threading.Thread({THREAD}", "thread = threading.Thread()", "never starts it"),
     ],
 )
-def test_a_slip_is_found_in_its_line(tmp_path: Path, old: str, new: str, said: str) -> None:
+def test_a_common_python_mistake_is_reported_with_its_line_number(
+    tmp_path: Path, old: str, new: str, said: str
+) -> None:
     text = file_before("saving")
     line = text.partition(old)[0].count("\n") + 1
     [found] = slips_in(source_of(text.replace(old, new), tmp_path))
@@ -162,7 +166,7 @@ def test_a_slip_is_found_in_its_line(tmp_path: Path, old: str, new: str, said: s
 
 
 @pytest.mark.slow
-def test_correct_programs_have_no_slips_and_no_open_tasks() -> None:
+def test_correct_programs_get_no_lint_warnings_or_unfinished_tasks() -> None:
     stages = {after: stage for stage, (_, after) in hint.VERSIONS.items()}
     for path in (*program("3.2").parent.glob("v*.py"), *VARIANTS.glob("*.py")):
         source = Source(str(path))
@@ -176,6 +180,8 @@ def test_correct_programs_have_no_slips_and_no_open_tasks() -> None:
     ("old", "shown"),
     [("self.file.seek(0)", """{"term": 20, "vote": "n1"}\\n"""), ("self.file.flush()", "n3.log was empty")],
 )
-def test_the_file_tells_a_mistake_in_load_from_one_in_save(tmp_path: Path, old: str, shown: str) -> None:
+def test_the_report_shows_the_saved_file_to_distinguish_load_bugs_from_save_bugs(
+    tmp_path: Path, old: str, shown: str
+) -> None:
     text = program("3.2").read_text(encoding="utf-8").replace(old, "pass")
     assert shown in first_failure(text, [saving.remembers_its_vote], tmp_path).saved_data

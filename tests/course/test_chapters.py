@@ -171,7 +171,7 @@ def run_until_right(shell: Shell, example: Example, translation: Translation) ->
 
 @pytest.mark.skipif(shutil.which("ps") is None, reason="there is no ps here")
 @pytest.mark.parametrize("documents", groups(DOCUMENTS, CHAPTERS[0], CHAPTERS[2]))
-def test_each_chapter_shows_what_happens(tmp_path: Path, documents: list[Path]) -> None:
+def test_chapter_commands_print_the_documented_output(tmp_path: Path, documents: list[Path]) -> None:
     in_parallel(lambda document: run_chapter(document, tmp_path / document.stem), documents, at_once=4)
 
 
@@ -201,7 +201,7 @@ def run_chapter(document: Path, parent: Path) -> None:
 
 
 @pytest.mark.parametrize("document", CHAPTERS, ids=lambda path: path.stem)
-def test_a_chapter_and_its_program_belong_together(document: Path) -> None:
+def test_each_chapter_links_to_its_program_and_quotes_its_code_exactly(document: Path) -> None:
     text = document.read_text(encoding="utf-8")
     program = (REPOSITORY / "course" / f"{document.stem}.py").read_text(encoding="utf-8")
     assert f"docs/course/{document.name}" in program
@@ -215,7 +215,7 @@ def test_a_chapter_and_its_program_belong_together(document: Path) -> None:
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.stem)
-def test_what_a_chapter_names_is_there(document: Path) -> None:
+def test_files_and_identifiers_mentioned_in_a_chapter_exist(document: Path) -> None:
     text = document.read_text(encoding="utf-8")
     for target in re.findall(r"\]\(([^)#:]+)\)", text):
         assert (document.parent / target).exists(), target

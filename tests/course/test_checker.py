@@ -68,11 +68,11 @@ def is_accepted(history: list[Operation], stale_reads: bool = False) -> bool:
 @pytest.mark.release
 @examples(4000)
 @given(st.lists(operations(), max_size=5))
-def test_the_judge_agrees_with_a_search_of_all_orders(history: list[Operation]) -> None:
+def test_the_linearizability_checker_agrees_with_a_brute_force_search(history: list[Operation]) -> None:
     assert is_accepted(history) == has_an_order(history)
 
 
-def test_a_stale_read_may_be_allowed_but_no_read_of_the_future() -> None:
+def test_allowing_stale_reads_does_not_allow_reads_from_the_future() -> None:
     write = Operation("incr", "n1", 2, 3, 1)
     stale, early = Operation("get", "n2", 4, 5, 0), Operation("get", "n2", 0, 1, 1)
     assert is_accepted([write, stale], stale_reads=True) and not is_accepted([write, stale])
@@ -108,7 +108,7 @@ def lazily(file):
         ("write('a', 'x', lazily); os.sync()", {"a": "x"}),
     ],
 )  # fmt: skip
-def test_a_power_cut_leaves_what_was_synced(tmp_path: Path, code: str, left: dict[str, str]) -> None:
+def test_a_power_cut_keeps_only_synced_data(tmp_path: Path, code: str, left: dict[str, str]) -> None:
     work = tmp_path / "work"
     work.mkdir()
     simulated = disk.Disk(work, tmp_path / "synced")
@@ -136,12 +136,12 @@ def test_a_power_cut_leaves_what_was_synced(tmp_path: Path, code: str, left: dic
         (appending.sends_heartbeats_and_writes, "self.log[start : start + ENTRIES_MAX]", "[7]", "`entries[0]` should be an object"),
     ]),
 )  # fmt: skip
-def test_a_message_of_the_wrong_form_gets_a_sentence(tmp_path: Path, scenario, old: str, new: str, said: str) -> None:
+def test_a_malformed_message_produces_a_clear_error(tmp_path: Path, scenario, old: str, new: str, said: str) -> None:
     assert said in Runner(changed(program("3.1"), [(old, new)], tmp_path), "3.1").run(scenario).wrong
 
 
 @pytest.mark.slow
-def test_a_deadlock_is_named_with_its_place_and_blames_no_rule(tmp_path: Path) -> None:
+def test_a_deadlock_is_reported_with_its_line_and_not_as_a_rule_violation(tmp_path: Path) -> None:
     twice = ("self.next = dict.fromkeys(self.others, len(self.log))", "with self.lock: pass")
     copy = changed(program("3.1"), [twice], tmp_path)
     line = Path(copy).read_text(encoding="utf-8").split("with self.lock: pass")[0].count("\n") + 1
@@ -159,7 +159,7 @@ def test_a_deadlock_is_named_with_its_place_and_blames_no_rule(tmp_path: Path) -
         (appending.follows, 'self.leader = request["leader"]', 'self.leader = request["trem"]', "append"),
     ],
 )
-def test_a_typo_is_named_with_its_line_and_blames_no_rule(
+def test_a_typo_is_reported_as_a_crash_with_its_line_and_not_as_a_rule_violation(
     tmp_path: Path, scenario, old: str, new: str, method: str
 ) -> None:
     copy = changed(program("3.1"), [(old, new)], tmp_path)
@@ -170,13 +170,13 @@ def test_a_typo_is_named_with_its_line_and_blames_no_rule(
 
 
 @pytest.mark.slow
-def test_data_beside_the_program_is_named_as_the_cause(tmp_path: Path) -> None:
+def test_storing_data_next_to_the_program_is_reported_as_a_likely_cause(tmp_path: Path) -> None:
     copy = changed(program("3.2"), [('DIRECTORY = "course-data"', "DIRECTORY = os.path.dirname(__file__)")], tmp_path)
     first, second = (Runner(copy, "3.2").run(voting.gives_its_vote) for _ in range(2))
     assert first is None and "n3.log, which all scenarios share" in second.suspects[0]
 
 
-def test_a_log_is_shown_by_its_terms() -> None:
+def test_a_log_is_displayed_as_a_compact_list_of_terms() -> None:
     assert [show_log(terms) for terms in ([], [10, 10, 20], [10] * 1200 + [12])] == ["[]", "[10 10 20]", "[1200×10 12]"]
 
 
@@ -187,7 +187,7 @@ def test_a_log_is_shown_by_its_terms() -> None:
     "arguments",
     [[], ["3.1"], ["4.0", "x.py"], ["3.1", "x.py", "voting"], ["raft", "x.py", "extension"], ["raft", "x.py", "voting", "x"]],
 )  # fmt: skip
-def test_a_wrong_call_gets_the_usage(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_arguments_print_the_usage_text(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert check.main(arguments) == 2
     assert f"{python()} -m course.check raft mine.py" in capsys.readouterr().out
 
@@ -202,7 +202,9 @@ def test_a_wrong_call_gets_the_usage(arguments: list[str], capsys: pytest.Captur
         (["--html", "missing/story.html"], "in an existing directory"),
     ],
 )
-def test_a_wrong_option_gets_a_sentence(options: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_option_exits_2_with_an_explanation(
+    options: list[str], said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert check.main(["raft", str(program("3.2")), *options]) == 2
     assert said in capsys.readouterr().out
 
@@ -211,7 +213,7 @@ OBEYS_OLD_LEADERS = ('if request["term"] < self.term:', 'print("🚢 term", requ
 
 
 @pytest.mark.slow
-def test_a_failure_keeps_the_output_between_the_steps_and_is_drawn(
+def test_a_failure_saves_annotated_node_output_and_an_html_diagram(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     copy, page = changed(program("3.1"), [OBEYS_OLD_LEADERS], tmp_path), tmp_path / "story.html"
@@ -251,7 +253,7 @@ def test_json_reports_each_scenario_also_after_a_failure(tmp_path: Path, capsys:
         (["run", "course/v3_1.py"], "Can't listen at"),
     ],
 )
-def test_the_network_explains_a_wrong_call(arguments: list[str], said: str) -> None:
+def test_the_network_tool_explains_invalid_usage_without_a_traceback(arguments: list[str], said: str) -> None:
     with socket.socket() as taken:  # bound, but it does not listen
         taken.bind(("127.0.0.1", 0))
         environment = {**os.environ, "FIRST_PORT": str(taken.getsockname()[1])}
@@ -263,7 +265,7 @@ def test_the_network_explains_a_wrong_call(arguments: list[str], said: str) -> N
 @pytest.mark.slow
 @pytest.mark.skipif(not Path("/proc/self/syscall").exists(), reason="threads and their calls are found in /proc")
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_the_network_stops_whichever_thread_gets_the_signal(number: int) -> None:
+def test_the_network_tool_exits_cleanly_when_a_background_thread_gets_the_signal(number: int) -> None:
     environment = {**os.environ, "FIRST_PORT": str(free_ports()[0])}
     command = [sys.executable, "-m", "course.network", "run", "course/v3_1.py"]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}

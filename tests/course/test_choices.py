@@ -42,7 +42,7 @@ def runner(changes, directory):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("design", SENSITIVE)
-def test_a_scenario_allows_another_design(tmp_path, design):
+def test_scenarios_accept_alternative_correct_designs(tmp_path, design):
     results = runner(choose(design), tmp_path).run_all(SENSITIVE[design])
     assert [str(failure) for _, failure in results if failure] == []
 
@@ -50,7 +50,7 @@ def test_a_scenario_allows_another_design(tmp_path, design):
 @pytest.mark.release
 @pytest.mark.proof
 @pytest.mark.parametrize("design", [*CHOICES, IMPATIENT, SLUGGISH])
-def test_each_design_passes_through_members(tmp_path, design):
+def test_each_alternative_design_passes_all_stages_through_membership(tmp_path, design):
     copy = changed(program("3.5"), choose(design), tmp_path)
     assert check.main(["raft", copy, "members", "--strict", "--seeds", str(size(2, 50))]) == 0
 
@@ -74,7 +74,7 @@ def test_rounds_must_be_parallel_and_short(tmp_path, change, said):
     "name",
     ["two changes at once", "a refused snapshot ends no term", "a change before the noop", "a late reply counts"],
 )
-def test_check_quorum_excuses_no_bug(tmp_path, name):
+def test_bugs_are_still_caught_in_a_program_that_uses_check_quorum(tmp_path, name):
     mutant = next(one for one in reversed(MUTANTS) if one.name == name)
     assert runner([*mutant.changes, *choose("check-quorum")], tmp_path).run(mutant.refused_by)
 
@@ -116,12 +116,12 @@ def with_pre_vote(flag):
         ("pre_vote", schedules.survives_random_schedules),
     ],
 )
-def test_pre_vote_is_called_unsupported(tmp_path, flag, scenario):
+def test_pre_vote_is_reported_as_unsupported(tmp_path, flag, scenario):
     failure = runner(with_pre_vote(flag), tmp_path).run(scenario)
     assert NO_PRE_VOTE in failure.wrong and "Election Safety" not in str(failure)
 
 
-def test_only_a_pre_vote_is_taken_for_one():
+def test_pre_vote_detection_ignores_similar_looking_requests():
     assert all(map(is_pre_vote, [{"op": "prevote"}, {"op": "vote", "pre": True}, {"op": "vote", "kind": "PreVote"}]))
     others = [{"op": "vote", "pre_vote": False}, {"op": "vote", "prev_term": 3}, {"op": "put", "key": "prevote"}, {}]
     assert not any(map(is_pre_vote, others))

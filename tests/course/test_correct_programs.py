@@ -22,7 +22,7 @@ def test_each_version_of_raft_passes(version: str, seeds: int) -> None:
 
 
 @pytest.mark.slow
-def test_raft_keeps_the_promises_of_version_3_0(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_raft_program_also_passes_the_checks_for_version_3_0(capsys: pytest.CaptureFixture[str]) -> None:
     assert check.main(["3.0", str(program("3.3"))]) == 0
     assert "Your nodes use terms" in capsys.readouterr().out
     assert not check.speaks_raft(str(program("3.0")))

@@ -44,7 +44,7 @@ def end_of(terminal):
 
 
 @pytest.mark.slow
-def test_pdb_opens_in_a_terminal_while_time_stands_still(tmp_path):
+def test_pdb_opens_in_a_terminal_and_simulated_time_is_paused(tmp_path):
     with in_terminal(with_line("breakpoint()", tmp_path, VOTES_TWICE), "--only", "votes_once") as terminal:
         moments = set()
 
@@ -84,13 +84,13 @@ def test_ctrl_c_at_the_prompt_leaves_no_process(tmp_path):
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("line", ["breakpoint()", "import pdb; pdb.set_trace()"])
 @pytest.mark.parametrize("typed", ["", "!self.term = 99\n" + "c\n" * 20])
-def test_nothing_at_the_prompt_changes_the_verdict(tmp_path, line, typed):
+def test_pdb_commands_do_not_change_the_verdict(tmp_path, line, typed):
     ran = run(with_line(line, tmp_path), "--only", "votes_once", typed=typed)
     assert (ran.returncode, ran.stderr) == (0, "") and re.search(PROMPT, ran.stdout)
 
 
 @pytest.mark.release
-def test_pdb_stops_in_the_shrunk_schedule_that_the_story_tells(tmp_path):
+def test_pdb_stops_in_the_same_minimized_schedule_that_the_report_shows(tmp_path):
     plain, stopping = (
         run(with_line(line, tmp_path, VOTES_TWICE), "--only", "survives_random_schedules", typed="c\n" * 500).stdout
         for line in ("", "if self.term > 0: breakpoint()")
@@ -164,7 +164,7 @@ def test_a_print_is_shown_with_the_name_of_its_node(tmp_path, capsys, arguments)
 
 
 @pytest.mark.release
-def test_a_pass_does_not_show_what_a_node_says_about_its_broken_disk(tmp_path, capsys):
+def test_a_passing_run_hides_node_output_about_injected_disk_errors(tmp_path, capsys):
     assert check.main(["raft", changed(program("3.2"), [], tmp_path), "--seeds", "1"]) == 0
     output = capsys.readouterr().out
     assert " passed\n\nCongratulations" in output and output.endswith(" 8051\n\nAll of this holds.\n")
@@ -209,7 +209,7 @@ def test_a_log_file_does_not_count_as_data(tmp_path, name):
 
 
 @pytest.mark.slow
-def test_a_log_file_elsewhere_is_not_blamed(tmp_path, capsys):
+def test_a_debug_log_outside_the_data_directory_is_not_blamed_for_a_failure(tmp_path, capsys):
     copy = with_line(LOGGING.replace("'debug.log'", repr(str(tmp_path / "debug.log"))), tmp_path, VOTES_TWICE)
     assert check.main(["raft", copy, "--only", "votes_once"]) == 1
     assert "The rule that was broken:" in capsys.readouterr().out and (tmp_path / "debug.log").stat().st_size

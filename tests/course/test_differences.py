@@ -23,7 +23,7 @@ LONG = "x" * 500
 
 
 @given(VALUES, VALUES)
-def test_exactly_the_unequal_values_differ(one, other) -> None:
+def test_a_difference_is_reported_if_and_only_if_the_values_are_unequal(one, other) -> None:
     assert bool(difference({"value": one}, {"value": other, "more": 1})) == (one != other)
     assert difference({"value": one}, {"value": one}) == ""
 
@@ -42,12 +42,12 @@ def test_exactly_the_unequal_values_differ(one, other) -> None:
         pytest.param(f"{LONG}a{LONG}", f"{LONG}b{LONG}", 'Starting at character 501, `value` should be "ax', id="long"),
     ],
 )
-def test_the_difference_is_named(expected, actual, said: str) -> None:
+def test_a_difference_is_described_by_its_path_and_expected_value(expected, actual, said: str) -> None:
     assert difference({"value": expected}, {"value": actual}).startswith(said)
 
 
 @pytest.mark.slow
-def test_a_wrong_reply_to_a_client_ends_with_the_difference(tmp_path: Path) -> None:
+def test_the_error_for_a_wrong_client_reply_ends_with_the_differing_field(tmp_path: Path) -> None:
     copy = changed(program("1.0"), [('"found":', '"fuond":')], tmp_path)
     wrong = Runner(copy, "1.0").run(promises.answers).wrong
     assert wrong.endswith("difference:  `found` is missing. Is `fuond` a misspelling of it?")

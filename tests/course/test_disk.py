@@ -53,7 +53,7 @@ def test_a_rename_needs_an_fsync_of_the_directory(disk, synced, left):
     assert after_power_cut(disk) == {"log": left}
 
 
-def test_a_directory_is_found_after_another_took_its_name(disk):
+def test_a_renamed_directory_is_still_synced_after_its_old_name_is_reused(disk):
     (disk.directory / "a").mkdir()
     sync(disk, "a")
     (disk.directory / "a").rename(disk.directory / "b")
@@ -65,7 +65,7 @@ def test_a_directory_is_found_after_another_took_its_name(disk):
 
 
 @pytest.mark.parametrize("later", ["xy", ""])
-def test_a_file_that_is_its_own_copy_loses_nothing(disk, later):
+def test_a_file_opened_for_synchronous_writes_loses_nothing_in_a_power_cut(disk, later):
     write(disk, "log", "x")
     os.link(disk.directory / "log", disk.copy_of(disk.directory / "log"))  # as `watch_syncs` does for O_SYNC
     sync(disk, "log", ".")
@@ -87,7 +87,7 @@ def with_vote_file(directory, *arguments):
         ('open(path, "a")', "os.ftruncate(file.fileno(), 0)"),
     ],
 )
-def test_each_way_to_empty_a_file_loses_its_old_content(tmp_path, opening, first):
+def test_every_way_of_truncating_the_vote_file_is_caught_as_data_loss(tmp_path, opening, first):
     failure = Runner(with_vote_file(tmp_path, opening, first), "3.2").run(saving.keeps_old_data_during_a_save)
     assert "Does it empty a file" in failure.wrong
 
@@ -101,5 +101,5 @@ def test_each_way_to_empty_a_file_loses_its_old_content(tmp_path, opening, first
     ],
     ids=["a new file", "overwritten in place"],
 )
-def test_a_file_that_is_never_emptied_keeps_the_vote(tmp_path, design):
+def test_saving_the_vote_without_truncating_the_file_passes_the_check(tmp_path, design):
     assert Runner(with_vote_file(tmp_path, *design), "3.2").run(saving.keeps_old_data_during_a_save) is None

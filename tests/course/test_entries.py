@@ -13,7 +13,7 @@ COMMANDS = [incr(COUNTER), RETRIED, RETRIED, incr("recoveries", client=2, seq=1)
 
 
 @pytest.mark.parametrize(("count", "broken"), [(1, guarantees.SNAPSHOT_FITS), (2, None), (3, guarantees.SNAPSHOT_FITS)])
-def test_neither_retries_nor_increments_of_other_keys_count(count, broken):
+def test_the_expected_snapshot_counter_ignores_retries_and_increments_of_other_keys(count, broken):
     trace = Trace()
     entries = Entries(trace)
 

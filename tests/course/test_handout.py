@@ -49,7 +49,7 @@ def test_no_sample_solution_is_in_it():
     assert [(path, opening) for path, text in FILES.items() for opening in openings if opening in text] == []
 
 
-def test_its_pages_name_only_files_and_commands_that_it_has():
+def test_handout_pages_mention_only_included_files_and_commands():
     for path, text in FILES.items():
         assert "Not in the handout" not in text, path
         assert not (path.endswith(".py") and "`ddb up`" in text), path
@@ -61,24 +61,24 @@ def test_its_pages_name_only_files_and_commands_that_it_has():
             assert set(named) <= {*FILES, handout.PICTURE}, path
 
 
-def test_it_says_which_programs_it_has():
+def test_the_handout_readme_matches_the_included_programs():
     versions = re.findall(r"course/v(\d_\d)\.py", " ".join(FILES))
     assert (len(versions), versions[0], versions[-1]) == (5, "1_0", "3_0")
     assert "five programs, 1.0 to 3.0" in FILES["docs/course/README.md"]
 
 
 @pytest.mark.parametrize("path", ["README.md", "docs/course/README.md"])
-def test_its_first_pages_lead_with_the_introduction_and_the_guide(path):
+def test_the_handout_readmes_start_with_the_intro_and_the_guide_command(path):
     _title, opening, command, *_ = FILES[path].split("\n\n")
     assert "intro.html" in opening and command == "    python3 -m course"
 
 
-def test_its_experiments_run_the_file_that_the_guide_creates():
+def test_handout_experiments_run_the_file_that_the_guide_creates():
     for name in handout.EXPERIMENTS:
         assert re.search(r"^\$ python3 .*my-course/mine\.py$", FILES[f"docs/course/{name}"], re.MULTILINE), name
 
 
-def test_each_previous_and_next_page_is_in_it():
+def test_handout_pages_have_no_dangling_previous_or_next_links():
     for path, text in FILES.items():
         assert not (path.endswith(".md") and re.search(r"\b(Previous|Next): [^\[]", text)), path
 
@@ -89,7 +89,7 @@ def test_its_dev_container_does_not_forward_the_ports_of_the_check():
 
 
 @pytest.mark.slow
-def test_the_skeleton_and_the_check_run_in_it(run, tmp_path):
+def test_the_skeleton_and_checker_commands_work_in_the_handout(run, tmp_path):
     mine = tmp_path / "mine.py"
     assert run("skeleton", mine)[0] == 0
     assert mine.read_text(encoding="utf-8") == skeleton.skeleton().replace("`ddb up` or ", "")
@@ -100,7 +100,7 @@ def test_the_skeleton_and_the_check_run_in_it(run, tmp_path):
 
 
 @pytest.mark.release
-def test_its_puzzles_compare_with_the_students_own_program(tmp_path):
+def test_handout_puzzles_can_be_compared_against_a_student_program(tmp_path):
     assert handout.main([str(tmp_path / "class")]) == 0 and (tmp_path / "class" / handout.PICTURE).exists()
     request = {"moves": [{"at": 0.6, "do": "isolate", "node": "n1"}], "until": 3}
     with serving(program("3.2"), cwd=tmp_path / "class") as url:
@@ -111,7 +111,7 @@ def test_its_puzzles_compare_with_the_students_own_program(tmp_path):
 
 
 @pytest.mark.slow
-def test_it_has_each_hint_but_the_last(run):
+def test_the_handout_includes_every_hint_except_the_final_solution(run):
     for stage in hint.HINTS:
         count = len(hint.hints(stage)) - 1
         assert run("hint", stage, count - 1)[1].endswith(f"The next hint: {python()} -m course.hint {stage} {count}\n")

@@ -71,7 +71,7 @@ def test_the_next_hint_can_be_pasted(home, typed, printed):
 
 
 @pytest.mark.slow
-def test_the_commands_lead_from_the_skeleton_to_a_story(home):
+def test_the_printed_commands_work_when_pasted_in_sequence(home):
     check = paste(home, f"{SPACES} -m course.skeleton 'my raft.py'").rpartition("progress: ")[2]
     said = paste(home, check)
     assert "python3 " not in said and f"{SPACES} -m course.play" in said
@@ -85,7 +85,7 @@ def test_the_commands_lead_from_the_skeleton_to_a_story(home):
 @pytest.mark.parametrize(
     "tool", ["", *[".bug", ".check", ".handout", ".hint", ".intro", ".network", ".play", ".skeleton", ".split"]]
 )
-def test_each_usage_text_names_this_python(home, tool):
+def test_usage_text_shows_the_python_command_that_the_user_ran(home, tool):
     said = paste(home, f"python3.11 -m course{tool} --help", REPOSITORY)
     assert f"python3.11 -m course{tool}" in said and "python3 " not in said
 
@@ -97,7 +97,7 @@ def odd_path(monkeypatch):
     return shlex.quote(sys.executable)
 
 
-def test_a_framework_build_is_not_named_after_its_app(home, odd_path, monkeypatch):
+def test_a_macos_framework_build_prints_its_executable_instead_of_the_app_bundle(home, odd_path, monkeypatch):
     monkeypatch.setattr(sys, "orig_argv", ["/Library/Python.app/Contents/MacOS/Python"])
     assert python() == odd_path
     monkeypatch.setattr(sys, "executable", str(home / "bin/python3.11"))
@@ -105,13 +105,13 @@ def test_a_framework_build_is_not_named_after_its_app(home, odd_path, monkeypatc
     assert python() == "python3.11"
 
 
-def test_the_guide_keeps_a_long_command_in_one_piece(odd_path):
+def test_wrapping_a_long_command_preserves_its_text(odd_path):
     first, *rows = wrap(f"Run: {odd_path} -m course raft", 20)
     assert first == "Run:" and "".join(rows).replace(PADDING, "") == f"  {odd_path} -m course raft"
     assert ending("saving", "mine.py", []).count(odd_path) == 3
 
 
-def test_the_served_pages_name_this_python(odd_path):
+def test_served_pages_show_the_current_python_command(odd_path):
     with Server({}, "") as server:
         intro, chapter = (server.pages[path].decode() for path in ("/intro", "/v1_0.md"))
     assert html.unescape(re.search('data-python="(.*?)"', intro)[1]) == odd_path

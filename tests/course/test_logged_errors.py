@@ -82,7 +82,7 @@ def test_an_error_at_startup_is_a_crash(tmp_path, failure_of, line, error):
 
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize(("then", "is_crash"), [("stop('Giving up.')", False), ("os._exit(1)", True)])
-def test_a_random_schedule_tells_them_apart_too(tmp_path, then, is_crash):
+def test_a_random_schedule_distinguishes_logged_errors_from_crashes(tmp_path, then, is_crash):
     copy = with_line(f"{HANDLED['logging']}; {then}", tmp_path)
     failure = Runner(copy, "3.1", [1]).run(schedules.survives_random_schedules)
     assert bool(failure.crash) == is_crash and "of mine.py, in slip" in str(failure)

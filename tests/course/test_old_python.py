@@ -29,7 +29,7 @@ def outcome_of(python: str | Path, *arguments: str | Path) -> tuple[int, str, st
     return ran.returncode, ran.stdout, ran.stderr
 
 
-def test_python_3_6_understands_each_file_that_it_reads_first() -> None:
+def test_entry_point_files_parse_on_python_3_6() -> None:
     for path in [*PROGRAMS, COURSE / "__init__.py", COURSE / "nc.py"]:
         text = path.read_text(encoding="utf-8")
         ast.parse(text, path.name, feature_version=(3, 6))
@@ -37,7 +37,7 @@ def test_python_3_6_understands_each_file_that_it_reads_first() -> None:
 
 
 @pytest.mark.slow
-def test_a_python_that_claims_to_be_3_10_gets_a_sentence() -> None:
+def test_python_3_10_exits_with_a_message_about_the_required_version() -> None:
     disguise = "import runpy, sys; sys.version_info, sys.version = (3, 10, 9), '3.10.9 (main)'"
     for start in ["import course", *(f"runpy.run_path({str(path)!r}, run_name='__main__')" for path in PROGRAMS)]:
         assert outcome_of(sys.executable, "-c", f"{disguise}; {start}") == (1, "", SENTENCE.format("3.10.9")), start
@@ -46,7 +46,7 @@ def test_a_python_that_claims_to_be_3_10_gets_a_sentence() -> None:
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("python", OLD_PYTHONS)
-def test_an_old_python_gets_a_sentence_from_each_program_and_tool(python: Path) -> None:
+def test_every_program_and_tool_reports_the_required_version_on_an_old_python(python: Path) -> None:
     version = outcome_of(python, "--version")[1].split()[1]
     tools = [["-m", f"course.{path.stem}"] for path in COURSE.glob("[!_v]*.py")]
     for arguments in [*([path] for path in PROGRAMS), *tools]:
@@ -54,7 +54,7 @@ def test_an_old_python_gets_a_sentence_from_each_program_and_tool(python: Path) 
 
 
 @pytest.mark.parametrize("python", [*OLD_PYTHONS, pytest.param(sys.executable, id="this")])
-def test_nc_works_on_each_python(python: Path) -> None:
+def test_the_nc_script_works_on_old_and_current_python_versions(python: Path) -> None:
     sent = '{"key":"\\"Ørsta\\" 🚢"}\n'.encode() + b"\xff and no end of the line"
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.settimeout(60)

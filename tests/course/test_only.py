@@ -19,13 +19,13 @@ def test_each_named_scenario_runs_even_after_a_failure(tmp_path, capsys):
     assert [one["passed"] for one in json.loads(capsys.readouterr().out)["scenarios"]] == [False, True]
 
 
-def test_an_unknown_name_before_the_last_is_reported(capsys):
+def test_a_misspelled_scenario_name_is_reported_even_among_valid_ones(capsys):
     file = str(program("3.2"))
     assert len(check.choose(check.parse(["raft", file, "--only", "folows", *BOTH]), file)) == 2
     assert "Did you mean follows?" in capsys.readouterr().err
 
 
-def test_the_page_offers_each_and_opens_the_last(tmp_path):
+def test_the_player_lists_every_named_scenario_and_opens_the_last(tmp_path):
     sources, first = play._choose(play._parse([str(program("3.2")), "--check", "raft", *BOTH]), tmp_path)
     assert sources[first].offer["title"] == "v3_2.py: follows"
     assert "v3_2.py: votes_once" in [source.offer["title"] for source in sources.values()]

@@ -58,6 +58,6 @@ LATER_CHOICES = {
 @pytest.mark.proof
 @pytest.mark.release
 @pytest.mark.parametrize("name", LATER_CHOICES)
-def test_snapshots_and_members_with_other_choices_pass_all_stages(tmp_path: Path, name: str) -> None:
+def test_variants_of_the_snapshot_and_membership_code_pass_all_stages(tmp_path: Path, name: str) -> None:
     copy = changed(program("3.5"), LATER_CHOICES[name], tmp_path)
     assert check.check(copy, "3.2", check.stages_up_to("members"), SEEDS).failure is None

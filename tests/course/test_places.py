@@ -46,11 +46,11 @@ CASES = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("stage", "change", "scenario", "places"), CASES.values(), ids=CASES)
-def test_a_failure_names_its_places(tmp_path, stage, change, scenario, places):
+def test_a_failure_lists_the_methods_likely_to_contain_the_bug(tmp_path, stage, change, scenario, places):
     assert first_failure(file_before(stage).replace(*change), [scenario], tmp_path).places == places
 
 
-def test_the_table_names_real_methods_and_each_scenario_once():
+def test_the_scenario_to_method_table_has_only_real_methods_and_no_duplicate_scenarios():
     text = program("3.5").read_text("utf-8")
     assert [name for methods in DECIDED_BY for name in methods.split() if f"def {name}(" not in text] == []
     scenarios = [scenario for group in DECIDED_BY.values() for scenario in group]

@@ -70,7 +70,7 @@ def test_each_line_is_shown_also_after_a_restart(tmp_path, way):
 
 @pytest.mark.slow
 @WAYS
-def test_the_last_words_of_a_node_that_can_not_start_are_shown(tmp_path, way):
+def test_the_output_of_a_node_that_fails_to_start_is_shown(tmp_path, way):
     with running(way, tmp_path, "print('early'); {}['oops']") as terminal:
         assert terminal.process.wait(60) == 1
         assert {"n1: early", "n1: KeyError: 'oops'"} <= set(terminal.text().splitlines())
@@ -138,7 +138,7 @@ def test_all_programs_launch_in_the_same_way():
     assert len({re.search(r"(?s)def launch.*  launch\(\)", text)[0] for text in texts}) == 1
 
 
-def test_the_split_vote_names_the_node_that_prints(tmp_path, monkeypatch, capsys):
+def test_the_split_vote_demo_prefixes_output_with_the_node_name(tmp_path, monkeypatch, capsys):
     line = "    def give_vote(self, request):\n"
     copy = changed(program("3.1"), [(line, f"{line}        print('asked by', request['candidate'])\n")], tmp_path)
     monkeypatch.setattr(split, "PROGRAM", copy)

@@ -53,7 +53,7 @@ BUGS = {
 """By version: the scenario that its copy with a bug fails, and what one sees then."""
 
 
-def test_a_killed_server_has_lost_everything_and_names_no_other(tmp_path: Path) -> None:
+def test_version_1_0_loses_its_data_when_killed_and_has_no_replicas(tmp_path: Path) -> None:
     with Cluster(str(program("1.0")), tmp_path, "1.0") as processes:
         promises.answers(processes)
         processes.kill("n1")
@@ -65,7 +65,7 @@ def test_a_killed_server_has_lost_everything_and_names_no_other(tmp_path: Path) 
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("versions", groups(LINES, "1.0", "2.2", "3.3"))
-def test_each_version_lacks_its_extension_and_breaks_as_told(versions: list[str]) -> None:
+def test_each_version_lacks_its_extension_and_fails_as_its_chapter_describes(versions: list[str]) -> None:
     def try_out(version: str) -> None:
         runner = Runner(str(program(version)), version)
         assert runner.run(EXTENSIONS[version][0]) is not None  # the reader is to build it
@@ -86,14 +86,14 @@ def test_a_version_is_short_and_needs_nothing_but_python(version: str) -> None:
 
 
 @pytest.mark.parametrize("version", [*list(LINES)[1:], "skeleton"])
-def test_a_reader_who_stops_at_the_mark_misses_only_the_launcher(version: str) -> None:
+def test_only_launcher_code_follows_the_stop_reading_marker(version: str) -> None:
     text = skeleton() if version == "skeleton" else program(version).read_text(encoding="utf-8")
     _, rest = text.split("# YOU CAN STOP READING HERE.")
     assert re.findall(r"^(?:def|class) (\w+)", rest, re.MULTILINE) == ["launch", "follow", "show", "skip_breakpoint"]
 
 
 @pytest.mark.parametrize("leads_again", [False, True])
-def test_version_3_0_ignores_a_reply_from_before_it_lost_the_lead(leads_again: bool) -> None:
+def test_version_3_0_ignores_a_reply_from_before_it_lost_leadership(leads_again: bool) -> None:
     node = v3_0.Node("n2", "", "")
     node.hold_election()
     node.log, node.match["n1"] = [cluster.incr("visits")], 1
@@ -160,7 +160,7 @@ def test_each_extension_can_be_built(tmp_path: Path, versions: list[str]) -> Non
 
 
 @pytest.mark.release
-def test_ddb_keeps_all_promises_and_has_all_extensions(tmp_path: Path) -> None:
+def test_ddb_itself_passes_the_course_scenarios_including_extensions(tmp_path: Path) -> None:
     scenarios = [scenario for group in (*check.PROMISES.values(), *EXTENSIONS.values()) for scenario in group]
     with Cluster("ddb.node", tmp_path, "ddb") as processes:  # one for all, because ddb takes longer to start
         for scenario in scenarios:
@@ -169,7 +169,7 @@ def test_ddb_keeps_all_promises_and_has_all_extensions(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("address", ["8050", "127.0.0.1:x", "127.0.0.1:99999", "192.0.2.1:8050", "127.0.0.1:8050:1"])
-def test_a_wrong_address_gets_a_sentence(address: str) -> None:
+def test_an_invalid_listen_address_prints_a_one_line_error(address: str) -> None:
     ran = subprocess.run([sys.executable, program("1.0"), address], capture_output=True, text=True, timeout=30)
     assert ran.returncode == 1
     assert ran.stderr.startswith(f"Can't listen at {address}.") and ran.stderr.count("\n") == 1

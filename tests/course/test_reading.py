@@ -17,7 +17,7 @@ def chosen(*words):
     return check.choose(check.parse(["raft", file, *words]), file)
 
 
-def test_one_stage_gains_nothing():
+def test_naming_a_single_stage_adds_no_combined_read_scenarios():
     for stage in check.STAGES:
         assert list(chosen(stage).items()) == list(stages_up_to(stage).items())
 
@@ -48,19 +48,19 @@ EARLY_READS = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["3.4", "3.5"])
-def test_a_restart_from_a_snapshot_hides_no_write(version):
+def test_a_restart_from_a_snapshot_does_not_cause_a_stale_read(version):
     assert Runner(str(program(version)), version).run(later_reading.reads_nothing_from_an_old_snapshot) is None
 
 
 @pytest.mark.parametrize("trusted", few(EARLY_READS))
-def test_a_node_that_reads_too_early_is_refused(tmp_path, trusted):
+def test_a_node_that_serves_reads_too_early_after_a_restart_fails_the_check(tmp_path, trusted):
     copy = changed(program("3.4"), [EARLY_READS[trusted]], tmp_path)
     failure = Runner(copy, "3.4").run(later_reading.reads_nothing_from_an_old_snapshot)
     assert failure.blames_its_rule() and "stale read" in failure.wrong
 
 
 @pytest.mark.release
-def test_the_read_of_the_skeleton_still_passes_the_stage_snapshots(tmp_path):
+def test_the_skeleton_read_logic_still_passes_the_snapshots_stage(tmp_path):
     copy = changed(program("3.4"), [OLD_READ], tmp_path)
     assert check.check(copy, "3.2", {"Snapshots": check.STAGES["snapshots"]}, [1, 2]).failure is None
 
@@ -98,13 +98,13 @@ MISTAKES = {
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("scenario", few(MISTAKES))
-def test_the_combination_refuses_each_mistake(tmp_path, scenario):
+def test_combined_read_scenarios_catch_each_planted_bug(tmp_path, scenario):
     failure = Runner(changed(program("3.5"), [*READ_INDEX, MISTAKES[scenario]], tmp_path), "3.2").run(scenario)
     assert failure.blames_its_rule() and '"get"' in str(failure), str(failure)
 
 
 @pytest.mark.release
-def test_the_stages_alone_miss_a_majority_of_the_first_members(tmp_path):
+def test_a_read_quorum_that_ignores_membership_changes_passes_the_individual_stages(tmp_path):
     copy = changed(program("3.5"), [*READ_INDEX, MISTAKES[later_reading.reads_with_most_members]], tmp_path)
     assert (
         check.check(copy, "3.2", {stage: check.STAGES[stage] for stage in ("reading", "members")}, [1]).failure is None

@@ -22,7 +22,7 @@ PATIENT = ("ELECTION_TIMEOUT_S = 1.0", "ELECTION_TIMEOUT_S = 1000.0")
 
 
 @pytest.mark.release
-def test_a_correct_program_passes_and_is_told_why_it_runs_for_real(tmp_path, capsys):
+def test_an_unsupported_call_falls_back_to_real_processes_with_an_explanation(tmp_path, capsys):
     copy = changed(program("3.2"), [UNSIMULATED], tmp_path)
     scenarios = [
         saving.remembers_its_vote,
@@ -36,7 +36,7 @@ def test_a_correct_program_passes_and_is_told_why_it_runs_for_real(tmp_path, cap
 
 
 @pytest.mark.slow
-def test_a_program_that_starts_only_outside_the_simulation_runs_for_real(tmp_path):
+def test_a_program_that_fails_to_start_in_the_simulator_falls_back_to_real_processes(tmp_path):
     change = ('    print(f"{name:8}', '    os.fstat(listener.fileno())\n    print(f"{name:8}')
     runner = Runner(changed(program("3.2"), [change, PATIENT], tmp_path), "3.2")
     assert runner.run(voting.votes_once) is None and runner.unsimulated.startswith(
@@ -59,7 +59,7 @@ def test_a_failure_counts_only_if_the_machine_has_kept_up(tmp_path, monkeypatch,
     assert report["unsimulated"].startswith("os.pipe")
 
 
-def test_a_check_that_was_stopped_for_a_while_knows_it():
+def test_the_checker_detects_that_its_process_was_suspended():
     code = (
         "from course.runners.real_time import Pace\nwith Pace() as pace: input('ready\\n')\nprint(pace.has_kept_up())"
     )

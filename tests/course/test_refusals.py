@@ -62,7 +62,7 @@ def test_each_mutant_is_refused(tmp_path: Path, mutant: Mutant) -> None:
 
 
 @pytest.mark.slow
-def test_the_check_of_each_version_has_the_scenarios_that_refuse_its_mutants(tmp_path: Path) -> None:
+def test_each_version_is_checked_with_the_scenarios_that_catch_its_mutants(tmp_path: Path) -> None:
     for mutant in MUTANTS:
         scenarios = [one for group in check.groups_of(mutant.version).values() for one in group]
         assert mutant.refused_by in scenarios + check.STAGES["reading"], mutant
@@ -78,7 +78,7 @@ def test_each_rule_names_its_section_and_has_a_mutant() -> None:
 
 
 @pytest.mark.slow
-def test_a_failure_is_a_story_that_ends_in_the_rule(tmp_path: Path) -> None:
+def test_a_failure_report_lists_the_events_and_ends_with_the_broken_rule(tmp_path: Path) -> None:
     [mutant] = [mutant for mutant in MUTANTS if str(mutant) == "3.1: an old leader is obeyed"]
     command = [sys.executable, "-m", "course.check", "3.1", mutant.write(tmp_path)]
     ran = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, timeout=200)

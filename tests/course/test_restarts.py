@@ -19,7 +19,7 @@ from tests.course.programs import changed, program
         (members.remembers_the_members, '"entries"'),
     ],
 )
-def test_a_file_that_startup_empties_is_shown_as_the_crash_left_it(tmp_path, scenario, saved):
+def test_a_file_truncated_at_startup_is_shown_with_its_contents_before_the_restart(tmp_path, scenario, saved):
     copy = changed(program("3.5"), [('"a+b"', '"w+b"')], tmp_path)
     said = str(Runner(copy, "3.5").run(scenario))
     assert saved in said and "changed this file during startup. Afterwards, it was empty." in said, said

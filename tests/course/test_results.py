@@ -31,7 +31,7 @@ USES_A_PIPE = ("        self.load()\n", "        self.load()\n        os.pipe()\
         ([CRASHES_AT_ENTRIES, COMMITS_OLD_TERMS], "voting appending saving committing"),
     ],
 )
-def test_the_newest_stage_comes_early_unless_the_cause_may_be_older(tmp_path, changes, order):
+def test_the_newest_stage_is_checked_early_unless_an_earlier_stage_may_be_at_fault(tmp_path, changes, order):
     tally = check.follow(changed(program("3.2"), changes, tmp_path), "3.2", stages_up_to("saving"), [1])
     stages = [name_of(result.heading) for result in tally.results]
     assert list(dict.fromkeys(stages)) == order.split() and stages[-1] == order.split()[-1]
@@ -48,14 +48,14 @@ def test_a_stage_that_was_not_run_is_not_called_passed(tmp_path, capsys):
 
 
 @pytest.mark.release
-def test_an_unused_import_hides_no_race(tmp_path):
+def test_an_unused_import_does_not_prevent_race_detection(tmp_path):
     imports = ("import atexit\n", "import atexit, multiprocessing, pytest\n")
     copy = changed(program("3.2"), [NO_LOCK, imports], tmp_path)
     assert check.main(["raft", copy, "--only", "survives_random_schedules"]) == 1
 
 
 @pytest.mark.release
-def test_a_schedule_runs_if_it_never_reaches_the_unsimulated_line(tmp_path):
+def test_a_random_schedule_still_runs_if_it_never_reaches_an_unsupported_call(tmp_path):
     copy = changed(program("3.2"), [NO_LOCK, ("    os._exit(1)", "    os.kill(os.getpid(), 15)")], tmp_path)
     named = {one.__name__: one for group in stages_up_to("saving").values() for one in group}
     group = [named["confirms_nothing_after_a_failed_fsync"], named["survives_random_schedules"]]
@@ -64,7 +64,7 @@ def test_a_schedule_runs_if_it_never_reaches_the_unsimulated_line(tmp_path):
 
 
 @pytest.mark.parametrize(("strict", "code"), [([], 0), (["--strict"], 3)])
-def test_a_skipped_schedule_is_named_last_and_passes_unless_strict(tmp_path, capsys, strict, code):
+def test_a_skipped_schedule_is_reported_last_and_fails_only_in_strict_mode(tmp_path, capsys, strict, code):
     copy = changed(program("3.2"), [USES_A_PIPE], tmp_path)
     arguments = ["raft", copy, "--only", "survives_random_schedules", *strict]
     assert check.main(arguments) == code

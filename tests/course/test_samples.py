@@ -56,7 +56,7 @@ def test_the_samples_add_up_to_the_finished_program(stage):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("stage", STAGES)
-def test_no_sample_has_a_word_of_a_later_task(stage):
+def test_no_sample_solution_mentions_an_identifier_from_a_later_task(stage):
     """This covers comments too. A student has already read the skeleton's docstrings, and "has" is plain English."""
     given = skeleton.skeleton()
     for task in tasks_of(stage):
@@ -83,12 +83,12 @@ def test_no_sample_has_a_line_that_only_a_later_task_needs(stage):
         assert set(re.findall(r"self\.(\w+)", sample_of(task).code)) <= known, task
 
 
-def test_a_method_that_grows_is_shown_as_it_stands():
+def test_a_sample_shows_a_method_without_the_lines_that_later_stages_add():
     assert sample_of(TASKS[number_of("voting", "lead")]).code.splitlines()[2:] == ["    self.leader = self.name"]
 
 
 @pytest.mark.slow
-def test_a_sample_has_its_new_fields_and_constants():
+def test_a_sample_includes_the_fields_and_constants_it_introduces():
     code = sample_of(TASKS[number_of("sessions", "apply_once")]).code
     assert '"session_open": {},' in code and "self.sessions = {}" in code and "self.votes" not in code
     assert sample_of(TASKS[number_of("members", "give_vote")]).code.startswith("IGNORED_S = ")
@@ -110,11 +110,11 @@ def test_a_diff_names_the_function_that_it_changes():
     assert samples.of_lesson("3.5-bug").code.startswith("      def commit(self):\n          ...\n")
 
 
-def test_the_sample_for_speed_has_only_the_methods_that_change():
+def test_the_speed_stage_sample_includes_only_the_changed_methods():
     shown = methods_in(samples.of_lesson("speed"))
     assert {"term_start", "keep_syncing", "save"} <= set(shown) and "give_vote" not in shown
 
 
-def test_a_method_without_a_new_line_is_left_out():
+def test_a_sample_omits_methods_with_no_new_lines():
     [task] = [task for task in TASKS if task.method == "members_at"]
     assert "def members_at" in samples.of_task(task).code and "__init__" not in samples.of_task(task).code

@@ -38,7 +38,7 @@ PYTHONS = [sys.executable, *sorted(Path.home().glob(".pyenv/versions/3.1[2-9].*/
 @pytest.mark.slow
 @pytest.mark.ci_cases(2)
 @pytest.mark.parametrize("name", few(RACES | RACES_WITH_CRASHES))
-def test_the_default_seeds_find_each_race_and_tell_it_briefly(tmp_path, name):
+def test_the_default_seeds_find_each_race_and_produce_a_short_report(tmp_path, name):
     copy = changed(program("3.2"), (RACES | RACES_WITH_CRASHES)[name], tmp_path)
     failure = Runner(copy, "3.2").run(survives_random_schedules if name in RACES else survives_random_crashes)
     assert failure.is_judged and not failure.crash and failure.seed in SEEDS
@@ -48,7 +48,7 @@ def test_the_default_seeds_find_each_race_and_tell_it_briefly(tmp_path, name):
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("name", RACES_WITH_SNAPSHOTS | RACES_WITH_CHANGES)
-def test_the_default_seeds_find_mistakes_with_snapshots_and_members(tmp_path, name):
+def test_the_default_seeds_find_snapshot_and_membership_bugs(tmp_path, name):
     has_changes = name in RACES_WITH_CHANGES
     version, scenario = ("3.5", survives_random_changes) if has_changes else ("3.4", survives_random_snapshots)
     copy = changed(program(version), (RACES_WITH_SNAPSHOTS | RACES_WITH_CHANGES)[name], tmp_path)
@@ -57,7 +57,7 @@ def test_the_default_seeds_find_mistakes_with_snapshots_and_members(tmp_path, na
 
 
 @pytest.mark.release
-def test_the_story_of_the_manual_is_told_by_its_seed_alone_on_each_python(tmp_path, capsys):
+def test_the_documented_failure_reproduces_from_its_seed_on_every_python_version(tmp_path, capsys):
     copy = changed(program("3.1"), RACES["give_vote has no lock"], tmp_path)
     assert check.main(["3.1", copy, "--only", "survives_random_schedules"]) == 1
     said = capsys.readouterr().out
@@ -75,7 +75,7 @@ def test_the_story_of_the_manual_is_told_by_its_seed_alone_on_each_python(tmp_pa
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("file", few([program("3.3"), *sorted(VARIANTS.glob("*.py"))]), ids=lambda file: file.stem)
-def test_a_replay_of_its_actions_is_the_same_run(file):
+def test_replaying_the_recorded_actions_reproduces_the_run(file):
     with closing(Simulator(str(file), ["course.check"])) as simulator:
         for seed in (3, 4):
             job = Job(survives_random_crashes, "3.3", seed, wants_story=True)
@@ -85,7 +85,7 @@ def test_a_replay_of_its_actions_is_the_same_run(file):
 
 
 @pytest.mark.slow
-def test_a_new_print_leaves_the_run_as_it_is(tmp_path):
+def test_adding_a_print_statement_does_not_change_the_schedule(tmp_path):
     records = []
     for line in ("", 'print("🚢", self.term, flush=True)'):
         copy = changed(program("3.2"), [("may_vote = ", f"{line}\n            may_vote = ")], tmp_path)
@@ -108,7 +108,7 @@ def test_actions_can_be_written_by_hand(tmp_path, changes, broken):
 
 
 @pytest.mark.release
-def test_only_a_program_that_reads_the_variable_gets_five_nodes(tmp_path, monkeypatch):
+def test_five_nodes_are_used_only_if_the_program_reads_the_course_nodes_variable(tmp_path, monkeypatch):
     monkeypatch.setenv("COURSE_NODES", "2")
     of_three = [('int(os.environ.get("COURSE_NODES", 3))', "3"), *RACES["two votes of five win"]]
     page = tmp_path / "story.html"
@@ -120,7 +120,7 @@ def test_only_a_program_that_reads_the_variable_gets_five_nodes(tmp_path, monkey
 
 
 @pytest.mark.release
-def test_a_stale_read_is_found_and_json_has_its_seed(capsys):
+def test_a_stale_read_is_found_and_the_json_report_includes_its_seed(capsys):
     only = ["--only", reads_under_random_schedules.__name__, "--seed", "100", "--seeds", "9"]
     assert check.main(["raft", str(program("3.2")), "--json", *only]) == 1
     [result] = json.loads(capsys.readouterr().out)["scenarios"]

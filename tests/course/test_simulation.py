@@ -100,7 +100,7 @@ AS_IN_PYTHON = {
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", few(AS_IN_PYTHON, 3))
-def test_a_program_prints_the_same_as_in_a_real_python(simulate, tmp_path, name):
+def test_a_simulated_program_prints_the_same_output_as_under_real_python(simulate, tmp_path, name):
     printed = simulate(AS_IN_PYTHON[name])
     assert printed == subprocess.check_output([sys.executable, "mine.py"], cwd=tmp_path, text=True, timeout=60) != ""
 
@@ -121,13 +121,13 @@ def test_all_clocks_are_virtual_and_a_long_computation_takes_no_time(simulate):
     assert simulate(code, "start a, sleep 90000") == "{86400} 2026-01-02 (2026, 1, 2)\nTrue\n"
 
 
-def test_a_jump_of_the_clock_ends_the_timers_of_that_process_alone(simulate):
+def test_a_clock_jump_fires_timers_only_in_the_affected_process(simulate):
     code = "threading.Event().wait(100); print(sys.argv[1])"
     assert simulate(code, "start a, start b, sleep 1, jump a 50, jump b 100, sleep 1") == "b\n"
 
 
 @pytest.mark.slow
-def test_all_chance_follows_from_the_seed(simulate):
+def test_all_randomness_is_determined_by_the_seed(simulate):
     code = """
         import secrets, uuid
         from concurrent.futures import ThreadPoolExecutor, wait
@@ -140,7 +140,7 @@ def test_all_chance_follows_from_the_seed(simulate):
     assert not set(first.split()[:5]) & set(other.split()[:5])
 
 
-def test_asyncio_begins_and_returns_tasks_in_their_order(simulate):
+def test_asyncio_starts_and_returns_tasks_in_creation_order(simulate):
     code = """
         import asyncio
         async def main():
@@ -171,7 +171,7 @@ def test_each_process_has_its_own_default_timeout(simulate):
     assert simulate(code, "start a, start b, sleep 1") == "None 0.5\n" * 2
 
 
-def test_a_killed_process_loses_its_buffers_locks_and_port_and_cleans_nothing_up(simulate):
+def test_a_killed_process_loses_its_buffers_locks_and_port_without_running_cleanup(simulate):
     code = """
         import fcntl, sqlite3
         server, db = socket.create_server(("127.0.0.1", 8050)), sqlite3.connect("db", timeout=0)
@@ -205,7 +205,7 @@ def test_a_deadlock_and_an_endless_loop_are_named_with_their_lines(simulate):
 
 @pytest.mark.release
 @pytest.mark.parametrize("code", ["any(x for x in iter(int, 1))", "sum(iter(int, 1))"])
-def test_an_endless_computation_without_a_loop_is_named(simulate, code):
+def test_an_infinite_computation_inside_a_builtin_is_reported_with_its_line(simulate, code):
     with pytest.raises(Died, match=r"without waiting: .*line 2 in <module>"):
         simulate(code)
 
@@ -217,7 +217,7 @@ def test_a_slow_loop_that_ends_is_left_alone(simulate):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_proc", [True, False])
-def test_a_timer_that_fires_too_early_ends_no_run(simulate, has_proc):
+def test_a_premature_watchdog_signal_does_not_abort_the_run(simulate, has_proc):
     code = """
         import _signal
         while time.process_time() < 0.5:
@@ -228,7 +228,7 @@ def test_a_timer_that_fires_too_early_ends_no_run(simulate, has_proc):
 
 
 @pytest.mark.release
-def test_an_endless_computation_is_ended_without_proc_too(simulate):
+def test_an_infinite_computation_is_stopped_even_without_procfs(simulate):
     with pytest.raises(Died, match=r"without waiting: line 2 in <module>"):
         simulate("sum(iter(int, 1))", modules=["tests.course.without_proc"])
 
@@ -247,7 +247,7 @@ def test_an_endless_computation_is_ended_without_proc_too(simulate):
         "import resource; resource.setrlimit(resource.RLIMIT_NOFILE, (1, 1)); open('log', 'w'); os.system('clear')",
     ], 2),
 )  # fmt: skip
-def test_an_import_alone_and_harmless_calls_are_simulated(simulate, code):
+def test_unused_imports_and_harmless_calls_do_not_prevent_simulation(simulate, code):
     assert simulate(f"{code}\nprint('done')", "start a, start b, sleep 1") == "done\n" * 2
 
 
@@ -260,7 +260,7 @@ def test_each_process_has_its_own_environment_and_can_kill_itself(simulate):
     assert simulate(code, "start a, sleep 1, start b, sleep 9") == "a\nb\n"
 
 
-def test_a_kill_releases_the_lock_on_a_file_however_that_was_opened(simulate):
+def test_killing_a_process_releases_its_lock_on_a_raw_file_object(simulate):
     code = "import fcntl, io; f = io.FileIO('log', 'a'); fcntl.flock(f, fcntl.LOCK_EX | fcntl.LOCK_NB); print(1); time.sleep(9)"
     assert simulate(code, "start a, sleep 1, kill a, start a, sleep 1") == "1\n1\n"
 
@@ -289,7 +289,7 @@ def test_a_kill_releases_the_lock_on_a_file_however_that_was_opened(simulate):
         ("os.mkfifo('pipe'); open('pipe')", "a call that blocks in real time"),
     ]),
 )  # fmt: skip
-def test_an_unsimulated_thing_is_named_even_if_the_program_catches_everything(simulate, code, thing):
+def test_an_unsupported_call_is_reported_even_if_the_program_catches_all_exceptions(simulate, code, thing):
     with pytest.raises(Unsimulated, match=rf"^{thing}.*\(line 2 in <module>\)"):
         simulate(f"try: {code}\nexcept BaseException: pass")
 

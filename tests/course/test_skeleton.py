@@ -58,7 +58,7 @@ def by_the_chapter(count: int) -> str:
 # --- the skeleton ---------------------------------------------------------------------------------------------------
 
 
-def test_the_skeleton_keeps_signatures_and_docstrings_and_at_most_one_harmless_line() -> None:
+def test_the_skeleton_keeps_signatures_and_docstrings_and_stubs_out_the_bodies() -> None:
     real, emptied = methods(PROGRAM), methods(skeleton.skeleton())
     assert list(real) == list(emptied) and set(skeleton.PLACEHOLDERS) <= LEFT_OUT <= set(real)
     for name, method in emptied.items():
@@ -78,7 +78,7 @@ def test_no_comment_of_a_left_out_body_stays_and_each_todo_names_its_stage() -> 
     assert max(map(len, lines)) <= 120
 
 
-def test_with_all_bodies_put_back_it_is_the_real_program() -> None:
+def test_restoring_all_method_bodies_turns_the_skeleton_into_the_real_program() -> None:
     assert real_methods(len(STAGES)).splitlines()[1:] == PROGRAM.splitlines()[1:]
 
 
@@ -122,7 +122,7 @@ def test_the_stages_pass_one_after_the_other(tmp_path: Path, count: int, capsys:
 
 
 @pytest.mark.release
-def test_the_code_of_the_last_hints_passes_though_it_has_parts_of_later_stages(tmp_path: Path) -> None:
+def test_solution_code_from_the_hints_passes_despite_including_parts_of_later_stages(tmp_path: Path) -> None:
     mine = tmp_path / "mine.py"
     mine.write_text(real_methods(2), encoding="utf-8")
     assert check.main(["raft", str(mine), "appending"]) == 0
@@ -131,20 +131,20 @@ def test_the_code_of_the_last_hints_passes_though_it_has_parts_of_later_stages(t
 @pytest.mark.parametrize(
     ("named", "later"), [([], []), (["reading"], ["reading"]), (["members"], ["sessions", "snapshots", "members"])]
 )
-def test_a_later_stage_is_asked_for_only_by_name(named: list[str], later: list[str]) -> None:
+def test_advanced_stages_are_checked_only_when_requested_by_name(named: list[str], later: list[str]) -> None:
     groups = check.choose(check.parse(["raft", str(skeleton.PROGRAM), *named]), str(skeleton.PROGRAM))
     assert [heading.split()[-1] for heading in groups] == ["voting", "appending", "committing", "saving", *later]
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("stage", hint.VERSIONS)
-def test_a_later_stage_is_the_step_from_one_version_to_the_next(stage: str) -> None:
+def test_each_advanced_stage_fails_on_the_previous_version_and_passes_on_the_next(stage: str) -> None:
     files = [str(skeleton.PROGRAM.with_name(file)) for file in hint.VERSIONS[stage]]
     before, after = (check.check(file, "3.2", {stage: check.STAGES[stage]}, [1, 2]) for file in files)
     assert before.scenario is check.STAGES[stage][0] and after.failure is None
 
 
-def test_the_given_methods_use_the_state_only_with_the_lock() -> None:
+def test_the_provided_methods_access_state_only_while_holding_the_lock() -> None:
     state = set(re.findall(r"self\.(\w+) = ", PROGRAM.partition("must hold it")[2].partition("def start")[0]))
 
     def unguarded(part: ast.AST) -> set[str]:
@@ -182,13 +182,15 @@ def test_each_hint_leads_to_the_next_and_only_the_last_shows_code(
 
 
 @pytest.mark.parametrize("number", ["0", "6", "-1", "two", "²", "", "9" * 5000], ids=lambda number: number[:3])
-def test_a_wrong_number_of_a_hint_gets_a_sentence(number: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_an_invalid_hint_number_prints_the_valid_range(number: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert hint.main(["voting", number]) == 2
     assert capsys.readouterr().out == "The voting stage has hints 1 to 5.\n"
 
 
 @pytest.mark.parametrize("arguments", [[], ["vote"], ["voting", "1", "2"]])
-def test_a_wrong_call_for_a_hint_gets_the_stages(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_hint_arguments_print_the_list_of_stages(
+    arguments: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert hint.main(arguments) == 2
     said = capsys.readouterr().out
     assert all(stage in said for stage in hint.HINTS)
@@ -204,7 +206,7 @@ def test_the_hints_the_todos_and_the_chapter_name_only_things_that_exist() -> No
         assert block in PROGRAM
 
 
-def test_the_plumbing_to_paste_is_the_code_of_the_last_program():
+def test_the_boilerplate_in_the_last_chapter_matches_the_final_program():
     program = skeleton.PROGRAM.with_name("v3_5.py").read_text(encoding="utf-8")
     code = re.sub(r'  # .*| +""".*"""\n', "", program)
     plumbing = [block for _, block in blocks(LAST_CHAPTER, "python")]
@@ -224,12 +226,12 @@ def test_a_later_stage_names_only_things_that_exist(stage: str) -> None:
             assert re.search(rf"\b{re.escape(name)}\b", code, re.IGNORECASE), name
 
 
-def test_the_last_hint_for_reading_shows_the_solution_of_the_extension() -> None:
+def test_the_last_hint_for_the_reading_stage_matches_the_extension_solution() -> None:
     code = hint.hints("reading")[-1].split("\n\n")[-1]
     assert any(textwrap.indent(code, "    ") in new for _, new in SOLUTIONS["3.1"])
 
 
-def test_the_chapter_and_the_hints_tell_of_each_method_in_its_stage() -> None:
+def test_the_chapter_and_hints_cover_each_method_in_the_right_stage() -> None:
     sections = sections_of(CHAPTER)
     assert list(sections) == list(STAGES)
     for stage, tasks in STAGES.items():

@@ -12,7 +12,7 @@ from tests.course.programs import changed, program
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("seed", [26, 70])
-def test_a_random_schedule_shows_the_snapshot_that_was_stored_with_the_wrong_term(tmp_path, seed):
+def test_a_random_schedule_report_shows_the_snapshot_installed_with_the_wrong_term(tmp_path, seed):
     mistake = 'snapshot = request["snapshot"]', 'snapshot = {**request["snapshot"], "base_term": request["term"]}'
     failure = Runner(changed(program("3.4"), [mistake], tmp_path), "3.4", [seed]).run(
         schedules.survives_random_snapshots
@@ -20,7 +20,7 @@ def test_a_random_schedule_shows_the_snapshot_that_was_stored_with_the_wrong_ter
     assert "but n2 has an entry of term" in failure.wrong and "sent n2 its snapshot" in str(failure)
 
 
-def test_a_long_staged_story_keeps_its_snapshot():
+def test_a_shortened_failure_report_keeps_the_snapshot_install_step():
     snapshot = {"base": 1, "base_term": 1, "data": {}, "sessions": []}
     install = Exchange("n1", "n3", {"op": "install", "term": 1, "leader": "n1", "snapshot": snapshot})
     steps = [Step(f"Step {number}.", install if number == 9 else None, {}) for number in range(40)]

@@ -43,7 +43,7 @@ def failures_in(results):
 
 
 @pytest.mark.release
-def test_the_solution_passes_all_stages_with_the_best_figures(tmp_path):
+def test_the_solution_passes_all_stages_and_matches_the_recorded_best_results(tmp_path):
     (file := tmp_path / "mine.py").write_text(fast_program(), encoding="utf-8")
     results = list(check.run(str(file), "3.2", stages_up_to("speed"), range(1, 9)))
     assert failures_in(results) == {}
@@ -124,13 +124,13 @@ def test_the_budgets_leave_room_for_other_designs(tmp_path, design):
 
 
 @pytest.mark.release
-def test_the_page_works_for_a_file_with_later_stages(tmp_path):
+def test_the_documented_optimizations_also_work_with_snapshots_and_membership(tmp_path):
     groups = {"speed": STAGES["speed"], "members": STAGES["members"][-1:]}
     assert failures_in(check.run(with_later_stages(tmp_path), "3.2", groups, range(1, 5))) == {}
 
 
 @pytest.mark.slow
-def test_a_killed_node_loses_its_duplicated_descriptors(tmp_path):
+def test_killing_a_node_closes_its_duplicated_file_descriptors(tmp_path):
     assert Runner(fast(tmp_path, *DUPLICATE), "3.2").run(group_commit.counts_itself_after_its_fsync) is None
 
 
@@ -179,7 +179,7 @@ WASTE = {
 @pytest.mark.slow
 @pytest.mark.ci_cases(3)
 @pytest.mark.parametrize("bug", WASTE)
-def test_waste_misses_a_budget_and_is_explained(tmp_path, bug):
+def test_an_inefficient_program_exceeds_a_budget_and_gets_an_explanation(tmp_path, bug):
     name, said, *changes = WASTE[bug]
     failure = Runner(fast(tmp_path, *changes), "3.2").run(NAMED[name])
     assert failure and failure.is_judged and not failure.crash
@@ -219,7 +219,7 @@ def test_an_early_acknowledgement_is_refused(tmp_path, name, changes):
         (("= length\n                    self.commit()", "= length"), "try to commit after its fsync"),
     ],
 )
-def test_an_unfinished_syncing_thread_is_blamed_on_this_stage(tmp_path, change, said):
+def test_an_incomplete_fsync_thread_fails_the_group_commit_scenario_with_a_hint(tmp_path, change, said):
     groups = {heading: group[:8] for heading, group in stages_up_to("speed").items()}
     result = check.check(fast(tmp_path, change), "3.2", groups)
     assert result.scenario is group_commit.commits_when_its_fsync_returns and said in result.failure.wrong
@@ -230,7 +230,7 @@ def test_each_rule_of_group_commit_has_a_program_that_breaks_it():
     assert broken == set(scenarios_in(group_commit))
 
 
-def test_an_fsync_covers_no_later_write_and_undoes_no_later_fsync(tmp_path):
+def test_a_simulated_fsync_excludes_later_writes_and_does_not_undo_a_later_fsync(tmp_path):
     (tmp_path / "work").mkdir()
     disk, file = MemoryDisk(tmp_path / "work", tmp_path / "synced"), tmp_path / "work" / "log"
     file.write_text("a")
@@ -249,7 +249,7 @@ def test_an_fsync_covers_no_later_write_and_undoes_no_later_fsync(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_table_is_complete_after_a_miss(tmp_path, capsys):
+def test_the_results_table_is_complete_even_after_a_budget_is_exceeded(tmp_path, capsys):
     file = fast(tmp_path, WASTE["many heartbeats"][2])
     budgets = [NAMED[name] for name in ("idle_messages", "idle_fsyncs", "repair_time")]
     assert check.check(file, "3.2", {"Stage 9: speed": budgets}).scenario is budgets[0]
@@ -272,7 +272,7 @@ def test_the_check_names_the_command_to_run_next(tmp_path, capsys, arguments, co
 
 
 @pytest.mark.release
-def test_json_has_the_figure_and_html_the_run(tmp_path, capsys):
+def test_json_output_includes_the_measurement_and_html_output_includes_the_run(tmp_path, capsys):
     page = tmp_path / "story.html"
     assert check.main(["raft", str(program("3.2")), "--only", "idle_time", "--json", "--html", str(page)]) == 0
     [scenario] = json.loads(capsys.readouterr().out)["scenarios"]
@@ -296,7 +296,7 @@ def test_a_figure_that_can_not_be_measured_is_not_zero(tmp_path, capsys, reason)
 
 
 @pytest.mark.slow
-def test_a_breakpoint_stops_in_a_measured_run(tmp_path):
+def test_a_breakpoint_works_during_a_performance_scenario(tmp_path):
     file = fast(tmp_path, ("        return length\n", "        breakpoint()\n        return length\n"))
     command = [sys.executable, "-m", "course.check", "raft", file, "--only", "repair_time"]
     ran = subprocess.run(command, cwd=REPOSITORY, input="p term, length\nq\n", capture_output=True, text=True)

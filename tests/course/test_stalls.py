@@ -21,7 +21,7 @@ BY_NAME = {str(mutant): mutant for mutant in MUTANTS}
 
 
 @pytest.mark.release
-def test_the_manual_has_the_story_of_a_commit_that_stands_still(tmp_path):
+def test_the_documented_report_for_a_stalled_commit_matches_the_real_output(tmp_path):
     mutant = BY_NAME["3.2: only the newest entry is committed"]
     story = str(Runner(mutant.write(tmp_path), "3.2").run(mutant.refused_by))
     verdict = story[story.index("This went wrong:") : story.index("\nWhat the threads")]
@@ -30,7 +30,7 @@ def test_the_manual_has_the_story_of_a_commit_that_stands_still(tmp_path):
 
 
 @pytest.mark.slow
-def test_json_has_the_request_that_keeps_failing(tmp_path, capsys):
+def test_json_output_includes_the_request_that_keeps_failing(tmp_path, capsys):
     mutant = BY_NAME["3.5: the flag of a pending change outlives its entry"]
     assert check.main(["raft", mutant.write(tmp_path), "--json", "--only", mutant.refused_by.__name__]) == 1
     [result] = json.loads(capsys.readouterr().out)["scenarios"]
@@ -58,7 +58,7 @@ def test_each_kind_of_request_must_work_after_random_faults(tmp_path, op, scenar
 
 
 @pytest.mark.release
-def test_the_load_waits_for_a_slow_program(tmp_path):
+def test_a_slow_but_correct_program_passes_the_load_scenarios(tmp_path):
     """It sends one entry with each heartbeat, goes back by one entry, and puts each read into its log."""
     changes = [
         ("ENTRIES_MAX = 1000", "ENTRIES_MAX = 1"),
@@ -71,7 +71,7 @@ def test_the_load_waits_for_a_slow_program(tmp_path):
     assert [failure for _, failure in results] == [None] * 6
 
 
-def test_repetitions_leave_out_old_and_single_messages_and_survive_malformed_ones():
+def test_the_stall_report_lists_only_recent_repeated_messages_and_tolerates_bad_fields():
     traffic = Traffic()
     for at, start in [(1, 99), (20, 4), (21, 3), (22, 4), (23, "🚢")]:
         request = {"op": "append", "term": 2, "start": start, "entries": [], "snapshot": 7}

@@ -43,7 +43,7 @@ def test_each_task_has_a_brief_that_names_only_things_that_exist():
         ("snapshots", "has", "self.restore(snapshot,", "self.restores(snapshot,"),
     ],
 )
-def test_a_mistake_in_half_a_stage_is_not_praised(tmp_path, stage, method, old, new):
+def test_a_buggy_step_in_a_partial_stage_is_not_reported_as_progress(tmp_path, stage, method, old, new):
     text = file_before(stage, method)
     assert old in text
     failure = first_failure(text.replace(old, new), staged(stage), tmp_path)
@@ -51,7 +51,7 @@ def test_a_mistake_in_half_a_stage_is_not_praised(tmp_path, stage, method, old, 
 
 
 @pytest.mark.slow
-def test_a_task_done_in_another_way_hides_no_later_mistake(tmp_path):
+def test_a_task_solved_with_different_code_does_not_hide_a_later_bug(tmp_path):
     text = with_all_todos(file_before("committing")).replace("self.replies[index - 1]", '{"ok": True}')
     text = text.replace('{"op": "noop"}', '{"op": "no" + "op"}')
     failure = first_failure(text, [committing.commits_with_a_majority], tmp_path)
@@ -69,13 +69,13 @@ def test_a_task_done_in_another_way_hides_no_later_mistake(tmp_path):
         ("saving", "load", "store"),
     ],
 )
-def test_a_task_that_was_left_for_later_is_awaited(tmp_path, stage, skipped, last):
+def test_a_skipped_task_is_reported_as_the_next_task(tmp_path, stage, skipped, last):
     done = [step for step in STEPS[: STEPS.index((stage, last)) + 1] if step != (stage, skipped)]
     failure = first_failure(file_with(stage, done), staged(stage)[:1], tmp_path)
     assert awaited_task(failure).method == skipped and acknowledgement(failure).endswith(f"`{skipped}`.")
 
 
-def test_snapshots_are_tested_at_least_every_third_step():
+def test_the_snapshots_stage_has_a_passing_check_at_least_every_third_step():
     marks = "".join("+" if step in PASS_AFTER else "-" for step in STEPS if step[0] == "snapshots")
     assert "---" not in marks and marks.endswith("+")
 
@@ -91,7 +91,7 @@ def test_snapshots_are_tested_at_least_every_third_step():
         ("length has", "take_snapshot"),
     ],
 )
-def test_snapshots_can_be_written_with_the_refactoring_first(tmp_path, methods, awaited):
+def test_the_next_snapshot_task_is_correct_when_a_student_refactors_first(tmp_path, methods, awaited):
     """This student also calls `rewrite_file` before writing it."""
     text = file_with("snapshots", [("snapshots", method) for method in methods.split()])
     text = re.sub(r"( +)self\.restore\(snapshot, .*\n", r"\g<0>\1self.rewrite_file()\n", text)
@@ -118,7 +118,7 @@ def test_a_task_stays_open_until_its_second_part_is_done(tmp_path, method, follo
 
 
 @pytest.mark.slow
-def test_the_report_has_the_next_task_and_only_a_named_scenario_has_the_story(tmp_path, capsys):
+def test_an_unfinished_program_gets_its_next_task_and_failure_details_only_on_request(tmp_path, capsys):
     mine = tmp_path / "mine.py"
     mine.write_text(file_before("voting", "give_vote"), encoding="utf-8")
     assert check.main(["raft", str(mine)]) == 1
@@ -130,7 +130,7 @@ def test_the_report_has_the_next_task_and_only_a_named_scenario_has_the_story(tm
 
 
 @pytest.mark.release
-def test_a_missing_word_keeps_what_went_wrong(tmp_path, capsys):
+def test_the_report_for_a_partly_written_method_still_shows_what_went_wrong(tmp_path, capsys):
     mine = tmp_path / "mine.py"
     mine.write_text(file_before("appending", "give_vote"), encoding="utf-8")
     assert check.main(["raft", str(mine), "appending"]) == 1
@@ -160,7 +160,7 @@ def test_the_ending_fits_a_small_screen(monkeypatch):
 
 
 @pytest.mark.release
-def test_the_check_prints_the_ending(capsys):
+def test_the_checker_prints_the_final_summary_after_a_full_pass(capsys):
     assert check.main(["raft", str(program("3.2")), "--seed", "7"]) == 0
     said = capsys.readouterr().out
     assert "and 2 random schedules" in said and said.endswith("8051\n\nAll of this holds.\n")

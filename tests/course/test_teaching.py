@@ -55,7 +55,7 @@ def graded(tmp_path, monkeypatch):
 
 
 @pytest.mark.release
-def test_the_loop_passes_only_the_correct_program(place):
+def test_the_documented_grading_loop_passes_only_the_correct_submission(place):
     directory, environment = place
     write(directory / "handed-in" / "all correct", {"mine.py": CORRECT, **IMPOSTORS})
     write(directory / "handed-in" / "hog", {"mine.py": voting_with("bytes(3 * 2**30)")})
@@ -69,7 +69,7 @@ def test_the_loop_passes_only_the_correct_program(place):
 
 
 @pytest.mark.slow
-def test_the_autograder_runs_from_the_handout_and_keeps_its_own_files(place):
+def test_the_autograder_runs_from_the_handout_and_submissions_cannot_shadow_its_modules(place):
     directory, environment = place
     shutil.copytree(REPOSITORY / "examples" / "gradescope", directory / "source", dirs_exist_ok=True)
     script = directory / "source" / "grade.py"
@@ -83,7 +83,7 @@ def test_the_autograder_runs_from_the_handout_and_keeps_its_own_files(place):
 
 
 @pytest.mark.parametrize("names", [["raft (1).py", "__MACOSX/._raft.py"], ["a/mine.py", "a/old/mine.py", "log.py"]])
-def test_the_program_is_found(tmp_path, names):
+def test_the_autograder_finds_the_program_among_the_submitted_files(tmp_path, names):
     write(tmp_path, dict.fromkeys(names, ""))
     assert grade.find_program(tmp_path) == tmp_path / names[0]
 
@@ -99,7 +99,7 @@ def test_the_program_is_found(tmp_path, names):
         pytest.param({"mine.py": voting_with("while True: pass")}, "in give_vote", marks=pytest.mark.slow),
     ],
 )
-def test_a_broken_submission_gets_its_reason(graded, files, said):
+def test_a_broken_submission_scores_zero_with_an_explanation(graded, files, said):
     [test] = graded(files)
     assert test["score"] == 0 and said in test["output"]
 

@@ -124,7 +124,7 @@ def test_a_correct_fix_passes(tmp_path, fix):
 @pytest.mark.slow
 @pytest.mark.ci_cases(3)
 @pytest.mark.parametrize("mistake", MISTAKES)
-def test_a_mistake_is_told_in_three_lines(tmp_path, mistake):
+def test_a_wrong_fix_is_explained_in_at_most_three_lines(tmp_path, mistake):
     exercise, symptom = MISTAKES[mistake]
     failure = failure_of(*exercise, tmp_path)
     assert symptom in (failure.crash.traceback if failure.crash else failure.wrong)
@@ -137,7 +137,7 @@ def test_a_fixed_program_prints_what_its_docstring_says(tmp_path, fix):
     assert f'always print "{printed.strip()}"' in bug.buggy(FIXES[fix][0])
 
 
-def test_the_chapter_quotes_the_programs():
+def test_code_in_the_threads_chapter_matches_the_exercise_programs():
     code = "".join("".join(map(bug.buggy, THREADS)).split())
     for _, block in blocks((REPOSITORY / "docs/course/threads.md").read_text(encoding="utf-8"), "python"):
         assert "".join(block.split()) in code
@@ -180,7 +180,7 @@ def test_the_first_server_must_not_lose_an_increment(tmp_path, capsys, server):
 
 @needs_chromium
 @pytest.mark.slow
-def test_the_page_steps_through_both_halves_of_a_line(browser, tmp_path):
+def test_the_player_shows_the_read_and_write_of_an_increment_as_separate_steps(browser, tmp_path):
     copy = copy_of(*increment("count += 1"), tmp_path)
     with serving(copy, "--check", "increment", "--only", "counts_both_increments") as url, Player(browser, url) as page:
         assert "count += 1" not in page.text("#turns")

@@ -20,7 +20,7 @@ ASK = "reply = self.ask(other, request)\n            if reply is None or"
 SENDS, COMMITS = appending.sends_heartbeats_and_writes, committing.commits_with_a_majority
 
 
-def test_a_thread_that_returned_comes_before_the_next_task(tmp_path):
+def test_a_thread_that_exited_early_is_reported_instead_of_the_next_task(tmp_path):
     text = file_before("appending", "lead_write")
     line = text.partition(SKIP)[0].count("\n") + 2
     verdict = first_failure(text.replace(*RETURN), [SENDS], tmp_path).verdict()
@@ -28,7 +28,7 @@ def test_a_thread_that_returned_comes_before_the_next_task(tmp_path):
     assert "Your next task:" not in verdict and "Why it matters:" not in verdict
 
 
-def test_a_thread_for_one_term_may_end(tmp_path):
+def test_a_per_term_thread_that_exits_is_not_reported_as_lost(tmp_path):
     lead = "        self.leader = self.name\n"
     text = file_before("saving").replace(*RETURN).replace(START, "")
     text = text.replace(lead, f"{lead}        if self.term > 20: return\n{START}")
@@ -36,7 +36,7 @@ def test_a_thread_for_one_term_may_end(tmp_path):
     assert "`replicate` (for n1 and n2) returned" in str(failure) and not failure.lost_threads
 
 
-def test_a_wrong_reply_lists_no_threads(tmp_path):
+def test_a_wrong_reply_is_reported_without_a_thread_dump(tmp_path):
     text = file_before("saving").replace(*RETURN).replace('self.vote_for(request["candidate"])', "pass")
     failure = first_failure(text, staged("voting"), tmp_path)
     assert failure.scenario is voting.votes_once and not failure.threads and "Election Safety" in str(failure)
@@ -133,7 +133,7 @@ DUMPS = {
 
 
 @pytest.mark.parametrize(("code", "expected"), DUMPS.values(), ids=DUMPS)
-def test_what_other_thread_dumps_got_wrong(tmp_path, code, expected):
+def test_thread_dumps_handle_edge_cases_known_from_other_debuggers(tmp_path, code, expected):
     (tmp_path / "mine.py").write_text(PRELUDE + dedent(code).lstrip(), encoding="utf-8")
     with closing(Simulator(str(tmp_path / "mine.py"), ["tests.course.jobs"])) as simulator:
         text = simulator.run(partial(run_script, "start a, sleep 1, threads"), 0)

@@ -28,7 +28,7 @@ def without_comments(code: str) -> str:
 @pytest.mark.parametrize(
     "block", [block for _, block in blocks(TOUR, "python")], ids=lambda block: block.split("\n")[0]
 )
-def test_an_excerpt_is_in_the_function_that_it_names(block: str) -> None:
+def test_each_code_excerpt_matches_the_function_it_cites(block: str) -> None:
     file, _, function = block.splitlines()[0].removeprefix("# ").partition(": ")
     code = (REPOSITORY / file).read_text(encoding="utf-8")
     if function:
@@ -38,7 +38,7 @@ def test_an_excerpt_is_in_the_function_that_it_names(block: str) -> None:
     assert re.search(r"\n.*\n".join(map(re.escape, pieces)), without_comments(code), re.DOTALL)
 
 
-def test_the_table_of_parts_covers_every_program_and_names_what_is_in_it() -> None:
+def test_the_component_table_covers_every_program_and_lists_only_real_identifiers() -> None:
     table = TOUR.partition("## Where each part lives")[2].partition("\n## ")[0]
     chapters = re.findall(r"\((v\d_\d)\.md\)(.*\n(?:\| \|.*\n)*)", table)
     programs = sorted((REPOSITORY / "course").glob("v?_?.py"))
@@ -54,7 +54,7 @@ def test_the_tour_ends_in_three_exercises() -> None:
 
 @pytest.mark.release
 @pytest.mark.parametrize(("number", "file", "old", "new"), EXERCISES, ids=[number for number, *_ in EXERCISES])
-def test_the_simulator_finds_and_replays_what_an_exercise_takes_out(
+def test_the_simulator_finds_and_reproduces_the_bug_each_exercise_introduces(
     tmp_path: Path, number: str, file: str, old: str, new: str
 ) -> None:
     def ddb(*arguments: str) -> str:

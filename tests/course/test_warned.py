@@ -18,7 +18,7 @@ def runner(lesson, changes, directory):
     return Runner(str(directory / "mine.py"), "3.2" if LESSONS[lesson].is_stage else LESSONS[lesson].version)
 
 
-def test_each_warning_is_in_the_text_and_each_exercise_has_one():
+def test_each_tested_pitfall_appears_in_the_course_text_and_each_exercise_has_one():
     pages = [page.read_text("utf-8") for page in (REPOSITORY / "docs" / "course").glob("*.md")]
     hints = [hint for exercise in (*THREADS.values(), *BUILDS.values()) for hint in exercise.hints]
     text = re.sub(r"\s+", " ", " ".join(pages + hints))

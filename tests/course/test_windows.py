@@ -19,7 +19,7 @@ SENTENCE = "On Windows, the course needs WSL: install it with `wsl --install`, a
 
 
 @pytest.mark.parametrize("name", few([path.stem for path in sorted(COURSE.glob("[!_]*.py"))], 2))
-def test_each_program_and_tool_stops_with_one_sentence(name: str) -> None:
+def test_every_program_and_tool_exits_on_windows_with_a_message_to_use_wsl(name: str) -> None:
     path = COURSE / f"{name}.py"
     start = f"run_path({str(path)!r}" if name.startswith("v") else f"run_module('course.{name}'"
     command = [sys.executable, "-B", "-E", "-S", "-c", f"{DISGUISE}runpy.{start}, run_name='__main__')"]

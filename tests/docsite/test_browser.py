@@ -137,7 +137,7 @@ def test_a_pasted_error_or_traceback_finds_its_fix(search: Page, tmp_path: Path)
             assert quotes[0].heading in top_three(search, pasted), pasted
 
 
-def test_addresses_and_json_around_a_message_do_not_distract(search: Page) -> None:
+def test_search_ignores_addresses_and_json_around_an_error_message(search: Page) -> None:
     nodes = "vm-8050-2a11 at 127.0.0.1:8050 and vm-8051-f063 at 127.0.0.1:8051"
     assert "No leader" in top_three(
         search, f"ddb: There is no majority: 2 of 3 voters don't answer. Start {nodes} again."
@@ -150,18 +150,18 @@ def test_every_quoted_message_finds_its_section(search: Page) -> None:
     assert [one.text for one in QUOTES if one.heading not in top_three(search, one.text)] == []
 
 
-def test_a_final_unit_is_not_taken_for_an_unfinished_word(search: Page) -> None:
+def test_search_does_not_treat_a_unit_suffix_as_a_word_prefix(search: Page) -> None:
     search.type("#query", "wait_s")
     assert {word for word in each(search, "#results mark", "node.textContent") if word.startswith("s")} == {"s"}
 
 
-def test_each_section_is_one_result(search: Page) -> None:
+def test_search_lists_each_matching_section_once(search: Page) -> None:
     search.type("#query", "lease")
     links = each(search, "#results a", "node.href")
     assert len(links) == len(set(links)) > len(set(results(search)))
 
 
-def test_the_search_box_leads_to_excerpts_and_then_to_the_section(browser: Browser, base: str) -> None:
+def test_a_sidebar_search_shows_excerpts_that_link_to_the_matching_section(browser: Browser, base: str) -> None:
     with visit(browser, "docs/course/v1_0.html", base) as page:
         page.type(".sidebar-search", "split vote")
         page.run("document.querySelector('.sidebar-search').form.submit()")
@@ -257,7 +257,7 @@ def test_the_sidebar_shows_the_current_page(browser: Browser) -> None:
         assert 0 < page.run("document.querySelector('.current-page').getBoundingClientRect().bottom") < 700
 
 
-def test_the_introduction_plays_and_leads_to_the_course(browser: Browser, base: str) -> None:
+def test_the_introduction_plays_and_links_to_the_course(browser: Browser, base: str) -> None:
     with visit(browser, "index.html", base) as page:
         page.click(".sidebar-tree a[href$='intro.html']")
         page.wait_navigated("intro.html")

@@ -58,7 +58,7 @@ def root(built: Path, tmp_path: Path) -> Path:
     return shutil.copytree(built, tmp_path / "copy")
 
 
-def test_the_next_links_follow_the_indexes(built: Path) -> None:
+def test_next_page_links_follow_the_order_of_the_index_pages(built: Path) -> None:
     page, order = built / "build/site/index.html", []
     while found := re.search(r'class="next-page" href="(.*?)"', page.read_text()):
         page = page.parent / found[1]

@@ -87,7 +87,7 @@ def test_a_node_without_room_for_a_copy_says_so_and_tries_again_when_asked() -> 
     assert reader.read(1)["size"]
 
 
-def test_a_node_with_a_full_disk_makes_no_copy_which_it_would_remove_at_once() -> None:
+def test_a_node_with_a_full_disk_refuses_to_make_a_backup_copy() -> None:
     reader = Reader()
     reader.read(1)
     reader.ask(copy=1, done=True)
@@ -154,7 +154,7 @@ def member():
         yield one
 
 
-def test_the_pieces_add_up_to_the_announced_file(member, monkeypatch):
+def test_the_downloaded_pieces_match_the_announced_size_and_checksum(member, monkeypatch):
     monkeypatch.setattr(backup_copy, "PIECE_BYTES", 10_000)
     first = member.ask(copy=7)
     pieces = [member.ask(copy=7, offset=offset)["data"] for offset in range(0, first["size"], 10_000)]
@@ -224,7 +224,7 @@ def test_a_lagging_member_catches_up_before_it_makes_the_copy(member):
     assert member.ask(copy=1)["rev"] == 3
 
 
-def test_a_download_completes_even_if_the_copy_is_gone_and_the_record_does_not_fit(member):
+def test_a_backup_can_be_marked_done_even_if_its_copy_is_gone_and_the_disk_is_full(member):
     member.ask(copy=1)
     member.disk.remove(HOME / "backup.db")
     member.disk.room_bytes = 0

@@ -58,16 +58,16 @@ def test_the_interval_grows_with_the_file_up_to_a_limit(file_mib, entries):
     assert intervals(file_mib) == [entries] * 3
 
 
-def test_large_values_count_by_their_bytes():
+def test_large_values_trigger_a_checkpoint_by_size_rather_than_entry_count():
     assert intervals(1, entry_bytes=MIB, batch_entries=1) == [64] * 3
     assert intervals(500, entry_bytes=MIB, batch_entries=1) == [256] * 3
 
 
-def test_changed_rows_take_a_little_over_half_of_the_memory():
+def test_a_checkpoint_is_due_when_changed_rows_use_just_over_half_the_memory():
     assert intervals(500, memory_per_entry=512, batch_entries=1024) == [288 * 1024] * 3
 
 
-def test_little_memory_makes_no_checkpoint_earlier_than_the_policy_does():
+def test_memory_pressure_never_shortens_the_interval_below_the_configured_one():
     assert intervals(500, memory_per_entry=10_000) == [100_000] * 3
 
 
@@ -76,23 +76,23 @@ def test_the_small_batches_of_a_lone_client_do_not_pile_up():
     assert intervals(500, batch_entries=2, policy=CheckpointPolicy(entries=100)) == [200] * 3
 
 
-def test_a_disk_without_space_for_a_longer_log_gets_none():
+def test_the_interval_is_not_extended_if_the_disk_has_no_space_for_a_longer_log():
     assert intervals(500, free_mib=1012) == [100_000] * 3
     assert intervals(500, free_mib=1013) == [400_000] * 3
 
 
-def test_the_voters_begin_at_different_times_and_stay_apart():
+def test_voters_stagger_their_checkpoints():
     assert [intervals(500, member=member) for member in (*VOTERS, "learner")] == [
         [first, 400_000, 400_000] for first in (134_000, 267_000, 400_000, 400_000)
     ]
 
 
-def test_the_voters_part_again_after_a_checkpoint_that_all_were_asked_for():
+def test_voters_stagger_their_checkpoints_again_after_a_manual_checkpoint():
     assert intervals(500, member="a", asked_after=1) == [134_000, 134_000, 400_000]
     assert intervals(500, member="a", asked_after=0) == [134_000, 400_000, 400_000]
 
 
-def test_the_short_checkpoints_of_a_smaller_file_need_no_turns():
+def test_checkpoints_of_a_small_file_are_not_staggered():
     assert intervals(32, member="a") == [200_000] * 3
 
 
@@ -129,7 +129,7 @@ def test_in_a_lull_the_voters_write_a_checkpoint_in_turn(burst):
     assert [lull_s(*burst, member=member) for member in (*VOTERS, "learner")] == [10, 20, 30, 30]
 
 
-def test_a_trickle_of_writes_is_a_lull_but_a_steady_load_is_none():
+def test_a_trickle_of_writes_counts_as_idle_but_a_steady_load_does_not():
     assert [lull_s(5000, entries_per_s=rate) for rate in (5, 50)] == [30, None]
 
 
@@ -146,12 +146,12 @@ def test_a_short_replay_is_not_worth_a_checkpoint():
     assert [lull_s(entries, 0) for entries in (4999, 5000)] == [None, 30]
 
 
-def test_the_time_for_which_a_process_was_suspended_is_no_lull():
+def test_time_spent_suspended_does_not_count_as_idle_time():
     assert lull_s(5000, tick_s=40) is None
 
 
 @pytest.mark.parametrize(("free_mib", "removed"), [(200, 1500), (400, 25_601)])
-def test_deletions_are_written_while_their_checkpoint_still_fits_on_the_disk(free_mib, removed):
+def test_fewer_deletions_trigger_a_checkpoint_when_disk_space_is_low(free_mib, removed):
     disk = SimpleNamespace(free_bytes=lambda path: free_mib * MIB)
     store = SimpleNamespace(disk=disk, path=SimpleNamespace(parent=None), changed=Memtable())
     store.changed.removed.update(map(str, range(1, removed)))

@@ -43,7 +43,7 @@ def disk() -> Iterator[SimDisk]:
     one.wipe()
 
 
-def test_what_deleted_history_took_of_the_file_is_given_back(disk: SimDisk, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_snapshot_file_shrinks_after_old_history_is_dropped(disk: SimDisk, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("ddb.storage.checkpoint_writer.UNUSED_PAGES_MIN", 4)
     monkeypatch.setattr("ddb.storage.checkpoint_writer.SHRINK_PAGES", 10)
     leader = StoringMember(disk, policy=CheckpointPolicy(retain_entries=2000))
@@ -86,7 +86,7 @@ def test_writes_slow_down_and_then_wait_for_a_checkpoint_that_does_not_keep_up_w
 
 
 @pytest.mark.parametrize("first, told", [(9, "error"), (1001, "put")])
-def test_a_watch_that_begins_before_a_restored_cluster_does_is_told(disk: SimDisk, first: int, told: str) -> None:
+def test_a_watch_from_a_revision_before_a_cluster_restore_gets_an_error(disk: SimDisk, first: int, told: str) -> None:
     member = StoringMember(disk)
     member.put(5)
     watcher: Any = FakeResponder()
@@ -103,7 +103,7 @@ def test_a_watch_that_begins_before_a_restored_cluster_does_is_told(disk: SimDis
     member.close()
 
 
-def test_many_deleted_or_changed_keys_make_a_checkpoint_due_and_more_slow_the_writes_down(
+def test_many_changed_or_deleted_keys_trigger_a_checkpoint_and_eventually_throttle_writes(
     disk: SimDisk,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -133,7 +133,7 @@ def test_many_deleted_or_changed_keys_make_a_checkpoint_due_and_more_slow_the_wr
     leader.close()
 
 
-def test_on_a_nearly_full_disk_deletions_wait_for_small_checkpoints(disk: SimDisk) -> None:
+def test_on_a_nearly_full_disk_pending_deletions_block_writes_and_trigger_an_early_checkpoint(disk: SimDisk) -> None:
     """SQLite needs room for each page that it changes. Ten thousand at once would find none, and never free any."""
     waiting: list[Any] = []
     leader = StoringMember(disk, lambda work, done: waiting.append((work, done)))
@@ -152,7 +152,7 @@ def test_on_a_nearly_full_disk_deletions_wait_for_small_checkpoints(disk: SimDis
     leader.close()
 
 
-def test_writes_wait_and_another_member_is_to_lead_while_another_program_locks_the_file(disk: SimDisk) -> None:
+def test_a_leader_blocks_writes_and_hands_over_while_another_program_locks_its_snapshot(disk: SimDisk) -> None:
     waiting: list[Any] = []
     leader = StoringMember(disk, lambda work, done: waiting.append((work, done)), CheckpointPolicy(bytes=40_000))
     leader.replica.state.configure_mock(read_only=False, log_waits=False, free_space=FreeSpace.EVERYTHING)
@@ -177,7 +177,7 @@ def test_writes_wait_and_another_member_is_to_lead_while_another_program_locks_t
     leader.close()
 
 
-def test_writes_to_the_same_keys_are_not_slowed_down_for_they_gather_no_memory(disk: SimDisk) -> None:
+def test_overwriting_the_same_key_is_not_throttled_during_a_checkpoint(disk: SimDisk) -> None:
     leader = StoringMember(disk, lambda work, done: None, CheckpointPolicy(bytes=40_000))
     leader.put(1)
     leader.checkpoints.checkpoint(None, 0.0)
@@ -186,7 +186,7 @@ def test_writes_to_the_same_keys_are_not_slowed_down_for_they_gather_no_memory(d
     leader.close()
 
 
-def test_a_full_disk_gets_room_from_the_log_though_no_new_checkpoint_fits(disk: SimDisk) -> None:
+def test_the_log_is_compacted_on_a_full_disk_even_if_no_new_checkpoint_fits(disk: SimDisk) -> None:
     member = StoringMember(disk)
     raft = member.replica.raft
     raft.log.base_index = 0
@@ -199,7 +199,7 @@ def test_a_full_disk_gets_room_from_the_log_though_no_new_checkpoint_fits(disk: 
     raft.compact.assert_called_once_with(100)
 
 
-def test_a_full_disk_keeps_no_history_of_deleted_keys_that_no_checkpoint_has_had(disk: SimDisk) -> None:
+def test_a_checkpoint_on_a_full_disk_drops_the_history_of_deleted_keys(disk: SimDisk) -> None:
     member = StoringMember(disk)
     member.replica.state.read_only = True
     member.put(3, "k{}")
@@ -209,7 +209,7 @@ def test_a_full_disk_keeps_no_history_of_deleted_keys_that_no_checkpoint_has_had
     member.close()
 
 
-def test_a_log_of_large_entries_keeps_only_those_that_are_in_memory(disk: SimDisk) -> None:
+def test_compaction_drops_log_entries_evicted_from_memory_despite_the_retention_limit(disk: SimDisk) -> None:
     """However many entries it may keep: each start would have to read all of them."""
     member = StoringMember(disk, policy=CheckpointPolicy(retain_entries=1000))
     member.replica.state.read_only = False
@@ -220,7 +220,7 @@ def test_a_log_of_large_entries_keeps_only_those_that_are_in_memory(disk: SimDis
     member.close()
 
 
-def test_a_new_file_that_would_be_larger_than_the_old_one_counts_as_a_full_disk(disk: SimDisk) -> None:
+def test_a_full_disk_is_reported_if_rewriting_the_snapshot_would_not_save_space(disk: SimDisk) -> None:
     member = StoringMember(disk)
     member.replica.state.read_only = False
     member.put(1000)
@@ -234,7 +234,7 @@ def test_a_new_file_that_would_be_larger_than_the_old_one_counts_as_a_full_disk(
     member.close()
 
 
-def test_after_an_older_snapshot_a_full_disk_keeps_the_log_behind_the_next_checkpoint(disk: SimDisk) -> None:
+def test_installing_an_older_snapshot_on_a_full_disk_does_not_compact_the_log_too_far(disk: SimDisk) -> None:
     member = StoringMember(disk)
     replica, raft = member.replica, member.replica.raft
     replica.state.read_only, raft.log.base_index, raft.commit = False, 0, 200
@@ -256,7 +256,7 @@ def test_after_an_older_snapshot_a_full_disk_keeps_the_log_behind_the_next_check
     member.close()
 
 
-def test_a_member_whose_log_can_shrink_no_more_before_the_next_start_ends(disk: SimDisk) -> None:
+def test_a_missing_file_during_log_compaction_is_fatal_but_a_permission_error_is_not(disk: SimDisk) -> None:
     drop = mock.Mock(side_effect=[PermissionError, FileNotFoundError])
     member = StoringMember(disk, drop_log_below=drop)
     member.replica.raft.log.base_index, member.replica.raft.log.evicted_index = 0, 60
@@ -269,7 +269,7 @@ def test_a_member_whose_log_can_shrink_no_more_before_the_next_start_ends(disk: 
 
 
 @pytest.mark.parametrize("part", ["meta", "a free page"])
-def test_a_member_that_finds_damage_while_it_writes_the_file_distrusts_it_and_can_take_another(
+def test_damage_found_during_a_checkpoint_marks_the_member_as_corrupt(
     disk: SimDisk, monkeypatch: pytest.MonkeyPatch, part: str
 ) -> None:
     member = StoringMember(disk)
@@ -287,7 +287,7 @@ def test_a_member_that_finds_damage_while_it_writes_the_file_distrusts_it_and_ca
 
 
 @pytest.mark.parametrize("new", ["the leader's snapshot", "a smaller file on a full disk"])
-def test_no_count_begins_while_another_file_waits_for_those_under_way(disk: SimDisk, new: str) -> None:
+def test_new_key_counts_are_refused_while_the_snapshot_file_is_waiting_to_be_replaced(disk: SimDisk, new: str) -> None:
     member = StoringMember(disk)
     member.replica.state.read_only, member.replica.raft.commit = False, 0
     member.put(3, "k{}")
@@ -315,7 +315,7 @@ def test_no_count_begins_while_another_file_waits_for_those_under_way(disk: SimD
     member.close()
 
 
-def test_nothing_is_applied_while_twice_a_checkpoint_waits_for_the_one_under_way(disk: SimDisk) -> None:
+def test_applying_pauses_during_a_checkpoint_once_new_changes_reach_twice_the_threshold(disk: SimDisk) -> None:
     waiting: list[Any] = []
     member = StoringMember(disk, lambda work, done: waiting.append((work, done)), CheckpointPolicy(bytes=40_000))
     member.put(300, "key{:05d}")
@@ -329,7 +329,7 @@ def test_nothing_is_applied_while_twice_a_checkpoint_waits_for_the_one_under_way
     member.close()
 
 
-def test_workers_give_way_to_the_replay_but_only_while_it_advances(
+def test_background_work_yields_to_log_replay_only_while_the_replay_is_progressing(
     disk: SimDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     member = StoringMember(disk, last_index=10)
@@ -380,7 +380,7 @@ def test_after_a_quiet_minute_a_start_has_nothing_to_replay(disk: SimDisk) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("room_bytes", "ended"), [(None, 15_000), (200 << 20, 2000)], ids=["roomy", "nearly full"])
-def test_keys_go_on_ending_during_a_checkpoint_unless_the_next_one_might_not_fit(disk, room_bytes, ended):
+def test_keys_keep_expiring_during_a_checkpoint_unless_the_disk_is_nearly_full(disk, room_bytes, ended):
     leader = StoringMember(disk, lambda work, done: None)
 
     def propose(entries, commands, at_ms):
@@ -527,7 +527,7 @@ def test_closing_cancels_a_running_checkpoint(member):
 
 
 @pytest.mark.parametrize("origin", ["checkpoint", "leader"])
-def test_a_new_snapshot_begins_an_interval_that_fits_its_size(disk, origin):
+def test_the_checkpoint_interval_adapts_to_the_size_of_a_new_snapshot(disk, origin):
     with closing(Member(disk, interval_bytes=100_000)) as member:
         large = b'"%b"' % (b"x" * 100_000)
         member.apply("put", KEY, large, log_bytes=100_000)
@@ -548,7 +548,7 @@ def test_only_the_entries_after_the_snapshot_count_towards_the_next_checkpoint(m
     assert member.checkpoints.index == 1_000_000
 
 
-def test_the_log_is_dropped_after_the_checkpoint_and_keeps_a_tail(member, caplog):
+def test_the_log_is_compacted_after_a_checkpoint_but_keeps_its_latest_entries(member, caplog):
     member.put(10)
     member.checkpoint()
     member.put(5)
@@ -559,7 +559,7 @@ def test_the_log_is_dropped_after_the_checkpoint_and_keeps_a_tail(member, caplog
     assert member.dropped == [5] and not caplog.records
 
 
-def test_the_log_after_the_checkpoint_stays_even_if_it_has_left_memory(member):
+def test_log_entries_newer_than_the_checkpoint_are_kept_even_if_evicted_from_memory(member):
     member.put(5)
     member.raft.log.evicted_index = 8
     member.checkpoint()
@@ -567,7 +567,7 @@ def test_the_log_after_the_checkpoint_stays_even_if_it_has_left_memory(member):
 
 
 @pytest.mark.parametrize(("memory_bytes", "limit_bytes"), [(0, 40_000), (60_000, 60_000), (1 << 30, 80_000)])
-def test_less_memory_lets_fewer_changes_wait_for_the_next_checkpoint(member, memory_bytes, limit_bytes):
+def test_the_limit_on_changes_awaiting_a_checkpoint_depends_on_available_memory(member, memory_bytes, limit_bytes):
     member.put(1)
     member.worker.pause()
     member.checkpoint()
@@ -586,7 +586,7 @@ def test_a_tick_frees_the_memory_of_prefetched_rows(member):
     assert member.store.row("missing") is None and member.store.cold, "it reads the file again"
 
 
-def test_watchers_get_the_old_history_up_to_the_entry_before_a_restored_cluster(member):
+def test_a_cluster_restore_resets_the_history_at_the_last_revision_before_it(member):
     ends = []
     member.history.on_reset = ends.append
     member.apply("put", KEY, b"1")
@@ -622,7 +622,7 @@ def test_a_failed_checkpoint_is_reported_and_retried_after_a_wait(member, errors
     assert member.checkpoints.index == 1, "the usual schedule applies again"
 
 
-def test_a_checkpoint_that_fills_the_disk_after_its_commit_needs_no_more_space(member):
+def test_a_disk_full_error_after_the_commit_does_not_fail_the_checkpoint(member):
     member.put(1)
     member.worker.pause()
     member.checkpoint()
@@ -705,7 +705,9 @@ def filling(member, disk, monkeypatch):
         (KEY, 16_000, QUEUE_REPAIR_LEVEL, False),
     ],
 )
-def test_queues_get_a_checkpoint_while_it_still_fits(filling, monkeypatch, key, value_bytes, level, is_early):
+def test_large_queue_writes_trigger_an_early_checkpoint_when_disk_space_is_low(
+    filling, monkeypatch, key, value_bytes, level, is_early
+):
     monkeypatch.setattr(type(filling.machine.queues), "level", level)
     filling.worker.pause()
     filling.apply("put", key, b"1" * value_bytes)
@@ -727,7 +729,7 @@ def test_writes_resume_if_an_early_checkpoint_fails(filling, error):
     ("value_bytes", "room_bytes", "deleted", "floor"),
     [(20_000, 99_999, KEY, 3), (20_000, 100_000, KEY, 0), (20_000, 99_999, "missing", 0), (1, 99_999, KEY, 0)],
 )
-def test_a_filling_disk_drops_history_only_if_deleted_values_might_not_fit(
+def test_history_is_dropped_on_a_nearly_full_disk_only_if_deleted_values_might_not_fit(
     filling, disk, value_bytes, room_bytes, deleted, floor
 ):
     disk.room_bytes = room_bytes
@@ -774,7 +776,7 @@ def test_an_installed_snapshot_supersedes_failed_and_waiting_checkpoints(member)
     assert asked.body == {"ok": True, "rev": 50} and not member.checkpoints.failure
 
 
-def test_too_many_readers_of_the_file_block_counts_but_no_checkpoint(member):
+def test_too_many_snapshot_readers_block_key_counts_but_not_checkpoints(member):
     readers = PausableWorker()
     readers.pause()
     for _ in range(checkpoints.COUNTS_MAX):

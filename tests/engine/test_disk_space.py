@@ -73,7 +73,9 @@ def leader():
         (0, True, False, FreeSpace.NOTHING),
     ],
 )
-def test_the_worst_shortage_decides_which_writes_fit(leader, steps_used, log_waits, checkpoint_failed, space):
+def test_the_most_severe_space_shortage_determines_which_writes_are_allowed(
+    leader, steps_used, log_waits, checkpoint_failed, space
+):
     leader.fill_disk(steps_used)
     leader.state.set_log_waits(log_waits)
     leader.checkpoints.lacks_space = checkpoint_failed
@@ -100,7 +102,7 @@ def test_the_log_from_before_the_disk_filled_up_can_be_dropped(leader):
 
 
 @pytest.mark.parametrize(("log_waits", "base"), [(False, (2, 1)), (True, (1, 1))])
-def test_a_checkpoint_on_a_full_disk_ends_the_segment_if_the_log_can_write(leader, log_waits, base):
+def test_a_checkpoint_on_a_full_disk_starts_a_new_log_segment_if_the_log_is_writable(leader, log_waits, base):
     leader.append(1)
     leader.fill_disk()
     leader.check(0)
@@ -124,7 +126,7 @@ def test_refilling_the_ballast_is_tried_at_intervals(leader):
     assert leader.ballast.held_bytes == BALLAST_BYTES
 
 
-def test_each_loan_is_taken_back_immediately(leader):
+def test_reserved_disk_space_is_reclaimed_immediately_after_being_lent(leader):
     for _ in range(2):
         leader.ballast.lend_all()
         leader.check(10)

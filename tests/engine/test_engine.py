@@ -156,7 +156,7 @@ def test_a_log_that_lacks_the_last_entry_of_the_snapshot_is_reset_durably(base):
     assert Log(HOME / "log", disk=disk, segment_bytes_max=4096).base == (9, 2)
 
 
-def test_a_member_without_entries_knows_its_cluster_from_its_identity(empty):
+def test_a_member_with_an_empty_log_reads_its_cluster_id_from_its_identity_file(empty):
     assert empty.start().raft.config.cluster == ""
     empty.data.change(cluster="ours")
     empty.power_cycle()
@@ -205,7 +205,7 @@ def test_a_failed_fsync_of_the_log_ends_the_process(leader):
     assert errors == [Fatal]
 
 
-def test_the_log_writer_informs_the_others_while_a_save_blocks_the_event_loop(leader):
+def test_the_log_writer_notifies_peers_while_a_save_blocks_the_event_loop(leader):
     leader.follow().sent.clear()
     leader.engine.log_writer.on_loop_held_up()
     leader.engine.log_writer.on_loop_stalled()
@@ -236,7 +236,7 @@ def test_a_leader_hands_over_once_it_exceeds_half_the_limit_of_unsaved_batches(l
 
 
 @pytest.mark.parametrize("request_", [{**PUT, "ttl": 1}, {"op": "lease_grant", "ttl": 1}], ids=["key", "lease"])
-def test_a_leader_stays_awake_until_its_ticks_have_expired_a_key_or_lease(leader, request_):
+def test_a_leader_does_not_go_idle_while_a_key_or_lease_is_waiting_to_expire(leader, request_):
     leader.commit(request_)
     leader.tick()
     assert not leader.becomes_idle()
@@ -248,13 +248,13 @@ def test_a_leader_stays_awake_until_its_ticks_have_expired_a_key_or_lease(leader
     assert leader.becomes_idle()
 
 
-def test_a_follower_rests_although_a_key_will_expire(leader):
+def test_a_follower_goes_idle_even_if_a_key_has_a_ttl(leader):
     leader.commit({**PUT, "ttl": 60})
     leader.tick()
     assert leader.follow().becomes_idle()
 
 
-def test_a_member_stays_awake_until_a_tick_has_continued_its_checkpoint(leader):
+def test_a_member_does_not_go_idle_while_a_checkpoint_is_pending(leader):
     leader.write()
     leader.acknowledge()
     leader.engine.checkpoints.checkpoint(None, leader.now)  # it must wait for the save
@@ -278,7 +278,7 @@ def test_a_read_reports_the_time_that_a_key_has_left(leader):
     assert leader.read_stale()["ttl"] == pytest.approx(40, abs=1)
 
 
-def test_the_history_trusts_the_expiry_clock_only_while_this_member_leads_the_same_term(leader):
+def test_ttls_in_the_history_fall_back_to_wall_clock_time_after_the_leader_steps_down(leader):
     def previous_ttl():
         changes = leader.read_stale({"op": "history", "key": KEY, "previous": True}, prepare_history)["changes"]
         return next(round(change["previous"]["ttl"]) for change in changes if change["previous"])
@@ -306,7 +306,7 @@ def test_the_age_of_a_key_survives_a_restart_even_without_its_history(leader):
 # --- what the node asks for
 
 
-def test_the_first_administrator_is_proposed_until_it_exists(leader):
+def test_the_initial_admin_user_is_reported_as_existing_only_after_it_is_committed(leader):
     assert not leader.engine.ensure_administrator("0" * 64, leader.now + 5)
     leader.acknowledge()
     assert leader.engine.ensure_administrator("0" * 64, leader.now + 5)
@@ -393,7 +393,7 @@ def test_a_stop_finishes_the_saves_cancels_the_checkpoint_and_closes_all_files(l
     assert (leader.raft.log.last_index, leader.engine.checkpoints.index) == (4, 0)
 
 
-def test_a_stop_writes_a_deleted_log_again(leader):
+def test_shutdown_recreates_a_deleted_log_file(leader):
     leader.commit()
     leader.disk.remove(segments(leader.disk)[-1])
     leader.stop()
@@ -415,7 +415,7 @@ def test_an_orderly_stop_replaces_a_truncated_log_with_the_data_in_memory(leader
 
 
 @pytest.mark.parametrize("doubt", ["a crash", "corrupt data", "an unsaved entry"])
-def test_doubtful_data_in_memory_never_replaces_a_truncated_log(leader, doubt):
+def test_a_truncated_log_is_not_rebuilt_from_memory_that_may_be_unreliable(leader, doubt):
     leader.commit()
     if doubt != "a crash":
         leader.engine.has_stopped_in_order = True

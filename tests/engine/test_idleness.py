@@ -42,7 +42,7 @@ LEADERS_WORK = {
 
 
 @pytest.mark.parametrize("work", FOLLOWERS_WORK)
-def test_a_follower_stays_awake_for(work):
+def test_a_follower_with_pending_work_does_not_go_idle(work):
     member = ScriptedReplica().follow()
     assert becomes_idle(member)
     FOLLOWERS_WORK[work](member)
@@ -50,7 +50,7 @@ def test_a_follower_stays_awake_for(work):
 
 
 @pytest.mark.parametrize("work", LEADERS_WORK)
-def test_a_leader_stays_awake_for(work):
+def test_a_leader_with_pending_work_does_not_go_idle(work):
     member = ScriptedReplica().lead()
     assert becomes_idle(member)
     LEADERS_WORK[work](member)

@@ -15,7 +15,7 @@ async def ends_after_s(sim, db, key):
     return sim.now - began_at
 
 
-def test_a_key_ends_on_time_and_then_the_cluster_is_quiet():
+def test_a_key_expires_on_time_and_nothing_is_logged_once_no_ttls_remain():
     with SimulatedPrograms(timing=CALM) as sim:
 
         async def main():
@@ -36,7 +36,7 @@ def test_a_key_ends_on_time_and_then_the_cluster_is_quiet():
 
 
 @pytest.mark.slow
-def test_a_rolling_restart_costs_a_key_with_a_long_time_only_seconds():
+def test_a_rolling_restart_delays_the_expiry_of_a_key_by_only_seconds():
     with SimulatedPrograms(timing=CALM) as sim:
 
         async def main():
@@ -54,7 +54,7 @@ def test_a_rolling_restart_costs_a_key_with_a_long_time_only_seconds():
         sim.play(main())
 
 
-def test_the_readings_of_the_clock_push_nothing_out_of_the_history():
+def test_expiry_clock_entries_do_not_push_changes_out_of_the_history():
     with SimulatedPrograms(1, timing=CALM, policy=CheckpointPolicy(retain_entries=3)) as sim:
 
         async def main():
@@ -71,7 +71,7 @@ def test_the_readings_of_the_clock_push_nothing_out_of_the_history():
         sim.play(main())
 
 
-def test_changes_of_leader_cost_a_key_no_time():
+def test_leader_changes_do_not_delay_the_expiry_of_a_key():
     with SimulatedPrograms(timing=CALM) as sim:
 
         async def main():
@@ -89,7 +89,7 @@ def test_changes_of_leader_cost_a_key_no_time():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("has_snapshot", [False, True])
-def test_a_restart_of_all_nodes_costs_about_the_time_without_a_leader(has_snapshot):
+def test_a_full_cluster_restart_delays_expiry_by_at_most_about_the_downtime(has_snapshot):
     with SimulatedPrograms(timing=CALM) as sim:
 
         async def main():
@@ -112,7 +112,7 @@ def test_a_restart_of_all_nodes_costs_about_the_time_without_a_leader(has_snapsh
         sim.play(main())
 
 
-def test_a_new_leader_takes_a_ttl_only_after_the_readings_of_the_old_one():
+def test_a_new_leader_applies_earlier_clock_entries_before_accepting_a_write_with_a_ttl():
     """The followers save the old leader's last reading, but have not applied it when they are elected."""
     with SimulatedPrograms(timing=CALM) as sim:
 
@@ -135,7 +135,7 @@ def test_a_new_leader_takes_a_ttl_only_after_the_readings_of_the_old_one():
 
 
 @pytest.mark.parametrize("has_snapshot", [False, True])
-def test_the_time_of_a_replaced_value_runs_on_through_a_restart(has_snapshot):
+def test_the_ttl_of_a_replaced_value_in_the_history_keeps_counting_down_across_a_restart(has_snapshot):
     with SimulatedPrograms(1, timing=CALM) as sim:
 
         async def main():

@@ -86,7 +86,7 @@ def test_the_clock_is_logged_once_a_second_while_a_key_has_a_ttl(leader):
     assert leader.tick(5) == [] and not leader.expiry.has_keys
 
 
-def test_the_leader_pauses_between_entries_only_when_no_ended_key_is_left(leader):
+def test_the_leader_pauses_between_expire_entries_only_when_no_expired_keys_remain(leader):
     leader.put("abcde", ttl=0.5)
     leader.put([KEY], ttl=1)
     assert [leader.tick(1), leader.tick()] == [[list("abcd")], [["e"]]]
@@ -108,7 +108,7 @@ OBSTACLES = {
 
 
 @pytest.mark.parametrize("obstacle", OBSTACLES)
-def test_a_leader_that_can_not_take_writes_ends_no_key(leader, obstacle):
+def test_a_leader_that_cannot_accept_writes_does_not_expire_keys(leader, obstacle):
     leader.put([KEY], ttl=1)
     OBSTACLES[obstacle](leader)
     assert leader.tick(2) == []
@@ -150,14 +150,14 @@ def test_a_read_waits_for_a_key_only_after_the_grace_period(leader):
     assert leader.holds("get", key=KEY) and leader.holds("count")
 
 
-def test_a_limited_number_of_awaited_keys_join_the_next_entry(leader):
+def test_a_limited_number_of_keys_that_block_reads_are_added_to_the_next_expire_entry(leader):
     leader.put("abcdefghuvwxyz", ttl=1)
     leader.clock_s = 2
     assert all(leader.holds("get", key=key) for key in "uvwxyz")
     assert [leader.tick(), leader.tick()] == [[list("abcduvwx")], [list("efgh")]]
 
 
-def test_while_deletions_are_behind_three_keys_may_get_a_ttl_for_four_that_end(leader):
+def test_while_expiry_lags_only_three_ttl_writes_are_admitted_per_four_expired_keys(leader):
     def admitted():
         for count in range(20):
             if leader.expiry.holds_ttl():
@@ -177,7 +177,7 @@ def test_while_deletions_are_behind_three_keys_may_get_a_ttl_for_four_that_end(l
     assert admitted() == math.inf
 
 
-def test_a_search_that_finds_only_outdated_ends_holds_back_no_write(leader, monkeypatch):
+def test_stale_entries_in_the_expiry_index_do_not_throttle_writes(leader, monkeypatch):
     monkeypatch.setattr("ddb.storage.expiry_index.STEPS_MAX", 1)
     leader.put("abc", ttl=1)
     leader.put("abc", ttl=60)
@@ -185,7 +185,7 @@ def test_a_search_that_finds_only_outdated_ends_holds_back_no_write(leader, monk
     assert not leader.expiry.holds_ttl()
 
 
-def test_a_write_first_ends_the_overdue_keys_that_it_uses(leader):
+def test_expired_keys_that_a_write_uses_are_deleted_before_the_write(leader):
     leader.put(["a", KEY], ttl=1)
     writes = [write("put", key="a", value=2), write("incr", key=KEY), write("txn", then=[{"op": "count"}])]
     leader.clock_s = 0.75
@@ -194,7 +194,7 @@ def test_a_write_first_ends_the_overdue_keys_that_it_uses(leader):
     assert leader.expiry.clear_way(writes) == writes and leader.proposed() == [[KEY]]
 
 
-def test_a_range_that_is_too_large_to_search_holds_a_read_and_fails_only_its_own_write(leader, monkeypatch):
+def test_a_range_too_large_to_check_for_expiry_delays_reads_and_fails_only_the_writes_that_use_it(leader, monkeypatch):
     monkeypatch.setattr(overdue_keys, "SEARCHED_ROWS_MAX", 2)
     leader.put("abc", ttl=1)
     leader.clock_s = 2
@@ -206,7 +206,7 @@ def test_a_range_that_is_too_large_to_search_holds_a_read_and_fails_only_its_own
 @pytest.mark.parametrize(
     ("op", "ended"), [("incr", "b"), ("delete", "bd"), ("lease_revoke", "bdf"), ("delete_range", "bdfh")]
 )
-def test_a_scan_reaches_further_by_what_the_entries_before_it_delete(leader, op, ended):
+def test_the_expiry_check_for_a_scan_allows_for_keys_deleted_by_pending_entries(leader, op, ended):
     lease = leader.ask("lease_grant", ttl=60)["lease"]
     leader.put("ac", lease=lease)
     leader.put("eg")
@@ -219,7 +219,7 @@ def test_a_scan_reaches_further_by_what_the_entries_before_it_delete(leader, op,
 
 
 @pytest.mark.parametrize("is_evicted", [False, True])
-def test_deletions_count_even_if_their_entry_is_not_decoded_yet(leader, is_evicted):
+def test_the_expiry_check_for_a_scan_counts_deletions_in_entries_not_yet_decoded(leader, is_evicted):
     leader.put("ace")
     leader.put("bdf", ttl=1)
     leader.clock_s = 2

@@ -73,7 +73,7 @@ def test_a_new_leader_gives_every_lease_its_full_ttl_again() -> None:
     assert 1.0 <= cluster.lived_s(lease, cluster.now, new) <= 1.0 + TICK_S + COMMIT_S
 
 
-def test_a_former_leader_that_is_cut_off_ends_no_lease_then_or_later() -> None:
+def test_a_partitioned_former_leader_cannot_expire_a_lease_even_after_reconnecting() -> None:
     cluster = LeaseCluster()
     lease = cluster.grant(0.3)
     old = cluster.leads()
@@ -102,7 +102,7 @@ def test_a_keepalive_after_the_end_was_proposed_fails() -> None:
     cluster.until(lambda: not cluster.has(lease, leader), 0.1)
 
 
-def test_a_leader_that_no_majority_confirms_answers_no_keepalive() -> None:
+def test_a_leader_without_a_quorum_does_not_acknowledge_keepalives() -> None:
     cluster = LeaseCluster()
     lease = cluster.grant(30.0)
     leader = cluster.leads()
@@ -118,7 +118,7 @@ def test_a_leader_that_no_majority_confirms_answers_no_keepalive() -> None:
     assert reply["ok"] is False and reply["error"] == "no_leader"
 
 
-def test_a_leader_counts_only_once_it_has_applied_an_entry_of_its_own_term() -> None:
+def test_a_leader_tracks_leases_only_after_applying_an_entry_from_its_own_term() -> None:
     cluster = LeaseCluster()
     cluster.until(lambda: any(replica.state.is_leader for replica in cluster.replicas.values()))
     leader = next(name for name, replica in cluster.replicas.items() if replica.state.is_leader)
@@ -130,7 +130,7 @@ def test_a_leader_counts_only_once_it_has_applied_an_entry_of_its_own_term() -> 
     assert not any(expiry.leads(cluster.now) for expiry in others)
 
 
-def test_after_a_pause_the_leader_reads_waiting_keepalives_first() -> None:
+def test_after_a_pause_the_leader_processes_pending_keepalives_before_expiring_leases() -> None:
     cluster = LeaseCluster("a")
     lease = cluster.grant(0.3)
     expiry = cluster.expiries["a"]
@@ -161,7 +161,7 @@ def test_a_busy_leader_reads_waiting_keepalives_first_and_then_counts_the_time_o
     [(3, 13, 10), (3, 0.7, 7 - lease_expiry.LATE_S), (6, 13, 4 - lease_expiry.LATE_S)],
     ids=["like a restart", "a short pause", "an overdue lease"],
 )
-def test_a_pause_of_the_leader_counts_against_no_lease(ran_s, paused_s, left_s) -> None:
+def test_time_that_the_leader_spends_paused_does_not_count_against_a_lease(ran_s, paused_s, left_s) -> None:
     cluster = LeaseCluster("a")
     lease = cluster.grant(10)
     cluster.wait(ran_s)
@@ -169,7 +169,7 @@ def test_a_pause_of_the_leader_counts_against_no_lease(ran_s, paused_s, left_s) 
     assert cluster.lived_s(lease, cluster.now) == pytest.approx(left_s, abs=0.1)
 
 
-def test_the_next_leader_does_not_count_the_pause_either() -> None:
+def test_the_next_leader_does_not_count_an_earlier_pause_against_a_lease() -> None:
     cluster = LeaseCluster("a")
     lease = cluster.grant(10)
     cluster.wait(5)
@@ -182,7 +182,9 @@ def test_the_next_leader_does_not_count_the_pause_either() -> None:
 
 @pytest.mark.parametrize("level", [1, 5])
 @pytest.mark.parametrize(("runs_s", "paused_s"), [(0.01, 0.5), (0.01, 13), (0.5, 1), (3, 13)])
-def test_repeated_pauses_keep_only_a_lease_that_is_renewed(runs_s, paused_s, level) -> None:
+def test_an_abandoned_lease_expires_despite_repeated_pauses_while_a_renewed_one_survives(
+    runs_s, paused_s, level
+) -> None:
     cluster = LeaseCluster("a", level=level)
     renewed, abandoned = cluster.grant(10), cluster.grant(10)
     counted_s = 0.0
@@ -195,7 +197,7 @@ def test_repeated_pauses_keep_only_a_lease_that_is_renewed(runs_s, paused_s, lev
     assert counted_s > 9
 
 
-def test_a_leader_that_is_always_late_ends_leases_all_the_same() -> None:
+def test_a_leader_whose_ticks_are_always_late_still_expires_leases() -> None:
     cluster = LeaseCluster("a")
     lease = cluster.grant(0.5)
     granted = cluster.now
@@ -205,7 +207,7 @@ def test_a_leader_that_is_always_late_ends_leases_all_the_same() -> None:
         assert cluster.now - granted < 0.5 + 4 * 0.4
 
 
-def test_leases_end_on_a_full_disk_while_there_is_room_for_that() -> None:
+def test_leases_expire_on_a_full_disk_only_if_there_is_space_for_deletions() -> None:
     cluster = LeaseCluster("a")
     lease = cluster.grant(0.2)
     cluster.replicas["a"].state.free_space = FreeSpace.NOTHING
@@ -215,7 +217,7 @@ def test_leases_end_on_a_full_disk_while_there_is_room_for_that() -> None:
     assert cluster.lived_s(lease, cluster.now) <= TICK_S + COMMIT_S
 
 
-def test_many_leases_that_are_due_end_in_few_entries() -> None:
+def test_leases_that_expire_together_are_batched_into_few_log_entries() -> None:
     cluster = LeaseCluster("a")
     waiting = [cluster.write("a", "lease_grant", ttl=0.5) for _ in range(2500)]
     cluster.until(lambda: all(asked.done for asked in waiting))
@@ -226,7 +228,7 @@ def test_many_leases_that_are_due_end_in_few_entries() -> None:
     assert not cluster.expiries["a"]._deadlines
 
 
-def test_leases_with_many_keys_end_in_entries_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_leases_with_many_keys_expire_in_separate_log_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease_expiry, "KEYS_MAX", 10)
     cluster = LeaseCluster("a")
     for lease in [cluster.grant(0.5) for _ in range(4)]:
@@ -237,7 +239,7 @@ def test_leases_with_many_keys_end_in_entries_of_their_own(monkeypatch: pytest.M
     assert cluster.replicas["a"].machine.applied - before == 4
 
 
-def test_many_leases_end_soon_after_their_time(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_backlog_of_leases_expires_within_a_bounded_delay(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lease_expiry, "EXPIRED_AT_ONCE_MAX", 10)
     monkeypatch.setattr(lease_expiry, "CHECK_PAUSE_PER_LEASE_S", 0.1)
     cluster = LeaseCluster()
@@ -246,7 +248,7 @@ def test_many_leases_end_soon_after_their_time(monkeypatch: pytest.MonkeyPatch) 
     assert cluster.lived_s(leases[-1], since) < 12
 
 
-def test_leases_that_are_revoked_long_before_their_time_leave_nothing_behind() -> None:
+def test_the_deadlines_of_revoked_leases_are_discarded() -> None:
     cluster = LeaseCluster("a")
     kept = cluster.grant(1000)
     for _ in range(50):
@@ -269,7 +271,7 @@ def test_only_the_leader_knows_the_time_left() -> None:
 # ---------------------------------------------------------------- sessions
 
 
-def test_an_unused_session_ends_after_an_hour_of_the_leaders_time() -> None:
+def test_an_idle_session_expires_while_an_active_one_survives() -> None:
     cluster = LeaseCluster(session_unused_s=3.0)
     leader = cluster.leads()
     idle, busy = (int(str(cluster.answer(cluster.write(leader, "session_open"))["client"])) for _ in range(2))
@@ -287,7 +289,7 @@ def test_an_unused_session_ends_after_an_hour_of_the_leaders_time() -> None:
     assert len({(r.machine.applied, r.machine.table.digest) for r in cluster.replicas.values()}) == 1
 
 
-def test_when_sessions_run_short_less_time_without_use_is_enough(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_idle_sessions_expire_sooner_when_the_session_limit_is_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sessions, "SESSIONS_MAX", 10)
     monkeypatch.setattr(lease_expiry, "SESSION_UNUSED_CROWDED_S", 6.0)
     monkeypatch.setattr(lease_expiry, "SESSIONS_EVERY_S", 1.0)
@@ -327,7 +329,7 @@ def test_the_sessions_of_a_user_whose_share_is_nearly_full_expire_early(monkeypa
     assert list(dict(there.last_uses())) == modest + latest
 
 
-def test_a_new_leader_gives_every_session_its_hour_again() -> None:
+def test_a_new_leader_resets_the_idle_timeout_of_every_session() -> None:
     cluster = LeaseCluster(session_unused_s=2.0)
     old = cluster.leads()
     client = int(str(cluster.answer(cluster.write(old, "session_open"))["client"]))

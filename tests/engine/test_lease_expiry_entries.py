@@ -61,7 +61,7 @@ def test_a_lease_is_overdue_after_two_fifths_of_its_ttl_but_at_least_a_second(tt
     assert len(logged(cluster, "lease_time")) == 1
 
 
-def test_the_clock_is_logged_ever_more_rarely_and_only_while_a_lease_is_overdue():
+def test_the_lease_clock_is_logged_at_growing_intervals_and_only_while_a_lease_is_overdue():
     cluster = LeaseCluster("a")
     cluster.net.now += 100
     cluster.grant(10)
@@ -96,7 +96,7 @@ def test_a_lease_that_is_revoked_between_two_checks_is_not_logged_as_overdue(mon
     assert logged(cluster, "lease_time") == logged(cluster, "lease_expire") == []
 
 
-def test_a_late_keepalive_fails_if_the_lease_ends_before_the_disk_has_saved_it():
+def test_a_late_keepalive_fails_if_the_lease_expires_before_the_renewal_is_saved():
     cluster = LeaseCluster("a")
     lease = overdue_lease(cluster, 2)
     cluster.disks["a"].writes = False
@@ -121,7 +121,7 @@ def test_a_late_keepalive_waits_for_disk_space():
 # ---------------------------------------------------------------- pauses
 
 
-def test_a_leader_that_ticks_on_time_has_no_grace_periods():
+def test_a_leader_that_ticks_on_time_never_postpones_lease_expiry():
     cluster = LeaseCluster("a")
     expiry = cluster.expiries[cluster.leads()]
     for _ in range(15):
@@ -139,7 +139,7 @@ def test_in_the_grace_period_after_a_pause_only_renewals_are_logged():
     assert [renewed for _, _, renewed in logged(cluster, "lease_time")] == [[], [lease]]
 
 
-def test_a_long_pause_restores_the_full_ttl_once_between_two_keepalives():
+def test_a_long_pause_resets_the_ttl_at_most_once_between_keepalives():
     cluster = LeaseCluster("a")
     lease = cluster.grant(10)
     for _ in range(2):
@@ -150,7 +150,7 @@ def test_a_long_pause_restores_the_full_ttl_once_between_two_keepalives():
         assert cluster.kept_alive(lease)["ok"]
 
 
-def test_the_logged_end_still_matches_the_deadline_after_a_pause_during_its_commit():
+def test_the_logged_expiry_time_matches_the_deadline_after_a_pause_during_the_commit():
     cluster = LeaseCluster("a")
     lease = cluster.grant(3)
     cluster.disks["a"].writes = False
@@ -165,7 +165,7 @@ def test_the_logged_end_still_matches_the_deadline_after_a_pause_during_its_comm
 # ---------------------------------------------------------------- changes of leader
 
 
-def test_each_leader_continues_the_clock_of_an_overdue_lease():
+def test_the_remaining_ttl_of_an_overdue_lease_carries_over_to_each_new_leader():
     cluster = LeaseCluster("ab")
     lease = overdue_lease(cluster, 4)
     for _ in range(3):
@@ -176,7 +176,7 @@ def test_each_leader_continues_the_clock_of_an_overdue_lease():
         cluster.wait(0.5)
 
 
-def test_a_lease_is_overdue_immediately_if_the_previous_leader_had_no_time_to_notice():
+def test_a_new_leader_marks_a_lease_overdue_immediately_if_the_previous_term_was_too_short():
     cluster = LeaseCluster("ab")
     cluster.leads()
     cluster.wait(1)
@@ -203,7 +203,7 @@ def test_a_member_that_leads_again_forgets_its_old_deadlines():
     assert logged(cluster, "session_expire") == []
 
 
-def test_a_member_that_leads_again_checks_the_deadlines_without_its_old_delay(monkeypatch):
+def test_a_reelected_leader_checks_deadlines_without_the_delay_from_its_earlier_term(monkeypatch):
     cluster = LeaseCluster("ab")
     with monkeypatch.context() as many_leases:
         many_leases.setattr(lease_expiry, "CHECK_PAUSE_PER_LEASE_S", 5)
@@ -213,7 +213,7 @@ def test_a_member_that_leads_again_checks_the_deadlines_without_its_old_delay(mo
     assert cluster.lived_s(lease, cluster.now) < 1
 
 
-def test_a_member_that_leads_again_does_not_wait_for_its_lost_entry():
+def test_a_reelected_leader_does_not_wait_for_an_entry_lost_in_its_earlier_term():
     cluster = LeaseCluster()
     lease, first = overdue_lease(cluster, 5), cluster.leads()
     cluster.isolate(first)
@@ -256,7 +256,7 @@ def test_a_leader_with_damaged_data_keeps_no_deadlines():
 # ---------------------------------------------------------------- ends
 
 
-def test_leases_that_are_due_between_two_checks_end_together_up_to_a_number_of_keys(monkeypatch):
+def test_leases_due_at_the_same_check_expire_in_one_entry_up_to_a_key_limit(monkeypatch):
     monkeypatch.setattr(lease_expiry, "CHECK_PAUSE_PER_LEASE_S", 1)
     monkeypatch.setattr(lease_expiry, "KEYS_MAX", 2)
     cluster = LeaseCluster("a")
@@ -267,7 +267,7 @@ def test_leases_that_are_due_between_two_checks_end_together_up_to_a_number_of_k
     assert logged(cluster, "lease_expire") == [[leases[:2]], [leases[2:]]]
 
 
-def test_idle_sessions_are_looked_for_ten_times_in_their_lifetime():
+def test_the_leader_checks_for_idle_sessions_ten_times_per_timeout_period():
     cluster = LeaseCluster("a", session_unused_s=3)
     cluster.answer(cluster.write(cluster.leads(), "session_open"))
     cluster.disks["a"].writes = False  # so each look proposes the end again

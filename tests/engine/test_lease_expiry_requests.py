@@ -97,7 +97,7 @@ def test_a_user_renews_only_its_own_leases():
         assert (cluster.expiries["a"].remaining_s(lease, cluster.now) > 59.9) is is_renewed
 
 
-def test_only_a_long_list_waits_for_its_client_to_take_earlier_replies(monkeypatch):
+def test_only_a_long_lease_list_is_delayed_by_client_backpressure(monkeypatch):
     def waits(**request):
         asked = Asked(cluster.now + 5)
         asked.is_writable = False
@@ -121,7 +121,7 @@ def test_a_keepalive_moves_the_deadline_before_it_is_confirmed():
     assert cluster.expiries["a"].remaining_s(lease, cluster.now) == pytest.approx(1)
 
 
-def test_grants_and_revocations_count_before_the_next_tick():
+def test_grants_and_revocations_take_effect_before_the_next_tick():
     def apply(op, **fields):
         asked = cluster.write("a", op, **fields)
         for _ in range(3):

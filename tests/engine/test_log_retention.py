@@ -25,12 +25,12 @@ def test_the_entries_after_a_pin_stay_until_it_is_released(pinned, droppable):
     assert retention.droppable(100) == 100
 
 
-def test_the_slowest_member_decides():
+def test_the_slowest_member_determines_how_much_log_is_kept():
     retention, _ = catching_up(a=70, b=50, c=60)
     assert retention.droppable(100) == 50
 
 
-def test_a_member_that_has_caught_up_once_holds_nothing_back():
+def test_a_member_that_has_caught_up_no_longer_blocks_log_compaction():
     retention, _ = catching_up(a=100)
     assert [retention.droppable(index) for index in (100, 200)] == [100, 200]
 

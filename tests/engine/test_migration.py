@@ -141,7 +141,7 @@ def test_no_file_is_moved_while_the_identity_is_unreadable(data):
     assert files(data) == before
 
 
-def test_a_new_attempt_discards_unfinished_files_and_keeps_earlier_old_ones(data):
+def test_a_retried_migration_discards_unfinished_files_and_keeps_earlier_backups(data):
     for name in (WORK, OLD):
         write_segment(data / name, put(1, "earlier"))
     earlier = files(data / OLD)
@@ -183,7 +183,9 @@ def test_a_log_on_its_own_file_system_is_refused(data, monkeypatch):
         ("make_directory", OSError(errno.EIO, "details"), False),
     ],
 )
-def test_a_full_disk_is_explained_and_any_other_failure_is_quoted(data, operation, error, is_full):
+def test_a_full_disk_gets_its_own_error_message_and_other_failures_show_the_original_error(
+    data, operation, error, is_full
+):
     def fail(path):
         if WORK in path.parts:
             raise error
@@ -234,7 +236,7 @@ def test_a_configuration_may_contain_escaped_characters(empty):
     assert migrated(empty).values == {"a": 1}
 
 
-def test_a_cut_may_reach_back_before_the_oldest_segment(data):
+def test_a_log_truncation_record_may_point_before_the_oldest_segment(data):
     write_segment(data, put(3, "void"), {"cut": {"index": 1, "term": 1}}, put(2, "b", term=2), after=[2, 1])
     assert list(migrated(data).values) == ["a", "b"]
 
@@ -248,7 +250,7 @@ def change(path, old, new):
     path.write_bytes(path.read_bytes().replace(old, new))
 
 
-def test_a_last_write_is_torn_even_if_its_second_record_is_whole(data):
+def test_a_torn_final_write_is_discarded_even_if_its_second_record_is_intact(data):
     path = data / "log/00000001.log"
     content = path.read_bytes().rstrip() + b"\n"
     path.write_bytes(content + b"\0\0" + log_record.encode_group([b'{"term":9}'], len(content))[0])
@@ -283,7 +285,7 @@ def test_a_damaged_log_is_refused(data, damage):
     assert isinstance(refusal(data).__cause__, CorruptLog)
 
 
-def test_a_repaired_log_is_refused_until_a_leader_has_replaced_what_it_lost(empty):
+def test_a_repaired_log_is_refused_until_a_leader_has_restored_the_lost_entries(empty):
     (empty / "state.db.damaged").touch()
     write_segment(empty, doubt=True)
     assert isinstance(refusal(empty).__cause__, CorruptLog)
@@ -291,7 +293,7 @@ def test_a_repaired_log_is_refused_until_a_leader_has_replaced_what_it_lost(empt
     assert migrated(empty).hard_state == HardState(3)
 
 
-def test_doubt_without_a_repair_is_harmless(empty):
+def test_a_log_flagged_as_doubtful_is_migrated_if_the_node_was_never_repaired(empty):
     write_segment(empty, put(1, "a"), doubt=True)
     assert migrated(empty).values == {"a": 1}
 
@@ -299,7 +301,7 @@ def test_doubt_without_a_repair_is_harmless(empty):
 # --- the effects of entries ---------------------------------------------------------------------------------------
 
 
-def test_entries_keep_the_effects_and_the_replies_that_they_had(empty):
+def test_migrated_entries_keep_their_original_effects_and_replies(empty):
     huge, short, long = 10**150, "s" * 60, "l" * 61  # today, no counter may be so large
     then = [["incr", "huge", 2], ["incr", "new", 3], ["get", "new"], ["delete", short]]
     conditions = [{"key": key, "op": "=", "exists": True} for key in ("huge", "absent")]
@@ -328,7 +330,7 @@ def test_changes_that_cancel_each_other_out_are_kept_for_watchers(empty, monkeyp
     assert migrated(empty).changed == ["a", "a"]
 
 
-def test_long_replies_are_limited_as_they_were(empty):
+def test_migrated_entries_keep_the_old_limits_on_reply_size(empty):
     def txn(key, kib):
         return ["txn", [], [*[["get", "16 KiB"]] * (kib // 16), ["put", key, 1]], []]
 
@@ -347,7 +349,7 @@ def test_long_replies_are_limited_as_they_were(empty):
     assert set(migrated(empty).values) == {"16 KiB", "fits", "short", "in a session", "in the next batch"}
 
 
-def test_a_condition_on_a_misread_string_still_holds_and_doubtful_ones_are_named(empty, caplog):
+def test_conditions_on_wrongly_escaped_strings_still_hold_and_ambiguous_ones_are_logged(empty, caplog):
     def put_if(name, key, op, value):
         return ["put", name, 1, {"if": [{"key": key, "op": op, "value": value}]}]
 
@@ -387,7 +389,7 @@ def test_damaged_strings_are_repaired_in_the_rows_and_in_the_history(empty, capl
     assert new.history == {**new.values, "deleted": None} and not alerts(caplog)
 
 
-def test_the_history_begins_after_a_damaged_string_that_looks_like_a_change(empty, caplog):
+def test_history_is_dropped_up_to_a_damaged_string_that_looks_like_a_change_record(empty, caplog):
     write_snapshot(empty, {"before": "1", "lines": '"a\n7 0 "b""', "after": "1"})
     write_segment(empty, after=[3, 1])
     assert migrated(empty).history == {"after": 1} and alerts(caplog) == ["WARNING"]

@@ -38,7 +38,7 @@ def test_an_idle_node_notices_a_deleted_file_after_about_a_second(name: str) -> 
 
 
 @pytest.mark.slow
-def test_a_power_cut_during_the_rescue_never_leaves_a_log_without_its_end() -> None:
+def test_a_power_cut_while_restoring_deleted_files_never_leaves_a_truncated_log() -> None:
     directory = Path("/n1/log")
     for step in count():
         sim = Simulated(1, segment_bytes_max=400)
@@ -63,7 +63,7 @@ def test_a_power_cut_during_the_rescue_never_leaves_a_log_without_its_end() -> N
         assert (log.base[0], log.last[0]) == (0, rev)
 
 
-def test_the_log_drops_a_segment_that_is_deleted_already() -> None:
+def test_log_compaction_tolerates_a_segment_that_was_already_deleted() -> None:
     disk = SimDisk()
     with Log(Path("/log"), disk, segment_bytes_max=100) as log:
         for index in range(1, 5):
@@ -73,7 +73,7 @@ def test_the_log_drops_a_segment_that_is_deleted_already() -> None:
         assert log.drop_below(3) == (3, 1)
 
 
-def test_no_checkpoint_goes_into_a_file_that_has_replaced_the_snapshot(tmp_path: Path) -> None:
+def test_a_checkpoint_fails_if_another_file_has_replaced_the_snapshot(tmp_path: Path) -> None:
     Store.open(tmp_path / "other.db").close()
     with Store.open(tmp_path / "state.db") as store:
         (tmp_path / "other.db").rename(store.path)
@@ -81,14 +81,14 @@ def test_no_checkpoint_goes_into_a_file_that_has_replaced_the_snapshot(tmp_path:
             store.begin_checkpoint(1, 1, None).write()
 
 
-def test_a_directory_that_is_wiped_after_the_stop_has_begun_stays_away(tmp_path: Path) -> None:
+def test_a_data_directory_deleted_during_shutdown_is_not_recreated(tmp_path: Path) -> None:
     with closing(Node(NodeSettings(tmp_path / "n1", port=0))) as node:
         node.leave()
         shutil.rmtree(tmp_path / "n1")
     assert not list(tmp_path.iterdir())
 
 
-def test_a_node_puts_nothing_back_into_a_directory_that_another_process_has_taken(tmp_path: Path) -> None:
+def test_a_node_sets_its_data_aside_if_another_process_has_locked_its_directory(tmp_path: Path) -> None:
     with closing(Node(NodeSettings(tmp_path, port=0))):
         for name in "lock", "state.db":
             (tmp_path / name).unlink()
@@ -143,7 +143,7 @@ def test_no_node_restarts_without_its_certificate(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("was_checked", [False, True])
-def test_no_later_write_hides_a_truncation_at_any_length(was_checked: bool) -> None:
+def test_log_truncation_at_any_offset_is_detected_even_after_later_writes(was_checked: bool) -> None:
     for size in count():
         disk = SimDisk()
         with Log(Path("/log"), disk, segment_bytes_max=1000) as log:

@@ -92,7 +92,7 @@ def assert_locked(path):
 # --- noticing -----------------------------------------------------------------------------------------------------
 
 
-def test_the_files_are_checked_once_a_second_and_an_accident_is_logged_once(files, caplog):
+def test_files_are_checked_once_a_second_and_missing_ones_are_logged_only_once(files, caplog):
     files.missing.tick(0)
     files.delete(FIRST)
     files.missing.tick(0.9)
@@ -113,7 +113,7 @@ def test_a_renamed_file_counts_as_missing_even_if_it_comes_back(files):
     assert files.missing.found == [files.path / FIRST]
 
 
-def test_a_renamed_directory_is_no_accident_until_it_loses_a_file(files, tmp_path):
+def test_renaming_the_data_directory_is_not_reported_but_deleting_a_file_in_it_is(files, tmp_path):
     moved = files.path.rename(tmp_path / "moved")
     files.missing.tick(0)
     assert not files.missing.found
@@ -130,7 +130,7 @@ def test_a_deleted_ballast_causes_only_one_warning(files, caplog):
     assert alerts(caplog) == ["WARNING"]
 
 
-def test_a_stop_does_not_create_a_deleted_lock_but_takes_a_replaced_one(files):
+def test_shutdown_does_not_recreate_a_deleted_lock_file_but_locks_a_replacement(files):
     files.delete("lock")
     files.missing.stop_begins()
     files.missing.hold()
@@ -142,7 +142,7 @@ def test_a_stop_does_not_create_a_deleted_lock_but_takes_a_replaced_one(files):
 # --- saving -------------------------------------------------------------------------------------------------------
 
 
-def test_deleted_files_are_written_again_with_the_space_of_the_ballast(files, caplog):
+def test_deleted_files_are_restored_using_the_reserved_disk_space(files, caplog):
     files.delete("log/*", "state.db*", "identity.json", "certificate.pem", "lock")
     files.stop()
     assert not files.missing.has_failed and alerts(caplog) == ["ERROR", "WARNING"]
@@ -175,7 +175,7 @@ def test_the_data_of_a_wiped_directory_is_set_aside(files, caplog, is_orderly):
 
 
 @pytest.mark.parametrize(("failing", "saved"), [(FIRST, SECOND), ("state.db", "state.db-wal")])
-def test_a_rescue_that_fails_has_saved_the_newer_file_first(files, monkeypatch, failing, saved):
+def test_newer_files_are_restored_first_in_case_the_rescue_fails(files, monkeypatch, failing, saved):
     def rename(old, new):
         if new == files.path / failing:
             raise OSError(errno.EIO, "broken")
@@ -187,7 +187,7 @@ def test_a_rescue_that_fails_has_saved_the_newer_file_first(files, monkeypatch, 
     assert files.missing.has_failed and (files.path / saved).exists()
 
 
-def test_the_rescue_waits_for_the_end_of_the_deletions_and_sees_what_happened_meanwhile(files, sleeps):
+def test_the_rescue_waits_until_deletions_stop_and_also_repairs_files_lost_while_waiting(files, sleeps):
     files.delete(FIRST)
     files.missing.may_wait = lambda: True
     sleeps += [lambda: files.delete("state.db*"), lambda: os.truncate(files.path / SECOND, 0)]
@@ -225,7 +225,7 @@ def stopped(files):
 
 
 @pytest.mark.parametrize("victim", [SECOND, "identity.json"])
-def test_a_restart_is_repeated_for_as_long_as_files_vanish(stopped, sleeps, victim):
+def test_a_restart_is_retried_as_long_as_files_keep_disappearing(stopped, sleeps, victim):
     def start(disk):
         if sleeps:
             stopped.delete(victim)

@@ -61,7 +61,7 @@ def test_other_saved_data_does_not_prevent_a_start(tmp_path, saved):
     assert not disk.handles
 
 
-def test_a_directory_that_was_never_started_is_no_copy(tmp_path):
+def test_a_directory_that_was_never_started_is_not_treated_as_an_outdated_copy(tmp_path):
     write(tmp_path, starts=())
     set_aside(tmp_path)
     refuse_outdated_copy(tmp_path, QuickDisk())

@@ -33,7 +33,7 @@ def lag_s(sim):
 @pytest.mark.parametrize("how", USES)
 @pytest.mark.parametrize("backlog", [0, 200])
 @simulated()
-async def test_a_write_ends_an_overdue_key_at_once_and_a_read_waits_for_that(sim, how, backlog):
+async def test_a_write_deletes_an_expired_key_immediately_and_a_read_waits_for_its_deletion(sim, how, backlog):
     db = sim.connect(exactly_once=True)
     delay_deletions(sim, 4)
     await db.batch(puts("a/", backlog, ttl=0.5))
@@ -49,7 +49,7 @@ async def test_a_write_ends_an_overdue_key_at_once_and_a_read_waits_for_that(sim
 
 
 @simulated(3)
-async def test_an_incr_after_the_end_of_a_window_opens_a_new_one(sim):
+async def test_incrementing_an_expired_counter_starts_again_from_one(sim):
     db = sim.connect(*sim.followers, discover=False)
     for _ in range(14):
         assert (await db.incr(KEY, ttl_s=1)).value == 1
@@ -57,7 +57,7 @@ async def test_an_incr_after_the_end_of_a_window_opens_a_new_one(sim):
 
 
 @simulated(3)
-async def test_reads_fail_while_nothing_can_be_deleted_even_at_a_follower_whose_clock_is_behind(sim, monkeypatch):
+async def test_reads_of_an_expired_key_fail_while_it_cannot_be_deleted_even_on_a_restarted_follower(sim, monkeypatch):
     db, follower = sim.connect(), sim.followers[0]
     await db.put(KEY, 1, ttl_s=10)
     with monkeypatch.context() as full:
@@ -73,7 +73,7 @@ async def test_reads_fail_while_nothing_can_be_deleted_even_at_a_follower_whose_
 
 
 @simulated()
-async def test_a_scan_finds_no_overdue_key_behind_those_that_are_deleted_just_before_it(sim):
+async def test_a_scan_after_a_range_delete_in_the_same_transaction_returns_no_expired_keys(sim):
     db = sim.connect()
     delay_deletions(sim, 60)
     await db.batch(puts("a/", 5) + puts("b/", 200, ttl=0.1))
@@ -83,7 +83,7 @@ async def test_a_scan_finds_no_overdue_key_behind_those_that_are_deleted_just_be
 
 
 @simulated()
-async def test_a_range_that_is_too_large_to_search_waits_for_the_backlog(sim, monkeypatch):
+async def test_a_request_on_a_range_too_large_to_check_waits_for_the_expiry_backlog(sim, monkeypatch):
     monkeypatch.setattr(overdue_keys, "SEARCHED_ROWS_MAX", 10)
     db = sim.connect(timeout_s=30)
     delay_deletions(sim, 5)
@@ -159,7 +159,7 @@ async def test_a_write_that_waits_for_expiry_holds_up_only_its_own_connection(si
 
 
 @simulated(3)
-async def test_a_follower_that_applies_a_reading_late_loses_little_time(sim, monkeypatch):
+async def test_applying_a_clock_entry_late_barely_affects_ttls_when_a_follower_becomes_leader(sim, monkeypatch):
     db = sim.connect()
     delay_deletions(sim, 60)
     with monkeypatch.context() as busy:

@@ -74,7 +74,7 @@ def found(store, rows, request, deleted_before=0):
         ("x......g", COUNT, [0]),
     ],
 )
-def test_without_a_backlog_the_used_keys_are_found_in_a_range_of_any_size(store, rows, asked, expected):
+def test_without_a_backlog_the_expired_keys_a_command_uses_are_found_in_any_range(store, rows, asked, expected):
     assert found(store, rows, asked) == expected
 
 
@@ -88,14 +88,14 @@ def test_without_a_backlog_the_used_keys_are_found_in_a_range_of_any_size(store,
         ("x.x", COUNT, 0, [0, 2]),
     ],
 )
-def test_a_search_reaches_as_far_as_the_command_will(store, backlog, rows, asked, deleted_before, expected):
+def test_the_search_covers_the_keys_that_the_command_will_read(store, backlog, rows, asked, deleted_before, expected):
     assert found(store, rows, asked, deleted_before) == expected
 
 
 @pytest.mark.parametrize(
     ("keys_only", "deleted_before", "expected"), [(False, 0, [1]), (True, 0, [1, 3, 5]), (False, 1, [1, 3, 5])]
 )
-def test_a_search_stops_where_the_reply_is_sure_to_be_full(
+def test_the_search_stops_once_the_scan_reply_would_reach_its_size_limit(
     store, backlog, monkeypatch, keys_only, deleted_before, expected
 ):
     monkeypatch.setattr(overdue_keys, "SCAN_BYTES_MAX", len(VALUE))
@@ -116,7 +116,7 @@ def test_a_range_with_too_many_rows_is_refused_if_one_is_overdue(store, backlog,
     assert found(store, rows, asked) == expected
 
 
-def test_a_large_range_is_refused_if_its_overdue_key_is_only_in_the_file(store):
+def test_a_large_range_is_refused_if_its_expired_keys_are_only_on_disk(store):
     store.system_records.set("expiry_clock", b"0")
     for number in range(5):
         name, ends_ms = key(number), number + 1

@@ -208,7 +208,7 @@ def test_a_file_that_another_program_deleted_or_replaced_is_not_damage(member, m
     assert accident != "deleted" or not member.wal.exists()
 
 
-def test_the_warning_lasts_for_a_day_after_the_repair_whoever_found_the_damage(member):
+def test_the_damage_warning_lasts_a_day_after_the_repair_even_if_no_scrub_found_the_damage(member):
     member.replica.state.corrupt = True
     member.tick()
     member.replica.state.corrupt = False

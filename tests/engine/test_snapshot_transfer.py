@@ -144,7 +144,7 @@ def test_a_corrupt_member_asks_for_a_snapshot_once_its_term_is_on_disk(receiver:
     state.send.assert_called_once_with(SnapshotRequest("id2", "id1", 4))
 
 
-def test_a_chunk_that_finds_no_room_is_taken_when_there_is_some(
+def test_a_chunk_that_hits_a_full_disk_is_accepted_once_space_is_freed(
     receiver: Receiver, caplog: pytest.LogCaptureFixture
 ) -> None:
     copied, content = leaders_copy()
@@ -166,7 +166,7 @@ def test_a_snapshot_that_arrived_damaged_replaces_nothing(receiver: Receiver) ->
     assert receiver.offer_all(copied, content)[-1] == (copied.size_bytes, True)
 
 
-def test_what_the_disk_failed_to_keep_replaces_nothing_and_is_sent_anew(
+def test_a_failed_fsync_discards_the_partial_snapshot_and_restarts_the_transfer(
     receiver: Receiver, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ddb.engine.snapshot_transfer.SYNC_EVERY_BYTES", 2 * CHUNK_BYTES)
@@ -181,7 +181,7 @@ def test_what_the_disk_failed_to_keep_replaces_nothing_and_is_sent_anew(
     assert receiver.offer_all(copied, content)[-1] == (copied.size_bytes, True)
 
 
-def test_chunks_that_wait_behind_one_that_found_no_room_are_sent_again(receiver: Receiver) -> None:
+def test_a_transfer_completes_even_if_a_queued_chunk_hits_a_full_disk(receiver: Receiver) -> None:
     copied, content = leaders_copy()
     receiver.worker.pause()
     for offset in range(0, 3 * CHUNK_BYTES, CHUNK_BYTES):
@@ -193,14 +193,14 @@ def test_chunks_that_wait_behind_one_that_found_no_room_are_sent_again(receiver:
     assert receiver.offer_all(copied, content)[-1] == (copied.size_bytes, True)
 
 
-def test_what_an_earlier_process_left_of_a_snapshot_is_removed(receiver: Receiver) -> None:
+def test_partial_snapshots_left_by_an_earlier_process_are_removed(receiver: Receiver) -> None:
     for name in ("incoming.db", "outgoing.db"):
         receiver.disk.put(HOME / name, b"half of it")
     SnapshotTransfer(receiver.replica, receiver.store, receiver.checkpoints, HOME, at_once).close()
     assert receiver.disk.list(HOME) == ["state.db"]
 
 
-def test_a_checkpoint_takes_history_along_and_a_snapshot_brings_it(receiver: Receiver) -> None:
+def test_history_is_saved_by_a_checkpoint_and_transferred_with_the_snapshot(receiver: Receiver) -> None:
     disk = SimDisk()
     disk.make_directory(HOME)
     leader = StoringMember(disk)
@@ -297,7 +297,7 @@ def test_a_snapshot_arrives_however_many_of_its_messages_get_lost(seed: int, sha
     pair.close()
 
 
-def test_a_snapshot_has_all_that_was_applied_when_it_was_asked_for() -> None:
+def test_a_snapshot_includes_every_entry_applied_before_it_was_requested() -> None:
     pair = Pair()
     pair.replica.machine.applied = 60
     pair.run(random.Random(1), 0.0)
@@ -305,7 +305,7 @@ def test_a_snapshot_has_all_that_was_applied_when_it_was_asked_for() -> None:
     pair.close()
 
 
-def test_the_log_is_kept_for_a_while_for_who_catches_up_behind_a_snapshot() -> None:
+def test_the_leader_keeps_its_log_for_a_limited_time_while_a_member_catches_up_from_a_snapshot() -> None:
     pair = Pair()
     pair.run(random.Random(1), 0.0)
     pair.snapshots.tick(pair.now)
@@ -324,7 +324,7 @@ def test_the_log_is_kept_for_a_while_for_who_catches_up_behind_a_snapshot() -> N
     pair.close()
 
 
-def test_a_member_without_room_for_a_snapshot_is_given_up_after_a_while() -> None:
+def test_a_transfer_to_a_member_with_a_full_disk_times_out() -> None:
     with closing(Pair()) as pair:
         pair.receiver.disk.room_bytes = 0
         pair.snapshots.work(Ready(needs_snapshot=["id2"]), 0.0)
@@ -342,7 +342,7 @@ def test_a_member_without_room_for_a_snapshot_is_given_up_after_a_while() -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("needs", ["snapshot", "log"])
-def test_a_member_without_room_is_sent_next_to_nothing_until_it_has_some(needs: str) -> None:
+def test_the_leader_sends_almost_nothing_to_a_member_with_a_full_disk_until_space_is_freed(needs: str) -> None:
     policy = CheckpointPolicy(entries=5, retain_entries=0) if needs == "snapshot" else CheckpointPolicy()
     sim = Simulated(timing=CALM, policy=policy, bounds=Bounds(snapshot_chunk_bytes=CHUNK_BYTES), replace_after_s=1e4)
     sim.settle()
@@ -368,7 +368,7 @@ def test_a_member_without_room_is_sent_next_to_nothing_until_it_has_some(needs: 
     sim.wait(lambda: sim.raft(full).durable == sim.raft(sim.leader).commit, within_s=3.0)
 
 
-def test_an_older_member_that_answers_probes_without_room_gets_one_chunk_for_each() -> None:
+def test_a_member_on_an_older_version_with_a_full_disk_gets_one_chunk_per_probe_reply() -> None:
     with closing(Pair()) as pair:
         pair.snapshots.work(Ready(needs_snapshot=["id2"]), 0.0)
         for second in range(1, 5):
@@ -379,7 +379,7 @@ def test_an_older_member_that_answers_probes_without_room_gets_one_chunk_for_eac
             pair.snapshots.work(Ready(chunks=[SnapshotReply("id2", "id1", 3, 50, 0, False)]), second + 0.5)
 
 
-def test_a_corrupt_member_without_room_keeps_asking_for_a_snapshot(receiver: Receiver) -> None:
+def test_a_corrupt_member_with_a_full_disk_keeps_requesting_a_snapshot(receiver: Receiver) -> None:
     receiver.replica.raft.leader, receiver.replica.state.corrupt = "id1", True
     receiver.disk.room_bytes = 0
     receiver.offer(*leaders_copy(), 0)
@@ -387,7 +387,9 @@ def test_a_corrupt_member_without_room_keeps_asking_for_a_snapshot(receiver: Rec
     assert [type(call.args[0]) for call in receiver.replica.state.send.call_args_list] == [SnapshotRequest]
 
 
-def test_half_a_snapshot_of_a_former_leader_is_dropped_and_the_next_one_is_asked(receiver: Receiver) -> None:
+def test_a_partial_snapshot_from_a_former_leader_is_dropped_and_requested_from_the_new_leader(
+    receiver: Receiver,
+) -> None:
     copied, content = leaders_copy()
     receiver.replica.raft.leader = "id1"
     receiver.offer(copied, content, 0)
@@ -427,7 +429,7 @@ def test_a_leader_whose_snapshot_is_refused_looks_for_damage_in_its_own_file() -
 
 
 @pytest.mark.parametrize("change", ["DELETE FROM kv WHERE key = 'key7'", "UPDATE kv SET value = '1' WHERE rev = 20"])
-def test_a_file_that_was_wrong_when_it_was_sent_is_refused(change: str) -> None:
+def test_a_snapshot_that_was_already_corrupt_at_the_sender_is_rejected(change: str) -> None:
     with store_of_50(SimDisk()) as store:
         with closing(sqlite_snapshot.connect(store.disk, store.path)) as connection:
             connection.execute(change)
@@ -440,7 +442,7 @@ def test_a_file_that_was_wrong_when_it_was_sent_is_refused(change: str) -> None:
         file.drop()
 
 
-def test_an_acknowledgement_of_a_snapshot_tells_no_term_that_is_not_on_disk(receiver: Receiver) -> None:
+def test_a_chunk_is_not_acknowledged_until_the_current_term_is_on_disk(receiver: Receiver) -> None:
     copied, content = leaders_copy()
     receiver.replica.raft.term_is_durable = False
     assert receiver.offer(copied, content, 0) == []
@@ -450,7 +452,7 @@ def test_an_acknowledgement_of_a_snapshot_tells_no_term_that_is_not_on_disk(rece
     assert receiver.offer(copied, content, held.offset) != []
 
 
-def test_a_member_acknowledges_no_snapshot_for_entries_that_its_disk_does_not_have_yet(receiver: Receiver) -> None:
+def test_a_snapshot_of_already_committed_entries_is_acknowledged_only_once_they_are_on_disk(receiver: Receiver) -> None:
     """The leader would count them, and a restart would lose them."""
     copied, content = leaders_copy()
     receiver.replica.raft.commit, receiver.replica.raft.durable = 50, 49
@@ -477,7 +479,7 @@ def test_a_deposed_leader_sends_no_more_of_its_snapshot() -> None:
 
 
 @pytest.mark.parametrize(("sending", "index"), [(Sending.SNAPSHOT, 10), (Sending.REPLICATE, 15)])
-def test_a_member_that_lags_gets_the_checkpoint_under_way_and_a_corrupt_one_the_next(
+def test_a_lagging_member_gets_the_checkpoint_in_progress_but_a_corrupt_member_gets_a_newer_one(
     sending: Sending, index: int
 ) -> None:
     disk = SimDisk()
@@ -550,7 +552,7 @@ def sender():
         yield one
 
 
-def test_the_first_acknowledgement_opens_a_window_that_fills_two_chunks_at_a_time(sender, monkeypatch):
+def test_after_the_first_ack_the_sender_fills_its_window_two_chunks_at_a_time(sender, monkeypatch):
     monkeypatch.setattr("ddb.engine.snapshot_transfer.CHUNKS_IN_FLIGHT", 3)
     assert sender.begin("id2") == [0]
     assert [sender.hear(100), sender.work(), sender.work()] == [[100, 200], [300], []]
@@ -617,7 +619,7 @@ def test_members_are_served_in_a_reproducible_order(sender):
     assert [chunk.dst for chunk in sender.said(sender.replica)] == peers
 
 
-def test_one_copy_serves_all_members_and_holds_the_log_until_the_last_has_it(sender):
+def test_all_receivers_share_one_snapshot_copy_and_the_log_is_kept_until_the_last_finishes(sender):
     droppable = sender.checkpoints.retention.droppable
     sender.worker.pause()
     sender.begin("id3", "id4")
@@ -748,7 +750,9 @@ def test_a_transfer_resumes_if_space_appears_between_two_queued_attempts(receive
 
 
 @pytest.mark.parametrize(("size", "replies"), [(100, [(10, False)]), (101, [])])
-def test_a_full_disk_takes_another_snapshot_only_if_it_fits_in_place_of_the_partial_one(receiver, whole, size, replies):
+def test_a_member_with_a_full_disk_accepts_a_new_snapshot_only_if_it_fits_in_place_of_the_partial_one(
+    receiver, whole, size, replies
+):
     receiver.disk.room_bytes = 100
     receiver.hear(part(whole, 0, 100), part(whole, 100, 200))
     assert receiver.hear(replace(part(whole, 0, 10), size=size)) == replies
@@ -797,7 +801,7 @@ def test_a_leftover_file_does_not_end_up_in_the_new_one(receiver, whole):
 
 
 @pytest.mark.parametrize("other", [{"sha256": "b"}, {"size": 9001}, {"index": 51}, {"src": "id3"}])
-def test_a_chunk_of_another_file_starts_over(receiver, whole, other):
+def test_a_chunk_from_a_different_snapshot_restarts_the_transfer(receiver, whole, other):
     receiver.worker.pause()
     receiver.hear(part(whole, 0, 100), replace(part(whole, 0, 10), **other))
     receiver.worker.resume()
@@ -814,7 +818,7 @@ def test_a_partial_file_is_removed_when_its_sender_disconnects(receiver, whole):
     assert not receiver.has_file
 
 
-def test_a_complete_file_is_verified_once_and_installed_whatever_happens_to_its_sender(receiver, whole):
+def test_a_fully_received_snapshot_is_verified_once_and_installed_even_if_its_sender_disconnects(receiver, whole):
     probe = part(whole, whole.size)
     receiver.worker.pause()
     receiver.hear(whole, probe)
@@ -852,7 +856,7 @@ def test_the_install_waits_for_the_readers_of_the_old_file(receiver, whole):
     ("is_corrupt", "base", "commit", "applied"),
     [(False, 0, 49, 50), (False, 0, 50, 0), (True, 50, 60, 50), (True, 51, 60, 0)],
 )
-def test_a_snapshot_that_the_log_overtakes_replaces_only_corrupt_data_and_leaves_no_gap(
+def test_an_outdated_snapshot_is_installed_only_if_the_member_is_corrupt_and_no_log_gap_results(
     receiver, whole, is_corrupt, base, commit, applied
 ):
     receiver.worker.pause()

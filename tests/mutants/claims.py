@@ -1,6 +1,6 @@
 """Runs single tests of other files without pytest, which would take longer than the tests.
 
-A claim is the name of a test, "test_election.py::test_half_is_no_majority", with all its parameters, or of a
+A claim is the name of a test, "test_election.py::test_half_of_the_voters_is_not_a_majority", with all its parameters, or of a
 script, "scripts/figure_8.txt". The arguments of a test can be its parameters, fixtures of its module, `tmp_path` and
 `monkeypatch`.
 """

@@ -45,7 +45,7 @@ CLUSTER: list[Mutant] = [
         "ddb.net.peers:Peers._encode",
         "key = m.term, m.prev_index, m.commit, m.round, m.batches, m.digest, m.acknowledged, m.dispensable, m.prev_at_ms",
         "key = m.term, m.prev_index, m.commit, m.round, m.batches, m.digest",
-        claim="net/test_peers.py::test_each_follower_gets_its_own_message_though_bytes_are_shared",
+        claim="net/test_peers.py::test_cached_encoding_still_gives_each_follower_the_right_message",
     ),
     mutant(
         "the same entries for all followers",
@@ -53,7 +53,7 @@ CLUSTER: list[Mutant] = [
         "ddb.net.peers:Peers._encode",
         "key = m.term, m.prev_index, m.commit, m.round, m.batches, m.digest, m.acknowledged, m.dispensable, m.prev_at_ms",
         "key = m.term, m.commit, m.round, len(m.batches), m.digest, m.acknowledged, m.dispensable, m.prev_at_ms",
-        claim="net/test_peers.py::test_each_follower_gets_its_own_message_though_bytes_are_shared",
+        claim="net/test_peers.py::test_cached_encoding_still_gives_each_follower_the_right_message",
     ),
     mutant(
         "bytes let go before they are durable",
@@ -69,7 +69,7 @@ CLUSTER: list[Mutant] = [
         "ddb.storage.data_directory:read_identity",
         "return Identity(new_id())",
         'return Identity(f"node at {path}")',
-        claim="storage/test_data_directory.py::test_a_wiped_directory_is_somebody_else",
+        claim="storage/test_data_directory.py::test_a_wiped_directory_gets_a_new_node_id",
     ),
     mutant(
         "a lost log is begun anew",
@@ -85,7 +85,7 @@ CLUSTER: list[Mutant] = [
         "ddb.storage.data_directory:lacks",
         "return seen not in starts and",
         "return False and",
-        claim="cluster/test_copied_data.py::test_a_member_on_an_older_copy_is_refused_also_after_a_restart_of_the_one_that_refuses",
+        claim="cluster/test_copied_data.py::test_a_peer_refuses_a_member_with_outdated_data_even_after_the_peer_restarts",
     ),
     mutant(
         "registry grants bootstrap twice after losing its data",
@@ -93,7 +93,7 @@ CLUSTER: list[Mutant] = [
         "ddb.discovery.founder_grant:Bootstrap.__init__",
         "now + LISTEN_S if saved is None else now",
         "now",
-        claim="cluster/test_registry.py::test_a_registry_without_a_file_listens_first",
+        claim="cluster/test_registry.py::test_a_registry_without_saved_state_waits_before_allowing_a_new_cluster",
     ),
     mutant(
         "registry grants whoever asks",
@@ -101,7 +101,7 @@ CLUSTER: list[Mutant] = [
         "ddb.discovery.founder_grant:Bootstrap.may_found",
         "elif self.grant.seen or self.grant.founder != id:",
         "elif self.grant.seen:",
-        claim="cluster/test_registry.py::test_one_node_may_found_a_cluster_and_no_other_ever",
+        claim="cluster/test_registry.py::test_only_one_node_is_ever_allowed_to_create_a_cluster",
     ),
     mutant(
         "registry grants a founder that lost its data",
@@ -109,7 +109,7 @@ CLUSTER: list[Mutant] = [
         "ddb.discovery.founder_grant:Bootstrap.may_found",
         "elif self.grant.seen or self.grant.founder != id:",
         "elif self.grant.founder != id:",
-        claim="cluster/test_registry.py::test_nobody_may_found_a_cluster_once_a_member_has_registered",
+        claim="cluster/test_registry.py::test_no_node_can_create_a_cluster_once_a_member_has_registered",
     ),
     mutant(
         "registry tells a grant before it is on disk",
@@ -138,7 +138,7 @@ CLUSTER: list[Mutant] = [
         "ddb.client.transport.failover:Call.judge",
         "if self.is_harmless and isinstance(error, Timeout):",
         "if isinstance(error, Timeout):",
-        claim="client/transport/test_retry.py::test_a_write_that_was_answered_with_anything_but_try_again_is_over",
+        claim="client/transport/test_retry.py::test_a_write_is_not_resent_after_a_non_retryable_error",
     ),
     mutant(
         "client repeats a write of unknown outcome",

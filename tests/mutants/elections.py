@@ -200,7 +200,7 @@ ELECTIONS: list[Mutant] = [
         "ddb.election:RandomTimeouts.on_pre_vote",
         "if view.hears_leader:",
         "if False:",
-        claim="test_raft_dissertation.py::test_a_member_that_hears_a_leader_lets_nobody_stand",
+        claim="test_raft_dissertation.py::test_a_member_with_a_live_leader_rejects_pre_votes",
     ),
     mutant(
         "votes though it hears a leader",
@@ -224,7 +224,7 @@ ELECTIONS: list[Mutant] = [
         RAFT + "_check_quorum",
         "oldest = now\n",
         "pass\n",
-        claim="test_raft_dissertation.py::test_a_leader_that_was_stopped_steps_down_at_its_next_tick",
+        claim="test_raft_dissertation.py::test_a_leader_resuming_from_a_long_pause_steps_down_at_its_next_tick",
     ),
     mutant(
         "quorum of who is connected",

@@ -42,7 +42,7 @@ LEASES: list[Mutant] = [
         "ddb.state.system_records:SystemRecords.give_back",
         "self._changed = {**changes, **self._changed}",
         "pass",
-        claim="state/test_system_records.py::test_a_checkpoint_that_failed_gives_its_records_to_the_next",
+        claim="state/test_system_records.py::test_records_from_a_failed_checkpoint_are_written_by_the_next_checkpoint",
     ),
     mutant(
         "client retries with a new seq",
@@ -58,7 +58,7 @@ LEASES: list[Mutant] = [
         EXPIRY + "_expire_sessions",
         'self._propose(["session_expire", [[client, rev] for client, rev in ending]])',
         "sessions.expire(ending)",
-        claim="engine/test_lease_expiry.py::test_an_unused_session_ends_after_an_hour_of_the_leaders_time",
+        claim="engine/test_lease_expiry.py::test_an_idle_session_expires_while_an_active_one_survives",
     ),
     mutant(
         "a session expires though it was used since",
@@ -74,7 +74,7 @@ LEASES: list[Mutant] = [
         SESSIONS + "keep",
         "len(session.replies) >= REPLIES_MAX",
         "len(session.replies) >= 2",
-        claim="state/test_sessions.py::test_the_replies_to_the_64_highest_seqs_are_kept_and_the_others_never_applied_again",
+        claim="state/test_sessions.py::test_the_64_latest_replies_are_cached_and_older_writes_are_never_reapplied",
     ),
     mutant(
         "a forgotten write is taken for a new one",
@@ -85,7 +85,7 @@ LEASES: list[Mutant] = [
         SESSIONS + "keep",
         " and seq > session.forgotten",
         "",
-        claim="state/test_sessions.py::test_the_replies_to_the_64_highest_seqs_are_kept_and_the_others_never_applied_again",
+        claim="state/test_sessions.py::test_the_64_latest_replies_are_cached_and_older_writes_are_never_reapplied",
     ),
     mutant(
         "long replies are dropped in another order after a snapshot",
@@ -93,7 +93,7 @@ LEASES: list[Mutant] = [
         SESSIONS + "__init__",
         "key=lambda pair: pair[1].rev",
         "key=lambda pair: pair[0]",
-        claim="state/test_levels.py::test_the_least_recently_used_long_reply_makes_room_and_its_write_is_not_applied_again",
+        claim="state/test_levels.py::test_the_least_recently_used_large_reply_is_evicted_and_its_write_is_not_reapplied",
     ),
     mutant(
         "the digest does not cover sessions",
@@ -128,7 +128,7 @@ LEASES: list[Mutant] = [
         "ddb.replica.reads:Reads.confirm",
         "self.linearizable(NOTHING_LARGE if is_large else NOTHING, Then(reader, lambda _: then()))",
         'Then(reader, lambda _: then()).reply(b"")',
-        claim="engine/test_lease_expiry.py::test_a_leader_that_no_majority_confirms_answers_no_keepalive",
+        claim="engine/test_lease_expiry.py::test_a_leader_without_a_quorum_does_not_acknowledge_keepalives",
     ),
     mutant(
         "new leader does not renew leases",
@@ -194,7 +194,7 @@ LEASES: list[Mutant] = [
         EXPIRY + "answer_keepalive",
         "if lease in self._replica.machine.leases.overdue or lease in self._proposed_ends:",
         "if False:",
-        claim="state/test_overdue_leases.py::test_a_late_keepalive_is_in_the_log_when_it_is_answered",
+        claim="state/test_overdue_leases.py::test_a_keepalive_for_an_overdue_lease_is_committed_before_it_is_acknowledged",
     ),
     mutant(
         "a lease's keys stay",
@@ -210,7 +210,7 @@ LEASES: list[Mutant] = [
         MACHINE + "_put",
         "if lease or key in self.leases.of:",
         "if lease:",
-        claim="state/test_leases.py::test_a_put_says_to_which_lease_a_key_belongs",
+        claim="state/test_leases.py::test_the_latest_put_determines_a_keys_lease",
     ),
     mutant(
         "a failed transaction leaves its attachments",

@@ -33,7 +33,7 @@ MEMBERS: list[Mutant] = [
         RAFT + "_is_eligible",
         "return self.may_campaign and (removing or self.id in self.config.voters)",
         "return self.may_campaign",
-        claim="test_raft_dissertation.py::test_a_learner_never_stands",
+        claim="test_raft_dissertation.py::test_a_learner_never_starts_an_election",
     ),
     mutant(
         "configuration takes effect at commit instead of append",
@@ -74,7 +74,7 @@ MEMBERS: list[Mutant] = [
         RAFT + "change",
         "if len(old ^ new) > 1:",
         "if False:",
-        claim="test_raft_dissertation.py::test_only_one_voter_comes_or_goes",
+        claim="test_raft_dissertation.py::test_a_membership_change_may_add_or_remove_only_one_voter",
     ),
     mutant(
         "a configuration that is cut off stays in force",
@@ -137,7 +137,7 @@ MEMBERS: list[Mutant] = [
         "ddb.cluster.voters:_change_voters",
         "return change if survives(change) >= 0 else None",
         "return change",
-        claim="cluster/test_voters.py::test_no_voter_is_given_up_where_the_rest_would_have_no_living_majority",
+        claim="cluster/test_voters.py::test_no_voter_is_removed_if_the_rest_would_lack_a_live_majority",
     ),
     mutant(
         "a silent voter is given up at once",
@@ -145,7 +145,7 @@ MEMBERS: list[Mutant] = [
         "ddb.cluster.voters:_change_voters",
         "silent_s >= timeouts.replace_after_s",
         "silent_s >= timeouts.dead_after_s",
-        claim="cluster/test_voters.py::test_a_newcomer_waits_while_a_dead_voter_may_yet_return",
+        claim="cluster/test_voters.py::test_a_spare_is_not_promoted_while_a_dead_voter_may_still_return",
     ),
     mutant(
         "transfer to a learner",

@@ -44,7 +44,7 @@ READS: list[Mutant] = [
         LEAD + "_start_read_round",
         "if len(self._raft.config.voters) == 1:",
         "if True:",
-        claim="test_raft_dissertation.py::test_a_leader_that_was_stopped_neither_commits_nor_reads_in_the_past",
+        claim="test_raft_dissertation.py::test_a_deposed_leader_neither_commits_old_entries_nor_serves_stale_reads",
     ),
     mutant(
         "an earlier echo confirms a later read",
@@ -99,6 +99,6 @@ READS: list[Mutant] = [
         "ddb.replica.digests:Digests.is_wrong",
         "return majority_agrees and",
         "return False and",
-        claim="replica/test_replica.py::test_a_member_whose_digest_differs_stops_answering_and_asks_for_a_snapshot",
+        claim="replica/test_replica.py::test_a_follower_with_a_mismatched_digest_stops_serving_reads_and_cannot_campaign",
     ),
 ]

@@ -104,7 +104,7 @@ REPLICATION: list[Mutant] = [
         RAFT + "step",
         "type(m) is not ElectionReply:",
         "type(m) not in (ElectionReply, AppendReply):",
-        claim="test_raft_dissertation.py::test_echoes_of_a_former_leadership_confirm_nothing",
+        claim="test_raft_dissertation.py::test_heartbeat_replies_from_an_earlier_term_do_not_confirm_a_read",
     ),
     mutant(
         "nextIndex never backs off",
@@ -147,7 +147,7 @@ REPLICATION: list[Mutant] = [
         RAFT + "saved",
         "if index > self.durable and self.log.term_at(index) == term:",
         "if index > self.durable and index <= self.log.last_index:",
-        claim="test_raft_paper.py::test_a_save_that_was_overtaken_makes_nothing_durable",
+        claim="test_raft_paper.py::test_a_finished_disk_write_of_replaced_entries_does_not_advance_the_durable_index",
     ),
     mutant(
         "durable stays when the suffix is cut",
@@ -248,7 +248,7 @@ REPLICATION: list[Mutant] = [
         "part.reply(NOT_DONE)",
         "self.add(entry, command, _ForwardedPart(_ForwardedGroup(self._state, m), position))\n"
         "            part.reply(NOT_DONE)",
-        claim="replica/test_replica.py::test_a_write_that_a_member_refuses_to_forward_is_not_done_by_it",
+        claim="replica/test_replica.py::test_a_write_forwarded_to_a_follower_is_never_applied",
     ),
     mutant(
         "writes that were not done go to the front of the queue",
@@ -256,7 +256,7 @@ REPLICATION: list[Mutant] = [
         WRITES + "_queue_again",
         'sorted(own + self.queue.take_all(), key=attrgetter("number"))',
         "own + self.queue.take_all()",
-        claim="replica/test_replica.py::test_writes_that_come_back_in_any_order_are_sent_in_their_own",
+        claim="replica/test_replica.py::test_forwarded_writes_returned_out_of_order_are_resent_in_their_original_order",
     ),
     mutant(
         "new writes overtake those under way",
@@ -272,7 +272,7 @@ REPLICATION: list[Mutant] = [
         WRITES + "_in_time",
         "if write.begin_by > now and write.waiter.reply_by > now:",
         "if (write.begin_by > now and write.waiter.reply_by > now) or type(write.waiter) is _ForwardedPart:",
-        claim="cluster/test_order.py::test_a_forwarded_write_is_not_done_after_its_time",
+        claim="cluster/test_order.py::test_a_forwarded_write_is_not_applied_after_its_timeout",
     ),
     mutant(
         "a leader says that its state is of now",

@@ -32,7 +32,7 @@ STORAGE: list[Mutant] = [
         "ddb.replica.replica:_decoded",
         "codec.decode_batch(batch.data)",
         "__import__('tests.mutants.storage').mutants.storage.unquoted(codec.decode_batch(batch.data))",
-        claim="replica/test_replica.py::test_a_restart_gives_the_same_rows_and_counts_the_same_sizes",
+        claim="replica/test_replica.py::test_replay_after_a_restart_produces_the_same_rows_and_history_size",
     ),
     mutant(
         "acknowledges before fsync",
@@ -40,7 +40,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.log_segment:Segment.append",
         "disk.fdatasync(self.handle)",
         "pass",
-        claim="storage/test_log.py::test_a_full_disk_found_out_by_the_sync_is_a_failure",
+        claim="storage/test_log.py::test_enospc_from_fdatasync_is_a_permanent_failure",
     ),
     mutant(
         "fsync retried after an error",
@@ -80,7 +80,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.log_segment:recover",
         "if not is_last or any(line.group > end for line in search(buffer, end)):",
         "if False:",
-        claim="storage/test_log_crash.py::test_a_hole_of_reserve_inside_the_last_group_is_torn_and_before_it_is_refused",
+        claim="storage/test_log_crash.py::test_a_blanked_record_is_a_torn_write_in_the_last_group_commit_and_corruption_before_it",
     ),
     mutant(
         "a record's checksum is not compared",
@@ -88,7 +88,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.log_record:line_at",
         'if crc32(payload, crc32(group + b" ")) != int(crc, 16):\n        return None',
         "pass",
-        claim="storage/test_log.py::test_a_batch_that_has_changed_on_disk_is_not_handed_out",
+        claim="storage/test_log.py::test_reading_a_batch_that_was_corrupted_on_disk_raises_an_error",
     ),
     mutant(
         "text in a value taken for a record",
@@ -96,7 +96,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.log_record:search",
         "_BEGINNING.search",
         "_PREFIX.search",
-        claim="storage/test_log_crash.py::test_text_in_a_value_that_looks_like_a_later_record_is_no_evidence",
+        claim="storage/test_log_crash.py::test_recovery_is_not_fooled_by_a_value_that_looks_like_a_later_record",
     ),
     mutant(
         "an overruled suffix is not cut in the log",
@@ -104,7 +104,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.log:Log.write",
         "self._cut(self._ending_at(first - 1))",
         "self._end = self._ending_at(first - 1)",
-        claim="storage/test_log.py::test_a_batch_below_the_last_index_takes_the_place_of_the_suffix",
+        claim="storage/test_log.py::test_a_batch_at_an_existing_index_replaces_the_rest_of_the_log",
     ),
     mutant(
         "a reset is not written down",
@@ -112,7 +112,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.log:Log.write",
         "self._cut(reset)",
         "self._end = reset",
-        claim="storage/test_log.py::test_a_reset_voids_everything_before",
+        claim="storage/test_log.py::test_a_reset_discards_all_earlier_entries",
     ),
     mutant(
         "a new segment forgets the vote",
@@ -120,7 +120,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.log:Log._active_segment",
         "Header(active.number + 1, self.hard_state, self.last)",
         "Header(active.number + 1, HardState(self.hard_state.term, None), self.last)",
-        claim="storage/test_log.py::test_a_segment_that_is_full_is_followed_by_another_that_carries_the_state_on",
+        claim="storage/test_log.py::test_a_full_segment_rolls_over_to_a_new_one_whose_header_has_the_term_and_vote",
     ),
     mutant(
         "half a group stays on a full disk",
@@ -128,7 +128,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.log_segment:Segment.append",
         "disk.truncate(self.handle, self.end)",
         "pass",
-        claim="storage/test_log.py::test_a_full_disk_keeps_the_group_and_leaves_nothing_behind",
+        claim="storage/test_log.py::test_a_sync_on_a_full_disk_leaves_no_partial_write_and_can_be_retried",
     ),
     mutant(
         "drops a segment too many",
@@ -136,7 +136,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.log:Log.drop_below",
         "(oldest.last or self.base)[INDEX] > index",
         "next(iter(oldest.places), 0) > index",
-        claim="storage/test_log.py::test_segments_wholly_below_an_index_go_and_the_active_one_stays",
+        claim="storage/test_log.py::test_drop_below_deletes_whole_old_segments_but_keeps_the_active_one",
     ),
     mutant(
         "a full disk acknowledges",
@@ -144,7 +144,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.group_commit:LogWriter.save",
         "self._sync_watched()\n        self.saved = self._last_save_id",
         "self.saved = self._last_save_id\n        self._sync_watched()",
-        claim="storage/test_group_commit.py::test_a_save_in_place_on_a_full_disk_is_left_to_the_thread",
+        claim="storage/test_group_commit.py::test_an_inline_save_on_a_full_disk_is_handed_to_the_writer_thread",
     ),
     mutant(
         "a checkpoint knows more than the log",
@@ -159,7 +159,7 @@ STORAGE: list[Mutant] = [
         "ddb.engine.checkpoints:Checkpoints.checkpoint",
         "self._write()",
         "self._raft.compact(applied)\n    self._drop_log_below(self._raft.log.base_index)\n    self._write()",
-        claim="engine/test_checkpoints.py::test_a_log_of_large_entries_keeps_only_those_that_are_in_memory",
+        claim="engine/test_checkpoints.py::test_compaction_drops_log_entries_evicted_from_memory_despite_the_retention_limit",
     ),
     mutant(
         "snapshot not fsynced before the log is cut",
@@ -167,7 +167,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.sqlite_snapshot:connect",
         'f"PRAGMA synchronous={SYNCHRONOUS}"',
         '"PRAGMA synchronous=OFF"',
-        claim="test_store_crash.py::test_a_crash_at_every_change_of_a_checkpoint_leaves_the_old_one_or_the_new",
+        claim="test_store_crash.py::test_a_crash_at_any_point_in_a_checkpoint_leaves_the_old_or_new_state",
     ),
     mutant(
         "SQLite's applied index committed apart from its data",
@@ -175,7 +175,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.checkpoint_writer:Checkpoint._write_changes",
         'sqlite_snapshot.write_meta(connection, self.meta)\n    connection.execute("COMMIT")',
         'connection.execute("COMMIT")\n    sqlite_snapshot.write_meta(connection, self.meta)',
-        claim="test_store_crash.py::test_a_crash_at_every_change_of_a_checkpoint_leaves_the_old_one_or_the_new",
+        claim="test_store_crash.py::test_a_crash_at_any_point_in_a_checkpoint_leaves_the_old_or_new_state",
     ),
     mutant(
         "an installed snapshot's name is not durable",
@@ -210,7 +210,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.disk:Disk.flushing",
         "for error in failures:",
         "for error in ():",
-        claim="storage/test_disk.py::test_a_flush_that_failed_is_told_for_the_system_might_tell_nobody_else",
+        claim="storage/test_disk.py::test_a_background_flush_error_is_raised_without_masking_another_exception",
     ),
     mutant(
         "a row's checksum is not compared",
@@ -234,7 +234,7 @@ STORAGE: list[Mutant] = [
         "ddb.store:Store.row",
         "if row is UNKNOWN and self.flushing is not None:",
         "if False:",
-        claim="test_store.py::test_a_checkpoint_writes_what_changed_since_it_was_begun_with_the_next",
+        claim="test_store.py::test_a_checkpoint_excludes_changes_made_after_it_began",
     ),
     mutant(
         "a checkpoint's rows do not reach the cache",
@@ -274,7 +274,7 @@ STORAGE: list[Mutant] = [
         "ddb.storage.sqlite_rows:RowWriter.write",
         "if unused:",
         "if False:",
-        claim="test_store.py::test_a_value_of_any_size_takes_the_place_of_one_of_any_other_size",
+        claim="test_store.py::test_a_value_can_be_overwritten_by_a_value_of_any_other_size",
     ),
     mutant(
         "the file does not shrink",
@@ -282,6 +282,6 @@ STORAGE: list[Mutant] = [
         "ddb.engine.checkpoints:Checkpoints._shrink",
         "elif goes_on and",
         "elif False and",
-        claim="engine/test_checkpoints.py::test_what_deleted_history_took_of_the_file_is_given_back",
+        claim="engine/test_checkpoints.py::test_the_snapshot_file_shrinks_after_old_history_is_dropped",
     ),
 ]

@@ -53,7 +53,7 @@ WATCHES: list[Mutant] = [
         WATCHERS + "_fall_behind",
         "watcher.live = False",
         "pass",
-        claim=IN_WATCHERS + "test_changes_that_find_no_room_are_sent_later",
+        claim=IN_WATCHERS + "test_changes_that_overflow_the_send_buffer_are_sent_later",
     ),
     mutant(
         "a change is repeated on resumption",
@@ -88,7 +88,7 @@ WATCHES: list[Mutant] = [
         WATCHERS + "_catch_up",
         "if watcher.seen < history.floor:",
         "if False:",
-        claim=IN_WATCHERS + "test_a_watch_from_before_the_history_gets_the_oldest_revision",
+        claim=IN_WATCHERS + "test_a_watch_from_a_compacted_revision_fails_and_reports_the_oldest_available",
     ),
     mutant(
         "a gap in history is not noticed",
@@ -112,7 +112,7 @@ WATCHES: list[Mutant] = [
         "ddb.engine.checkpoints:Checkpoints.checkpoint",
         "extract = self._history.extract(applied)",
         "extract = None",
-        claim="engine/test_snapshot_transfer.py::test_a_checkpoint_takes_history_along_and_a_snapshot_brings_it",
+        claim="engine/test_snapshot_transfer.py::test_history_is_saved_by_a_checkpoint_and_transferred_with_the_snapshot",
     ),
     mutant(
         "changes of one revision overwrite one another on disk",
@@ -144,7 +144,7 @@ WATCHES: list[Mutant] = [
         "ddb.service.history_index:HistoryIndex._read",
         "if rev != upto and (",
         "if (",
-        claim=IN_WATCHERS + "test_a_turn_never_ends_within_a_revision",
+        claim=IN_WATCHERS + "test_the_changes_of_one_revision_are_never_split_across_turns",
     ),
     mutant(
         "progress ahead of the events",
@@ -160,7 +160,7 @@ WATCHES: list[Mutant] = [
         WATCHERS + "tick",
         "self.turn()",
         "pass",
-        claim=IN_WATCHERS + "test_progress_waits_for_what_was_applied_in_this_turn",
+        claim=IN_WATCHERS + "test_a_progress_event_follows_the_changes_applied_in_the_same_turn",
     ),
     mutant(
         "a watch begins without confirmation",

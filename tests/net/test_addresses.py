@@ -43,7 +43,9 @@ def test_a_server_listens_on_every_address_of_its_name(stack: ExitStack, name: s
     assert found == [(address, found[0][1]) for address in NAMES[name][:2]]
 
 
-def test_a_server_says_where_nobody_reaches_it(stack: ExitStack, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_server_reports_addresses_that_are_loopback_only_or_cannot_be_bound(
+    stack: ExitStack, caplog: pytest.LogCaptureFixture
+) -> None:
     for host in ("127.0.0.21", "localhost"):
         listen(stack, host)
     assert not caplog.text
@@ -65,7 +67,7 @@ def test_a_port_that_is_taken_at_one_address_is_refused(stack: ExitStack) -> Non
 
 
 @needs_ipv6
-def test_a_connection_tries_every_address_whichever_it_comes_from(stack: ExitStack) -> None:
+def test_a_connection_tries_every_address_regardless_of_the_source_address_family(stack: ExitStack) -> None:
     for address, source in (("::1", "127.0.0.23"), ("127.0.0.21", "::1")):
         port = hold_port(stack, "::")
         listen(stack, address, port)
@@ -73,7 +75,7 @@ def test_a_connection_tries_every_address_whichever_it_comes_from(stack: ExitSta
             assert connection.getpeername()[0] == address
 
 
-def test_a_connection_goes_on_behind_the_wrong_server_or_tells_each_cause(stack: ExitStack) -> None:
+def test_a_failed_handshake_falls_back_to_the_next_address_and_the_error_lists_every_failure(stack: ExitStack) -> None:
     def encrypt(sock: socket.socket) -> socket.socket:
         if sock.getpeername()[0] == "127.0.0.21":
             raise ConnectionAbortedError("another one answers")

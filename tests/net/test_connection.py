@@ -47,7 +47,7 @@ def test_a_refused_connection_closes_with_its_reason() -> None:
         assert peer.events == ["close"] and "refused" in peer.connection.reason
 
 
-def test_no_answer_is_given_up_in_time() -> None:
+def test_an_unanswered_connection_attempt_times_out() -> None:
     with Loop() as loop, socket.socket() as listener, contextlib.ExitStack() as stack:
         listener.bind(("127.0.0.1", 0))
         listener.listen(0)
@@ -68,7 +68,7 @@ def test_a_connection_by_name_tries_every_address() -> None:
         assert peer.events == ["open"]
 
 
-def test_a_name_that_is_none_closes_with_its_reason() -> None:
+def test_connecting_to_an_invalid_hostname_fails_with_a_reason() -> None:
     with Loop() as loop:
         peer = Peer(loop, ("a" * 70 + ".invalid", 1))
         turn_until(loop, lambda: peer.events)

@@ -50,17 +50,17 @@ def test_blanks_before_the_first_request_are_skipped(served: Served, request_: b
 
 
 @pytest.mark.parametrize("first", [b"PING\n", b"GET city\r\n", b"GET /status\n", b"Help\n"])
-def test_a_first_line_in_capitals_is_answered_and_the_connection_stays(served: Served, first: bytes) -> None:
+def test_an_uppercase_first_command_is_answered_and_the_connection_stays_open(served: Served, first: bytes) -> None:
     talk, _ = served
     assert json.loads(talk.send(*bytewise(first)).line())["op"] == first.split()[0].decode()
     assert json.loads(talk.send(b"get city\n").line())["key"] == "city"
 
 
-def test_a_very_long_first_line_in_capitals_is_answered_too(served: Served) -> None:
+def test_a_very_long_uppercase_first_line_gets_http_400(served: Served) -> None:
     assert served[0].send(b"SET a " + b"x" * 5000 + b"\n").response().status == 400
 
 
-def test_words_and_json_alternate_and_errors_keep_the_connection(served: Served) -> None:
+def test_text_and_json_commands_can_be_mixed_and_errors_keep_the_connection_open(served: Served) -> None:
     talk, _ = served
     talk.send(b'{"op":"ping"}\nput a b c\n[1]\n  get a id=7\n {"op":"ping"}\nput p HTTP/1.1\n')
     assert [json.loads(talk.line())["ok"] for _ in range(6)] == [True, False, False, True, True, True]
@@ -81,7 +81,7 @@ def test_words_and_json_alternate_and_errors_keep_the_connection(served: Served)
     ],
     ids=lambda head: repr(head[:20]),
 )
-def test_nothing_is_run_after_a_line_of_another_protocol(served: Served, head: bytes) -> None:
+def test_no_command_is_executed_after_a_line_from_another_protocol(served: Served, head: bytes) -> None:
     talk, got = served
     talk.send(head + b'\r\nput a 1\n{"op":"put","key":"a","value":1}\nget a')
     with pytest.raises(EOFError):
@@ -90,7 +90,7 @@ def test_nothing_is_run_after_a_line_of_another_protocol(served: Served, head: b
     assert [request for request in got if len(request) > 1] == []
 
 
-def test_only_a_read_may_lack_its_line_feed(served: Served) -> None:
+def test_a_write_without_a_trailing_newline_is_rejected(served: Served) -> None:
     talk, got = served
     talk.send(b"del user/1\ndel user/2").finish()
     assert json.loads(talk.line())["ok"] and "cut off" in json.loads(talk.line())["message"]

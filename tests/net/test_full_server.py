@@ -13,7 +13,7 @@ from tests.support.harness import ask, exchange, wait
 from tests.support.serving import TIMEOUT_S, frames, running, talk
 
 
-def test_the_unix_socket_has_a_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_unix_socket_has_reserved_connection_slots(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
     path = tmp_path / "ddb.sock"
     with running(limits=Limits(connections_max=2), socket_path=path) as server, contextlib.ExitStack() as stack:
@@ -31,7 +31,7 @@ def test_the_unix_socket_has_a_reserve(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize("is_silent", [False, True])
-def test_the_log_tells_of_it_once_a_minute(caplog: pytest.LogCaptureFixture, is_silent: bool) -> None:
+def test_reaching_the_connection_limit_is_logged_only_once(caplog: pytest.LogCaptureFixture, is_silent: bool) -> None:
     with running(limits=Limits(connections_max=1)) as server, contextlib.ExitStack() as stack:
         for _ in range(2 * SURPLUS_MAX if is_silent else 1):
             stack.enter_context(server.connect())

@@ -15,7 +15,7 @@ from ddb.net.heartbeats import Heartbeats
     [(4.5, 9.0, 0.0, 4.5), (0.0, 9.0, 0.0, 0.9), (4.5, 0.0, 0.0, 0.9), (4.5, 2.1, 0.0, 2.6), (4.5, 9.0, 1.0, 0.9)],
     ids=["a busy leader", "not allowed", "a follower", "a leader that steps down", "a leader that was frozen"],
 )
-def test_only_a_running_leader_moves_a_deadline_on_and_only_as_far_as_allowed(
+def test_only_an_active_leader_extends_request_deadlines_and_only_up_to_the_maximum(
     reply_by_max: float, leads_until_s: float, paused_s: float, ends_s: float
 ) -> None:
     connection = mock.Mock(closed=False, stream=None)

@@ -53,7 +53,7 @@ def one(stream: bytes) -> Request:
 # --- bytes to requests
 
 
-def test_a_header_of_blanks_takes_no_time() -> None:
+def test_a_long_whitespace_header_is_rejected_quickly() -> None:
     began_s = time.process_time()
     _, error = cut(b"GET / HTTP/1.1\r\nA:" + b" " * 60_000 + b"\x01\r\n\r\n")
     assert error is not None and time.process_time() - began_s < 1
@@ -78,11 +78,11 @@ def test_a_plain_request_is_understood() -> None:
         (b"GET / HTTP/1.9\r\nHost: localhost", True),
     ],
 )
-def test_the_connection_persists_as_the_client_says(head: bytes, keep_alive: bool) -> None:
+def test_keep_alive_follows_the_http_version_and_connection_header(head: bytes, keep_alive: bool) -> None:
     assert one(head + b"\r\n\r\n").keep_alive is keep_alive
 
 
-def test_a_body_by_length_and_one_in_chunks_are_the_same() -> None:
+def test_content_length_and_chunked_encoding_yield_the_same_body() -> None:
     by_length = one(b"PUT /a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 11\r\n\r\nhello world")
     in_chunks = one(
         b"PUT /a HTTP/1.1\r\nHost: localhost\r\nTransfer-Encoding: Chunked\r\n\r\n"
@@ -156,7 +156,7 @@ def test_a_server_answers_to_its_own_names_and_to_those_that_it_was_given() -> N
             assert talk(server, request.encode()).startswith(b"HTTP/1.1 " + status), (host, page)
 
 
-def test_expecting_100_continue_is_asked_for_the_body_once() -> None:
+def test_http_100_continue_is_sent_only_if_the_body_has_not_arrived_yet() -> None:
     parser = HttpParser(1000)
     head = b"PUT /a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\nExpect: 100-continue\r\n\r\n"
     assert parser.feed(head) == [CONTINUE]
@@ -172,7 +172,7 @@ GOOD = (
 
 
 @given(st.lists(st.integers(0, len(GOOD))))
-def test_requests_are_the_same_however_they_are_cut(cuts: list[int]) -> None:
+def test_requests_parse_the_same_no_matter_how_the_input_is_split(cuts: list[int]) -> None:
     places = sorted({0, len(GOOD), *cuts})
     parser = HttpParser(1000)
     requests: list[Any] = [r for a, b in itertools.pairwise(places) for r in parser.feed(GOOD[a:b])] + parser.finish()
@@ -195,7 +195,7 @@ def test_requests_are_the_same_however_they_are_cut(cuts: list[int]) -> None:
     st.lists(st.integers(0)),
 )
 @examples(300)
-def test_garbage_gives_the_same_error_however_it_is_cut(parts: list[bytes], cuts: list[int]) -> None:
+def test_invalid_input_gives_the_same_error_no_matter_how_it_is_split(parts: list[bytes], cuts: list[int]) -> None:
     stream = b"".join(parts)
     whole = HttpParser(100)
     expected = whole.feed(stream) + whole.finish()
@@ -341,7 +341,7 @@ def routed(
         ("GET", "/readyz", {"op": "ready"}),
     ],
 )
-def test_each_path_asks_for_its_operation(method: str, target: str, expected: dict[str, Any]) -> None:
+def test_each_route_maps_to_the_right_operation(method: str, target: str, expected: dict[str, Any]) -> None:
     asked = routed(method, target)
     assert isinstance(asked, NativeRequest) and asked.request == expected
 
@@ -428,7 +428,7 @@ def test_a_foreign_etag_matches_nothing(tag: str) -> None:
         ("PUT", "/kv/a", b"v", {"origin": "null"}, 403),
     ],
 )
-def test_a_wrong_request_gets_its_status_and_a_message(
+def test_an_invalid_request_gets_the_right_status_code_and_an_error_message(
     method: str, target: str, body: bytes, headers: dict[str, str], status: int
 ) -> None:
     response = routed(method, target, body, headers)
@@ -438,7 +438,7 @@ def test_a_wrong_request_gets_its_status_and_a_message(
 
 
 @pytest.mark.parametrize("path", ["/watch", "/trace"])
-def test_the_head_of_a_stream_has_an_end(path: str) -> None:
+def test_a_head_request_to_a_streaming_endpoint_returns_an_empty_response(path: str) -> None:
     response = routed("HEAD", path)
     assert isinstance(response, Response) and (response.status, response.body) == (200, b"")
 
@@ -448,7 +448,7 @@ def test_405_says_what_is_allowed() -> None:
     assert ("Allow", "POST") in routed("GET", "/rpc").headers
 
 
-def test_a_load_balancer_that_asks_for_options_hears_that_the_server_is_up() -> None:
+def test_an_options_health_check_returns_204() -> None:
     with running(Store()) as server:
         assert talk(server, b"OPTIONS / HTTP/1.0\r\n\r\n").startswith(b"HTTP/1.1 204 ")
         assert talk(server, b"OPTIONS * HTTP/1.1\r\nHost: localhost\r\n\r\n").startswith(b"HTTP/1.1 204 ")
@@ -458,7 +458,7 @@ def test_a_page_of_the_same_origin_may_write() -> None:
     assert isinstance(routed("POST", "/rpc", b'{"op":"ping"}', {"origin": "http://here"}), NativeRequest)
 
 
-def test_the_registry_has_no_keys() -> None:
+def test_the_registry_serves_the_node_list_but_no_kv_routes() -> None:
     assert routed("GET", "/kv/a", routes=registry_routes()).status == 404
     assert routed("GET", "/nodes", routes=registry_routes()).request == {"op": "nodes"}
 
@@ -481,7 +481,7 @@ def found(value: Any) -> bytes:
         (None, None, "application/json", b"null", '"12"'),
     ],
 )
-def test_a_value_is_shown_by_its_kind_and_each_kind_has_its_own_tag(
+def test_the_content_type_and_etag_depend_on_the_value_type_and_accept_header(
     value: Any, accept: str | None, content_type: str, body: bytes, tag: str
 ) -> None:
     headers = {"accept": accept} if accept else {}
@@ -521,7 +521,7 @@ def test_a_read_may_be_conditional(headers: dict[str, str], status: int) -> None
         ("DELETE", b'{"ok":true,"rev":7,"version":1}', 200),  # a put had the same `seq`
     ],
 )
-def test_a_reply_becomes_its_status(method: str, reply: bytes, status: int) -> None:
+def test_each_reply_maps_to_the_right_http_status(method: str, reply: bytes, status: int) -> None:
     assert routed(method, "/kv/a", b"v").show(reply).status == status
 
 
@@ -539,14 +539,16 @@ def test_a_reply_becomes_its_status(method: str, reply: bytes, status: int) -> N
         (NotLeader("No."), 503, ("Retry-After", "1")),
     ],
 )
-def test_a_failure_becomes_its_status(error: DdbError, status: int, header: tuple[str, str] | None) -> None:
+def test_each_error_maps_to_the_right_http_status_and_headers(
+    error: DdbError, status: int, header: tuple[str, str] | None
+) -> None:
     for method in ("GET", "PUT", "DELETE"):
         response = routed(method, "/kv/a?forward=false", b"v").show(wire.failure(error))
         assert response.status == status and response.body == wire.failure(error)
         assert response.headers == ((header,) if header else ())
 
 
-def test_a_write_that_may_have_been_done_does_not_invite_a_repetition() -> None:
+def test_a_write_with_an_unknown_outcome_returns_504_without_retry_after() -> None:
     unknown = wire.failure(Timeout("Perhaps."))
     for method, target in (("PUT", "/kv/a"), ("DELETE", "/kv/a"), ("DELETE", "/kv?prefix=a"), ("POST", "/rpc")):
         response = routed(method, target, b"{}").show(unknown)
@@ -555,18 +557,18 @@ def test_a_write_that_may_have_been_done_does_not_invite_a_repetition() -> None:
     assert (read.status, read.headers) == (503, (("Retry-After", "1"),))
 
 
-def test_only_errors_after_which_nothing_was_done_are_503() -> None:
+def test_only_errors_that_guarantee_no_effect_map_to_503() -> None:
     assert all(BY_CODE[code].definite for code, status in STATUS.items() if status == 503)
 
 
 @pytest.mark.parametrize(
     ("target", "path"), [("http://here", "/"), ("http://here?a=1", "/"), ("HTTP://here/kv", "/kv")]
 )
-def test_a_whole_url_needs_no_path(target: str, path: str) -> None:
+def test_an_absolute_url_is_accepted_with_or_without_a_path(target: str, path: str) -> None:
     assert one(b"GET %b HTTP/1.1\r\nHost: other\r\n\r\n" % target.encode()).path == path
 
 
-def test_a_browsers_watch_that_can_t_begin_now_is_told_so_in_a_way_that_lets_it_try_again() -> None:
+def test_a_browser_watch_without_a_leader_gets_an_error_event_so_that_it_can_retry() -> None:
     browser = {"accept": "text/event-stream"}
     no_leader, wrong = wire.failure(NoLeader("No.")), wire.failure(BadRequest("No."))
     response = routed("GET", "/watch", headers=browser).show(no_leader)
@@ -680,7 +682,7 @@ def test_pipelined_requests_are_answered_in_order() -> None:
         assert [part[:3] for part in said.split(b"HTTP/1.1 ")[1:]] == [b"201", b"200", b"404", b"400"]
 
 
-def test_a_client_that_waits_for_100_gets_it_in_order() -> None:
+def test_http_100_continue_is_sent_after_the_responses_to_earlier_requests() -> None:
     with running(Store()) as server, server.connect() as client:
         client.sendall(
             b"GET /kv/x HTTP/1.1\r\nHost: localhost\r\n\r\n"
@@ -695,7 +697,7 @@ def test_a_client_that_waits_for_100_gets_it_in_order() -> None:
         assert read_all(client).startswith(b"HTTP/1.1 201")
 
 
-def test_a_body_over_the_limit_is_413_and_the_sender_gets_to_read_that() -> None:
+def test_a_client_that_sends_an_oversized_body_receives_413() -> None:
     with running(Store(), Limits(frame_bytes_max=1000)) as server, server.connect() as client:
         client.sendall(b"PUT /kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1001\r\n\r\n" + b"x" * 1001)
         assert read_all(client).startswith(b"HTTP/1.1 413")

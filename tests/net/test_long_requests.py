@@ -17,7 +17,7 @@ LONG = {"op": "echo", "value": '"\\🌊' * (LONG_BYTES // 7)}
 SHORT = {"op": "echo", "value": 1}
 
 
-def test_a_long_request_waits_for_the_small_ones_that_came_during_the_previous_one_and_not_for_later_ones():
+def test_a_large_request_waits_only_for_small_ones_that_arrived_during_the_previous_large_one():
     requests, small = LongRequests(), [Continuation(math.inf)]
     requests.goes_first = small.copy
     assert requests.wait_s(10.0) == 0
@@ -28,7 +28,7 @@ def test_a_long_request_waits_for_the_small_ones_that_came_during_the_previous_o
     assert requests.wait_s(10.31) == 0
 
 
-def test_a_small_request_that_hangs_starves_no_long_one():
+def test_a_stuck_small_request_does_not_starve_large_requests():
     requests = LongRequests()
     requests.goes_first = lambda: [Continuation(math.inf)]
     requests.decoded(10.0, 10.25)
@@ -52,7 +52,7 @@ def hold(server, client, *requests):
     wait(lambda: server.call(lambda: len(server.loop._deferred_long) > held))
 
 
-def test_a_long_request_that_waits_holds_up_only_its_own_connection_and_counts_as_memory(server):
+def test_a_deferred_large_request_blocks_only_its_own_connection_and_counts_towards_the_memory_limit(server):
     with server.connect() as client, server.connect() as other:
         hold(server, client, LONG, SHORT)
         other.sendall(frames(SHORT))
@@ -61,7 +61,7 @@ def test_a_long_request_that_waits_holds_up_only_its_own_connection_and_counts_a
         assert [reply["value"] for reply in read_frames(client, 2)] == [LONG["value"], 1]
 
 
-def test_cheaper_long_requests_get_every_second_turn(server, monkeypatch):
+def test_cheap_and_expensive_large_requests_are_served_alternately(server, monkeypatch):
     order = []
     server.service.other = lambda request, _: order.append(request["n"])
     with ExitStack() as stack:
@@ -86,12 +86,12 @@ def test_a_long_request_is_dropped_if_its_client_has_given_up_meanwhile(server):
 
 
 @pytest.mark.parametrize("end", [b"", b"\n"])
-def test_long_lines_are_answered_after_the_end_of_the_input(server, end):
+def test_large_line_requests_are_answered_after_the_client_half_closes(server, end):
     line = frames(LONG).split(b"\n")[1]
     assert talk(server, line + b"\n" + line + end).count(b'{"ok":true') == 2
 
 
-def test_long_work_sends_a_heartbeat_for_a_request_that_is_still_in_the_socket_and_none_to_an_idle_client(server):
+def test_a_busy_server_sends_heartbeats_to_clients_with_unread_requests_but_not_to_idle_ones(server):
     with server.connect() as client, server.connect() as idle:
         for one in (client, idle):
             one.sendall(frames({"op": "ping"}))

@@ -88,7 +88,7 @@ class Echo:
 @pytest.mark.parametrize(
     ("ready", "took_s", "is_taken"), [(BUSY_EVENTS, 0.0, True), (BUSY_EVENTS, GATHER_S, False), (1, 0.0, False)]
 )
-def test_a_busy_turn_takes_along_what_arrives_meanwhile_until_its_time_is_up(
+def test_a_busy_iteration_also_handles_newly_arrived_input_until_its_time_limit(
     clock: Clock, monkeypatch: pytest.MonkeyPatch, ready: int, took_s: float, is_taken: bool
 ) -> None:
     seen: list[object] = []
@@ -105,7 +105,7 @@ def test_a_busy_turn_takes_along_what_arrives_meanwhile_until_its_time_is_up(
         assert seen.count(late) == 1
 
 
-def test_on_turn_comes_after_all_that_was_posted() -> None:
+def test_on_turn_callbacks_run_after_all_posted_calls() -> None:
     seen: list[str] = []
     with Loop() as loop:
         loop.on_turn.append(lambda: seen.append("turn"))
@@ -132,7 +132,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
     return made
 
 
-def test_a_long_turn_is_remembered_for_a_while(clock: Clock) -> None:
+def test_the_longest_iteration_time_is_reported_for_a_limited_period(clock: Clock) -> None:
     with Loop() as loop:
         loop.post(clock.advance, 2.0)
         loop.turn(0)
@@ -157,7 +157,7 @@ def test_timers_fire_in_order_and_a_cancelled_one_never(clock: Clock) -> None:
     assert fired == ["early", "late"]
 
 
-def test_timers_go_on_if_a_signal_interrupts_their_thread_while_another_is_busy() -> None:
+def test_timers_keep_firing_after_a_signal_interrupts_the_timer_thread() -> None:
     before = signal.signal(signal.SIGUSR1, lambda *_: None)
     fired: list[None] = []
     try:
@@ -200,7 +200,7 @@ def test_a_repeating_timer_has_no_backlog_after_a_pause() -> None:
 
 
 @pytest.mark.parametrize("where", ["post", "timer", "on_turn"])
-def test_a_failure_outside_any_connection_comes_out_of_run(where: str) -> None:
+def test_an_exception_outside_a_connection_handler_propagates_from_run(where: str) -> None:
     with Loop() as loop:
         if where == "post":
             loop.post(lambda: invariant(False, "posted"))
@@ -213,7 +213,7 @@ def test_a_failure_outside_any_connection_comes_out_of_run(where: str) -> None:
             loop.run()
 
 
-def test_events_for_watchers_leave_in_slices_and_all_else_at_once() -> None:
+def test_watch_events_are_flushed_in_time_slices_but_other_output_is_flushed_immediately() -> None:
     sent: list[int] = []
 
     class Slow:

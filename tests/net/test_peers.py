@@ -32,7 +32,7 @@ OTHERS: dict[str, Any] = {
 
 
 @pytest.mark.parametrize(("first", "second"), list(itertools.permutations(OTHERS, 2)))
-def test_each_follower_gets_its_own_message_though_bytes_are_shared(first: str, second: str) -> None:
+def test_cached_encoding_still_gives_each_follower_the_right_message(first: str, second: str) -> None:
     nothing: Any = None
     peers = Peers(nothing, nothing, "a", None)
     one, two = replace(APPEND, **{first: OTHERS[first]}), replace(APPEND, **{second: OTHERS[second]})
@@ -40,7 +40,7 @@ def test_each_follower_gets_its_own_message_though_bytes_are_shared(first: str, 
         assert decode_message(b"".join(peers._encode(m)).split(b"\n")[1], m.src, m.dst) == m
 
 
-def test_a_member_that_answers_keeps_its_address_whatever_the_registry_says() -> None:
+def test_a_responsive_peer_keeps_its_address_even_if_the_registry_reports_another() -> None:
     dialled: list[str] = []
     channel = Mock(output_bytes=0, ends=Ends())
 
@@ -64,7 +64,7 @@ def test_a_member_that_answers_keeps_its_address_whatever_the_registry_says() ->
     assert dialled == ["old", "copy", "copy"], "it is there, and takes this node for a copy"
 
 
-def test_a_member_that_sends_no_welcome_is_found_after_another_node_had_its_address() -> None:
+def test_a_node_id_mismatch_is_cleared_after_reconnecting_even_if_the_peer_sends_no_welcome() -> None:
     channel = Mock(output_bytes=0, ends=Ends())
     loop = Mock(connect=Mock(return_value=channel), now=lambda: 0.0, call_later=lambda delay_s, dial: dial())
     peers = Peers(loop, Mock(introduction=lambda to: {}, detours=lambda peer: []), "a", None)
@@ -79,7 +79,7 @@ def test_a_member_that_sends_no_welcome_is_found_after_another_node_had_its_addr
     assert not peers.is_misdirected("b")
 
 
-def test_a_member_that_connects_again_was_lost_though_its_old_connection_looks_whole() -> None:
+def test_a_new_connection_from_a_peer_closes_the_old_one_and_reports_one_disconnect() -> None:
     node, old, new = Mock(), Mock(), Mock()
     peers = Peers(Mock(), node, "a", None)
     peers.accept(old, Contact("b", "b", "b:1"), {})
@@ -92,7 +92,7 @@ def test_a_member_that_connects_again_was_lost_though_its_old_connection_looks_w
 
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="this system has no such options")
-def test_the_kernel_gives_up_on_a_vanished_peer_even_if_nothing_is_on_the_way() -> None:
+def test_peer_sockets_enable_tcp_keepalive_to_detect_dead_peers_when_idle() -> None:
     with socket.socket() as sock:
         prepare(sock)
         prepare_for_peer(sock)

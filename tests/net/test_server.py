@@ -78,7 +78,7 @@ def test_events_leave_after_the_replies_to_earlier_requests(is_http: bool) -> No
         ]
 
 
-def test_the_first_reply_counts() -> None:
+def test_only_the_first_reply_to_a_request_is_sent() -> None:
     service = Echo()
 
     def thrice(request: dict[str, Any], responder: Responder) -> None:
@@ -97,7 +97,7 @@ def test_any_id_is_echoed(id: Any) -> None:
         assert [reply["id"] for reply in read_frames(client, 3)] == [id, id, id]
 
 
-def test_an_id_is_short_because_it_stays_in_memory() -> None:
+def test_an_oversized_request_id_is_rejected() -> None:
     with running() as server, server.connect() as client:
         client.sendall(frames({**ECHO, "id": "x" * 8190}, {**ECHO, "id": "x" * 8191}, ECHO))
         first, second, third = read_frames(client, 3)
@@ -114,7 +114,7 @@ def test_a_reply_has_no_id_where_the_request_had_none() -> None:
 
 
 @pytest.mark.parametrize("first", [b"0", b" ?", b"\n\x16", b"\x00", b"\xff", b"[", b'"', b"-", b"\x16\x03\x01"])
-def test_any_other_first_byte_gets_one_line_that_names_the_dialects(first: bytes) -> None:
+def test_an_unrecognized_first_byte_gets_a_one_line_error_listing_the_supported_protocols(first: bytes) -> None:
     with running() as server:
         said = talk(server, first + b"whatever\n" * 100)
         assert said.count(b"\n") == 1 and all(word in said for word in (b"frames", b"lines", b"HTTP/1.1"))
@@ -163,14 +163,14 @@ def test_a_bad_line_gets_an_error_and_the_connection_goes_on() -> None:
 
 
 @pytest.mark.parametrize("bad", [b"-5\n", b"05\nhello\n", b"5 \nhello\n", b"4\nhello\n", b"x", b"9" * 30])
-def test_a_bad_frame_gets_an_error_after_the_good_ones_and_ends_only_its_connection(bad: bytes) -> None:
+def test_a_bad_frame_gets_an_error_after_earlier_replies_and_closes_only_its_own_connection(bad: bytes) -> None:
     with running() as server:
         good, wrong = talk(server, frames(ECHO) + bad).splitlines()[1::2]
         assert good == b'{"ok":true,"value":1}' and b'"bad_frame"' in wrong
         assert b'"value":1' in talk(server, frames(ECHO))
 
 
-def test_a_bad_frame_waits_for_the_requests_in_flight() -> None:
+def test_the_error_for_a_bad_frame_is_sent_after_the_replies_to_requests_in_flight() -> None:
     service = Echo()
     with running(service) as server, server.connect() as client, server.connect() as other:
         client.sendall(frames({"op": "hold", "value": 1}) + b"x")
@@ -179,7 +179,7 @@ def test_a_bad_frame_waits_for_the_requests_in_flight() -> None:
         assert [b"ok" in line for line in read_all(client).splitlines()] == [False, True, False, True]
 
 
-def test_a_gigabyte_is_refused_when_announced_and_the_sender_gets_to_read_that() -> None:
+def test_an_oversized_frame_is_rejected_from_its_header_and_the_client_receives_the_error() -> None:
     with running() as server, server.connect() as client:
         client.sendall(b"1073741824\n")
         with contextlib.suppress(OSError):  # the server may stop reading at any time
@@ -200,7 +200,9 @@ def test_a_stream_that_ends_in_the_middle_gets_an_error(stream: bytes) -> None:
         assert b"in the middle of" in talk(server, stream)
 
 
-def test_a_bug_becomes_internal_with_a_reference_and_no_traceback(caplog: pytest.LogCaptureFixture) -> None:
+def test_an_unexpected_exception_returns_an_internal_error_with_a_log_reference_and_no_traceback(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     with running() as server, server.connect() as client:
         client.sendall(frames({"op": "bug"}, ECHO))
         bug, fine = read_frames(client, 2)
@@ -212,7 +214,7 @@ def test_a_bug_becomes_internal_with_a_reference_and_no_traceback(caplog: pytest
 
 @given(st.lists(st.binary(max_size=200) | st.sampled_from([b"2\n{}\n", b'{"op":"echo"}\n', b"GET / HTTP/1.1\r\n\r\n"])))
 @settings(deadline=None, max_examples=60, suppress_health_check=[HealthCheck.too_slow])
-def test_no_garbage_harms_the_next_connection(shared_server: Running, chunks: list[bytes]) -> None:
+def test_garbage_input_does_not_affect_the_next_connection(shared_server: Running, chunks: list[bytes]) -> None:
     with shared_server.connect() as client, contextlib.suppress(ConnectionError):
         for chunk in chunks:
             client.sendall(chunk)
@@ -241,7 +243,7 @@ def shared_server() -> Any:
         (b"GET /healthz HTTP/1.1\r\nHost: localhost\r\n\r\n", b"HTTP/1.1 "),
     ],
 )
-def test_a_busy_turn_answers_input_that_ends_in_the_same_turn(
+def test_input_and_eof_that_arrive_in_the_same_loop_iteration_still_get_a_reply(
     sent: bytes, expected: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(loop_module, "BUSY_EVENTS", 1)
@@ -316,7 +318,7 @@ def test_a_connection_with_too_many_requests_in_flight_is_not_read(monkeypatch: 
 
 
 @pytest.mark.parametrize("end", ["garbage", "end of stream"])
-def test_requests_held_back_by_backpressure_are_answered_before_the_end(end: str) -> None:
+def test_requests_held_back_by_backpressure_are_answered_before_the_connection_closes(end: str) -> None:
     with running(limits=Limits(in_flight_max=10)) as server, server.connect() as client:
         client.sendall(frames(*({"op": "echo", "value": n} for n in range(1000))) + (b"x" if end == "garbage" else b""))
         client.shutdown(socket.SHUT_WR)
@@ -339,7 +341,7 @@ def test_a_client_that_never_reads_does_not_grow_the_servers_memory() -> None:
         assert b'"value":1' in talk(server, frames(ECHO))
 
 
-def test_a_client_whose_replies_pile_up_unread_is_ended() -> None:
+def test_a_client_whose_unread_replies_pile_up_is_disconnected() -> None:
     service = Echo()
     limits = Limits(output_bytes_max=1 << 20, held_bytes_max=16 << 20)
     with running(service, limits) as server, server.connect() as client:
@@ -358,7 +360,7 @@ def test_a_client_whose_replies_pile_up_unread_is_ended() -> None:
         assert b'"value":1' in talk(server, frames(ECHO))
 
 
-def test_a_connection_over_the_maximum_is_told_to_come_later_in_its_own_dialect() -> None:
+def test_a_connection_over_the_limit_gets_an_overloaded_error_in_its_own_protocol() -> None:
     with running(limits=Limits(connections_max=2)) as server, server.connect() as one, server.connect():
         one.sendall(frames(ECHO))
         read_frames(one, 1)
@@ -419,7 +421,9 @@ def test_unfinished_messages_of_all_connections_share_one_limit(size: int) -> No
 
 
 @pytest.mark.parametrize("part", [b"100\n{", b"PUT /kv/a HTTP/1.1\r\nHost: localhost\r\nContent-Length: 5\r\n\r\n"])
-def test_an_unfinished_message_that_stands_still_is_ended(monkeypatch: pytest.MonkeyPatch, part: bytes) -> None:
+def test_a_stalled_partial_message_times_out_and_closes_the_connection(
+    monkeypatch: pytest.MonkeyPatch, part: bytes
+) -> None:
     monkeypatch.setattr(server_module, "SWEEP_S", 0.02)
     with running(limits=Limits(idle_message_s=0.04)) as server, server.connect() as idle, server.connect() as stuck:
         idle.sendall(frames(ECHO))
@@ -457,7 +461,7 @@ def test_a_flooding_client_does_not_starve_another() -> None:
             thread.join()
 
 
-def test_a_newcomer_does_not_wait_for_the_long_work_of_all_others() -> None:
+def test_a_new_client_is_not_starved_by_the_slow_requests_of_other_clients() -> None:
     service, served = Echo(), 0
 
     def slow(_: dict[str, Any], responder: Responder) -> None:
@@ -524,13 +528,13 @@ def test_without_descriptors_the_listener_pauses_and_recovers(caplog: pytest.Log
 # --- the listener
 
 
-def test_a_busy_port_is_one_clear_error() -> None:
+def test_a_port_in_use_raises_a_clear_startup_error() -> None:
     with running() as server, pytest.raises(StartupError, match=r"already in use\. .* choose another host or port"):
         Server(Loop(), *server.server.address)
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1", "no.such.host.invalid"])
-def test_a_host_of_another_machine_is_one_clear_error(host: str) -> None:
+def test_binding_to_a_non_local_host_raises_a_clear_startup_error(host: str) -> None:
     with Loop() as loop, pytest.raises(StartupError, match=rf"on {host}:0: .* belongs to this machine"):
         Server(loop, host, 0)
 
@@ -548,7 +552,7 @@ def test_ipv6_is_served() -> None:
 # --- what ends the process, and what does not
 
 
-def test_a_broken_invariant_and_a_fatal_come_out_of_run() -> None:
+def test_invariant_violations_and_fatal_errors_propagate_from_run() -> None:
     for error in (InvariantError("two leaders"), Fatal("fsync failed")):
         service = Echo()
 
@@ -615,7 +619,7 @@ def paused(monkeypatch: pytest.MonkeyPatch) -> Iterator[PausedServer]:
 PING = frames({"op": "ping"})
 
 
-def test_requests_that_waited_during_a_pause_are_as_old_as_the_pause_and_later_ones_fresh(paused: PausedServer) -> None:
+def test_the_age_of_a_request_includes_a_server_pause_only_if_it_arrived_during_the_pause(paused: PausedServer) -> None:
     with paused.connect() as old:
         old.sendall(PING)
         assert paused.ages_of_next(1) == [0]
@@ -634,7 +638,7 @@ def test_requests_that_waited_during_a_pause_are_as_old_as_the_pause_and_later_o
                 assert paused.ages_of_next(2) == [0, 0]
 
 
-def test_requests_that_could_not_be_sent_during_a_pause_are_as_old_as_the_pause(paused: PausedServer) -> None:
+def test_the_age_of_a_request_stuck_in_the_clients_send_buffer_includes_the_server_pause(paused: PausedServer) -> None:
     request = frames({"op": "ping", "value": "x" * 10_000})
     with paused.connect() as client:
         client.sendall(request)
@@ -644,7 +648,7 @@ def test_requests_that_could_not_be_sent_during_a_pause_are_as_old_as_the_pause(
         assert paused.ages_of_next(50) == [4] * 50
 
 
-def test_a_request_held_back_by_backpressure_grows_older(paused: PausedServer) -> None:
+def test_time_spent_under_backpressure_counts_towards_the_age_of_a_request(paused: PausedServer) -> None:
     with paused.connect() as client:
         client.sendall(frames({"op": "hold"}) * 6)
         assert paused.ages_of_next(4) == [0] * 4
@@ -672,7 +676,7 @@ def taking_over(received: list[bytes], closed: threading.Event) -> Echo:
 
 
 @pytest.mark.parametrize("at_once", [True, False])
-def test_a_taken_over_connection_passes_payloads_on_even_longer_ones(at_once: bool) -> None:
+def test_a_connection_handed_over_to_a_peer_delivers_payloads_above_the_client_size_limit(at_once: bool) -> None:
     received: list[bytes] = []
     closed = threading.Event()
     with running(taking_over(received, closed), Limits(frame_bytes_max=1000)) as server, server.connect() as client:
@@ -688,7 +692,7 @@ def test_a_taken_over_connection_passes_payloads_on_even_longer_ones(at_once: bo
         assert closed.wait(TIMEOUT_S)
 
 
-def test_a_taken_over_connection_ends_at_garbage() -> None:
+def test_a_connection_handed_over_to_a_peer_closes_on_invalid_input() -> None:
     received: list[bytes] = []
     closed = threading.Event()
     with running(taking_over(received, closed)) as server, server.connect() as client:
@@ -725,7 +729,7 @@ def test_everything_may_be_closed_twice() -> None:
     assert server.failure is None
 
 
-def test_every_pipelined_request_is_answered_in_order_though_others_take_all_the_time() -> None:
+def test_pipelined_requests_are_all_answered_in_order_while_other_clients_keep_the_server_busy() -> None:
     def work(request: dict[str, Any], responder: Responder) -> None:
         time.sleep(0.007)
         responder.reply(b'{"ok":true}')

@@ -64,7 +64,7 @@ def test_an_idle_node_ticks_a_third_as_often(nodes: int) -> None:
     assert all(len(one) < 10.0 / TIMING.tick_s / 3 for one in ticks)
 
 
-def test_followers_that_confirm_many_reads_tick_instead_of_checking_each_turn_and_then_rest_again() -> None:
+def test_nodes_stay_awake_under_a_stream_of_reads_and_go_idle_afterwards() -> None:
     sim = idle()
     end_at = sim.clock.now + 2 * REST_MAX_S
     while sim.clock.now < end_at:
@@ -76,7 +76,9 @@ def test_followers_that_confirm_many_reads_tick_instead_of_checking_each_turn_an
 
 @pytest.mark.slow
 @pytest.mark.parametrize("election_timeout_s", [0.15, 0.75, 10.0])
-def test_a_rest_is_never_taken_for_a_pause_and_delays_no_heartbeat(election_timeout_s: float) -> None:
+def test_idle_sleep_is_never_mistaken_for_a_process_pause_and_does_not_delay_heartbeats(
+    election_timeout_s: float,
+) -> None:
     timing = Timing.of(election_timeout_s)
     sim = idle(timing=timing)
     ticks = [ticks_of(sim, name) for name in sim.cluster.nodes]
@@ -94,7 +96,7 @@ def test_a_rest_is_never_taken_for_a_pause_and_delays_no_heartbeat(election_time
     assert longest_gap_s(heartbeats) < timing.heartbeat_s + timing.tick_s
 
 
-def test_a_node_that_ticks_seldom_anyway_takes_no_rest() -> None:
+def test_a_node_with_a_long_tick_interval_never_enters_idle_mode() -> None:
     sim = Simulated(3, timing=Timing(tick_s=0.05, heartbeat_s=0.3))
     sim.settle()
     sim.run(3.0)

@@ -53,7 +53,7 @@ def is_alone(server: Running) -> bool:
     return bool(server.call(lambda: not server.server.connections))
 
 
-def test_all_dialects_are_spoken_inside(server: Running, context: ssl.SSLContext) -> None:
+def test_all_protocols_work_over_tls(server: Running, context: ssl.SSLContext) -> None:
     line = wire.encode(ECHO) + b"\n"
     page = b"POST /rpc HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n%b" % (len(line), line)
     for stream, reply in (
@@ -113,7 +113,7 @@ def test_large_messages_of_all_sizes_arrive_whole_both_ways(server: Running, con
         assert [reply["value"] for reply in read_frames(client, len(SIZES))] == texts
 
 
-def test_a_client_that_sends_no_more_gets_its_replies(server: Running, context: ssl.SSLContext) -> None:
+def test_a_client_that_half_closes_still_gets_its_replies(server: Running, context: ssl.SSLContext) -> None:
     context.options &= ~getattr(ssl, "OP_IGNORE_UNEXPECTED_EOF", 0)  # the end must be TLS's own, close_notify
     with context.wrap_socket(server.connect(), server_hostname="127.0.0.1", suppress_ragged_eofs=False) as client:
         client.sendall(frames(*[ECHO] * 3, {"op": "large", "size": 1_000_000}))
@@ -146,7 +146,7 @@ def test_clients_that_hang_up_during_the_handshake_do_no_harm(server: Running, c
     wait(lambda: is_alone(server), TIMEOUT_S)
 
 
-def test_a_client_that_sends_many_records_without_data_is_ended(
+def test_a_client_that_sends_too_many_empty_records_is_disconnected(
     server: Running, context: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The records without data are those of the handshake, because Python can't send any others."""
@@ -157,13 +157,13 @@ def test_a_client_that_sends_many_records_without_data_is_ended(
         wait(lambda: is_alone(server), TIMEOUT_S)
 
 
-def test_a_machine_that_is_at_the_address_of_another_is_named(server: Running, issuer: Issuer) -> None:
+def test_connecting_to_the_wrong_machine_fails_with_both_names_in_the_error(server: Running, issuer: Issuer) -> None:
     with server.connect() as client, pytest.raises(ConnectionAbortedError, match="belongs to registry, not node 7"):
         issuer.certificate.dial(client, "node 7")
 
 
 @pytest.mark.slow
-def test_a_machine_that_has_dialled_sends_and_receives_all_sizes(server: Running, issuer: Issuer) -> None:
+def test_an_outgoing_connection_sends_and_receives_messages_of_all_sizes(server: Running, issuer: Issuer) -> None:
     with issuer.certificate.dial(server.connect(), "registry") as client:
         parser = wire.FrameBuffer(1 << 23)
         for size in SIZES:
@@ -181,7 +181,9 @@ def test_a_machine_that_has_dialled_sends_and_receives_all_sizes(server: Running
 
 
 @pytest.mark.parametrize(("said", "reason"), [(b"", tls.CLOSED_EARLY), (b"This is no TLS.", tls.NO_TLS), (None, "")])
-def test_a_machine_that_dials_says_why_the_handshake_failed(issuer: Issuer, said: bytes | None, reason: str) -> None:
+def test_an_outgoing_connection_reports_why_the_handshake_failed(
+    issuer: Issuer, said: bytes | None, reason: str
+) -> None:
     client, other = socket.socketpair()
     with client, other:
         client.settimeout(0.05 if said is None else TIMEOUT_S)
@@ -201,7 +203,7 @@ def test_a_machine_refuses_a_server_of_another_authority(server: Running, tmp_pa
     wait(lambda: is_alone(server), TIMEOUT_S)
 
 
-def test_nonsense_gets_an_alert_and_the_end(server: Running) -> None:
+def test_an_invalid_handshake_closes_the_connection_with_at_most_an_alert(server: Running) -> None:
     for nonsense in (b"\x16\x03\x01\x00\x05hello", b"\x16\x03\x01\xff\xff" + b"x" * 70_000, b"\x16" * 1000):
         with server.connect() as client:
             client.sendall(nonsense)
@@ -222,7 +224,9 @@ def test_older_versions_of_tls_are_refused(server: Running, issuer: Issuer) -> N
         connect(server, context)
 
 
-def test_plain_access_can_be_closed_with_a_sentence_in_each_dialect(issuer: Issuer, context: ssl.SSLContext) -> None:
+def test_a_server_that_requires_tls_rejects_plaintext_with_a_helpful_error_in_each_protocol(
+    issuer: Issuer, context: ssl.SSLContext
+) -> None:
     closed = Access(issuer.certificate.accept, lambda: True)
     with running(access=closed) as server:
         for said in (frames(ECHO), wire.encode(ECHO) + b"\n", b"GET /kv/a HTTP/1.1\r\nHost: localhost\r\n\r\n"):

@@ -58,7 +58,7 @@ def connect(server: Running, issuer: Issuer, certificate: Path | None = None) ->
     return context.wrap_socket(server.connect(), server_hostname="127.0.0.1")
 
 
-def test_a_client_may_send_much_once_it_has_said_who_it_is(server: Running, issuer: Issuer) -> None:
+def test_only_an_authenticated_client_may_send_large_requests(server: Running, issuer: Issuer) -> None:
     with connect(server, issuer) as client:
         client.sendall(frames({"op": "auth", "token": 7}, LARGE))
         assert read_frames(client, 2)[1]["value"] == LARGE["value"]
@@ -68,7 +68,9 @@ def test_a_client_may_send_much_once_it_has_said_who_it_is(server: Running, issu
 
 
 @pytest.mark.parametrize(("token", "status"), [("known", b"200"), ("unknown", b"401")])
-def test_over_http_the_head_says_who_asks(server: Running, issuer: Issuer, token: str, status: bytes) -> None:
+def test_a_large_http_body_is_accepted_only_with_a_valid_bearer_token(
+    server: Running, issuer: Issuer, token: str, status: bytes
+) -> None:
     body = wire.encode(LARGE)
     head = (
         f"POST /rpc HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {token}\r\nContent-Length: {len(body)}\r\n\r\n"
@@ -130,7 +132,7 @@ def test_a_flood_of_unauthenticated_clients_does_not_lock_out_users(
             assert read_frames(client, 1) == [{"ok": True}]
 
 
-def test_a_certificate_says_who_asks_unless_its_machine_was_removed(
+def test_a_client_certificate_authenticates_a_machine_unless_it_was_removed(
     server: Running, issuer: Issuer, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     def certified(machine: str) -> ssl.SSLSocket:

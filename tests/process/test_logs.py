@@ -24,11 +24,11 @@ def shown(formatter, template, *values, level=logging.INFO, at=1e9):
         (["100% done"], "100% done"),
     ],
 )
-def test_a_sentence_has_names_and_no_state(line, expected):
+def test_terminal_log_lines_use_node_names_and_omit_internal_state(line, expected):
     assert shown(Sentences(lambda id: {"id-2": "n2"}.get(id, id)), *line).split(" ", 2)[2] == expected
 
 
-def test_a_line_has_the_date_if_that_changed_and_the_level_of_a_problem():
+def test_a_log_line_shows_the_level_for_warnings_and_the_date_only_when_it_changes():
     formatter = Sentences(str)
     lines = [shown(formatter, "Hm.", level=logging.WARNING, at=at) for at in (1e9, 1e9, 1e9 + 86400)]
     assert [line.startswith("2001-09-") for line in lines] == [True, False, True]

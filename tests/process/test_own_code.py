@@ -86,7 +86,7 @@ def test_the_job_of_a_standby_ends_if_ddb_is_killed(installed, client):
 
 
 @pytest.mark.slow
-def test_a_shell_runs_commands_that_it_has_not_imported_yet(installed, client):
+def test_the_shell_can_load_new_commands_after_ddb_is_replaced_on_disk(installed, client):
     with installed.running("shell", "--server", client.servers[0], "--timeout", str(HANG_S)) as shell:
         print("put city Oslo", file=shell.stdin, flush=True)
         wait(lambda: "city" in client, HANG_S, "the shell runs")
@@ -97,7 +97,7 @@ def test_a_shell_runs_commands_that_it_has_not_imported_yet(installed, client):
 
 @pytest.mark.release
 @pytest.mark.parametrize("installed", ["file overwritten", "package upgraded"], indirect=True)
-def test_a_local_cluster_keeps_its_pages_and_restarts_its_nodes(installed):
+def test_a_local_cluster_serves_its_dashboard_and_restarts_nodes_after_ddb_is_replaced_on_disk(installed):
     def serves_page(address):
         with urlopen(f"http://{address}/web/main.js", timeout=HANG_S) as page:
             return page.read() == (REPOSITORY / "ddb" / "web" / "main.js").read_bytes()
@@ -115,7 +115,7 @@ def test_a_local_cluster_keeps_its_pages_and_restarts_its_nodes(installed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("installed", ["file overwritten"], indirect=True)
-def test_a_traceback_has_the_lines_of_the_old_file(installed):
+def test_a_traceback_shows_the_original_source_after_ddb_is_replaced_on_disk(installed):
     code = (
         "import ddb.process.own_code, traceback; ddb.process.own_code.keep(); ddb.connect; input('kept\\n')\n"
         "try: ddb.connect('')\n"
@@ -130,7 +130,7 @@ def test_a_traceback_has_the_lines_of_the_old_file(installed):
 @pytest.mark.slow
 @pytest.mark.parametrize("python", ["false", "./removed"])
 @pytest.mark.parametrize("command", ["lock", "once --every 1h --retry"])
-def test_a_job_whose_guard_fails_is_left_to_another_host(client, tmp_path, command, python):
+def test_a_job_whose_guard_process_fails_to_start_is_left_for_another_host(client, tmp_path, command, python):
     def run(executable):
         code = f"import sys; sys.executable = {executable!r}; from ddb.__main__ import main; sys.exit(main())"
         words = [*command.split(), "job", "--server", client.servers[0], "--timeout", str(HANG_S), "--", "echo", "ran"]

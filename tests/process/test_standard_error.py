@@ -47,7 +47,9 @@ def server(module: str, directory: Path, stderr: BinaryIO, *flags: str) -> Itera
 
 
 @pytest.mark.parametrize("blocking", [True, False])
-def test_each_line_is_written_or_counted_in_its_place(monkeypatch: pytest.MonkeyPatch, blocking: bool) -> None:
+def test_every_log_line_is_either_written_in_order_or_reported_as_dropped(
+    monkeypatch: pytest.MonkeyPatch, blocking: bool
+) -> None:
     monkeypatch.setattr(standard_error, "WAITING_BYTES_MAX", 10_000)
     with ThreadPoolExecutor(1) as pool, full_pipe(blocking) as (reader, writer):
         stream = LineWriter(writer.fileno())
@@ -69,7 +71,7 @@ def test_each_line_is_written_or_counted_in_its_place(monkeypatch: pytest.Monkey
     assert (expected, last) == (3000, "the last words") and told == stream.dropped > 2000
 
 
-def test_lines_for_a_reader_that_has_gone_are_counted() -> None:
+def test_lines_written_to_a_closed_pipe_are_counted_as_dropped() -> None:
     with full_pipe() as (reader, writer):
         stream = LineWriter(writer.fileno())
         reader.close()
@@ -81,7 +83,9 @@ def test_lines_for_a_reader_that_has_gone_are_counted() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("module", ["ddb.node", "ddb.registry"])
 @pytest.mark.parametrize("is_read", [True, pytest.param(False, marks=pytest.mark.slow)])
-def test_a_server_serves_and_ends_with_a_full_pipe(tmp_path: Path, module: str, is_read: bool) -> None:
+def test_a_server_serves_and_exits_cleanly_while_its_stderr_pipe_is_full(
+    tmp_path: Path, module: str, is_read: bool
+) -> None:
     with full_pipe() as (reader, writer):
         port = hold_port(reader, "127.0.0.1")
         with server(module, tmp_path, writer, "--port", str(port)) as process:

@@ -46,7 +46,7 @@ def as_service(server, manager, **variables):
 
 
 @pytest.mark.parametrize("is_abstract", [False, True])
-def test_a_status_is_one_line_that_fits_into_a_message(is_abstract, monkeypatch):
+def test_a_status_is_flattened_to_one_line_and_truncated_to_fit_a_message(is_abstract, monkeypatch):
     with Manager(is_abstract) as manager:
         monkeypatch.setenv("NOTIFY_SOCKET", manager.name)
         monkeypatch.setenv("SYSTEMD_EXEC_PID", str(os.getpid()))
@@ -56,7 +56,7 @@ def test_a_status_is_one_line_that_fits_into_a_message(is_abstract, monkeypatch)
         assert manager.lines() == {"READY=1", "STATUS=" + "😀" * 1000}
 
 
-def test_a_full_or_missing_socket_stops_nobody_and_the_report_is_repeated(manager, monkeypatch):
+def test_a_full_or_missing_notify_socket_does_not_block_and_the_report_is_retried(manager, monkeypatch):
     monkeypatch.setenv("NOTIFY_SOCKET", manager.name)
     notifier = Notifier()
     for number in range(2000):
@@ -88,7 +88,7 @@ def test_a_node_is_ready_without_a_majority_and_its_status_follows_the_cluster(m
 
 
 @pytest.mark.slow
-def test_a_registry_counts_its_nodes_and_a_front_waits_for_them(manager, tmp_path):
+def test_the_registry_reports_its_node_count_and_the_gateway_reports_waiting_for_the_cluster(manager, tmp_path):
     with contextlib.closing(Cluster(tmp_path, 1)) as cluster, Manager(is_abstract=True) as of_front:
         (node,) = cluster.nodes
         node.address = f"127.0.0.1:{hold_port(node, node.host)}"
@@ -113,14 +113,14 @@ def test_a_node_that_fails_to_start_is_never_ready(manager, tmp_path):
 
 
 @pytest.mark.slow
-def test_an_embedded_node_does_not_speak_for_its_program(manager, tmp_path, monkeypatch):
+def test_an_embedded_node_does_not_notify_systemd(manager, tmp_path, monkeypatch):
     monkeypatch.setenv("NOTIFY_SOCKET", manager.name)
     with ddb.start_node(tmp_path / "data", port=0):
         pass
     assert manager.lines() == set()
 
 
-def test_a_server_that_inherits_the_variables_does_not_speak_for_its_parent(manager, tmp_path):
+def test_a_server_that_inherits_the_notify_socket_from_its_parent_does_not_notify_systemd(manager, tmp_path):
     (node,) = Cluster(tmp_path, 1, registry=False).nodes
     with as_service(node, manager, SYSTEMD_EXEC_PID=str(os.getpid())):
         wait(lambda: node.status()["leader"])
@@ -150,7 +150,7 @@ def test_a_unit_uses_no_unset_variable(name, tmp_path):
         ),
     ],
 )
-def test_a_unit_gets_ready_also_after_a_rollback(name, release, manager, tmp_path):
+def test_a_unit_becomes_ready_even_after_a_rollback_to_an_older_release(name, release, manager, tmp_path):
     program = tmp_path / "program"
     program.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m ddb "$@"\n')
     program.chmod(0o755)

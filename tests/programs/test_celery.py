@@ -13,7 +13,7 @@ def divide(dividend: int, divisor: int) -> float:
     return dividend / divisor
 
 
-def test_results_and_errors_are_read_through_another_front(fronts: tuple[Front, Front]) -> None:
+def test_task_results_and_errors_are_readable_through_another_gateway(fronts: tuple[Front, Front]) -> None:
     worker, reader = (Celery(broker="memory://", backend=f"consul://{front.address}/") for front in fronts)
     task = worker.task(divide)
     with start_worker(worker, perform_ping_check=False):

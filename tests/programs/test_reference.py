@@ -93,7 +93,7 @@ def test_all_bad_input_gets_the_same_answers(servers: list[Send]) -> None:
 
 
 @pytest.mark.parametrize("name", FAULTS)
-def test_a_fault_planted_in_the_fronts_is_refused(name: str, servers: list[Send]) -> None:
+def test_the_comparison_detects_a_bug_injected_into_the_gateways(name: str, servers: list[Send]) -> None:
     consul, *fronts = servers
     plant, sign = FAULTS[name]
     comparison = Comparison(-1 - list(FAULTS).index(name), consul, [plant(front) for front in fronts])

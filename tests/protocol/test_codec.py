@@ -151,7 +151,7 @@ def test_a_message_is_one_json_object_without_a_line_feed(message: Any) -> None:
 
 @pytest.mark.slow
 @given(EVERY[Append])
-def test_a_batch_arrives_in_the_very_bytes_that_its_leader_made(message: Append) -> None:
+def test_an_append_preserves_its_batches_byte_for_byte(message: Append) -> None:
     arrived = there_and_back(message).batches
     assert [b.data for b in arrived] == [b.data for b in message.batches]
     assert [b.commands for b in arrived] == [b.commands for b in message.batches]
@@ -159,14 +159,14 @@ def test_a_batch_arrives_in_the_very_bytes_that_its_leader_made(message: Append)
 
 
 @given(EVERY[Forward])
-def test_a_forwarded_write_arrives_encoded_and_decoded(message: Forward) -> None:
+def test_a_forwarded_write_is_available_in_both_encoded_and_decoded_form(message: Forward) -> None:
     arrived = there_and_back(message)
     assert arrived.entries == message.entries
     assert [text_of(command) for command in arrived.commands] == list(message.entries)
 
 
 @given(batches())
-def test_a_batch_is_known_from_its_bytes_alone(batch: Batch) -> None:
+def test_a_batch_can_be_fully_decoded_from_its_bytes_alone(batch: Batch) -> None:
     again = codec.decode_batch(batch.data)
     assert (again, again.commands, again.config, again.at_ms) == (batch, batch.commands, batch.config, batch.at_ms)
     assert b"\n" not in batch.data
@@ -203,7 +203,9 @@ damages = st.tuples(st.floats(0, 1, exclude_max=True), st.integers(0, 9), st.bin
 
 
 @given(ANY, st.lists(damages, min_size=1, max_size=3))
-def test_bytes_that_were_damaged_are_refused_or_read(message: Any, damaged: list[tuple[float, int, bytes]]) -> None:
+def test_a_corrupted_message_either_decodes_or_raises_bad_request(
+    message: Any, damaged: list[tuple[float, int, bytes]]
+) -> None:
     payload = codec.encode_message(message)
     for where, gone, instead in damaged:
         at = int(where * len(payload))
@@ -220,7 +222,9 @@ def test_a_message_cut_short_anywhere_is_refused(message: Any) -> None:
 
 
 @given(ANY, st.data())
-def test_a_field_of_another_type_is_refused_or_read(message: Any, data: st.DataObject) -> None:
+def test_a_message_with_a_wrongly_typed_field_either_decodes_or_raises_bad_request(
+    message: Any, data: st.DataObject
+) -> None:
     value = json.loads(codec.encode_message(message))
     name = data.draw(st.sampled_from(sorted(value)))
     value[name] = data.draw(JSON | st.integers() | st.lists(st.integers()))
@@ -237,7 +241,7 @@ def test_a_message_that_lacks_a_field_without_a_default_is_refused(message: Any,
 
 
 @given(JSON)
-def test_any_other_json_is_refused(value: Any) -> None:
+def test_arbitrary_json_is_rejected_as_a_message_or_batch(value: Any) -> None:
     with pytest.raises(BadRequest):
         codec.decode_message(text_of(value), "a", "b")
     with pytest.raises(BadRequest):
@@ -245,7 +249,7 @@ def test_any_other_json_is_refused(value: Any) -> None:
 
 
 @given(st.binary(max_size=60))
-def test_noise_is_refused(noise: bytes) -> None:
+def test_random_bytes_are_rejected_as_a_message_or_batch(noise: bytes) -> None:
     with pytest.raises(BadRequest):
         codec.decode_message(noise, "a", "b")
     with pytest.raises(BadRequest):
@@ -298,7 +302,7 @@ BATCH = b'{"first":1,"last":1,"term":1,"at":0,"entries":[["noop"]]}'
     ],
     ids=lambda payload: repr(payload[:70]),
 )
-def test_a_peers_nonsense_is_refused(payload: bytes) -> None:
+def test_a_malformed_peer_message_is_rejected_with_a_short_error(payload: bytes) -> None:
     with pytest.raises(BadRequest) as caught:
         codec.decode_message(payload, "a", "b")
     assert len(str(caught.value)) < 300
@@ -349,7 +353,9 @@ NUMBERS = [b"0", b"00", b"07", b"-1", b"1.0", b"1e2", b"true", b'"1"', b"", b"9"
     ],
     ids=["acknowledgement", "heartbeat", "append"],
 )
-def test_a_pattern_reads_and_refuses_what_json_does(message: Message, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_regex_fast_path_accepts_and_rejects_the_same_messages_as_the_json_parser(
+    message: Message, monkeypatch: pytest.MonkeyPatch
+) -> None:
     good = codec.encode_message(message)
     assert codec._PLAIN_REPLY.fullmatch(good) or codec._PLAIN_APPEND.match(good)
     payloads = [good, good + b" ", good + b"\n", good + b"]}", good.replace(b"true", b"false")]
@@ -365,7 +371,7 @@ def test_a_pattern_reads_and_refuses_what_json_does(message: Message, monkeypatc
 @pytest.mark.parametrize(
     "value", ["", "plain", "é \N{GOAT} \u2028\x7f", 'a "quote"', "back\\slash", "\n\0", 10**30, ["put", "k", "v"], None]
 )
-def test_a_long_batch_has_its_values_decoded_or_as_they_would_be_encoded(value: Any) -> None:
+def test_decoding_a_large_batch_leaves_string_values_encoded_unless_it_contains_escapes(value: Any) -> None:
     def commands(value: Any, long: Any) -> list[Any]:
         put = ["put", "k", value]
         return [

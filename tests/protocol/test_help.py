@@ -36,7 +36,7 @@ def test_the_example_of_each_write_is_well_formed() -> None:
     ("wrong", "right"),
     [("GET", "get"), ("gte", "get"), ("SET", "put"), ("DEL", "delete"), ("ls", "scan"), ("member", "members")],
 )
-def test_a_wrong_operation_gets_the_nearest_right_one(wrong: str, right: str) -> None:
+def test_the_error_for_an_unknown_operation_suggests_the_closest_match(wrong: str, right: str) -> None:
     assert f"Did you mean `{right}`?" in Help(TOPICS).unknown(wrong).message
     with pytest.raises(BadRequest, match=f"Did you mean `{right}`"):
         Help(TOPICS).reply({"about": wrong})

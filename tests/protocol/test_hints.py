@@ -126,14 +126,14 @@ def in_python(module, values, program):
         ("gte a", "mean get?"),
     ],
 )
-def test_a_command_gets_the_same_hint_in_the_shell(cli, monkeypatch, habit, hint):
+def test_etcd_and_redis_syntax_gets_the_same_hint_in_the_cli_and_the_shell(cli, monkeypatch, habit, hint):
     code, out, said = cli(habit)
     assert (code, out) == (2, "") and hint in said
     monkeypatch.setattr("sys.stdin", io.StringIO(f"{habit}\n"))
     assert cli("shell") == (2, "", said)
 
 
-def test_a_pattern_keeps_its_output_and_exit_code(cli, client, values):
+def test_a_wildcard_in_a_key_prints_a_hint_without_changing_the_output_or_exit_code(cli, client, values):
     for line, result in {
         "count": (0, "0\n"),
         "del --prefix": (0, "0 keys deleted\n"),
@@ -160,7 +160,9 @@ def test_a_pattern_keeps_its_output_and_exit_code(cli, client, values):
         ("rmdir", lambda item, said: item is None),
     ],
 )
-def test_following_the_hint_does_what_the_habit_meant(client, cli, nc, values, interface, habit, holds):
+def test_following_the_hint_for_a_redis_or_etcd_command_has_the_intended_effect(
+    client, cli, nc, values, interface, habit, holds
+):
     said = []
 
     async def program(run):
@@ -193,7 +195,7 @@ def test_each_recommended_command_runs(cli, client, values):
             assert ran[0] == (4 if re.search("--if-(absent|value)", line) else 0), (line, ran)
 
 
-def test_each_recommended_line_runs_over_nc(nc, client, values):
+def test_every_text_protocol_command_suggested_by_a_hint_works(nc, client, values):
     for hint in filter(lambda hint: hint.words, HINTS):
         client.put("user/a", 5)
         assert hint.words.split()[0] in OPERATIONS
@@ -220,7 +222,7 @@ def test_each_recommended_call_runs(module, client, values):
 
 
 @BOTH
-def test_a_transaction_without_its_loop_shows_the_loop(module, client, values):
+def test_using_transaction_as_a_context_manager_suggests_a_working_retry_loop(module, client, values):
     async def program(run):
         with pytest.raises(TypeError) as caught:
             await run(f"{'' if module is ddb else 'async '}with db.transaction(): pass", "exec")
@@ -231,7 +233,7 @@ def test_a_transaction_without_its_loop_shows_the_loop(module, client, values):
 
 
 @BOTH
-def test_keywords_and_other_objects_have_hints(module, values):
+def test_keyword_arguments_and_methods_from_other_client_libraries_get_hints(module, values):
     async def program(run):
         for code, kind, hint in [
             ("await db.put('a', 1, nx=True)", TypeError, '"exists": False'),
@@ -251,7 +253,7 @@ def test_keywords_and_other_objects_have_hints(module, values):
 
 
 @BOTH
-def test_attributes_behave_as_usual(module, alone):
+def test_hints_do_not_change_normal_attribute_lookup_on_the_client(module, alone):
     class Fallback:
         def __getattr__(self, name):
             return name
@@ -290,7 +292,7 @@ def test_a_host_gets_the_default_port(module):
         ),
     ],
 )
-def test_only_python_is_told_of_its_arguments(cli, reply, kind, argument):
+def test_errors_mention_python_arguments_in_the_python_client_but_not_in_the_cli(cli, reply, kind, argument):
     with FakeServer(lambda request: reply) as server, ddb.connect(server.address, discover=False) as db:
         with pytest.raises(kind, match=argument):
             db.incr("a")

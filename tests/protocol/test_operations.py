@@ -21,12 +21,12 @@ from tests.support.secured import Talk, add_user, secured
 from tests.support.simulated import Simulated
 
 
-def test_the_writes_are_those_that_have_a_command() -> None:
+def test_the_write_operations_match_the_state_machine_commands() -> None:
     assert {op for op, operation in OPERATIONS.items() if operation.action is Action.WRITE} == WRITES
 
 
 @pytest.mark.parametrize("op", OPERATIONS)
-def test_the_properties_of_an_operation_fit_together(op: str) -> None:
+def test_the_declared_properties_of_each_operation_are_consistent(op: str) -> None:
     operation = OPERATIONS[op]
     is_write = operation.action is Action.WRITE
     assert is_write is (operation.ordering in (Ordering.WRITE, Ordering.RANGE_DELETE))
@@ -50,14 +50,14 @@ def test_a_node_refuses_an_operation_that_is_not_declared(op: object) -> None:
     assert Talk(one, one.leader, "").ask(op=op)["error"] == "bad_request"
 
 
-def test_an_operation_that_is_not_declared_is_never_repeated_nor_allowed() -> None:
+def test_an_unknown_operation_is_never_retried_or_authorized() -> None:
     assert {properties(op).retry for op in ("of_a_later_version", None, ["get"])} == {Retry.NEVER}
     with pytest.raises(Forbidden, match="no rule"):
         Rights({"": "rw"}).check(["of_a_later_version"])
 
 
 @pytest.mark.slow
-def test_an_operation_and_a_write_are_added_as_contributing_says(tmp_path: Path) -> None:
+def test_the_steps_in_the_contributing_guide_add_a_working_operation_and_write(tmp_path: Path) -> None:
     shutil.copytree(REPOSITORY / "ddb", tmp_path / "ddb")
     guide = (REPOSITORY / "CONTRIBUTING.md").read_text(encoding="utf-8")
     steps = re.findall(r"\n\d\. [^`]*`(ddb/\S+)`(?s:.*?)```diff\n    (.*\n)((?:   \+.*\n)+)", guide)
@@ -97,7 +97,7 @@ def test_an_operation_and_a_write_are_added_as_contributing_says(tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.parametrize("who", [Who.ADMINISTRATORS, Who.MONITORS, Who.WRITERS, Who.USERS], ids=str)
-def test_a_handler_that_takes_the_user_gets_it_at_the_leader_and_need_not_check_who_may_ask(
+def test_a_handler_on_the_leader_receives_the_calling_user_after_permissions_are_checked(
     who: Who, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def tell_user(request: dict, responder: Any, user: int = 0) -> None:

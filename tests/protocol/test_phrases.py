@@ -41,7 +41,7 @@ RELEASED = {
 }
 
 
-def test_no_phrase_has_changed():
+def test_message_phrases_that_released_versions_depend_on_are_unchanged():
     assert {name: text for name, text in vars(phrases).items() if name.isupper()} == RELEASED
 
 

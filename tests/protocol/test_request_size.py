@@ -38,7 +38,7 @@ def test_a_command_without_a_size_is_large(empty):
         (["queue_put", "q", [1, 2], 0, 0], ITEM_ROWS + 2),
     ],
 )
-def test_without_looking_up_all_parts_count_and_a_range_has_many_rows(command, rows):
+def test_a_size_estimate_without_lookups_counts_every_branch_and_treats_ranges_as_large(command, rows):
     assert rows_touched(None, command, look_up=False) == rows
 
 

@@ -40,7 +40,9 @@ def ignored(request: dict[str, Any]) -> list[str]:
         ({"op": "transfer"}, "to", "name To"),
     ],
 )
-def test_a_near_miss_of_an_absent_field_refuses_a_write(write: dict[str, Any], meant: str, names: str) -> None:
+def test_a_write_with_a_misspelled_field_is_rejected_unless_the_correct_field_is_present(
+    write: dict[str, Any], meant: str, names: str
+) -> None:
     for name in names.split():
         with pytest.raises(BadRequest, match=f"`{name}`, so nothing was done. Did you mean `{meant}`"):
             ignored({**write, name: 5})
@@ -51,7 +53,7 @@ def test_a_near_miss_of_an_absent_field_refuses_a_write(write: dict[str, Any], m
 @pytest.mark.parametrize(
     "write", [PUT, INCR, RANGE, {"op": "txn"}, {"op": "delete", "key": "a"}], ids=lambda w: w["op"]
 )
-def test_unrelated_names_pass(write: dict[str, Any]) -> None:
+def test_unknown_fields_that_resemble_no_known_field_are_ignored(write: dict[str, Any]) -> None:
     names = "ts tag tags ip in is my db env req sec url user time type note trace_id client_id session leader _ s 🐬"
     assert ignored({**write, **dict.fromkeys(names.split(), 5)}) == names.split()
 
@@ -65,7 +67,9 @@ def test_unrelated_names_pass(write: dict[str, Any]) -> None:
         (RANGE, "limit", 1, None),
     ],
 )
-def test_a_field_that_asks_a_write_to_do_less_refuses_it(write, name, restraining, harmless) -> None:
+def test_a_write_with_an_unsupported_safety_option_such_as_dry_run_is_rejected(
+    write, name, restraining, harmless
+) -> None:
     with pytest.raises(BadRequest, match=f"`{name}` is not supported"):
         ignored({**write, name: restraining})
     assert ignored({**write, name: harmless}) == ([] if harmless is None else [name])
@@ -79,7 +83,7 @@ def test_a_field_of_another_operation_is_ignored() -> None:
     assert ignored({**PUT, "prefix": "a"}) == ["prefix"]
 
 
-def test_nothing_is_reported_of_a_whole_item_or_of_what_the_clients_add() -> None:
+def test_fields_copied_from_a_reply_or_added_by_clients_are_not_reported_as_unknown() -> None:
     item = {"ok": True, "found": True, "rev": 3, "created": 2, "version": 2, "ttl": 1.5, "leader": "a:1", "lag": 0.1}
     added = {"id": 1, "timeout": 1, "timeout_max": 2, "deadline": 3, "after": [1, 1], "forward": False, "if": []}
     assert ignored({**PUT, **item, **added, "client": 1, "seq": 2}) == []

@@ -46,11 +46,11 @@ def parsed(line: str) -> dict[str, Any]:
         ("delete_range", {}),
     ],
 )
-def test_words_become_a_request(line: str, fields: dict[str, Any]) -> None:
+def test_a_text_command_is_parsed_into_a_request(line: str, fields: dict[str, Any]) -> None:
     assert repr(parsed(line)) == repr({"op": line.split()[0], **fields})
 
 
-def test_del_is_delete() -> None:
+def test_del_is_an_alias_for_delete() -> None:
     assert parsed("del a") == {"op": "delete", "key": "a"}
 
 
@@ -94,7 +94,7 @@ def test_the_parser_does_not_guess(line: str, said: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("value", ["[" * 600_000, "[" + "1," * 300_000 + "1]"], ids=["brackets", "numbers"])
-def test_words_have_the_limit_of_json_on_values(value: str) -> None:
+def test_text_commands_have_the_same_value_count_limit_as_json(value: str) -> None:
     with pytest.raises(TooLarge):
         parsed(f"put a {value}")
 
@@ -106,7 +106,7 @@ def test_a_long_malformed_line_does_not_take_quadratic_time(value: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_any_key_and_value_come_through_in_quotes(seed: int) -> None:
+def test_any_quoted_key_and_value_is_parsed_unchanged(seed: int) -> None:
     rng = random.Random(seed)
     simple = [*(text for text in hostile_values.STRINGS if len(text) < 1000), *hostile_values.SCALARS]
     keys = [text for text in simple if isinstance(text, str)]
@@ -128,7 +128,7 @@ PIECES = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
-def test_any_line_gives_a_request_that_json_could_have_carried_or_a_plain_error(seed: int) -> None:
+def test_a_random_line_yields_either_a_valid_request_or_a_short_error(seed: int) -> None:
     rng = random.Random(seed)
     accepted = 0
     for _ in range(10_000):

@@ -44,7 +44,7 @@ def test_a_dispute_ends_when_a_majority_backs_the_leader():
 
 
 @pytest.mark.parametrize("now", [0.0, NOW])
-def test_a_leader_repeats_its_question_for_a_while(now):
+def test_a_leader_repeats_the_same_digest_query_until_it_expires(now):
     leader = Digests()
     assert leader.ask(now, INDEX, OWN) == (INDEX, OWN, False)
     assert leader.ask(now + QUESTION_S / 2, INDEX + 1, OTHER) == (INDEX, OWN, False)

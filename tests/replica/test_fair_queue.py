@@ -79,7 +79,7 @@ def test_connections_take_turns():
     assert [turn(queue) for _ in range(7)] == ["a1", "b1", "c1", "a2", "b2", "a3", ""]
 
 
-def test_a_connection_that_got_only_the_rest_of_a_turn_keeps_its_place():
+def test_a_connection_that_got_only_a_partial_turn_keeps_its_place():
     queue = queue_of("a1 b1 b2 c1")
     assert [turn(queue, room=2), turn(queue)] == ["a1 b1", "b2"]
 
@@ -89,7 +89,7 @@ def test_a_blocked_connection_keeps_its_place():
     assert [turn(queue, blocked="a"), turn(queue)] == ["b1", "a1"]
 
 
-def test_a_turn_that_serves_nobody_does_not_count():
+def test_a_turn_in_which_all_connections_are_blocked_does_not_change_the_order():
     queue = queue_of("a-costly b-costly c1")
     assert [turn(queue, blocked="abc"), turn(queue), turn(queue)] == ["", "a-costly", "c1"]
 
@@ -106,7 +106,7 @@ def test_a_small_write_waits_for_at_most_two_large_ones(role, flood):
     assert sum(cluster.answer(one)["rev"] < rev for one in large) <= 2
 
 
-def test_cheaper_large_writes_get_every_second_turn():
+def test_cheap_and_expensive_large_writes_are_served_alternately():
     cluster, names = started()
     costly = {"op": "batch", "ops": BATCH["ops"] * 4}
     asked = [Connection(cluster, names["leader"]).ask(request) for request in [costly] * 4 + [BATCH] * 4]
@@ -163,7 +163,7 @@ def test_the_writes_of_a_connection_keep_their_order_while_the_leader_changes(se
     assert not any(replica.writes.queue.count for replica in cluster.replicas.values())
 
 
-def test_a_get_overtakes_the_scans_of_others_and_not_those_of_its_own_connection():
+def test_a_get_overtakes_scans_from_other_connections_but_not_from_its_own():
     cluster, names = started()
     slow_reads(cluster)
     connections = [Connection(cluster, names["follower"]) for _ in range(30)]
@@ -208,7 +208,7 @@ def machine():
         ({**BATCH, "client": 1, "seq": 1}, True),
     ],
 )
-def test_a_request_is_large_by_the_data_that_it_touches(machine, request_, is_large):
+def test_a_request_is_classified_as_large_by_how_much_data_it_touches(machine, request_, is_large):
     command = prepare_read(request_) if request_["op"] in ("get", "scan", "count") else prepare(request_)[1]
     assert (rows_touched(machine, command) > SMALL_ROWS) is is_large
 

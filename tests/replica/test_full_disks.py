@@ -31,16 +31,16 @@ NOW = 100.0
         (["txn", [], [COMPLETE], [["get", NAME], PUT]], FreeSpace.EVERYTHING),
     ],
 )
-def test_finishing_work_needs_less_space_than_taking_or_adding_it(command, space):
+def test_finishing_a_queue_item_needs_less_free_space_than_claiming_or_adding_one(command, space):
     assert space_needed(command) is space
 
 
-def test_workers_pause_after_a_part_of_their_budget():
+def test_queue_workers_pause_after_using_part_of_their_disk_budget():
     budget = WorkerBudget(BALLAST_BYTES)
     assert [budget.spend(size, FreeSpace.WORKERS, NOW) for size in (PAUSE_BYTES, 1, 1)] == [True, True, False]
 
 
-def test_completions_may_use_the_whole_budget_once_takes_have_stopped():
+def test_completing_items_may_use_the_whole_disk_budget_once_new_claims_have_stopped():
     budget = WorkerBudget(BALLAST_BYTES)
     assert [budget.spend(size, FreeSpace.REMOVALS, NOW) for size in (BYTES_MAX - 1, 2, 1)] == [True, False, True]
 
@@ -55,14 +55,16 @@ def test_completions_may_use_the_whole_budget_once_takes_have_stopped():
         (FreeSpace.EVERYTHING, True, DISK_REPORT_S, True),
     ],
 )
-def test_the_budget_is_renewed_once_the_disks_have_had_time_to_object(space, is_unsaved, after_s, is_renewed):
+def test_the_worker_budget_is_renewed_only_after_members_have_had_time_to_report_full_disks(
+    space, is_unsaved, after_s, is_renewed
+):
     budget = WorkerBudget(BALLAST_BYTES)
     assert budget.spend(BYTES_MAX, FreeSpace.WORKERS, NOW)
     budget.tick(space, is_unsaved, NOW + after_s)
     assert budget.spend(1, space, NOW + after_s) is is_renewed
 
 
-def test_a_write_waits_only_if_it_fits_the_budget_and_the_shortage_is_recent():
+def test_a_write_waits_for_space_only_if_it_fits_the_disk_budget_and_the_disk_filled_up_recently():
     budget = WorkerBudget(BALLAST_BYTES)
     budget.tick(FreeSpace.WORKERS, False, NOW)
     budget.tick(FreeSpace.REMOVALS, False, NOW + 1)

@@ -73,7 +73,7 @@ def test_an_entry_that_takes_seconds_to_apply_causes_no_election(op, role):
     assert asked.body["ok"] and cluster.now - began_at > 3 * TIMEOUT_S
 
 
-def test_heartbeats_pass_between_large_forwarded_writes_of_one_turn(monkeypatch):
+def test_checking_several_large_forwarded_writes_in_a_row_causes_no_election(monkeypatch):
     cluster, leader = started()
     term = cluster.replicas[leader].raft.term
     followers = "abc".replace(leader, "")
@@ -102,7 +102,7 @@ def test_a_confirmed_read_does_not_wait_for_a_large_entry_that_came_with_it():
     assert cluster.answer(asked)["ok"] and answered_before == [True] and not read.body["found"]
 
 
-def test_a_leader_that_hangs_within_an_entry_is_replaced_and_the_entry_survives():
+def test_a_leader_that_hangs_while_applying_an_entry_is_replaced_and_the_entry_survives():
     cluster, leader = started()
     term = cluster.replicas[leader].raft.term
     slow_down(cluster, leader, rows=600, take_s=4 * TIMEOUT_S)

@@ -42,7 +42,7 @@ def assert_told(lines, *parts):
 
 
 @pytest.mark.parametrize(("power", "how"), [(False, "lost its connection to"), (True, "has not heard from")])
-def test_the_name_decides_between_equal_logs(caplog, power, how):
+def test_an_election_tie_broken_by_node_name_is_explained_in_the_log(caplog, power, how):
     sim = Told(caplog)
     assert sim.lines(10) == []
     sim.cluster.kill("n3", power, 1e9)
@@ -59,7 +59,7 @@ def test_the_name_decides_between_equal_logs(caplog, power, how):
     )
 
 
-def test_a_newer_log_beats_a_later_name(caplog):
+def test_an_election_won_by_the_most_up_to_date_node_is_explained_in_the_log(caplog):
     sim = Told(caplog)
     sim.cluster.network.block([("n3", "n2")])
     rev = sim.put("n3")["rev"]
@@ -70,7 +70,7 @@ def test_a_newer_log_beats_a_later_name(caplog):
     assert "sorts after" not in str(lines)
 
 
-def test_random_timeouts_know_no_rank(caplog):
+def test_log_messages_for_raft_elections_mention_random_timeouts_and_not_rank(caplog):
     sim = Told(caplog, election="raft")
     sim.cluster.kill("n3", False, 1e9)
     lines = sim.lines(3)
@@ -78,7 +78,7 @@ def test_random_timeouts_know_no_rank(caplog):
     assert "rank" not in str(lines) and "sorts after" not in str(lines)
 
 
-def test_a_handover(caplog):
+def test_a_leadership_handover_is_explained_in_the_log(caplog):
     sim = Told(caplog)
     sim.cluster.terminate("n3", 1e9)
     lines = sim.lines(3)
@@ -86,7 +86,7 @@ def test_a_handover(caplog):
     assert "rank" not in str(lines)
 
 
-def test_a_paused_leader(caplog):
+def test_a_paused_leader_logs_stepping_down_without_blaming_its_followers(caplog):
     sim = Told(caplog)
     sim.pause("n3", 5)
     lines = sim.lines(7)
@@ -94,7 +94,7 @@ def test_a_paused_leader(caplog):
     assert "n3 has had no response" not in str(lines) and "learned from n3" not in str(lines)
 
 
-def test_each_refusal_has_its_reason(caplog):
+def test_each_refused_vote_is_logged_with_its_reason(caplog):
     sim = Told(caplog)
     raft, n2, now = sim.raft("n1"), sim.raft("n2").id, sim.node("n1").loop.now()
     term = raft.term
@@ -126,7 +126,7 @@ def test_a_long_partition_is_reported_once(caplog, election):
     assert_told(sim.lines(20), "regained contact with n3")
 
 
-def test_a_flapping_link_falls_silent_but_hides_no_election(caplog):
+def test_repeated_messages_about_a_flapping_link_are_suppressed_but_elections_are_still_logged(caplog):
     sim = Told(caplog)
     flaps = []
     for _ in range(15):
@@ -142,7 +142,7 @@ def test_a_flapping_link_falls_silent_but_hides_no_election(caplog):
     assert_told(sim.lines(3), "n2 lost its connection", "n1 voted for n2", "n2 wins")
 
 
-def test_an_omitted_sentence_returns_in_the_next_period():
+def test_a_suppressed_message_is_logged_again_in_the_next_period():
     repeats = narrator._Repeats(retry_s=6)
     logged = [at for at in range(0, 700, 50) if repeats.filter(f"n1 leads term {at}.", at, at)]
     assert logged == [0, 50, 100, 150, 200, 600, 650]
@@ -160,7 +160,7 @@ def test_a_second_node_says_why_it_does_not_vote_yet(caplog):
 @pytest.mark.parametrize(
     ("source", "entries", "is_killed"), [("log", 1000, True), ("log", 1000, False), ("snapshot", 5, True)]
 )
-def test_a_returning_node_catches_up_without_retelling_history(caplog, source, entries, is_killed):
+def test_a_returning_node_catches_up_without_logging_old_membership_changes(caplog, source, entries, is_killed):
     sim = Told(caplog, replace_after_s=1e6, policy=CheckpointPolicy(entries=entries, retain_entries=1))
     if is_killed:
         sim.cluster.kill("n1", False, 50)

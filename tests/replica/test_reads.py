@@ -144,7 +144,7 @@ def test_a_new_connection_makes_a_follower_repeat_its_newest_request(member):
     assert all(answered(reads))
 
 
-def test_a_new_leader_is_asked_immediately_and_about_the_unconfirmed_reads(member):
+def test_a_follower_immediately_requests_a_read_index_from_a_new_leader_and_retries_pending_reads(member):
     member.follow("c")
     assert [request.dst for request in member.messages(ReadRequest)] == ["c"]
     asked = waiting_for(member, "the leader")
@@ -161,7 +161,7 @@ def test_the_metrics_show_how_long_clients_waited_for_a_read_index(member):
     assert (sum(times.counts), times.sum_s) == (1, 0.25)
 
 
-def test_a_lagging_member_forgets_some_read_indexes_but_no_read(member, monkeypatch):
+def test_a_lagging_member_drops_some_read_indexes_but_still_answers_every_read(member, monkeypatch):
     monkeypatch.setattr("ddb.replica.reads.CONFIRMED_MAX", 4)
     asked = read(member)
     for ahead in range(1, 6):
@@ -175,7 +175,7 @@ def test_a_lagging_member_forgets_some_read_indexes_but_no_read(member, monkeypa
     assert asked.body["ok"] and len(lags) == 3
 
 
-def test_a_caller_can_compute_its_reply_once_the_member_is_up_to_date(member):
+def test_a_read_callback_runs_once_the_member_is_up_to_date(member):
     def refuse():
         raise BadRequest("no")
 
@@ -191,7 +191,7 @@ def test_a_caller_can_compute_its_reply_once_the_member_is_up_to_date(member):
 # --- refusals
 
 
-def test_reads_beyond_the_limit_are_refused_and_large_ones_count():
+def test_reads_over_the_queue_limit_are_refused_and_large_reads_count_towards_it():
     member = ScriptedReplica(bounds=Bounds(reads_waiting_max=3)).follow()
     member.replica.reads.confirm(reader(member, is_writable=False), lambda: b"{}", is_large=True)
     member.confirm()
@@ -224,7 +224,7 @@ def test_after_a_read_finds_a_damaged_row_all_reads_fail_immediately(member):
 # --- stale reads
 
 
-def test_a_stale_read_reports_the_time_since_the_last_answered_request_was_sent():
+def test_a_stale_read_reports_its_lag_since_the_last_confirmed_read_index_request():
     member = ScriptedReplica().follow()
     assert read_stale(member).body["lag"] is None
     member.work(0.25)
@@ -247,7 +247,7 @@ def test_only_a_linearizable_read_waits_for_expiry(member):
     assert asked.body["leader"] == "b:1" and member.replica.idle
 
 
-def test_a_large_stale_read_checks_the_lag_when_its_turn_comes(member):
+def test_a_queued_large_stale_read_checks_its_lag_limit_when_it_is_served(member):
     make_busy(member)
     patient, strict = read_stale(member, LARGE_GET), read_stale(member, LARGE_GET, max_lag_s=1)
     member.work(2)
@@ -271,7 +271,7 @@ def test_reads_that_outlast_a_turn_continue_in_the_next_one(member, command, per
     assert all(answered(reads)) and len(member.looked_up) == len(reads)
 
 
-def test_a_single_get_with_a_large_reply_can_use_up_a_turn(member):
+def test_a_single_get_with_a_large_reply_can_use_up_the_time_slice(member):
     member.read_s = WHOLE_TURN_S
     reads = [read(member, LARGE_GET), read(member)]
     assert member.confirm()
@@ -291,7 +291,7 @@ def test_a_single_get_with_a_large_reply_can_use_up_a_turn(member):
         (True, SMALL_ROWS + 1, SMALL_GET, False),
     ],
 )
-def test_a_read_is_overtaken_if_its_pipeline_is_much_work(member, is_busy, pipelined, command, expected):
+def test_a_read_in_an_expensive_pipeline_is_overtaken_by_small_reads(member, is_busy, pipelined, command, expected):
     if is_busy:
         make_busy(member)
     assert is_overtaken(member, command, Connection(pipelined)) is expected
@@ -306,7 +306,9 @@ def test_a_read_is_overtaken_if_its_pipeline_is_much_work(member, is_busy, pipel
         (SMALL_SCAN, SLOW_S / 2, BUSY_S / 2, False),
     ],
 )
-def test_large_reads_take_turns_only_for_a_while_after_a_slow_read(member, command, read_s, later_s, expected):
+def test_large_reads_are_deprioritized_only_for_a_short_time_after_a_slow_read(
+    member, command, read_s, later_s, expected
+):
     make_busy(member, command, read_s)
     member.tick(later_s)
     assert is_overtaken(member, LARGE_GET) is expected
@@ -324,7 +326,7 @@ def test_a_get_stays_behind_a_large_read_of_its_own_connection(member):
     assert member.looked_up == [MEDIUM_SCAN, SMALL_GET] and scan.body["leader"] == "b:1"
 
 
-def test_a_turn_answers_as_many_large_reads_as_it_has_time_for(member):
+def test_each_loop_iteration_answers_as_many_large_reads_as_fit_in_its_time_slice(member):
     make_busy(member)
     member.read_s = 0.6 * TURN_S
     connection = Connection()
@@ -335,7 +337,7 @@ def test_a_turn_answers_as_many_large_reads_as_it_has_time_for(member):
     assert all(answered(reads))
 
 
-def test_while_small_reads_wait_large_ones_get_a_turn_only_now_and_then(member):
+def test_large_reads_are_rate_limited_while_small_reads_are_waiting(member):
     make_busy(member)
     member.read_s = WHOLE_TURN_S
     reads = [read_stale(member, LARGE_GET) for _ in range(3)]
@@ -356,7 +358,7 @@ def test_replies_to_the_leader_do_not_wait_for_large_reads(member):
 # --- slow clients, snapshots and deadlines
 
 
-def test_a_client_that_takes_no_replies_gets_only_a_few_and_delays_nobody_else(member, monkeypatch):
+def test_a_client_that_stops_reading_gets_only_a_few_replies_and_does_not_delay_others(member, monkeypatch):
     monkeypatch.setattr("ddb.replica.reads.BYTES_BEFORE_BACKPRESSURE", 1.5 * ROW_BYTES)
     reads = [read(member, MEDIUM_GET, is_writable=False) for _ in range(3)] + [read(member)]
     member.confirm()
@@ -399,7 +401,7 @@ def test_a_confirmed_read_never_sees_an_older_snapshot_that_was_installed_meanwh
     assert asked.body["found"]
 
 
-def test_a_waiting_stale_read_is_answered_from_a_new_snapshot_whose_age_is_unknown(member):
+def test_a_queued_stale_read_served_from_a_new_snapshot_reports_an_unknown_lag(member):
     make_busy(member)
     asked = read_stale(member, LARGE_GET)
     member.replica.restored(StateMachine(MemoryTable()))
@@ -438,7 +440,7 @@ def test_a_confirmed_read_that_waits_behind_others_reports_overload(member):
     assert asked.body["error"] == "overloaded"
 
 
-def test_a_large_stale_read_times_out_only_if_its_client_takes_no_replies(member):
+def test_a_large_stale_read_times_out_only_if_its_client_is_not_reading_replies(member):
     make_busy(member)
     reads = reading, stuck = read_stale(member, LARGE_GET), read_stale(member, LARGE_GET, is_writable=False)
     member.replica.reads.expire(stuck.reply_by - 1)

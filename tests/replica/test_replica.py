@@ -72,7 +72,7 @@ def test_a_write_at_any_member_is_done_once_and_seen_at_every_member(cluster: Re
 
 
 @pytest.mark.parametrize("names", ["a", "ab", "abc", "abcde"])
-def test_a_leader_awaits_its_disk_as_soon_as_that_may_be_all_that_a_write_lacks(names: str) -> None:
+def test_a_leader_waits_for_its_own_fsync_when_commit_depends_on_it(names: str) -> None:
     cluster = ReplicaCluster(names)
     leader = cluster.leader()
     assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"]
@@ -88,7 +88,7 @@ def test_a_leader_awaits_its_disk_as_soon_as_that_may_be_all_that_a_write_lacks(
     assert all(cluster.disks[name].is_awaited for name in followers(cluster))
 
 
-def test_a_reply_to_a_former_life_is_nobodys(cluster: ReplicaCluster) -> None:
+def test_a_restarted_follower_ignores_replies_to_writes_forwarded_before_the_restart(cluster: ReplicaCluster) -> None:
     """A restarted follower must not take a late reply to an old Forward for the reply to a new one."""
     leader = cluster.leader()
     follower = a_follower(cluster)
@@ -113,7 +113,7 @@ def test_a_reply_to_a_former_life_is_nobodys(cluster: ReplicaCluster) -> None:
         7,
     ],
 )
-def test_a_follower_takes_no_entry_into_its_log_that_it_could_not_apply(command: Any) -> None:
+def test_a_follower_rejects_log_entries_that_it_cannot_apply(command: Any) -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
     assert cluster.answer(cluster.write(leader, key="k", value=1))["ok"]
@@ -156,7 +156,7 @@ def test_nothing_is_answered_before_a_majority_has_it_on_disk() -> None:
     assert cluster.answer(asked)["ok"] is True
 
 
-def test_the_followers_disks_are_enough() -> None:
+def test_a_write_commits_without_the_leaders_fsync_if_both_followers_have_saved_it() -> None:
     """The leader's fsync runs beside the followers', and is one vote of the majority like any other."""
     cluster = ReplicaCluster()
     leader = cluster.leader()
@@ -190,7 +190,7 @@ class Filed(MemoryTable):
         self.prefetched.append(set(keys))
 
 
-def test_a_machine_whose_rows_are_on_disk_looks_those_of_a_turn_up_together() -> None:
+def test_rows_that_are_not_in_memory_are_prefetched_together_for_a_batch_of_writes() -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
     table = Filed()
@@ -206,7 +206,7 @@ def test_a_machine_whose_rows_are_on_disk_looks_those_of_a_turn_up_together() ->
     assert table.prefetched[-1] == {op["key"] for op in ops}, "one by one, these could take a second"
 
 
-def test_a_leader_whose_disk_must_keep_up_lets_writes_wait_and_reads_not() -> None:
+def test_a_lagging_checkpoint_on_the_leader_blocks_writes_but_not_reads() -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
     cluster.answer(cluster.write(leader, key="k", value=1))
@@ -225,7 +225,7 @@ def test_a_write_without_a_leader_waits_for_one(cluster: ReplicaCluster) -> None
     assert cluster.answer(asked)["ok"] is True
 
 
-def test_a_write_that_was_never_proposed_is_surely_not_done() -> None:
+def test_a_write_that_was_never_proposed_fails_and_is_never_applied() -> None:
     cluster = ReplicaCluster()
     cluster.isolate("a")
     asked = cluster.write("a", key="k", value=1, timeout_s=0.3)
@@ -294,7 +294,7 @@ def test_a_forwarded_write_whose_leader_was_replaced_is_of_unknown_outcome(clust
     assert cluster.answer(cluster.read(follower, "n"))["found"] is False
 
 
-def test_a_lost_reply_to_a_forwarded_write_holds_up_no_others_after_its_leader_was_elected_again() -> None:
+def test_a_lost_reply_to_a_forwarded_write_does_not_block_later_writes_after_a_reelection() -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
     follower, other = followers(cluster)
@@ -311,7 +311,7 @@ def test_a_lost_reply_to_a_forwarded_write_holds_up_no_others_after_its_leader_w
     assert cluster.answer(asked)["error"] == "timeout"
 
 
-def test_reads_are_asked_again_when_the_leader_changes(cluster: ReplicaCluster) -> None:
+def test_reads_are_retried_when_the_leader_changes(cluster: ReplicaCluster) -> None:
     old = cluster.leader()
     follower = followers(cluster)[0]
     assert cluster.answer(cluster.write(old, key="k", value=1))["ok"] is True
@@ -340,7 +340,7 @@ def test_a_refused_forward_goes_to_the_next_leader() -> None:
     assert cluster.answer(asked)["ok"] is True
 
 
-def test_writes_that_come_back_in_any_order_are_sent_in_their_own() -> None:
+def test_forwarded_writes_returned_out_of_order_are_resent_in_their_original_order() -> None:
     cluster = ReplicaCluster()
     leader, follower = cluster.leader(), a_follower(cluster)
     replica = cluster.replicas[follower]
@@ -374,7 +374,7 @@ def test_new_writes_wait_until_earlier_ones_are_decided() -> None:
     assert cluster.answer(cluster.read(follower, "k"))["value"] == 2
 
 
-def test_a_member_whose_digest_differs_stops_answering_and_asks_for_a_snapshot() -> None:
+def test_a_follower_with_a_mismatched_digest_stops_serving_reads_and_cannot_campaign() -> None:
     cluster = ReplicaCluster()
     cluster.net.waived.add(DIGEST)
     leader = cluster.leader()
@@ -390,7 +390,7 @@ def test_a_member_whose_digest_differs_stops_answering_and_asks_for_a_snapshot()
 
 
 @pytest.mark.parametrize("election", ["bully", "raft"])
-def test_a_member_that_distrusts_its_state_leads_only_to_pass_on_what_nobody_else_has(election: str) -> None:
+def test_a_corrupt_member_leads_only_to_replicate_entries_that_no_other_member_has(election: str) -> None:
     cluster = ReplicaCluster(election=election)
     leader = cluster.leader()
     distrusting, behind = followers(cluster)
@@ -405,7 +405,7 @@ def test_a_member_that_distrusts_its_state_leads_only_to_pass_on_what_nobody_els
     assert cluster.replicas[behind].state.is_leader, "it leads from now on"
 
 
-def test_a_leader_knows_who_distrusts_its_state_and_the_last_member_that_does_so_ends() -> None:
+def test_a_leader_tracks_corrupt_followers_and_a_corrupt_sole_voter_stops() -> None:
     cluster = ReplicaCluster("ab")
     leader = cluster.replicas[cluster.leader()]
     (other,) = followers(cluster)
@@ -428,7 +428,7 @@ def test_a_leader_that_hears_nobody_steps_down_soon_after_many_large_writes() ->
     cluster.until(lambda: not cluster.replicas[name].state.is_leader, within_s=2.0)
 
 
-def test_a_large_write_has_its_time_though_one_before_it_was_acknowledged() -> None:
+def test_a_leader_allows_extra_time_for_a_large_write_even_after_an_earlier_write_is_acknowledged() -> None:
     cluster = ReplicaCluster()
     cluster.net.waived.add(MAJORITY)  # the acknowledgements are forged
     name = cluster.leader()
@@ -444,7 +444,7 @@ def test_a_large_write_has_its_time_though_one_before_it_was_acknowledged() -> N
     assert 1.5 < cluster.now - began < 5.0
 
 
-def test_reads_that_waited_for_room_are_answered_over_several_turns() -> None:
+def test_reads_deferred_by_backpressure_are_answered_over_several_loop_iterations() -> None:
     cluster = ReplicaCluster("a")
     reads = cluster.replicas[cluster.leader()].reads
     asked = [Asked(cluster.now + 5) for _ in range(100)]
@@ -463,7 +463,7 @@ def test_reads_that_waited_for_room_are_answered_over_several_turns() -> None:
     assert done[-1] == 100
 
 
-def test_a_read_that_waited_for_room_sees_no_older_state_that_was_installed_meanwhile() -> None:
+def test_a_read_deferred_by_backpressure_never_sees_an_older_snapshot_installed_while_it_waited() -> None:
     cluster = ReplicaCluster()
     leader, follower = cluster.leader(), a_follower(cluster)
     replica = cluster.replicas[follower]
@@ -482,7 +482,7 @@ def test_a_read_that_waited_for_room_sees_no_older_state_that_was_installed_mean
     assert cluster.answer(asked)["value"] == "new"
 
 
-def test_a_write_that_a_member_refuses_to_forward_is_not_done_by_it() -> None:
+def test_a_write_forwarded_to_a_follower_is_never_applied() -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
     follower, other = followers(cluster)
@@ -494,7 +494,7 @@ def test_a_write_that_a_member_refuses_to_forward_is_not_done_by_it() -> None:
     assert cluster.answer(cluster.read(leader, "k"))["found"] is False
 
 
-def test_a_leader_whose_digest_differs_from_a_majoritys_distrusts_itself() -> None:
+def test_a_leader_whose_digest_differs_from_the_majority_marks_itself_as_corrupt() -> None:
     cluster = ReplicaCluster()
     cluster.net.waived.add(DIGEST)
     leader = cluster.leader()
@@ -505,7 +505,7 @@ def test_a_leader_whose_digest_differs_from_a_majoritys_distrusts_itself() -> No
     assert not any(cluster.replicas[name].state.corrupt for name in followers(cluster) if name != leader), new
 
 
-def test_where_two_digests_differ_nobody_gives_up_data() -> None:
+def test_a_digest_mismatch_in_a_two_member_cluster_marks_neither_member_as_corrupt() -> None:
     cluster = ReplicaCluster("ab")
     cluster.net.waived.add(DIGEST)
     leader = cluster.leader()
@@ -518,7 +518,7 @@ def test_where_two_digests_differ_nobody_gives_up_data() -> None:
     assert not any(replica.state.corrupt for replica in cluster.replicas.values())
 
 
-def test_a_leader_serves_no_data_that_it_distrusts_and_hands_over() -> None:
+def test_a_corrupt_leader_hands_over_and_the_new_leader_accepts_its_snapshot_request() -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
     cluster.replicas[leader].mark_corrupt("the test says so")
@@ -540,7 +540,7 @@ def test_a_leader_serves_no_data_that_it_distrusts_and_hands_over() -> None:
     assert seen == [leader]
 
 
-def test_a_replaced_state_takes_up_the_log_where_it_stands() -> None:
+def test_a_replaced_state_machine_catches_up_by_replaying_the_log() -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
     follower = followers(cluster)[0]
@@ -558,7 +558,7 @@ def test_a_replaced_state_takes_up_the_log_where_it_stands() -> None:
 
 
 @pytest.mark.parametrize("together", [False, True], ids=["one batch after another", "looked up together"])
-def test_a_restart_gives_the_same_rows_and_counts_the_same_sizes(together: bool) -> None:
+def test_replay_after_a_restart_produces_the_same_rows_and_history_size(together: bool) -> None:
     cluster = ReplicaCluster("a")
     histories = [History(), History()]
     cluster.replicas["a"].machine.on_changes = histories[0].take
@@ -619,7 +619,7 @@ def test_while_a_majority_of_the_disks_is_full_only_deletions_are_taken() -> Non
 
 
 @pytest.mark.parametrize("full,error", [(1, "no_leader"), (2, "read_only"), (3, "read_only")])
-def test_a_member_without_a_leader_names_a_majority_of_full_disks(full: int, error: str) -> None:
+def test_a_leaderless_member_reports_read_only_if_a_majority_of_disks_are_full(full: int, error: str) -> None:
     cluster = ReplicaCluster()
     leader = cluster.leader()
     states = [cluster.replicas[name].state for name in (leader, *followers(cluster))]
@@ -636,7 +636,7 @@ def test_a_member_without_a_leader_names_a_majority_of_full_disks(full: int, err
 # --------------------------------------------- large messages, busy members
 
 
-def test_a_follower_acknowledges_nothing_that_a_new_term_has_cut_off() -> None:
+def test_a_follower_does_not_acknowledge_entries_truncated_by_a_newer_term() -> None:
     """In one turn, the follower gets a leader's last entries, a TimeoutNow, and the entries of another new leader."""
 
     def entries(first: int, last: int, term: int) -> Batch:
@@ -656,7 +656,7 @@ def test_a_follower_acknowledges_nothing_that_a_new_term_has_cut_off() -> None:
 
 
 @pytest.mark.parametrize("turn_s", [0.025, 0.09, 0.11, 0.4])
-def test_a_member_whose_turns_take_long_elects_a_leader_all_the_same(cluster: ReplicaCluster, turn_s: float) -> None:
+def test_a_follower_with_a_slow_event_loop_still_starts_an_election(cluster: ReplicaCluster, turn_s: float) -> None:
     follower = cluster.replicas[a_follower(cluster)].raft
     now = cluster.now
     follower.disconnected(str(follower.leader), now)
@@ -670,7 +670,7 @@ def test_a_member_whose_turns_take_long_elects_a_leader_all_the_same(cluster: Re
 
 @pytest.mark.slow
 @pytest.mark.parametrize("beside", [False, True])
-def test_a_leader_stays_while_a_large_message_keeps_answers_back(beside: bool) -> None:
+def test_a_leader_does_not_step_down_while_a_large_message_delays_replies(beside: bool) -> None:
     cluster = ReplicaCluster()
     leader = cluster.replicas[cluster.leader()]
     for name in followers(cluster):
@@ -691,7 +691,7 @@ def test_a_leader_stays_while_a_large_message_keeps_answers_back(beside: bool) -
     assert leader.state.is_leader
 
 
-def test_a_follower_forwards_only_so_much_at_a_time_and_refuses_what_is_too_much() -> None:
+def test_a_follower_limits_pending_forwarded_bytes_and_rejects_the_excess_as_overloaded() -> None:
     cluster = ReplicaCluster()
     replica = cluster.replicas[a_follower(cluster)]
     replica.state.send = lambda message: None
@@ -703,7 +703,7 @@ def test_a_follower_forwards_only_so_much_at_a_time_and_refuses_what_is_too_much
     assert len(refused) >= 100 - 64 - 17 and set(refused) == {"overloaded"}
 
 
-def test_what_nobody_waits_for_holds_no_later_write_back() -> None:
+def test_a_timed_out_write_does_not_block_later_writes() -> None:
     """A leader that was cut off with a write under way, and will learn what came of it only from a snapshot."""
     cluster = ReplicaCluster()
     name = cluster.leader()
@@ -741,7 +741,7 @@ def test_a_leader_whose_disk_hangs_takes_only_so_many_writes(monkeypatch: pytest
     cluster.until(lambda: all(one.done for one in asked))
 
 
-def test_the_end_of_a_lease_with_many_keys_has_a_batch_of_its_own() -> None:
+def test_revoking_a_lease_with_many_keys_gets_its_own_batch() -> None:
     cluster = ReplicaCluster("a")
     replica = cluster.replicas[cluster.leader()]
     leases = [int(str(cluster.answer(cluster.write("a", "lease_grant", ttl=600))["lease"])) for _ in range(3)]
@@ -755,7 +755,7 @@ def test_the_end_of_a_lease_with_many_keys_has_a_batch_of_its_own() -> None:
     assert replica.raft.log.count_after(0) == before + 3
 
 
-def test_a_leader_that_distrusts_its_data_answers_what_was_under_way_and_takes_new_writes() -> None:
+def test_a_corrupt_leader_fails_its_in_flight_writes_and_forwards_new_ones() -> None:
     cluster = ReplicaCluster()
     name = cluster.leader()
     replica = cluster.replicas[name]
@@ -768,7 +768,7 @@ def test_a_leader_that_distrusts_its_data_answers_what_was_under_way_and_takes_n
     assert cluster.answer(cluster.write(name, key="k", value=2))["ok"] is True
 
 
-def test_a_change_of_the_configuration_that_another_leader_overrules_is_refused() -> None:
+def test_a_configuration_change_overwritten_by_a_new_leader_is_reported_as_not_applied() -> None:
     cluster = ReplicaCluster()
     old = cluster.leader()
     raft, asked = cluster.replicas[old].raft, Asked(cluster.now + 60)
@@ -782,7 +782,7 @@ def test_a_change_of_the_configuration_that_another_leader_overrules_is_refused(
     assert raft.config.removed == ()
 
 
-def test_a_damaged_row_that_is_looked_up_ahead_makes_a_member_distrust_its_data() -> None:
+def test_a_damaged_row_found_during_prefetch_marks_the_member_as_corrupt() -> None:
     class Damaged(Filed):
         def prefetch(self, keys: Collection[str], overwritten: Collection[str] = ()) -> None:
             raise CorruptStore("damaged")
@@ -795,7 +795,7 @@ def test_a_damaged_row_that_is_looked_up_ahead_makes_a_member_distrust_its_data(
         cluster.until(lambda: follower.state.corrupt)
 
 
-def test_a_member_that_has_a_snapshot_of_the_last_entry_has_applied_the_log() -> None:
+def test_a_follower_restored_from_an_up_to_date_snapshot_reports_the_log_as_applied() -> None:
     cluster = ReplicaCluster()
     leader = cluster.replicas[cluster.leader()]
     assert cluster.answer(cluster.write(leader.raft.id, key="k", value=1))["ok"] is True

@@ -98,7 +98,7 @@ def test_a_corrupt_member_may_campaign_only_long_after_it_last_heard_a_leader(me
     assert not member.raft.may_campaign
 
 
-def test_without_a_leader_the_wait_starts_each_time_that_corruption_is_found():
+def test_the_campaign_delay_restarts_each_time_corruption_is_found():
     member = ScriptedReplica()
     for _ in range(2):
         member.replica.mark_corrupt("damaged")
@@ -117,7 +117,7 @@ def corrupt_leader(voters):
     return member.elect()
 
 
-def test_a_corrupt_leader_spreads_no_digest_and_resigns_after_its_first_commit():
+def test_a_corrupt_leader_sends_no_digest_and_resigns_after_its_first_commit():
     member = corrupt_leader("abc")
     member.tick(2 * Timing().heartbeat_s)
     assert member.state.is_leader and member.raft.digest is None

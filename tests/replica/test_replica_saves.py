@@ -40,7 +40,7 @@ def test_each_acknowledgement_waits_for_its_own_save(member):
     assert acknowledged(member.sent) == [1, 2]
 
 
-def test_a_repeated_vote_waits_for_the_save_too_and_only_a_few_are_kept(monkeypatch):
+def test_replies_to_duplicate_vote_requests_wait_for_the_save_and_are_limited_in_number(monkeypatch):
     monkeypatch.setattr("ddb.replica.replica.HELD_MESSAGES_MAX", 3)
     member, request = ScriptedReplica(), VoteRequest("b", "a", 1, 0, 0)
     for _ in range(5):
@@ -78,7 +78,7 @@ def test_a_leader_sends_its_entries_immediately_and_leaves_their_save_to_the_wri
     assert member.writer.is_awaited
 
 
-def test_the_reply_to_a_heartbeat_leaves_with_the_rest_of_the_turn(member):
+def test_a_heartbeat_reply_is_buffered_instead_of_flushed_immediately(member):
     member.append()
     assert member.sent and not member.pushed
 
@@ -109,7 +109,7 @@ def test_an_idle_member_saves_its_commit_index_once_and_keeps_its_vote():
 
 
 @pytest.mark.parametrize("disk", ["full", "busy"])
-def test_the_commit_index_gets_no_save_of_its_own_on_a_full_or_busy_disk(member, disk):
+def test_the_commit_index_is_not_saved_separately_on_a_full_or_busy_disk(member, disk):
     member.append(PUT, commit=0)
     member.finish_saves()
     if disk == "full":
@@ -134,7 +134,7 @@ def test_a_stalled_disk_is_logged_once_and_reported_until_the_save_ends(member, 
     assert [record.levelname for record in caplog.records] == ["ERROR", "WARNING"]
 
 
-def test_elections_allow_for_the_time_of_the_last_save_unless_it_stalled(member):
+def test_election_timing_accounts_for_the_duration_of_the_last_save_unless_it_stalled(member):
     for save_s, expected_s in [(2, 2), (1.5, 1.5), (STALLED_S + 1, 0)]:
         member.append(PUT)
         wait(member, save_s)

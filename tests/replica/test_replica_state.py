@@ -12,7 +12,7 @@ NOTHING, REMOVALS, WORKERS, EVERYTHING = FreeSpace
 @pytest.mark.parametrize(
     ("voters", "lost", "expected"), [("abc", "b", True), ("abc", "bc", False), ("abcd", "bc", False)]
 )
-def test_a_leader_counts_only_while_a_majority_responds(voters, lost, expected):
+def test_a_leader_is_considered_connected_only_while_a_majority_responds(voters, lost, expected):
     member = ScriptedReplica(voters, learners="x").lead()
     later = member.now + 1.1 * member.state.reply_timeout_s
     for peer in member.raft.progress.keys() - set(lost):
@@ -28,7 +28,7 @@ def test_a_leader_contacts_a_follower_as_soon_as_it_reconnects():
     assert {message.dst for message in member.messages(Append)} == {"b"}
 
 
-def test_the_time_without_a_leader_runs_from_its_loss_through_failed_elections():
+def test_time_without_a_leader_keeps_counting_through_failed_elections():
     member = ScriptedReplica().follow()
     member.work(1)
     assert member.state.leaderless_s(member.now) == 0
@@ -65,7 +65,7 @@ def test_a_member_follows_only_if_it_knows_a_leader_and_may_apply_its_entries():
 
 
 @pytest.mark.parametrize(("stalled", "space"), [(False, REMOVALS), (True, NOTHING)])
-def test_a_member_reports_its_disk_to_all_peers_in_a_repeatable_order(stalled, space):
+def test_a_member_reports_its_disk_status_to_all_peers_in_a_deterministic_order(stalled, space):
     member = ScriptedReplica("abcdefg")
     member.state.free_space = REMOVALS
     member.state.set_stalled(stalled)

@@ -30,7 +30,7 @@ def test_a_backlog_is_applied_over_several_turns_and_each_entry_once(member):
     assert asked.body["value"] == 5
 
 
-def test_a_turn_applies_for_as_long_as_loading_the_rows_took(member):
+def test_the_time_slice_for_applying_entries_grows_to_match_the_prefetch_time(member):
     table = member.replica.machine.table
     table.cold = True
     hook(table, "prefetch", before=lambda *keys: member.work(3.5 * TURN_S))
@@ -39,7 +39,7 @@ def test_a_turn_applies_for_as_long_as_loading_the_rows_took(member):
     assert member.applied == 4
 
 
-def test_a_change_of_membership_is_applied_while_the_rows_are_not_in_memory(member):
+def test_a_membership_change_is_applied_even_if_the_rows_are_not_in_memory(member):
     member.replica.machine.table.cold = True
     batch = member.lead().raft.change(member.raft.config.without("c"), 0)
     member.acknowledge(by="b")
@@ -47,7 +47,7 @@ def test_a_change_of_membership_is_applied_while_the_rows_are_not_in_memory(memb
     assert member.applied == batch.last
 
 
-def test_a_large_entry_gets_a_turn_of_its_own_and_only_its_rows_are_loaded_ahead(member):
+def test_a_large_entry_is_applied_in_its_own_loop_iteration_and_only_its_rows_are_prefetched(member):
     loaded = []
     hook(member.replica.machine.table, "prefetch", before=lambda keys, overwritten: loaded.extend(keys))
     assert member.append(PUT, {**LARGE_PUT, "key": "large"}) and member.applied == 1
@@ -91,7 +91,7 @@ def test_checking_and_applying_a_large_entry_each_count_as_long_work(member, req
 
 
 @pytest.mark.parametrize("is_restored", [False, True])
-def test_long_work_in_the_table_tells_the_leader_that_the_follower_is_alive(member, is_restored):
+def test_a_follower_tells_the_leader_it_is_alive_during_a_long_table_operation(member, is_restored):
     if is_restored:
         member.replica.restored(StateMachine(MemoryTable()))
     member.sent.clear()
@@ -100,7 +100,7 @@ def test_long_work_in_the_table_tells_the_leader_that_the_follower_is_alive(memb
     assert member.pushed == [AppendReply("a", "b", 1, True, 0, 0)]
 
 
-def test_a_leader_takes_another_turn_when_a_commit_makes_room_for_a_large_write():
+def test_a_leader_proposes_a_queued_large_write_as_soon_as_a_commit_makes_room():
     member = ScriptedReplica(bounds=Bounds(batches_in_flight_max=1)).lead()
     for _ in range(2):
         last = member.write(LARGE_PUT)
@@ -122,7 +122,7 @@ def test_a_follower_applies_nothing_until_there_is_memory_again(member):
     assert member.applied == 1
 
 
-def test_a_follower_that_lacked_memory_follows_again_after_a_snapshot(member):
+def test_a_follower_that_ran_out_of_memory_resumes_following_after_a_snapshot(member):
     member.may_apply = False
     member.append(PUT)
     member.raft.restore(9, 1, member.raft.config)
@@ -168,7 +168,7 @@ def expiry_clock_sent(member):
 
 
 @pytest.mark.parametrize(("request_", "expected_ms"), [(PUT, 0), ({**PUT, "ttl": 60}, 250)])
-def test_a_leader_sends_its_expiry_clock_with_read_indexes_once_a_key_had_a_ttl(member, request_, expected_ms):
+def test_read_index_replies_include_the_expiry_clock_only_once_a_ttl_has_been_used(member, request_, expected_ms):
     member.lead().write(request_)
     member.acknowledge()
     assert expiry_clock_sent(member) == expected_ms
@@ -205,7 +205,7 @@ def test_a_write_for_a_new_leader_waits_for_the_outcome_of_those_sent_to_the_old
     assert [forward.dst for forward in member.messages(Forward)] == ["b"]
 
 
-def test_a_tick_renews_the_budget_for_workers_on_full_disks(member):
+def test_a_tick_renews_the_disk_budget_for_queue_workers(member):
     budget = member.replica.writes.worker_budget
     assert not all(budget.spend(1 << 18, FreeSpace.WORKERS, member.now) for _ in range(1000))
     member.tick(1)

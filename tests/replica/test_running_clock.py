@@ -32,14 +32,14 @@ class Member:
         self.clock.applied(term)
 
 
-def test_entries_without_a_reading_do_not_set_the_clock_back():
+def test_entries_without_a_timestamp_do_not_set_the_expiry_clock_back():
     member = Member()
     member.now += 2
     member.clock.applied(TERM)
     assert member.clock.read_ms() == 7000
 
 
-def test_a_follower_continues_from_each_logged_reading():
+def test_a_followers_expiry_clock_continues_from_each_logged_timestamp():
     member = Member()
     for clock_ms in (9000, 6000):
         member.apply_reading(clock_ms)
@@ -47,7 +47,7 @@ def test_a_follower_continues_from_each_logged_reading():
         assert member.clock.read_ms() == clock_ms + 1000
 
 
-def test_a_new_leader_adopts_earlier_readings_before_it_may_log_its_own():
+def test_a_new_leader_applies_earlier_timestamps_before_it_may_log_its_own():
     member = Member(Role.LEADER)
     member.apply_reading(3000, TERM - 1)
     assert member.clock.read_ms() == 3000 and not member.clock.may_log
@@ -55,7 +55,7 @@ def test_a_new_leader_adopts_earlier_readings_before_it_may_log_its_own():
     assert member.clock.may_log
 
 
-def test_a_leader_loses_no_time_to_its_own_readings_even_after_it_steps_down():
+def test_a_leaders_own_timestamps_do_not_set_its_clock_back_even_after_it_steps_down():
     member = Member(Role.LEADER)
     member.clock.applied(TERM)
     member.now += 2
@@ -70,7 +70,7 @@ def test_a_leader_loses_no_time_to_its_own_readings_even_after_it_steps_down():
     [([(TERM, 8000), (TERM, 7000)], 8000), ([(TERM, 4000)], 5000), ([(TERM - 1, 8000)], 5000)],
     ids=["ahead", "behind", "from a former leader"],
 )
-def test_a_follower_catches_up_with_the_readings_that_its_leader_sends(told, expected_ms):
+def test_a_follower_advances_its_clock_to_timestamps_sent_by_the_current_leader(told, expected_ms):
     member = Member()
     for term, clock_ms in told:
         member.clock.tell(term, clock_ms)

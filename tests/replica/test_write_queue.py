@@ -41,13 +41,13 @@ def queue(request):
     return queue_of(**request.param)
 
 
-def test_a_full_queue_refuses_new_writes_but_takes_old_ones_back(queue):
+def test_a_full_queue_refuses_new_writes_but_accepts_requeued_ones(queue):
     assert flood(queue) == ROOM and queue.is_full
     assert queue.add(write()) and queue.count == ROOM + 1
 
 
 @pytest.mark.parametrize("takes", [["take_small", "take_large"], ["take_all"]])
-def test_small_writes_have_a_reserve_each_time_large_ones_fill_the_queue(queue, takes):
+def test_small_writes_have_reserved_capacity_whenever_large_writes_fill_the_queue(queue, takes):
     for _ in range(2):
         assert flood(queue, is_large=True) == ROOM
         assert flood(queue) == ROOM // RESERVED_PART
@@ -56,7 +56,7 @@ def test_small_writes_have_a_reserve_each_time_large_ones_fill_the_queue(queue, 
         assert queue.count == 0 and not list(queue)
 
 
-def test_dropped_writes_free_exactly_their_own_room(queue):
+def test_dropped_writes_free_exactly_the_capacity_they_used(queue):
     writes = [write(name, is_large=name.isupper()) for name in "aAbB"]
     assert all(map(queue.add, writes))
     queue.keep(lambda one: one.connection in "bB")
@@ -74,7 +74,7 @@ def test_a_user_who_was_refused_may_write_again_once_the_queue_has_drained(queue
         queue.take_small()
 
 
-def test_a_recount_forgets_the_writes_that_have_left(queue):
+def test_recounting_user_quotas_ignores_writes_that_have_left_the_queue(queue):
     flood(queue, user=1)
     queue.take_small()
     assert all(queue.add(write(user=2)) for _ in range(ROOM // 2))
@@ -100,7 +100,7 @@ def test_a_batch_is_limited_in_bytes_and_in_work(bounds, command, count, is_larg
     assert list(queue) == writes[count:]
 
 
-def test_a_small_write_stays_behind_a_large_one_of_its_connection_unless_it_may_overtake():
+def test_a_small_write_waits_for_a_large_one_on_its_connection_unless_allowed_to_overtake():
     writes = [write("a", is_large=True), write("a"), write("a", may_overtake=True), write("b")]
     queue = queue_of(*writes)
     assert (queue.take_small(), queue.take_large()) == (writes[2:], writes[:2])

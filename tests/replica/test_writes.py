@@ -123,7 +123,7 @@ def test_a_member_is_idle_only_when_its_writes_are_answered(member):
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_a_long_request_waits_for_small_writes_in_flight_and_for_room_in_the_queue(role):
+def test_decoding_a_large_request_waits_for_small_writes_in_flight_and_for_queue_space(role):
     member = Member(role, writes_waiting_max=2)
     small = member.add()
     member.send(LARGE)
@@ -143,7 +143,7 @@ def test_a_queued_write_counts_the_memory_of_its_decoded_values(leader):
     assert encoded == short == 1 and 2 < batch < decoded < 20
 
 
-def test_the_size_and_the_pipeline_of_a_write_make_it_large(leader):
+def test_a_write_is_classified_as_large_by_its_size_and_pipeline_depth(leader):
     heavy = {**PUT, "value": "x" * ROW_BYTES}
     cases = [(PUT, SMALL_ROWS, False), (PUT, SMALL_ROWS + 1, True), (heavy, SMALL_ROWS, True), (LARGE, 0, True)]
     for request, pipelined, is_large in cases:
@@ -151,7 +151,7 @@ def test_the_size_and_the_pipeline_of_a_write_make_it_large(leader):
         assert [write.is_large for write in leader.writes.queue.take_all()] == [is_large]
 
 
-def test_a_forwarded_write_overtakes_a_large_one_of_its_follower_only_if_it_is_marked_small(leader):
+def test_a_forwarded_write_overtakes_a_large_one_from_the_same_follower_only_if_marked_small(leader):
     leader.receive_forward(LARGE)
     leader.receive_forward(PUT)
     leader.receive_forward(INCR, small=True)
@@ -159,7 +159,7 @@ def test_a_forwarded_write_overtakes_a_large_one_of_its_follower_only_if_it_is_m
     assert ops(leader.send()) == [["incr", "delete"], ["batch", "put"]]
 
 
-def test_heartbeats_get_a_chance_before_each_slow_step_of_a_huge_write(leader):
+def test_heartbeats_can_be_sent_before_each_slow_step_of_a_huge_write(leader):
     chances = []
     leader.use_callbacks(keep_alive=lambda: chances.append(1))
     leader.receive_forward(PUT)
@@ -168,7 +168,7 @@ def test_heartbeats_get_a_chance_before_each_slow_step_of_a_huge_write(leader):
     assert len(chances) == 2, "one before checking it, and one before counting its rows"
 
 
-def test_a_user_who_flooded_the_queue_gets_a_new_share_later():
+def test_the_quota_of_a_user_who_flooded_the_queue_is_reset_later():
     leader = Member("leader", writes_waiting_max=4)
 
     def write_as(user):
@@ -199,7 +199,9 @@ def test_large_batches_count_towards_the_limit_until_they_are_applied(leader):
 
 
 @pytest.mark.parametrize(("after_s", "is_committed", "count"), [(0.1, False, 0), (0.3, False, 1), (0.3, True, 0)])
-def test_a_second_large_batch_goes_only_if_committing_is_slower_than_applying(leader, after_s, is_committed, count):
+def test_a_second_large_batch_is_proposed_only_if_committing_is_slower_than_applying(
+    leader, after_s, is_committed, count
+):
     leader.state.slow_apply_s = 0.2
     (first,) = leader.send(LARGE, after_s=1)
     if is_committed:
@@ -207,7 +209,7 @@ def test_a_second_large_batch_goes_only_if_committing_is_slower_than_applying(le
     assert len(leader.send(LARGE, after_s=1 + after_s)) == count
 
 
-def test_small_writes_use_the_reserve_of_the_checkpoints_only_while_large_ones_wait(leader):
+def test_small_writes_bypass_checkpoint_throttling_only_while_large_writes_are_waiting(leader):
     leader.use_callbacks(holds_writes=lambda now, may_use_reserve: not may_use_reserve)
     assert not leader.send(PUT)
     assert ops(leader.send(LARGE)) == [["put"]]
@@ -239,13 +241,13 @@ def test_a_leader_proposes_only_plain_puts_until_it_has_applied_an_entry_of_its_
 
 
 @pytest.mark.parametrize("request_", [TTL_PUT, {**INCR, "ttl": 60}, {**TAKE, "backoff": 1}])
-def test_only_the_first_write_of_a_batch_that_needs_the_clock_logs_it(leader, request_):
+def test_only_the_first_time_dependent_write_in_a_batch_logs_the_clock(leader, request_):
     untimed = [PUT, {**PUT, "lease": 1}]
     assert ops(leader.send(*untimed, request_, request_)) == [["put", "put", "timed", request_["op"]]]
 
 
 @pytest.mark.parametrize(("level", "op"), [(LIMITS_LEVEL - 1, "put"), (LIMITS_LEVEL, "level")])
-def test_a_write_that_depends_on_the_feature_level_logs_it(level, op):
+def test_a_write_that_depends_on_the_feature_level_records_the_level_in_its_entry(level, op):
     assert ops(Member("leader", level).send({**PUT, "if": [{"prefix": KEY, "count": 0}]})) == [[op]]
 
 
@@ -258,7 +260,7 @@ def test_a_write_is_refused_below_its_feature_level(request_, level):
     assert outcomes(asked) == ["bad_request"]
 
 
-def test_revoking_a_lease_costs_as_much_as_its_keys():
+def test_the_batch_cost_of_revoking_a_lease_depends_on_its_number_of_keys():
     leader = Member("leader", batch_cost_max=3)
     lease = leader.cluster.answer(leader.add(GRANT))["lease"]
     for key in (KEY, 2 * KEY):
@@ -269,7 +271,7 @@ def test_revoking_a_lease_costs_as_much_as_its_keys():
 # --- forwarding
 
 
-def test_a_follower_forwards_only_to_a_leader_that_it_reaches_and_whose_clock_it_knows(follower):
+def test_a_follower_forwards_writes_only_if_it_is_connected_and_knows_the_leaders_clock(follower):
     follower.state.leader_ahead_s = None
     assert not follower.send(PUT)
     follower.state.leader_ahead_s = 0.0
@@ -280,7 +282,7 @@ def test_a_follower_forwards_only_to_a_leader_that_it_reaches_and_whose_clock_it
     assert follower.send()
 
 
-def test_a_forwarded_write_carries_its_earlier_deadline_on_the_leaders_clock(follower):
+def test_a_forwarded_write_carries_its_earliest_deadline_converted_to_the_leaders_clock(follower):
     follower.state.leader_ahead_s = 500 - follower.now
     follower.add(timeout_s=2, begin_s=3)
     follower.add(timeout_s=2, begin_s=1)
@@ -288,7 +290,7 @@ def test_a_forwarded_write_carries_its_earlier_deadline_on_the_leaders_clock(fol
     assert forward.deadlines_ms == pytest.approx((502_000, 501_000), abs=1)
 
 
-def test_a_connection_counts_as_large_until_its_large_writes_are_answered(follower):
+def test_writes_count_as_large_while_their_connection_has_an_unanswered_large_write(follower):
     connection = Connection()
     follower.add(LARGE, connection)
     (large,) = follower.send()
@@ -328,7 +330,7 @@ def test_a_follower_returns_writes_that_were_forwarded_to_it(follower):
     assert follower.forward_replies() == [NOT_DONE] and follower.writes.idle
 
 
-def test_a_leader_refuses_only_the_unknown_and_the_late_writes_of_a_forward(leader):
+def test_a_leader_rejects_only_the_invalid_and_expired_writes_in_a_forwarded_batch(leader):
     entry, _ = prepare(PUT)
     leader.receive_forward(entries=(entry, b'["frobnicate"]', entry), deadlines_ms=(1 << 40, 1 << 40, 0))
     leader.cluster.until(leader.forward_replies, within_s=0.1)
@@ -347,7 +349,7 @@ def test_long_replies_that_do_not_fit_in_one_message_become_timeouts(leader, mon
 # --- answering
 
 
-def test_an_applied_batch_answers_only_its_own_writes_and_records_its_time(leader):
+def test_an_applied_batch_answers_only_its_own_writes_and_records_the_commit_latency(leader):
     first = leader.add()
     (batch,) = leader.send()
     second = leader.add()
@@ -366,7 +368,7 @@ def test_a_proposed_write_is_requeued_when_an_entry_of_a_later_term_is_applied(l
     assert not asked.done and leader.queued() == [asked]
 
 
-def test_a_follower_accepts_only_the_reply_that_matches_its_forward(follower):
+def test_a_follower_accepts_only_the_reply_that_matches_its_forwarded_request(follower):
     asked = follower.add()
     (forward,) = follower.send()
     follower.receive_reply(replace(forward, ticket=forward.ticket + 1), OK)
@@ -381,14 +383,14 @@ def test_a_follower_accepts_only_the_reply_that_matches_its_forward(follower):
 # --- leader changes and snapshots
 
 
-def test_a_follower_forgets_a_leader_that_returns_a_write(follower):
+def test_a_follower_forgets_its_leader_and_requeues_a_write_that_the_leader_returns_unapplied(follower):
     asked = follower.add()
     follower.receive_reply(*follower.send(), NOT_DONE)
     assert follower.raft.leader is None and follower.queued() == [asked]
 
 
 @pytest.mark.parametrize("is_reelected", [False, True])
-def test_a_write_that_comes_back_from_an_earlier_term_goes_to_the_current_leader(follower, is_reelected):
+def test_a_write_returned_from_an_earlier_term_is_forwarded_to_the_current_leader(follower, is_reelected):
     (forward,) = follower.send(PUT)
     follower.raft.leader = current = follower.peer if is_reelected else follower.third
     if is_reelected:
@@ -461,7 +463,7 @@ def test_a_snapshot_leaves_the_outcome_of_proposed_writes_unknown(leader):
     assert outcomes(asked) == ["timeout"] and leader.writes.idle
 
 
-def test_after_a_snapshot_its_rows_decide_whether_a_write_is_large(leader):
+def test_writes_are_classified_as_large_using_the_rows_of_a_newly_installed_snapshot(leader):
     assert leader.cluster.answer(leader.add({**PUT, "value": "x" * SMALL_ROWS * ROW_BYTES}))["ok"]
     leader.add({"op": "delete_range", "prefix": KEY})
     leader.writes.restored(StateMachine(MemoryTable()))
@@ -514,7 +516,7 @@ def test_a_write_over_the_budget_waits_and_holds_back_those_behind_it(full):
     assert full.cluster.answer(asked[2])["rev"] < full.cluster.answer(asked[3])["rev"]
 
 
-def test_a_worker_is_refused_only_if_the_shortage_lasts(full):
+def test_a_queue_worker_is_refused_only_if_the_disk_stays_full(full):
     full.state.free_space = FreeSpace.REMOVALS
     asked = full.add(GRANT)
     assert not full.send() and not asked.done
@@ -545,14 +547,14 @@ def test_the_budget_does_not_apply_once_the_disk_has_space_again(full):
     assert ops(full.send(GRANT, GRANT, PUT)) == [["lease_grant", "lease_grant", "put"]]
 
 
-def test_a_full_disk_keeps_the_error_of_a_failed_item_but_not_its_traceback(full):
+def test_on_a_full_disk_a_failed_queue_item_keeps_its_error_but_not_its_traceback(full):
     request = {"op": "queue_give_back", "queue": KEY, "number": 1, "lease": 1, "error": KEY}
     (batch,) = full.send({**request, "traceback": "line 1"})
     entry, command = prepare(request)
     assert batch.commands == [command] and entry in batch.data
 
 
-def test_a_write_waits_for_the_next_leader_while_a_full_one_hands_over(full):
+def test_a_write_waits_for_the_next_leader_while_a_leader_with_a_full_disk_hands_over(full):
     full.raft.transfer(full.peer, full.now)
     assert full.cluster.answer(full.add())["ok"]
 

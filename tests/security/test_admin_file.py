@@ -24,7 +24,7 @@ def add(path, id, host, removed=(), cluster="c"):
     AdminFile(path, ADDRESSES).add(RegisteredNode(id, id, f"{host}:8050", 0.0, cluster), removed)
 
 
-def test_it_follows_the_members_and_keeps_its_permissions(path):
+def test_the_admin_file_tracks_membership_changes_and_keeps_its_permissions(path):
     path.chmod(0o640)
     for id, host in [("a", "h1"), ("b", "h2"), ("c+1", "h3"), ("a", "moved"), ("wiped", "h2")]:
         add(path, id, host)
@@ -37,7 +37,7 @@ def test_it_follows_the_members_and_keeps_its_permissions(path):
 
 @pytest.mark.parametrize("has_members", [False, True])
 @pytest.mark.parametrize("edit", [(b"h1:8080", b"tunnel:1"), (b"\n", b"\r\n"), (b"{", b'{"note":1,'), (b"}", b"")])
-def test_an_edit_stays(path, has_members, edit):
+def test_a_manually_edited_admin_file_is_not_overwritten(path, has_members, edit):
     if has_members:
         add(path, "a", "h1")
     path.write_bytes(edited := path.read_bytes().replace(*edit, 1))
@@ -46,14 +46,14 @@ def test_an_edit_stays(path, has_members, edit):
 
 
 @pytest.mark.parametrize("is_of_5_6", [False, True])
-def test_an_untouched_file_is_recognized_after_a_move_or_an_upgrade(path, is_of_5_6):
+def test_an_unedited_admin_file_is_still_updated_after_a_registry_move_or_upgrade(path, is_of_5_6):
     if is_of_5_6:
         path.write_text(Credentials.load(path).as_json())
     AdminFile(path, ADDRESSES if is_of_5_6 else ["moved:8080"]).add(RegisteredNode("a", "a", "h1:8050", 0.0, "c"), ())
     assert Credentials.load(path).members == {"a": "h1:8050"}
 
 
-def test_a_deleted_file_or_a_link_stays(path):
+def test_a_deleted_or_symlinked_admin_file_is_left_alone(path):
     moved = path.rename(path.with_name("vault"))
     add(path, "a", "h1")
     assert not path.exists()
@@ -72,7 +72,7 @@ def test_a_client_uses_the_members_only_once_the_registry_has_failed(path):
 
 
 @pytest.mark.slow
-def test_without_members_the_error_suggests_a_node(request):
+def test_an_unreachable_registry_error_suggests_connecting_to_a_node_directly(request):
     registry = f"127.0.0.1:{hold_port(request, '127.0.0.1')}"
     done = run("ddb.tools.cli.main", "status", "-ra", registry, "--timeout", "1")
     assert done.returncode == 5 and b"--server HOST:8050" in done.stderr

@@ -37,7 +37,7 @@ def test_a_client_that_comes_before_the_first_administrator_is_told_to_try_again
     assert "has no users yet" in Talk(three, three.leader, "admin").greeting["message"]
 
 
-def test_a_node_warns_while_other_machines_need_no_credentials() -> None:
+def test_a_node_with_a_certificate_warns_while_it_accepts_anonymous_remote_clients() -> None:
     one = Simulated(1)
     one.settle()
     node = one.node(one.leader)
@@ -68,7 +68,7 @@ def test_the_connection_of_a_removed_user_is_unauthenticated(secured_nodes: None
 @pytest.mark.parametrize(
     "asked", [{"op": "get", "key": "a"}, {"op": "put", "key": "a", "value": 1}], ids=["get", "put"]
 )
-def test_a_user_who_goes_on_with_the_same_request_is_checked_each_time(secured_nodes: None, asked: Reply) -> None:
+def test_permissions_are_rechecked_on_every_repeat_of_the_same_request(secured_nodes: None, asked: Reply) -> None:
     simulated = Simulated(1)
     simulated.settle()
     add_user(simulated, "bob", {"a": "rw"})

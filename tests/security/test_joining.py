@@ -54,7 +54,7 @@ def request(code: str, **fields: Any) -> dict[str, Any]:
 
 
 @pytest.mark.parametrize("has_journal", [False, True])
-def test_the_registry_shows_a_code_but_not_in_the_journal(
+def test_the_registry_prints_a_join_code_unless_it_logs_to_the_systemd_journal(
     has_journal: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setenv("JOURNAL_STREAM", "8:1")  # a terminal that systemd has started
@@ -98,7 +98,9 @@ def test_a_code_works_once_and_the_same_node_may_ask_again(begin: Callable[..., 
             issuer.join(invalid)
 
 
-def test_nobody_gets_a_certificate_for_a_machine_that_has_joined(begin: Callable[..., Issuer], clock: Clock) -> None:
+def test_a_different_key_cannot_get_a_certificate_for_an_already_joined_machine(
+    begin: Callable[..., Issuer], clock: Clock
+) -> None:
     issuer = begin(Authority.new())
     assert issuer.join(request(issuer.invite()))[1]
     clock.now_s += 2 * VALID_S
@@ -143,7 +145,7 @@ def saved_forms(content: str) -> list[bytes]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("form", few(range(5)))
-def test_files_are_read_as_people_save_them(
+def test_credential_files_load_regardless_of_text_encoding_and_line_endings(
     form: int, begin: Callable[..., Issuer], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def save_again(path: Path) -> None:
@@ -175,7 +177,7 @@ def test_files_are_read_as_people_save_them(
     assert [path.name for path in node.iterdir()] == [joining.CERTIFICATE], "no copy of the key is left"
 
 
-def test_a_file_without_one_code_is_named(begin: Callable[..., Issuer], tmp_path: Path) -> None:
+def test_a_join_file_without_exactly_one_code_gives_a_clear_error(begin: Callable[..., Issuer], tmp_path: Path) -> None:
     issuer, file = begin(Authority.new()), tmp_path / "join 😀.txt"
     (tmp_path / "n1").mkdir()
     for content, said in (
@@ -238,7 +240,9 @@ def test_a_newcomer_trusts_only_the_authority_that_its_code_names(
         joining.own_certificate(tmp_path / "n1", ("registry", 1), issuer.invite(), "n-1", ["10.0.0.1"])
 
 
-def test_a_code_is_used_only_if_that_is_on_disk(begin: Callable[..., Issuer], tmp_path: Path) -> None:
+def test_a_join_code_is_not_consumed_if_its_use_cannot_be_saved_to_disk(
+    begin: Callable[..., Issuer], tmp_path: Path
+) -> None:
     issuer = begin(Authority.new())
     code = issuer.invite()
     (tmp_path / "codes.new").unlink(missing_ok=True)

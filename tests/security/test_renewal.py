@@ -70,7 +70,7 @@ def registry(tmp_path):
         thread.join()
 
 
-def test_a_member_gains_its_source_address_and_nothing_else(registry):
+def test_renewal_adds_only_the_source_ip_of_the_member_to_its_certificate(registry):
     own = registry.member()
     assert not own.covers(SOURCE)
     install_renewed(own, registry.renew(own.client, hosts=["bank.example"], key=Key.new().public.hex()))
@@ -113,7 +113,7 @@ def test_a_machine_that_has_not_joined_is_refused(registry):
     registry.refuses(registry.certify("unlisted").client, "current member", id="unlisted")
 
 
-def test_a_registry_that_may_have_missed_a_removal_refuses(registry):
+def test_renewal_is_refused_if_the_registry_may_have_missed_a_removal(registry):
     own = registry.member()
     registry.now_s = 0.0
     registry.refuses(own.client, "just started")
@@ -123,7 +123,7 @@ def test_a_registry_that_may_have_missed_a_removal_refuses(registry):
     registry.refuses(None, "current certificate")
 
 
-def test_another_member_must_be_running_if_there_is_one(registry):
+def test_renewal_in_a_multi_node_cluster_requires_another_running_member(registry):
     own = registry.member()
     other = registry.member("other")
     assert registry.renew(own.client)

@@ -82,7 +82,7 @@ class Touched(MemoryTable):
 
 @examples(400)
 @given(writes)
-def test_what_a_write_touches_is_what_it_needs(request: dict[str, Any]) -> None:
+def test_a_write_requires_permission_for_every_key_it_touches(request: dict[str, Any]) -> None:
     table = Touched()
     machine = StateMachine(table)
     entries = [["put", key, b"1"] for key in KEYS[::2]]
@@ -99,7 +99,7 @@ def test_what_a_write_touches_is_what_it_needs(request: dict[str, Any]) -> None:
 
 
 @given(st.dictionaries(keys, st.sampled_from(["r", "rw"]), max_size=3), keys, st.none() | keys, st.booleans())
-def test_a_range_is_allowed_if_one_prefix_covers_it(
+def test_an_allowed_range_contains_only_keys_under_permitted_prefixes(
     allow: dict[str, str], start: str, end: str | None, is_write: bool
 ) -> None:
     covered = Rights(allow).cover(Range(start, end, is_write))
@@ -124,7 +124,7 @@ def refusal(check: Callable[[Command], None], command: Command) -> str:
 
 @examples(400)
 @given(ALLOWS, HOSTILE_KEYS, HOSTILE_KEYS)
-def test_one_key_is_allowed_exactly_if_its_range_is(allow: dict[str, str], key: str, other: str) -> None:
+def test_single_key_and_range_permission_checks_agree(allow: dict[str, str], key: str, other: str) -> None:
     rights = Rights(allow)
     assert key.startswith(rights.readable) is rights.cover(Range(key, key + "\0"))
     assert key.startswith(rights.writable) is rights.cover(Range(key, key + "\0", writes=True))
@@ -145,7 +145,7 @@ def test_one_key_is_allowed_exactly_if_its_range_is(allow: dict[str, str], key: 
         max_size=12,
     )
 )
-def test_the_plain_puts_of_users_have_the_same_effect_on_the_fast_path(later: list[Command]) -> None:
+def test_authenticated_puts_have_the_same_effect_on_the_fast_and_slow_paths(later: list[Command]) -> None:
     commands = [
         ["user_add", "bob", "0" * 64, {"a": "rw", "b": "r"}],
         ["user_add", "ada", "1" * 64, {"": "admin"}],
@@ -168,14 +168,16 @@ def test_the_plain_puts_of_users_have_the_same_effect_on_the_fast_path(later: li
 
 @pytest.mark.parametrize("value", ['"\\\0😀' * 20_000, [10**30, {"é": None}] * 5000], ids=["text", "list"])
 @pytest.mark.parametrize("session", [{}, {"client": 2, "seq": 3}], ids=["alone", "session"])
-def test_a_large_value_of_a_user_is_not_encoded_again(value: Any, session: dict[str, int]) -> None:
+def test_a_large_value_in_an_authenticated_put_round_trips_through_the_log_codec(
+    value: Any, session: dict[str, int]
+) -> None:
     entry, command = prepare({"op": "put", "key": 'a"😀', "value": value, **session}, user=7)
     assert codec.decode_batch(codec.encode_batch(1, 1, 0, [entry]).data).commands == [command]
     entry, _ = prepare({"op": "put", "key": "a", "value": value, "lease": 1, **session}, user=7)
     assert codec.with_text(wire.decode_trusted(entry), entry) == wire.decode_trusted(entry)
 
 
-def test_what_nobody_has_thought_of_is_refused() -> None:
+def test_a_command_without_a_permission_rule_is_denied_to_non_admins() -> None:
     for command in (["new", "a"], ["txn", [], [["new", "a"]], []], ["as", 1, ["put", "a", 1]], ["lease_expire", [1]]):
         with pytest.raises(Forbidden, match="no rule"):
             Rights({"": "rw"}).check(command)
@@ -185,7 +187,7 @@ def test_what_nobody_has_thought_of_is_refused() -> None:
 
 
 @pytest.mark.parametrize("right", ["", "x", "metrics"])
-def test_a_right_that_is_none_allows_nothing(right: str) -> None:
+def test_an_empty_or_unrelated_permission_grants_no_key_access(right: str) -> None:
     rights = Rights({"a/": "rw", "a": right, "": right})
     rights.check(["put", "a/1", 1])
     for command in (["get", "a"], ["put", "b", 1], ["scan", {"start": "", "end": None}], ["at", 1, ["get", "b"]]):
@@ -193,14 +195,14 @@ def test_a_right_that_is_none_allows_nothing(right: str) -> None:
             rights.check(command)
 
 
-def test_a_user_is_made_without_empty_rights() -> None:
+def test_creating_a_user_drops_empty_permissions() -> None:
     machine = StateMachine(MemoryTable())
     _, command = prepare({"op": "user_add", "name": "bob", "hash": "0" * 64, "allow": {"a/": "rw", "a/secret": ""}})
     machine.apply_batch(Batch(1, 1, 1, b"", commands=[command]))
     assert machine.users.named("bob").rights.by_prefix == {"a/": "rw"}
 
 
-def test_a_token_that_two_users_have_means_the_same_one_after_a_restart() -> None:
+def test_a_token_shared_by_several_users_resolves_to_the_same_user_after_a_restart() -> None:
     records = SystemRecords({})
     users = Users(records)
     for id, name in enumerate(["bob", "ada", "eve", "dan"], 1):
@@ -244,5 +246,7 @@ def test_there_is_a_rule_for_every_write() -> None:
         ({"": "metrics"}, {"a": "r"}, False),
     ],
 )  # fmt: skip
-def test_rights_include_others(more: dict[str, str], less: dict[str, str], includes: bool) -> None:
+def test_a_broader_permission_set_includes_a_narrower_one_but_not_vice_versa(
+    more: dict[str, str], less: dict[str, str], includes: bool
+) -> None:
     assert Rights(more).include(Rights(less)) is includes

@@ -129,7 +129,7 @@ def answers(seed: int, secret_seed: int, token: str) -> Iterator[Any]:
 
 @pytest.mark.proof
 @pytest.mark.parametrize("seed", few(range(size(2, 100))))
-def test_what_a_user_may_not_read_changes_no_answer(secured_nodes: None, seed: int) -> None:
+def test_keys_that_a_user_cannot_read_never_affect_their_replies(secured_nodes: None, seed: int) -> None:
     said = 0
     for one, other in zip(answers(seed, 1, "user"), answers(seed, 2, "user"), strict=True):
         assert one == other
@@ -137,7 +137,7 @@ def test_what_a_user_may_not_read_changes_no_answer(secured_nodes: None, seed: i
     assert said > STEPS / 5
 
 
-def test_an_administrator_is_answered_differently(secured_nodes: None) -> None:
+def test_hidden_keys_do_affect_the_replies_to_an_administrator(secured_nodes: None) -> None:
     """The secret keys do change an administrator's answers. This shows that the test above is able to fail."""
     both = zip(answers(0, 1, "admin"), answers(0, 2, "admin"))
     assert any(one != other for one, other in both)

@@ -28,7 +28,7 @@ QUEUES = [
 
 
 @pytest.mark.parametrize("bounds", QUEUES, ids=["many", "large"])
-def test_half_of_the_writes_that_wait_may_be_of_one_user(bounds: Bounds) -> None:
+def test_one_user_can_fill_at_most_half_of_the_write_queue(bounds: Bounds) -> None:
     state: Any = SimpleNamespace(raft=SimpleNamespace(bounds=bounds, leader=None))
     machine = StateMachine(MemoryTable())
     writes = Writes(
@@ -49,7 +49,7 @@ def test_half_of_the_writes_that_wait_may_be_of_one_user(bounds: Bounds) -> None
 
 
 @pytest.mark.parametrize("kind", ["sessions", "leases"])
-def test_a_user_may_have_no_more_sessions_and_leases_than_are_left_for_others(
+def test_one_user_cannot_take_more_sessions_or_leases_than_remain_for_others(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     records = SystemRecords()

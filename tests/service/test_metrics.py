@@ -31,7 +31,7 @@ def scrape(server: Server) -> str:
     return response.body.decode()
 
 
-def test_all_is_in_the_text_format_and_explained(three: Cluster) -> None:
+def test_every_metric_is_in_prometheus_text_format_and_has_help_text(three: Cluster) -> None:
     for server in three.servers:
         explained = ""
         for one in scrape(server).splitlines():
@@ -81,7 +81,7 @@ def test_the_metrics_in_the_documentation_exist(three: Cluster) -> None:
         assert f"`{name}`" in reference or f"`{re.sub('_(bucket|sum|count)$', '', name)}`" in reference
 
 
-def test_no_key_adds_a_series(three: Cluster) -> None:
+def test_writing_new_keys_does_not_add_metric_series(three: Cluster) -> None:
     with Talk(three.nodes[0].address) as talk:
         for key in hostile_values.STRINGS:
             talk.ask(op="put", key=key, value=key)

@@ -53,7 +53,7 @@ def test_the_index_finds_the_same_watchers_as_a_full_search(
     assert bool(index) is bool(there)
 
 
-def test_an_index_that_was_emptied_holds_nothing() -> None:
+def test_the_index_is_empty_after_all_watchers_are_removed() -> None:
     index: Any = WatchIndex()
     for i in range(100):
         index.add(i, "k" * i, bool(i % 2))
@@ -88,7 +88,7 @@ def test_only_the_last_event_of_a_revision_carries_its_id() -> None:
     )
 
 
-def test_an_event_in_each_dialect() -> None:
+def test_an_event_is_encoded_correctly_in_each_wire_format() -> None:
     event = Event(b"error", b'{"event":"error"}', None)
     assert event.encoded(as_frame, True) == b'17\n{"event":"error"}\n'
     assert event.encoded(as_line, True) == b'{"event":"error"}\n'
@@ -192,7 +192,7 @@ def test_a_watch_from_a_revision_begins_at_once_and_includes_it() -> None:
     assert [event["rev"] for event in changes(responder)] == [3, 4, 5]
 
 
-def test_keys_only_leaves_out_past_and_new_values_for_that_watcher_alone() -> None:
+def test_keys_only_omits_values_without_affecting_other_watchers() -> None:
     node = Node()
     node.apply(both(put('a"', "old"), put("b", None)))
     bare, whole = (node.watch(prefix="", keys_only=flag, **{"from": 1}) for flag in (True, False))
@@ -219,7 +219,7 @@ def test_a_watch_from_a_future_revision_gets_nothing_before_it() -> None:
     ]  # fmt: skip
 
 
-def test_a_watch_from_before_the_history_gets_the_oldest_revision() -> None:
+def test_a_watch_from_a_compacted_revision_fails_and_reports_the_oldest_available() -> None:
     node = Node(CheckpointPolicy(retain_entries=2))
     for i in range(5):
         node.apply(put("a", i))
@@ -238,7 +238,7 @@ def test_a_watch_is_refused_while_the_data_is_being_replaced_and_while_the_node_
     assert isinstance(node.watch(**{"from": 1}).error, BadRequest)
 
 
-def test_a_watcher_that_is_behind_gets_nothing_from_data_that_are_being_replaced() -> None:
+def test_a_lagging_watcher_gets_an_error_instead_of_events_from_corrupt_data() -> None:
     node = Node()
     responder = node.watch(key="a", **{"from": 1})
     node.apply(put("a", 1))
@@ -247,7 +247,7 @@ def test_a_watcher_that_is_behind_gets_nothing_from_data_that_are_being_replaced
     assert [event["error"] for event in responder.connection.events()] == ["shutting_down"]
 
 
-def test_a_connection_that_is_gone_before_the_confirmation_is_no_watcher() -> None:
+def test_a_connection_closed_before_its_watch_is_confirmed_is_not_registered() -> None:
     node = Node()
     responder = node.watch(key="a")
     responder.connection.sock = None
@@ -281,7 +281,7 @@ def test_changes_of_one_revision_come_together_and_in_order() -> None:
 
 
 @pytest.mark.slow
-def test_progress_comes_in_time_to_all_and_never_before_the_events() -> None:
+def test_progress_events_reach_every_watcher_on_time_and_never_overtake_changes() -> None:
     node = Node()
     responders = [node.watch(key=f"k{i % 3}", **{"from": 1}) for i in range(1000)]
     for responder in responders:
@@ -323,7 +323,7 @@ def test_a_slow_watcher_gets_everything_late_and_others_are_served(monkeypatch: 
     assert slow.connection.most_bytes < 1500
 
 
-def test_changes_that_find_no_room_are_sent_later(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_changes_that_overflow_the_send_buffer_are_sent_later(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(streams, "STREAM_BYTES_MAX", 200)
     monkeypatch.setattr(watchers, "STREAM_BYTES_MAX", 200)
     node = Node()
@@ -341,7 +341,7 @@ def test_changes_that_find_no_room_are_sent_later(monkeypatch: pytest.MonkeyPatc
     assert changes(responder) == node.all
 
 
-def test_watchers_for_whom_a_turn_has_no_time_catch_up_later() -> None:
+def test_watchers_skipped_when_a_turn_runs_out_of_time_catch_up_later() -> None:
     node = Node()
     responders = [node.watch(key="a", **{"from": 1}) for _ in range(10)]
     for responder in responders:
@@ -378,7 +378,7 @@ def test_changes_that_were_read_from_the_history_are_not_sent_again() -> None:
     assert changes(responder) == node.all and len(node.all) == 1
 
 
-def test_progress_waits_for_what_was_applied_in_this_turn() -> None:
+def test_a_progress_event_follows_the_changes_applied_in_the_same_turn() -> None:
     node = Node()
     responder = node.watch(key="a", **{"from": 1})
     responder.connection.drain()
@@ -388,7 +388,7 @@ def test_progress_waits_for_what_was_applied_in_this_turn() -> None:
 
 
 @pytest.mark.parametrize(("count", "least", "most"), [(1, 5, 6), (40, 3, 3)])
-def test_with_heartbeats_progress_comes_at_least_every_second_and_less_often_for_many(
+def test_watchers_with_heartbeats_get_progress_events_at_least_every_second(
     count: int, least: int, most: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watchers, "QUICK_PER_S", 10)
@@ -399,7 +399,7 @@ def test_with_heartbeats_progress_comes_at_least_every_second_and_less_often_for
     assert not usual.events() and all(least <= len(connection.events()) <= most for connection in quick)
 
 
-def test_a_watcher_that_catches_up_is_told_how_far_it_has_got(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_watcher_receives_progress_events_while_catching_up(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watchers, "CHANGES_A_TURN", 2)
     node = Node()
     for i in range(5):
@@ -410,7 +410,7 @@ def test_a_watcher_that_catches_up_is_told_how_far_it_has_got(monkeypatch: pytes
     assert responder.connection.events() == [{"event": "progress", "rev": 2}]
 
 
-def test_a_turn_never_ends_within_a_revision(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_changes_of_one_revision_are_never_split_across_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watchers, "CHANGES_A_TURN", 2)
     node = Node()
     for i in range(3):
@@ -421,7 +421,7 @@ def test_a_turn_never_ends_within_a_revision(monkeypatch: pytest.MonkeyPatch) ->
     assert changes(responder) == node.all and len(node.all) == 18
 
 
-def test_a_watcher_behind_the_oldest_change_is_dropped() -> None:
+def test_a_watcher_that_falls_behind_the_retained_history_is_disconnected() -> None:
     node = Node(CheckpointPolicy(retain_entries=5))
     responder = node.watch(key="a", **{"from": 1})
     for i in range(20):
@@ -432,7 +432,7 @@ def test_a_watcher_behind_the_oldest_change_is_dropped() -> None:
     assert responder.connection.closing
 
 
-def test_a_leaving_node_sends_what_was_applied_and_ends_its_watches() -> None:
+def test_a_stopping_node_flushes_applied_changes_and_closes_its_watches() -> None:
     node = Node()
     responder = node.watch(key="a", **{"from": 1})
     responder.connection.drain()
@@ -454,7 +454,7 @@ def test_a_closed_watch_is_forgotten() -> None:
     assert not any(responder.connection.sent for responder in responders)
 
 
-def test_a_long_history_is_read_a_little_in_each_turn(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_long_history_is_read_incrementally_over_several_turns(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watchers, "CHANGES_A_TURN", 10)
     node = Node()
     for i in range(100):
@@ -509,7 +509,7 @@ def test_the_index_of_the_history_is_bounded_and_is_freed(reason, monkeypatch) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(10))
-def test_watchers_that_share_stretches_each_get_their_own_changes(seed, monkeypatch) -> None:
+def test_watchers_sharing_the_history_index_each_receive_only_their_own_changes(seed, monkeypatch) -> None:
     chance = random.Random(seed)
     monkeypatch.setattr(watchers, "STREAM_BYTES_MAX", chance.choice([60, 600]))
     monkeypatch.setattr(watchers, "CHANGES_A_TURN", chance.randint(1, 20))

@@ -33,7 +33,7 @@ def scraped(db):
     return {name: value for name, value in found.items() if name.startswith(("ddb_queue", "ddb_job"))}
 
 
-def test_a_repaired_queue_reports_zeros_and_a_deleted_one_nothing(client):
+def test_a_cleared_queue_reports_zeros_and_a_deleted_queue_has_no_series(client):
     fail(client, NAME)
     failed = {f'ddb_queue_items{{queue={LABEL},state="failed"}}': 1, f"ddb_jobs_failed{{name={LABEL}}}": 1}
     assert {name: value for name, value in scraped(client).items() if value} == failed
@@ -44,14 +44,14 @@ def test_a_repaired_queue_reports_zeros_and_a_deleted_one_nothing(client):
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="there is no promtool here")
-def test_prometheus_reads_hostile_names(client):
+def test_promtool_accepts_metrics_with_special_characters_in_names(client):
     fail(client, NAME + "\r\x1b\0")
     text = client.call({"op": "metrics"})["text"].encode()
     done = subprocess.run(["promtool", "check", "metrics"], input=text, capture_output=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_the_number_of_series_is_limited_and_nothing_is_left_out_of_the_sums(client):
+def test_the_number_of_series_is_capped_and_the_excess_is_aggregated(client):
     names = [f"{n:03}" for n in range(NAMES_MAX + 20)]
     client.call({"op": "txn", "then": [{"op": "queue_put", "queue": name, "value": 1} for name in names]})
     client.call({"op": "txn", "then": [{"op": "put", "key": f"ddb/once/{name}/record", "value": 1} for name in names]})
@@ -61,7 +61,7 @@ def test_the_number_of_series_is_limited_and_nothing_is_left_out_of_the_sums(cli
 
 
 @simulated()
-async def test_work_that_is_not_counted_yet_is_not_reported_as_none(sim, monkeypatch):
+async def test_queue_metrics_are_omitted_until_the_queues_have_been_counted(sim, monkeypatch):
     for part in ("_of_data", "_of_node"):  # these need real files and sockets
         monkeypatch.setattr(Metrics, part, lambda self: ())
     async with sim.connect() as db:

@@ -8,7 +8,7 @@ from ddb.errors import NoLeader, Timeout
 from ddb.service.writing import RangeDelete, Writing
 
 
-def test_a_node_that_has_not_heard_of_the_upgrade_yet_does_not_refuse_a_new_kind_of_write() -> None:
+def test_a_lagging_node_catches_up_on_the_feature_level_before_refusing_a_new_kind_of_write() -> None:
     raft, writes, reads, other = (mock.Mock() for _ in range(4))
     raft.config.level = 3
     Writing(raft, writes, reads, other, other, other).write(
@@ -21,7 +21,7 @@ def test_a_node_that_has_not_heard_of_the_upgrade_yet_does_not_refuse_a_new_kind
     assert writes.add.call_args.args[0] == b'["put","a",1,{"keep_ttl":true}]'
 
 
-def test_a_range_that_was_deleted_in_part_is_not_said_to_be_as_it_was() -> None:
+def test_a_partially_applied_range_delete_is_never_reported_as_a_definite_failure() -> None:
     unsure = b'{"ok":false,"error":"timeout","message":"It may have been done."}'
     of_later = b'{"ok":false,"error":"of_a_later_version","message":"This version does not know it."}'
     refused = b'{"ok":false,"error":"forbidden","message":"You may write nothing here any more."}'

@@ -51,7 +51,7 @@ class Db(MemoryMachine):
 
 
 @pytest.mark.parametrize("write", ROUTES, ids=range(len(ROUTES)))
-def test_a_key_ends_just_after_its_time_on_every_route(write):
+def test_a_key_expires_just_after_its_ttl_however_it_was_written(write):
     db = Db()
     db.open()
     entry, command = prepare(write)
@@ -78,7 +78,7 @@ WRAPPINGS = {
 @pytest.mark.parametrize("route", WRAPPINGS)
 @pytest.mark.parametrize("ttl", [None, 60])
 @pytest.mark.parametrize("before", ["expiring", "permanent", "missing"])
-def test_with_keep_ttl_a_key_keeps_its_end_and_only_a_new_one_gets_the_ttl(route, ttl, before):
+def test_keep_ttl_preserves_an_existing_keys_expiry_and_applies_the_ttl_only_to_a_new_key(route, ttl, before):
     db = Db()
     db.open()
     if before != "missing":
@@ -107,7 +107,7 @@ def test_with_keep_ttl_a_key_keeps_its_lease(ttl):
 
 
 @pytest.mark.parametrize("off", [False, None])
-def test_a_put_that_does_not_keep_is_the_entry_that_older_nodes_know(off):
+def test_a_put_with_keep_ttl_off_produces_the_same_log_entry_as_a_plain_put(off):
     for put in (PUT, {**PUT, "ttl": None}):
         assert prepare({**put, "keep_ttl": off}) == prepare(put)
 
@@ -128,7 +128,7 @@ def test_a_wrong_use_of_keep_ttl_is_refused(write):
         prepare(write)
 
 
-def test_the_fast_path_of_a_put_does_what_the_slow_one_does():
+def test_a_put_with_a_ttl_has_the_same_effect_on_the_fast_and_slow_paths():
     """Only the first entry of a batch has a reading of the clock, and the puts behind it take the fast path."""
     fast, slow = Db(), Db()
     for db in (fast, slow):
@@ -141,7 +141,7 @@ def test_the_fast_path_of_a_put_does_what_the_slow_one_does():
     assert list(fast.table.rows()) == list(slow.table.rows()) and fast.table.digest == slow.table.digest
 
 
-def test_a_put_sets_the_time_anew_or_ends_it():
+def test_a_put_resets_or_clears_the_ttl():
     db = Db()
     db.at(0, **PUT)
     db.at(2000, **PUT)
@@ -160,7 +160,7 @@ def test_only_the_incr_that_creates_a_key_sets_its_time():
     assert "ttl" not in db.at(3000, **INCR) and db.survives(10**12)
 
 
-def test_a_write_that_is_not_applied_leaves_the_time_as_it_was():
+def test_a_write_that_is_not_applied_leaves_the_ttl_unchanged():
     db = Db()
     db.at(0, **PUT)
     assert db.at(1000, **PUT, **{"if": {"exists": False}})["applied"] is False
@@ -175,7 +175,7 @@ def test_a_retry_in_a_session_does_not_start_the_time_over():
     assert not db.survives(2501)
 
 
-def test_a_key_ends_with_its_ttl_or_its_lease_whichever_the_last_put_gave():
+def test_the_last_put_decides_whether_a_key_expires_by_ttl_or_by_lease():
     db = Db()
     lease = db.ask("lease_grant", ttl=60)["lease"]
     db.ask("put", key=KEY, value=1, lease=lease)
@@ -218,7 +218,7 @@ def test_a_ttl_that_would_have_no_effect_is_refused(write, message):
         prepare(write)
 
 
-def test_a_ttl_of_null_is_none():
+def test_a_null_ttl_means_no_expiry():
     assert prepare({**PUT, "ttl": None})[1][:2] == ["put", KEY] and not has_ttl(prepare({**INCR, "ttl": None})[1])
 
 
@@ -226,7 +226,7 @@ def test_a_ttl_of_null_is_none():
     "entry",
     [b'["timed",1,["put","a",1]]', b'["expire",1,["a"]]', b'["put","a",1,{"ttl":0}]', b'["incr","a",1,{"ttl":"1"}]'],
 )
-def test_no_member_may_forward_a_reading_of_the_clock_or_a_wrong_ttl(entry):
+def test_a_forwarded_entry_cannot_carry_a_clock_reading_or_an_invalid_ttl(entry):
     assert not well_formed(entry, decode(b'{"c":%b}' % entry)["c"])
 
 

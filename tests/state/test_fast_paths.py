@@ -66,7 +66,7 @@ def test_puts_in_sessions_have_the_same_effect_on_the_fast_path(seed: int, monke
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_checkpoints_learn_of_every_record_that_they_need_even_if_some_fail(seed: int) -> None:
+def test_changed_system_records_reach_the_snapshot_even_if_some_checkpoints_fail(seed: int) -> None:
     rng = random.Random(seed)
     records = SystemRecords()
     file: dict[str, bytes | None] = {}
@@ -83,7 +83,7 @@ def test_checkpoints_learn_of_every_record_that_they_need_even_if_some_fail(seed
             assert {name: value for name, value in file.items() if value is not None} == expected
 
 
-def test_a_checkpoint_is_spared_a_record_that_came_and_went_since_the_last() -> None:
+def test_a_checkpoint_skips_a_record_created_and_deleted_since_the_last_checkpoint() -> None:
     records = SystemRecords()
     records.set("a", b"1")
     records.set("a", None)

@@ -179,7 +179,7 @@ def test_a_reply_has_a_limit_in_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
     assert (len(reply["changes"]), reply["more"]) == (2, True)
 
 
-def test_history_from_before_the_oldest_revision_is_compacted() -> None:
+def test_requesting_history_before_the_oldest_revision_raises_compacted() -> None:
     db = Machine(CheckpointPolicy(retain_entries=2))
     for i in range(5):
         db.apply(put("a", i))
@@ -208,7 +208,7 @@ def test_memory_has_a_limit_in_bytes() -> None:
     assert 20_000 < db.history._bytes <= db.history.policy.retain_bytes, "the deleted keys are counted"
 
 
-def test_a_batch_over_the_limit_is_kept_alone() -> None:
+def test_the_latest_batch_is_retained_even_if_it_exceeds_the_byte_limit() -> None:
     db = Machine(CheckpointPolicy(retain_entries=1000, retain_bytes=100))
     db.apply(put("a", "v" * 5000))
     db.apply(put("b", "v" * 5000))
@@ -232,7 +232,7 @@ def state_of(db: Machine, key: str, rev: int) -> dict[str, Any]:
     return {"ok": True, **shown}
 
 
-def test_a_get_at_a_revision() -> None:
+def test_a_get_at_a_revision_returns_the_key_as_it_was_at_that_revision() -> None:
     db = Machine()
     for request in (put("a", 1), put("b", 2), put("a", 3), delete("a"), put("a", 4)):
         db.apply(request)
@@ -243,7 +243,7 @@ def test_a_get_at_a_revision() -> None:
         db.ask(op="get", key="a", rev=6)
 
 
-def test_a_get_before_the_oldest_revision_answers_only_if_that_is_certain() -> None:
+def test_a_historical_get_works_back_to_the_compaction_point_and_raises_compacted_before_it() -> None:
     db = Machine(CheckpointPolicy(retain_entries=3))
     for request in (put("a", 1), put("old", 2), put("x", 3), put("a", 4), put("new", 5), delete("x")):
         db.apply(request)
@@ -270,7 +270,7 @@ def test_the_history_in_memory_equals_a_list_of_all_changes(batches: list[list[d
 
 @given(st.lists(st.lists(requests, min_size=1, max_size=1), min_size=1, max_size=15), st.integers(0, 12))
 @settings(deadline=None)
-def test_a_read_at_a_revision_equals_the_state_then_or_is_compacted(
+def test_a_read_at_a_revision_returns_the_state_at_that_revision_or_raises_compacted(
     batches: list[list[dict[str, Any]]], entries: int
 ) -> None:
     db = Machine(CheckpointPolicy(retain_entries=entries))
@@ -297,7 +297,7 @@ def test_a_read_at_a_revision_equals_the_state_then_or_is_compacted(
                 assert db.history.floor > rev and error.fields["oldest"] > rev
 
 
-def test_a_range_is_not_looked_up_in_too_many_changes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_historical_scan_that_must_examine_too_many_changes_raises_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "LOOKED_AT_MAX", 3)
     db = Machine()
     for value in range(10):
@@ -312,7 +312,7 @@ def test_a_range_is_not_looked_up_in_too_many_changes(monkeypatch: pytest.Monkey
 
 
 @pytest.mark.parametrize("reverse", [False, True])
-def test_history_answers_while_a_checkpoint_drops_the_oldest_changes(
+def test_history_stays_readable_while_a_checkpoint_drops_the_oldest_changes(
     tmp_path: Path, small_pages: None, reverse: bool
 ) -> None:
     db = StoredMachine(tmp_path / "store.db", CheckpointPolicy(retain_entries=6))
@@ -414,7 +414,7 @@ def test_a_revision_is_never_split_between_file_and_memory(stored: StoredMachine
     ]  # fmt: skip
 
 
-def test_the_past_before_a_restored_backup_can_be_asked_for(stored: StoredMachine) -> None:
+def test_history_can_be_queried_across_the_revision_jump_of_a_restored_backup(stored: StoredMachine) -> None:
     """A restored cluster goes on with revisions far above those that the old one may have used."""
     stored.apply(put("a"))
     stored.machine.applied = 1 << 60
@@ -474,7 +474,7 @@ def test_a_reader_gets_an_error_if_a_checkpoint_drops_what_it_reads(stored: Stor
     stored.check()
 
 
-def test_a_copy_has_the_history(stored: StoredMachine, tmp_path: Path) -> None:
+def test_a_snapshot_copy_includes_the_history(stored: StoredMachine, tmp_path: Path) -> None:
     for i in range(5):
         stored.apply(put("a", i))
     stored.checkpoint()
@@ -525,7 +525,7 @@ def test_a_damaged_history_is_refused(stored: StoredMachine, statement: str, par
     stored._open()
 
 
-def test_damage_ends_the_stored_history_and_nothing_else(stored: StoredMachine) -> None:
+def test_corruption_found_while_reading_discards_only_the_on_disk_history(stored: StoredMachine) -> None:
     for i in range(8):
         stored.apply(put("a", i))
     stored.checkpoint()
@@ -546,7 +546,7 @@ def test_damage_ends_the_stored_history_and_nothing_else(stored: StoredMachine) 
     stored.check()
 
 
-def test_plain_sqlite_shows_who_wrote_what(stored: StoredMachine) -> None:
+def test_the_history_table_is_readable_with_plain_sqlite(stored: StoredMachine) -> None:
     stored.apply(both(put("a", {"b": 1}), delete("a")))
     stored.checkpoint()
     with closing(sqlite3.connect(stored.path)) as connection:
@@ -554,7 +554,7 @@ def test_plain_sqlite_shows_who_wrote_what(stored: StoredMachine) -> None:
         assert rows.fetchall() == [(1, "a", '{"b":1}', 1, 1, 0, 1, 1001), (1, "a", None, 0, 0, 0, 1, 1001)]
 
 
-def test_a_sound_change_behind_the_state_is_refused(stored: StoredMachine) -> None:
+def test_an_extra_history_row_is_detected_even_with_a_valid_checksum(stored: StoredMachine) -> None:
     for i in range(5):
         stored.apply(put("a", i))
     stored.checkpoint()
@@ -576,7 +576,7 @@ ODD_KEYS = ["a", "a\n", "ä", "\U0001f600", '"', "\\", "a\tb", "a ", "@", " ", "
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", ODD_KEYS)
-def test_any_key_is_found_again(stored: StoredMachine, key: str) -> None:
+def test_the_history_of_a_key_with_special_characters_survives_a_restart(stored: StoredMachine, key: str) -> None:
     stored.policy = CheckpointPolicy()
     stored.restart()
     for other in ODD_KEYS:
@@ -630,7 +630,7 @@ def test_a_watch_of_a_key_that_is_too_long_is_refused() -> None:
         prepare_watch({"op": "watch", "key": "k" * 5000})
 
 
-def test_a_get_within_a_transaction_takes_no_revision() -> None:
+def test_a_get_inside_a_transaction_cannot_specify_a_revision() -> None:
     for field in ("then", "else"):
         with pytest.raises(BadRequest, match="not allowed on a read inside a transaction"):
             commands.prepare({"op": "txn", field: [{"op": "get", "key": "a", "rev": 1}]})

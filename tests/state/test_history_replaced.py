@@ -101,7 +101,7 @@ def test_every_key_can_be_read_at_every_revision_that_the_history_covers(db, see
 
 
 @pytest.mark.parametrize("restarts", [False, True])
-def test_a_key_that_was_written_long_ago_can_be_read_before_its_deletion(db, restarts):
+def test_a_deleted_keys_last_value_is_readable_even_if_its_put_was_compacted(db, restarts):
     db.write(put("setting", "right"))
     for number in range(50):
         db.write(put("busy", number))
@@ -113,7 +113,7 @@ def test_a_key_that_was_written_long_ago_can_be_read_before_its_deletion(db, res
     assert "previous" not in db.read(op="history")["changes"][-1]
 
 
-def test_a_change_names_its_user_and_says_how_the_replaced_row_was_to_end(db):
+def test_a_change_records_its_user_and_the_previous_values_lease_or_ttl(db):
     user = db.write({"op": "user_add", "name": NAME, "hash": "0" * 64, "allow": {"": "rw"}})["rev"]
     lease = db.write({"op": "lease_grant", "ttl": 60}, user)["lease"]
     for key in "abc":
@@ -146,7 +146,7 @@ def test_replaced_values_count_towards_the_limit_of_bytes(db, write):
         db.restart()
 
 
-def test_a_batch_that_replaces_more_than_the_limit_keeps_its_changes_but_not_those_values(db, monkeypatch):
+def test_a_batch_whose_replaced_values_exceed_the_limit_is_recorded_without_them(db, monkeypatch):
     for key in range(5):
         db.write(put(str(key), "x" * 30_000))
     db.write(both(delete("4"), put("4", "y" * 30_000)))

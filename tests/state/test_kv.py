@@ -76,7 +76,7 @@ def error_of(request: dict[str, Any], kind: type[BadRequest] | type[TooLarge] = 
         ),
     ],
 )
-def test_a_write_becomes_a_command(request_: dict[str, Any], normal: list[Any]) -> None:
+def test_a_write_request_is_normalized_into_a_log_command(request_: dict[str, Any], normal: list[Any]) -> None:
     entry, _ = prepare(request_)
     assert json.loads(entry) == normal
     assert entry == encode(normal)
@@ -202,7 +202,7 @@ def test_null_means_absent_in_every_field_but_value() -> None:
 
 
 @given(st.text("ab", max_size=2), st.none() | st.text("ab", max_size=3), st.none() | st.text("ab", max_size=3))
-def test_a_prefix_and_bounds_together_mean_the_keys_that_fit_both(
+def test_a_scan_with_a_prefix_and_bounds_returns_only_keys_that_match_both(
     prefix: str, start: str | None, end: str | None
 ) -> None:
     db = Database()
@@ -260,7 +260,7 @@ def test_a_prefix_range_holds_exactly_the_keys_with_the_prefix(prefix: str, key:
         ("\U0010fffe", "\U0010ffff"),
     ],
 )
-def test_a_prefix_ends_before_the_next_character(prefix: str, end: str | None) -> None:
+def test_prefix_end_increments_the_last_character_of_the_prefix(prefix: str, end: str | None) -> None:
     assert prefix_end(prefix) == end
 
 
@@ -281,7 +281,7 @@ def test_a_missing_key_is_not_found(db: Database) -> None:
     }  # fmt: skip
 
 
-def test_a_deleted_key_is_created_anew(db: Database) -> None:
+def test_recreating_a_deleted_key_resets_its_version(db: Database) -> None:
     db("put", "a", value=1)
     assert db("delete", "a") == {"ok": True, "deleted": 1, "rev": 2}
     assert db("delete", "a") == {"ok": True, "deleted": 0, "rev": 3}
@@ -316,7 +316,7 @@ def test_an_incr_counts_from_zero(db: Database) -> None:
 
 
 @pytest.mark.parametrize("value", ["1", 1.0, 1e2, True, None, [1], {}, "", "-"])
-def test_an_incr_of_another_value_is_refused(db: Database, value: Any) -> None:
+def test_incr_of_a_non_integer_value_is_rejected(db: Database, value: Any) -> None:
     db("put", "n", value=value)
     before = db.state()
     reply = db("incr", "n")
@@ -379,7 +379,7 @@ def test_a_txn_runs_then_or_else(db: Database) -> None:
     assert [result["found"] for result in again["results"]] == [False]
 
 
-def test_a_key_deleted_and_put_in_one_txn_is_created_anew(db: Database) -> None:
+def test_deleting_and_putting_a_key_in_one_txn_resets_its_version(db: Database) -> None:
     db("put", "a", value=1)
     db("txn", then=[{"op": "delete", "key": "a"}, {"op": "put", "key": "a", "value": 2}])
     item = db("get", "a")
@@ -433,20 +433,20 @@ def test_watchers_see_each_change_in_order(db: Database) -> None:
     assert seen == [(2, "a", 1), (4, "b", 2), (4, "a", None), (5, "n", 1)]
 
 
-def test_a_configuration_and_a_noop_take_an_index_and_change_nothing(db: Database) -> None:
+def test_configuration_and_noop_entries_each_consume_a_revision(db: Database) -> None:
     assert db.machine.apply_batch(Batch(1, 1, 1, b"", config=Configuration("c"))) == [b'{"ok":true,"rev":1}']
     assert db.machine.apply_batch(Batch(2, 2, 1, b"", commands=[["noop"]])) == [b'{"ok":true,"rev":2}']
     assert db("put", "a", value=1)["rev"] == 3
 
 
-def test_a_batch_without_its_commands_is_decoded(db: Database) -> None:
+def test_a_batch_without_cached_commands_is_decoded_from_its_bytes(db: Database) -> None:
     batch = replace(batch_of(1, {"op": "put", "key": "a", "value": [1, {"b": None}]}), commands=None)
     assert db.machine.apply_batch(batch) == [b'{"ok":true,"rev":1,"version":1}']
     assert db("get", "a")["value"] == [1, {"b": None}]
 
 
 @pytest.mark.parametrize("command", [["fly", "k"], ["get", "k"], ["put2"]])
-def test_a_command_of_a_later_version_stops_the_machine(db: Database, command: list[Any]) -> None:
+def test_an_unknown_command_halts_the_state_machine(db: Database, command: list[Any]) -> None:
     with pytest.raises(InvariantError, match="can't apply"):
         db.machine.apply_batch(Batch(1, 1, 1, b"", commands=[command]))
 
@@ -522,7 +522,7 @@ def test_values_compare_as_json(db: Database, held: Any, op: str, wanted: Any, r
         ({"value": 9, "op": "<"}, False, True),
     ],
 )
-def test_conditions_on_a_key_that_is_there_and_one_that_is_not(
+def test_conditions_evaluate_correctly_on_existing_and_missing_keys(
     db: Database, condition: dict[str, Any], on_absent: bool, on_third_version: bool
 ) -> None:
     for value in (1, 2, 3):
@@ -553,7 +553,7 @@ def test_a_transaction_notices_each_change_of_a_range(db: Database, change: dict
     assert db("txn", **{"if": unchanged})["succeeded"] is not noticed
 
 
-def test_a_condition_is_about_a_key_or_a_range(db: Database) -> None:
+def test_a_condition_must_test_exactly_one_property_of_either_a_key_or_a_range(db: Database) -> None:
     assert db("txn", **{"if": [{"prefix": "", "count": 0}, {"prefix": "", "rev": 0}]})["succeeded"]
     for condition in ({"prefix": "a", "value": 1}, {"prefix": "a"}, {"start": "a", "rev": 1, "count": 1}):
         assert "on a range must test exactly one of `rev` or `count`" in error_of({"op": "txn", "if": condition})
@@ -583,12 +583,14 @@ def test_a_misspelt_field_within_a_request_is_refused(db: Database) -> None:
         ({"op": "put", "key": "k", "value": 1, "lease": 1}, 1),
     ],
 )
-def test_what_takes_long_to_apply_shares_its_batch_with_few_others(request_: dict[str, Any], least: int) -> None:
+def test_a_write_with_a_range_condition_is_estimated_to_touch_many_rows(request_: dict[str, Any], least: int) -> None:
     for user in (0, 7):
         assert least <= rows_touched(None, prepare(request_, user)[1], look_up=False) <= least + 3
 
 
-def test_the_conditions_of_one_batch_compare_only_so_much(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_conditional_writes_are_rejected_once_a_batch_exceeds_its_comparison_budget(
+    db: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(kv, "BATCH_COMPARED_BYTES_MAX", 5000)
     db("put", "big", value=[*range(1000)])
     look = {"op": "put", "key": "k", "value": 1, "if": {"key": "big", "op": "<", "value": "a"}}
@@ -599,7 +601,7 @@ def test_the_conditions_of_one_batch_compare_only_so_much(db: Database, monkeypa
         assert errors == [None, None, "overloaded", "overloaded", None]
 
 
-def test_after_long_replies_a_batch_takes_only_writes_with_short_ones(
+def test_a_batch_over_its_reply_budget_applies_only_writes_with_short_replies(
     db: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kv, "BATCH_REPLY_BYTES_MAX", 15_000)
@@ -623,7 +625,9 @@ def test_after_long_replies_a_batch_takes_only_writes_with_short_ones(
         assert [decode(reply).get("error") for reply in other.machine.apply_batch(again)] == wanted
 
 
-def test_a_batch_that_a_damaged_row_stops_was_not_applied(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_batch_that_hits_a_corrupt_row_is_not_marked_as_applied(
+    db: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
     db("put", "a", value=1)
     monkeypatch.setattr(db.table, "row", mock.Mock(side_effect=CorruptStore("damaged")))
     with pytest.raises(CorruptStore):
@@ -631,7 +635,7 @@ def test_a_batch_that_a_damaged_row_stops_was_not_applied(db: Database, monkeypa
     assert db.machine.applied == 1
 
 
-def test_a_transaction_deletes_a_range_whole_or_not_at_all(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_transaction_deletes_a_range_completely_or_not_at_all(db: Database, monkeypatch: pytest.MonkeyPatch) -> None:
     db("batch", ops=[{"op": "put", "key": f"d/{n}", "value": n} for n in range(5)])
     clear = [{"op": "incr", "key": "d/5"}, {"op": "delete_range", "prefix": "d/"}, {"op": "count", "prefix": "d/"}]
     monkeypatch.setattr(kv, "DELETED_ROWS_MAX", 5)
@@ -658,7 +662,7 @@ def test_a_scan_is_ordered_by_utf_8_bytes(db: Database) -> None:
     assert keys_of(db("scan", reverse=True)) == expected[::-1]
 
 
-def test_a_scan_takes_its_range(db: Database) -> None:
+def test_scan_and_count_respect_prefix_start_and_end(db: Database) -> None:
     for key in ("a", "ab", "ac", "b", "c"):
         db("put", key, value=1)
     assert keys_of(db("scan", prefix="a")) == ["a", "ab", "ac"]
@@ -706,7 +710,7 @@ def test_a_scan_stops_before_its_reply_is_huge(db: Database, monkeypatch: pytest
 
 
 @pytest.mark.parametrize("keys_only", [False, True])
-def test_keys_count_towards_the_size_of_a_page_with_columns(
+def test_keys_count_toward_the_page_size_of_a_columnar_scan(
     db: Database, monkeypatch: pytest.MonkeyPatch, keys_only: bool
 ) -> None:
     monkeypatch.setattr(queries, "SCAN_BYTES_MAX", 1000)
@@ -729,7 +733,7 @@ def test_a_scan_of_keys_only_has_no_values(db: Database) -> None:
 # ----------------------------------------------------------- determinism
 
 
-def test_the_checksum_never_changes_its_definition() -> None:
+def test_the_row_checksum_is_stable_across_releases() -> None:
     """A new version must read the snapshots of an old one."""
     assert checksum("city", b'"Oslo"', 12, 7, 3) == 0xCFF9B538
     assert checksum("é\n", b"{}", 2**40, 1, 1) == 0x89EA15D7
@@ -737,7 +741,7 @@ def test_the_checksum_never_changes_its_definition() -> None:
 
 @examples(300)
 @given(st.lists(REQUESTS, min_size=1, max_size=25), st.integers(1, 8))
-def test_leader_and_follower_answer_alike_and_keep_the_same_rows(requests: list[dict[str, Any]], size: int) -> None:
+def test_leader_and_follower_produce_identical_replies_and_rows(requests: list[dict[str, Any]], size: int) -> None:
     leader, follower = StateMachine(MemoryTable()), StateMachine(MemoryTable())
     leader.on_changes = lambda batch, changes: None
     for some in cut(requests, size):
@@ -758,13 +762,13 @@ def test_leader_and_follower_answer_alike_and_keep_the_same_rows(requests: list[
 
 
 @given(REQUESTS)
-def test_the_log_keeps_exactly_what_is_applied(request_: dict[str, Any]) -> None:
+def test_a_log_entry_is_one_line_of_json_that_round_trips_exactly(request_: dict[str, Any]) -> None:
     entry, _ = prepare(request_)
     assert b"\n" not in entry
     assert encode(json.loads(entry)) == entry
 
 
-def test_the_keys_that_writes_name_are_found() -> None:
+def test_written_keys_returns_every_key_that_a_list_of_commands_writes() -> None:
     found = written_keys(
         [
             ["put", "a", 1],

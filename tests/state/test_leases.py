@@ -34,7 +34,7 @@ def keys(db: MemoryMachine) -> list[str]:
     ("asked", "ttl_ms", "told"),
     [(5, 5000, 5), (0.001, 1, 0.001), (1.5, 1500, 1.5), (0.0015, 2, 0.002), (0.3, 300, 0.3), (31536000, 31536000000, 31536000)],
 )  # fmt: skip
-def test_a_lease_has_its_ttl_in_milliseconds_never_less_than_asked(
+def test_a_lease_ttl_is_rounded_up_to_whole_milliseconds(
     db: MemoryMachine, asked: float, ttl_ms: int, told: float
 ) -> None:
     reply = db.ask("lease_grant", ttl=asked)
@@ -51,7 +51,7 @@ def test_revoking_deletes_the_attached_keys_and_no_others(db: MemoryMachine) -> 
     assert db.table.system_records.by_name == {f"lease/{other}": b"5000", "leased/c": b"%d" % other}
 
 
-def test_keys_go_in_one_entry_as_changes_that_watchers_see_in_order(db: MemoryMachine) -> None:
+def test_lease_expiry_deletes_all_attached_keys_in_one_revision_and_in_order(db: MemoryMachine) -> None:
     lease, other = grant(db), grant(db)
     for key in ("b", "a", "c"):
         db.ask("put", key=key, value=1, lease=other if key == "c" else lease)
@@ -75,7 +75,7 @@ def test_an_unknown_lease_is_refused_with_its_number_and_nothing_is_done(db: Mem
     assert keys(db) == []
 
 
-def test_a_put_says_to_which_lease_a_key_belongs(db: MemoryMachine) -> None:
+def test_the_latest_put_determines_a_keys_lease(db: MemoryMachine) -> None:
     one, other = grant(db), grant(db)
     db.ask("put", key="k", value=1, lease=one)
     db.ask("put", key="k", value=2, lease=other)
@@ -87,7 +87,7 @@ def test_a_put_says_to_which_lease_a_key_belongs(db: MemoryMachine) -> None:
 
 
 @pytest.mark.parametrize("batched", [False, True])
-def test_a_plain_put_detaches_also_in_a_batch_of_one_leader(db: MemoryMachine, batched: bool) -> None:
+def test_a_plain_put_detaches_a_key_from_its_lease_even_within_the_same_batch(db: MemoryMachine, batched: bool) -> None:
     lease = grant(db)
     requests = [{"op": "put", "key": "k", "value": 1, "lease": lease}, {"op": "put", "key": "k", "value": 2}]
     if batched:
@@ -99,7 +99,7 @@ def test_a_plain_put_detaches_also_in_a_batch_of_one_leader(db: MemoryMachine, b
     assert keys(db) == ["k"]
 
 
-def test_a_delete_detaches_and_an_incr_does_not(db: MemoryMachine) -> None:
+def test_delete_detaches_a_key_from_its_lease_but_incr_does_not(db: MemoryMachine) -> None:
     lease = grant(db)
     for key in ("deleted", "counted"):
         db.ask("put", key=key, value=1, lease=lease)
@@ -118,7 +118,7 @@ def test_a_put_whose_condition_fails_does_not_change_the_keys_lease(db: MemoryMa
     assert db.ask("lease_revoke", lease=lease)["deleted"] == 1
 
 
-def test_a_put_with_a_condition_and_a_lease_does_both(db: MemoryMachine) -> None:
+def test_a_conditional_put_can_attach_its_key_to_a_lease(db: MemoryMachine) -> None:
     lease = grant(db)
     assert db.ask("put", key="lock", value="me", lease=lease, **{"if": {"exists": False}})["applied"] is True
     assert db.ask("put", key="lock", value="you", lease=lease, **{"if": {"exists": False}})["applied"] is False
@@ -144,13 +144,13 @@ def test_a_transaction_that_fails_halfway_undoes_its_attachments(db: MemoryMachi
     assert db.ask("lease_revoke", lease=lease)["deleted"] == 1
 
 
-def test_a_batch_attaches_keys(db: MemoryMachine) -> None:
+def test_a_batch_can_attach_keys_to_a_lease(db: MemoryMachine) -> None:
     lease = grant(db)
     db.ask("batch", ops=[{"op": "put", "key": k, "value": 1, "lease": lease} for k in "abc"])
     assert db.ask("lease_revoke", lease=lease)["deleted"] == 3
 
 
-def test_a_lease_that_has_ended_may_expire_again(db: MemoryMachine) -> None:
+def test_expiring_an_already_revoked_lease_is_harmless(db: MemoryMachine) -> None:
     lease, other = grant(db), grant(db)
     db.ask("put", key="k", value=1, lease=other)
     db.ask("lease_revoke", lease=lease)
@@ -266,7 +266,7 @@ def test_the_digest_covers_sessions_and_leases(db: MemoryMachine) -> None:
     assert len(digests) == 5
 
 
-def test_changes_of_a_session_name_it(db: MemoryMachine) -> None:
+def test_a_change_made_in_a_session_records_the_session_id(db: MemoryMachine) -> None:
     seen: list[Change] = []
 
     def on_changes(batch: Batch, changes: list[Change]) -> None:

@@ -68,7 +68,9 @@ LONG = {
 
 
 @pytest.mark.parametrize("name", LONG)
-def test_a_write_with_a_long_reply_does_in_a_session_what_it_does_outside_and_once(db: Leveled, name: str) -> None:
+def test_a_session_write_with_a_large_reply_behaves_like_a_plain_write_and_is_applied_once(
+    db: Leveled, name: str
+) -> None:
     outside = Leveled()
     outside.open()
     expected = outside.raw(**LONG[name])
@@ -80,7 +82,7 @@ def test_a_write_with_a_long_reply_does_in_a_session_what_it_does_outside_and_on
         db.restore()
 
 
-def test_a_users_write_may_have_a_long_reply_and_still_needs_the_right(db: Leveled) -> None:
+def test_a_session_write_with_a_large_reply_is_still_checked_for_permissions(db: Leveled) -> None:
     ada = db.ask("user_add", name="ada", hash="0" * 64, allow={"big": "rw"})["rev"]
     client = decode(db.together({"op": "session_open"}, user=ada)[0])["client"]
     allowed, refused = db.together(
@@ -89,7 +91,7 @@ def test_a_users_write_may_have_a_long_reply_and_still_needs_the_right(db: Level
     assert decode(allowed)["value"] == BIG and error(refused) == "forbidden"
 
 
-def test_an_entry_without_a_level_keeps_the_rules_and_the_words_of_5_0_0(db: Leveled) -> None:
+def test_an_entry_without_a_feature_level_keeps_the_limits_and_error_messages_of_5_0_0(db: Leveled) -> None:
     client = db.open()
     assert db.ask(**LOOK, client=client, seq=1)["ok"]
     db.level = 1
@@ -116,7 +118,7 @@ def test_an_entry_without_a_level_keeps_the_rules_and_the_words_of_5_0_0(db: Lev
     ],
 )
 @pytest.mark.parametrize("user", [0, 7])
-def test_only_a_leader_at_level_2_names_the_level_and_only_if_it_matters(
+def test_an_entry_is_tagged_with_feature_level_2_only_if_the_level_is_active_and_affects_it(
     request_: dict[str, Any], is_named: bool, user: int
 ) -> None:
     prepared = prepare(request_, user)
@@ -126,7 +128,7 @@ def test_only_a_leader_at_level_2_names_the_level_and_only_if_it_matters(
     assert well_formed(entry, decode_trusted(entry)) is not is_named
 
 
-def test_a_long_reply_is_dropped_with_the_next_write_or_with_its_session(db: Leveled) -> None:
+def test_a_cached_large_reply_is_dropped_on_the_next_write_or_when_the_session_closes(db: Leveled) -> None:
     records = db.table.system_records.by_name
     client = db.open()
     db.ask(**LOOK, client=client, seq=1)
@@ -138,7 +140,7 @@ def test_a_long_reply_is_dropped_with_the_next_write_or_with_its_session(db: Lev
     assert records == {}
 
 
-def test_the_least_recently_used_long_reply_makes_room_and_its_write_is_not_applied_again(
+def test_the_least_recently_used_large_reply_is_evicted_and_its_write_is_not_reapplied(
     db: Leveled, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sessions, "LONG_REPLIES_BYTES_MAX", 120_000)  # for two
@@ -158,7 +160,9 @@ def test_the_least_recently_used_long_reply_makes_room_and_its_write_is_not_appl
 
 @examples(40)
 @given(st.lists(st.tuples(st.integers(0, 3), st.integers(1, 4), st.sampled_from(["long", "long", "short", "close"]))))
-def test_a_node_that_starts_from_a_snapshot_drops_the_same_long_replies(writes: list[tuple[int, int, str]]) -> None:
+def test_a_node_restored_from_a_snapshot_evicts_the_same_large_replies_as_a_running_node(
+    writes: list[tuple[int, int, str]],
+) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(sessions, "LONG_REPLIES_BYTES_MAX", 120_000)
         running, restarting = Leveled(), Leveled()
@@ -177,7 +181,7 @@ def test_a_node_that_starts_from_a_snapshot_drops_the_same_long_replies(writes: 
             assert sum(map(len, running.table.system_records.by_name.values())) < 120_000
 
 
-def test_long_replies_of_sessions_and_their_repetitions_count_against_the_limit_of_a_batch(
+def test_large_session_replies_count_toward_the_batch_limit_even_when_replayed(
     db: Leveled, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(kv, "BATCH_REPLY_BYTES_MAX", 120_000)
@@ -213,7 +217,7 @@ def test_the_limits_on_ranges_hold_exactly(db: Leveled) -> None:
         assert db.ask("txn", **request, client=client, seq=seq)["succeeded"]
 
 
-def test_twenty_ranges_may_have_two_conditions_each() -> None:
+def test_a_txn_allows_at_most_20_ranges_and_40_range_conditions() -> None:
     conditions = [condition for n in range(20) for condition in unchanged(f"{n}/", 0)["if"]]
     prepare({"op": "txn", "if": conditions})
     for more in ([*conditions, conditions[0]], [*conditions[::2], {"prefix": "", "count": 0}]):

@@ -72,7 +72,7 @@ def test_a_lease_of_15_s_ends_while_the_leader_changes_every_8_s() -> None:
     assert 15 <= led_s(cluster, cluster.grant(15), transfer, 8, 30)[0] <= 20
 
 
-def test_a_late_keepalive_is_in_the_log_when_it_is_answered() -> None:
+def test_a_keepalive_for_an_overdue_lease_is_committed_before_it_is_acknowledged() -> None:
     cluster = LeaseCluster()
     lease = cluster.grant(2)
     cluster.until(lambda: is_overdue(cluster, lease))
@@ -96,7 +96,7 @@ def test_a_lease_ends_within_twice_its_ttl_while_the_leader_keeps_changing(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", [transfer, crash_leader, crash_all])
-def test_a_late_keepalive_gets_its_whole_ttl_though_the_leader_goes_at_once(change: Change) -> None:
+def test_a_late_keepalive_grants_the_full_ttl_even_if_the_leader_changes_right_after(change: Change) -> None:
     cluster = LeaseCluster()
     lease = cluster.grant(5)
     cluster.wait(4.5)
@@ -105,7 +105,7 @@ def test_a_late_keepalive_gets_its_whole_ttl_though_the_leader_goes_at_once(chan
     assert led_s(cluster, lease, change, 2, 15)[0] >= 5
 
 
-def test_a_keepalive_waits_for_the_log_as_soon_as_the_lease_is_proposed_as_overdue() -> None:
+def test_a_keepalive_waits_for_a_commit_once_its_lease_is_being_marked_overdue() -> None:
     cluster = LeaseCluster()
     lease, leader = cluster.grant(10), cluster.leads()
     punctual, before = cluster.grant(60), last_index(cluster)
@@ -151,7 +151,7 @@ def test_a_holder_that_renews_on_time_writes_nothing_to_the_log(change: Change |
 
 
 @pytest.mark.slow
-def test_a_holder_keeps_its_lease_though_no_leader_stays_until_its_next_keepalive() -> None:
+def test_a_lease_stays_alive_even_if_the_leader_changes_between_every_two_keepalives() -> None:
     cluster = LeaseCluster()
     lease = cluster.grant(6)
     for _ in range(8):
@@ -163,7 +163,7 @@ def test_a_holder_keeps_its_lease_though_no_leader_stays_until_its_next_keepaliv
 
 
 @pytest.mark.slow
-def test_a_leader_that_stays_seldom_logs_the_clock() -> None:
+def test_a_stable_leader_rarely_writes_lease_clock_entries_to_the_log() -> None:
     cluster = LeaseCluster("a")
     lease, before = cluster.grant(100), last_index(cluster)
     cluster.until(lambda: not cluster.has(lease, "a"), 101)
@@ -173,7 +173,7 @@ def test_a_leader_that_stays_seldom_logs_the_clock() -> None:
     assert last_index(cluster) == before
 
 
-def test_the_level_of_5_0_0_has_no_such_entries() -> None:
+def test_feature_level_1_writes_no_lease_clock_entries_to_the_log() -> None:
     cluster = LeaseCluster(level=1)
     lease, before = cluster.grant(5), last_index(cluster)
     cluster.wait(4)

@@ -18,7 +18,7 @@ from tests.support.proving import few
 from tests.support.queue_machine import NAME, PREFIX, Db, key
 
 
-def test_values_come_back_as_they_were_and_a_completion_leaves_only_the_counter():
+def test_item_values_round_trip_and_completing_all_items_leaves_only_the_counter_key():
     db = Db()
     values = [*hostile_values.STRINGS, *hostile_values.SCALARS, "🦉" * 50_000]
     assert db("put", values=values, delay=1)["number"] == len(values)
@@ -33,7 +33,7 @@ def test_values_come_back_as_they_were_and_a_completion_leaves_only_the_counter(
 
 
 @pytest.mark.parametrize("ending", ["give_back", "revoke"])
-def test_a_failing_item_waits_twice_as_long_each_time_up_to_an_hour_and_is_then_set_aside(ending):
+def test_a_failing_items_backoff_doubles_up_to_an_hour_until_it_is_dead_lettered(ending):
     db = Db()
     db("put", value="bad")
     for attempt, wait_s in enumerate([1000, 2000, 3600, None], 1):
@@ -74,7 +74,7 @@ def test_no_number_is_used_twice(harm, filled_at_level):
     assert db.send(op="incr", key=PREFIX + "tickets")["value"] == 52  # as an older client numbers its item
 
 
-def test_before_the_upgrade_the_keys_of_a_queue_are_like_any_others():
+def test_below_feature_level_4_queue_keys_behave_like_ordinary_keys():
     db = Db(level=3)
     db.send(op="put", key=key("later", 1), value=1, ttl=1)
     db.send(op="put", key=key("item", 2), value=1)
@@ -99,7 +99,7 @@ def test_a_transaction_whose_claim_is_gone_changes_nothing(harm):
 
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("seed", few(range(8)))
-def test_a_take_gets_the_first_free_item_whatever_happens_to_the_keys(seed, monkeypatch):
+def test_take_returns_the_first_available_item_after_arbitrary_writes_to_queue_keys(seed, monkeypatch):
     monkeypatch.setattr(queue_fronts, "READ_ROWS", 3)
     monkeypatch.setattr(queue_fronts, "CANDIDATES_MAX", 4)
     rng = random.Random(seed)
@@ -128,7 +128,7 @@ def test_a_take_gets_the_first_free_item_whatever_happens_to_the_keys(seed, monk
         assert taken.get("number") == next(iter(free), None)
 
 
-def test_a_take_does_not_pass_the_running_items_again(monkeypatch):
+def test_take_does_not_rescan_claimed_items(monkeypatch):
     db = Db()
     db("put", values=[0] * 600)
     for _ in range(500):
@@ -144,7 +144,7 @@ def test_a_take_does_not_pass_the_running_items_again(monkeypatch):
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("op", ["complete", "give_back", "retry", "drop"])
-def test_an_item_is_found_by_its_number_without_trying_each_priority_or_claim(op, monkeypatch):
+def test_looking_up_an_item_by_number_does_not_scan_every_priority_or_claim(op, monkeypatch):
     db = Db()
     for number in range(1, 1001):
         db("put", value=0, priority=number % 256 if op in ("complete", "give_back") else 255)
@@ -164,7 +164,7 @@ def test_an_item_is_found_by_its_number_without_trying_each_priority_or_claim(op
 
 @pytest.mark.parametrize("restarts", [False, True])
 @pytest.mark.parametrize("op", ["complete", "drop"])
-def test_every_member_finds_the_same_of_several_items_with_one_number(op, restarts):
+def test_lookup_is_deterministic_when_several_items_share_a_number(op, restarts):
     db = Db()
     assert not db("drop", number=1)["found"]
     for stray in ("", "0", "07", "0g🦉", "~"):
@@ -181,7 +181,7 @@ def test_every_member_finds_the_same_of_several_items_with_one_number(op, restar
         assert db.table.row(key("item", 1, priority)) is None
 
 
-def test_an_item_that_moves_replaces_no_other():
+def test_a_delayed_item_that_becomes_due_does_not_overwrite_another_item():
     db = Db()
     db("put", value="delayed", delay=1)
     db.send(op="put", key=key("item", 1), value="copied")
@@ -189,7 +189,7 @@ def test_an_item_that_moves_replaces_no_other():
     assert [db("get")["value"] for _ in "12"] == ["copied", "delayed"]
 
 
-def test_clearing_ends_beside_a_producer_and_spares_only_running_and_newer_items(monkeypatch):
+def test_clear_finishes_despite_concurrent_puts_and_keeps_only_claimed_and_newer_items(monkeypatch):
     monkeypatch.setattr(queues, "CLEARED_ROWS_MAX", 3)
     db = Db()
     db("put", values=[0] * 10)
@@ -217,7 +217,7 @@ def test_a_user_needs_the_right_to_the_queue_and_a_lease_of_their_own():
         assert db.send(user, op="txn", then=[put])["ok"] is db("get", user=user)["ok"] is (allow == "rw")
 
 
-def test_a_full_disk_lets_a_queue_shrink():
+def test_only_operations_that_shrink_a_queue_count_as_deletes_allowed_on_a_full_disk():
     for op in ("get", "complete", "drop", "clear", "put", "take"):
         _, command = prepare({"op": f"queue_{op}", "queue": NAME, "number": 1, "lease": 1, "value": 1})
         assert removes(command) is (op not in ("put", "take"))
@@ -236,7 +236,7 @@ def test_a_bad_field_is_refused(fields):
         prepare({"op": "queue_put", "queue": NAME, "value": 1, **fields})
 
 
-def test_a_retry_frees_a_delayed_item_only_from_a_backoff_or_if_it_has_lost_its_time():
+def test_retry_releases_a_delayed_item_only_if_it_is_backing_off_or_has_no_due_time():
     db = Db(level=4)
     db("put", value=1, delay=5)
     assert not db("retry", number=1)["found"]
@@ -264,7 +264,7 @@ def error_of(db, number):
         {"op": "batch", "ops": [{"op": "delete", "key": key(folder, 1)} for folder in ("claim", "info")]},
     ],
 )
-def test_an_item_that_loses_its_claim_is_free_at_once_and_fails_after_its_last_attempt(harm, in_session):
+def test_losing_a_claim_requeues_the_item_immediately_or_dead_letters_it_on_the_last_attempt(harm, in_session):
     db = Db()
     db("put", value=1)
     client = db.open()
@@ -275,7 +275,7 @@ def test_an_item_that_loses_its_claim_is_free_at_once_and_fails_after_its_last_a
     assert (db.numbers("dead"), db.numbers("claim"), error_of(db, 1)) == ([1], [], queues.CLAIM_LOST)
 
 
-def test_at_level_4_nothing_is_repaired():
+def test_at_feature_level_4_direct_writes_to_queue_keys_are_not_repaired():
     db = Db(level=4)
     db("put", value=1)
     db("take", attempts_max=1)
@@ -289,7 +289,7 @@ def test_at_level_4_nothing_is_repaired():
     assert not any(name.startswith("failing/") for name in db.table.system_records.by_name)
 
 
-def test_a_delayed_item_that_is_put_without_a_ttl_keeps_its_time_or_is_due():
+def test_a_direct_put_to_a_delayed_item_keeps_its_due_time_and_a_new_one_is_due_immediately():
     db = Db()
     db("put", value="old", delay=5)
     db.send(op="put", key=key("later", 1), value="edited")
@@ -300,7 +300,7 @@ def test_a_delayed_item_that_is_put_without_a_ttl_keeps_its_time_or_is_due():
     assert db("get")["value"] == "edited"
 
 
-def test_a_copy_follows_its_source_until_takes_set_its_used_up_items_aside(monkeypatch):
+def test_copied_items_with_no_attempts_left_are_dead_lettered_only_by_a_take(monkeypatch):
     monkeypatch.setattr(kv, "DELETED_ROWS_MAX", 9)
     db = Db()
     for number in range(1, 6):
@@ -343,7 +343,7 @@ def plain_write(rng, lease):
 
 
 @pytest.mark.parametrize("seed", few(range(60), 5))
-def test_no_plain_write_strands_an_item_or_gives_it_an_extra_attempt(seed):
+def test_direct_writes_to_queue_keys_never_strand_an_item_or_give_it_an_extra_attempt(seed):
     rng = random.Random(seed)
     db = Db()
     db("put", values=[0] * 6, delay=0.1)
@@ -393,7 +393,7 @@ def info_of(db, number=1):
 
 
 @pytest.mark.parametrize(("text", "kept"), [("x", 3997), ("\0", 666), ("🦉", 999), ('"', 1998)], ids=ascii)
-def test_tracebacks_never_pile_up_nor_cost_an_item_its_record(text, kept):
+def test_only_the_latest_traceback_is_kept_and_it_is_truncated_to_fit_the_items_record(text, kept):
     db = Db()
     db("put", value=1)
     for attempt in (1, 2, 3):
@@ -406,7 +406,7 @@ def test_tracebacks_never_pile_up_nor_cost_an_item_its_record(text, kept):
 
 
 @pytest.mark.parametrize("ending", ["queue_give_back", "lease_revoke", "delete"])
-def test_a_traceback_stays_just_as_long_as_its_error(ending):
+def test_a_traceback_is_kept_until_its_error_is_replaced(ending):
     db = Db()
     db("put", value=1)
     db("take")
@@ -419,7 +419,7 @@ def test_a_traceback_stays_just_as_long_as_its_error(ending):
     assert info_of(db)["error"] != "first" and "traceback" not in info_of(db)
 
 
-def test_at_level_4_a_take_drops_a_traceback_as_older_members_do():
+def test_at_feature_level_4_take_drops_the_traceback_to_match_older_nodes():
     db = Db(level=4)
     db("put", value=1)
     db.send(op="put", key=key("info", 1), value={"error": "old", "traceback": "imported"})
@@ -448,7 +448,9 @@ def steps(db, op):
 
 @pytest.mark.parametrize("limit", ["CLEARED_ROWS_MAX", "CLEARED_BYTES_MAX"])
 @pytest.mark.parametrize(("op", "verb", "options"), SWEEPS)
-def test_each_item_returns_once_to_its_place_although_all_fail_again_at_once(monkeypatch, limit, op, verb, options):
+def test_retry_all_and_promote_requeue_each_item_once_in_order_even_if_it_fails_again(
+    monkeypatch, limit, op, verb, options
+):
     monkeypatch.setattr(queues, limit, 3)
     db = Db()
     for priority in (255, 0, 100) * 3:
@@ -466,7 +468,7 @@ def test_each_item_returns_once_to_its_place_although_all_fail_again_at_once(mon
 
 
 @pytest.mark.parametrize(("op", "verb", "options"), SWEEPS)
-def test_a_step_needs_the_right_to_write_and_is_not_repeated_in_a_session(op, verb, options):
+def test_retry_all_and_promote_need_write_permission_and_apply_once_in_a_session(op, verb, options):
     db = Db()
     db("put", value=1)
     fail_all(db, **options)
@@ -479,7 +481,7 @@ def test_a_step_needs_the_right_to_write_and_is_not_repeated_in_a_session(op, ve
 
 
 @pytest.mark.parametrize(("op", "verb", "options"), SWEEPS)
-def test_no_item_is_lost_if_others_were_copied_to_their_places(op, verb, options):
+def test_retry_all_and_promote_do_not_lose_an_item_whose_key_is_already_in_use(op, verb, options):
     db = Db()
     db("put", values=[1, 2, 3])
     fail_all(db, **options)

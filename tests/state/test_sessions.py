@@ -38,7 +38,7 @@ def test_a_write_that_is_sent_twice_is_applied_once_and_gets_the_same_reply(db: 
     assert db.raw("incr", key="n", client=client, seq=1) == first
 
 
-def test_another_write_with_a_used_seq_gets_the_first_reply_and_does_nothing(db: MemoryMachine) -> None:
+def test_a_different_write_that_reuses_a_seq_is_ignored_and_gets_the_original_reply(db: MemoryMachine) -> None:
     client = db.open()
     first = db.raw("put", key="a", value=1, client=client, seq=7)
     assert db.raw("delete", key="a", client=client, seq=7) == first
@@ -57,7 +57,7 @@ def test_another_write_with_a_used_seq_gets_the_first_reply_and_does_nothing(db:
         ({"op": "lease_grant", "ttl": 5}, {"ttl": 5}),
     ],
 )
-def test_every_write_can_be_one_of_a_session(
+def test_every_kind_of_write_is_deduplicated_in_a_session(
     db: MemoryMachine, request_: dict[str, Any], expected: dict[str, Any]
 ) -> None:
     db.ask("put", key="k", value=1)
@@ -73,7 +73,9 @@ def test_every_write_can_be_one_of_a_session(
 
 
 @pytest.mark.parametrize("end", [["user_remove", "ada"], ["user_allow", "ada", {"": "r"}]])
-def test_a_write_may_end_its_own_session(db: MemoryMachine, end: list[Any]) -> None:
+def test_a_session_write_that_revokes_its_own_users_access_succeeds_and_closes_the_session(
+    db: MemoryMachine, end: list[Any]
+) -> None:
     with pytest.raises(BadRequest, match="Omit `client`"):
         prepare({"op": end[0], "name": "ada", "allow": {}, "client": 1, "seq": 1})
     ada = db.ask("user_add", name="ada", hash="0" * 64, allow={"": "admin"})["rev"]
@@ -88,7 +90,9 @@ def test_a_write_may_end_its_own_session(db: MemoryMachine, end: list[Any]) -> N
     assert applied(["once", client, 1, end])["ok"] and not len(db.machine.sessions)
 
 
-def test_what_was_overloaded_may_be_sent_again(db: MemoryMachine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_write_rejected_as_overloaded_can_be_retried_with_the_same_seq(
+    db: MemoryMachine, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client = db.open()
     with monkeypatch.context() as patch:
         patch.setattr("ddb.state.leases.LEASES_MAX", 0)
@@ -106,7 +110,7 @@ def test_a_refusal_is_remembered_like_any_reply(db: MemoryMachine) -> None:
     assert db.ask("incr", key="k", client=client, seq=2)["value"] == 2
 
 
-def test_a_transaction_that_fails_halfway_in_a_session_has_done_nothing_and_never_will(db: MemoryMachine) -> None:
+def test_a_failed_transaction_is_rolled_back_and_is_not_applied_on_retry(db: MemoryMachine) -> None:
     client = db.open()
     db.ask("put", key="text", value="x")
     operations = [{"op": "put", "key": "a", "value": 1}, {"op": "incr", "key": "text"}]
@@ -136,7 +140,7 @@ def test_an_unknown_session_is_expired_and_nothing_is_done(db: MemoryMachine) ->
     assert reply["error"] == "session_expired" and db.table.row("k") is None
 
 
-def test_the_replies_to_the_64_highest_seqs_are_kept_and_the_others_never_applied_again(db: MemoryMachine) -> None:
+def test_the_64_latest_replies_are_cached_and_older_writes_are_never_reapplied(db: MemoryMachine) -> None:
     client = db.open()
     replies = {seq: db.raw("incr", key="n", client=client, seq=seq) for seq in range(1, 101)}
     for seq in range(1, 37):
@@ -146,7 +150,7 @@ def test_the_replies_to_the_64_highest_seqs_are_kept_and_the_others_never_applie
     assert db.ask("incr", key="n")["value"] == 101
 
 
-def test_a_client_with_64_open_writes_finds_all_replies_in_any_order(db: MemoryMachine) -> None:
+def test_replies_to_64_in_flight_writes_are_all_cached_even_if_they_arrive_out_of_order(db: MemoryMachine) -> None:
     client = db.open()
     for seq in range(1, 33):
         db.ask("incr", key="n", client=client, seq=seq)
@@ -159,7 +163,7 @@ def test_a_client_with_64_open_writes_finds_all_replies_in_any_order(db: MemoryM
 @pytest.mark.slow
 @given(st.randoms(use_true_random=False))
 @examples(30)
-def test_a_client_that_sends_n_only_when_all_up_to_n_minus_64_are_answered_finds_every_reply(
+def test_a_client_that_stays_within_a_window_of_64_seqs_can_recover_every_lost_reply(
     rng: random.Random,
 ) -> None:
     db = MemoryMachine()
@@ -176,7 +180,7 @@ def test_a_client_that_sends_n_only_when_all_up_to_n_minus_64_are_answered_finds
             unanswered.remove(seq)
 
 
-def test_no_more_than_32_kib_of_replies_are_kept_but_the_last_one_always(db: MemoryMachine) -> None:
+def test_cached_replies_are_capped_at_32_kib_but_the_latest_is_always_kept(db: MemoryMachine) -> None:
     client = db.open()
     db.ask("put", key="k", value="x" * 20_000)
     read = {"then": [{"op": "get", "key": "k"}]}
@@ -190,7 +194,7 @@ def test_no_more_than_32_kib_of_replies_are_kept_but_the_last_one_always(db: Mem
     assert sum(map(len, records.values())) < 32 << 10
 
 
-def test_a_reply_over_32_kib_is_refused_undone_and_that_is_remembered(db: MemoryMachine) -> None:
+def test_a_write_whose_reply_exceeds_32_kib_is_rolled_back_and_the_error_is_cached(db: MemoryMachine) -> None:
     client = db.open()
     db.ask("put", key="k", value="x" * 40_000)
     request = {"then": [{"op": "put", "key": "a", "value": 1}, {"op": "get", "key": "k"}]}
@@ -201,7 +205,7 @@ def test_a_reply_over_32_kib_is_refused_undone_and_that_is_remembered(db: Memory
     assert db.table.row("a") is None
 
 
-def test_a_late_low_seq_is_kept_though_higher_ones_have_filled_the_session(db: MemoryMachine) -> None:
+def test_the_reply_to_a_late_low_seq_is_cached_even_if_higher_seqs_have_filled_the_cache(db: MemoryMachine) -> None:
     client = db.open()
     for seq in range(100, 164):
         db.ask("incr", key="n", client=client, seq=seq)
@@ -247,7 +251,7 @@ def test_the_number_of_sessions_has_a_limit(db: MemoryMachine, monkeypatch: pyte
     assert db.ask("session_open")["ok"]
 
 
-def test_sessions_get_large_replies_even_if_the_limit_of_the_batch_is_used_up(db: MemoryMachine) -> None:
+def test_session_writes_still_succeed_after_the_batch_reply_budget_is_spent(db: MemoryMachine) -> None:
     client = db.open()
     db.ask("put", key="k", value="x" * 30_000)
     read = {"op": "txn", "then": [{"op": "get", "key": "k"}]}
@@ -334,9 +338,7 @@ WRITE = st.tuples(st.integers(0, 2), st.integers(1, 12), st.sampled_from(["incr"
 
 @examples(150)
 @given(st.lists(WRITE, max_size=80), st.integers(1, 5))
-def test_sessions_behave_like_a_list_of_all_that_was_ever_answered(
-    writes: list[tuple[int, int, str]], kept_max: int
-) -> None:
+def test_random_session_writes_match_a_reference_model(writes: list[tuple[int, int, str]], kept_max: int) -> None:
     """A write with a new seq is applied. A write with a used one gets the first reply or `session_expired`, and does
     nothing. The machine may start again from its table at any time."""
     with pytest.MonkeyPatch.context() as patch:

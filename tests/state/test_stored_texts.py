@@ -68,5 +68,5 @@ def test_the_error_of_an_incr_that_overflows_has_not_changed():
         ("kv", '"deleted":0', '"deleted": 0'),
     ],
 )
-def test_small_edits_are_noticed(module, old, new):
+def test_the_pinned_string_check_detects_small_edits(module, old, new):
     assert texts_of(f"ddb.state.{module}", old, new) - set(PINNED.read_text(encoding="utf-8").splitlines())

@@ -71,7 +71,7 @@ def test_a_checkpoint_holds_sessions_and_leases(db: StoredMachine) -> None:
     assert db.ask("lease_revoke", lease=lease)["deleted"] == 1
 
 
-def test_a_checkpoint_has_nothing_that_came_later(db: StoredMachine) -> None:
+def test_a_checkpoint_excludes_changes_made_after_it(db: StoredMachine) -> None:
     client, lease, _ = db.fill()
     db.checkpoint()
     db.ask("incr", key="n", client=client, seq=2)
@@ -92,7 +92,7 @@ def test_removed_records_are_removed_from_the_file(db: StoredMachine, path: Path
         assert connection.execute("SELECT count(*) FROM ledger").fetchone() == (0,)
 
 
-def test_a_checkpoint_that_failed_gives_its_records_to_the_next(db: StoredMachine) -> None:
+def test_records_from_a_failed_checkpoint_are_written_by_the_next_checkpoint(db: StoredMachine) -> None:
     client, lease, first = db.fill()
     begun = db.store.begin_checkpoint(db.machine.applied, 1, None)
     with mock.patch.object(sqlite_snapshot, "write_meta", side_effect=ReadOnly("full")), pytest.raises(ReadOnly):
@@ -123,7 +123,7 @@ def test_many_records_are_written_and_removed_in_slices(db: StoredMachine, monke
     assert db.ask("lease_revoke", lease=lease)["deleted"] == 29
 
 
-def test_what_an_abandoned_checkpoint_took_does_not_hide_what_came_after() -> None:
+def test_abandoning_a_checkpoint_does_not_overwrite_newer_record_changes() -> None:
     records = SystemRecords()
     records.set("a", b"1")
     records.set("b", b"1")
@@ -134,9 +134,7 @@ def test_what_an_abandoned_checkpoint_took_does_not_hide_what_came_after() -> No
     assert records.take_changes() == {}
 
 
-def test_an_installed_snapshot_brings_its_sessions_and_leases_and_takes_the_old_ones(
-    db: StoredMachine, tmp_path: Path
-) -> None:
+def test_installing_a_snapshot_replaces_all_sessions_and_leases(db: StoredMachine, tmp_path: Path) -> None:
     client, lease, first = db.fill()
     db.checkpoint()
     copied = sqlite_snapshot.copy(db.store.disk, db.store.path, tmp_path / "copied.db")

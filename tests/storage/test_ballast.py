@@ -22,7 +22,7 @@ def ballast(disk: SimDisk) -> Ballast:
     return Ballast(disk, PATH, SIZE)
 
 
-def test_a_full_disk_gets_room_step_by_step_but_not_the_last_of_it() -> None:
+def test_the_ballast_is_released_in_steps_and_the_last_step_is_saved_for_a_restart() -> None:
     disk = SimDisk()
     one = ballast(disk)
     one.take()
@@ -40,7 +40,7 @@ def test_a_full_disk_gets_room_step_by_step_but_not_the_last_of_it() -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_a_start_after_a_power_failure_has_the_room_too(seed: int) -> None:
+def test_the_ballast_space_is_available_at_startup_after_a_power_failure(seed: int) -> None:
     disk = SimDisk()
     one = ballast(disk)
     one.take()
@@ -52,7 +52,7 @@ def test_a_start_after_a_power_failure_has_the_room_too(seed: int) -> None:
 
 
 @pytest.mark.parametrize("steps", range(16, 32))
-def test_as_much_is_taken_back_as_there_is_room_for(steps) -> None:
+def test_the_ballast_regrows_as_far_as_free_space_allows(steps) -> None:
     disk = SimDisk()
     one = ballast(disk)
     disk.room_bytes = steps * SIZE // 32 + 100
@@ -64,7 +64,7 @@ def test_as_much_is_taken_back_as_there_is_room_for(steps) -> None:
 
 
 @pytest.mark.parametrize(("grows", "steps"), [(True, [1, 4, 16]), (False, [1, 4, 16, 31])])
-def test_a_loan_begins_small_so_that_another_program_gets_little_of_it(grows, steps):
+def test_ballast_space_is_lent_in_increasing_steps(grows, steps):
     disk = SimDisk()
     one = ballast(disk)
     one.take()
@@ -95,7 +95,7 @@ def test_a_large_ballast_must_leave_space_for_data(monkeypatch, wanted_mib, had_
     assert Ballast(disk, PATH, wanted_mib << 20).size_bytes == size_mib << 20
 
 
-def test_a_loan_counts_as_reserved_until_the_ballast_fails_to_get_it_back():
+def test_lent_ballast_space_counts_as_reserved_until_reclaiming_it_fails():
     disk = SimDisk()
     one = ballast(disk)
     one.take()
@@ -114,7 +114,7 @@ def test_a_failed_reservation_keeps_no_space():
     assert disk.content(PATH) == b""
 
 
-def test_a_closed_ballast_keeps_its_size_and_no_handle():
+def test_a_closed_ballast_releases_its_file_handle_and_never_changes_size():
     disk = SimDisk()
     one = ballast(disk)
     disk.room_bytes = SIZE // 2

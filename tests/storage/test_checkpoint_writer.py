@@ -92,7 +92,7 @@ def leave_unused_pages(store):
     checkpoint(store, 3)
 
 
-def test_saved_times_stay_until_there_are_newer_ones(store):
+def test_saved_timestamps_are_kept_by_a_checkpoint_that_has_no_new_ones(store):
     store.times_to_save = lambda: {KEY: 1}
     checkpoint(store, 2)
     store.times_to_save = dict
@@ -139,7 +139,9 @@ def test_sorting_pauses_for_the_event_loop_and_works_in_short_sections(monkeypat
     ],
     ids=["only new keys", "a deletion among new keys", "history", "only overwrites"],
 )
-def test_only_attempts_that_take_no_space_may_borrow_all(store, loans, added, deletes, has_history, keeps_half):
+def test_only_a_checkpoint_that_does_not_grow_the_file_may_borrow_the_whole_ballast(
+    store, loans, added, deletes, has_history, keeps_half
+):
     fill(store, 3 + added, 2)
     if deletes:
         remove(store, "key00000")
@@ -152,7 +154,7 @@ def test_only_attempts_that_take_no_space_may_borrow_all(store, loans, added, de
 
 
 @pytest.mark.parametrize("taker", ["nobody", "the snapshot", "another program"])
-def test_borrowing_stops_at_half_if_another_program_takes_the_space(store, taker):
+def test_borrowing_stops_at_half_the_ballast_if_another_program_takes_the_freed_space(store, taker):
     disk, asked = store.disk, []
 
     def lend(keeps_half):
@@ -180,7 +182,7 @@ def test_a_small_write_tells_a_full_disk_from_a_broken_one(store, number, raised
     assert raised is OSError or not Path(f"{store.path}.new").exists()
 
 
-def test_a_locked_file_is_neither_replaced_nor_a_reason_to_borrow(store, loans):
+def test_a_locked_file_fails_the_checkpoint_without_borrowing_ballast_space(store, loans):
     with other_program(store) as other:
         other.execute("BEGIN IMMEDIATE")
         with pytest.raises(ReadOnly):
@@ -197,14 +199,14 @@ def test_the_history_is_kept_only_if_it_fits_on_the_disk_twice(store, room_pages
     assert is_kept or pages(store) <= before
 
 
-def test_a_full_disk_gives_up_the_times_before_the_history(store):
+def test_a_checkpoint_on_a_full_disk_drops_timestamps_before_it_drops_history(store):
     store.times_to_save = lambda: {KEY: 1}
     store.disk.room_bytes = 0
     checkpoint_with(store, [change(2, row_of(KEY, b"1", 2))])
     assert (store.history_span, store.saved_times()) == ((1, 2), (0, {}))
 
 
-def test_a_deletion_that_does_not_fit_moves_everything_else_to_a_new_file(store):
+def test_a_deletion_on_a_full_disk_copies_the_remaining_data_to_a_new_file(store):
     put(store, "large", LARGE, 2)
     put_expiring(store, KEY, 1000)
     set_record(store, KEY, b"1")

@@ -58,7 +58,7 @@ def test_the_identity_is_made_once_and_kept(tmp_path: Path) -> None:
     again.close()
 
 
-def test_what_belongs_to_the_file_system_stays_when_the_data_are_set_aside(tmp_path: Path) -> None:
+def test_moving_old_data_aside_leaves_the_lost_and_found_directory_in_place(tmp_path: Path) -> None:
     (tmp_path / "lost+found").mkdir()
     with closing(DataDirectory(tmp_path)) as data:
         (tmp_path / "log").mkdir()
@@ -66,7 +66,7 @@ def test_what_belongs_to_the_file_system_stays_when_the_data_are_set_aside(tmp_p
     assert (tmp_path / "lost+found").exists() and (folder / "log").exists()
 
 
-def test_a_wiped_directory_is_somebody_else(tmp_path: Path) -> None:
+def test_a_wiped_directory_gets_a_new_node_id(tmp_path: Path) -> None:
     first = DataDirectory(tmp_path / "n1")
     first.close()
     shutil.rmtree(tmp_path / "n1")
@@ -85,7 +85,7 @@ def test_a_second_process_is_refused_until_the_first_has_closed(tmp_path: Path) 
     DataDirectory(tmp_path).close()
 
 
-def test_a_directory_that_cannot_be_made_is_one_sentence(tmp_path: Path) -> None:
+def test_a_directory_that_cannot_be_created_raises_a_clear_startup_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("in the way")
     with pytest.raises(StartupError, match=r"can't be used: .*\.$"):
         DataDirectory(tmp_path / "file" / "n1")
@@ -95,7 +95,7 @@ def test_a_directory_that_cannot_be_made_is_one_sentence(tmp_path: Path) -> None
     "text",
     ["", "[]", "{}", '{"format": 2, "id": 7}', '{"format": 2, "id": ""}', '{"format": 2, "id": "a", "x": 1}', "\x00"],
 )
-def test_an_identity_that_is_none_is_refused(tmp_path: Path, text: str) -> None:
+def test_a_malformed_identity_file_is_rejected(tmp_path: Path, text: str) -> None:
     (tmp_path / "identity.json").write_text(text)
     with pytest.raises(StartupError, match=r"identity\.json"):
         DataDirectory(tmp_path)
@@ -133,7 +133,7 @@ def test_the_identity_file_is_readable_json(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("main_file", ["identity.json", "registry.json"])
-def test_a_data_directory_is_private_also_if_it_was_not(tmp_path: Path, main_file: str) -> None:
+def test_opening_a_data_directory_restricts_its_permissions_to_the_owner(tmp_path: Path, main_file: str) -> None:
     def open_and_close(path: Path) -> None:
         if main_file == "identity.json":
             DataDirectory(path).close()
@@ -166,7 +166,7 @@ def test_a_first_start_that_found_no_room_can_be_repeated(tmp_path: Path) -> Non
     DataDirectory(tmp_path).close()
 
 
-def test_data_of_another_version_are_refused_with_a_way_to_keep_them(tmp_path: Path) -> None:
+def test_data_in_an_unknown_format_is_rejected_with_advice_on_which_version_to_use(tmp_path: Path) -> None:
     (tmp_path / "identity.json").write_text('{"format": 99, "id": "a"}')
     with pytest.raises(StartupError, match=r"has format 99.*the version of ddb that wrote it"):
         DataDirectory(tmp_path)
@@ -209,7 +209,7 @@ def test_a_refusal_names_the_file_that_cannot_be_opened(disk, operation, name):
         DataDirectory(SIMULATED, disk)
 
 
-def test_a_replaced_lock_keeps_other_processes_out_and_no_file_stays_open(tmp_path):
+def test_a_recreated_lock_file_keeps_other_processes_out_and_leaks_no_handles(tmp_path):
     with closing(DataDirectory(tmp_path, disk := QuickDisk())) as data:
         (tmp_path / "lock").unlink()
         data.lock_again()
@@ -228,7 +228,7 @@ def test_a_change_that_changes_nothing_writes_nothing(disk, data):
     assert not disk.calls
 
 
-def test_the_ballast_makes_space_for_the_identity_until_it_is_used_up(disk, data):
+def test_saving_the_identity_on_a_full_disk_uses_the_ballast_until_it_runs_out(disk, data):
     disk.room_bytes = 0
     data.change(cluster="c")
     disk.fail("pwrite", errno.ENOSPC)
@@ -237,7 +237,7 @@ def test_the_ballast_makes_space_for_the_identity_until_it_is_used_up(disk, data
     assert data.identity.cluster == saved_identity(disk).cluster == "c"
 
 
-def test_the_starts_of_other_members_are_saved_with_the_next_change_if_the_disk_fails(disk, data, caplog):
+def test_peer_start_ids_that_failed_to_save_are_written_with_the_next_identity_change(disk, data, caplog):
     disk.fail("pwrite", errno.EIO, times=1)
     data.note(SEEN)
     assert not saved_identity(disk).seen and alerts(caplog) == ["WARNING"]
@@ -252,17 +252,17 @@ def test_each_start_gets_the_next_number_and_only_the_latest_are_listed(disk):
     assert saved_identity(disk).starts == (*starts[1:], f"{STARTS_MAX}-b")
 
 
-def test_a_start_is_a_number_with_a_suffix():
+def test_a_valid_start_id_is_a_number_with_a_suffix():
     assert list(filter(is_start, ["7-3fa85f64", "7", "x-1", '7-"', 7, None])) == ["7-3fa85f64"]
 
 
-def test_a_directory_lacks_each_unlisted_start_unless_that_is_too_old_to_be_listed():
+def test_an_unlisted_start_id_counts_as_missing_unless_it_predates_the_list():
     starts = ["9-a", "10-b"]
     assert [seen for seen in ["8-x", *starts, "9-x", "11-x"] if lacks(starts, seen)] == ["9-x", "11-x"]
     assert lacks([], "1-a")
 
 
-def test_an_accepted_start_is_no_longer_missing(disk, data):
+def test_accepting_a_missing_start_id_adds_it_to_the_identity(disk, data):
     (present,) = data.identity.starts
     data.change(missing="5-x")
     data.accept("5-x")
@@ -293,7 +293,7 @@ def test_setting_data_aside_leaves_an_empty_node_of_the_same_cluster(disk, data,
     assert read_identity(folder, disk, str) == old
 
 
-def test_the_data_is_durable_in_its_folder_before_the_identity_says_so(disk, data):
+def test_data_moved_aside_is_durable_before_the_identity_file_is_updated(disk, data):
     for name in ("state.db", "log/00000001.log"):
         disk.put(SIMULATED / name, b"data")
     places = watch_durable_data(disk)
@@ -311,7 +311,7 @@ def test_the_next_start_finishes_setting_the_data_aside(disk, data):
     assert disk.content(folder / "state.db") == b"data" and not disk.exists(data.store_path)
 
 
-def test_each_folder_keeps_its_reason_and_the_oldest_comes_first(tmp_path):
+def test_set_aside_folders_are_listed_oldest_first_with_their_reasons(tmp_path):
     with closing(DataDirectory(tmp_path, QuickDisk())) as data:
         for why in ('"first" \\', "second 😀"):
             data.set_aside(why, 0, "new")
@@ -322,7 +322,7 @@ def test_each_folder_keeps_its_reason_and_the_oldest_comes_first(tmp_path):
         ]
 
 
-def test_the_snapshot_of_an_interrupted_restore_is_gone_for_good_before_the_identity_says_so(disk, data):
+def test_startup_durably_deletes_a_half_restored_snapshot_before_updating_the_identity(disk, data):
     data.change(founding=RESTORING)
     disk.put(data.store_path, b"data")
     data.close()

@@ -77,7 +77,7 @@ def test_what_is_written_is_read(disk: Disk, home: Path) -> None:
     assert read_file(disk, home / "a") == b"\0\0\0Je\0\0"
 
 
-def test_names_come_and_go(disk: Disk, home: Path) -> None:
+def test_files_can_be_created_renamed_removed_and_listed(disk: Disk, home: Path) -> None:
     for name in ("a", "b"):
         touch(disk, home / name)
     with opened(disk, home / "a") as handle:
@@ -95,7 +95,7 @@ def test_names_come_and_go(disk: Disk, home: Path) -> None:
     assert found == [False, False, True, True, True, False]
 
 
-def test_what_is_not_there_is_said_to_be_missing(disk: Disk, home: Path) -> None:
+def test_operations_on_a_missing_path_raise_file_not_found(disk: Disk, home: Path) -> None:
     missing = home / "missing"
     for attempt in (
         lambda: disk.remove(missing), lambda: disk.rename(missing, home / "a"), lambda: disk.open_to_read(missing),
@@ -108,7 +108,7 @@ def test_what_is_not_there_is_said_to_be_missing(disk: Disk, home: Path) -> None
     assert disk.list(home) == []
 
 
-def test_a_directory_is_no_file_and_a_file_no_directory(disk: Disk, home: Path) -> None:
+def test_using_a_file_as_a_directory_or_vice_versa_raises_an_error(disk: Disk, home: Path) -> None:
     touch(disk, home / "a")
     with pytest.raises(FileExistsError):
         disk.make_directory(home / "a")
@@ -118,7 +118,7 @@ def test_a_directory_is_no_file_and_a_file_no_directory(disk: Disk, home: Path) 
         disk.open(home)
 
 
-def test_a_closed_handle_is_no_file(disk: Disk, home: Path) -> None:
+def test_using_a_closed_handle_raises_an_error(disk: Disk, home: Path) -> None:
     with opened(disk, home / "a") as handle:
         pass
     for attempt in (
@@ -130,7 +130,7 @@ def test_a_closed_handle_is_no_file(disk: Disk, home: Path) -> None:
             attempt()
 
 
-def test_what_was_opened_to_be_read_is_not_written(disk: Disk, home: Path) -> None:
+def test_a_read_only_handle_cannot_be_written_to(disk: Disk, home: Path) -> None:
     replace_durably(disk, home / "a", b"text")
     handle = disk.open_to_read(home / "a")
     try:
@@ -141,7 +141,7 @@ def test_what_was_opened_to_be_read_is_not_written(disk: Disk, home: Path) -> No
         disk.close(handle)
 
 
-def test_a_lock_is_for_one_and_ends_with_its_handle(disk: Disk, home: Path) -> None:
+def test_a_file_lock_is_exclusive_and_is_released_when_its_handle_is_closed(disk: Disk, home: Path) -> None:
     lock = disk.lock(home / "lock")
     with pytest.raises(BlockingIOError):
         disk.lock(home / "lock")
@@ -151,9 +151,7 @@ def test_a_lock_is_for_one_and_ends_with_its_handle(disk: Disk, home: Path) -> N
     assert sorted(disk.list(home)) == ["lock", "other"]
 
 
-def test_replacing_takes_the_place_of_what_was_there_and_of_what_an_interrupted_call_left(
-    disk: Disk, home: Path
-) -> None:
+def test_replace_durably_overwrites_the_old_file_and_any_leftover_temporary_file(disk: Disk, home: Path) -> None:
     path = home / "a.json"
     for content in (b"first, and long", b"second"):
         replace_durably(disk, path, content)
@@ -164,7 +162,7 @@ def test_replacing_takes_the_place_of_what_was_there_and_of_what_an_interrupted_
     assert read_file(disk, path) == b"third" and disk.list(home) == ["a.json"]
 
 
-def test_a_write_that_goes_in_by_parts_is_whole(home: Path, tmp_path: Path) -> None:
+def test_write_all_continues_after_short_writes(home: Path, tmp_path: Path) -> None:
     class Short(Disk):
         def pwrite(self, handle: int, data: bytes, offset: int) -> int:
             return os.pwrite(handle, data[:3], offset)
@@ -174,11 +172,11 @@ def test_a_write_that_goes_in_by_parts_is_whole(home: Path, tmp_path: Path) -> N
         assert short.pread(handle, 20, 0) == b"\0\x000123456789"
 
 
-def test_the_simulated_disk_lets_nothing_through_to_the_real_one() -> None:
+def test_the_simulated_disk_overrides_every_public_method_of_the_real_disk() -> None:
     assert {name for name in vars(Disk) if not name.startswith("_")} <= vars(SimDisk).keys()
 
 
-def test_a_database_is_what_sqlite_makes_of_a_file(disk: Disk, home: Path) -> None:
+def test_a_database_opened_on_the_disk_supports_sqlite_transactions(disk: Disk, home: Path) -> None:
     path = home / "base.db"
     with pytest.raises(sqlite3.OperationalError, match="unable to open database file") as refused:
         disk.database(path)
@@ -260,7 +258,7 @@ def test_flushing_keeps_sqlites_locks(tmp_path: Path, monkeypatch: pytest.Monkey
         assert "database is locked" in other.stderr
 
 
-def test_a_flush_that_failed_is_told_for_the_system_might_tell_nobody_else(
+def test_a_background_flush_error_is_raised_without_masking_another_exception(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     disk, path, failed = Disk(), tmp_path / "db", threading.Event()
@@ -281,13 +279,13 @@ def test_a_flush_that_failed_is_told_for_the_system_might_tell_nobody_else(
     disk.close(handle)
 
 
-def test_the_simulated_disk_lets_nobody_wait_for_anothers_fsync(tmp_path: Path) -> None:
+def test_background_flushing_is_a_no_op_on_the_simulated_disk(tmp_path: Path) -> None:
     with SimDisk().flushing(tmp_path / "db", 1):
         pass
 
 
 @pytest.mark.parametrize("refuses", [True, False], ids=["it says so", "it makes a sparse file"])
-def test_space_is_allocated_also_where_the_file_system_can_not_do_that_by_itself(
+def test_space_is_allocated_even_if_the_file_system_does_not_support_fallocate(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, refuses: bool
 ) -> None:
     def allocate(handle: int, offset: int, size: int) -> None:
@@ -324,7 +322,9 @@ def test_macos_is_asked_to_empty_the_cache_of_the_disk(
     assert plain == (synced_by or [])
 
 
-def test_the_blocks_that_btrfs_keeps_are_not_free_for_root(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_blocks_reserved_by_btrfs_do_not_count_as_free_even_for_root(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     btrfs = os.statvfs_result((4096, 4096, 250_000, 140_000, 10_000, 0, 0, 0, 0, 255))
     monkeypatch.setattr(os, "statvfs", lambda path: btrfs)
     monkeypatch.setattr(os, "geteuid", lambda: 0)

@@ -49,7 +49,7 @@ class Db:
 
 
 @pytest.mark.parametrize("seed", few(range(12)))
-def test_each_key_is_found_when_its_time_is_over_and_until_it_is_deleted(seed, tmp_path):
+def test_an_expired_key_is_reported_until_it_is_deleted(seed, tmp_path):
     rng = random.Random(seed)
     db = Db(tmp_path / "store.db")
     begun, is_written = None, False
@@ -80,7 +80,7 @@ def test_each_key_is_found_when_its_time_is_over_and_until_it_is_deleted(seed, t
 
 
 @pytest.mark.parametrize(("value", "at_once"), [(1, expiry_index.KEYS_MAX), ("x" * 600_000, 2)], ids=["many", "large"])
-def test_keys_that_end_together_come_in_small_steps(value, at_once, tmp_path):
+def test_keys_that_expire_together_are_returned_in_bounded_batches(value, at_once, tmp_path):
     db = Db(tmp_path / "store.db")
     db.write(
         0, op="batch", ops=[{"op": "put", "key": f"k{n}", "value": value, "ttl": 1} for n in range(2 * at_once + 1)]
@@ -95,7 +95,7 @@ def test_keys_that_end_together_come_in_small_steps(value, at_once, tmp_path):
     db.store.close()
 
 
-def test_the_file_keeps_its_format_until_a_key_expires_and_then_keeps_ends_and_reasons(tmp_path):
+def test_the_file_format_is_upgraded_only_when_a_ttl_is_used_and_then_preserves_expiry_data(tmp_path):
     db = Db(tmp_path / "store.db")
     db.apply(prepare({"op": "put", "key": "old", "value": "x" * 5000})[0])
     db.checkpoint()
@@ -125,7 +125,7 @@ def test_the_file_keeps_its_format_until_a_key_expires_and_then_keeps_ends_and_r
         "UPDATE sqlite_master SET sql = replace(sql, '1000', '0') WHERE name = 'expiring'",
     ],
 )
-def test_a_damaged_end_is_noticed(damage, tmp_path):
+def test_a_corrupt_expiry_time_or_expiry_index_is_detected(damage, tmp_path):
     db = Db(tmp_path / "store.db")
     for ttl in (1, 2):
         db.write(0, op="put", key=f"k{ttl}", value=1, ttl=ttl)
@@ -163,7 +163,7 @@ def rows_ending(**ends):
     ],
     ids=["in order", "deleted", "made permanent", "renewed", "a renewed key does not hide the next page"],
 )
-def test_a_search_goes_by_the_current_rows_and_may_be_repeated(in_file, in_memory, now, expected):
+def test_an_expiry_search_ignores_stale_index_entries_and_is_repeatable(in_file, in_memory, now, expected):
     index, _ = index_of(in_file)
     heaps = [list(in_memory)]
     for _ in range(2):

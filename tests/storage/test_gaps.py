@@ -34,6 +34,8 @@ def test_a_gap_that_saves_no_work_is_forgotten(gaps):
     ("scanned", "trimmed", "forwards", "backwards"),
     [(("a", "😀"), ("a", "😀"), "c", "p"), (("c", None), ("f", None), "m", "p"), (("d", "p"), ("f", "m"), None, None)],
 )
-def test_a_scan_skips_the_gaps_at_its_ends_and_stops_at_the_next(gaps, scanned, trimmed, forwards, backwards):
+def test_a_scan_range_is_trimmed_by_gaps_at_its_edges_and_split_at_the_next_gap(
+    gaps, scanned, trimmed, forwards, backwards
+):
     assert gaps.trim(*scanned) == trimmed
     assert (gaps.cut(*trimmed, reverse=False), gaps.cut(*trimmed, reverse=True)) == (forwards, backwards)

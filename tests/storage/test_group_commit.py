@@ -92,7 +92,7 @@ def closed_gate(disk: GatedDisk) -> None:
         pass
 
 
-def test_all_that_is_saved_during_one_fdatasync_shares_the_next(tmp_path: Path, disk: GatedDisk) -> None:
+def test_saves_queued_during_one_fdatasync_share_the_next_one(tmp_path: Path, disk: GatedDisk) -> None:
     loop = Loop()
     writer = loop.writer(Log(tmp_path / "log", disk=disk))
     closed_gate(disk)
@@ -145,7 +145,7 @@ def test_a_failed_fdatasync_is_reported_and_never_followed_by_a_write(tmp_path: 
     assert loop.calls.empty()
 
 
-def test_a_bug_in_what_is_saved_is_reported_too(tmp_path: Path) -> None:
+def test_saving_an_invalid_batch_is_reported_as_a_failure(tmp_path: Path) -> None:
     loop = Loop()
     writer = loop.writer(Log(tmp_path / "log"))
     writer.save(None, [batch(7, 7)])
@@ -154,7 +154,7 @@ def test_a_bug_in_what_is_saved_is_reported_too(tmp_path: Path) -> None:
     writer.close()
 
 
-def test_a_full_disk_is_said_once_and_writing_goes_on_when_there_is_room(tmp_path: Path, disk: GatedDisk) -> None:
+def test_a_full_disk_is_reported_once_and_writing_resumes_when_space_is_freed(tmp_path: Path, disk: GatedDisk) -> None:
     loop = Loop()
     writer = loop.writer(Log(tmp_path / "log", disk=disk), space_retry_s=0.001)
     disk.room.clear()
@@ -203,7 +203,7 @@ def test_a_save_in_place_is_durable_when_it_returns(
     writer.close()
 
 
-def test_a_save_in_place_waits_its_turn_behind_what_the_thread_is_at(tmp_path: Path, disk: GatedDisk) -> None:
+def test_an_inline_save_is_queued_if_the_writer_thread_is_busy(tmp_path: Path, disk: GatedDisk) -> None:
     loop = Loop()
     writer = loop.writer(Log(tmp_path / "log", disk=disk))
     closed_gate(disk)
@@ -216,7 +216,7 @@ def test_a_save_in_place_waits_its_turn_behind_what_the_thread_is_at(tmp_path: P
     writer.close()
 
 
-def test_a_slow_disk_is_waited_for_in_the_thread_until_it_has_been_quick_for_a_while(
+def test_after_a_slow_sync_saves_use_the_writer_thread_until_the_disk_is_fast_again(
     tmp_path: Path, disk: GatedDisk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     loop = Loop()
@@ -234,7 +234,7 @@ def test_a_slow_disk_is_waited_for_in_the_thread_until_it_has_been_quick_for_a_w
     writer.close()
 
 
-def test_a_save_in_place_on_a_full_disk_is_left_to_the_thread(tmp_path: Path, disk: GatedDisk) -> None:
+def test_an_inline_save_on_a_full_disk_is_handed_to_the_writer_thread(tmp_path: Path, disk: GatedDisk) -> None:
     loop = Loop()
     writer = loop.writer(Log(tmp_path / "log", disk=disk), space_retry_s=0.001)
     disk.room.clear()
@@ -248,7 +248,7 @@ def test_a_save_in_place_on_a_full_disk_is_left_to_the_thread(tmp_path: Path, di
         assert log.last == (1, 1)
 
 
-def test_a_save_in_place_on_a_failing_disk_is_a_failure_at_once_and_the_last_that_is_tried(
+def test_an_inline_save_on_a_failing_disk_fails_immediately_and_stops_further_writes(
     tmp_path: Path, disk: GatedDisk
 ) -> None:
     loop = Loop()
@@ -264,7 +264,7 @@ def test_a_save_in_place_on_a_failing_disk_is_a_failure_at_once_and_the_last_tha
     assert disk.writes == writes and loop.calls.empty()
 
 
-def test_the_thread_speaks_for_a_loop_that_a_save_in_place_holds_up(tmp_path, monkeypatch) -> None:
+def test_the_writer_thread_reports_a_stall_while_an_inline_save_blocks_the_event_loop(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("ddb.storage.group_commit.STALLED_S", 0.02)
     monkeypatch.setattr("ddb.storage.group_commit.WATCH_EVERY_S", 0.01)
     disk, threads = GatedDisk(), []
@@ -285,7 +285,7 @@ def test_the_thread_speaks_for_a_loop_that_a_save_in_place_holds_up(tmp_path, mo
     assert told >= 3 and threads == ["log-writer"] * told
 
 
-def test_the_thread_speaks_for_the_loop_long_before_a_slow_save_counts_as_stalled(tmp_path, monkeypatch) -> None:
+def test_a_slow_inline_save_is_reported_as_delayed_before_it_counts_as_stalled(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr("ddb.storage.group_commit.WATCH_EVERY_S", 0.01)
     disk, calls = GatedDisk(), []
     writer = Loop().writer(Log(tmp_path, disk))
@@ -312,7 +312,7 @@ class SteppedWriter(LogWriter):
         pass
 
 
-def test_the_loop_hears_once_that_the_disk_is_full_and_once_that_it_has_space():
+def test_the_event_loop_is_notified_once_when_the_disk_fills_and_once_when_space_is_freed():
     writer = SteppedWriter()
     writer.disk.room_bytes = 0
     writer.save(None, [batch(1, 1, value="x" * 100_000)])
@@ -326,7 +326,7 @@ def test_the_loop_hears_once_that_the_disk_is_full_and_once_that_it_has_space():
 
 
 @pytest.mark.parametrize(("error", "logged"), [(OSError(errno.EIO, "bad"), ["CRITICAL"]), (CorruptLog("bad"), [])])
-def test_a_failure_is_remembered_and_logged_if_it_is_not_one_of_ddbs_own(caplog, error, logged):
+def test_every_failure_is_reported_but_only_non_ddb_errors_are_logged(caplog, error, logged):
     caplog.set_level("WARNING")
     writer = SteppedWriter()
     assert not writer.failed
@@ -342,7 +342,7 @@ def test_the_time_of_each_sync_is_recorded(monkeypatch):
     assert (sum(writer.sync_times.counts), writer.sync_times.sum_s) == (1, 2)
 
 
-def test_a_save_in_place_is_reported_from_the_second_check_until_it_ends(monkeypatch):
+def test_a_blocked_inline_save_is_reported_from_the_second_watchdog_check_until_it_finishes(monkeypatch):
     queue = mock.Mock(SimpleQueue)
     monkeypatch.setattr(group_commit, "SimpleQueue", lambda: queue)
     monkeypatch.setattr(group_commit, "WATCH_EVERY_S", group_commit.STALLED_S / 4)

@@ -23,7 +23,7 @@ KEYS = [
 
 
 @pytest.mark.parametrize("bytes_max", [0, 3000, 1 << 20])
-def test_a_header_is_right_or_missing(bytes_max):
+def test_the_header_cache_never_returns_a_stale_header(bytes_max):
     rng = random.Random(bytes_max)
     cache = HeaderCache(bytes_max)
     truth = {}

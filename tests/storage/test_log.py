@@ -40,7 +40,7 @@ def synced(log: Log, *batches: Batch, hard_state: HardState | None = None) -> No
 # -- writing and reading again
 
 
-def test_what_is_synced_is_there_again_and_what_is_not_is_not(tmp_path: Path) -> None:
+def test_only_synced_records_survive_reopening_the_log(tmp_path: Path) -> None:
     with Log(tmp_path / "log") as log:
         synced(log, batch(1, 2), batch(3, 3), hard_state=HardState(1, "n1"))
         log.write(HardState(2), [batch(4, 4)])
@@ -72,7 +72,7 @@ def test_a_batch_comes_back_byte_for_byte(tmp_path: Path) -> None:
         assert [decode_batch(data).commands for data in contents(log)] == [[["put", "ключ", "\n \u2028 é 1 0 {"]]]
 
 
-def test_a_configuration_is_there_at_once_after_reopening(tmp_path: Path) -> None:
+def test_a_configuration_entry_is_available_immediately_after_reopening(tmp_path: Path) -> None:
     config = Configuration("c", "bully", (Member("1", "n1", "127.0.0.1:1", True),), ("0",))
     with Log(tmp_path / "log") as log:
         synced(log, encode_config(1, 1, 7, config), batch(2, 2))
@@ -91,7 +91,7 @@ def test_the_file_is_lines_of_text_with_lengths_and_checksums_that_anybody_can_v
         assert zlib.crc32(match[2] + match[5]) == int(match[4], 16)
 
 
-def test_a_batch_below_the_last_index_takes_the_place_of_the_suffix() -> None:
+def test_a_batch_at_an_existing_index_replaces_the_rest_of_the_log() -> None:
     for same_group in (False, True):
         disk = SimDisk()
         log = Log(SIMULATED, disk=disk)
@@ -111,7 +111,7 @@ def test_a_batch_below_the_last_index_takes_the_place_of_the_suffix() -> None:
             assert contents(log) == [batch(1, 2).data, batch(3, 3, 2).data, batch(4, 7, 2).data]
 
 
-def test_a_batch_may_take_the_place_of_the_whole_log() -> None:
+def test_a_batch_at_the_first_index_replaces_the_whole_log() -> None:
     disk = SimDisk()
     log = Log(SIMULATED, disk=disk, segment_bytes_max=200)
     for i in range(1, 9):
@@ -126,7 +126,7 @@ def test_a_batch_may_take_the_place_of_the_whole_log() -> None:
 @pytest.mark.parametrize(
     "wrong", [batch(4, 4, 2), batch(2, 2, 2), batch(3, 3, term=1)], ids=["gap", "inside", "older term"]
 )
-def test_a_batch_that_does_not_adjoin_is_a_bug(wrong: Batch) -> None:
+def test_a_batch_with_a_misaligned_index_or_older_term_raises_an_invariant_error(wrong: Batch) -> None:
     log = Log(SIMULATED, disk=SimDisk())
     synced(log, batch(1, 2, term=2))
     with pytest.raises(InvariantError):
@@ -134,7 +134,7 @@ def test_a_batch_that_does_not_adjoin_is_a_bug(wrong: Batch) -> None:
 
 
 @pytest.mark.parametrize("data", [b'{\n"first":1}', b""])
-def test_data_that_is_not_one_line_of_json_is_a_bug(data: bytes) -> None:
+def test_empty_or_multi_line_batch_data_raises_an_invariant_error(data: bytes) -> None:
     log = Log(SIMULATED, disk=SimDisk())
     with pytest.raises(InvariantError):
         log.write(None, [Batch(1, 1, 1, data)])
@@ -142,7 +142,7 @@ def test_data_that_is_not_one_line_of_json_is_a_bug(data: bytes) -> None:
 
 @pytest.mark.parametrize("is_synced", [True, False])
 @pytest.mark.parametrize("reset", [(0, 0), (100, 1)])
-def test_two_leaders_in_a_row_may_overrule_entries_at_any_position(is_synced: bool, reset: tuple[int, int]) -> None:
+def test_two_successive_leaders_can_overwrite_entries_at_any_position(is_synced: bool, reset: tuple[int, int]) -> None:
     base, _ = reset
     for first in range(base + 1, base + 6):
         log = Log(SIMULATED, disk=SimDisk(), segment_bytes_max=250)
@@ -178,7 +178,7 @@ def test_writing_to_a_closed_log_is_a_bug() -> None:
         synced(log, batch(1, 1))
 
 
-def test_a_reset_voids_everything_before() -> None:
+def test_a_reset_discards_all_earlier_entries() -> None:
     disk = SimDisk()
     log = Log(SIMULATED, disk=disk, segment_bytes_max=300)
     for i in range(1, 9):
@@ -201,7 +201,7 @@ def test_a_reset_voids_everything_before() -> None:
     )
 
 
-def test_a_batch_that_has_changed_on_disk_is_not_handed_out(tmp_path: Path) -> None:
+def test_reading_a_batch_that_was_corrupted_on_disk_raises_an_error(tmp_path: Path) -> None:
     with Log(tmp_path / "log") as log:
         synced(log, batch(1, 1))
         path = tmp_path / "log" / "00000001.log"
@@ -223,7 +223,7 @@ def test_the_log_can_be_closed_twice(tmp_path: Path) -> None:
     assert set(os.listdir("/dev/fd")) <= before, "no descriptor leaks"
 
 
-def test_a_directory_that_can_not_be_used_is_a_sentence(tmp_path: Path) -> None:
+def test_an_unusable_log_directory_raises_a_clear_startup_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StartupError, match="Could not open the log"):
         Log(tmp_path / "file")
@@ -236,7 +236,7 @@ def test_a_directory_that_can_not_be_used_is_a_sentence(tmp_path: Path) -> None:
 # -- segments
 
 
-def test_a_segment_that_is_full_is_followed_by_another_that_carries_the_state_on(tmp_path: Path) -> None:
+def test_a_full_segment_rolls_over_to_a_new_one_whose_header_has_the_term_and_vote(tmp_path: Path) -> None:
     with Log(tmp_path / "log", segment_bytes_max=1000) as log:
         synced(log, hard_state=HardState(1, "n1"))
         for i in range(1, 41):
@@ -252,7 +252,7 @@ def test_a_segment_that_is_full_is_followed_by_another_that_carries_the_state_on
         assert contents(log) == [batch(i, i).data for i in range(1, 41)]
 
 
-def test_a_request_for_a_new_segment_begins_one_as_soon_as_the_old_one_has_entries() -> None:
+def test_a_requested_segment_rollover_waits_until_the_current_segment_has_entries() -> None:
     log = Log(SIMULATED, disk=SimDisk(), segment_bytes_max=4000)
     log.begin_segment()
     for index in range(1, 5):
@@ -261,7 +261,7 @@ def test_a_request_for_a_new_segment_begins_one_as_soon_as_the_old_one_has_entri
 
 
 @pytest.mark.parametrize(("number", "error"), [(errno.ENOSPC, ReadOnly), (errno.EIO, OSError)])
-def test_no_segment_begins_until_the_old_one_is_trimmed_durably(number: int, error: type[Exception]) -> None:
+def test_a_new_segment_is_not_created_until_the_old_one_is_durably_trimmed(number: int, error: type[Exception]) -> None:
     log = Log(SIMULATED, disk=(disk := SimDisk()), segment_bytes_max=100)
     synced(log, batch(1, 1))
     disk.fail("truncate", number, path=str(FIRST), times=1)
@@ -273,7 +273,7 @@ def test_no_segment_begins_until_the_old_one_is_trimmed_durably(number: int, err
         assert durable_files(disk)[FIRST].endswith(batch(1, 1).data + b"\n")
 
 
-def test_the_last_entry_before_the_newest_bytes_ends_a_segment() -> None:
+def test_looking_up_a_log_index_by_byte_count_returns_a_segment_boundary() -> None:
     log = Log(SIMULATED, disk=SimDisk(), segment_bytes_max=100)
     synced(log, batch(1, 2))
     synced(log, hard_state=HardState(1, "n1"))  # a segment without entries
@@ -281,7 +281,7 @@ def test_the_last_entry_before_the_newest_bytes_ends_a_segment() -> None:
     assert [log.last_before(newest_bytes) for newest_bytes in (0, 1, 10_000)] == [4, 2, 0]
 
 
-def test_dropped_segments_are_closed_and_stay_away_after_a_power_cut() -> None:
+def test_dropped_segments_are_closed_and_durably_deleted() -> None:
     log = Log(SIMULATED, disk=(disk := SimDisk()), segment_bytes_max=100)
     for index in range(1, 5):
         synced(log, batch(index, index))
@@ -299,7 +299,7 @@ def test_a_group_larger_than_a_segment_goes_down_whole(tmp_path: Path) -> None:
         assert contents(log) == [batch(1, 1).data, big.data, batch(3, 3).data]
 
 
-def test_segments_wholly_below_an_index_go_and_the_active_one_stays(tmp_path: Path) -> None:
+def test_drop_below_deletes_whole_old_segments_but_keeps_the_active_one(tmp_path: Path) -> None:
     with Log(tmp_path / "log", segment_bytes_max=1000) as log:
         for i in range(1, 41):
             synced(log, batch(i, i, term=i))
@@ -318,7 +318,7 @@ def test_segments_wholly_below_an_index_go_and_the_active_one_stays(tmp_path: Pa
         assert contents(log) == [batch(i, i, i).data for i in range(newest[0] + 1, 41)]
 
 
-def test_a_start_lets_go_of_all_but_the_newest_segments(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_startup_keeps_only_the_newest_segments_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
     """Then the next checkpoint drops them. Otherwise a log of large entries would grow with each start."""
     monkeypatch.setattr(engine, "HELD_BYTES_MAX", 1500)
     disk = SimDisk()
@@ -338,7 +338,7 @@ def test_a_log_with_a_part_that_cant_be_read_is_damaged() -> None:
 
 
 @pytest.mark.parametrize("operation", ["remove", "fsync_dir"])
-def test_a_segment_that_cant_be_removed_stays_and_so_do_all_behind_it(operation: str) -> None:
+def test_a_failure_to_delete_a_segment_keeps_it_and_all_later_segments(operation: str) -> None:
     disk = SimDisk()
     log = Log(SIMULATED, disk=disk, segment_bytes_max=300)
     for i in range(1, 13):
@@ -360,7 +360,7 @@ def test_a_segment_that_cant_be_removed_stays_and_so_do_all_behind_it(operation:
         assert log.last == (12, 1)
 
 
-def test_a_suffix_is_overruled_across_segments_of_which_the_first_are_dropped() -> None:
+def test_overwriting_entries_across_segments_survives_dropping_old_segments_and_reopening() -> None:
     disk = SimDisk()
     log = Log(SIMULATED, disk=disk, segment_bytes_max=300)
     for i in range(1, 13):
@@ -374,7 +374,7 @@ def test_a_suffix_is_overruled_across_segments_of_which_the_first_are_dropped() 
     assert (log.base, log.last, log.read(4)) == expected
 
 
-def test_a_reader_never_sees_another_file_while_segments_are_dropped(tmp_path: Path) -> None:
+def test_a_concurrent_reader_never_gets_wrong_data_while_segments_are_dropped(tmp_path: Path) -> None:
     with Log(tmp_path / "log", segment_bytes_max=2000) as log:
         durable, failures = [0], list[BaseException]()
 
@@ -403,7 +403,7 @@ def test_a_reader_never_sees_another_file_while_segments_are_dropped(tmp_path: P
 # -- reserve
 
 
-def test_space_is_reserved_ahead_with_blank_lines_and_cut_off_at_the_end(tmp_path: Path) -> None:
+def test_space_is_preallocated_with_newlines_and_trimmed_on_close(tmp_path: Path) -> None:
     path = tmp_path / "log" / "00000001.log"
     with Log(tmp_path / "log") as log:
         synced(log, batch(1, 1))
@@ -415,7 +415,7 @@ def test_space_is_reserved_ahead_with_blank_lines_and_cut_off_at_the_end(tmp_pat
     assert not path.read_bytes().endswith(b"\n\n")
 
 
-def test_a_large_write_gets_no_reserve(tmp_path: Path) -> None:
+def test_a_large_write_does_not_preallocate_space(tmp_path: Path) -> None:
     path = tmp_path / "log" / "00000001.log"
     large = encode_batch(1, 1, 0, [b'["put","k","%b"]' % (b"x" * LARGE_WRITE_BYTES)])
     with Log(tmp_path / "log") as log:
@@ -426,7 +426,7 @@ def test_a_large_write_gets_no_reserve(tmp_path: Path) -> None:
         assert log.read(1) == large.data
 
 
-def test_a_log_that_was_not_closed_goes_on_where_it_ended(tmp_path: Path) -> None:
+def test_a_log_that_was_not_closed_resumes_after_its_last_record(tmp_path: Path) -> None:
     left_open = Log(tmp_path / "log")
     synced(left_open, batch(1, 1))
     with Log(tmp_path / "log") as log:
@@ -441,7 +441,7 @@ def test_a_log_that_was_not_closed_goes_on_where_it_ended(tmp_path: Path) -> Non
 # -- disks that are full or fail
 
 
-def test_a_full_disk_keeps_the_group_and_leaves_nothing_behind() -> None:
+def test_a_sync_on_a_full_disk_leaves_no_partial_write_and_can_be_retried() -> None:
     disk = SimDisk()
     log = Log(SIMULATED, disk=disk)
     disk.room_bytes = 10  # less than the group: the write comes back short
@@ -461,7 +461,7 @@ def test_a_full_disk_keeps_the_group_and_leaves_nothing_behind() -> None:
     assert (log.hard_state, contents(log)) == (HardState(1, "n1"), [batch(1, 2).data, batch(3, 3).data])
 
 
-def test_a_reserve_that_finds_no_room_is_done_without() -> None:
+def test_writes_succeed_when_there_is_no_space_for_preallocation() -> None:
     disk = SimDisk()
     log = Log(SIMULATED, disk=disk)
     disk.room_bytes = 3000
@@ -471,7 +471,7 @@ def test_a_reserve_that_finds_no_room_is_done_without() -> None:
     assert log.last == (29, 1)
 
 
-def test_a_group_waits_for_room_for_a_new_segment() -> None:
+def test_a_sync_with_no_space_for_a_new_segment_succeeds_once_space_is_freed() -> None:
     disk = SimDisk()
     log = Log(SIMULATED, disk=disk, segment_bytes_max=1000)
     disk.fail("pwrite", errno.ENOSPC, path="*.new")
@@ -501,7 +501,7 @@ def test_after_a_failed_write_or_sync_nothing_is_written_any_more(operation: str
     assert disk.calls == calls and log.last == (1, 1)
 
 
-def test_a_full_disk_found_out_by_the_sync_is_a_failure() -> None:
+def test_enospc_from_fdatasync_is_a_permanent_failure() -> None:
     disk = SimDisk()
     log = Log(SIMULATED, disk=disk)
     disk.fail("fdatasync", errno.ENOSPC)
@@ -514,7 +514,7 @@ def test_a_full_disk_found_out_by_the_sync_is_a_failure() -> None:
 
 
 @pytest.mark.parametrize("operation", ["fsync_dir", "rename"])
-def test_a_segment_whose_name_may_not_be_durable_is_a_failure(operation: str) -> None:
+def test_a_failed_rename_or_directory_sync_of_a_new_segment_is_a_permanent_failure(operation: str) -> None:
     disk = SimDisk()
     log = Log(SIMULATED, disk=disk, segment_bytes_max=100)
     synced(log, batch(1, 1))

@@ -79,7 +79,7 @@ def damages(content: bytes, offset: int) -> Iterator[bytes]:
         yield content[:offset] + bytes([byte]) + content[offset + 1 :]
 
 
-def test_a_changed_byte_in_the_last_group_is_cut() -> None:
+def test_a_corrupt_byte_in_the_last_record_drops_only_that_record() -> None:
     built = build([1, 1, 1, 1])
     content = built.disk.content(FIRST)
     for offset in range(built.starts[-1], len(content)):
@@ -107,7 +107,7 @@ def test_a_changed_byte_before_a_later_group_is_refused_with_file_and_offset() -
 
 
 @pytest.mark.slow
-def test_a_changed_byte_anywhere_in_a_last_group_of_three_records_is_a_torn_write() -> None:
+def test_a_corrupt_byte_anywhere_in_the_last_group_commit_is_treated_as_a_torn_write() -> None:
     built = build([1, 3])
     content = built.disk.content(FIRST)
     for offset in range(built.starts[-3], len(content)):
@@ -140,7 +140,7 @@ def test_a_log_zeroed_from_every_byte_of_its_last_three_records_is_recovered(gro
         assert contents(log) == [b.data for b in built.batches[: built.record_at(offset) - 2]]
 
 
-def test_whatever_lies_in_the_reserve_is_no_part_of_the_log() -> None:
+def test_garbage_in_the_preallocated_space_is_ignored() -> None:
     built = build([1, 1])
     content = built.disk.content(FIRST)
     for reserve in (b"", b"\n", b"\n" * 5000, b"\0" * 5000, b"\n\n\0", b"\0\n", b"\nx"):
@@ -155,7 +155,7 @@ def test_whatever_lies_in_the_reserve_is_no_part_of_the_log() -> None:
         assert again.last == (5, 3)
 
 
-def test_a_hole_of_reserve_inside_the_last_group_is_torn_and_before_it_is_refused() -> None:
+def test_a_blanked_record_is_a_torn_write_in_the_last_group_commit_and_corruption_before_it() -> None:
     built = build([1, 3])
     content = built.disk.content(FIRST)
     torn = bytearray(content)
@@ -168,7 +168,7 @@ def test_a_hole_of_reserve_inside_the_last_group_is_torn_and_before_it_is_refuse
         Log(DIRECTORY, disk=built.disk)
 
 
-def test_text_in_a_value_that_looks_like_a_later_record_is_no_evidence() -> None:
+def test_recovery_is_not_fooled_by_a_value_that_looks_like_a_later_record() -> None:
     disk = SimDisk()
     log = Log(DIRECTORY, disk=disk)
     end_of_record = b'"]]}'
@@ -204,7 +204,7 @@ def test_damage_at_the_end_of_a_segment_that_has_a_successor_is_refused() -> Non
             Log(DIRECTORY, disk=disk)
 
 
-def test_damage_far_into_a_segment_is_refused_though_its_successor_holds_only_a_header() -> None:
+def test_damage_at_the_end_of_a_segment_is_reported_even_if_the_next_one_has_only_a_header() -> None:
     built = build([1] * 3, segment_bytes_max=300)
     assert list(built.disk.names) == [FIRST, SECOND]
     header = built.disk.content(SECOND)[: built.starts[1]]
@@ -214,7 +214,7 @@ def test_damage_far_into_a_segment_is_refused_though_its_successor_holds_only_a_
         Log(DIRECTORY, disk=built.disk)
 
 
-def test_a_valid_record_that_does_not_follow_is_refused() -> None:
+def test_a_valid_record_with_an_index_gap_or_an_older_term_is_rejected() -> None:
     for second, reason in [
         (batch(4, 5, 3), "batch 4..5 after entry 2"),
         (batch(3, 3, 2), "batch from term 2 after term 3"),
@@ -235,14 +235,14 @@ def test_a_missing_segment_in_the_middle_is_refused() -> None:
         Log(DIRECTORY, disk=built.disk)
 
 
-def test_a_segment_under_another_ones_name_is_refused() -> None:
+def test_a_segment_with_the_wrong_file_name_is_rejected() -> None:
     built = three_segments()
     built.disk.put(SECOND, built.disk.content(FIRST))
     with pytest.raises(CorruptLog, match=r"00000002\.log, byte 0: segment 1 has the wrong file name"):
         Log(DIRECTORY, disk=built.disk)
 
 
-def test_segments_that_do_not_follow_from_one_another_are_refused() -> None:
+def test_non_contiguous_segments_are_rejected() -> None:
     built = three_segments()
     content = built.disk.content(FIRST)
     last_line = content.rindex(b"\n", 0, len(content) - 1) + 1
@@ -259,7 +259,7 @@ def test_a_last_segment_without_a_valid_header_is_refused(left: bytes) -> None:
         Log(DIRECTORY, disk=built.disk)
 
 
-def test_a_file_that_never_got_its_name_is_litter() -> None:
+def test_a_leftover_temporary_segment_file_is_deleted_on_open() -> None:
     built = build([1])
     built.disk.put(DIRECTORY / "00000002.new", b"70 0 12bb")
     log = Log(DIRECTORY, disk=built.disk)
@@ -416,7 +416,7 @@ def test_a_crash_at_every_operation_of_a_recovery_loses_nothing(seed: int) -> No
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", few(range(30), 8))
-def test_a_log_goes_on_after_crash_after_crash(seed: int) -> None:
+def test_the_log_stays_correct_through_repeated_crashes(seed: int) -> None:
     rng = random.Random(seed)
     disk = SimDisk()
     writer = Writer(rng, Log(DIRECTORY, disk=disk), State())
@@ -431,7 +431,7 @@ def test_a_log_goes_on_after_crash_after_crash(seed: int) -> None:
         disk.crash(rng)
 
 
-def test_what_a_failed_fsync_lost_is_not_taken_for_durable_by_the_next_process() -> None:
+def test_data_lost_by_a_failed_fsync_is_not_mistaken_for_durable_after_a_restart() -> None:
     for seed in range(20):
         rng = random.Random(seed)
         disk = SimDisk(rng)
@@ -453,7 +453,7 @@ def test_what_a_failed_fsync_lost_is_not_taken_for_durable_by_the_next_process()
 
 
 @pytest.mark.proof
-def test_what_a_killed_process_had_not_synced_is_durable_once_the_next_one_has_read_it() -> None:
+def test_unsynced_records_from_a_killed_process_are_made_durable_during_recovery() -> None:
     found = set()
     for crash_at in range(60):
         for seed in range(proving.size(2, 8)):

@@ -15,7 +15,7 @@ from tests.support.log_batches import batch
 
 
 @given(st.binary(min_size=1).map(lambda b: b"{" + b.replace(b"\n", b"")), st.integers(0, 1 << 34))
-def test_a_record_is_read_as_it_was_written_and_only_whole(payload: bytes, start: int) -> None:
+def test_a_record_round_trips_and_a_truncated_record_is_not_read(payload: bytes, start: int) -> None:
     (text,) = encode_group([payload], start)
     line = line_at(text, 0)
     assert line is not None
@@ -37,19 +37,19 @@ def test_no_change_of_one_byte_goes_unnoticed(data: st.DataObject) -> None:
         HardState(), HardState(7, "né"), Cut(1 << 40, 3), Header(3, HardState(7, "x"), (5, 1)),
     ],
 )  # fmt: skip
-def test_a_record_means_what_it_said(record: Any) -> None:
+def test_every_record_type_round_trips(record: Any) -> None:
     assert decode(encode(record)) == record
 
 
 @pytest.mark.parametrize(
     "payload", [b"{}", b'{"term":1}', b'{"cut":1}', b'{"reset":{}}', b'{"ddb":2}', b'{"ddb":1}', b"{x"]
 )
-def test_an_object_that_is_no_record_is_a_value_error(payload: bytes) -> None:
+def test_decoding_an_invalid_record_raises_value_error(payload: bytes) -> None:
     with pytest.raises(ValueError):
         decode(payload)
 
 
-def test_a_record_of_a_group_that_ended_before_does_not_continue_the_log() -> None:
+def test_a_stale_record_from_an_earlier_group_commit_is_not_read_as_part_of_the_log() -> None:
     first = encode_group([b'{"a":1}'], 0)[0]
     second = encode_group([b'{"a":2}'], len(first))[0]
     stale = encode_group([b'{"a":3}'], 0)[0]
@@ -64,7 +64,7 @@ def test_search_finds_records_behind_any_garbage() -> None:
         assert [line.payload for line in search(garbage + text, 0)][-2:] == [b'{"a":1}', b'{"a":2}']
 
 
-def test_search_is_quick_in_a_value_full_of_what_looks_like_records() -> None:
+def test_search_stays_fast_on_a_value_full_of_fake_record_headers() -> None:
     value = b"300000 0 deadbeef {" * 20_000
     torn = b'900000 5 deadbeef {"first":1,"entries":[["put","k","%b","%b' % (value, value)
     record = encode_group([b'{"a":1}'], 12)[0]

@@ -95,7 +95,7 @@ def test_a_torn_write_is_removed_durably_with_a_warning(disk, log, caplog):
     assert durable_files(disk) == {FIRST: whole} and alerts(caplog) == ["WARNING"]
 
 
-def test_an_unused_reserve_is_removed_without_a_warning_until_the_next_write(disk, log, caplog):
+def test_recovery_silently_trims_preallocated_space_and_the_next_write_restores_it(disk, log, caplog):
     disk.restart(random.Random(1))
     log = Log(DIRECTORY, disk, segment_bytes_max=4000)
     assert disk.content(FIRST) == records(disk) and not alerts(caplog)
@@ -141,7 +141,7 @@ def test_segments_are_listed_in_order_and_other_files_are_ignored(tmp_path):
 # -- other programs
 
 
-def test_a_valid_record_of_another_length_is_not_taken_for_the_batch(disk, log):
+def test_reading_a_batch_that_was_overwritten_by_a_record_of_a_different_length_fails(disk, log):
     offset = disk.content(FIRST).index(b"\n") + 1
     disk.names[FIRST].write(encode_group([batch(1, 1, value="").data], offset)[0], offset)
     with pytest.raises(CorruptLog):
@@ -156,13 +156,13 @@ def test_a_file_that_lacks_its_last_byte_is_truncated(disk, log):
     assert log.truncated_files() == [FIRST]
 
 
-def test_zeros_after_the_last_record_are_no_truncation(disk, log):
+def test_zeros_after_the_last_record_are_not_reported_as_truncation(disk, log):
     disk.names[FIRST].write(bytes(10), len(records(disk)))
     for _ in ("all records", "only the end"):
         assert not log.truncated_files()
 
 
-def test_an_older_copy_that_was_written_over_the_file_counts_as_a_truncation(disk, log):
+def test_a_file_overwritten_with_an_older_copy_is_reported_as_truncated(disk, log):
     older = disk.content(FIRST)
     append(log)
     assert not log.truncated_files()
@@ -171,7 +171,7 @@ def test_an_older_copy_that_was_written_over_the_file_counts_as_a_truncation(dis
 
 
 @pytest.mark.parametrize(("zeros", "is_truncated"), [(1, False), (2, True)])
-def test_two_zeros_show_a_truncation_even_between_two_reads_but_one_does_not(monkeypatch, zeros, is_truncated):
+def test_two_consecutive_zero_bytes_indicate_truncation_even_across_a_read_boundary(monkeypatch, zeros, is_truncated):
     monkeypatch.setattr(log_segment, "CHECK_PIECE_BYTES", 4)
     for offset in range(4, 8):
         log = Log(DIRECTORY, disk := SimDisk())

@@ -17,7 +17,7 @@ BYTES_MAX = 40_000
 
 
 @pytest.mark.parametrize("seed", few(range(20), 4))
-def test_the_cache_has_the_newest_row_or_none_however_it_shrinks(seed, monkeypatch):
+def test_the_row_cache_never_returns_a_stale_row_or_exceeds_its_changing_limit(seed, monkeypatch):
     monkeypatch.setattr(memtable, "MOVED_MAX", 12)
     rng = random.Random(seed)
     cache = RowCache(BYTES_MAX)
@@ -48,7 +48,7 @@ def test_the_cache_has_the_newest_row_or_none_however_it_shrinks(seed, monkeypat
     assert hits > 100
 
 
-def test_a_cache_gives_up_only_as_much_as_the_changes_take():
+def test_lowering_the_cache_limit_evicts_little_more_than_necessary():
     cache = RowCache(BYTES_MAX)
     for key in KEYS:
         cache.add(key, None)
@@ -90,7 +90,7 @@ def test_the_size_follows_the_latest_value_of_a_key():
 
 
 @pytest.mark.parametrize(("ends", "entries"), [([6, 7, 7], [6]), ([7, 6], [6, 7]), ([0, 6], [6])])
-def test_a_key_gets_a_second_entry_only_if_its_end_moves_earlier(ends, entries):
+def test_a_key_gets_a_second_expiry_entry_only_if_its_expiry_time_moves_earlier(ends, entries):
     changes, old = Memtable(), row(ends_ms=5)  # this row is in the file
     for ends_ms in ends:
         changes.put(KEYS[0], row(ends_ms=ends_ms), old)
@@ -108,7 +108,7 @@ def test_the_changes_of_a_failed_checkpoint_merge_with_later_ones():
     assert both.bytes > 4 * ROW_OVERHEAD_BYTES
 
 
-def test_a_range_is_scanned_counted_and_cut_in_both_directions():
+def test_a_range_can_be_scanned_counted_and_split_from_either_end():
     changes = with_new("hgfedcba")
     assert scan(changes, "b", "g") == list("bcdef")
     assert changes.sorted_between("b", "g") == 5
@@ -117,13 +117,13 @@ def test_a_range_is_scanned_counted_and_cut_in_both_directions():
 
 
 @pytest.mark.parametrize(("start", "end", "keys"), [("b", "h", "b"), ("b", None, "bh"), ("g", "i", "gh")])
-def test_ended_keys_are_sought_in_the_range_or_among_the_ends_whichever_is_shorter(start, end, keys):
+def test_the_search_for_expired_keys_uses_the_shorter_of_the_key_range_and_the_expiry_list(start, end, keys):
     changes = with_new("abcdefgh", a=1, b=1, c=5, h=1)
     assert sorted(changes.may_have_ended(start, end, 5)) == list(keys)
 
 
 @pytest.mark.parametrize("inserted_max", [0, 100])
-def test_new_keys_take_their_places_among_the_sorted_ones(monkeypatch, inserted_max):
+def test_new_keys_are_merged_into_the_sorted_order(monkeypatch, inserted_max):
     monkeypatch.setattr(memtable, "INSERTED_MAX", inserted_max)
     changes = with_new("db")
     scan(changes)
@@ -132,7 +132,7 @@ def test_new_keys_take_their_places_among_the_sorted_ones(monkeypatch, inserted_
     assert scan(changes) == list("abcde")
 
 
-def test_keys_that_came_and_went_are_purged_in_batches_and_may_return(monkeypatch):
+def test_deleted_keys_are_purged_in_batches_and_can_be_added_again(monkeypatch):
     monkeypatch.setattr(memtable, "REMOVALS_MIN", 2)
     changes, sorted_counts = with_new(KEYS[:30]), []
     for key in KEYS[:8]:

@@ -77,7 +77,7 @@ def test_no_statement_has_more_variables_than_sqlite_allows(tmp_path: Path, vari
     assert (meta.count, meta.kept.change_count) == (0, 1800)
 
 
-def test_a_migration_keeps_to_the_limit_of_variables(tmp_path: Path) -> None:
+def test_a_migration_stays_within_the_sqlite_variable_limit(tmp_path: Path) -> None:
     unpack("4.0.0", tmp_path)
     migrate(tmp_path / "n1", LimitedDisk(10))
 
@@ -100,13 +100,13 @@ def test_a_node_does_not_start_with_an_sqlite_that_is_too_old(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize("document", ["README.md", "docs/install.md"])
-def test_the_documents_name_the_oldest_sqlite(document: str) -> None:
+def test_the_docs_state_the_minimum_sqlite_version(document: str) -> None:
     major, minor = sqlite_snapshot.SQLITE_OLDEST
     assert re.search(rf"SQLite\s{major}\.{minor}\b", (REPOSITORY / document).read_text(encoding="utf-8"))
 
 
 @pytest.mark.slow
-def test_the_simulator_says_in_a_line_that_it_needs_serialize() -> None:
+def test_the_simulator_prints_a_one_line_error_if_sqlite_lacks_serialize() -> None:
     done = with_sqlite("sqlite3.Connection = type('Connection', (), {}); sqlite3.connect = None", "sim")
     assert done.returncode == 1 and done.stderr.count("\n") == 1 and "requires `serialize`" in done.stderr
 
@@ -115,7 +115,7 @@ def test_the_simulator_says_in_a_line_that_it_needs_serialize() -> None:
 
 
 @pytest.mark.parametrize("limit", ["VARIABLE_NUMBER", "LENGTH", "SQL_LENGTH", "COLUMN"])
-def test_a_limit_of_sqlite_is_no_damage(tmp_path: Path, limit: str) -> None:
+def test_exceeding_an_sqlite_limit_is_not_reported_as_corruption(tmp_path: Path, limit: str) -> None:
     with Store.open(tmp_path / "state.db") as store:
         put(store, "k", b'"%b"' % (b"v" * 100), 1)  # newer versions of SQLite allow no limit below 30 bytes
         checkpoint(store, 1)
@@ -129,13 +129,13 @@ def test_a_limit_of_sqlite_is_no_damage(tmp_path: Path, limit: str) -> None:
 @pytest.mark.parametrize(
     "name", ["BUSY", "LOCKED", "PROTOCOL", "NOMEM", "IOERR_NOMEM", "IOERR_LOCK", "PERM", "CANTOPEN", "NOLFS", "SCHEMA"]
 )
-def test_what_sqlite_says_of_its_circumstances_is_no_damage(name: str) -> None:
+def test_sqlite_lock_memory_and_permission_errors_are_not_reported_as_corruption(name: str) -> None:
     error = sqlite_error(getattr(sqlite3, f"SQLITE_{name}"), "no")
     assert not isinstance(sqlite_snapshot.translated(error, Path("state.db")), CorruptStore)
 
 
 @pytest.mark.parametrize(("number", "kind"), [(errno.EIO, CorruptLog), (errno.ENOMEM, StartupError)])
-def test_a_log_that_can_not_be_read_is_damaged_only_if_the_disk_says_so(
+def test_an_unreadable_log_is_reported_as_corrupt_only_on_an_io_error(
     tmp_path: Path, number: int, kind: type[Exception]
 ) -> None:
     Log(tmp_path).close()
@@ -183,7 +183,7 @@ def main(arguments: list[str]) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("flow", few(FLOWS))
-def test_a_lack_of_descriptors_is_called_that(tmp_path: Path, flow: str) -> None:
+def test_running_out_of_file_descriptors_is_reported_as_such_and_not_as_corruption(tmp_path: Path, flow: str) -> None:
     files = tmp_path / "files"
     unpack("4.0.0", files)
     with Store.open(files / "state.db") as store:
@@ -197,7 +197,7 @@ def test_a_lack_of_descriptors_is_called_that(tmp_path: Path, flow: str) -> None
         assert re.search("ulimit -n|Too many open files", failure) and "Corrupt" not in failure
 
 
-def test_a_path_that_is_too_long_for_sqlite_is_called_that(tmp_path: Path) -> None:
+def test_the_error_for_a_path_too_long_for_sqlite_states_the_limit(tmp_path: Path) -> None:
     directory = tmp_path.joinpath(*["d" * 200] * 3)
     directory.mkdir(parents=True)
     try:

@@ -50,7 +50,7 @@ def test_a_file_that_is_in_place_is_not_copied(disk):
     assert put_back(disk, handle, FILE) == handle and not disk.changes
 
 
-def test_files_that_took_the_name_are_kept_and_an_unfinished_copy_is_not(disk, deleted):
+def test_restoring_a_file_renames_a_conflicting_file_and_discards_a_partial_copy(disk, deleted):
     disk.put(FILE, b"second")
     disk.put(Path("/n1/file.found-1"), b"first")
     disk.put(Path("/n1/file.new"), 2 * CONTENT)
@@ -69,7 +69,7 @@ def test_a_copy_that_is_deleted_too_is_made_again_after_a_pause(disk, deleted, s
     assert durable_files(disk) == {FILE: CONTENT} and not sleeps
 
 
-def test_a_deleted_file_needs_only_one_piece_of_free_space(disk, deleted, monkeypatch):
+def test_restoring_a_deleted_file_needs_only_one_chunk_of_free_space(disk, deleted, monkeypatch):
     written = []  # SimDisk has no sparse files, so this test counts the space itself
 
     def pwrite(handle, data, offset):
@@ -83,7 +83,7 @@ def test_a_deleted_file_needs_only_one_piece_of_free_space(disk, deleted, monkey
     assert durable_files(disk) == {FILE: CONTENT}
 
 
-def test_a_file_that_was_only_moved_stays_whole_while_the_copy_waits_for_space(disk, sleeps, caplog):
+def test_a_moved_file_stays_intact_while_its_copy_waits_for_disk_space(disk, sleeps, caplog):
     handle, moved = disk.open(FILE), FILE.with_name("moved")
     disk.rename(FILE, moved)
     disk.fail("pwrite", errno.ENOSPC, nth=3)
@@ -94,7 +94,7 @@ def test_a_file_that_was_only_moved_stays_whole_while_the_copy_waits_for_space(d
 
 
 @pytest.mark.parametrize("operation", ["pwrite", "fdatasync"])
-def test_a_copy_that_fails_never_gets_the_name(disk, deleted, operation):
+def test_a_failed_copy_is_never_renamed_into_place(disk, deleted, operation):
     disk.fail(operation, errno.EIO, times=1)
     with pytest.raises(OSError, match=operation):
         put_back(disk, deleted, FILE)
@@ -107,14 +107,14 @@ def test_only_the_owner_may_read_a_private_file(tmp_path):
     assert (tmp_path / "key").stat().st_mode & 0o777 == 0o600
 
 
-def test_each_accident_needs_two_looks_that_find_the_same_files(disk):
+def test_deletions_count_as_finished_after_two_checks_find_the_same_files(disk):
     deletions = Deletions(disk, FILE.parent)
     for _ in range(2):
         assert not deletions.have_stopped() and deletions.are_pending
         assert deletions.have_stopped() and not deletions.are_pending
 
 
-def test_the_wait_for_the_end_of_deletions_is_limited(disk):
+def test_waiting_for_deletions_to_finish_gives_up_after_a_fixed_number_of_checks(disk):
     paths = [FILE.with_name(str(number)) for number in range(LOOKS_MAX)]
     for path in paths:
         disk.put(path, b"")
@@ -132,7 +132,7 @@ def is_open(handle, path):
         return False
 
 
-def test_a_held_file_is_found_after_its_deletion_until_the_handover(tmp_path):
+def test_a_deleted_file_that_is_held_open_stays_accessible_until_held_files_are_released(tmp_path):
     held, other = tmp_path / "held", tmp_path / "other"
     disk = DiskWithHeldFiles({held: Disk().open(held)})
     held.write_bytes(CONTENT)
@@ -147,7 +147,7 @@ def test_a_held_file_is_found_after_its_deletion_until_the_handover(tmp_path):
     assert not disk.exists(held)
 
 
-def test_the_handover_closes_the_held_files_that_nobody_has_open(tmp_path):
+def test_releasing_held_files_closes_only_those_that_are_not_in_use(tmp_path):
     held = {tmp_path / name: Disk().open(tmp_path / name) for name in ("open", "closed", "unused")}
     disk = DiskWithHeldFiles(held)
     kept = disk.open(tmp_path / "open")

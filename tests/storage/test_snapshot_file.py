@@ -27,7 +27,7 @@ from tests.support.snapshot_files import (
 from tests.support.stores import checkpoint, fill, put, row_of
 
 
-def test_a_late_page_of_ends_costs_no_more_than_the_first(tmp_path):
+def test_a_late_page_of_the_expiry_index_costs_no_more_than_the_first(tmp_path):
     path = sqlite_snapshot.make_new(Disk(), tmp_path / "state.db")
     with closing(sqlite_snapshot.connect(Disk(), path)) as connection:
         connection.execute("BEGIN")
@@ -144,7 +144,7 @@ def test_reading_many_rows_stops_once_they_exceed_the_budget(store):
 
 
 @pytest.mark.parametrize("damage", ["ends = 'x'", "key = x'00'"])
-def test_an_end_of_the_wrong_type_is_damage(store, damage):
+def test_an_expiry_entry_of_the_wrong_type_is_reported_as_corruption(store, damage):
     put_expiring(store, "a", 5)
     put_expiring(store, "b", 6)
     checkpoint(store, 1)
@@ -155,7 +155,7 @@ def test_an_end_of_the_wrong_type_is_damage(store, damage):
 
 
 @pytest.mark.parametrize("short_range_keys", [-1, 100], ids=["long ranges", "short ranges"])
-def test_a_range_has_ended_keys_only_if_they_are_inside_it(store, monkeypatch, short_range_keys):
+def test_checking_a_range_for_expired_keys_ignores_keys_outside_the_range(store, monkeypatch, short_range_keys):
     monkeypatch.setattr("ddb.store.SHORT_RANGE_KEYS", short_range_keys)
     assert not store.has_ended("", None, 0, 6) and store.ended(6) == ([], None)
     put_expiring(store, KEY, 5)
@@ -165,7 +165,7 @@ def test_a_range_has_ended_keys_only_if_they_are_inside_it(store, monkeypatch, s
     assert not store.has_ended("", None, 0, 5)
 
 
-def test_checking_a_short_range_does_not_pass_the_ended_keys_outside_it(store):
+def test_checking_a_short_range_does_not_scan_expired_keys_outside_it(store):
     for number in range(300):
         put_expiring(store, f"{KEY}{number}", 5)
     checkpoint(store, 1)
@@ -176,7 +176,7 @@ def test_checking_a_short_range_does_not_pass_the_ended_keys_outside_it(store):
     assert not store.has_ended("a", "b", 0, 6) and len(steps) < 300
 
 
-def test_a_count_for_a_worker_sees_the_moment_it_began_and_closes_its_connection(store):
+def test_a_background_count_ignores_later_checkpoints_and_closes_its_connection(store):
     fill(store, 3)
     checkpoint(store, 1)
     count = store.counting("key", None)
@@ -194,7 +194,7 @@ def test_the_history_is_read_page_by_page_in_both_directions(store, monkeypatch)
 
 
 @pytest.mark.parametrize("floor", [2, sqlite_history.ORIGIN_STEP])
-def test_a_read_notices_that_a_running_checkpoint_has_dropped_its_changes(store, floor):
+def test_reading_history_dropped_by_a_running_checkpoint_raises_a_compacted_error(store, floor):
     checkpoint_with(store, creations(1, 2, 3))
     store.begin_checkpoint(floor + 2, 1, None, extract_of([], floor)).write()
     with pytest.raises(Compacted) as caught:

@@ -40,7 +40,7 @@ def steps(connection, work):
     return len(calls)
 
 
-def test_the_newest_whole_revisions_within_all_limits_stay(connection):
+def test_history_keeps_the_newest_complete_revisions_that_fit_within_all_limits(connection):
     draw = random.Random(1)
     kept, applied, expected = Kept(), 0, []
     for _ in range(300):
@@ -60,7 +60,7 @@ def test_the_newest_whole_revisions_within_all_limits_stay(connection):
 
 
 @pytest.mark.parametrize(("floor", "passes"), [(0, 1.2), (500, 0.1)], ids=["most of it stays", "none of it stays"])
-def test_a_checkpoint_passes_over_a_full_history_at_most_once(connection, floor, passes):
+def test_a_checkpoint_scans_a_full_history_table_at_most_once(connection, floor, passes):
     pages = [page(rev, 20) for rev in range(1, 501)]
     bytes_max = sum(one.size_bytes for one in pages)
     kept = write(connection, Extract(pages, 0, bytes_max), Kept(), 0)
@@ -101,7 +101,7 @@ def test_each_kind_of_change_is_read_as_it_was_written(connection, user):
     assert (read(connection, end="z"), read(connection, start="z")) == (records[:3], records[3:])
 
 
-def test_changes_without_a_user_or_a_replaced_row_need_no_second_table(connection):
+def test_changes_without_a_user_or_previous_row_do_not_create_an_extra_table(connection):
     records = [change(1, FIRST), change(2, SECOND, NOT_KEPT)]
     write(connection, extract_of(records), Kept(), 0)
     assert read(connection) == records and not sqlite_replaced.exists(connection)
@@ -119,7 +119,7 @@ def test_a_damaged_change_is_not_returned(connection, damage):
     ("damage", "user"),
     [("value = '7'", "ada"), ("value = NULL", "ada"), ("user = 'eve'", ""), ("leased = 'x'", ""), ("row_crc = 1", "")],
 )
-def test_a_damaged_user_or_replaced_row_counts_as_unknown(connection, damage, user):
+def test_a_corrupt_user_or_previous_row_is_returned_as_unknown(connection, damage, user):
     write(connection, extract_of([change(2, SECOND, FIRST, user="ada")]), Kept(), 0)
     connection.execute(f"UPDATE replaced SET {damage}")
     assert read(connection) == [change(2, SECOND, NOT_KEPT, user=user)]
@@ -140,7 +140,7 @@ def test_a_replaced_value_counts_towards_the_size_limit(connection, spare_bytes,
 
 
 @pytest.mark.parametrize("floor", [ORIGIN_STEP, 1 << 52])
-def test_the_high_revisions_of_a_restored_cluster_count_from_a_new_origin(connection, floor):
+def test_very_high_revisions_are_stored_relative_to_a_new_origin(connection, floor):
     pages = [page(floor + 1, 1), page(floor + 2, 1)]
     kept = write(connection, Extract(pages, floor, 1 << 20, revisions_max=1), Kept(), floor)
     assert (kept.origin, kept.floor) == (floor, floor + 1)

@@ -38,14 +38,14 @@ def stored(connection):
         (4 * PART_BYTES_MAX + 1, 1),
     ],
 )
-def test_a_value_has_as_many_parts_as_suit_its_size(connection, size, parts):
+def test_a_large_value_is_split_into_the_expected_number_of_parts(connection, size, parts):
     write(connection, {KEY: b"1" * 3000})
     write(connection, {KEY: b"2" * size})
     assert stored(connection) == {KEY: b"2" * size}
     assert connection.execute("SELECT count(*) FROM parts").fetchone() == (parts,)
 
 
-def test_values_never_share_parts(connection):
+def test_the_parts_of_different_large_values_never_collide(connection):
     values = {key: key.encode() * 3000 for key in "abcd"}
     for keys in ("ab", "cd"):
         write(connection, {key: values[key] for key in keys})
@@ -54,7 +54,7 @@ def test_values_never_share_parts(connection):
     assert stored(connection) == {} and connection.execute("SELECT * FROM parts").fetchall() == []
 
 
-def test_a_format_without_ends_refuses_a_key_that_expires(connection):
+def test_writing_a_key_with_a_ttl_fails_in_a_file_format_without_expiry_times(connection):
     rows = {"a": row_of("a", b"1", 1), KEY: (b"1", 1, 1, 1, 0, 5000)}
     with pytest.raises(InvariantError):
         RowWriter(connection, FORMAT).write(list(rows), rows)

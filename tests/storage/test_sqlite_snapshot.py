@@ -78,7 +78,7 @@ def test_a_connection_that_can_not_be_set_up_is_closed(tmp_path):
     assert disk.connections == []
 
 
-def test_each_error_of_sqlite_becomes_the_one_that_tells_the_node_what_to_do():
+def test_each_sqlite_error_is_translated_to_the_right_exception_type():
     for error, kind in [
         (sqlite3.ProgrammingError("a bug"), sqlite3.ProgrammingError),
         (sqlite3.DataError("too long"), StartupError),
@@ -98,7 +98,7 @@ def test_each_error_of_sqlite_becomes_the_one_that_tells_the_node_what_to_do():
 
 
 @pytest.mark.parametrize(("length", "advice"), [(500, "ulimit"), (501, "500")])
-def test_the_length_of_a_path_is_blamed_only_above_the_limit(length, advice):
+def test_an_open_error_blames_the_path_length_only_if_it_exceeds_the_limit(length, advice):
     path = Path(("/ddddddddd" * 50).ljust(length, "d"))
     assert advice in sqlite_snapshot.not_writable(path, "refused").message
 
@@ -112,7 +112,7 @@ def before_replacement(disk):
     return disk
 
 
-def test_a_power_cut_leaves_the_old_file_with_its_write_ahead_log_or_the_new_one_without():
+def test_a_power_failure_during_replacement_never_pairs_the_new_file_with_the_old_wal():
     class HastyDisk(SimDisk):
         """The last rename is atomic, as on a real disk, and may overtake the changes before it."""
 
@@ -170,7 +170,7 @@ def test_a_database_in_another_encoding_is_refused():
 # -------------------------------------------------------------------- rows
 
 
-def test_system_records_are_written_and_removed_with_pauses(monkeypatch):
+def test_system_records_are_written_and_removed_with_pauses_for_the_event_loop(monkeypatch):
     pauses = []
     monkeypatch.setattr(sqlite_snapshot, "PAUSE_EVERY_ROWS", 2)
     monkeypatch.setattr(sqlite_snapshot, "pause", lambda: pauses.append(1))
@@ -190,7 +190,7 @@ def test_a_damaged_system_record_is_not_returned(damage):
             next(sqlite_snapshot.select_records(connection, PATH))
 
 
-def test_a_row_or_record_that_appears_twice_is_damage(store):
+def test_a_duplicate_row_or_system_record_is_reported_as_corruption(store):
     with other_program(store) as other:
         for table in ("data", "ledger"):
             other.execute(
@@ -218,7 +218,7 @@ def test_verifying_covers_every_table(store, damage):
         store.verify()
 
 
-def test_verifying_pauses_every_few_changes_and_rows_and_ignores_later_checkpoints(store, monkeypatch):
+def test_verify_pauses_periodically_and_ignores_concurrent_checkpoints(store, monkeypatch):
     monkeypatch.setattr(sqlite_history, "READ_AT_ONCE", 2)
     monkeypatch.setattr(sqlite_snapshot, "PAUSE_EVERY_ROWS", 2)
     revs = [4, 5, 6, 7]  # for two pages of changes and two of rows
@@ -229,7 +229,7 @@ def test_verifying_pauses_every_few_changes_and_rows_and_ignores_later_checkpoin
 # ------------------------------------------------------------------ copies
 
 
-def test_a_copy_replaces_an_earlier_one_and_carries_its_number(store, tmp_path):
+def test_a_copy_overwrites_an_earlier_copy_and_stores_its_number_in_user_version(store, tmp_path):
     (tmp_path / "copy.db").write_bytes(b"half a copy")
     copied = sqlite_snapshot.copy(store.disk, store.path, tmp_path / "copy.db", number=7)
     content = copied.path.read_bytes()

@@ -19,7 +19,7 @@ def test_a_sample_tells_how_long_each_member_takes_to_answer() -> None:
 
 
 @pytest.mark.slow
-def test_a_request_counts_once_at_the_node_that_was_asked_and_polling_does_not_count() -> None:
+def test_the_request_rate_counts_requests_only_at_the_receiving_node_and_excludes_polling() -> None:
     sim = Simulated(3)
     sim.settle()
     names = [sim.leader, *sim.followers]

@@ -98,7 +98,7 @@ def test_a_new_cluster_has_had_no_outage(watch):
         ("n2 n3", True, r"up to 3[678] s\. n1 stopped hearing from the leader, n3\. The outage may have begun later"),
     ],
 )
-def test_a_lost_majority_is_one_entry_on_every_member(watch, election, dead, power, told):
+def test_losing_the_majority_appears_as_one_outage_entry_on_every_member(watch, election, dead, power, told):
     sim = watch(election=election)
     for name in dead.split():
         sim.cluster.kill(name, power, 36)
@@ -150,7 +150,7 @@ def test_old_heartbeats_do_not_shorten_an_outage(watch):
 
 
 @pytest.mark.parametrize("old", [(), ("n2", "n3")])
-def test_an_isolated_follower_is_no_outage(watch, old):
+def test_an_isolated_follower_is_not_reported_as_an_outage(watch, old):
     sim = watch(old=old)
     links = sim.cut_off("n1")
     sim.run(12)
@@ -161,19 +161,19 @@ def test_an_isolated_follower_is_no_outage(watch, old):
     sim.expect(r"absence: n1 was (unreachable|out of contact with the leader) for 1\d s")
 
 
-def test_an_isolated_leader_is_no_outage(watch):
+def test_an_isolated_leader_is_not_reported_as_an_outage(watch):
     sim = watch()
     sim.partition(12, "n3")
     sim.expect("election: n2 was elected.* n3, lost contact", r"absence: n3 was unreachable for 1\d s. It kept running")
 
 
-def test_an_isolated_leader_is_no_outage_even_if_no_other_member_recorded_the_election(watch):
+def test_an_isolated_leader_is_not_reported_as_an_outage_even_if_no_peer_recorded_the_election(watch):
     sim = watch(old=("n1", "n2"))
     sim.partition(12, "n3")
     sim.expect(r"absence: n3 had no leader for 1\d s.* Either the cluster was down, or n3 was cut off", at="n3")
 
 
-def test_writes_show_that_the_cluster_worked_although_only_the_isolated_member_remembers(watch):
+def test_writes_during_a_partition_rule_out_an_outage_even_if_the_majority_lost_its_events(watch):
     sim = watch()
     links = sim.cut_off("n1")
     sim.run(20)
@@ -185,7 +185,7 @@ def test_writes_show_that_the_cluster_worked_although_only_the_isolated_member_r
     sim.expect("election: .* No member remembers", r"absence: n1 was .* for 2\d s")
 
 
-def test_a_majority_confirms_an_outage_that_an_older_member_ended(watch):
+def test_a_majority_confirms_an_outage_even_if_the_new_leader_is_too_old_to_record_events(watch):
     sim = watch(old=("n3",))
     for name in ("n1", "n2"):
         sim.raft(name).may_campaign = False
@@ -229,7 +229,7 @@ def test_a_quick_restart_is_noticed(watch):
         (lambda sim: sim.ask({"op": "transfer"}, "n3"), r"n3 handed over the leadership\.", None),
     ],
 )
-def test_an_election_has_its_cause(watch, fault, cause, absence):
+def test_an_election_entry_states_its_cause(watch, fault, cause, absence):
     sim = watch()
     fault(sim)
     sim.run(13)
@@ -259,7 +259,7 @@ def test_the_record_survives_a_rolling_restart_but_not_a_power_failure(watch):
     assert record["now"] - record["since"] == pytest.approx(15_000, abs=500)
 
 
-def test_a_frozen_member_gets_the_true_time_of_the_events_that_it_missed(watch):
+def test_a_frozen_member_reports_correct_times_for_the_events_it_missed(watch):
     sim = watch(5, replace_after_s=NEVER)
     sim.pause("n1", 14)
     sim.cluster.terminate("n2", 6)
@@ -289,7 +289,7 @@ def test_the_only_voter_reports_its_own_pause(watch):
     sim.expect("outage: .*10 s")
 
 
-def test_the_oldest_events_are_dropped_and_the_members_then_fall_silent(watch, monkeypatch):
+def test_the_oldest_events_are_dropped_at_the_limit_and_an_idle_cluster_sends_no_events(watch, monkeypatch):
     monkeypatch.setattr(events, "EVENTS_MAX", 25)
     monkeypatch.setattr(timeline, "EVENTS_MAX", 25)
     monkeypatch.setattr(events, "PER_MESSAGE_MAX", 4)
@@ -306,7 +306,7 @@ def test_the_oldest_events_are_dropped_and_the_members_then_fall_silent(watch, m
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", [0, 15, 19, 56, 59, 131])
-def test_the_outages_are_those_that_really_happened(watch, seed):
+def test_reported_outages_match_the_actual_outages_under_random_faults(watch, seed):
     """Random faults overlap. n1 is never killed, so somebody remembers them."""
     rng = random.Random(seed)
     sim = watch(rng.choice([3, 5]), seed=seed, election=rng.choice(["bully", "raft"]))
@@ -358,5 +358,5 @@ def test_the_outages_are_those_that_really_happened(watch, seed):
 @pytest.mark.parametrize(
     ("seconds", "text"), [(0, "0.1 s"), (36.4, "36 s"), (59.6, "1 min"), (3605, "1 h"), (90_100, "1 d 1 h")]
 )
-def test_a_duration_has_at_most_two_units(seconds, text):
+def test_a_duration_is_formatted_with_at_most_two_units(seconds, text):
     assert timeline.duration(seconds) == text

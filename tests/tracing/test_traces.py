@@ -43,7 +43,7 @@ def write(sim: Simulated, name: str, value: str = "secret") -> int:
     return writer.rev
 
 
-def test_a_reader_sees_a_write_and_an_election_and_costs_nothing_afterwards() -> None:
+def test_a_trace_shows_a_write_and_an_election_and_removes_its_hooks_when_closed() -> None:
     sim = Simulated(3)
     sim.settle()
     leader, (here, other) = sim.leader, sim.followers
@@ -90,7 +90,7 @@ def test_a_reader_sees_a_write_and_an_election_and_costs_nothing_afterwards() ->
         assert vars(sim.node(name).engine.replica).keys() == before[name].keys()
 
 
-def test_a_slow_reader_and_too_many_events_are_told_of_a_gap() -> None:
+def test_a_trace_reports_a_gap_if_the_reader_is_slow_or_the_event_rate_is_too_high() -> None:
     sim = Simulated(1)
     sim.settle()
     node, reader = sim.node(sim.leader), Reader()
@@ -156,7 +156,7 @@ def test_a_member_keeps_its_name_when_it_is_removed() -> None:
 
 
 @pytest.mark.slow
-def test_an_isolation_for_a_test_lasts_until_it_is_ended() -> None:
+def test_an_explicitly_set_isolation_fault_lasts_until_it_is_cleared() -> None:
     sim = Simulated(3, timing=Timing(tick_s=0.1, heartbeat_s=0.2))
     sim.settle()
     name = sim.leader
@@ -185,7 +185,7 @@ def test_an_isolated_leader_is_replaced_and_comes_back_by_itself() -> None:
 
 
 @pytest.mark.slow
-def test_the_log_of_an_isolated_leader_is_traced_until_its_entry_is_replaced(
+def test_a_trace_shows_the_uncommitted_entry_of_an_isolated_leader_until_it_is_overwritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(FILE, str(tmp_path / "faults"))
@@ -234,7 +234,7 @@ def test_rare_writes_are_all_traced_and_frequent_ones_are_sampled() -> None:
 
 
 @pytest.mark.slow
-def test_each_kind_of_write_is_traced_with_its_own_revision_and_an_expiry_is_no_write() -> None:
+def test_each_kind_of_write_is_traced_with_its_revision_and_expiries_are_traced_separately() -> None:
     sim = Simulated(3)
     sim.settle()
     here = sim.followers[0]

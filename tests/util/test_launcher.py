@@ -25,7 +25,7 @@ from tests.support.processes import REPOSITORY
         "ddb: This needs ddb 5.2.0, admin.ddb and `ddb.connect`.",
     ],
 )
-def test_only_commands_are_spelled_out(message):
+def test_only_ddb_commands_in_a_message_are_rewritten_to_the_full_invocation(message):
     assert spelled_out(message.format(ddb="ddb")) == message.format(ddb=command_of())
 
 

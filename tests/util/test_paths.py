@@ -20,13 +20,13 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return tmp_path
 
 
-def test_a_file_that_really_has_the_name_is_still_found(home: Path) -> None:
+def test_a_leading_tilde_is_expanded_unless_the_literal_path_exists(home: Path) -> None:
     (home / "~" / "old").mkdir(parents=True)
     assert [expanded(path) for path in ("~/old", Path("~/new"), "a/~/b", "")] == ["~/old", f"{home}/new", "a/~/b", ""]
 
 
 @pytest.mark.slow
-def test_a_directory_credentials_and_a_socket_may_begin_with_a_tilde(home: Path) -> None:
+def test_data_directory_credentials_and_socket_paths_may_start_with_a_tilde(home: Path) -> None:
     with forked_servers(), ddb.testing.Cluster(secure=True, data_dir="~/d") as cluster:
         assert cluster.data_dir == (home / "d").resolve()
         credentials = f"~/d/{Path(cluster.credentials).relative_to(cluster.data_dir)}"

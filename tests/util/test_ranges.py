@@ -29,6 +29,6 @@ def test_a_near_miss_is_refused_with_examples(text):
 
 
 @pytest.mark.parametrize("text", ["2d", "50ms", "0", "-1", "inf", "nan"])
-def test_a_time_out_of_range_is_told_the_range(text):
+def test_an_out_of_range_duration_is_rejected_with_the_allowed_range(text):
     with pytest.raises(argparse.ArgumentTypeError, match=r"a time between 0\.1 and 86400 seconds"):
         seconds(0.1, 86400)(text)

@@ -25,7 +25,7 @@ LINES = ['put "a\\b" 😀', "", "Tromsø \u2028 \x0c"]
         (codecs.BOM_UTF32_BE, "utf-32-be"),
     ],
 )
-def test_marks_encodings_and_line_ends_make_no_difference(tmp_path, mark, encoding, line_end):
+def test_text_reads_the_same_regardless_of_bom_encoding_and_line_endings(tmp_path, mark, encoding, line_end):
     path = tmp_path / "saved.txt"
     path.write_bytes(mark + line_end.join(LINES).encode(encoding))
     assert text.read(path) == "\n".join(LINES)
@@ -41,7 +41,7 @@ class Trickle(io.BytesIO):
 
 
 @pytest.mark.parametrize("data", [b"\n", b"?\r\n", "?\r\n".encode("utf-16")])
-def test_a_line_from_a_pipe_is_there_before_the_next_one_and_the_pipe_stays_open(data):
+def test_a_line_from_a_pipe_is_read_without_waiting_for_more_and_the_pipe_stays_open(data):
     reading, writing = os.pipe()
     with open(reading, "rb") as source, open(writing, "wb", buffering=0) as sink:
         sink.write(data)
@@ -50,6 +50,6 @@ def test_a_line_from_a_pipe_is_there_before_the_next_one_and_the_pipe_stays_open
         assert not source.closed
 
 
-def test_bytes_that_are_no_text_are_refused():
+def test_invalid_utf_8_raises_a_decode_error():
     with pytest.raises(UnicodeDecodeError):
         text.decode("Tromsø".encode("latin-1"))

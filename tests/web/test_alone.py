@@ -66,14 +66,16 @@ def keys(page: Page) -> Page:
 
 
 @pytest.mark.slow
-def test_a_page_whose_user_may_not_see_the_trace_stays_at_its_node(keys: Page) -> None:
+def test_a_forbidden_trace_request_shows_a_notice_and_does_not_trigger_failover(keys: Page) -> None:
     asked = keys.wait("fake.traced.length > 3 && fake.traced")
     assert len(set(asked)) == 1
     keys.wait_text("#headline", "Only the Keys and Work tabs are available.")
 
 
 @pytest.mark.slow
-def test_keyboard_and_screen_reader_are_told_what_concerns_them(browser: Browser, files: str, keys: Page) -> None:
+def test_hidden_playback_shortcuts_are_ignored_and_refreshes_do_not_disturb_screen_readers(
+    browser: Browser, files: str, keys: Page
+) -> None:
     for key in (" ", "ArrowLeft"):
         keys.press(key)
     keys.wait_drawn()
@@ -92,7 +94,7 @@ def test_keyboard_and_screen_reader_are_told_what_concerns_them(browser: Browser
     registry.close()
 
 
-def test_an_address_with_an_unknown_part_shows_the_live_view(keys: Page) -> None:
+def test_an_unknown_url_fragment_shows_the_live_tab(keys: Page) -> None:
     keys.run("location.hash = '/x'")
     keys.wait_text("nav [aria-current=page]", "Live")
     keys.press("ArrowLeft")  # before anything has happened
@@ -101,7 +103,9 @@ def test_an_address_with_an_unknown_part_shows_the_live_view(keys: Page) -> None
 
 
 @pytest.mark.slow
-def test_a_recording_that_has_lost_its_beginning_is_saved_and_shown(browser: Browser, files: str, keys: Page) -> None:
+def test_a_recording_whose_oldest_rows_were_dropped_can_be_saved_and_replayed(
+    browser: Browser, files: str, keys: Page
+) -> None:
     lose = """
         import('/web/recording.js').then(({ Recording }) => {
             const recording = new Recording();
@@ -129,7 +133,7 @@ def test_a_recording_that_has_lost_its_beginning_is_saved_and_shown(browser: Bro
     page.close()
 
 
-def test_nothing_is_concluded_from_records_that_a_page_has_not_got(page: Page) -> None:
+def test_a_recording_with_missing_events_still_pairs_messages_and_identifies_the_leader(page: Page) -> None:
     to_n3 = {"node": "n1", "peer": "n3", "first": 68, "last": 68, "term": 2}
     events: list[dict[str, object]] = [
         {"event": "sent", "message": "append"},  # is lost: n3 has only just started
@@ -156,7 +160,7 @@ def test_nothing_is_concluded_from_records_that_a_page_has_not_got(page: Page) -
     assert leader == "n1"  # before the page was opened
 
 
-def test_an_effect_that_is_told_before_its_cause_is_shown_below_it(page: Page) -> None:
+def test_an_event_received_before_its_cause_is_displayed_after_the_cause(page: Page) -> None:
     rows = page.run(
         """import('/web/recording.js').then(async ({ Recording }) => {
             const [recording, append] = [new Recording(), { message: "append", n: 1, at: 1, first: 5, last: 5 }];
@@ -173,7 +177,7 @@ def test_an_effect_that_is_told_before_its_cause_is_shown_below_it(page: Page) -
     assert rows == [[1, 0], [0, 1], [1, 0]]
 
 
-def test_a_follower_follows_below_the_row_in_which_its_leader_won(page: Page) -> None:
+def test_the_new_leader_is_shown_before_its_followers_despite_clock_skew(page: Page) -> None:
     order = page.run(
         """import('/web/recording.js').then(({ Recording }) => {
             const [recording, role] = [new Recording(), { event: "role", term: 3, leader: "n3" }];

@@ -146,7 +146,7 @@ def test_a_change_of_type_is_announced_recorded_and_can_be_undone(editor, page):
     assert editor.save() == '{\n  "$b64": "AP8"\n}'
 
 
-def test_a_new_key_and_a_conflict_show_their_types(editor, page):
+def test_the_editor_shows_value_types_for_new_keys_and_conflicts(editor, page):
     editor.open(7)
     page.click("#new")
     page.type("#key", editor.key)
@@ -186,7 +186,7 @@ def test_invalid_json_is_refused_with_its_position_and_the_draft_is_kept(editor,
     assert editor.save("surrogate") == 1
 
 
-def test_the_check_of_json_agrees_with_the_browser(page):
+def test_the_json_validator_agrees_with_the_browser_parser(page):
     dice, valid = random.Random(1), '{"a": [-1.5e+3, 0, true, null, {}], "bcd": "\\u00e9\\n"}'
     marks = ["", *'{}[]",:\\0.e- \t\n\xa0']
     texts = [valid[:at] + mark + valid[at + dice.randrange(2) :] for at in range(len(valid) + 1) for mark in marks]
@@ -204,7 +204,7 @@ def test_the_write_form_keeps_the_type_and_expiry_of_a_key(editor, page):
         assert editor.get()["value"] == new and editor.get()["ttl"]
 
 
-def test_a_late_change_is_shown_and_the_keyboard_unfolds_the_rest(editor, page):
+def test_a_diff_folds_unchanged_lines_and_the_keyboard_expands_them(editor, page):
     text = "".join(f'"line" {n}\r\n' for n in range(1, 501))
     editor.open(text, text.replace("450", "x"))
     assert page.run("editor.value.offsetHeight > 0.65 * innerHeight && fields.offsetHeight < innerHeight")
@@ -231,7 +231,7 @@ def test_invisible_changes_are_shown(editor):
     assert editor.newest("mark") == ["🦉", "🦊"]
 
 
-def test_large_values_put_little_on_the_page(editor, page):
+def test_large_values_are_truncated_on_screen_but_saved_in_full(editor, page):
     line = random.Random(1).randbytes(1 << 19).hex()
     lines = re.sub("(.{40})", "\\1\n", line)
     editor.open(lines, lines[::-1])
@@ -248,7 +248,7 @@ def test_large_values_put_little_on_the_page(editor, page):
     assert editor.save() == "a\r\n" * 5000 + "mine"
 
 
-def test_a_diff_leads_from_the_old_lines_to_the_new_ones(page):
+def test_applying_a_diff_to_the_old_lines_produces_the_new_lines(page):
     dice = random.Random(1)
     pairs = [[dice.choices("abc", k=dice.randrange(12)) for _ in "12"] for _ in range(300)]
     numbers = list(range(3000))
@@ -298,7 +298,7 @@ def test_another_clients_write_does_not_move_the_cursor(editor, page):
 
 
 @pytest.mark.parametrize("button", ["[value=anyway]", "#past header button"])
-def test_a_key_that_expires_while_it_is_open_returns_after_one_question(editor, page, button):
+def test_restoring_a_key_that_expired_while_open_asks_for_confirmation_once(editor, page, button):
     editor.open("a", ttl=3600)
     editor.db.delete(editor.key)
     page.wait_text("#told", "has expired or been deleted")

@@ -43,7 +43,7 @@ def test_the_files_are_found_in_a_zip_archive(tmp_path: Path) -> None:
     assert found.stdout.split() == [path.name for path in FILES if path.suffix != ".py"]
 
 
-def test_the_policy_admits_the_members_alone_whatever_they_are_called() -> None:
+def test_the_content_security_policy_allows_only_members_and_skips_unsafe_addresses() -> None:
     servers = origins(["127.0.0.1:1", "DB.example:2", "[::1]:3", "x; script-src *:4"])
     request = parse_head(b"GET / HTTP/1.1\r\nHost: localhost")
     response = translate(routes("index.html", lambda: servers), request)

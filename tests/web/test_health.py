@@ -54,7 +54,7 @@ def each(page: Page, selector: str, script: str = "one.textContent") -> list[lis
 
 
 @pytest.mark.release
-def test_each_plot_has_round_ticks_a_unit_times_and_a_legend(five: tuple[Cluster, Page]) -> None:
+def test_each_plot_has_round_tick_values_and_shows_its_unit_time_axis_and_legend(five: tuple[Cluster, Page]) -> None:
     _, page = five
     page.run("window.made = true, location.hash = 'health'")
     page.wait_text("#health", "peak 700 GiB")
@@ -79,7 +79,7 @@ def test_each_plot_has_round_ticks_a_unit_times_and_a_legend(five: tuple[Cluster
 
 
 @pytest.mark.slow
-def test_the_samples_of_all_members_are_plotted_and_a_silent_one_is_named(five: tuple[Cluster, Page]) -> None:
+def test_all_members_are_plotted_and_a_dead_member_is_labeled_no_data(five: tuple[Cluster, Page]) -> None:
     cluster, page = five
     dead = next(node for node in cluster.nodes if node.address != page.run("location.host"))
     dead.kill()

@@ -145,7 +145,9 @@ def write(db: Client, key: str, value: object, **fields: object) -> int:
 
 
 @pytest.mark.release
-def test_every_odd_key_is_reached_through_its_folders_and_back_leads_out_again(db: Client, page: Page) -> None:
+def test_keys_with_unusual_names_are_reachable_through_folders_and_the_back_button_works(
+    db: Client, page: Page
+) -> None:
     put(db, ODD)
     opened = []
 
@@ -271,7 +273,7 @@ def test_the_keyboard_reaches_folders_and_keys(db: Client, page: Page) -> None:
 
 
 @pytest.mark.slow
-def test_a_new_key_starts_in_its_folder_and_replaces_nothing_unasked(db: Client, page: Page) -> None:
+def test_a_new_key_defaults_to_the_current_folder_and_asks_before_overwriting(db: Client, page: Page) -> None:
     db.put("app/name", "old")
     page.type("#find", "app/n")
     page.click("#new")
@@ -351,7 +353,7 @@ def test_the_editor_shows_what_was_stored_and_guards_an_unsaved_edit(db: Client,
 
 
 @pytest.mark.slow
-def test_an_edited_key_keeps_its_time(db: Client, page: Page) -> None:
+def test_an_edited_key_keeps_its_ttl(db: Client, page: Page) -> None:
     db.put("code", 1, ttl_s=3600)
 
     page.type("#find", "code")
@@ -365,7 +367,7 @@ def test_an_edited_key_keeps_its_time(db: Client, page: Page) -> None:
 
 
 @pytest.mark.slow
-def test_an_edited_key_keeps_its_lease_and_is_followed_from_another_folder(db: Client, page: Page) -> None:
+def test_an_edited_key_keeps_its_lease_and_is_still_watched_from_another_folder(db: Client, page: Page) -> None:
     several_lines = '"two\r\nlines\t'
     lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]
     db.call({"op": "put", "key": several_lines, "value": 1, "lease": lease})
@@ -416,7 +418,7 @@ def test_the_list_shows_the_beginning_of_each_value_and_follows_changes(db: Clie
 
 
 @pytest.mark.release
-def test_the_list_reads_only_the_start_of_the_values_in_view_and_only_once(db: Client, page: Page) -> None:
+def test_previews_are_fetched_only_once_and_only_for_visible_rows(db: Client, page: Page) -> None:
     page.type("#find", "elsewhere")
     db.put("big", "x" * 12_000_000)
     put(db, ["big/inside", *(f"k{n:03}" for n in range(300))])
@@ -432,7 +434,7 @@ def test_the_list_reads_only_the_start_of_the_values_in_view_and_only_once(db: C
 
 
 @pytest.mark.release
-def test_writes_bring_no_values_and_a_busy_key_is_read_once_a_second(db: Client, page: Page) -> None:
+def test_watch_events_omit_values_and_a_hot_key_is_read_at_most_once_a_second(db: Client, page: Page) -> None:
     began_ms = page.run("performance.now()")
     for n in range(100):
         db.put("busy", f"{n}" + "x" * 50_000)
@@ -444,7 +446,7 @@ def test_writes_bring_no_values_and_a_busy_key_is_read_once_a_second(db: Client,
 
 
 @pytest.mark.slow
-def test_an_old_value_comes_back_exactly_and_the_key_keeps_its_time(db: Client, page: Page) -> None:
+def test_restoring_an_old_value_is_exact_and_keeps_the_ttl(db: Client, page: Page) -> None:
     values = [10**30, 1.0, "1.0", "", None, HOSTILE, "a\r\nb\n", {"$b64": "AP8="}, [-0.0], "long\n" * 500 + "x" * 3000]
     revs = [write(db, "k", value) for value in values]
     for n in range(12):
@@ -473,7 +475,7 @@ def test_deleting_the_key_of_a_recipe_says_who_stops(db: Client, page: Page) -> 
 
 
 @pytest.mark.slow
-def test_putting_back_loses_neither_an_edit_nor_what_others_wrote(db: Client, page: Page) -> None:
+def test_restoring_a_value_asks_before_discarding_edits_or_concurrent_writes(db: Client, page: Page) -> None:
     lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]
     old = write(db, "guarded", "old")
     write(db, "guarded", "new", lease=lease)
@@ -496,7 +498,7 @@ def test_putting_back_loses_neither_an_edit_nor_what_others_wrote(db: Client, pa
 
 
 @pytest.mark.slow
-def test_deleted_keys_are_found_and_a_lock_does_not_come_back_unasked(db: Client, page: Page) -> None:
+def test_deleted_keys_are_listed_and_restoring_a_leased_key_needs_confirmation(db: Client, page: Page) -> None:
     lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]
     put(db, [*(f"gone/sub/{n:03}" for n in range(150)), "gone/back"])
     rev = write(db, "gone/lock", "me", lease=lease)
@@ -521,9 +523,7 @@ def test_deleted_keys_are_found_and_a_lock_does_not_come_back_unasked(db: Client
 
 
 @pytest.mark.slow
-def test_a_deleted_value_that_is_older_than_the_history_is_put_back_by_keyboard(
-    tmp_path: Path, browser: Browser
-) -> None:
+def test_a_deleted_value_older_than_the_history_can_be_restored_by_keyboard(tmp_path: Path, browser: Browser) -> None:
     with Cluster(tmp_path, 1, retain=10) as cluster:
         db = cluster.client()
         rev = write(db, HOSTILE, [10**30, 1.0])
@@ -552,7 +552,7 @@ def test_a_deleted_value_that_is_older_than_the_history_is_put_back_by_keyboard(
 
 
 @pytest.mark.slow
-def test_any_text_is_read_quickly_and_numbers_stay_as_they_are(page: Page) -> None:
+def test_json_parsing_handles_huge_strings_and_preserves_number_formatting(page: Page) -> None:
     values = r"""[`"${"x".repeat(9e6)}"`, `"${"\\n".repeat(1e6)}"`, '{"1.0":"1.0 \\" 2.0","\\\\":7}',
         "[1.0,-0.0,-1E+5,1e300,9007199254740993]"]"""
     others = r"""["{1.0: 2}", "{" + '\\"a\\":'.repeat(4e4)]"""
@@ -582,7 +582,7 @@ def test_the_keys_of_a_replaced_cluster_are_forgotten(
 
 
 @pytest.mark.slow
-def test_a_user_with_rights_to_one_prefix_works_there(tmp_path: Path, browser: Browser) -> None:
+def test_a_user_limited_to_one_prefix_can_browse_and_edit_only_that_prefix(tmp_path: Path, browser: Browser) -> None:
     token, folder = "t" * 43, "jobs & more/"
     with Cluster(tmp_path, 1, secure=True) as cluster:
         db = cluster.client()

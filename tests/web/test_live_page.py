@@ -41,7 +41,7 @@ def do(page: Page, action: str, name: str) -> None:
 
 @pytest.mark.release
 @needs_chromium
-def test_a_visitor_breaks_members_by_hand_and_the_end_of_the_tour_heals_them(page: Page) -> None:
+def test_faults_injected_from_the_dashboard_are_healed_when_the_user_leaves_the_tour(page: Page) -> None:
     do(page, "snapshot", "n2")
     page.wait_text("#write output", "n2 has updated its snapshot")
     page.click("#guide")
@@ -54,7 +54,7 @@ def test_a_visitor_breaks_members_by_hand_and_the_end_of_the_tour_heals_them(pag
     page.wait_text("#headline", "The cluster can survive 1 more failure.", 60)
 
 
-def test_what_was_broken_heals_by_itself(tmp_path: Path) -> None:
+def test_injected_faults_heal_automatically(tmp_path: Path) -> None:
     processes = proc("")
     node = Child("n1", [sys.executable, "-c", "input()"], tmp_path / "log")
 
@@ -76,7 +76,7 @@ def test_what_was_broken_heals_by_itself(tmp_path: Path) -> None:
     node.kill()
 
 
-def test_a_fault_lasts_while_it_is_prolonged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prolonging_a_fault_delays_its_automatic_healing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     node = Child("n1", [sys.executable, "-c", "import time; time.sleep(600)"], tmp_path / "log")
     injector = FaultInjector(tmp_path / "faults", [node], print)
 

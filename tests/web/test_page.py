@@ -50,7 +50,7 @@ def write(page: Page, key: str, value: str) -> int:
     return int(said.partition("revision ")[2].partition(".")[0])
 
 
-def test_a_write_is_followed_from_the_click_until_all_have_applied_it(cluster: Cluster, page: Page) -> None:
+def test_the_event_list_traces_a_write_until_every_node_applies_it(cluster: Cluster, page: Page) -> None:
     leader, served_by = cluster.leader().name, cluster.followers()[0].name
     rev = write(page, HOSTILE, HOSTILE)
     item = cluster.client().get(HOSTILE)
@@ -73,7 +73,7 @@ def test_a_write_is_followed_from_the_click_until_all_have_applied_it(cluster: C
 
 
 @pytest.mark.release
-def test_the_expiry_clock_is_folded_like_heartbeats(cluster: Cluster, page: Page) -> None:
+def test_expiry_clock_entries_are_collapsed_like_heartbeats(cluster: Cluster, page: Page) -> None:
     db = cluster.client()
     db.put("expiring", 1, ttl_s=3600)
     try:
@@ -90,7 +90,7 @@ def test_the_expiry_clock_is_folded_like_heartbeats(cluster: Cluster, page: Page
 
 
 @pytest.mark.slow
-def test_the_forms_example_replaces_no_other_value(cluster: Cluster, page: Page) -> None:
+def test_the_example_in_the_write_form_does_not_overwrite_a_different_value(cluster: Cluster, page: Page) -> None:
     db = cluster.client()
     for _ in range(2):
         page.click("#write button")
@@ -104,7 +104,7 @@ def test_the_forms_example_replaces_no_other_value(cluster: Cluster, page: Page)
     assert db.get("hello").value == "Rome"
 
 
-def test_the_readme_shows_the_page(cluster: Cluster, browser: Browser) -> None:
+def test_the_readme_includes_a_dashboard_screenshot(cluster: Cluster, browser: Browser) -> None:
     """To have a new picture made, delete the old one."""
     picture = REPOSITORY / "docs" / "live.png"
     if not picture.exists():
@@ -119,7 +119,7 @@ def test_the_readme_shows_the_page(cluster: Cluster, browser: Browser) -> None:
 
 
 @pytest.mark.slow
-def test_a_recording_goes_on_during_a_pause_and_opens_without_a_cluster(
+def test_recording_continues_while_paused_and_the_saved_file_opens_offline(
     cluster: Cluster, browser: Browser, page: Page
 ) -> None:
     rev = write(page, "a", "1")
@@ -146,7 +146,7 @@ def test_a_recording_goes_on_during_a_pause_and_opens_without_a_cluster(
 
 
 @pytest.mark.slow
-def test_the_election_after_the_leaders_death_is_seen_also_on_its_own_page(
+def test_a_failover_is_shown_even_on_the_page_served_by_the_dead_leader(
     cluster: Cluster, browser: Browser, page: Page
 ) -> None:
     old = cluster.leader()
@@ -175,7 +175,7 @@ def test_the_election_after_the_leaders_death_is_seen_also_on_its_own_page(
 
 
 @pytest.mark.release
-def test_a_write_is_seen_among_thousands(cluster: Cluster, page: Page) -> None:
+def test_a_write_from_the_dashboard_is_highlighted_under_heavy_load(cluster: Cluster, page: Page) -> None:
     many = b"".join(b'{"op":"put","key":"load","value":%d}\n' % n for n in range(64))
     stop = threading.Event()
 
@@ -209,7 +209,7 @@ def test_a_write_is_seen_among_thousands(cluster: Cluster, page: Page) -> None:
 
 
 @pytest.mark.slow
-def test_the_tour_goes_on_where_nothing_can_be_killed(cluster: Cluster, page: Page) -> None:
+def test_the_tour_can_be_stepped_through_without_fault_injection(cluster: Cluster, page: Page) -> None:
     page.click("#guide")
     for step in (1, 4, 5, 7, 8, 9, 10, 11, 12, 14, 15):  # the others continue a step that was skipped
         assert page.text("#tour h2").startswith(f"Step {step} of 15")
@@ -224,7 +224,7 @@ def test_the_tour_goes_on_where_nothing_can_be_killed(cluster: Cluster, page: Pa
 
 
 @pytest.mark.release
-def test_the_log_of_a_node_of_5_0_is_shown_without_its_terms(tmp_path: Path, browser: Browser) -> None:
+def test_the_log_of_a_node_running_5_0_is_shown_with_unknown_terms(tmp_path: Path, browser: Browser) -> None:
     cluster = Cluster(tmp_path, 3)
     install("5.0.0", *cluster.servers)
     with cluster:
@@ -243,7 +243,7 @@ def test_the_log_of_a_node_of_5_0_is_shown_without_its_terms(tmp_path: Path, bro
 
 
 @pytest.mark.slow
-def test_the_registry_leads_to_the_nodes(cluster: Cluster, browser: Browser) -> None:
+def test_the_registry_page_links_to_the_nodes(cluster: Cluster, browser: Browser) -> None:
     assert cluster.registry
     cluster.start_nodes()
     page = browser.open(f"http://{cluster.registry.address}/")

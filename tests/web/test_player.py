@@ -45,7 +45,7 @@ def history(page: Page) -> list[dict[str, dict[int, str]]]:
 
 
 @pytest.mark.release
-def test_no_row_has_overlapping_labels_or_a_headline_of_another_moment(recorded: SimulatedPage) -> None:
+def test_every_playback_position_has_a_matching_headline_and_no_overlapping_labels(recorded: SimulatedPage) -> None:
     page = recorded.page
     page.resize(*PHONE)
     for _ in rows(page):
@@ -56,7 +56,9 @@ def test_no_row_has_overlapping_labels_or_a_headline_of_another_moment(recorded:
 
 
 @pytest.mark.release
-def test_the_logs_belong_to_the_row_also_in_a_saved_recording(browser: Browser, recorded: SimulatedPage) -> None:
+def test_logs_match_the_playback_position_both_live_and_in_a_saved_recording(
+    browser: Browser, recorded: SimulatedPage
+) -> None:
     seen = history(recorded.page)
     for name in seen[0]:
         index = max(seen[0][name]) + 1
@@ -115,7 +117,9 @@ def test_the_keyboard_sets_the_speed_of_a_replay(recorded: SimulatedPage) -> Non
 
 
 @pytest.mark.release
-def test_writes_that_are_not_drawn_are_counted_and_not_called_heartbeats(browser: Browser, tmp_path: Path) -> None:
+def test_writes_omitted_from_the_diagram_are_counted_and_not_labeled_as_heartbeats(
+    browser: Browser, tmp_path: Path
+) -> None:
     with simulated_page(browser, tmp_path, 1, prefers_reduced_motion="reduce") as simulated:
         page, sim = simulated.page, simulated.sim
         page.resize(1200, 8000)
@@ -133,7 +137,9 @@ def test_writes_that_are_not_drawn_are_counted_and_not_called_heartbeats(browser
 
 
 @pytest.mark.slow
-def test_frames_are_requested_only_while_the_visitor_sees_something_move(browser: Browser, tmp_path: Path) -> None:
+def test_animation_frames_are_requested_only_while_something_visible_is_moving(
+    browser: Browser, tmp_path: Path
+) -> None:
     with simulated_page(browser, tmp_path, 1) as simulated:
         page, sim = simulated.page, simulated.sim
         page.run("""const request = requestAnimationFrame;
@@ -159,7 +165,9 @@ def test_frames_are_requested_only_while_the_visitor_sees_something_move(browser
 
 
 @pytest.mark.slow
-def test_a_busy_cluster_shows_only_a_lag_that_is_real(browser: Browser, tmp_path: Path) -> None:
+def test_a_busy_cluster_shows_replication_lag_only_when_a_follower_is_really_behind(
+    browser: Browser, tmp_path: Path
+) -> None:
     with simulated_page(browser, tmp_path, 1, prefers_reduced_motion="reduce") as simulated:
         page, sim = simulated.page, simulated.sim
 

@@ -58,13 +58,13 @@ def cluster(tmp_path_factory):
 
 
 @pytest.mark.parametrize("end", ["/", "", "/web/registry.html"])
-def test_the_page_of_the_registry(cluster, browser, end):
+def test_the_registry_page_works_behind_a_reverse_proxy(cluster, browser, end):
     with proxy(cluster.registry) as url, contextlib.closing(browser.open(url + end)) as page:
         page.wait_navigated("/ddb/")
         page.wait_text("#nodes", "n3 at")
 
 
-def test_the_page_of_a_node_writes_saves_and_fails_over_through_the_proxy(cluster, browser):
+def test_dashboard_writes_downloads_and_failover_work_behind_a_reverse_proxy(cluster, browser):
     with proxy(*cluster.nodes) as url, contextlib.closing(browser.open(f"{url}?a#live")) as page:
         page.wait_navigated("/ddb/?a")
         page.wait_text("#headline", "can survive 1 more failure")

@@ -67,7 +67,7 @@ def test_a_lost_majority_is_explained_afterwards(tmp_path, monkeypatch, release)
         assert not any("Traceback" in node.log or "ERROR" in node.log for node in cluster.nodes)
 
 
-def test_last_nights_outage_has_its_date_and_is_never_folded_away(tmp_path):
+def test_an_outage_from_a_previous_day_shows_its_date_and_is_never_collapsed(tmp_path):
     with Cluster(tmp_path) as cluster, Browser(tmp_path) as browser:
         page = browser.open(f"http://{cluster.nodes[0].address}/#health", 390, 844, first=LAST_NIGHT)
         page.wait_text("#timeline", "1 Jan 2030, 09:00:00. It includes one outage.")

@@ -100,7 +100,7 @@ def test_the_picture_of_each_step_shows_what_its_text_says(browser: Browser, tmp
 
 
 @pytest.mark.slow
-def test_the_tour_writes_its_own_key_and_tells_of_a_failure(browser: Browser, tmp_path: Path) -> None:
+def test_the_tour_writes_to_its_own_key_and_reports_a_failed_write(browser: Browser, tmp_path: Path) -> None:
     with simulated_page(browser, tmp_path, 1) as simulated:
         page = simulated.page
         page.resize(*PHONE)
@@ -115,7 +115,9 @@ def test_the_tour_writes_its_own_key_and_tells_of_a_failure(browser: Browser, tm
 
 
 @pytest.mark.slow
-def test_a_double_click_counts_once_and_a_preparation_is_announced(browser: Browser, tmp_path: Path) -> None:
+def test_a_double_click_advances_only_one_step_and_steps_that_need_setup_show_a_prompt(
+    browser: Browser, tmp_path: Path
+) -> None:
     with simulated_page(browser, tmp_path, 1, prefers_reduced_motion="reduce") as simulated:
         page = simulated.page
         page.click("#guide")
@@ -133,14 +135,14 @@ def test_a_double_click_counts_once_and_a_preparation_is_announced(browser: Brow
 
 
 @pytest.mark.slow
-def test_the_tour_says_how_to_get_three_members(browser: Browser, tmp_path: Path) -> None:
+def test_the_tour_on_a_single_node_explains_how_to_start_a_three_node_cluster(browser: Browser, tmp_path: Path) -> None:
     with simulated_page(browser, tmp_path, 1, members=1) as simulated:
         simulated.page.click("#guide")
         assert "Step" not in simulated.page.wait_text("#tour", "ddb up --nodes 3")
 
 
 @pytest.mark.slow
-def test_the_heads_of_five_members_fit_on_a_phone(browser: Browser, tmp_path: Path) -> None:
+def test_the_column_headers_of_five_members_fit_on_a_phone(browser: Browser, tmp_path: Path) -> None:
     with simulated_page(browser, tmp_path, 1, members=5) as simulated:
         page = simulated.page
         page.resize(*PHONE)
@@ -154,7 +156,9 @@ def test_the_heads_of_five_members_fit_on_a_phone(browser: Browser, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_a_reader_takes_the_tour_under_ddb_up_with_one_button(browser: Browser, tmp_path: Path) -> None:
+def test_the_tour_can_be_completed_on_a_real_cluster_using_only_the_next_button(
+    browser: Browser, tmp_path: Path
+) -> None:
     pictures = os.environ.get("TOUR_PICTURES")
     press = "(next => ['Next', 'Finish'].includes(next.textContent) || next.click())(document.querySelector('#next'))"
     with Up(tmp_path) as up:

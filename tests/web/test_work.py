@@ -108,7 +108,7 @@ def hold(page, condition):
 
 
 @pytest.mark.slow
-def test_free_asks_and_the_holder_learns_of_it(db, page):
+def test_releasing_a_lock_needs_confirmation_and_the_holder_detects_the_loss(db, page):
     lock = db.lock(HOSTILE, ttl_s=3, value="<i>hung")
     lock.acquire()
     contend(db, "lock", HOSTILE, "second")
@@ -126,7 +126,7 @@ def test_free_asks_and_the_holder_learns_of_it(db, page):
 
 
 @pytest.mark.slow
-def test_free_ends_only_the_hold_that_it_showed(db, page):
+def test_the_release_button_does_nothing_if_the_lock_holder_has_changed(db, page):
     key, _ = contend(db, "lock", "a", "first")
     shows(page, "locks", "Holder", ["first"])
     page.click("[value=release]")
@@ -138,7 +138,7 @@ def test_free_ends_only_the_hold_that_it_showed(db, page):
 
 
 @pytest.mark.slow
-def test_all_holders_are_listed_and_no_waiter(db, page):
+def test_the_lock_list_shows_every_holder_and_excludes_waiters(db, page):
     contend(db, "election", "e", "leader")
     for index, mark in enumerate("rrwr"):
         contend(db, "rwlock", "rw", f"{mark}{index}", mark)
@@ -179,7 +179,7 @@ def test_failed_items_are_retried_and_dropped(db, page):
 
 
 @pytest.mark.slow
-def test_the_focus_stays_nearby_when_its_button_goes(db, page):
+def test_focus_moves_to_a_nearby_element_when_the_focused_button_disappears(db, page):
     def press(selector):
         page.run(f"document.querySelector('{selector}').focus()")
         page.click(selector)
@@ -231,7 +231,7 @@ def test_jobs_show_whether_they_run_have_died_or_are_overdue(db, page):
 
 
 @pytest.mark.release
-def test_long_lists_come_in_pages_and_cost_few_reads(db, page):
+def test_long_lists_are_paginated_and_need_few_requests(db, page):
     page.run("location.hash = 'live'")
     names = [f"q{index:03}" for index in range(1000)]
     db._call_many([{"op": "queue_put", "queue": name, "value": 1} for name in names], None)
@@ -250,7 +250,7 @@ def test_long_lists_come_in_pages_and_cost_few_reads(db, page):
 
 
 @pytest.mark.slow
-def test_the_lists_refresh_after_a_long_rest_and_only_while_visible(db, page):
+def test_auto_refresh_is_throttled_and_pauses_while_the_page_is_hidden(db, page):
     # The page's clock moves only with its requests, 100 ms for each, and when the test says so.
     page.run("window.skipped = 0, performance.now = () => skipped + 100 * sent.length")
     ticks = "new Promise((done) => setTimeout(done, 600))"
@@ -268,7 +268,7 @@ def test_the_lists_refresh_after_a_long_rest_and_only_while_visible(db, page):
 
 
 @pytest.mark.slow
-def test_users_see_what_they_may_read_and_repair_what_they_may_write(tmp_path, browser):
+def test_users_see_only_readable_entries_and_can_act_only_on_writable_ones(tmp_path, browser):
     token = "t" * 43
     with Cluster(tmp_path, 1, secure=True) as cluster:
         db = cluster.client()
@@ -294,7 +294,7 @@ def test_users_see_what_they_may_read_and_repair_what_they_may_write(tmp_path, b
 
 
 @pytest.mark.slow
-def test_keys_use_the_width_and_a_phone_has_a_steady_header_and_pause_in_sight(page):
+def test_the_layout_adapts_to_desktop_and_phone_screens(page):
     page.run("location.hash = 'keys'")
     page.wait("document.querySelector('#list').offsetWidth > 0.9 * innerWidth")
     page.resize(360, 560)
@@ -310,7 +310,7 @@ def test_keys_use_the_width_and_a_phone_has_a_steady_header_and_pause_in_sight(p
 
 
 @pytest.mark.slow
-def test_an_item_that_leaves_its_state_after_the_scan_is_not_shown(db, page):
+def test_an_item_that_changes_state_after_the_scan_is_not_shown(db, page):
     first, _ = fail(db, "q", ["leaves", "stays"])
     shows(page, "queues", "Failed", ["2"])
     page.run("performance.now = () => 0")  # the lists no longer refresh by themselves
@@ -325,7 +325,7 @@ def test_an_item_that_leaves_its_state_after_the_scan_is_not_shown(db, page):
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("state", ["failed", "waiting", "running"])
-def test_drop_spares_an_item_that_has_left_the_state_that_was_shown(db, page, state):
+def test_the_drop_button_does_nothing_if_the_item_has_changed_state(db, page, state):
     [number] = fail(db, "q", ["precious"])
     lease = grant(db)
     leave = {
@@ -353,7 +353,7 @@ def test_drop_spares_an_item_that_has_left_the_state_that_was_shown(db, page, st
 
 
 @pytest.mark.slow
-def test_a_list_has_the_start_of_an_item_and_show_has_all_of_it(db, page):
+def test_the_item_list_shows_a_preview_and_the_detail_view_shows_the_full_item(db, page):
     fail(db, "q", [["x" * 5000, 10**30, 1.0]])
     [info] = db.scan_all("ddb/queue/q/info/")
     traceback = f"Traceback:\n  line 1\n{HOSTILE}"
@@ -368,7 +368,7 @@ def test_a_list_has_the_start_of_an_item_and_show_has_all_of_it(db, page):
 
 
 @pytest.mark.slow
-def test_ages_are_those_of_the_node_and_an_older_node_leaves_question_marks(db, page):
+def test_item_and_lock_ages_are_shown_as_unknown_when_the_node_runs_an_older_release(db, page):
     contend(db, "lock", "a", "holder")
     db.queue("q").put("runs")
     take(db, "q")
@@ -386,7 +386,7 @@ def test_ages_are_those_of_the_node_and_an_older_node_leaves_question_marks(db, 
 
 
 @pytest.mark.slow
-def test_the_header_tells_of_stuck_work_on_any_tab_and_keeps_no_old_claim(db, page):
+def test_the_header_warns_about_stuck_work_on_any_tab_and_clears_stale_warnings(db, page):
     colour = "(one => (one.dataset.mood = 'good', getComputedStyle(one).borderColor))(document.querySelector('#top'))"
     changed = "document.dispatchEvent(new Event('visibilitychange'))"
     page.run("location.hash = 'health'")
@@ -409,7 +409,7 @@ def test_the_header_tells_of_stuck_work_on_any_tab_and_keeps_no_old_claim(db, pa
 
 
 @pytest.mark.slow
-def test_retry_all_shows_its_progress_or_why_it_was_refused(db, page):
+def test_retry_all_shows_progress_or_the_reason_it_was_rejected(db, page):
     for _ in range(3):
         fail(db, "q", [1] * 1000)
     open_items(page, "failed", ["1"] * 20)

@@ -63,7 +63,7 @@ def test_steady_use_encodes_a_bounded_number_of_bytes_at_any_size(client, size, 
 
 
 @pytest.mark.slow
-def test_a_slow_command_gets_few_trial_runs(client):
+def test_trial_runs_are_skipped_for_most_calls_to_a_slow_command(client):
     table = table_of(client, 0)
     with counting("try_out") as try_out:
         for _ in range(USES):
@@ -72,7 +72,7 @@ def test_a_slow_command_gets_few_trial_runs(client):
 
 
 @pytest.mark.slow
-def test_busy_uses_leave_the_budgets_of_others_alone_and_a_broken_rule_lifts_one(client):
+def test_heavy_use_of_one_command_does_not_disable_determinism_checks_for_another(client):
     table = table_of(client, 16_000)
     table.call(Table.put, 1)
     for _ in range(20):
@@ -85,7 +85,7 @@ def test_busy_uses_leave_the_budgets_of_others_alone_and_a_broken_rule_lifts_one
         table.call(Table.put, number)
 
 
-def test_checks_come_back_after_their_budget_was_spent(client):
+def test_determinism_checks_resume_after_their_budget_is_exhausted(client):
     table = table_of(client, 2000)
     for number in range(50):
         table.call(Table.put, number)

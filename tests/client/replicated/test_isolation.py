@@ -56,7 +56,7 @@ INPUTS = [
 
 
 @pytest.mark.parametrize(("what", "source"), INPUTS)
-def test_a_trial_names_the_line_that_reads_an_input(what, source):
+def test_a_trial_run_reports_the_line_that_reads_a_nondeterministic_input(what, source):
     with pytest.raises(ddb.BadRequest, match="not deterministic") as caught:
         trial(source)
     assert f"reads {what} at {__file__}, line {inspect.getsourcelines(source)[1]}, called from" in str(caught.value)
@@ -72,11 +72,11 @@ def test_a_trial_names_the_line_that_reads_an_input(what, source):
         lambda: logging.getLogger("app").warning("a record has a time") or 1,
     ],
 )
-def test_a_trial_passes_what_only_looks_like_an_input(source):
+def test_a_trial_run_allows_deterministic_uses_of_time_random_and_uuid(source):
     assert trial(source) == '{"value":1}'
 
 
-def test_a_trial_finds_a_default_that_reads_the_clock_and_a_counter_outside_of_the_state():
+def test_a_trial_run_detects_clock_based_defaults_and_external_counters():
     with pytest.raises(ddb.BadRequest, match="reads the clock"):
         trial(Stamped)
     with pytest.raises(ddb.BadRequest, match="two trial runs left different states"):
@@ -90,7 +90,7 @@ def test_a_trial_leaves_a_profiler_running():
     assert uuid.uuid4.__code__ in [entry.code for entry in profiler.getstats()] and sys.getprofile() is None
 
 
-def test_a_command_is_tried_also_on_a_large_state(client, monkeypatch):
+def test_a_command_gets_a_trial_run_even_when_the_state_is_large(client, monkeypatch):
     class Stamp:
         @ddb.command
         def stamp(self):
@@ -170,7 +170,7 @@ def _limited(request):
 @pytest.mark.slow
 @pytest.mark.usefixtures("_limited")
 @pytest.mark.parametrize(("cls", "interrupt"), [(Bank, alarm), (Bank, inject), (CarefulBank, alarm)])
-def test_an_exception_from_outside_ends_a_replay_and_leaves_no_trace(client, cls, interrupt):
+def test_an_asynchronous_exception_aborts_a_replay_without_corrupting_the_state(client, cls, interrupt):
     writer, reader = client.replicated("bank", cls), client.replicated("bank", cls)
     for _ in range(2):  # the first time it loads the object, and the second time it catches up
         writer.call(cls.pay, 1)
@@ -197,7 +197,7 @@ def test_no_snapshot_is_stored_from_an_interrupted_replay(client, monkeypatch, c
 
 @pytest.mark.usefixtures("_limited")
 @pytest.mark.parametrize("cls", [Bank, CarefulBank])
-def test_an_interrupted_trial_calls_nothing(client, cls):
+def test_an_interrupted_trial_run_leaves_the_object_unchanged(client, cls):
     bank = client.replicated("bank", cls)
     armed.append(alarm)
     with pytest.raises(TimeLimit):
@@ -205,7 +205,7 @@ def test_an_interrupted_trial_calls_nothing(client, cls):
     assert bank.read() == cls()
 
 
-def test_a_commands_own_exception_is_confirmed_only_once(client, monkeypatch):
+def test_repeated_exceptions_from_a_command_rebuild_the_replica_only_once(client, monkeypatch):
     bank, copies, copy = client.replicated("bank", Bank), [], local_copy.Copy
     monkeypatch.setattr(local_copy, "Copy", lambda *args: copies.append(1) or copy(*args))
     for _ in range(3):

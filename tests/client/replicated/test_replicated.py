@@ -140,7 +140,7 @@ def test_reading_an_object_that_does_not_exist_writes_nothing(db):
     assert reader.call(Journal.add, line="a") == 1
 
 
-def test_only_the_caller_gets_the_exception_of_a_command_and_its_changes_stay(db):
+def test_a_command_that_raises_keeps_its_changes_and_only_its_caller_sees_the_exception(db):
     with pytest.raises(KeyError, match="a"):
         journal(db).call(Journal.add_and_fail, "a")
     assert journal(db).call(Journal.add, "b") == 2
@@ -210,7 +210,7 @@ def test_wait_for_returns_when_another_program_meets_the_condition(db):
             journal(db).wait_for(lambda state: state.lines[3:], wait_s)
 
 
-def test_wait_for_reads_once_for_all_changes_that_it_has_been_told(db, monkeypatch):
+def test_wait_for_evaluates_its_condition_once_per_batch_of_changes(db, monkeypatch):
     watches, watch = [], db.watch
     monkeypatch.setattr(db, "watch", lambda *key, **options: watches.append(watch(*key, **options)) or watches[-1])
     seen = []
@@ -225,7 +225,7 @@ def test_wait_for_reads_once_for_all_changes_that_it_has_been_told(db, monkeypat
     assert journal(db).wait_for(has_three) == ["c"] and seen == [0, 0, 3]
 
 
-def test_reset_and_delete_reach_every_program_and_leave_no_calls(db):
+def test_reset_and_delete_clear_the_call_log_and_are_seen_by_other_replicas(db):
     ada, bob = journal(db), journal(db)
     add_all(ada, "ab")
     bob.reset(Journal(["x"]))
@@ -256,14 +256,14 @@ def test_snapshots_bound_the_log_even_if_each_program_calls_only_a_few_times(db)
 
 
 @pytest.mark.slow
-def test_large_calls_bring_the_snapshot_forward(db):
+def test_large_calls_trigger_an_early_snapshot(db):
     add_all(journal(db), ['"' * 300_000] * 2)
     assert stored_calls(db) == 0
     assert journal(db).read() == Journal(['"' * 300_000] * 2)
 
 
 @pytest.mark.usefixtures("often")
-def test_a_snapshot_that_fails_does_not_fail_the_call_and_is_made_up_for(db, monkeypatch, caplog):
+def test_a_failed_snapshot_does_not_fail_the_call_and_is_retried_later(db, monkeypatch, caplog):
     before_next(monkeypatch, "compact", lambda: fail(ddb.OutcomeUnknown("lost")))
     one = journal(db)
     assert add_all(one, range(FEW))[-1] == stored_calls(db) == FEW
@@ -280,14 +280,14 @@ def test_a_snapshot_during_a_load_does_not_lose_calls(db, monkeypatch):
     assert journal(db).read() == Journal(list(range(FEW + 1)))
 
 
-def test_a_command_that_would_spoil_the_state_is_refused_at_its_first_call(db):
+def test_a_command_that_makes_the_state_unserializable_is_rejected_on_its_first_call(db):
     with pytest.raises(ddb.BadRequest, match=r"was not called.*Journal\.lines\[0\]\[0\] is of type complex"):
         journal(db).call(Journal.add_set, True)
     assert journal(db).read() == Journal()
 
 
 @pytest.mark.usefixtures("often", "large")
-def test_a_state_that_cannot_be_stored_stays_readable_and_takes_only_calls_that_mend_it(db):
+def test_an_unserializable_state_stays_readable_and_accepts_only_calls_that_fix_it(db):
     one = journal(db)
     add_all(one, range(FEW - 2))
     one.call(Journal.add_set, False)
@@ -345,7 +345,7 @@ class Jobs:
 @pytest.mark.slow
 @pytest.mark.usefixtures("often")
 @pytest.mark.parametrize("flaw", ["twice", "complex", "not JSON", "clock"])
-def test_a_later_call_that_breaks_a_rule_is_refused_and_harms_no_other(db, flaw):
+def test_a_later_invalid_call_is_rejected_without_affecting_other_calls(db, flaw):
     jobs = db.replicated(NAME, Jobs)
     for number in range(2 * FEW):
         jobs.call(Jobs.add, str(number))
@@ -355,7 +355,7 @@ def test_a_later_call_that_breaks_a_rule_is_refused_and_harms_no_other(db, flaw)
     assert stored_calls(db) == 0 and NAME not in db.replicated(NAME, Jobs).read().by_name
 
 
-def test_an_outdated_copy_blames_the_right_call_and_no_other(db, monkeypatch):
+def test_a_stale_replica_raises_only_for_the_call_that_made_the_state_invalid(db, monkeypatch):
     monkeypatch.setattr(replicated, "FRESH_S", HOUR_S)
     one, other = db.replicated(NAME, Jobs), db.replicated(NAME, Jobs)
     one.call(Jobs.add, "gone")
@@ -384,7 +384,7 @@ def test_a_read_may_call_only_commands_that_change_nothing(db, use, line):
     assert one.call(Journal.add, "c") == 2
 
 
-def test_any_other_change_by_a_read_is_discarded_with_a_warning(db, caplog):
+def test_a_direct_mutation_during_a_read_is_discarded_with_a_warning(db, caplog):
     one = journal(db)
     add_all(one, "ba")
     assert one.read(lambda state: state.lines.sort() or state.lines) == ["a", "b"]
@@ -392,7 +392,7 @@ def test_any_other_change_by_a_read_is_discarded_with_a_warning(db, caplog):
 
 
 @simulated()
-async def test_a_task_gets_the_error_of_its_own_call_or_read(sim):
+async def test_concurrent_tasks_get_only_the_errors_from_their_own_calls_and_reads(sim):
     jobs = sim.connect().replicated(NAME, Jobs)
     await jobs.call(Jobs.add, "a")
     uses = jobs.call(Jobs.add, "b"), jobs.call(Jobs.add, "c", "twice"), jobs.read(lambda state: state.add("d"))
@@ -405,7 +405,7 @@ async def test_a_task_gets_the_error_of_its_own_call_or_read(sim):
 
 
 @pytest.mark.usefixtures("often", "large")
-def test_a_read_that_changes_the_state_is_noticed_and_never_stored(db):
+def test_a_mutation_during_a_read_of_a_large_state_is_detected_and_never_persisted(db):
     one = journal(db)
     add_all(one, range(5))
     one.read(lambda state: state.lines.pop())
@@ -456,7 +456,7 @@ def test_the_next_program_notices_at_once_that_its_copy_differs(db, monkeypatch,
 
 
 @pytest.mark.usefixtures("large")
-def test_the_next_program_names_the_line_of_a_branch_that_reads_the_clock(db):
+def test_a_divergence_error_reports_the_line_that_reads_the_clock(db):
     first = db.replicated(NAME, Moody)
     first.call(Moody.note, "")
     first.call(Moody.note, "time")
@@ -466,7 +466,7 @@ def test_the_next_program_names_the_line_of_a_branch_that_reads_the_clock(db):
     assert second.read().lines == ["", 0]
 
 
-def test_a_caller_gets_no_result_from_a_copy_that_differs(db, monkeypatch):
+def test_a_call_on_a_diverged_replica_raises_result_lost(db, monkeypatch):
     monkeypatch.setattr(replicated, "FRESH_S", HOUR_S)
     one, other = db.replicated(NAME, Moody), db.replicated(NAME, Moody)
     one.call(Moody.add, 0)
@@ -508,14 +508,14 @@ def test_a_failed_append_says_whether_it_may_have_been_done(db, monkeypatch, err
     assert caught.value.definite == error.definite
 
 
-def test_a_call_is_surely_not_done_if_the_creation_before_it_is_in_doubt(db, monkeypatch):
+def test_a_call_is_reported_as_not_applied_if_creating_the_object_has_an_unknown_outcome(db, monkeypatch):
     before_next(monkeypatch, "_write", lambda: fail(ddb.OutcomeUnknown("x")))
     with pytest.raises(ddb.DdbError, match="nothing was called") as caught:
         journal(db).call(Journal.add, "a")
     assert caught.value.definite
 
 
-def test_a_failed_read_after_the_append_does_not_look_safe_to_retry(db, monkeypatch):
+def test_a_read_failure_after_a_call_is_appended_is_not_marked_as_retryable(db, monkeypatch):
     one = journal(db)
     one.call(Journal.add, "a")
 
@@ -538,7 +538,7 @@ def test_a_result_that_cannot_be_copied_is_lost(db):
 
 
 @pytest.mark.usefixtures("often")
-def test_a_short_history_costs_a_reload_and_at_worst_a_result(tmp_path, monkeypatch):
+def test_short_history_retention_forces_a_reload_and_can_lose_a_result_but_not_a_call(tmp_path, monkeypatch):
     with node_alone(tmp_path, "--retain", "3") as node, ddb.connect(node.address, timeout_s=HANG_S) as db:
         slow, fast = journal(db), journal(db)
         slow.call(Journal.add, 0)
@@ -597,7 +597,7 @@ def test_a_forked_child_uses_the_object_though_a_thread_of_its_parent_held_it(db
 # --- versions
 
 
-def test_a_migration_keeps_the_calls_since_the_snapshot_and_locks_out_the_old_version(db):
+def test_a_migration_preserves_logged_calls_and_locks_out_the_old_version(db):
     old = journal(db)
     add_all(old, HOSTILE)
     new = db.replicated(NAME, Numbered, **TO_NUMBERED)
@@ -609,7 +609,7 @@ def test_a_migration_keeps_the_calls_since_the_snapshot_and_locks_out_the_old_ve
             use()
 
 
-def test_a_new_command_needs_a_new_version_and_then_no_code(db):
+def test_adding_a_command_requires_a_new_version_but_no_conversion_function(db):
     @dataclass
     class Titled(Journal):
         title: str = "untitled"
@@ -661,7 +661,7 @@ def test_a_renamed_attribute_needs_the_old_class_and_a_conversion(db):
     assert journal(db).read() == Journal(["a", "b"])
 
 
-def test_a_call_waits_for_the_end_of_a_pause(db, monkeypatch):
+def test_a_call_waits_for_a_migration_pause_to_end_or_times_out(db, monkeypatch):
     monkeypatch.setattr(replicated_log, "PAUSE_TTL_S", HOUR_S)
     old = journal(db)
     old.call(Journal.add, "a")
@@ -704,7 +704,7 @@ def test_a_call_that_comes_after_the_pause_has_ended_is_not_lost(db, monkeypatch
 
 
 @simulated()
-async def test_an_object_is_migrated_though_the_lease_of_the_pause_ends_first(sim: Observed) -> None:
+async def test_a_migration_completes_even_if_its_pause_lease_expires(sim: Observed) -> None:
     db = sim.connect(timeout_s=30)
     await db.replicated("o", Journal).call(Journal.add, "a")
     sim.delays_s["txn"] = 4
@@ -737,7 +737,7 @@ async def test_a_migration_under_load_keeps_every_acknowledged_call(sim):
 
 
 @pytest.mark.slow
-def test_a_program_goes_on_from_a_restored_backup_and_forgets_the_later_calls(tmp_path, monkeypatch):
+def test_replicas_roll_back_to_the_state_of_a_restored_backup(tmp_path, monkeypatch):
     monkeypatch.setattr(replicated, "FRESH_S", HOUR_S)
     with node_alone(tmp_path) as node, ddb.connect(node.address, timeout_s=HANG_S) as db:
         reader, caller = journal(db), journal(db)
@@ -756,7 +756,7 @@ def test_a_program_goes_on_from_a_restored_backup_and_forgets_the_later_calls(tm
         assert caller.call(Journal.everything) == ["kept", "new"]
 
 
-def test_an_object_that_5_1_0_has_stored_opens(db):
+def test_an_object_stored_by_release_5_1_0_is_still_readable(db):
     commands = ["add(self, line)", "add_and_fail(self, line)", "add_set(self, really)", "everything(self, lazily)"]
     state = '{"lines":["\\ud83e\\udd86"]}'
     head = {"epoch": "0a", "version": 1, "commands": [*commands, "remove_sets(self)"], "attributes": ["lines"]}
@@ -775,7 +775,7 @@ def test_an_object_that_5_1_0_has_stored_opens(db):
 @pytest.mark.slow
 @pytest.mark.parametrize("how", few(["export", "mirror"]))
 @pytest.mark.usefixtures("often")
-def test_a_copy_of_a_copy_keeps_the_order_of_the_calls(alone, db, tmp_path, how):
+def test_an_export_or_mirror_round_trip_preserves_call_order(alone, db, tmp_path, how):
     def copy(source, target):
         file = str(tmp_path / "all.jsonl")
         steps = [(source, "export", file, "--force"), (target, "import", file)]
@@ -809,7 +809,7 @@ def test_an_import_replaces_an_object_that_has_changed_since_the_export(alone, d
 
 
 @pytest.mark.slow
-def test_an_export_follows_the_calls_and_snapshots_that_come_while_it_runs(alone, db, tmp_path, monkeypatch):
+def test_an_export_stays_consistent_during_concurrent_calls_and_snapshots(alone, db, tmp_path, monkeypatch):
     monkeypatch.setattr(export_data, "PAGE_ITEMS", 60)
     one = journal(db)
     numbers = itertools.count()

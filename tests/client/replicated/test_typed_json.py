@@ -141,7 +141,7 @@ NAMES = map(str, itertools.count())
 @pytest.mark.release
 @examples(32)
 @given(st.lists(st.tuples(st.integers(0, 2), CALLS), min_size=25, max_size=40))
-def test_random_calls_in_three_processes_do_what_they_do_to_a_local_object(programs, calls):
+def test_random_calls_from_three_processes_behave_like_calls_on_a_local_object(programs, calls):
     name, local = next(NAMES), LocalBoard()
     for who, (method, args, kwargs) in calls:
         outcome = programs[who](name, method, args, kwargs)
@@ -151,7 +151,7 @@ def test_random_calls_in_three_processes_do_what_they_do_to_a_local_object(progr
         assert exactly(vars(program(name, "read", (), {}))) == exactly(vars(local))
 
 
-def test_each_process_claims_another_job(programs):
+def test_set_pop_order_is_the_same_across_processes_with_different_hash_seeds(programs):
     jobs = [f"job {number:02}" for number in range(18)]
     programs[0]("claims", "offer", (frozenset(jobs),), {})
     assert [programs[number % 3]("claims", "claim", (set(),), {}) for number in range(18)] == jobs
@@ -210,7 +210,7 @@ class OwnForm:
         return self.ready.pop(), self.group.members.pop()
 
 
-def test_the_sets_of_a_class_with_its_own_form_are_sorted():
+def test_sets_are_sorted_in_a_class_with_custom_getstate_and_setstate():
     one, results = applied(OwnForm, ("fill", [64, 8, 1]), ("take",))
     assert results[1] == (1, 1) and one.digest() == Snapshot(2, "[[8,64],[8,64]]").digest
     loaded = Copy(ReplicatedClass(OwnForm), Snapshot(0, "[[64,8,1],[8,1]]"))
@@ -218,7 +218,7 @@ def test_the_sets_of_a_class_with_its_own_form_are_sorted():
 
 
 @pytest.mark.parametrize("annotation", [None, dict, "dict", dict[str, typing.Any], "dict[str, Unknown]", typing.Dict])  # noqa: UP006
-def test_a_set_is_sorted_wherever_a_command_may_put_it(annotation):
+def test_deeply_nested_sets_are_sorted_regardless_of_the_annotation(annotation):
     class Index:
         def __init__(self):
             self.by = {}
@@ -262,7 +262,7 @@ Pets = list[Cat | Dog]
     ],
     ids=range(7),
 )  # fmt: skip
-def test_any_form_of_annotation_names_its_classes(annotation):
+def test_storable_classes_are_discovered_from_every_form_of_annotation(annotation):
     class Zoo(OwnForm):
         pets: annotation
 
@@ -275,7 +275,7 @@ def test_any_form_of_annotation_names_its_classes(annotation):
     assert reloaded(Zoo()).pets == [Cat("Tom"), Dog("Tom")]
 
 
-def test_a_generic_base_and_a_cell_of_a_notebook_name_classes_too():
+def test_storable_classes_are_discovered_from_generic_bases_in_a_notebook_cell():
     cell = {"__name__": "__main__"}
     source = """
         from __future__ import annotations
@@ -332,12 +332,12 @@ def test_an_enum_value_that_is_no_member_is_refused():
     "stored",
     ['{"$object":["Popen",{"args":"x"}]}', '{"$enum":["Status","LOST"]}', '{"$object":["Job",{}]}', '{"$new":1}'],
 )
-def test_stored_data_becomes_nothing_that_the_annotations_do_not_name(stored):
+def test_decoding_rejects_stored_values_that_do_not_match_an_annotated_type(stored):
     with pytest.raises(ddb.WrongVersion, match="The object holds"):
         BOARD.decode(f'["typed", {{"anything":{stored}}}]')
 
 
-def test_an_argument_keeps_its_type_unless_a_class_of_5_1_0_may_rely_on_plain_json(caplog):
+def test_arguments_keep_their_types_except_where_release_5_1_0_passed_plain_json(caplog):
     class Colour(enum.StrEnum):
         RED = "red"
 

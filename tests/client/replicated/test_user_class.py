@@ -56,7 +56,7 @@ def test_a_value_survives_a_call_and_a_snapshot(value):
     ],
     ids=range(9),
 )
-def test_a_state_that_a_snapshot_would_change_is_refused(value, said):
+def test_a_state_that_would_not_survive_a_snapshot_round_trip_is_rejected(value, said):
     with pytest.raises(ddb.BadRequest) as caught:
         BOX.encode(Box(value))
     assert said in str(caught.value)
@@ -105,7 +105,7 @@ def test_a_command_recurses_as_deeply_as_a_plain_method():
     assert ReplicatedClass(Chain).run(Chain(), f'["walk",[{depth}],{{}}]') == (depth, None)
 
 
-def test_a_command_is_a_plain_method():
+def test_the_command_decorator_accepts_only_plain_methods():
     async def waits(self): ...
 
     def yields(self):
@@ -175,7 +175,7 @@ def test_a_class_may_choose_its_stored_form():
     assert kind.decode('["a","b"]').tags == {"a", "b"}
 
 
-def test_a_class_that_was_defined_again_is_named_as_the_cause():
+def test_the_error_for_a_redefined_class_suggests_calling_replicated_again():
     def cell():
         class Seats(Box):
             @ddb.command
@@ -192,7 +192,7 @@ def test_a_class_that_was_defined_again_is_named_as_the_cause():
 @pytest.mark.parametrize(
     ("state_bytes", "call_bytes", "first"), [(0, 0, 200), (300_000, 0, 600), (2_000_000, 0, 2000), (0, 400_000, 3)]
 )
-def test_all_releases_reach_the_same_checkpoints(state_bytes, call_bytes, first):
+def test_checkpoint_positions_stay_the_same_across_releases(state_bytes, call_bytes, first):
     copy = Copy(BOX, Snapshot(7, BOX.encode(Box("x" * state_bytes))))
     call = BOX.encode_call("set", ["y" * call_bytes], {})
     for _ in range(first):

@@ -68,7 +68,7 @@ def test_a_client_stays_in_the_cluster_that_it_was_given(do: Program, far: Clust
 
 
 @pytest.mark.parametrize("stranger", [node_of("near"), lambda request: failure("unauthorized")])
-def test_a_stranger_at_a_learnt_address_is_only_asked_who_it_is(do: Program, stranger: Any) -> None:
+def test_a_foreign_node_at_a_discovered_address_gets_only_status_requests(do: Program, stranger: Any) -> None:
     with FakeServer(stranger) as near, FakeServer(node_of("far", near, leader=near)) as given:
         db = do.connect(given.address)
         assert [do(db.get("k", None)) for _ in range(3)] == ["far"] * 3
@@ -78,7 +78,7 @@ def test_a_stranger_at_a_learnt_address_is_only_asked_who_it_is(do: Program, str
         assert set(near.ops) <= {"status"}
 
 
-def test_a_loop_over_the_known_servers_stays_in_the_cluster(do: Program) -> None:
+def test_a_write_addressed_to_a_discovered_node_of_another_cluster_is_not_sent(do: Program) -> None:
     with FakeServer(node_of("near")) as near, FakeServer(node_of("far", near)) as given:
         db = do.connect(given.address)
         do(db.get("k"))
@@ -88,7 +88,7 @@ def test_a_loop_over_the_known_servers_stays_in_the_cluster(do: Program) -> None
         assert set(near.ops) <= {"status"}
 
 
-def test_the_list_of_a_registry_is_checked_and_the_error_says_so(do: Program) -> None:
+def test_a_registry_entry_that_points_to_another_cluster_is_rejected_and_reported(do: Program) -> None:
     with FakeServer(node_of("near")) as near, FakeServer(node_of("far", near)) as registry:
         db = do.connect(registry=registry.address, discover=False)
         for call in (db.delete, db.watch):
@@ -109,7 +109,7 @@ def test_each_new_connection_to_a_learnt_address_is_checked(do: Program) -> None
 
 @pytest.mark.parametrize("leads", [False, True])
 @pytest.mark.usefixtures("patient")
-def test_after_a_restore_the_given_address_names_the_new_cluster(do: Program, leads: bool) -> None:
+def test_after_a_restore_the_client_adopts_the_new_cluster_id_from_its_seed_address(do: Program, leads: bool) -> None:
     with FakeServer() as learnt, FakeServer() as given:
         db = do.connect(given.address)
         for cluster in ("old", "restored"):
@@ -124,7 +124,7 @@ def test_after_a_restore_the_given_address_names_the_new_cluster(do: Program, le
 # Addresses that lead nowhere
 
 
-def test_a_leader_that_is_named_with_each_reply_and_silent_is_not_tried_with_each_call_or_watch(do: Program) -> None:
+def test_an_unresponsive_advertised_leader_is_not_retried_on_every_call_or_watch(do: Program) -> None:
     with FakeServer() as nowhere, FakeServer(node_of("ours", nowhere, leader=nowhere)) as balancer:
         nowhere.silent = True
         db, began_at = do.connect(balancer.address), time.monotonic()
@@ -155,7 +155,7 @@ def names(monkeypatch: pytest.MonkeyPatch) -> dict[str, Callable[[], list[str]]]
     return known
 
 
-def test_calls_end_while_the_system_looks_up_a_name_and_a_later_one_takes_the_result(do: Program, names: Any) -> None:
+def test_calls_time_out_during_a_slow_dns_lookup_and_succeed_once_it_finishes(do: Program, names: Any) -> None:
     gate, asked = threading.Event(), []
     with FakeServer(node_of("ours")) as server:
         names["slow.test"] = lambda: (asked.append(1), gate.wait(), [server.address])[2]
@@ -170,7 +170,7 @@ def test_calls_end_while_the_system_looks_up_a_name_and_a_later_one_takes_the_re
         assert do(db.get("k", None)) == "ours"
 
 
-def test_a_name_that_nobody_has_is_called_so(do: Program, names: Any) -> None:
+def test_an_unresolvable_hostname_is_reported_in_the_error(do: Program, names: Any) -> None:
     is_told(do, "name or service not known", do.connect("nobody.test:1").get)
 
 
@@ -209,7 +209,9 @@ def admin(cluster: Cluster) -> Path:
 
 
 @pytest.mark.slow
-def test_a_registry_with_a_certificate_for_another_name_is_called_so(do: Program, names: Any, secured: Cluster) -> None:
+def test_a_hostname_mismatch_in_the_registry_certificate_is_reported_in_the_error(
+    do: Program, names: Any, secured: Cluster
+) -> None:
     assert secured.registry
     names["other.test"] = lambda: [secured.registry.address]
     db = do.connect(registry="other.test:1", credentials=admin(secured))
@@ -231,5 +233,5 @@ def test_a_name_whose_first_address_fails_at_tls_is_reached_at_its_second(
     assert do(db.get("k", None)) == [VALUE] * 10_000
 
 
-def test_a_refused_connection_is_called_so(do: Program) -> None:
+def test_a_refused_connection_is_reported_in_the_error(do: Program) -> None:
     is_told(do, "(connection refused)", do.connect(f"127.0.0.1:{hold_port(do, '127.0.0.1')}").get)

@@ -50,7 +50,7 @@ def test_an_unknown_operation_is_treated_like_a_write(server: FakeServer, other:
     assert other.ops == []
 
 
-def test_a_write_that_a_silent_server_took_ends_in_time_with_outcome_unknown(
+def test_a_write_to_an_unresponsive_server_times_out_with_outcome_unknown(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     each_request_takes(100, server, monkeypatch)  # so its time is not over before it is sent
@@ -68,7 +68,7 @@ def test_a_read_whose_answer_is_lost_is_asked_elsewhere(server: FakeServer, othe
         assert db.count() == 3
 
 
-def test_a_read_that_no_server_answers_is_unreachable_not_unknown(server: FakeServer) -> None:
+def test_a_read_that_times_out_raises_unreachable_rather_than_outcome_unknown(server: FakeServer) -> None:
     server.answer = lambda request: failure("timeout")
     with client_of(server) as db, pytest.raises(errors.Unreachable) as caught:
         db.get("k", timeout_s=0.05)
@@ -83,7 +83,7 @@ def test_a_definite_failure_is_retried_until_it_passes(server: FakeServer, code:
     assert server.ops == ["put"] * 4
 
 
-def test_a_definite_failure_that_does_not_pass_is_raised_in_time(
+def test_a_persistent_no_leader_error_is_raised_when_the_timeout_expires(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     server.answer = lambda request: failure("no_leader")
@@ -95,7 +95,7 @@ def test_a_definite_failure_that_does_not_pass_is_raised_in_time(
 
 
 @pytest.mark.parametrize("code", ["bad_request", "too_large", "read_only", "timeout", "internal", "session_expired"])
-def test_other_errors_are_raised_at_once_as_their_class(server: FakeServer, code: str) -> None:
+def test_non_retryable_errors_are_raised_immediately_as_the_matching_exception(server: FakeServer, code: str) -> None:
     server.answer = lambda request: failure(code)
     with client_of(server) as db, pytest.raises(errors.BY_CODE[code]):
         db.put("k", "v")
@@ -113,7 +113,9 @@ def test_a_connection_closed_while_idle_is_noticed_before_a_write_is_sent(server
 
 
 @pytest.mark.parametrize("surplus", [b'11\n{"ok":true}\n', b'30\n{"ok":true,"rev":99'])
-def test_an_answer_that_nobody_asked_for_is_not_taken_for_the_next_ones(server: FakeServer, surplus: bytes) -> None:
+def test_an_unsolicited_reply_is_not_mistaken_for_the_reply_to_the_next_request(
+    server: FakeServer, surplus: bytes
+) -> None:
     server.answer = lambda request: wire.frame(b'{"ok":true,"rev":1}') + surplus
     with client_of(server) as db:
         assert db.put("k", 1).rev == 1
@@ -127,30 +129,30 @@ def test_a_write_is_sent_when_another_server_can_not_be_reached(server: FakeServ
         assert db.put("k", 1).rev == 1
 
 
-def test_nobody_there_is_unreachable_and_definite() -> None:
+def test_a_refused_connection_raises_a_definite_unreachable_error() -> None:
     address = free_address()
     with ddb.connect(address, unreachable_s=0) as db, pytest.raises(errors.Unreachable) as caught:
         db.put("k", 1)
     assert caught.value.definite and address in caught.value.message
 
 
-def test_when_nobody_can_be_reached_it_goes_on_no_longer_than_asked_to() -> None:
+def test_the_client_gives_up_after_the_unreachable_timeout_if_no_server_is_listening() -> None:
     with ddb.connect(free_address(), unreachable_s=0.05, timeout_s=HOUR_S) as db, pytest.raises(errors.Unreachable):
         db.put("k", 1)
 
 
-def test_a_host_name_that_can_not_be_one_is_unreachable() -> None:
+def test_an_invalid_hostname_raises_unreachable() -> None:
     with ddb.connect(f"{'a' * 70}.example:80") as db, pytest.raises(errors.Unreachable):
         db.put("k", 1, timeout_s=0.05)
 
 
-def test_a_server_of_another_kind_is_named(server: FakeServer) -> None:
+def test_connecting_to_a_non_ddb_server_reports_a_protocol_mismatch(server: FakeServer) -> None:
     server.answer = lambda request: b"220 mail.example ESMTP\r\n"
     with client_of(server, unreachable_s=0) as db, pytest.raises(errors.Unreachable, match="does not speak ddb's"):
         db.get("k")
 
 
-def test_a_request_too_large_for_the_kernel_to_take_whole_surely_did_nothing() -> None:
+def test_a_partially_sent_write_fails_with_a_definite_error() -> None:
     """The server never reads, so the frame's end never leaves this machine."""
     with socket.create_server(("127.0.0.1", 0)) as listener:
         address = f"127.0.0.1:{listener.getsockname()[1]}"
@@ -185,7 +187,9 @@ def test_threads_may_share_a_client(server: FakeServer) -> None:
     assert len(answers) == 200 and all(answers)
 
 
-def test_a_large_value_reaches_a_thread_over_a_thin_line(server: FakeServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_blocking_client_receives_a_large_value_over_a_slow_link(
+    server: FakeServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     server.answer = lambda request: {"ok": True, "value": "x" * 1000}
     bytes_take(HOUR_S / 100, monkeypatch)  # ten times as long as one attempt
     with client_of(server, timeout_s=100 * HOUR_S) as db:
@@ -193,7 +197,7 @@ def test_a_large_value_reaches_a_thread_over_a_thin_line(server: FakeServer, mon
     assert server.ops == ["get"], "it was asked once"
 
 
-def test_a_unix_socket_that_takes_nobody_ends_a_call_in_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_call_to_a_unix_socket_with_a_full_backlog_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)  # a socket's path must be short
     with contextlib.ExitStack() as stack:
         listener, *others = (stack.enter_context(socket.socket(socket.AF_UNIX)) for _ in range(5))
@@ -298,7 +302,7 @@ def test_a_cancelled_task_disturbs_no_other_on_its_connection(server: FakeServer
 
 
 @simulated()
-async def test_a_call_that_is_cancelled_together_with_its_new_connection_ends(sim: Observed) -> None:
+async def test_cancelling_a_call_and_its_pending_connection_does_not_hang(sim: Observed) -> None:
     sim.kill("n1", power=True)
     db = sim.connect()
     call = asyncio.create_task(db.get("k"))
@@ -330,7 +334,7 @@ def test_a_name_whose_first_address_is_dead_is_reached_at_its_second(
 
 
 @simulated()
-async def test_a_write_that_was_sent_and_not_answered_is_unknown_and_its_late_answer_is_nobodys(sim: Observed) -> None:
+async def test_a_timed_out_write_raises_outcome_unknown_and_its_late_reply_is_discarded(sim: Observed) -> None:
     db = sim.connect()
     await db.put("k", 1)
     sim.line().hold(0.55, "down")
@@ -340,7 +344,7 @@ async def test_a_write_that_was_sent_and_not_answered_is_unknown_and_its_late_an
     assert (await db.put("k", 3)).version == 3
 
 
-def test_a_request_too_large_for_the_kernel_to_take_whole_surely_did_nothing_for_asyncio_too() -> None:
+def test_a_partially_sent_async_write_fails_with_a_definite_error() -> None:
     async def work() -> errors.DdbError:
         with socket.create_server(("127.0.0.1", 0)) as listener:
             async with client.connect(f"127.0.0.1:{listener.getsockname()[1]}") as db:
@@ -352,7 +356,7 @@ def test_a_request_too_large_for_the_kernel_to_take_whole_surely_did_nothing_for
 
 
 @pytest.mark.parametrize("secured", [False, True])
-def test_with_tls_nobody_knows_how_much_of_a_request_was_sent(secured: bool) -> None:
+def test_a_buffered_request_counts_as_possibly_sent_only_with_tls(secured: bool) -> None:
     async def work() -> Any:
         link = Link(ClusterView([]), "a:1")
         link._transport = mock.Mock()
@@ -363,7 +367,7 @@ def test_with_tls_nobody_knows_how_much_of_a_request_was_sent(secured: bool) -> 
     assert asyncio.run(work()).sent == secured
 
 
-def test_credentials_that_are_none_are_refused_by_each_call() -> None:
+def test_invalid_credentials_raise_bad_request_on_every_call() -> None:
     async def work() -> None:
         async with client.connect("h:1", credentials=Credentials(("h:1",), "no certificate", "token")) as db:
             for _ in range(2):
@@ -374,7 +378,7 @@ def test_credentials_that_are_none_are_refused_by_each_call() -> None:
 
 
 @simulated()
-async def test_a_connection_that_answers_no_cancelled_call_is_left(sim: Observed) -> None:
+async def test_a_connection_is_dropped_if_a_cancelled_call_never_gets_a_reply(sim: Observed) -> None:
     db = sim.connect()
     await db.ping()
     (link,) = db._connections.links[sim.address("n1")]
@@ -417,7 +421,7 @@ def test_thousands_of_calls_at_once_all_get_their_answer(alone: Cluster) -> None
 
 
 @simulated()
-async def test_a_large_value_reaches_a_task_over_a_thin_line(sim: Observed) -> None:
+async def test_an_async_client_receives_a_large_value_over_a_slow_link(sim: Observed) -> None:
     await sim.operate(op="put", key="k", value="x" * 400_000)
     sim.line().bytes_per_s = 100_000
     with sim.takes(4, 4.1):

@@ -48,21 +48,21 @@ def numbered(seq):
 
 
 @pytest.mark.parametrize("failure", [RESET, no("timeout")])
-def test_an_unknown_outcome_is_raised_once_the_write_can_not_begin_any_more(failure):
+def test_an_unknown_outcome_is_raised_only_after_the_write_deadline_passes(failure):
     world = Dated(a=[failure])
     with pytest.raises((errors.OutcomeUnknown, errors.Timeout)):
         world.call(knowing(A, B), PUT)
     assert world.deadline_at(0) <= world.now < 100 + WINDOW_MIN_S + 0.01
 
 
-def test_a_write_without_a_number_is_repeated_after_its_first_attempt_has_expired():
+def test_an_idempotent_write_is_retried_only_after_its_first_attempt_expires():
     world = Dated(a=[RESET], b=[ok()])
     world.call(knowing(A, B), DELETE_RANGE)
     assert world.sent[1][0] >= world.deadline_at(0)
     assert world.sent[1][1]["timeout_max"] > 4, "so it can wait for a slow disk"
 
 
-def test_a_large_write_is_repeated_at_once_and_returns_when_its_first_attempt_has_expired():
+def test_a_large_write_is_retried_immediately_but_returns_only_after_its_first_attempt_expires():
     world = Dated(a=[RESET], b=[ok()])
     large = {**PUT, "value": "x" * 400_000}
     world.drive(failover.Call(knowing(A, B), large, None, 5.0, lambda: world.now, world.rng, True).run())
@@ -70,50 +70,50 @@ def test_a_large_write_is_repeated_at_once_and_returns_when_its_first_attempt_ha
 
 
 @pytest.mark.parametrize("request_", [GET, numbered(1), {"op": "lease_grant", "ttl": 1}])
-def test_a_request_that_does_no_harm_later_does_not_wait(request_):
+def test_a_request_that_is_harmless_if_delivered_late_is_retried_without_waiting(request_):
     world = Dated(a=[RESET], b=[ok()])
     world.call(knowing(A, B), request_)
     assert world.pauses == []
 
 
-def test_a_silent_node_costs_no_more_time_than_its_silence():
+def test_failover_from_an_unresponsive_node_adds_no_delay_beyond_the_attempt_timeout():
     world = Dated(a=[LOST], b=[ok()])
     world.call(knowing(A, B), DELETE_RANGE)
     assert world.pauses == [] and world.exchanges[0].silence_s == timeouts.READ_ATTEMPT_S
 
 
-def test_a_write_that_came_too_late_goes_to_the_same_node_with_twice_the_time():
+def test_a_write_that_arrives_late_is_retried_on_the_same_node_with_double_the_time():
     world = Dated(a=[LATE, LATE, ok()])
     world.call(knowing(A, B), PUT)
     windows_s = [world.deadline_at(position) - at for position, (at, _) in enumerate(world.sent)]
     assert windows_s == pytest.approx([0.2, 0.4, 0.8], abs=0.01) and world.pauses == []
 
 
-def test_a_node_that_refuses_every_deadline_is_left():
+def test_the_client_fails_over_from_a_node_that_rejects_every_write_as_late():
     world = Dated(a=[LATE], b=[ok(rev=1)])
     assert world.call(knowing(A, B), PUT)["rev"] == 1
     assert max(world.deadline_at(position) for position in range(len(world.sent))) <= 105
 
 
-def test_a_last_attempt_that_comes_too_late_does_not_hide_the_cause():
+def test_a_missed_deadline_on_the_last_attempt_does_not_mask_the_real_error():
     world = Dated(a=[no("no_leader"), LATE])
     with pytest.raises(errors.NoLeader):
         world.call(knowing(A), numbered(1))
 
 
-def test_a_first_attempt_that_came_too_late_does_not_hide_the_cause():
+def test_a_missed_deadline_on_the_first_attempt_does_not_mask_the_real_error():
     world = Dated(a=[LATE, LOST], b=[REFUSED])
     with pytest.raises(errors.NoLeader, match="Only 1 of 2 nodes"):
         world.call(knowing(B, A), {"op": "session_open"}, timeout_s=1.0)
 
 
-def test_a_node_that_says_only_that_the_write_came_late_does_not_hide_another_nodes_reason():
+def test_a_missed_deadline_on_one_node_does_not_mask_the_error_from_another():
     world = Dated(a=[LATE], b=[no("no_leader")])
     with pytest.raises(errors.NoLeader):
         world.call(knowing(A, B), PUT)
 
 
-def test_the_write_after_an_interrupted_one_waits_for_it_and_a_read_does_not():
+def test_an_interrupted_write_delays_the_next_write_but_not_reads():
     world = Dated(a=[ok()])
     cluster = knowing(A)
     steps = world.begin(cluster, PUT)
@@ -137,7 +137,7 @@ def test_closing_waits_for_an_interrupted_write():
     assert world.now >= world.deadline_at(0)
 
 
-def test_large_writes_that_share_the_link_get_time_for_each_other():
+def test_concurrent_large_writes_get_longer_deadlines_because_they_share_bandwidth():
     world = Dated(a=[ok()])
     cluster = knowing(A)
     calls = [world.begin(cluster, {**PUT, "value": "x" * 100_000}, 60.0) for _ in range(3)]
@@ -148,7 +148,7 @@ def test_large_writes_that_share_the_link_get_time_for_each_other():
     assert not cluster.pace.under_way
 
 
-def test_each_numbered_write_of_an_attempt_names_the_one_before_it():
+def test_each_pipelined_session_write_references_its_predecessor():
     world = Dated(a=[ok(), LATE, LATE, LATE, ok()])
     world.pipeline(knowing(A, leader=A), *map(numbered, (1, 2, 3, 4)))
     assert [(request["seq"], request.get("after")) for _, request in world.sent] == [
@@ -156,7 +156,7 @@ def test_each_numbered_write_of_an_attempt_names_the_one_before_it():
     ]  # fmt: skip
 
 
-def test_a_read_behind_a_refused_write_is_repeated_with_it():
+def test_a_read_pipelined_after_a_rejected_write_is_retried_with_the_write():
     world = Dated(a=[LATE, ok(value="old"), ok(rev=1), ok(value="new")])
     assert world.pipeline(knowing(A, leader=A), PUT, GET) == [ok(rev=1), ok(value="new")]
 
@@ -175,7 +175,7 @@ def test_a_node_of_an_earlier_release_gets_no_deadline():
     assert handshake.questions(False, True, 1000.0) == []
 
 
-def test_the_clock_is_read_again_when_it_is_old_or_a_write_came_too_late():
+def test_the_server_clock_is_reread_when_the_reading_is_stale_or_a_write_arrives_late():
     cluster = knowing(A)
     handshake = Handshake(cluster, A)
     handshake.learn([PING], [wire.encode(ok(clock=1))], 0.0, 0.3)
@@ -187,7 +187,7 @@ def test_the_clock_is_read_again_when_it_is_old_or_a_write_came_too_late():
 
 
 @pytest.mark.parametrize("round_trip_s", [0.0, 0.5])
-def test_the_limits_of_an_attempt_follow_the_round_trip(round_trip_s):
+def test_attempt_timeouts_scale_with_the_round_trip_time(round_trip_s):
     world = Dated(a=[ok()])
     world.call(knowing(A, B, round_trips_s={A: round_trip_s}), PUT)
     (exchange,) = world.exchanges
@@ -197,7 +197,7 @@ def test_the_limits_of_an_attempt_follow_the_round_trip(round_trip_s):
 
 
 @pytest.mark.parametrize(("timeout_s", "asked"), [(5.0, B), (2.0, A)])
-def test_a_far_client_connects_to_the_leader_only_if_there_is_time(timeout_s, asked):
+def test_a_high_latency_client_switches_to_the_leader_only_if_its_timeout_allows(timeout_s, asked):
     world = Dated(a=[ok()], b=[ok()])
     world.call(knowing(A, B, answering={A}, sticky_node=A, leader=B, round_trips_s={A: 0.5}), PUT, timeout_s)
     assert world.asked[-1] == (asked, "put")

@@ -52,7 +52,7 @@ async def through_failovers(sim: Observed, *steps: Callable[[], Awaitable[Any]])
 
 @pytest.mark.parametrize("how", few(["exactly_once", "session"]))
 @simulated(3)
-async def test_no_call_fails_and_none_counts_twice(sim: Observed, seed: int, how: str) -> None:
+async def test_increments_succeed_exactly_once_across_failovers(sim: Observed, seed: int, how: str) -> None:
     db = sim.connect(exactly_once=how == "exactly_once")
     counted: list[int] = []
 
@@ -81,7 +81,7 @@ async def test_no_call_fails_and_none_counts_twice(sim: Observed, seed: int, how
 
 @pytest.mark.slow
 @simulated(3)
-async def test_transactions_lose_no_money(sim: Observed, seed: int) -> None:
+async def test_transactional_transfers_preserve_the_total_balance_across_failovers(sim: Observed, seed: int) -> None:
     db = sim.connect(exactly_once=True, timeout_s=30)
     accounts = [f"account/{n}" for n in range(4)]
     done = []
@@ -122,7 +122,7 @@ async def test_a_watch_tells_each_change_once_and_in_order(sim: Observed, seed: 
 
 @pytest.mark.slow
 @simulated(3)
-async def test_one_at_a_time_holds_a_lock_and_tokens_grow(sim: Observed, seed: int) -> None:
+async def test_a_lock_stays_exclusive_and_its_fencing_tokens_increase(sim: Observed, seed: int) -> None:
     inside: list[aio.Lock] = []
     tokens: list[int] = []
 
@@ -163,7 +163,7 @@ async def test_each_item_of_a_queue_is_finished_once(sim: Observed, seed: int) -
 
 @pytest.mark.slow
 @simulated(3)
-async def test_each_item_of_a_queue_is_got_by_one_consumer_though_some_are_killed(sim: Observed, seed: int) -> None:
+async def test_no_queue_item_is_delivered_twice_when_consumers_are_killed(sim: Observed, seed: int) -> None:
     """A killed consumer may take one item along: the one that it had removed and had not yet got."""
     queue, put, got = sim.connect().queue("work"), [], []
 
@@ -220,7 +220,7 @@ async def test_every_acknowledged_call_of_a_replicated_object_is_there_once(sim:
 
 
 @simulated(3)
-async def test_one_address_is_enough_to_outlive_every_leader(sim: Observed, seed: int) -> None:
+async def test_a_client_given_one_address_survives_repeated_leader_crashes(sim: Observed, seed: int) -> None:
     db, kept = sim.connect("n1"), {}
     for number in range(3):
         kept[f"{number}/before"] = (await db.put(f"{number}/before", 1)).rev
@@ -235,7 +235,7 @@ async def test_one_address_is_enough_to_outlive_every_leader(sim: Observed, seed
 
 @pytest.mark.slow
 @simulated(3)
-async def test_a_leader_that_leaves_costs_no_request(sim: Observed, seed: int) -> None:
+async def test_no_request_fails_during_a_graceful_leader_shutdown(sim: Observed, seed: int) -> None:
     db, leader, left = sim.connect(), sim.leader, 0
     for value in itertools.count(1):
         assert (await db.incr("n")).value == value
@@ -247,7 +247,7 @@ async def test_a_leader_that_leaves_costs_no_request(sim: Observed, seed: int) -
 
 
 @simulated()
-async def test_a_client_tells_how_it_stands_to_its_cluster(sim: Observed, seed: int) -> None:
+async def test_a_client_reports_changes_in_its_connection_state(sim: Observed, seed: int) -> None:
     db, states = sim.connect(), []
     db.on_state(states.append)
     assert db.state == "suspended"
@@ -261,7 +261,7 @@ async def test_a_client_tells_how_it_stands_to_its_cluster(sim: Observed, seed: 
 
 
 @simulated(3)
-async def test_calls_and_watches_leave_a_frozen_leader(sim: Observed, seed: int) -> None:
+async def test_calls_and_watches_fail_over_from_a_frozen_leader(sim: Observed, seed: int) -> None:
     leader = sim.leader
     db = sim.connect(leader, discover=False, timeout_s=600)
     watch = await db.watch("left")

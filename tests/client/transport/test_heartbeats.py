@@ -132,7 +132,7 @@ def test_a_write_waits_as_long_as_heartbeats_come(
     ("script", "failure", "ends_s"),
     [([], Failed, 1.2), ([(0.1, wire.encode(no("overloaded")))], errors.Overloaded, 0.1)],
 )
-def test_a_write_is_not_sent_to_a_node_that_is_frozen_or_full_from_the_start(
+def test_a_write_is_not_sent_to_a_node_that_is_frozen_or_overloaded_at_connect_time(
     client: Callable[..., tuple[Answer, float, bytes]], script: Script, failure: type, ends_s: float
 ) -> None:
     answer, took_s, sent = client(script)
@@ -151,7 +151,7 @@ def test_a_write_is_not_sent_to_a_node_that_is_frozen_or_full_from_the_start(
         (knowing(A, B), A, None),
     ],
 )
-def test_a_write_gives_up_early_only_if_another_node_could_serve_the_next(
+def test_a_write_gives_up_on_a_silent_node_early_only_if_another_node_is_available(
     cluster: ClusterView, at: str | None, silence_s: float | None
 ) -> None:
     world = World(a=[ok()])
@@ -160,7 +160,7 @@ def test_a_write_gives_up_early_only_if_another_node_could_serve_the_next(
 
 
 @pytest.mark.parametrize(("election_timeout_s", "silence_s"), [(0.1, NO_HEARTBEAT_S), (0.75, NO_HEARTBEAT_S), (5, 10)])
-def test_a_write_bears_a_pause_that_the_cluster_bears(election_timeout_s: float, silence_s: float) -> None:
+def test_the_heartbeat_timeout_grows_with_the_election_timeout(election_timeout_s: float, silence_s: float) -> None:
     cluster = knowing(A, B)
     cluster.introduce(A, {"election_timeout": election_timeout_s})
     world = World(a=[ok()])
@@ -169,7 +169,7 @@ def test_a_write_bears_a_pause_that_the_cluster_bears(election_timeout_s: float,
 
 
 @pytest.mark.slow
-def test_many_reads_leave_a_silent_node_as_soon_as_one() -> None:
+def test_pipelining_many_reads_does_not_delay_failover_from_a_silent_node() -> None:
     calls = [failover.Call(knowing(A, B), GET, None, 5.0, lambda: 0.0, mock.Mock()) for _ in range(2000)]
     assert attempts.next_attempt(A, calls).silence_s == timeouts.READ_ATTEMPT_S
 
@@ -178,7 +178,7 @@ def test_many_reads_leave_a_silent_node_as_soon_as_one() -> None:
     ("request_", "timeout_max_s"),
     [(IN_SESSION, 4.5), ({"op": "session_open"}, 4.5), ({"op": "delete_range"}, None), (GET, None)],
 )
-def test_a_busy_leader_may_take_all_the_time_for_a_write_that_can_not_be_done_twice(
+def test_a_busy_leader_may_use_the_full_call_timeout_only_for_session_requests(
     request_: dict[str, Any], timeout_max_s: float | None
 ) -> None:
     world = World(a=[ok()])
@@ -187,7 +187,7 @@ def test_a_busy_leader_may_take_all_the_time_for_a_write_that_can_not_be_done_tw
     assert (sent["timeout"], sent.get("timeout_max")) == (0.9, timeout_max_s)
 
 
-def test_later_calls_avoid_a_silent_node_under_all_its_names_though_a_follower_names_it() -> None:
+def test_later_calls_avoid_every_address_of_a_silent_node_even_if_it_is_reported_as_leader() -> None:
     world = World(a=[LOST], b=[LOST], c=[ok(leader=B)])
     cluster = knowing(A, B, C, leader=B, sticky_node=A)
     for address, own_address in ((A, B), (B, B), (C, C)):
@@ -199,14 +199,14 @@ def test_later_calls_avoid_a_silent_node_under_all_its_names_though_a_follower_n
     assert [address for address, _ in world.asked] == [B, C, C, C]
 
 
-def test_an_address_that_leads_nowhere_says_nothing_of_the_tunnel_to_the_same_node() -> None:
+def test_an_unreachable_advertised_address_does_not_penalize_a_tunnel_to_the_same_node() -> None:
     cluster = knowing(A, learnt=(B,))
     cluster.introduce(A, {"address": B, "members": 3})
     cluster.missed(B, 100.0, late=True)
     assert cluster.answering == {A} and not cluster.should_back_off(A, 100.0)
 
 
-def test_after_a_silence_no_older_connection_to_that_address_is_used() -> None:
+def test_a_timeout_invalidates_older_connections_to_the_same_address() -> None:
     """Behind a balancer, each of them may lead to the frozen node."""
     cluster = knowing(A)
     with mock.patch.object(time, "monotonic", side_effect=[99.0, 101.0]):

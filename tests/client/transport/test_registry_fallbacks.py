@@ -42,7 +42,9 @@ def file(secured: Cluster, alone: Cluster, tmp_path: Path, monkeypatch: pytest.M
 
 
 @pytest.mark.slow
-def test_a_client_falls_back_and_so_does_one_made_from_it(do: Program, file: str, secured: Cluster) -> None:
+def test_a_client_and_its_clone_both_fall_back_to_the_working_registry_address(
+    do: Program, file: str, secured: Cluster
+) -> None:
     db = do.connect(credentials=file, timeout_s=5)
     do(db.put("k", 1))
     assert db._cluster.registries[0] == secured.registry.address
@@ -52,13 +54,13 @@ def test_a_client_falls_back_and_so_does_one_made_from_it(do: Program, file: str
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("capsys")
-def test_commands_fall_back_and_new_users_get_all_addresses(file: str, tmp_path: Path) -> None:
+def test_cli_commands_use_fallback_addresses_and_copy_them_into_new_credentials(file: str, tmp_path: Path) -> None:
     for words in (["status"], ["put", "k", "v"], ["user", "add", "ann", "--admin", "--file", str(tmp_path / "ann")]):
         assert main.main([*words, "--credentials", file]) == 0
     assert Credentials.load(tmp_path / "ann").servers[1:] == Credentials.load(file).servers
 
 
-def test_only_the_list_in_the_credentials_has_fallbacks() -> None:
+def test_registry_fallbacks_apply_only_to_addresses_from_the_credentials_file() -> None:
     listed = ["registry=a:1", "registry=b:1", "registry=c:1"]
     credentials = Credentials(listed, "", "token")
     assert new_cluster_view(None, None, credentials, True, 1).registries == ["c:1", "b:1", "a:1"]

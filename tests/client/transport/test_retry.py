@@ -63,7 +63,7 @@ def test_a_write_that_surely_did_nothing_is_sent_to_the_next_server_at_once(fail
 
 
 @pytest.mark.parametrize("code", ["timeout", "internal", "read_only", "bad_request", "too_large", "a_new_one"])
-def test_a_write_that_was_answered_with_anything_but_try_again_is_over(code: str) -> None:
+def test_a_write_is_not_resent_after_a_non_retryable_error(code: str) -> None:
     world = World(a=[no(code)], b=[ok(rev=1)])
     with pytest.raises(errors.BY_CODE.get(code, errors.Internal)):
         world.call(knowing(A, B), PUT)
@@ -80,7 +80,7 @@ def test_a_write_that_was_answered_with_nonsense_is_not_sent_again(answer: bytes
 
 
 @pytest.mark.parametrize("unknown", ["frobnicate", ["get"], None])
-def test_an_operation_that_it_does_not_know_is_treated_like_a_write(unknown: Any) -> None:
+def test_an_unknown_operation_is_treated_like_a_write(unknown: Any) -> None:
     world = World(a=[LOST], b=[ok()])
     with pytest.raises(errors.OutcomeUnknown):
         world.call(knowing(A, B), {"op": unknown})
@@ -98,7 +98,9 @@ SURELY_NOTHING = {"no_leader", "not_leader", "overloaded", "shutting_down"}
 
 @given(outcomes=st.lists(OUTCOMES, max_size=30), seed=st.integers(0, 99), data=st.booleans())
 @examples(300)
-def test_in_no_world_is_a_write_sent_after_it_may_have_happened(outcomes: list[Answer], seed: int, data: bool) -> None:
+def test_a_write_that_may_have_been_applied_is_never_resent_under_random_failures(
+    outcomes: list[Answer], seed: int, data: bool
+) -> None:
     script = in_turn([*outcomes, LOST])
     told: list[Answer] = []
 
@@ -123,7 +125,7 @@ def test_in_no_world_is_a_write_sent_after_it_may_have_happened(outcomes: list[A
 
 
 @pytest.mark.parametrize("lost", [LOST, no("timeout"), CUT])
-def test_a_delete_range_says_whether_an_earlier_attempt_may_have_deleted_more(lost: Answer) -> None:
+def test_delete_range_reports_whether_an_earlier_attempt_may_have_deleted_keys(lost: Answer) -> None:
     request = {"op": "delete_range", "prefix": "a"}
     world = World(a=[lost, ok(deleted=5)])
     assert world.call(knowing(A), request) == ok(deleted=5, **({} if lost is CUT else {"repeated": True}))
@@ -140,7 +142,7 @@ def test_an_error_is_not_definite_if_an_earlier_attempt_may_have_changed_somethi
         assert raised.value.definite == (op != "lease_revoke" or (lost is CUT and last is not LOST))
 
 
-def test_a_refusal_is_not_definite_if_the_lease_may_have_ended_since_the_first_attempt() -> None:
+def test_a_rejected_retry_of_a_leased_write_is_not_a_definite_failure() -> None:
     world = World(a=[LOST, no("bad_request")])
     call = failover.Call(knowing(A), {**PUT, "lease": 7}, None, 5.0, lambda: world.now, world.rng, repeat=True)
     with pytest.raises(errors.BadRequest) as raised:
@@ -158,7 +160,7 @@ def test_a_read_goes_on_to_the_next_server(answer: Answer) -> None:
     assert world.asked == [(A, "get"), (B, "get")]
 
 
-def test_a_server_that_does_not_answer_gets_longer_from_round_to_round() -> None:
+def test_the_attempt_timeout_doubles_each_round_for_an_unresponsive_server() -> None:
     world = World(a=[LOST, LOST, LOST, ok(found=False)])
     began_at = world.now
     world.call(knowing(A, unreachable_s=60), GET, timeout_s=60)
@@ -168,7 +170,7 @@ def test_a_server_that_does_not_answer_gets_longer_from_round_to_round() -> None
     assert [json.loads(e.payloads[0])["timeout"] for e in world.exchanges] == [0.9 * s for s in given_s]
 
 
-def test_a_read_that_nobody_answers_in_time_is_unreachable_and_names_each_reason() -> None:
+def test_an_unanswered_read_raises_unreachable_with_the_reason_for_each_server() -> None:
     world = World(a=[REFUSED], b=[CUT])
     with pytest.raises(errors.Unreachable) as caught:
         world.call(knowing(A, B), GET)
@@ -192,14 +194,14 @@ def test_a_server_that_reports_a_timeout_counts_as_having_answered() -> None:
         World(a=[no("timeout")]).call(knowing(A), GET)
 
 
-def test_only_what_the_last_round_heard_is_told() -> None:
+def test_the_error_lists_only_the_failures_from_the_last_retry_round() -> None:
     world = World(a=[no("not_leader", leader=C), REFUSED], c=[CUT])
     with pytest.raises(errors.Unreachable) as caught:
         world.call(knowing(A, unreachable_s=0.1), PUT)
     assert caught.value.message == "No server answered: a:1 can't be reached (connection refused)."
 
 
-def test_what_a_server_said_goes_before_what_none_said() -> None:
+def test_a_server_error_takes_precedence_over_connection_errors() -> None:
     world = World(a=[REFUSED], b=[no("overloaded")], c=[CUT])
     with pytest.raises(errors.Overloaded, match="The script says overloaded"):
         world.call(knowing(A, B, C), PUT)
@@ -209,7 +211,7 @@ def test_what_a_server_said_goes_before_what_none_said() -> None:
 
 
 @pytest.mark.parametrize("code", ["no_leader", "overloaded", "shutting_down"])
-def test_a_refusal_that_passes_is_waited_for(code: str) -> None:
+def test_transient_rejections_are_retried_with_backoff(code: str) -> None:
     world = World(a=[no(code), no(code), no(code), ok(rev=4)])
     assert world.call(knowing(A), PUT)["rev"] == 4
     assert len(world.pauses) == 3
@@ -225,7 +227,7 @@ def test_the_pauses_double_up_to_a_limit_and_the_last_one_ends_before_the_deadli
     assert began_at + 3.0 - timeouts.BACKOFF_MAX_S - MOMENT_S < world.now < began_at + 3.0
 
 
-def test_each_pause_is_drawn_from_all_that_is_below_its_bound() -> None:
+def test_backoff_uses_full_jitter() -> None:
     drawn: list[list[float]] = []
     for seed in range(200):
         world = World(a=[no("no_leader")] * 4 + [ok(rev=1)])
@@ -248,7 +250,7 @@ def test_a_refused_write_is_not_sent_again_if_there_is_no_time_for_an_answer() -
     assert [op for _, op in world.asked].count("put") == 1
 
 
-def test_the_time_runs_from_the_call_not_from_its_first_step() -> None:
+def test_the_timeout_starts_when_the_call_is_created() -> None:
     world = World(a=[ok(rev=1)])
     began_at = world.now
     steps = world.begin(knowing(A), PUT, timeout_s=2.0)
@@ -258,7 +260,7 @@ def test_the_time_runs_from_the_call_not_from_its_first_step() -> None:
     assert json.loads(effect.payloads[0])["timeout"] == 0.4
 
 
-def test_an_attempt_gets_time_for_a_large_request_to_travel() -> None:
+def test_a_large_request_gets_extra_time_for_transmission() -> None:
     world = World(a=[ok(rev=1)])
     began_at = world.now
     world.call(knowing(A), {**PUT, "value": "x" * 8_000_000, "client": 7, "seq": 1}, timeout_s=30.0)
@@ -267,7 +269,7 @@ def test_an_attempt_gets_time_for_a_large_request_to_travel() -> None:
     assert b'"timeout":0.9' in exchange.payloads[0][-40:], "which begins when the server has read it"
 
 
-def test_a_server_is_given_less_time_than_the_client_takes() -> None:
+def test_the_server_timeout_is_shorter_than_the_client_timeout() -> None:
     world = World(a=[ok(rev=1)])
     began_at = world.now
     world.call(knowing(A), PUT, timeout_s=2.0)
@@ -275,14 +277,14 @@ def test_a_server_is_given_less_time_than_the_client_takes() -> None:
     assert exchange[:4] == (A, [b'{"op":"put","key":"k","value":1,"timeout":1.8}'], began_at + 2.0, began_at + 2.0)
 
 
-def test_what_the_request_says_of_time_is_the_calls_to_say_and_the_callers_object_is_left_alone() -> None:
+def test_the_call_timeout_overrides_the_request_timeout_without_mutating_the_request() -> None:
     world = World(a=[ok(rev=1)])
     request = {**PUT, "timeout": 77}
     world.call(knowing(A), request, timeout_s=1.0)
     assert json.loads(world.exchanges[0].payloads[0])["timeout"] == 0.9 and request["timeout"] == 77
 
 
-def test_without_time_nothing_is_sent() -> None:
+def test_nothing_is_sent_when_the_timeout_is_zero() -> None:
     world = World(a=[ok(rev=1)])
     with pytest.raises(errors.Unreachable, match="Time ran out before any server was asked"):
         world.call(knowing(A), PUT, timeout_s=0)
@@ -296,7 +298,7 @@ def test_once_time_is_up_no_other_server_is_asked() -> None:
     assert world.asked == [(A, "get")]
 
 
-def test_where_nobody_can_be_reached_patience_is_shorter() -> None:
+def test_a_call_gives_up_early_when_no_server_is_reachable() -> None:
     world = World(a=[REFUSED], b=[CUT])
     began_at = world.now
     with pytest.raises(errors.Unreachable):
@@ -304,7 +306,7 @@ def test_where_nobody_can_be_reached_patience_is_shorter() -> None:
     assert world.now < began_at + 0.3 and len(world.exchanges) > 4
 
 
-def test_where_one_answers_and_can_not_serve_patience_is_not_shorter() -> None:
+def test_a_call_uses_its_full_timeout_when_a_server_is_reachable_but_has_no_leader() -> None:
     world = World(a=[REFUSED], b=[no("no_leader")])
     began_at = world.now
     with pytest.raises(errors.NoLeader):
@@ -324,7 +326,7 @@ def test_the_leader_that_a_reply_names_gets_the_next_request() -> None:
     assert world.asked == [(A, "put"), (B, "get"), (B, "put")]
 
 
-def test_without_discover_a_leader_with_another_address_is_not_followed() -> None:
+def test_a_hint_to_an_unlisted_leader_is_ignored_when_discovery_is_off() -> None:
     world = World(a=[ok(leader=B), no("not_leader", leader=B), ok()], b=[ok()])
     cluster = knowing(A)
     for _ in range(2):
@@ -340,7 +342,7 @@ def test_the_leader_that_a_refusal_names_is_asked_at_once() -> None:
     assert cluster.leader == C
 
 
-def test_two_servers_that_name_one_another_are_asked_once_a_round() -> None:
+def test_two_servers_that_redirect_to_each_other_are_each_tried_once_per_round() -> None:
     world = World(a=[no("not_leader", leader=B), no("not_leader", leader=B), ok(rev=1)], b=[no("not_leader", leader=A)])
     world.call(knowing(A, B), PUT)
     assert world.asked == [(A, "put"), (B, "put"), (A, "put"), (B, "put"), (A, "put")]
@@ -357,7 +359,7 @@ def test_a_leader_that_fails_is_forgotten() -> None:
 
 
 @pytest.mark.parametrize("request_", [PUT, GET, STALE])
-def test_a_server_that_is_silent_until_the_program_gives_up_is_asked_last(request_: dict[str, Any]) -> None:
+def test_a_server_that_never_answered_a_cancelled_call_is_tried_last(request_: dict[str, Any]) -> None:
     world, cluster = World(a=[ok()], b=[ok(leader=A)]), knowing(A, B, C, leader=A, sticky_node=A)
     asked = []
     for _ in range(4):
@@ -372,7 +374,7 @@ def test_a_server_that_is_silent_until_the_program_gives_up_is_asked_last(reques
 
 
 @pytest.mark.parametrize("request_", [PUT, GET, STALE])
-def test_a_silent_server_that_takes_all_the_time_of_a_call_does_not_take_that_of_the_next(
+def test_after_a_call_times_out_on_a_silent_server_the_next_call_uses_another(
     request_: dict[str, Any],
 ) -> None:
     world, cluster = World(a=[LOST], b=[ok()]), knowing(A, B, answering=set())
@@ -382,7 +384,7 @@ def test_a_silent_server_that_takes_all_the_time_of_a_call_does_not_take_that_of
 
 
 @pytest.mark.parametrize("hint", ["nonsense", "host:99999", "", 7, None, ["a:1"], {"address": B}])
-def test_a_hint_that_is_no_address_is_no_hint(hint: Any) -> None:
+def test_a_malformed_leader_hint_is_ignored(hint: Any) -> None:
     world = World(a=[no("no_leader", leader=hint), ok(rev=1, leader=hint)])
     cluster = knowing(A)
     world.call(cluster, PUT)
@@ -390,7 +392,9 @@ def test_a_hint_that_is_no_address_is_no_hint(hint: Any) -> None:
 
 
 @pytest.mark.parametrize("request_", [STALE, {"op": "ping"}, {"op": "status"}, {"op": "log"}, {"op": "snapshot"}])
-def test_stale_reads_and_questions_about_a_node_stay_at_home(request_: dict[str, Any]) -> None:
+def test_stale_reads_and_status_requests_stay_on_the_same_node_instead_of_following_the_leader(
+    request_: dict[str, Any],
+) -> None:
     world = World(a=[ok(leader=B)], b=[ok()])
     cluster = knowing(A, B)
     world.call(cluster, PUT)
@@ -400,7 +404,7 @@ def test_stale_reads_and_questions_about_a_node_stay_at_home(request_: dict[str,
     assert (cluster.sticky_node, cluster.leader) == (A, B)
 
 
-def test_a_home_that_fails_is_left_for_good() -> None:
+def test_the_client_switches_its_preferred_node_after_a_failed_stale_read() -> None:
     world = World(a=[ok(), CUT, ok()], b=[ok()])
     cluster = knowing(A, B)
     world.call(cluster, STALE)
@@ -409,7 +413,7 @@ def test_a_home_that_fails_is_left_for_good() -> None:
     assert [address for address, _ in world.asked] == [A, A, B, B]
 
 
-def test_a_home_that_fails_a_write_is_left_for_good() -> None:
+def test_the_client_switches_its_preferred_node_after_a_failed_write() -> None:
     world = World(a=[ok(), CUT, ok()], b=[ok()])
     cluster = knowing(A, B)
     world.call(cluster, PUT)
@@ -418,7 +422,7 @@ def test_a_home_that_fails_a_write_is_left_for_good() -> None:
     assert [address for address, _ in world.asked] == [A, A, B, B]
 
 
-def test_a_leader_that_fails_a_question_of_another_kind_is_forgotten() -> None:
+def test_the_cached_leader_is_dropped_after_it_fails_a_stale_read() -> None:
     world = World(a=[ok(), CUT, ok()], b=[ok()])
     cluster = knowing(A, B)
     world.call(cluster, PUT)
@@ -427,7 +431,7 @@ def test_a_leader_that_fails_a_question_of_another_kind_is_forgotten() -> None:
     assert [address for address, _ in world.asked] == [A, A, B, B]
 
 
-def test_a_question_at_an_address_goes_there_and_teaches_nothing() -> None:
+def test_a_request_pinned_to_an_address_does_not_update_routing_state() -> None:
     world = World(a=[ok()], c=[ok(leader=B)])
     cluster = ClusterView([A], REGISTRY)
     world.call(cluster, {"op": "status"}, at=C)
@@ -435,14 +439,14 @@ def test_a_question_at_an_address_goes_there_and_teaches_nothing() -> None:
     assert (cluster.sticky_node, cluster.leader, cluster.servers) == (None, None, (A,))
 
 
-def test_a_question_at_an_address_that_can_not_be_reached_is_over_at_once() -> None:
+def test_a_request_pinned_to_an_unreachable_address_fails_immediately() -> None:
     world = World(a=[ok()], c=[REFUSED])
     with pytest.raises(errors.Unreachable, match="c:3 can't be reached"):
         world.call(knowing(A), {"op": "status"}, at=C)
     assert world.asked == [(C, "status")] and world.pauses == []
 
 
-def test_a_question_at_an_address_waits_for_that_server_alone() -> None:
+def test_a_request_pinned_to_an_address_is_retried_only_on_that_server() -> None:
     world = World(c=[no("no_leader"), no("no_leader", leader=A), ok()], a=[ok()], registry=[ok(nodes=[])])
     world.call(ClusterView([A], REGISTRY), GET, at=C)
     assert world.asked == [(C, "get")] * 3
@@ -451,7 +455,7 @@ def test_a_question_at_an_address_waits_for_that_server_alone() -> None:
 # What it learns
 
 
-def test_the_first_server_that_serves_is_asked_who_the_others_are_once() -> None:
+def test_the_member_list_is_fetched_once_from_the_first_server_that_responds() -> None:
     members = [{"address": A}, {"address": "http://b:2/"}, {"address": "nonsense"}, {"address": None}, 7]
     world = World(a=lambda r: ok(members=members, leader={"address": B}) if r["op"] == "status" else ok(), b=[ok()])
     cluster = ClusterView([A])
@@ -461,7 +465,7 @@ def test_the_first_server_that_serves_is_asked_who_the_others_are_once() -> None
     assert cluster.servers == (A, B) and cluster.is_known(B)
 
 
-def test_after_a_failure_it_learns_again_and_lets_go_of_who_left() -> None:
+def test_a_failure_refreshes_the_member_list_and_drops_removed_members() -> None:
     members = in_turn([ok(members=[{"address": A}, {"address": B}]), ok(members=[{"address": A}, {"address": C}])])
     world = World(a=lambda r: members(r) if r["op"] == "status" else ok(leader=B), b=[CUT])
     cluster = ClusterView([A])
@@ -472,7 +476,7 @@ def test_after_a_failure_it_learns_again_and_lets_go_of_who_left() -> None:
     assert cluster.servers == (A, C)
 
 
-def test_a_connection_to_the_leader_is_kept_whether_or_not_it_is_a_known_member() -> None:
+def test_the_leader_counts_as_a_known_server_even_if_missing_from_the_member_list() -> None:
     world = World(a=lambda r: ok(members=[{"address": A}]) if r["op"] == "status" else ok(leader=B))
     cluster = ClusterView([A])
     world.call(cluster, GET)
@@ -480,7 +484,7 @@ def test_a_connection_to_the_leader_is_kept_whether_or_not_it_is_a_known_member(
 
 
 @pytest.mark.parametrize("status", [REFUSED, LOST, b"nonsense", b"[1]", no("internal"), ok(members=7), ok(members=[])])
-def test_what_can_not_be_learnt_spoils_no_reply_and_no_knowledge(status: Answer) -> None:
+def test_failed_discovery_affects_neither_the_reply_nor_the_known_servers(status: Answer) -> None:
     world = World(a=lambda r: status if r["op"] == "status" else ok(rev=1))
     cluster = ClusterView([A], learnt=(B,))
     began_at = world.now
@@ -489,7 +493,7 @@ def test_what_can_not_be_learnt_spoils_no_reply_and_no_knowledge(status: Answer)
     assert world.now <= began_at + timeouts.PROBE_TIMEOUT_S + MOMENT_S
 
 
-def test_one_of_the_calls_that_overlap_asks_who_the_others_are() -> None:
+def test_only_one_of_several_concurrent_calls_fetches_the_member_list() -> None:
     world = World(a=[ok(members=[])])
     cluster = ClusterView([A])
     first, second = world.begin(cluster, GET), world.begin(cluster, GET)
@@ -515,7 +519,7 @@ def test_the_registry_is_asked_again_after_each_round_that_failed() -> None:
     assert world.asked == [a, registry, (B, "ping"), a, registry, b]
 
 
-def test_a_call_after_one_that_found_no_server_begins_with_the_registry() -> None:
+def test_a_call_queries_the_registry_first_if_the_previous_call_reached_no_server() -> None:
     world = World(registry=[LOST, ok(nodes=[{"address": B}])], a=[LOST], b=[ok(rev=1)])
     cluster = knowing(learnt=(A,), registry=REGISTRY)
     for _ in range(2):  # the second one has time left for the server, though the registry is silent, too
@@ -538,7 +542,7 @@ def test_a_call_after_one_that_found_no_server_begins_with_the_registry() -> Non
         (ok(nodes={"a": 1}), "registry at registry:9 names no node"),
     ],
 )
-def test_a_registry_that_names_nobody_is_asked_until_time_is_up_and_the_error_says_why(
+def test_a_failing_or_empty_registry_is_retried_until_timeout_and_the_cause_is_reported(
     nodes: Answer, cause: str
 ) -> None:
     world = World(registry=[nodes])
@@ -548,7 +552,7 @@ def test_a_registry_that_names_nobody_is_asked_until_time_is_up_and_the_error_sa
     assert len(world.exchanges) > 2 and world.now <= began_at + 4 + MOMENT_S
 
 
-def test_a_registry_that_refuses_the_client_says_so_at_once() -> None:
+def test_an_unauthorized_error_from_the_registry_is_raised_immediately() -> None:
     world = World(registry=[no("unauthorized")])
     with pytest.raises(errors.Unauthorized):
         world.call(knowing(registry=REGISTRY), GET)
@@ -556,7 +560,7 @@ def test_a_registry_that_refuses_the_client_says_so_at_once() -> None:
 
 
 @pytest.mark.parametrize("registry", [None, REGISTRY])
-def test_a_last_attempt_that_had_no_time_does_not_hide_the_cause(registry: str | None) -> None:
+def test_a_timeout_on_the_last_attempt_does_not_mask_the_real_error(registry: str | None) -> None:
     def answer(request: dict[str, Any]) -> Answer:
         return REFUSED if world.now < 104.1 else LOST
 
@@ -566,7 +570,7 @@ def test_a_last_attempt_that_had_no_time_does_not_hide_the_cause(registry: str |
     assert world.now > 104.1
 
 
-def test_only_learnt_addresses_must_show_their_cluster() -> None:
+def test_the_cluster_id_is_checked_only_for_discovered_addresses() -> None:
     world = World(a=[no("not_leader", leader=B)], b=[ok()], c=[ok()], registry=[ok(nodes=[{"address": C}])])
     cluster = knowing(A, registry=REGISTRY, discover=True, registry_due=True, answering={A, B})
     world.call(cluster, PUT)
@@ -593,7 +597,7 @@ def balanced(*answers: Answer) -> World:
 
 
 @pytest.mark.parametrize("request_", [PUT, GET])
-def test_a_leader_that_drops_packets_costs_a_moment_and_ever_more_rarely(request_: dict[str, Any]) -> None:
+def test_a_leader_that_drops_packets_is_probed_briefly_and_with_backoff(request_: dict[str, Any]) -> None:
     world, cluster = balanced(), ClusterView([A])
     for _ in range(600):
         world.now += 1
@@ -609,19 +613,19 @@ def test_a_leader_that_drops_packets_costs_a_moment_and_ever_more_rarely(request
 
 
 @pytest.mark.parametrize("hiccup", [CUT, no("no_leader"), no("shutting_down")])
-def test_after_a_hiccup_a_call_is_soon_back_at_the_address_that_works(hiccup: Answer) -> None:
+def test_after_a_transient_failure_a_call_quickly_returns_to_the_working_address(hiccup: Answer) -> None:
     world, cluster = balanced(hiccup), ClusterView([A])
     world.call(cluster, PUT)
     assert world.now < 100.5
 
 
-def test_refusals_that_pass_quickly_send_no_call_to_silent_addresses_again() -> None:
+def test_brief_overload_does_not_cause_repeated_attempts_on_silent_addresses() -> None:
     world, cluster = balanced(*[no("overloaded")] * 5), ClusterView([A])
     world.call(cluster, PUT)
     assert [address for address, _ in world.asked if address != A] == [B, C] and world.now < 101
 
 
-def test_a_silent_address_gets_more_time_while_the_one_that_works_goes_on_refusing() -> None:
+def test_a_slow_server_gets_longer_timeouts_while_another_keeps_rejecting_the_write() -> None:
     def far(request: dict[str, Any]) -> Answer:
         return ok() if world.exchanges[-1].deadline_at - world.now > 0.5 else LOST
 
@@ -629,7 +633,7 @@ def test_a_silent_address_gets_more_time_while_the_one_that_works_goes_on_refusi
     assert world.call(ClusterView([A], learnt=[B]), PUT) == ok()
 
 
-def test_a_learnt_address_gets_all_the_time_if_nothing_else_works() -> None:
+def test_a_discovered_address_gets_the_full_attempt_timeout_if_no_other_server_responds() -> None:
     def far(request: dict[str, Any]) -> Answer:
         return ok() if world.exchanges[-1].deadline_at - world.now > 0.9 else LOST
 
@@ -638,12 +642,12 @@ def test_a_learnt_address_gets_all_the_time_if_nothing_else_works() -> None:
     assert world.pauses == []
 
 
-def test_what_the_registry_does_not_know_is_not_forgotten() -> None:
+def test_an_empty_registry_reply_does_not_erase_known_servers() -> None:
     world = World(registry=[ok(nodes=[])], a=[REFUSED, ok(rev=1)])
     assert world.call(ClusterView([], REGISTRY, discover=False, learnt=(A,)), PUT)["rev"] == 1
 
 
-def test_an_answers_fields_are_the_errors_whatever_they_are_called() -> None:
+def test_error_reply_fields_are_exposed_on_the_exception_whatever_their_names() -> None:
     world = World(a=[no("compacted", oldest=7, self=1, kind=2, id=3)])
     with pytest.raises(errors.Compacted) as caught:
         world.call(knowing(A), PUT)
@@ -658,7 +662,7 @@ def op(effect: Step) -> str:
     return str(json.loads(effect.payloads[0])["op"])
 
 
-def test_before_its_first_write_to_a_server_it_asks_something_harmless() -> None:
+def test_the_client_pings_a_server_before_its_first_write_to_it() -> None:
     world = World(a=[LOST], b=[ok()])
     cluster = knowing(A, B, answering=set())
     for _ in range(2):
@@ -682,7 +686,7 @@ def test_nothing_is_written_to_a_server_that_refuses_the_connection(discover: bo
     assert world.asked == [(B, harmless), (A, harmless), (A, harmless)]
 
 
-def test_a_server_that_fell_silent_is_asked_something_harmless_again() -> None:
+def test_a_server_that_timed_out_is_pinged_before_the_next_write() -> None:
     world = World(a=lambda r: LOST if world.now < 101 and r["op"] == "put" else ok())
     cluster = knowing(A)
     with pytest.raises(errors.OutcomeUnknown):
@@ -698,7 +702,7 @@ def steps_of(world: World, cluster: ClusterView) -> int:
 
 @pytest.mark.parametrize("interrupt", [KeyboardInterrupt, asyncio.CancelledError, GeneratorExit])
 @pytest.mark.parametrize("at", range(steps_of(*eventful())))
-def test_a_call_given_up_at_any_step_leaves_nothing_behind(at: int, interrupt: type[BaseException]) -> None:
+def test_a_call_interrupted_at_any_step_does_not_affect_the_next_call(at: int, interrupt: type[BaseException]) -> None:
     world, cluster = eventful()
     steps = world.begin(cluster, PUT)
     effect = next(steps)
@@ -712,7 +716,7 @@ def test_a_call_given_up_at_any_step_leaves_nothing_behind(at: int, interrupt: t
     assert cluster.servers == (A, B), "what was to be learnt is learnt the next time"
 
 
-def test_a_server_is_given_less_time_than_the_client_takes_and_no_more_than_it_takes_on() -> None:
+def test_the_server_timeout_is_clamped_to_the_allowed_range() -> None:
     for patience_s, given_s in ((10.0, 9.0), (1e-9, 0.001), (1e6, TIMEOUT_MAX_S)):
         world = World(a=[ok()])
         world.now = 0.0
@@ -720,7 +724,7 @@ def test_a_server_is_given_less_time_than_the_client_takes_and_no_more_than_it_t
         assert json.loads(world.exchanges[0].payloads[0])["timeout"] == given_s
 
 
-def test_closing_a_call_that_waits_makes_no_further_step() -> None:
+def test_closing_a_pending_call_stops_its_generator() -> None:
     world = World(a=[ok()])
     steps = world.begin(ClusterView([A]), PUT)
     next(steps)

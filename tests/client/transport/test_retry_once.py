@@ -33,14 +33,14 @@ def test_a_numbered_write_is_sent_again_with_its_number_whatever_happened(failur
 
 
 @pytest.mark.parametrize("op", ["lease_grant", "frobnicate"])
-def test_a_number_makes_only_a_write_of_data_repeatable(op: str) -> None:
+def test_a_sequence_number_makes_only_data_writes_retryable(op: str) -> None:
     world = World(a=[no("internal")], b=[ok()])
     with pytest.raises(errors.Internal):
         world.call(knowing(A, B), {"op": op, "client": 7, "seq": 1})
 
 
 @pytest.mark.parametrize("last", [no("no_leader"), no("read_only"), REFUSED, no("forbidden")])
-def test_when_time_is_up_what_may_have_happened_is_told_whatever_came_later(last: Answer) -> None:
+def test_a_lost_reply_results_in_outcome_unknown_despite_later_rejections(last: Answer) -> None:
     world = World(a=[LOST, last])
     with pytest.raises(errors.OutcomeUnknown) as caught:
         world.call(knowing(A), INCR, timeout_s=3.0)
@@ -54,19 +54,19 @@ def test_a_numbered_write_that_surely_did_nothing_says_so_when_time_is_up() -> N
 
 
 @pytest.mark.parametrize("code", ["bad_request", "too_large"])
-def test_the_first_answer_of_a_numbered_write_is_believed_when_it_comes_at_last(code: str) -> None:
+def test_a_validation_error_on_a_retried_session_write_is_raised_as_is(code: str) -> None:
     world = World(a=[LOST, no(code)], b=[no("no_leader")])
     with pytest.raises(errors.BY_CODE[code]):
         world.call(knowing(A, B), INCR)
 
 
-def test_a_session_that_expired_before_the_write_is_definite() -> None:
+def test_session_expiry_before_a_write_is_a_definite_failure() -> None:
     with pytest.raises(errors.SessionExpired) as caught:
         World(a=[no("no_leader"), no("session_expired")]).call(knowing(A), INCR)
     assert caught.value.definite
 
 
-def test_a_session_that_expired_while_the_write_was_on_its_way_leaves_it_open() -> None:
+def test_session_expiry_after_a_lost_reply_leaves_the_outcome_unknown() -> None:
     with pytest.raises(errors.SessionExpired) as caught:
         World(a=[LOST, no("session_expired")]).call(knowing(A), INCR)
     assert isinstance(caught.value, errors.SessionLost) and caught.value.definite is False
@@ -82,7 +82,7 @@ NOTHING = {"no_leader", "overloaded", "read_only"}
 @pytest.mark.slow
 @given(outcomes=st.lists(ATTEMPTS, max_size=12), seed=st.integers(0, 99))
 @examples(400)
-def test_no_error_of_a_numbered_write_is_definite_after_an_attempt_that_may_have_been_done(
+def test_a_session_write_error_is_definite_only_if_no_attempt_could_have_been_applied(
     outcomes: list[Answer], seed: int
 ) -> None:
     told: list[Answer] = []
@@ -151,25 +151,25 @@ def kinds(outcomes: list[Outcome]) -> list[str]:
     return [o.code if isinstance(o, errors.DdbError) else "ok" for o in outcomes]
 
 
-def test_what_is_answered_is_answered_in_the_order_of_the_requests() -> None:
+def test_pipeline_results_are_returned_in_request_order() -> None:
     world = Together([ok(rev=n) for n in range(4)])
     assert world.fire(PUTS) == [ok(rev=n) for n in range(4)]
     assert world.sent == {A: [0, 1, 2, 3]}
 
 
-def test_where_nothing_was_sent_all_of_it_goes_elsewhere() -> None:
+def test_an_unsent_pipeline_is_retried_in_full_on_another_server() -> None:
     world = Together([REFUSED] * 4, [ok(rev=1)] * 4)
     assert kinds(world.fire(PUTS)) == ["ok"] * 4
     assert world.sent == {A: [0, 1, 2, 3], B: [0, 1, 2, 3]}
 
 
-def test_what_was_sent_and_not_answered_is_unknown_and_what_was_not_sent_goes_elsewhere_only_behind_nothing() -> None:
+def test_a_broken_pipeline_reports_unanswered_writes_as_unknown_and_retries_unsent_ones() -> None:
     world = Together([ok(rev=1), LOST, CUT, CUT], [ok(rev=2)] * 4)
     assert kinds(world.fire(PUTS)) == ["ok", "outcome_unknown", "ok", "ok"]
     assert world.sent == {A: [0, 1, 2, 3], B: [2, 3]}
 
 
-def test_a_refused_write_that_a_later_one_overtook_is_not_sent_again() -> None:
+def test_a_rejected_pipelined_write_is_not_retried_if_a_later_write_succeeded() -> None:
     world = Together([no("overloaded"), ok(rev=1), no("overloaded"), no("overloaded")], [ok(rev=2)] * 4)
     assert kinds(world.fire(PUTS)) == ["overloaded", "ok", "ok", "ok"]
     assert world.sent == {A: [0, 1, 2, 3], B: [2, 3]}
@@ -186,7 +186,7 @@ def test_numbered_writes_that_were_not_answered_are_all_sent_again() -> None:
     assert world.sent == {A: [0, 1, 2, 3], B: [1, 2, 3]}
 
 
-def test_when_time_is_up_each_of_them_has_its_own_error() -> None:
+def test_each_call_in_a_timed_out_pipeline_gets_its_own_outcome() -> None:
     world = Together([ok(rev=1), LOST, no("no_leader"), no("no_leader")], [no("no_leader")] * 4)
     assert kinds(world.fire(NUMBERED, 0.2)) == ["ok", "outcome_unknown", "no_leader", "no_leader"]
 
@@ -196,7 +196,7 @@ EACH = st.sampled_from([REFUSED, CUT, LOST, ok(rev=1), no("overloaded"), no("tim
 
 @given(rounds=st.lists(st.lists(EACH, min_size=4, max_size=4), min_size=1, max_size=6), once=st.booleans())
 @examples(300)
-def test_in_no_world_is_a_write_of_several_sent_after_it_may_have_happened(
+def test_a_pipelined_write_that_may_have_been_applied_is_resent_only_in_a_session(
     rounds: list[list[Answer]], once: bool
 ) -> None:
     world = Together(*rounds, [ok(rev=1)] * 4)
@@ -212,7 +212,7 @@ def test_in_no_world_is_a_write_of_several_sent_after_it_may_have_happened(
 
 
 @pytest.mark.parametrize("address", [A, "/a/socket"])
-def test_a_client_is_connected_suspended_or_lost_as_its_calls_go(address: str) -> None:
+def test_the_connection_state_reflects_the_outcome_of_each_call(address: str) -> None:
     def answering(answers: list[Answer]) -> World:
         world = World()
         world.servers[address] = in_turn(answers)
@@ -231,7 +231,7 @@ def test_a_client_is_connected_suspended_or_lost_as_its_calls_go(address: str) -
     assert told == ["connected", "suspended", "connected", "suspended", "lost", "connected", "suspended"]
 
 
-def test_a_question_at_one_address_says_nothing_about_the_cluster() -> None:
+def test_a_failed_request_to_a_pinned_address_does_not_change_the_connection_state() -> None:
     known = ClusterView((A,), discover=False)
     with pytest.raises(errors.Unreachable):
         World(b=[REFUSED]).call(known, {"op": "status"}, at=B, timeout_s=0.2)

@@ -45,9 +45,7 @@ def test_a_dead_leader_is_forgotten(server: FakeServer, other: FakeServer) -> No
         assert db.put("k", 2).rev == 3
 
 
-def test_stale_reads_and_questions_about_a_node_stay_with_the_first_server(
-    server: FakeServer, other: FakeServer
-) -> None:
+def test_stale_reads_and_status_requests_stay_on_the_first_server(server: FakeServer, other: FakeServer) -> None:
     server.answer = lambda request: {"ok": True, "rev": 1, "found": False, "leader": other.address}
     with client_of(server, other) as db:
         db.put("k", 1)
@@ -57,7 +55,7 @@ def test_stale_reads_and_questions_about_a_node_stay_with_the_first_server(
     assert server.requests[1]["read"] == "stale" and server.requests[1]["max_lag"] == 0.5
 
 
-def test_a_question_at_an_address_goes_there_and_nowhere_else(server: FakeServer, other: FakeServer) -> None:
+def test_a_request_pinned_to_an_address_is_sent_only_to_that_address(server: FakeServer, other: FakeServer) -> None:
     with client_of(server) as db:
         db.status(at=other.address)
         with pytest.raises(errors.Unreachable):
@@ -92,7 +90,7 @@ def test_the_registry_tells_where_the_nodes_are(server: FakeServer, other: FakeS
     assert (server.ops, other.ops) == (["nodes"], ["status", "put"])
 
 
-def test_a_node_that_is_given_as_a_registry_is_told_from_one(server: FakeServer) -> None:
+def test_using_a_node_address_as_the_registry_raises_a_clear_error(server: FakeServer) -> None:
     server.answer = lambda request: failure("bad_request")
     with ddb.connect(registry=server.address) as db, pytest.raises(errors.BadRequest, match="is no registry"):
         db.get("k")
@@ -109,7 +107,7 @@ def test_a_registry_without_nodes_is_asked_until_time_is_up(
     assert len(server.requests) == 4
 
 
-def test_the_environment_names_the_servers_if_nothing_else_does(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_ddb_server_variable_is_used_only_when_no_address_is_given(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("DDB_SERVER", "h:1,h:2")
     for connect in (ddb.connect, ddb.aio.connect):
         assert connect().servers == ("h:1", "h:2")
@@ -120,13 +118,13 @@ def test_the_environment_names_the_servers_if_nothing_else_does(monkeypatch: pyt
 
 
 @pytest.mark.parametrize("servers", ["", ",", "host:", "host:port", "host:99999", ":80", 9050, [5], [None], [b"h:1"]])
-def test_an_address_that_is_none_is_refused_before_anything_is_sent(servers: Any) -> None:
+def test_an_invalid_address_is_rejected_by_connect(servers: Any) -> None:
     with pytest.raises(errors.BadRequest):
         ddb.connect(servers)
 
 
 @simulated(3)
-async def test_a_first_address_that_never_answers_costs_little_and_no_unknown_outcome(sim: Observed) -> None:
+async def test_an_unresponsive_first_address_causes_only_a_short_delay_and_no_error(sim: Observed) -> None:
     frozen = sim.followers[0]
     sim.pause(frozen, 600)
     with sim.takes(0, 1.3):

@@ -36,13 +36,13 @@ def test_without_a_node_every_call_ends_in_time() -> None:
                     call()
 
 
-def test_the_timeout_of_a_call_outlasts_that_of_its_client_while_no_node_answers(server: FakeServer) -> None:
+def test_a_per_call_timeout_overrides_a_shorter_client_timeout(server: FakeServer) -> None:
     with ddb.connect(server.address, timeout_s=0.001, discover=False) as db:
         server.answer = lambda request: {"ok": True, "found": False, "rev": 1} if len(server.requests) > 3 else None
         assert db.get("k", timeout_s=HOUR_S) is None
 
 
-def test_a_call_that_waits_for_nobody_else_still_waits_its_timeout_for_a_majority(
+def test_non_blocking_lock_and_queue_calls_still_retry_while_there_is_no_leader(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     each_request_takes(100, server, monkeypatch)
@@ -54,7 +54,7 @@ def test_a_call_that_waits_for_nobody_else_still_waits_its_timeout_for_a_majorit
     assert server.ops == ["lease_grant"] * 3 + ["scan"] * 3
 
 
-def test_a_wait_for_a_change_ends_in_time_also_while_no_node_answers(
+def test_watch_wait_times_out_while_reconnecting_to_an_unresponsive_node(
     server: FakeServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ddb.client.generated.watch.FIRST_REPLY_S", HOUR_S)
@@ -66,7 +66,7 @@ def test_a_wait_for_a_change_ends_in_time_also_while_no_node_answers(
         assert watch.wait(0.01) is None
 
 
-def test_a_watch_that_no_node_serves_is_unreachable_in_time(server: FakeServer) -> None:
+def test_starting_a_watch_times_out_with_unreachable_when_the_server_is_down(server: FakeServer) -> None:
     server.close()
     with client_of(server, timeout_s=HOUR_S) as db, pytest.raises(errors.Unreachable):
         db.watch("k", timeout_s=0.05)

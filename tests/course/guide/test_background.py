@@ -41,7 +41,7 @@ run_command(guide)
 
 @pytest.mark.parametrize("work", ["tidy", "stuck"])
 @pytest.mark.parametrize("end", ["cancel", "kill"])
-def test_unwanted_work_may_clean_up_and_ends_even_if_it_is_stuck(tmp_path, end, work):
+def test_a_background_job_exits_when_cancelled_or_orphaned_even_if_it_is_stuck(tmp_path, end, work):
     cleaned_up = tmp_path / "cleaned up"
     command = [sys.executable, "-c", GUIDE, cleaned_up, work]
     with subprocess.Popen(command, cwd=REPOSITORY, stdin=subprocess.PIPE, stdout=subprocess.PIPE, bufsize=0) as guide:

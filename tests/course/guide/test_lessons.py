@@ -42,7 +42,7 @@ def command(*arguments):
     return ran.returncode, ran.stdout.decode()
 
 
-def test_the_path_has_every_stage_and_exercise_and_no_solution_comes_early():
+def test_the_lessons_cover_every_stage_and_exercise_without_revealing_solutions_early():
     checked = {one for lesson in LESSONS.values() for group in lesson.groups.values() for one in group}
     assert checked >= {one for group in (*STAGES.values(), *EXTENSIONS.values()) for one in group}
     assert set(bug.BUGS) <= {lesson.version for lesson in LESSONS.values()}
@@ -77,7 +77,7 @@ def test_a_solution_comes_only_after_a_warning():
 
 
 @pytest.mark.parametrize("progress", [b"", b"[]", b"\xff", b'{"finished": 3}', b'{"finished": [], "files": []}'])
-def test_damaged_progress_costs_no_work(progress):
+def test_a_corrupt_progress_file_does_not_cause_saved_work_to_be_overwritten(progress):
     DIRECTORY.mkdir()
     PROGRESS.write_bytes(progress)
     (DIRECTORY / "mine.py").write_text("my work")
@@ -87,7 +87,7 @@ def test_damaged_progress_costs_no_work(progress):
     assert Workspace().file.read_text() == "my work"
 
 
-def test_a_stage_finishes_those_it_builds_on_and_the_direct_route_skips_exercises():
+def test_passing_a_stage_completes_its_prerequisites_and_the_raft_track_skips_exercises():
     workspace = Workspace()
     workspace.choose("raft")
     workspace.enter(LESSONS["sessions"])
@@ -112,7 +112,7 @@ def test_a_stage_finishes_those_it_builds_on_and_the_direct_route_skips_exercise
         (LESSONS["2.1-build"].template, "2.1-build"),
     ],
 )
-def test_an_existing_file_continues_where_it_is(program, lesson):
+def test_adopting_an_existing_file_resumes_at_the_matching_lesson(program, lesson):
     file = Path("my 'raft' 🚢.py")
     file.write_text(program(), encoding="utf-8")
     workspace = Workspace()
@@ -140,7 +140,7 @@ def test_a_moved_file_keeps_its_lesson_and_its_progress(name):
 
 
 @pytest.mark.slow
-def test_the_cause_comes_before_the_threads_and_the_task_stays_in_sight():
+def test_the_failure_screen_shows_the_diagnosis_before_the_thread_dump():
     verdict = verdicts("voting", file_before("voting").replace("self.leader = self.name", "self.leeder = self.name"))[
         -1
     ]
@@ -149,7 +149,7 @@ def test_the_cause_comes_before_the_threads_and_the_task_stays_in_sight():
 
 
 @pytest.mark.slow
-def test_delete_must_count_a_key_whose_value_is_null():
+def test_the_delete_exercise_fails_a_solution_that_miscounts_null_values():
     text = LESSONS["1.0-build"].template()
     for change in [*SOLUTIONS["1.0"], ("int(key in self.data)", "int(self.data.get(key) is not None)")]:
         text = text.replace(*change)
@@ -167,7 +167,7 @@ def test_an_exercise_fails_until_it_is_solved(name):
     assert verdicts(name, text)[-1].is_finished
 
 
-def test_only_a_change_to_the_program_or_its_modules_is_a_save():
+def test_only_edits_to_the_program_or_its_imports_count_as_a_save():
     program, module = Path("mine.py"), Path("parts/log.py")
     module.parent.mkdir()
     program.write_text("import os, mine, helper\n")
@@ -187,14 +187,14 @@ def test_wide_characters_count_twice():
 
 
 @pytest.mark.slow
-def test_the_last_failure_runs_first_and_the_full_check_has_the_last_word():
+def test_the_last_failed_scenario_runs_first_but_the_full_check_decides_the_verdict():
     broken = file_before("voting").replace('"granted": granted}', '"granted": True}')
     first, final = verdicts("voting", broken, Rerun("refuses_old_candidates", 1))
     assert (first.rerun.scenario, final.rerun.scenario) == ("refuses_old_candidates", "votes_once")
 
 
 @pytest.mark.release
-def test_a_race_that_only_random_schedules_find_keeps_the_stage_open():
+def test_a_race_found_only_by_random_schedules_still_fails_the_stage():
     racy = with_changes(file_before("committing"), RACES["two locks in both orders"])
     first, final = verdicts("committing", racy)
     assert first.praise and not first.is_finished and not final.is_finished
@@ -202,7 +202,7 @@ def test_a_race_that_only_random_schedules_find_keeps_the_stage_open():
 
 
 @pytest.mark.slow
-def test_without_a_terminal_it_prints_the_task_and_moves_on_when_that_is_finished():
+def test_without_a_terminal_the_guide_prints_the_task_and_advances_past_a_finished_stage():
     Path("mine.py").write_text(file_before("voting"), encoding="utf-8")
     code, output = command()
     assert code == 0 and re.search(r"voting stage is finished.*appending, step 1.*Edit  mine.py:\d", output, re.DOTALL)
@@ -211,7 +211,7 @@ def test_without_a_terminal_it_prints_the_task_and_moves_on_when_that_is_finishe
 
 
 @pytest.mark.slow
-def test_a_wrong_start_gets_a_sentence():
+def test_a_bad_argument_or_unusable_workspace_exits_2_with_an_error_message():
     DIRECTORY.touch()
     for arguments, said in [(["vote"], "voting"), (["check", "raft"], "course.check"), ([], "Can't create")]:
         code, output = command(*arguments)

@@ -47,7 +47,7 @@ def test_each_reset_keeps_its_own_exact_copy(workspace):
         do_reset(workspace)
 
 
-def test_an_adopted_symlink_stays_one_and_the_printed_command_brings_the_work_back(workspace):
+def test_a_reset_preserves_a_symlink_and_prints_a_working_undo_command(workspace):
     real, link = Path("elsewhere/real.py"), Path("-Ann's server.py")
     real.parent.mkdir()
     real.write_bytes(TEMPLATE + ODD)
@@ -73,7 +73,7 @@ def test_a_full_disk_leaves_the_file_alone(workspace, work):
     assert {file.read_bytes() for file in DIRECTORY.rglob("*") if file.is_file() and file != PROGRESS} == {work}
 
 
-def test_a_stage_returns_to_its_own_checkpoints_only(workspace):
+def test_a_reset_restores_only_checkpoints_from_the_current_stage(workspace):
     workspace.enter(LESSONS["voting"])
     begin(workspace, "voting", "lead", b"most of voting")
     workspace.enter(LESSONS["appending"])
@@ -92,7 +92,7 @@ def test_a_stage_returns_to_its_own_checkpoints_only(workspace):
 
 
 @pytest.mark.parametrize("since", ["another stage", "another file", "damage"])
-def test_checkpoints_that_no_longer_fit_are_not_used(workspace, since):
+def test_outdated_or_corrupt_checkpoints_are_not_restored(workspace, since):
     workspace.enter(LESSONS["reading"])
     checkpoints.note(workspace, Verdict(problem="Stale.", stage="reading", is_final=True), b"before reading")
     workspace.record(has_passed=True)
@@ -107,7 +107,7 @@ def test_checkpoints_that_no_longer_fit_are_not_used(workspace, since):
         do_reset(workspace)
 
 
-def test_progress_without_checkpoints_or_a_port_opens_and_refuses_a_reset(workspace):
+def test_a_progress_file_without_checkpoints_loads_but_cannot_be_reset(workspace):
     PROGRESS.write_text(json.dumps({"lesson": "appending", "finished": ["voting"], "raft_only": True, "files": {}}))
     resumed = Workspace()
     assert (resumed.lesson.name, resumed.notice, resumed.port) == ("appending", "", 0)

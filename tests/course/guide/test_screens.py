@@ -62,7 +62,7 @@ def assert_visible(workspace, verdict, *texts):
         ("a voter forgets its snapshot", "snapshots", '"last_term":10,"length":2'),
     ],
 )
-def test_a_wrong_raft_shows_the_message_that_the_verdict_is_about(tmp_path, name, stage, message):
+def test_the_failure_screen_shows_the_raft_message_behind_the_verdict(tmp_path, name, stage, message):
     mutant = next(one for one in MUTANTS if one.name == name and one.version != "3.0")
     workspace = workspace_with(stage, Path(mutant.write(tmp_path)).read_text("utf-8"))
     verdict = first_verdict(workspace, Rerun(mutant.refused_by.__name__, 1))
@@ -78,7 +78,7 @@ def test_an_exercise_shows_its_task_its_failure_and_the_last_two_exchanges(name)
     assert_visible(workspace, verdict, workspace.lesson.exercise.task, verdict.problem, *messages)
 
 
-def test_only_the_checkers_places_are_named_as_causes():
+def test_the_failure_screen_suggests_only_locations_that_the_checker_identified():
     text = file_before("voting")
     workspace = workspace_with("voting", text)
     verdict = Verdict(problem="Wrong.", stage="voting", task=Task("voting", "lead"), rerun=Rerun("any", 1))

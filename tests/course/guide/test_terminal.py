@@ -126,19 +126,19 @@ def write_raft(student, stages, full_check_s=PATIENCE_S):
     return screen
 
 
-def test_from_a_fresh_start_through_appending_each_edit_is_acknowledged(student):
+def test_the_guide_confirms_each_step_from_a_fresh_start_through_the_appending_stage(student):
     assert "2 of 9 stages finished" in write_raft(student, ["voting", "appending"])
     student.sees("committing, step 1 of 6")
 
 
 @pytest.mark.release  # beside other tests, this can exceed the time limit of the other tiers
-def test_from_a_fresh_start_through_saving_each_edit_is_acknowledged(student):
+def test_the_guide_confirms_each_step_from_a_fresh_start_through_the_saving_stage(student):
     assert len(edits("saving")) == 20
     screen = write_raft(student, ["voting", "appending", "committing", "saving"], SCHEDULES_PATIENCE_S)
     assert "survived" in screen and f"{python()} my-course/mine.py" in screen
 
 
-def test_an_exercise_its_keys_and_a_restart(student):
+def test_exercise_shortcuts_work_and_progress_survives_a_restart(student):
     student.start()
     student.type(ENTER)
     student.sees("build delete", "✗", IDLE)
@@ -178,7 +178,7 @@ def test_an_exercise_its_keys_and_a_restart(student):
 
 
 @pytest.mark.parametrize("student", [(140, 12), (80, 24)], indirect=True, ids=str)
-def test_the_first_screen_has_the_mistake_and_its_messages_even_in_an_editors_panel(student):
+def test_the_failure_and_its_messages_fit_on_the_first_screen_of_a_small_terminal(student):
     student.start("raft")
     student.sees("Write `enter_term`", "Edit my-course/mine.py:", IDLE)
     student.save(file_before("voting", "hold_election").replace(' and self.vote in (None, request["candidate"])', ""))
@@ -204,7 +204,7 @@ def test_the_solutions_of_passed_steps_survive_a_typo_and_a_restart(student):
     student.sees("def enter_term")
 
 
-def test_a_reset_needs_a_yes_goes_back_step_by_step_and_can_be_undone(student):
+def test_a_reset_requires_confirmation_and_restores_the_previous_checkpoint(student):
     student.start("raft")
     student.sees("step 1 of 5", IDLE)
     blank, third = student.mine.read_text("utf-8"), file_before("voting", "hold_election")
@@ -266,7 +266,7 @@ def test_the_page_keeps_its_port_unless_that_is_taken(student):
     assert student.open_page() == other != url
 
 
-def test_accidents_with_the_file_are_explained(student):
+def test_the_guide_explains_a_broken_empty_or_missing_program_file(student):
     student.start("raft")
     correct = file_before("voting", "hold_election")
     student.save(correct.replace("if term > self.term:", "if term > self.term"))
@@ -285,7 +285,7 @@ def test_accidents_with_the_file_are_explained(student):
 
 @pytest.mark.ci_cases(2)
 @pytest.mark.parametrize("end", [CTRL_C, signal.SIGKILL, signal.SIGTERM, "q"], ids=repr)
-def test_an_endless_loop_is_cancelled_by_a_save_and_ends_with_the_guide(student, end):
+def test_an_infinite_loop_is_stopped_by_saving_the_file_or_exiting_the_guide(student, end):
     settings = student.settings()
     correct = file_before("voting", "hold_election")
     looping = student.directory / "looping"
@@ -313,7 +313,7 @@ def test_an_endless_loop_is_cancelled_by_a_save_and_ends_with_the_guide(student,
         assert student.settings() == settings
 
 
-def test_the_farewell_can_be_pasted_in_any_directory(student):
+def test_the_resume_command_printed_on_exit_works_from_any_directory(student):
     home = student.directory / 'Ann\'s "raft" $HOME'
     home.mkdir()
     student.type(f"cd {shlex.quote(str(home))}\n")
@@ -336,7 +336,7 @@ def test_ctrl_z_hands_the_terminal_back(student):
     student.quit()
 
 
-def test_the_handout_has_the_guide_without_spoilers(student):
+def test_the_guide_in_the_handout_works_and_shows_no_solutions(student):
     assert handout.main([str(student.directory / "handout")]) == 0
     student.type("unset PYTHONPATH; cd handout\n")
     student.start("raft")

@@ -18,7 +18,7 @@ def f(self):
 """
 
 
-def test_each_kind_of_slip_is_made():
+def test_the_mutation_operators_generate_each_kind_of_student_mistake():
     [function] = ast.parse(SOURCE).body
     changes = [*slips.in_expressions(function), *(change[2:] for change in slips.in_blocks(function))]
     made = "\n".join(operators.replaced(function, *change) for change in changes)
@@ -41,12 +41,12 @@ def test_each_lesson_has_mutants_and_each_known_survivor_exists():
         ("saving load: lines[:-1] -> lines[:-1 - 1]", ["load"]),
     ],
 )
-def test_a_mutant_fails_its_own_lesson(name, places):
+def test_a_mutant_fails_its_lesson_and_the_likely_methods_are_reported(name, places):
     [mistake] = [one for one in mistakes(name.split()[0]) if str(one) == name]
     assert failure_of(mistake).places == places
 
 
 @pytest.mark.release
-def test_a_sample_is_caught(capsys):
+def test_a_random_sample_of_mutants_is_caught_by_the_checker(capsys):
     assert main(["--sample", "20", "--seed", "2"]) == 0
     assert "20 mutants: 20 caught" in capsys.readouterr().out

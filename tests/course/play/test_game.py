@@ -56,7 +56,7 @@ def play_at_random(source, seed, nodes, count=60):
 @pytest.mark.parametrize(
     "file", [*map(program, ("2.2", "3.2", "3.5")), *sorted(VARIANTS.glob("*.py"))], ids=lambda file: file.stem
 )
-def test_no_moves_break_a_correct_program_and_a_replay_is_the_same_run(file):
+def test_random_moves_do_not_break_a_correct_program_and_replay_deterministically(file):
     nodes = 5 if file.stem == "v3_5" else 3
     with closing(Source(file, Setup())) as source:
         moves, events, until = play_at_random(source, 1, nodes)
@@ -67,7 +67,7 @@ def test_no_moves_break_a_correct_program_and_a_replay_is_the_same_run(file):
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("file", [*map(program, CHAPTERS), VARIANTS / "actor.py"], ids=lambda file: file.stem)
-def test_each_program_shows_its_leader_and_only_what_it_has(file):
+def test_each_program_shows_one_leader_and_omits_state_fields_it_does_not_have(file):
     events = events_of(file, [Move(3, "write", "n1"), Move(4, "read", "n1")], until=5)
     states = [event["state"] for event in of_kind(events, "node")]
     assert sum(state.get("role") == "leader" for state in states) == 1
@@ -93,7 +93,7 @@ def test_a_message_is_held_delivered_repeated_or_dropped():
 
 
 @pytest.mark.slow
-def test_two_messages_of_one_instant_each_have_their_own_lines():
+def test_simultaneous_messages_are_each_linked_to_their_own_source_lines():
     events = events_of(program("3.2"), until=1.06)
     functions = {event["id"]: event["function"] for event in of_kind(events, "code")}
     first, second = ({functions[line] for line in event["lines"]} for event in of_kind(events, "ran")[-2:])
@@ -120,7 +120,7 @@ def test_only_a_power_cut_shows_a_missing_fsync(tmp_path, move, is_broken):
         ("while True: print('x' * 100)", "spinning in a loop"),
     ],
 )
-def test_a_mistake_ends_the_run_with_its_line(tmp_path, mistake, said):
+def test_a_program_error_stops_the_run_and_reports_the_line_number(tmp_path, mistake, said):
     copy = changed(program("3.2"), [(VOTE, f"            {mistake}\n{VOTE}")], tmp_path)
     line = Path(copy).read_text(encoding="utf-8").split(VOTE)[0].count("\n")
     events = events_of(copy, until=5)
@@ -138,7 +138,7 @@ def test_an_edit_of_an_imported_file_is_noticed(tmp_path):
 
 
 @pytest.mark.release
-def test_a_move_in_the_past_takes_a_spare_run_and_gives_the_same_events(monkeypatch):
+def test_changing_a_past_move_reuses_a_cached_simulation_and_gives_the_same_events(monkeypatch):
     monkeypatch.setattr(games, "SPARE_EVERY_S", 2)
     old, new = ((Move(1.5, "write", "n1"), Move(2.5, kind, "n3")) for kind in ("kill", "freeze"))
     with closing(games.Games(str(program("3.2")))) as runs:

@@ -64,7 +64,7 @@ def arrive_at_player(player):
 
 
 @pytest.mark.slow
-def test_the_file_is_a_recording_of_todays_programs():
+def test_the_intro_html_is_up_to_date_with_the_course_programs():
     is_current = build(CHAPTERS, intro_sources()) == PAGE
     assert is_current, "Run python3 -m course.intro"
     assert INTRO.stat().st_size < 500_000
@@ -80,7 +80,7 @@ def test_a_false_caption_stops_the_build(fact):
 
 
 @pytest.mark.release
-def test_a_caption_can_not_claim_an_earlier_message():
+def test_a_caption_that_cites_a_message_from_an_earlier_step_fails_the_build():
     again = Caption("Again.", [Message("n1", "ok", "client")], scene=CAPTIONS[1].scene)
     with pytest.raises(FalseCaption, match="Again"):
         build({"": [CAPTIONS[1], again]}, intro_sources())
@@ -93,7 +93,7 @@ def test_a_program_that_contradicts_a_caption_stops_the_build(tmp_path):
         build(CHAPTERS, intro_sources() | {"intro-raft": Source(wrong, Setup(towns=INTRO_TOWNS))})
 
 
-def test_each_node_town_and_term_that_a_caption_names_is_in_its_facts():
+def test_every_name_and_term_number_in_a_caption_is_backed_by_a_checked_fact():
     for caption in CAPTIONS:
         named = re.findall(rf"\bn\d|term \d|{'|'.join(INTRO_TOWNS)}", caption.text)
         assert [word for word in named if word.replace(" ", "=") not in str(caption.facts)] == [], caption.text
@@ -104,7 +104,7 @@ def test_each_question_is_answered_by_the_next_caption():
     assert len(pairs) == 4 and all(one.question and other.answer in one.choices for one, other in pairs)
 
 
-def test_it_has_no_code_so_the_handout_includes_it():
+def test_the_intro_contains_no_solution_code_and_is_included_in_the_handout():
     assert "self." not in json.dumps(DATA["scenes"]) and "give_vote" not in PAGE
     assert handout.handout()["docs/course/intro.html"] == PAGE
 
@@ -112,7 +112,7 @@ def test_it_has_no_code_so_the_handout_includes_it():
 @needs_chromium
 @pytest.mark.parametrize(("width", "height"), [(1280, 720), (390, 844), (360, 640)])
 @pytest.mark.release
-def test_each_caption_fits_the_screen_and_shows_no_term_before_its_explanation(browser, tmp_path, width, height):
+def test_each_caption_fits_the_screen_and_uses_no_jargon_before_defining_it(browser, tmp_path, width, height):
     unexplained = {term for caption in CAPTIONS for term in re.findall(r"\*(?:election )?(.*?)s?\*", caption.text)}
     assert unexplained > {"leader", "term", "log", "committed", "timer"}
     with Player(browser, shutil.copyfile(INTRO, tmp_path / "alone.html").as_uri()) as player:
@@ -135,7 +135,7 @@ def test_each_caption_fits_the_screen_and_shows_no_term_before_its_explanation(b
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("is_handout", [False, True])
-def test_the_last_screen_fits_a_phone_and_leads_to_the_guide_and_the_first_chapter(browser, tmp_path, is_handout):
+def test_the_last_screen_fits_a_phone_and_links_to_the_guide_and_first_chapter(browser, tmp_path, is_handout):
     root = tmp_path / "class" if is_handout else REPOSITORY
     if is_handout:
         assert handout.main([str(root)]) == 0
@@ -180,7 +180,7 @@ def test_each_key_turns_one_page_even_during_an_animation(browser):
 
 @pytest.mark.slow
 @needs_chromium
-def test_a_prediction_gets_its_answer(browser):
+def test_a_prediction_question_gives_feedback_and_reveals_the_answer(browser):
     with Player(browser, f"{INTRO.as_uri()}#{number_of('Should n1 vote')}") as player:
         for command, reaction in [("next", "No. "), ("guess 0", "No, actually."), ("guess 1", "✓ “No” is right.")]:
             assert "denied" not in player.text("#stage")
@@ -191,7 +191,7 @@ def test_a_prediction_gets_its_answer(browser):
 
 @needs_chromium
 @pytest.mark.release
-def test_a_reader_takes_over_where_the_caption_ends(browser):
+def test_the_take_over_button_opens_the_player_at_the_current_intro_step(browser):
     with serving("--seed", 7) as url:
         with Player(browser, f"{url}#{number_of('It writes Lima')}") as player:
             before = list(map(player.node, ("n1", "n2", "n3")))
@@ -208,7 +208,7 @@ def test_a_reader_takes_over_where_the_caption_ends(browser):
 
 @needs_chromium
 @pytest.mark.slow
-def test_the_handout_offers_the_puzzles_and_only_the_program_that_it_has(browser, tmp_path):
+def test_the_handout_intro_links_only_to_puzzles_and_programs_that_are_included(browser, tmp_path):
     assert handout.main([str(tmp_path / "class")]) == 0
     with serving(cwd=tmp_path / "class") as url:
         with Player(browser, url) as player:

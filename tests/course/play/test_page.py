@@ -35,7 +35,7 @@ def command_of_failure(capsys, *arguments):
 
 
 @pytest.mark.release
-def test_going_back_keeps_the_future_until_another_move(browser, url):
+def test_stepping_back_keeps_later_moves_until_a_new_move_is_made(browser, url):
     with Player(browser, url) as player:
         player.step_until("n3 has committed")
         assert [player.node("n3"), player.node("n1")] == [
@@ -62,7 +62,7 @@ def test_going_back_keeps_the_future_until_another_move(browser, url):
 
 
 @pytest.mark.release
-def test_the_lines_of_a_branch_stand_under_their_else(browser, url):
+def test_executed_lines_of_an_else_branch_are_shown_under_the_else(browser, url):
     with Player(browser, url) as player:
         player.at_node("n1", "isolate")
         player.step_until("n3 has committed")
@@ -73,7 +73,7 @@ def test_the_lines_of_a_branch_stand_under_their_else(browser, url):
         assert re.search(r'if reply\["matches"\]:.*False\s+\d+\s+else:.*\s+\d+\s+self.next', player.text(".code"))
 
 
-def test_the_keyboard_does_it_all(browser, url):
+def test_the_player_can_be_operated_by_keyboard_alone(browser, url):
     with Player(browser, url) as player:
         player.press("ArrowRight", "m", "Tab", "Tab", "Enter")
         assert player.node("n1").endswith("voted for n3") and "give_vote" in player.text("#details")
@@ -115,7 +115,7 @@ def test_a_paused_page_asks_for_no_frame_and_sends_no_request(browser, url):
         assert player.page.run("document.getAnimations().length") == 0
 
 
-def test_output_stays_text_and_a_saved_file_needs_no_server(browser, tmp_path):
+def test_a_saved_run_works_offline_and_escapes_html_in_program_output(browser, tmp_path):
     changes = [
         ("may_vote = ", f"print({HOSTILE!r})\n            may_vote = "),
         ('"op": "vote",', '"op": "vote", "<b>": 10**30 + 1,'),
@@ -136,7 +136,7 @@ def test_output_stays_text_and_a_saved_file_needs_no_server(browser, tmp_path):
 
 
 @pytest.mark.release
-def test_the_moves_outlast_a_syntax_error(browser, tmp_path):
+def test_moves_are_preserved_across_a_reload_with_a_syntax_error(browser, tmp_path):
     copy = changed(program("3.2"), [], tmp_path)
     with serving(copy) as url, Player(browser, url) as player:
         player.click("step")
@@ -150,7 +150,7 @@ def test_the_moves_outlast_a_syntax_error(browser, tmp_path):
         assert player.node("n2") == "n2 ✕ dead" and "there is no such message from n3 to n1" in player.text("#story")
 
 
-def test_a_race_is_made_by_hand(browser, tmp_path):
+def test_a_race_can_be_triggered_manually_by_pausing_a_thread(browser, tmp_path):
     with serving(changed(program("3.2"), RACE, tmp_path)) as url, Player(browser, url) as player:
         player.at_node("n1", "timeout")
         player.at_node("n3", "timeout")
@@ -168,7 +168,7 @@ def test_a_race_is_made_by_hand(browser, tmp_path):
 
 
 @pytest.mark.release
-def test_a_race_of_the_check_opens_before_it_and_follows_each_edit(browser, tmp_path, capsys):
+def test_a_race_found_by_the_checker_opens_in_the_player_and_reruns_after_each_edit(browser, tmp_path, capsys):
     (tmp_path / "it's 🚢").mkdir()
     copy = changed(program("3.2"), RACE, tmp_path / "it's 🚢")
     arguments = command_of_failure(capsys, "raft", copy, "--only", "survives_random_schedules")
@@ -191,7 +191,7 @@ def test_a_race_of_the_check_opens_before_it_and_follows_each_edit(browser, tmp_
 
 
 @pytest.mark.release
-def test_a_staged_failure_looks_the_same_in_the_file_and_from_the_server(browser, tmp_path, capsys):
+def test_a_failed_scenario_looks_the_same_in_the_saved_html_and_on_the_server(browser, tmp_path, capsys):
     change, file = ('if request["term"] < self.term:', "if False:"), tmp_path / "story.html"
     copy = changed(program("3.2"), [change], tmp_path)
     with serving(*command_of_failure(capsys, "raft", copy, "--only", "refuses_an_old_leader", "--html", file)) as url:
@@ -210,7 +210,7 @@ def test_a_staged_failure_looks_the_same_in_the_file_and_from_the_server(browser
 
 
 @pytest.mark.release
-def test_a_crash_stays_text_in_the_file_of_the_check(browser, tmp_path):
+def test_a_crash_message_is_html_escaped_in_the_checker_report(browser, tmp_path):
     copy = changed(
         program("3.1"), [("may_vote = ", f"raise ValueError({HOSTILE!r})\n            may_vote = ")], tmp_path
     )
@@ -221,7 +221,7 @@ def test_a_crash_stays_text_in_the_file_of_the_check(browser, tmp_path):
 
 
 @pytest.mark.parametrize("more", ["", "; subprocess.run('true')"], ids=["simulated", "real"])
-def test_the_story_has_what_a_node_prints_before_it_listens(browser, tmp_path, more):
+def test_the_timeline_includes_output_printed_before_a_node_starts_listening(browser, tmp_path, more):
     line = f"print('early'); sys.stderr.buffer.write(b'\\xff\\n'); sys.stderr.flush(){more}; self.load()"
     copy, page = changed(program("3.2"), [("self.load()", line)], tmp_path), tmp_path / "story.html"
     assert check.main(["raft", copy, "--only", "votes_once", "--html", str(page)]) == 0

@@ -76,7 +76,7 @@ def figure_8(player):
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("name", PUZZLES)
-def test_clicks_solve_it_and_leave_the_correct_program_whole(browser, name):
+def test_each_puzzle_can_be_solved_by_mouse_and_the_moves_do_not_break_the_correct_program(browser, name):
     following = dict(pairwise(PUZZLES)).get(name)
     offer = f"Next puzzle: {PUZZLES[following].title}" if following else f"{python()} -m course"
     with serving(name) as url, Player(browser, url) as player:
@@ -95,7 +95,7 @@ def test_clicks_solve_it_and_leave_the_correct_program_whole(browser, name):
 
 @needs_chromium
 @pytest.mark.release
-def test_the_handout_leads_through_its_puzzles_to_the_guide(browser, tmp_path):
+def test_the_handout_links_each_puzzle_to_the_next_and_the_last_to_the_guide(browser, tmp_path):
     assert handout.main([str(tmp_path / "class")]) == 0
     with serving("two-leaders", cwd=tmp_path / "class") as url, Player(browser, url) as player:
         two_leaders(player)
@@ -108,7 +108,7 @@ def test_the_handout_leads_through_its_puzzles_to_the_guide(browser, tmp_path):
 
 @needs_chromium
 @pytest.mark.release
-def test_hints_come_one_by_one_and_a_solution_plays(browser):
+def test_hints_are_revealed_one_at_a_time_and_the_solution_can_be_played(browser):
     first, second = PUZZLES["two-leaders"].hints
     with serving("two-leaders") as url, Player(browser, url) as player:
         player.click("hint")
@@ -127,7 +127,7 @@ def tones_of(key, moves, directory):
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", PUZZLES)
-def test_its_solution_needs_the_moves_and_the_missing_rule(tmp_path, name):
+def test_a_puzzle_is_solved_only_by_making_the_moves_on_the_buggy_program(tmp_path, name):
     assert tones_of(name, PUZZLES[name].solution, tmp_path) - {"warning"} == {"solved"}
     assert tones_of(name, [], tmp_path) == set()
     assert tones_of(f"{name}/correct", PUZZLES[name].solution, tmp_path) == set()
@@ -148,12 +148,12 @@ def test_its_solution_needs_the_moves_and_the_missing_rule(tmp_path, name):
         ("figure-8", [Move(1, "isolate", "n1"), Move(1.1, "write", "n1"), Move(4, "heal")]),
     ],
 )
-def test_a_harmless_look_alike_is_no_solution(tmp_path, name, moves):
+def test_harmless_moves_that_resemble_the_solution_do_not_solve_the_puzzle(tmp_path, name, moves):
     assert tones_of(name, moves, tmp_path) == set()
 
 
 @pytest.mark.parametrize("name", PUZZLES)
-def test_it_fits_its_programs_and_a_chapter_links_to_it(name):
+def test_each_puzzle_patch_applies_cleanly_and_a_chapter_links_to_the_puzzle(name):
     for variant in (PUZZLES[name].program, PUZZLES[name].correct):
         assert all(chapter(variant.version).read_text(encoding="utf-8").count(old) == 1 for old, _ in variant.changes)
     pages = (REPOSITORY / "docs" / "course").glob("*.md")
@@ -162,6 +162,6 @@ def test_it_fits_its_programs_and_a_chapter_links_to_it(name):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", [Move(0.6, "isolate", "n3"), Move(2, "start", "n3")])
-def test_a_write_can_be_lost_in_other_ways(tmp_path, fault):
+def test_the_lost_write_puzzle_accepts_alternative_solutions(tmp_path, fault):
     moves = sorted([fault, Move(1, "write", "n3")], key=lambda move: move.at)
     assert [tones_of(key, moves, tmp_path) for key in ("lost-write", "lost-write/correct")] == [{"solved"}, set()]

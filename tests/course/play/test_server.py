@@ -41,13 +41,13 @@ def url():
         ({"Content-Length": "-1"}, 400),
     ],
 )
-def test_only_its_own_page_is_answered(url, headers, status):
+def test_requests_with_a_foreign_host_or_origin_or_invalid_headers_are_rejected(url, headers, status):
     headers = {name: value.replace("PORT", str(urlsplit(url).port)) for name, value in headers.items()}
     assert post(url, REQUEST, **headers)["status"] == status
 
 
 @pytest.mark.slow
-def test_a_port_is_taken_while_it_serves_and_free_right_after(capsys):
+def test_a_busy_port_is_reported_and_can_be_reused_right_after_shutdown(capsys):
     port = free_ports()[0]
     for _ in range(2):
         with socket.socket() as tab, serving("--port", port):
@@ -68,7 +68,7 @@ def test_a_port_is_taken_while_it_serves_and_free_right_after(capsys):
         ({"moves": [{"at": 1, "do": "heal"}] * 2}, "later than"),
     ],
 )
-def test_a_wrong_request_gets_its_cause(url, fields, said):
+def test_an_invalid_request_gets_a_400_with_the_reason(url, fields, said):
     reply = post(url, REQUEST | fields)
     assert reply["status"] == 400 and said in reply["error"]
 
@@ -84,13 +84,13 @@ def test_a_wrong_request_gets_its_cause(url, fields, said):
         ([program("3.2"), "--check", "raft", "--only", "vote"], "There is no scenario 'vote'"),
     ],
 )
-def test_a_wrong_command_gets_a_sentence(capsys, arguments, said):
+def test_invalid_arguments_exit_2_with_an_explanation(capsys, arguments, said):
     assert play.main(list(map(str, arguments))) == 2 and said in capsys.readouterr().out
 
 
 @pytest.mark.release
 @pytest.mark.parametrize(("line", "said"), [("os.pipe()", "os.pipe (line "), ("any(iter(bool, 1))", "waiting: line ")])
-def test_a_program_that_can_not_be_simulated_gets_its_line(tmp_path, line, said):
+def test_a_program_that_cannot_be_simulated_gets_an_error_with_the_line_number(tmp_path, line, said):
     with serving(changed(program("3.2"), [("self.load()", line)], tmp_path)) as url:
         assert said in post(f"{url}run", REQUEST | {"source": "own"})["error"]
         assert post(f"{url}run", REQUEST)["until"] == 0.1

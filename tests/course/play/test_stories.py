@@ -36,7 +36,7 @@ def recorded(file, version, scenario, **changes):
         ("3.5", schedules.survives_random_changes),
     ],
 )
-def test_each_request_comes_at_the_same_time_and_nodes_have_arrows(tmp_path, version, scenario):
+def test_a_recording_matches_the_timing_of_the_checked_run_and_includes_peer_messages(tmp_path, version, scenario):
     record, events = recorded(changed(program(version), [TALKATIVE], tmp_path), version, scenario)
     for name, output in record.output.items():
         printed = "".join(event["text"] for event in events if event["kind"] == "output" and event["node"] == name)
@@ -46,7 +46,7 @@ def test_each_request_comes_at_the_same_time_and_nodes_have_arrows(tmp_path, ver
     assert any(one["is_reply"] and "client" not in (one["sender"], one["receiver"]) for one in sent)
 
 
-def test_a_run_on_real_time_has_the_messages_roles_and_votes_of_its_story():
+def test_a_recording_of_a_real_time_run_includes_messages_roles_and_votes():
     _, events = recorded(program("3.2"), "3.2", voting.votes_once, seed=None)
     assert [event["label"] for event in events if event["kind"] == "sent"][:4] == [
         "vote?",
@@ -60,7 +60,7 @@ def test_a_run_on_real_time_has_the_messages_roles_and_votes_of_its_story():
 
 
 @pytest.mark.release
-def test_a_client_that_asks_again_and_again_makes_one_step(tmp_path):
+def test_repeated_client_polls_do_not_become_separate_playback_steps(tmp_path):
     copy = changed(program("2.2"), [BUGS["2.2"]], tmp_path)
     runner = Runner(copy, "2.2")
     failure = runner.run(promises.replicates)

@@ -25,7 +25,7 @@ def turns_in(values):
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("file", [program("3.5"), *sorted(VARIANTS.glob("*.py"))], ids=lambda file: file.stem)
-def test_the_replay_is_the_same_run_each_time_and_each_change_has_its_line(file):
+def test_tracing_is_deterministic_and_attributes_each_change_to_a_line(file):
     with closing(Source(file, Setup())) as source:
         events = source.run(Order(MOVES, 3.5))["events"]
         whole, first, second = (
@@ -40,7 +40,7 @@ def test_the_replay_is_the_same_run_each_time_and_each_change_has_its_line(file)
 
 
 @pytest.mark.slow
-def test_an_edited_file_gives_no_values_for_the_old_run(tmp_path):
+def test_requesting_values_after_the_file_is_edited_returns_an_error(tmp_path):
     copy = changed(program("3.2"), [], tmp_path)
     with closing(Source(copy, Setup())) as source:
         source.run(Order((), 0.1))
@@ -48,7 +48,7 @@ def test_an_edited_file_gives_no_values_for_the_old_run(tmp_path):
         assert "has changed" in source.values(Order((), 0.1), 3, source.edition)["error"]
 
 
-def test_large_values_have_short_texts_that_still_differ():
+def test_large_values_are_abbreviated_but_stay_distinguishable():
     values = [10**5000, 10**5000 + 1, "a" * 999, "a" * 499 + "b" + "a" * 499, b"a" * 999, (0,) * 999]
     texts = set(map(text_of, values))
     assert len(texts) == len(values) and max(map(len, texts)) < 200

@@ -40,7 +40,7 @@ def test_a_wrong_median_is_traced_back_to_its_inputs(browser, tmp_path):
 
 
 @pytest.mark.release
-def test_a_snapshot_that_shares_the_data_is_pointed_out(browser, tmp_path):
+def test_a_snapshot_that_aliases_the_live_data_is_flagged(browser, tmp_path):
     change = 'dict(snapshot["data"])', 'snapshot["data"]'
     with Player(browser, page_of_failure(tmp_path, "3.4", "sends_the_state_at_the_base", change)) as player:
         player.press("End", "3")
@@ -54,7 +54,7 @@ def test_a_snapshot_that_shares_the_data_is_pointed_out(browser, tmp_path):
 
 
 @pytest.mark.release
-def test_a_restart_shows_the_last_round_of_its_loop(browser, tmp_path):
+def test_a_value_loaded_at_restart_shows_the_last_iteration_of_the_load_loop(browser, tmp_path):
     change = 'record["term"], record["vote"]', 'record["term"], self.vote or record["vote"]'
     with Player(browser, page_of_failure(tmp_path, "3.2", "remembers_its_vote", change)) as player:
         player.press("End", "3")
@@ -64,7 +64,7 @@ def test_a_restart_shows_the_last_round_of_its_loop(browser, tmp_path):
 
 
 @pytest.mark.release
-def test_the_story_leads_to_variables_and_an_argument_of_a_thread_to_its_origin(browser):
+def test_timeline_changes_link_to_variables_and_thread_arguments_link_to_their_origin(browser):
     with serving("3.2") as url, Player(browser, url) as player:
         player.click("step")
         player.point_at("#story .change")
@@ -78,7 +78,7 @@ def test_the_story_leads_to_variables_and_an_argument_of_a_thread_to_its_origin(
 
 
 @pytest.mark.release
-def test_values_follow_a_restart_and_a_move_in_the_past_and_are_saved(browser):
+def test_variable_values_are_tracked_across_restarts_and_included_in_a_saved_run(browser):
     with serving("3.2") as url, Player(browser, url) as player:
         player.click("step", "node n3")
         assert player.text('.changed[data-name="term"] td') == "1 was 0"
@@ -104,7 +104,7 @@ def test_values_follow_a_restart_and_a_move_in_the_past_and_are_saved(browser):
 
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("file", sorted(VARIANTS.glob("*.py")), ids=lambda file: file.stem)
-def test_a_program_of_any_structure_shows_its_state(browser, file):
+def test_variables_are_shown_for_every_program_architecture(browser, file):
     with serving(file) as url, Player(browser, url) as player:
         player.step_until("is the leader")
         player.click("node n1")
@@ -114,7 +114,7 @@ def test_a_program_of_any_structure_shows_its_state(browser, file):
 
 
 @pytest.mark.release
-def test_a_program_that_differs_in_the_replay_gets_no_wrong_values(browser, tmp_path):
+def test_a_replay_that_diverges_shows_a_warning_instead_of_wrong_values(browser, tmp_path):
     change = "self.load()", 'self.load(); self.patience_s += hasattr(__builtins__, "__tracer__")'
     copy = changed(program("3.2"), [change, (MAIN, f"import builtins as __builtins__\n{MAIN}")], tmp_path)
     with serving(copy) as url, Player(browser, url) as player:
@@ -183,7 +183,7 @@ def test_a_value_leads_to_the_line_that_changed_it(lab, name, line, shown):
     assert line in lab.text(".marked code") and shown in lab.text(".marked .values")
 
 
-def test_a_wait_shows_its_last_values_in_the_panel_and_in_the_listing(browser, tmp_path):
+def test_a_timed_out_wait_shows_the_last_values_of_its_condition(browser, tmp_path):
     page = page_of_failure(tmp_path, "3.2", "commits_with_a_majority", (">= index, W", "> index, W"))
     with Player(browser, page) as player:
         player.press("End", "3")
@@ -197,7 +197,7 @@ def test_a_wait_shows_its_last_values_in_the_panel_and_in_the_listing(browser, t
         assert "n3 switches to the thread replicate (for n1)" in player.text(".code")
 
 
-def test_a_puzzle_keeps_its_diagram_until_the_variables_are_opened(browser):
+def test_a_puzzle_shows_its_diagram_and_hides_variables_until_they_are_opened(browser):
     with serving("two-leaders") as url, Player(browser, url) as player:
         player.click("node n1")
         assert player.page.run("byId('diagram').clientWidth") and "NAMES" not in player.text("#details")

@@ -54,7 +54,7 @@ def expect(tmp_path, series, firing, *summaries):
 
 
 @pytest.mark.slow
-def test_a_healthy_cluster_hides_no_other_one(tmp_path: Path) -> None:
+def test_a_healthy_cluster_does_not_mask_alerts_for_other_clusters(tmp_path: Path) -> None:
     series = []
 
     def add(name: str, labels: str, first: float, step: float = 0) -> None:
@@ -88,7 +88,7 @@ def test_a_healthy_cluster_hides_no_other_one(tmp_path: Path) -> None:
     expect(tmp_path, series, firing)
 
 
-def test_stuck_work_fires_once_for_a_cluster_and_not_for_a_node_that_is_cut_off(tmp_path):
+def test_stuck_work_alerts_fire_once_per_cluster_and_ignore_a_partitioned_node(tmp_path):
     stuck = Work(1, 1, 1, 5050, 1, 1, 1, 1, *[Age(901, True)] * 3)
     busy = Work(10**6, 50, 10**6, 0, 0, 0, 0, 0, *[Age(899, True)] * 3)
     series = []

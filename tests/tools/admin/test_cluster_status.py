@@ -59,13 +59,13 @@ def test_a_node_of_another_cluster_at_a_members_address_is_not_taken_for_that_me
     ]
 
 
-def test_an_address_from_the_registry_counts_only_if_its_cluster_answers_there(asked):
+def test_an_address_from_the_registry_is_ignored_if_another_cluster_answers_there(asked):
     asked.update({"n1:1": status("n1", "near"), "n2:1": status("n2")})
     views = cluster_status.ask_all(["n1:1", "n2:1"], learnt={"n1:1": ["far"], "n2:1": ["far"]})
     assert table(views) == [["n1", "unreachable"], ["n2", "follower"], ["n3", "unreachable"]]
 
 
-def test_without_discovery_the_others_are_shown_as_the_asked_node_sees_them(asked):
+def test_without_discovery_members_are_shown_as_the_queried_node_sees_them(asked):
     asked.update({"balancer:1": status("n2"), "n3:1": status("n3")})
     views = cluster_status.ask_all(["balancer:1"], discover=False)
     assert table(views) == [["n1", "leader"], ["n2", "follower"], ["n3", "unreachable"]]

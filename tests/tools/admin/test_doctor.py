@@ -81,7 +81,7 @@ def test_nothing_is_found_in_a_healthy_cluster(healthy: Answers) -> None:
 
 
 @pytest.mark.parametrize("check", FAULTS)
-def test_each_check_finds_its_fault_and_no_other_does(healthy: Answers, check: str) -> None:
+def test_each_injected_fault_triggers_only_its_own_check(healthy: Answers, check: str) -> None:
     views, (n1, *others) = healthy
     plant, sentence = FAULTS[check]
     ((found, message),) = findings(views, [plant(n1), *others])
@@ -96,7 +96,7 @@ def test_a_backup_must_be_there_and_recent(healthy: Answers, age_s: float | None
     assert found == "backup" and sentence in message
 
 
-def test_what_a_member_does_not_show_is_not_held_against_it(healthy: Answers) -> None:
+def test_a_member_without_metrics_triggers_only_the_metrics_finding(healthy: Answers) -> None:
     views, (n1, *others) = healthy
     silent = replace(n1, metrics={}, refusal="Its disk is full.")
     others = [replace(_measuring(other, ddb_has_certificate=1), ahead_s=60.0) for other in others]
@@ -125,7 +125,7 @@ def test_past_outages_change_neither_the_verdict_nor_the_exit_code(three, monkey
     assert (report["ok"], report["findings"], report["outages"]) == (True, [], [outage] * 5)
 
 
-def test_a_member_that_only_this_host_does_not_reach_need_not_be_started(healthy: Answers) -> None:
+def test_a_member_unreachable_only_from_this_host_is_not_reported_as_down(healthy: Answers) -> None:
     views, members = healthy
     silent = next(view for view in views if not view.leads)
     seen = [View(view.address, view.name, None, Unreachable("No.")) if view is silent else view for view in views]
@@ -139,7 +139,7 @@ def test_there_is_a_planted_fault_for_each_check() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("place", ["registry", "nowhere"])
-def test_it_says_so_if_there_is_nobody_to_examine(
+def test_doctor_reports_an_error_for_a_registry_address_or_an_unreachable_server(
     three: Cluster, capsys: pytest.CaptureFixture[str], place: str
 ) -> None:
     registry = three.registry.address
@@ -151,9 +151,7 @@ def test_it_says_so_if_there_is_nobody_to_examine(
     assert sentence in capsys.readouterr().err
 
 
-def test_it_speaks_of_nodes_that_are_gone_and_of_files_that_others_can_read(
-    three: Cluster, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_doctor_reports_dead_nodes_and_world_readable_files(three: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     n1, _, n3 = three.nodes
     n1.directory.chmod(0o755)
     n3.kill()

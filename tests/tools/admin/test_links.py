@@ -30,12 +30,12 @@ def statuses(names: str, cuts: str) -> list[dict[str, Any]]:
     ("names", "cuts", "survives"),
     [("abc", "", 1), ("abc", "bc", 0), ("abcde", "bc de", 2), ("abcde", "bc db", 1), ("abcde", "bd be cd ce", 0)],
 )
-def test_the_worst_failures_count(names: str, cuts: str, survives: int) -> None:
+def test_failure_tolerance_assumes_the_worst_case_given_the_broken_links(names: str, cuts: str, survives: int) -> None:
     replies = statuses(names, cuts)
     assert links.survives(replies[0], links.cuts(replies)) == survives
 
 
-def test_a_member_that_does_not_answer_counts_only_if_the_leader_reaches_it() -> None:
+def test_broken_links_to_an_unresponsive_member_count_only_if_the_leader_reaches_it() -> None:
     assert links.cuts(statuses("abc", "bc")[:2])
     assert not links.cuts(statuses("abc", "ac bc")[:2])
 

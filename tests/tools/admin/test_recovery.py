@@ -147,7 +147,7 @@ class OneNode:
 
 
 @pytest.mark.slow
-def test_a_backup_that_is_killed_leaves_the_old_file_or_the_new_and_goes_on(busy: Simulated) -> None:
+def test_a_killed_backup_leaves_the_old_or_new_file_and_can_be_resumed(busy: Simulated) -> None:
     disk, made = saved(busy)
     node = OneNode(disk.content(FILE))
     assert made["size"] > 30_000
@@ -186,7 +186,7 @@ def test_a_restore_that_is_killed_leaves_an_empty_directory_or_the_new_cluster(b
 
 
 @pytest.mark.slow
-def test_a_recovery_that_is_killed_leaves_the_old_cluster_or_the_new(busy: Simulated) -> None:
+def test_a_killed_recovery_leaves_either_the_old_or_the_new_cluster(busy: Simulated) -> None:
     name = busy.followers[0]
     directory = Path("/") / name
     before = busy.cluster.hosts[name].disk.copy()

@@ -63,7 +63,7 @@ def test_a_recovery_gives_out_higher_numbers():
     assert lost < put(new, KNOWN) == put(new, UNKNOWN)
 
 
-def test_a_client_that_numbers_its_own_items_jumps_too():
+def test_a_restore_also_advances_the_item_counter_that_older_clients_use():
     new = restored(saved(with_one_item())[0])
     counter = ask(new, "get", key=queue_prefix(KNOWN) + TICKETS)["value"]
     assert counter > 10**15, "a client of 5.2.0 that found its last number here would use the next"
@@ -72,7 +72,7 @@ def test_a_client_that_numbers_its_own_items_jumps_too():
 
 
 @pytest.mark.parametrize("level", [3, 4])
-def test_the_numbers_of_an_older_backup_jump_at_the_upgrade(level, monkeypatch, tmp_path, capsys):
+def test_item_numbers_restored_from_an_older_backup_jump_ahead_on_upgrade(level, monkeypatch, tmp_path, capsys):
     monkeypatch.setattr("ddb.cluster.founding.LEVELS", (1, level))
     old = Simulated(1)
     old.settle()

@@ -35,7 +35,9 @@ def paste(line: str) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("name", NAMES[:3])
-def test_the_advice_of_retry_leaves_items_that_are_delayed_on_purpose(client: Client, said: Said, name: str) -> None:
+def test_the_command_suggested_by_retry_leaves_intentionally_delayed_items_alone(
+    client: Client, said: Said, name: str
+) -> None:
     queue = client.queue(name, backoff_s=3600)
     queue.put("backs off")
     with contextlib.suppress(OSError), queue.take(ttl_s=HANG_S):
@@ -48,7 +50,9 @@ def test_the_advice_of_retry_leaves_items_that_are_delayed_on_purpose(client: Cl
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", NAMES)
-def test_the_advice_of_incr_keeps_the_number_its_end_and_later_writes(client: Client, said: Said, key: str) -> None:
+def test_the_command_suggested_by_incr_preserves_the_number_its_ttl_and_later_writes(
+    client: Client, said: Said, key: str
+) -> None:
     client.put(key, "41", ttl_s=3600)
     line = said("incr", "--", key.replace("@", "@@")).partition("To store a number: ")[2]
     assert paste(line) == 0
@@ -58,6 +62,6 @@ def test_the_advice_of_incr_keeps_the_number_its_end_and_later_writes(client: Cl
     assert found["value"] == 42 and found["ttl"] > 0
 
 
-def test_incr_advises_no_command_that_overwrites_other_text(client: Client, said: Said) -> None:
+def test_incr_does_not_suggest_overwriting_non_numeric_text(client: Client, said: Said) -> None:
     client.put("city", "Oslo")
     assert "ddb put" not in said("incr", "city")

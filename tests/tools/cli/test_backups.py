@@ -30,7 +30,7 @@ def test_recover_says_when_the_last_write_was_made_if_that_is_known(
 
 
 @pytest.mark.slow
-def test_each_mistake_gets_a_sentence_and_changes_nothing(
+def test_invalid_backup_restore_and_recover_commands_print_an_error_and_change_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)

@@ -79,7 +79,7 @@ def test_a_real_cluster_is_measured_and_left_as_it_was(cluster: Cluster) -> None
 
 
 @pytest.mark.slow
-def test_json_tells_programs_the_same(cluster: Cluster) -> None:
+def test_bench_json_output_includes_every_measurement(cluster: Cluster) -> None:
     report = json.loads(ddb(cluster.addresses, "bench", "--seconds", "0.5", "--clients", "2", "--json").stdout)
     assert report["ok"] and report["nodes"] == 3 and report["disk"]["ms"] > 0
     assert [(f["name"], f["clients"]) for f in report["figures"]] == [
@@ -88,7 +88,7 @@ def test_json_tells_programs_the_same(cluster: Cluster) -> None:
     assert all(f["ops"] > 0 and not f["errors"] and f["p50_ms"] <= f["max_ms"] for f in report["figures"])
 
 
-def test_ctrl_c_shows_what_was_measured_and_removes_the_keys(cluster: Cluster) -> None:
+def test_ctrl_c_stops_bench_and_removes_its_keys(cluster: Cluster) -> None:
     argv = command(cluster, "--seconds", "60", "--clients", "2")
     process = Forked(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
@@ -104,7 +104,7 @@ def test_ctrl_c_shows_what_was_measured_and_removes_the_keys(cluster: Cluster) -
 
 
 @pytest.mark.slow
-def test_only_keys_of_its_own_are_touched_and_all_are_removed(capsys: pytest.CaptureFixture[str]) -> None:
+def test_bench_touches_only_its_own_keys_and_removes_them_all(capsys: pytest.CaptureFixture[str]) -> None:
     with FakeCluster() as cluster:
         cluster.database({"op": "put", "key": "bench/other", "value": 1})
         assert cluster.bench("--keys", "7") == 0
@@ -131,7 +131,7 @@ def test_only_keys_of_its_own_are_touched_and_all_are_removed(capsys: pytest.Cap
         2,
     ),
 )
-def test_what_goes_wrong_is_a_sentence_and_the_keys_are_removed(
+def test_a_failed_run_prints_an_error_and_removes_its_keys(
     capsys: pytest.CaptureFixture[str], reply: Any, code: int, said: str
 ) -> None:
     with FakeCluster(get=reply) as cluster:
@@ -142,7 +142,7 @@ def test_what_goes_wrong_is_a_sentence_and_the_keys_are_removed(
         assert cluster.keys() == []
 
 
-def test_without_a_leader_there_is_nothing_to_measure(capsys: pytest.CaptureFixture[str]) -> None:
+def test_bench_exits_5_if_there_is_no_leader(capsys: pytest.CaptureFixture[str]) -> None:
     with FakeCluster(role="follower") as cluster:
         assert cluster.bench() == 5
         assert "no leader" in capsys.readouterr().err
@@ -151,6 +151,8 @@ def test_without_a_leader_there_is_nothing_to_measure(capsys: pytest.CaptureFixt
 @pytest.mark.parametrize(
     "arguments", [["--seconds", "1e9"], ["--clients", "0"], ["--clients", "100000"], ["--keys", "x"]]
 )
-def test_load_without_bound_is_refused(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+def test_out_of_range_or_invalid_load_options_are_rejected(
+    arguments: list[str], capsys: pytest.CaptureFixture[str]
+) -> None:
     assert main.main(["bench", *arguments]) == 2
     assert capsys.readouterr().err.count("\n") == 1

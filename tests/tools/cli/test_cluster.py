@@ -24,7 +24,7 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
         yield running
 
 
-def test_the_json_of_status_is_that_of_the_leader_with_all_members(cluster: Cluster) -> None:
+def test_status_json_shows_the_status_of_the_leader_and_all_members(cluster: Cluster) -> None:
     leader = cluster.leader().status()
     shown = json.loads(ddb(cluster.followers()[0].address, "status", "--json").stdout)
     assert shown.keys() == leader.keys() and shown["ok"]
@@ -59,7 +59,7 @@ def test_ping_names_the_node_that_answers(cluster: Cluster) -> None:
     assert ddb(cluster.nodes[3].address, "ping", "--timeout", "0.2").returncode == 5
 
 
-def test_snapshot_brings_the_snapshot_of_the_asked_node_up_to_date(cluster: Cluster) -> None:
+def test_snapshot_updates_the_snapshot_of_the_contacted_node(cluster: Cluster) -> None:
     node = cluster.followers()[0]
     written = wait(lambda: node.ask(op="put", key="k", value=1).get("rev"))
     wait(lambda: node.status()["log"]["applied"] >= written)
@@ -68,7 +68,7 @@ def test_snapshot_brings_the_snapshot_of_the_asked_node_up_to_date(cluster: Clus
 
 
 @pytest.mark.parametrize("command", ["promote", "transfer", "remove"])
-def test_an_unknown_member_gets_the_names_and_no_advice_that_cannot_help(cluster: Cluster, command: str) -> None:
+def test_an_unknown_member_error_lists_the_valid_names_and_nothing_else(cluster: Cluster, command: str) -> None:
     said = ddb(cluster.addresses, command, "n9").stderr
     assert re.fullmatch(r"ddb: No member is called 'n9'; the members are [n\d, ]+\.\n", said)
 

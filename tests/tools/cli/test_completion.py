@@ -114,7 +114,7 @@ def for_bash(client: Client, *words: str) -> list[str]:
         (["ddb", "nonsense", "x"], []),
     ],
 )
-def test_bash_offers(client: Client, words: list[str], offered: list[str]) -> None:
+def test_bash_completion_offers_the_expected_candidates(client: Client, words: list[str], offered: list[str]) -> None:
     assert for_bash(client, *words) == offered
 
 
@@ -159,7 +159,7 @@ def test_bash_completes_without_the_builtins_that_3_2_lacks(place: tuple[Path, d
 
 @pytest.mark.slow
 @pytest.mark.skipif(BASH is None, reason="there is no bash")
-def test_no_database_means_no_keys_and_no_noise(place: tuple[Path, dict[str, str]]) -> None:
+def test_completion_silently_offers_no_keys_if_the_server_is_unreachable(place: tuple[Path, dict[str, str]]) -> None:
     files, env = place
     (files.parent / "bin" / "ddb").write_text(f'#!/bin/sh\nexec "{sys.executable}" -m ddb --timeout 0.1 "$@"\n')
     assert in_bash((files, {**env, "DDB_SERVER": NOBODY}), "ddb", "get", "") == []
@@ -198,7 +198,7 @@ def test_keys_are_offered_level_by_level(client: Client) -> None:
     assert list(completion.levels(client, "nothing", PATIENCE_S)) == []
 
 
-def test_what_many_candidates_have_in_common_is_true_of_all_keys(client: Client) -> None:
+def test_a_truncated_candidate_list_has_the_same_common_prefix_as_the_full_list(client: Client) -> None:
     found = list(completion.levels(client, "many/", PATIENCE_S))
     assert len(found) == completion.CANDIDATES_MAX + 1
     assert all(level.startswith("many/0") for level in found)

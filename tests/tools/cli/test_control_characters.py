@@ -181,20 +181,20 @@ def test_a_pipe_gets_names_unchanged(scene):
     assert json.dumps(NAME, ensure_ascii=False) in scene.piped("get % --json").stdout
 
 
-def test_json_at_a_terminal_keeps_its_meaning_and_an_export_its_checksum(scene):
+def test_escaping_for_a_terminal_preserves_json_values_and_export_checksums(scene):
     assert json.loads(scene.at_terminal("get % --json --timeout 60"))["key"] == NAME
     lines = re.findall(r'\{".*\n', scene.at_terminal("export - --prefix % --timeout 60"))
     done = scene.piped("import - --dry-run", stdin="".join(lines).encode())
     assert done.returncode == 0 and "ddb export" in done.stderr and "checksum" not in done.stderr
 
 
-def test_a_terminal_gets_ordinary_names_and_a_single_value_unchanged(scene):
+def test_ordinary_names_and_single_values_are_not_escaped_on_a_terminal(scene):
     key = "Zoë\xa0👩\u200d🔬"
     scene.piped(f"put '{key}' 'a\n\tb'")
     assert scene.at_terminal("scan Zoë --keys-only -o raw --timeout 60") == f"{key}\n"
     assert scene.at_terminal(f"get '{key}' --timeout 60") == "a\n\tb\n"
 
 
-def test_the_advice_of_doctor_can_still_be_pasted(scene):
+def test_a_command_suggested_by_doctor_can_be_pasted_despite_escaping(scene):
     word = re.search(" -m ddb queue show (.*?)`", scene.at_terminal("doctor --timeout 60"))[1]
     assert subprocess.check_output(["bash", "-c", f"printf %s {word}"]).decode() == NAME

@@ -21,7 +21,7 @@ def test_a_failed_item_is_named_but_does_not_change_the_exit_code(client, capsys
 
 
 @pytest.mark.parametrize("name", ["mail", "-a 'b' $c 🌊"])
-def test_the_advised_promotion_leaves_next_weeks_reminders_alone(client, capsys, name):
+def test_the_suggested_promote_command_leaves_intentionally_delayed_items_alone(client, capsys, name):
     queue = client.queue(name, backoff_s=3600)
     failing = queue.put("failing")
     for _ in range(3):
@@ -35,7 +35,7 @@ def test_the_advised_promotion_leaves_next_weeks_reminders_alone(client, capsys,
     assert capsys.readouterr().out == "1 item promoted\n" and queue.get(0) == "failing"
 
 
-def test_failures_are_named_before_an_item_is_set_aside_or_a_job_is_overdue(client, capsys):
+def test_failures_are_reported_before_an_item_is_dead_lettered_or_a_job_is_overdue(client, capsys):
     client.queue("loop").put(1)
     for _ in range(3):
         with pytest.raises(ArithmeticError), client.queue("loop").take():

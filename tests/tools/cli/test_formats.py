@@ -41,7 +41,7 @@ def rows(client: Client, *argv: str) -> list[dict[str, str]]:
     return list(csv.DictReader(io.StringIO(printed(client, *argv, "-o", "csv").decode(), newline="")))
 
 
-def test_csv_has_each_text_as_it_is_and_other_values_as_json(client: Client) -> None:
+def test_csv_prints_strings_verbatim_and_other_values_as_json(client: Client) -> None:
     assert {row["key"]: row["value"] for row in rows(client, "scan")} == {
         **VALUES,
         "bytes": '{"$b64":"AP8K"}',
@@ -53,7 +53,7 @@ def test_csv_has_each_text_as_it_is_and_other_values_as_json(client: Client) -> 
     assert printed(client, "scan", "nothing", "-o", "csv") == b"key,value,rev,created,version\r\n"
 
 
-def test_raw_is_the_value_and_nothing_else(client: Client) -> None:
+def test_raw_output_prints_only_the_value(client: Client) -> None:
     assert printed(client, "get", "bytes", "-o", "raw") == VALUES["bytes"]
     assert printed(client, "get", 'a,"b"', "-o", "raw").decode() == VALUES['a,"b"']
     assert printed(client, "get", "text", "null", "gone", "-o", "raw", code=3) == b"5\nnull\n"
@@ -63,7 +63,7 @@ def test_raw_is_the_value_and_nothing_else(client: Client) -> None:
     assert int(printed(client, "del", "k", "-o", "raw")) > rev
 
 
-def test_a_table_is_aligned_has_one_heading_and_commands_no_terminal(capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_table_is_aligned_has_one_header_and_escapes_control_characters(capsys: pytest.CaptureFixture[str]) -> None:
     sheet = Sheet("table", ("key", "value", "rev"), "value")
     sheet.show([{"key": "日本語", "value": "\x9b\n", "rev": 7}, {"key": "a", "rev": 1234}])
     sheet.show([{"key": "b", "value": None, "rev": 12}])
@@ -79,7 +79,7 @@ def test_a_table_is_aligned_has_one_heading_and_commands_no_terminal(capsys: pyt
 @pytest.mark.parametrize(
     "argv", ["-o raw count", "count -oraw", "count --output=raw", "--json count -o raw", "-o csv count -o raw"]
 )
-def test_the_last_format_counts_wherever_it_stands(client: Client, argv: str) -> None:
+def test_the_last_format_option_wins_regardless_of_position(client: Client, argv: str) -> None:
     assert printed(client, *argv.split()) == b"%d\n" % len(VALUES)
     assert json.loads(printed(client, *argv.split(), "--json"))["count"] == len(VALUES)
 
@@ -89,7 +89,7 @@ def test_a_format_that_a_command_lacks_is_refused(client: Client) -> None:
         assert printed(client, *argv.split(), code=2) == b""
 
 
-def test_output_json_has_a_line_for_each_page_and_json_has_one(client: Client) -> None:
+def test_output_json_prints_one_line_per_page_but_the_json_flag_prints_one_document(client: Client) -> None:
     client.batch([{"op": "put", "key": f"many/{n:04}", "value": n} for n in range(1001)])
     pages = [json.loads(line) for line in printed(client, "scan", "many/", "-o", "json").splitlines()]
     assert [(len(page["items"]), page["more"]) for page in pages] == [(1000, True), (1, False)]
@@ -98,7 +98,7 @@ def test_output_json_has_a_line_for_each_page_and_json_has_one(client: Client) -
 
 
 @pytest.mark.slow
-def test_changes_are_rows_too(client: Client) -> None:
+def test_history_watch_and_diff_support_output_formats(client: Client) -> None:
     first = client.put("c/gone", 1).rev
     client.put("c/new", '"')
     client.put("text", "6")

@@ -21,7 +21,7 @@ def run(client, capsys):
     return run_main
 
 
-def test_the_list_has_each_holder_of_each_kind(client, run):
+def test_locks_lists_every_election_semaphore_and_read_lock_holder(client, run):
     with (
         client.election(NAME, value="\x1b[2J"),
         client.semaphore("s", 2, value=1),

@@ -39,7 +39,9 @@ def test_the_job_and_its_children_end_if_ddb_is_killed(client: Client, tmp_path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["killed", "lost"])
-def test_at_a_terminal_the_job_ends_and_the_rest_of_its_group_goes_on(client: Client, tmp_path: Path, end: str) -> None:
+def test_killing_a_job_at_a_terminal_spares_the_rest_of_its_process_group(
+    client: Client, tmp_path: Path, end: str
+) -> None:
     script = '"$@"; echo "ddb ended with $?"; read line; echo "then $line"'
     argv = holding(client, "lock")
     argv[-4:-4] = ["--ttl", "3"] if end == "lost" else []
@@ -58,7 +60,9 @@ def test_at_a_terminal_the_job_ends_and_the_rest_of_its_group_goes_on(client: Cl
         terminal.wait_for("then more", 30)
 
 
-def test_a_job_that_ends_by_itself_may_leave_a_process_and_leaves_no_guard(client: Client, tmp_path: Path) -> None:
+def test_a_normal_job_exit_stops_the_guard_but_leaves_background_processes_running(
+    client: Client, tmp_path: Path
+) -> None:
     argv = holding(client, "lock", "sleep 1000 & echo $DDB_GUARD $! > pids; exit 7")
     done = subprocess.run(argv, cwd=tmp_path, env=environment(), stdin=subprocess.DEVNULL, start_new_session=True)
     with started(tmp_path / "pids") as (guard, left):
@@ -66,7 +70,7 @@ def test_a_job_that_ends_by_itself_may_leave_a_process_and_leaves_no_guard(clien
 
 
 @pytest.mark.skipif(not Path("/bin/ps").exists(), reason="there is no ps")
-def test_without_proc_as_on_macos_ps_lists_the_processes(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_processes_are_listed_with_ps_if_proc_is_unavailable(monkeypatch: pytest.MonkeyPatch) -> None:
     ours = os.getpid(), os.getppid(), os.getpgrp()
     assert ours in list(job_guard._processes())
     with monkeypatch.context() as patch:

@@ -63,7 +63,9 @@ def test_an_orphan_ends_with_its_job(client: Client, tmp_path: Path, ps: str, li
 
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("ps", [POSIX_PS, APPLE_PS, None], ids=["posix", "apple", "no-ps"])
-def test_the_orphan_of_another_program_in_the_pipeline_stays(client: Client, tmp_path: Path, ps: str | None) -> None:
+def test_an_orphan_of_another_program_in_the_pipeline_is_not_killed(
+    client: Client, tmp_path: Path, ps: str | None
+) -> None:
     with (
         at_terminal(client, tmp_path, ps, f'"$@" | sh -c {shlex.quote(STRANGER)}'),
         started(tmp_path / "pids") as pids,

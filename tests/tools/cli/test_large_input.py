@@ -50,19 +50,19 @@ def test_a_command_stops_reading_at_its_limit(capped, line, cause):
 
 
 @pytest.mark.slow
-def test_a_node_stops_reading_its_join_file(capped):
+def test_a_node_rejects_an_oversized_join_file(capped):
     done = capped("ddb node --port 0 --ballast 1 --join-file /dev/zero")
     assert done.returncode == 1 and "larger than 64 MiB" in done.stderr, done.stderr
 
 
 @pytest.mark.slow
-def test_only_a_large_input_needs_much_memory_and_a_lack_of_it_is_a_sentence(capped):
+def test_under_a_memory_cap_small_input_works_and_large_input_reports_out_of_memory(capped):
     assert capped("echo 1 | ddb put k - -t json --timeout 60", mib=250).stderr == ""
     done = capped(f"{ZEROS} ddb put k - -t json", mib=250)
     assert done.returncode == 1 and done.stderr.startswith("ddb: This process has run out of memory.")
 
 
-def test_a_question_reads_only_a_short_answer(monkeypatch):
+def test_a_confirmation_prompt_reads_a_bounded_amount_of_input(monkeypatch):
     monkeypatch.setattr(sys, "stdin", io.StringIO("y" * 100_000))
     assert not console.agrees("Sure?") and sys.stdin.read()
 

@@ -45,7 +45,7 @@ def running(client: Client, *argv: str, **options: Any) -> Iterator[subprocess.P
 
 
 @pytest.mark.slow
-def test_without_a_majority_each_command_ends_and_says_what_to_start(tmp_path: Path) -> None:
+def test_without_a_majority_commands_fail_and_list_the_nodes_to_restart(tmp_path: Path) -> None:
     file = tmp_path / "in"
     file.write_text('{"key":"a","value":1}\n')
     with Cluster(tmp_path, 3) as cluster, connect(cluster.addresses) as client:
@@ -71,7 +71,7 @@ def test_without_a_majority_each_command_ends_and_says_what_to_start(tmp_path: P
 # watch
 
 
-def test_watch_shows_what_happened_from_a_revision_on(client: Client) -> None:
+def test_watch_replays_changes_from_a_given_revision(client: Client) -> None:
     first = client.put("city/a", "Oslo").rev
     client.put("else", 1)
     client.put("city/b", {"n": 1})
@@ -90,7 +90,7 @@ def test_watch_shows_what_happened_from_a_revision_on(client: Client) -> None:
     }
 
 
-def test_watch_tells_at_once_and_ends_with_ctrl_c(client: Client) -> None:
+def test_watch_prints_changes_immediately_and_exits_on_ctrl_c(client: Client) -> None:
     with running(client, "watch", "live/") as process:
         assert process.stdout is not None
         lines: list[str] = []
@@ -107,7 +107,7 @@ def test_watch_tells_at_once_and_ends_with_ctrl_c(client: Client) -> None:
         assert process.wait(10) == 130
 
 
-def test_what_is_compacted_gets_a_sentence() -> None:
+def test_watching_from_a_compacted_revision_prints_an_error() -> None:
     told = failure("compacted", oldest=7)
     with FakeServer(lambda request: told) as server, connect(server.address) as client:
         ran = ddb(client.servers[0], "watch", "--from", "1", "--timeout", "2")
@@ -115,7 +115,7 @@ def test_what_is_compacted_gets_a_sentence() -> None:
     assert ran.stderr == "ddb: The fake server says compacted.\n"
 
 
-def test_a_watch_goes_on_at_another_node_than_the_one_given() -> None:
+def test_watch_fails_over_to_another_node() -> None:
     event = b'{"event":"put","key":"k","value":"v","rev":9,"version":1}'
     changes = b'19\n{"ok":true,"rev":8}\n%d\n%b\n' % (len(event), event)
     with FakeServer(lambda request: changes) as other:
@@ -124,7 +124,7 @@ def test_a_watch_goes_on_at_another_node_than_the_one_given() -> None:
             assert ddb(given.address, "watch", "--limit", "1").stdout == "9\tput\tk\tv\n"
 
 
-def test_a_command_is_told_of_each_change_one_at_a_time(client: Client, tmp_path: Path) -> None:
+def test_watch_exec_runs_the_command_once_per_change_in_order(client: Client, tmp_path: Path) -> None:
     out = tmp_path / "out"
     script = tmp_path / "handle.py"
     script.write_text(
@@ -158,7 +158,7 @@ def test_a_command_is_told_of_each_change_one_at_a_time(client: Client, tmp_path
     assert variables[3] == {"DDB_EVENT": "delete", "DDB_KEY": "k", "DDB_REV": str(first + 3)}
 
 
-def test_what_a_variable_can_t_hold_stands_in_the_input_only(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_data_that_cannot_be_stored_in_an_environment_variable_is_omitted(monkeypatch: pytest.MonkeyPatch) -> None:
     message = {"event": "put", "key": "a\0b", "value": "x" * 200_000, "rev": 1, "version": 1}
     assert set(changes.variables(message)) == {"DDB_EVENT", "DDB_REV", "DDB_VERSION"}
     monkeypatch.setattr(os, "fsencode", lambda text: text.encode("latin-1"))  # as in such a locale
@@ -177,7 +177,7 @@ def test_a_command_that_can_t_be_run_is_a_usage_error(client: Client, command: s
 # history, diff, get --rev
 
 
-def test_history_tells_who_wrote_what_and_when(client: Client) -> None:
+def test_history_lists_changes_with_their_revision_time_and_value(client: Client) -> None:
     first = client.put("h/a", 1).rev
     client.put("h/a", 2)
     client.put("h/b", "x")
@@ -199,7 +199,7 @@ def test_history_tells_who_wrote_what_and_when(client: Client) -> None:
     assert "No matching changes since revision" in ran.stderr
 
 
-def test_history_goes_on_over_pages(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_history_honors_the_limit_in_both_directions(client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     first = client.put("p", 0).rev
     for n in range(1, 30):
         client.put("p", n)
@@ -266,7 +266,7 @@ def test_a_command_runs_while_the_lock_is_held_and_its_exit_code_is_the_result(c
 
 
 @pytest.mark.slow
-def test_a_lock_that_somebody_else_holds_is_waited_for_or_given_up(client: Client) -> None:
+def test_lock_waits_for_a_held_lock_or_gives_up_after_the_wait_time(client: Client) -> None:
     client.lock("taken", value="Ada").acquire()  # no block: it would raise LockLost in the end
     ran = ddb(client.servers[0], "lock", "taken", "--wait", "0", "--", "true")
     assert (ran.returncode, ran.stdout) == (4, "")
@@ -312,7 +312,7 @@ def test_a_command_outlives_the_terminal_if_nohup_started_it(client: Client) -> 
 
 
 @pytest.mark.slow
-def test_a_command_at_a_terminal_can_be_typed_to_and_gets_ctrl_c_once(client: Client, tmp_path: Path) -> None:
+def test_a_command_at_a_terminal_can_read_input_and_receives_ctrl_c_once(client: Client, tmp_path: Path) -> None:
     code = (
         "import signal, sys, time; caught = []; signal.signal(signal.SIGINT, lambda *_: caught.append(1)); "
         "print('type: ', flush=True); print('typed', open('/dev/tty').readline(), flush=True)\n"
@@ -331,7 +331,7 @@ def test_a_command_at_a_terminal_can_be_typed_to_and_gets_ctrl_c_once(client: Cl
 
 
 @pytest.mark.slow
-def test_a_command_that_ddb_may_not_signal_is_waited_for(
+def test_ddb_waits_for_a_command_that_it_lacks_permission_to_kill(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     kill = os.kill
@@ -377,7 +377,7 @@ def test_a_lost_lock_kills_the_command_and_what_it_started(client: Client) -> No
 
 
 @pytest.mark.slow
-def test_a_lock_outlasts_the_node_that_was_asked_for_it() -> None:
+def test_a_lock_survives_the_failure_of_the_node_that_granted_it() -> None:
     keys: list[dict[str, Any]] = []
 
     def answer(request: dict[str, Any]) -> dict[str, Any]:
@@ -404,7 +404,7 @@ def test_a_lock_outlasts_the_node_that_was_asked_for_it() -> None:
             assert process.communicate("\n") == ("", "") and process.returncode == 0
 
 
-def test_a_holder_that_is_killed_while_it_waits_leaves_the_line(client: Client) -> None:
+def test_a_terminated_waiter_leaves_the_lock_queue(client: Client) -> None:
     with client.lock("line"):
         with running(client, "lock", "line", "--", "true") as process:
             wait(lambda: len(client.leases()) == 2, what="it stands in line")
@@ -413,7 +413,7 @@ def test_a_holder_that_is_killed_while_it_waits_leaves_the_line(client: Client) 
         wait(lambda: len(client.leases()) == 1, what="it has left the line")
 
 
-def test_without_a_command_it_is_held_until_ctrl_c(client: Client) -> None:
+def test_without_a_command_the_lock_is_held_until_ctrl_c(client: Client) -> None:
     with running(client, "lock", "plain") as process:
         assert process.stdout is not None
         assert re.fullmatch(r"held, token \d+; press Ctrl-C to stop\n", process.stdout.readline())
@@ -425,7 +425,7 @@ def test_without_a_command_it_is_held_until_ctrl_c(client: Client) -> None:
     lock.release()
 
 
-def test_options_behind_the_dashes_are_the_command_s(client: Client) -> None:
+def test_options_after_a_double_dash_are_passed_to_the_command(client: Client) -> None:
     ran = ddb(
         client.servers[0],
         "lock",
@@ -441,7 +441,7 @@ def test_options_behind_the_dashes_are_the_command_s(client: Client) -> None:
     assert ran.stdout == "['--help', '--', '-x']\n"
 
 
-def test_one_leads_and_the_others_see_who(client: Client) -> None:
+def test_elect_observe_prints_each_leader_change(client: Client) -> None:
     with running(client, "elect", "mayor", "--observe") as observer:
         assert observer.stdout is not None
         assert observer.stdout.readline() == "nobody leads\n"
@@ -454,7 +454,7 @@ def test_one_leads_and_the_others_see_who(client: Client) -> None:
     assert ddb(client.servers[0], "elect", "mayor", "--observe", "--", "true").returncode == 2
 
 
-def test_leases_are_granted_kept_listed_and_revoked(client: Client) -> None:
+def test_leases_can_be_granted_listed_and_revoked(client: Client) -> None:
     lease = ddb(client.servers[0], "lease", "grant", "60").stdout.strip()
     assert ddb(client.servers[0], "put", "leased", "x", "--lease", lease).returncode == 0
     listed = [line.split() for line in ddb(client.servers[0], "lease", "list").stdout.splitlines()]
@@ -495,13 +495,13 @@ def test_a_lease_is_kept_alive_until_ctrl_c() -> None:
      ["lock", "/" * 1400, "--", "true"], ["lock", "\udcff", "--", "true"], ["lock", "a", "--value", "\udcff"], ["lock", "a", "--ttl", "0", "--", "true"], ["watch", "a", "--key", "b"],
      ["history", "a", "--prefix", "b"], ["elect", "a", "--observe", "--value", "x"]],
 )  # fmt: skip
-def test_bad_usage_is_2_and_one_line(client: Client, argv: list[str]) -> None:
+def test_bad_usage_exits_2_with_a_one_line_error(client: Client, argv: list[str]) -> None:
     ran = ddb(client.servers[0], *argv)
     assert (ran.returncode, ran.stdout) == (2, "")
     assert re.fullmatch(r"ddb[^\n]*: [^\n]+\n", ran.stderr)
 
 
-def test_a_name_that_no_lock_can_have_is_told_in_one_sentence_before_anything_is_asked(client: Client) -> None:
+def test_an_invalid_lock_name_prints_a_one_line_error_and_leaves_no_lease(client: Client) -> None:
     assert ddb(client.servers[0], "lock", "", "--", "true").stderr == "ddb: The lock's name must not be empty.\n"
     assert ddb(client.servers[0], "elect", "").stderr == "ddb: The election's name must not be empty.\n"
     ran = ddb(client.servers[0], "shell", stdin=b'lock "a\0b" -- true\nlock a -- "a\0b"\n')
@@ -511,7 +511,7 @@ def test_a_name_that_no_lock_can_have_is_told_in_one_sentence_before_anything_is
 
 
 @pytest.mark.slow
-def test_a_cluster_that_is_away_for_too_long_is_a_lost_lock(tmp_path: Path) -> None:
+def test_a_long_cluster_outage_loses_the_lock_and_kills_the_command(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, registry=False) as cluster, connect(cluster.addresses) as client:
         argv = ["lock", "cut", "--ttl", "3", "--timeout", "3", "--", sys.executable, "-c", FOREVER]
         with running(client, *argv) as process:
@@ -526,7 +526,7 @@ def test_a_cluster_that_is_away_for_too_long_is_a_lost_lock(tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-def test_log_goes_on_behind_an_entry_that_fills_a_page(client: Client) -> None:
+def test_log_continues_past_an_entry_that_fills_a_page(client: Client) -> None:
     revs = [client.put(key, value).rev for key, value in (("a", 1), ("large", "x" * 5_000_000), ("b", '"😀\\'))]
     for words, expected in (
         (["--from", str(revs[0]), "--limit", "3"], revs),

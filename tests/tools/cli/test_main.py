@@ -121,7 +121,7 @@ def test_a_dash_reads_the_value_from_standard_input(server: FakeServer) -> None:
     assert [r["value"] for r in server.requests] == ["på\n", {"a": 1}]
 
 
-def test_standard_input_that_is_no_text_gets_a_sentence() -> None:
+def test_non_utf_8_standard_input_is_a_usage_error() -> None:
     ran = command("put", "k", "-", input=b"\xff\xfe")
     assert (ran.returncode, ran.stdout) == (2, b"")
     assert ran.stderr == b"ddb: Standard input is not UTF-8. To store other bytes, use -t bytes.\n"
@@ -135,7 +135,7 @@ def test_standard_input_that_is_no_text_gets_a_sentence() -> None:
         ["export", "-", "--prefix", "\udcff"], ["import", "-", "--into", "\udcff"],
     ],
 )  # fmt: skip
-def test_a_key_that_is_no_text_gets_a_sentence(run_here: Run, words: list[str]) -> None:
+def test_a_non_utf_8_key_is_a_usage_error(run_here: Run, words: list[str]) -> None:
     ran = run_here(*words)
     assert (ran.code, ran.out) == (2, "")
     assert ran.err.count("\n") == 1 and "b'\\xff' is not UTF-8." in ran.err
@@ -171,7 +171,7 @@ def test_several_keys_are_shown_each_with_its_value(server: FakeServer, run_here
     assert ran == Ran(3, "a\ta\nb\tb\n", "ddb: There is no key 'c'.\n")
 
 
-def test_a_number_of_deleted_keys_that_may_be_too_low_says_so(server: FakeServer, run_here: Run) -> None:
+def test_del_reports_a_lower_bound_if_the_deleted_count_is_uncertain(server: FakeServer, run_here: Run) -> None:
     late = {"ok": False, "error": "timeout", "message": "Too late."}
     steps = [{"ok": True, "deleted": n, "more": n > 1, "rev": 7} for n in (2, 1)]
     answers = iter([*steps, steps[0], late, steps[1]])
@@ -222,12 +222,12 @@ def test_keys_and_values_come_from_files_and_standard_input(server: FakeServer, 
         (["put", "k", "@/nonexistent"], 2),
     ],
 )
-def test_what_can_t_be_read_gets_a_sentence(run_here: Run, argv: list[str], code: int) -> None:
+def test_unreadable_input_prints_a_one_line_error(run_here: Run, argv: list[str], code: int) -> None:
     ran = run_here(*argv)
     assert ran.code == code and re.fullmatch(r"ddb: [^\n]+\n", ran.err)
 
 
-def test_an_argument_that_is_no_text_is_a_value_at_most(server: FakeServer) -> None:
+def test_a_non_utf_8_argument_is_accepted_only_as_a_bytes_value(server: FakeServer) -> None:
     server.answer = lambda request: {"ok": True, "rev": 1}
     assert command("get", b"\xff", server=server.address).stderr.startswith(
         b"ddb: A key or value on the command line is"
@@ -236,7 +236,7 @@ def test_an_argument_that_is_no_text_is_a_value_at_most(server: FakeServer) -> N
     assert [r["value"] for r in server.requests] == [{"$b64": "/w=="}]
 
 
-def test_bytes_are_not_let_loose_on_a_terminal(server: FakeServer, tmp_path: Path) -> None:
+def test_bytes_are_shown_as_base64_on_a_terminal(server: FakeServer, tmp_path: Path) -> None:
     server.answer = lambda request: {"ok": True, "found": True, **item("k", {"$b64": "G1sySg=="})}
     argv = [sys.executable, "-m", patient_cli.__name__, "--server", server.address, "get", "k"]
     with Terminal(argv, tmp_path, environment(), False) as terminal:
@@ -246,14 +246,14 @@ def test_bytes_are_not_let_loose_on_a_terminal(server: FakeServer, tmp_path: Pat
 # Exit codes
 
 
-def test_a_missing_key_is_3(server: FakeServer, run_here: Run) -> None:
+def test_a_missing_key_exits_3(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "found": False, "key": "k", "deleted": 0, "rev": 4}
     assert run_here("get", "k") == Ran(3, "", "ddb: There is no key 'k'.\n")
     assert run_here("del", "k") == Ran(3, "", "ddb: There was no key 'k'.\n")
     assert run_here("get", "k", "--json").code == 3
 
 
-def test_a_condition_that_does_not_hold_is_4(server: FakeServer, run_here: Run) -> None:
+def test_a_failed_condition_exits_4(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "applied": False, "found": True, "value": "x", "rev": 9}
     ran = run_here("put", "k", "v", "--if-rev", "8")
     assert ran == Ran(4, "", "ddb: The condition does not hold, so nothing was changed: 'k' is at revision 9.\n")
@@ -263,7 +263,7 @@ def test_a_condition_that_does_not_hold_is_4(server: FakeServer, run_here: Run) 
     assert run_here("txn", '{"if":[{"key":"a","exists":true}]}').code == 4
 
 
-def test_a_put_without_conditions_sends_none_and_still_prints_applied(server: FakeServer, run_here: Run) -> None:
+def test_an_unconditional_put_sends_no_conditions_and_still_prints_applied(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "rev": 9, "version": 1}
     ran = run_here("put", "k", "v", "--json")
     assert "if" not in server.requests[0]
@@ -290,7 +290,7 @@ def test_a_zero_or_empty_condition_still_protects_the_key(client, run_here: Run,
 @pytest.mark.parametrize(
     ("code", "exit_code"), [("no_leader", 5), ("timeout", 6), ("bad_request", 2), ("too_large", 2), ("read_only", 1)]
 )
-def test_a_failure_is_one_sentence_and_its_exit_code(
+def test_a_server_error_prints_one_line_and_sets_the_matching_exit_code(
     server: FakeServer, run_here: Run, code: str, exit_code: int
 ) -> None:
     server.answer = lambda request: failure(code)
@@ -298,14 +298,14 @@ def test_a_failure_is_one_sentence_and_its_exit_code(
     assert exit_code == errors.BY_CODE[code].exit_code
 
 
-def test_a_write_without_an_answer_is_6_and_a_read_is_5(server: FakeServer, run_here: Run) -> None:
+def test_an_unanswered_write_exits_6_and_an_unanswered_read_exits_5(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: None
     assert run_here("incr", "n").code == 6
     assert run_here("get", "n", "--timeout", "0.1").code == 5
 
 
 @pytest.mark.slow
-def test_nobody_there_is_5(server: FakeServer, run_here: Run) -> None:
+def test_an_unreachable_server_exits_5(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: status_of("n1", "leader", 9, 9, [voter("n1", server.address)])
     ran = run_here("mirror", NOBODY)
     assert ran == Ran(5, "", f"ddb: No server answered: {NOBODY} can't be reached (connection refused).\n")
@@ -346,19 +346,19 @@ def test_nobody_there_is_5(server: FakeServer, run_here: Run) -> None:
         ["up", "-o", "csv"],
     ],
 )
-def test_bad_usage_is_2_and_one_line(run_here: Run, argv: list[str]) -> None:
+def test_bad_usage_exits_2_with_a_one_line_error(run_here: Run, argv: list[str]) -> None:
     ran = run_here(*argv)
     assert (ran.code, ran.out) == (2, "")
     assert re.fullmatch(r"ddb[^\n]*: [^\n]+\n", ran.err)
 
 
-def test_a_file_that_is_not_there_gets_a_sentence(run_here: Run) -> None:
+def test_a_missing_file_prints_a_one_line_error(run_here: Run) -> None:
     assert run_here("txn", "/nonexistent/txn.json") == Ran(
         2, "", "ddb: No such file or directory: /nonexistent/txn.json.\n"
     )
 
 
-def test_ctrl_c_is_130(server: FakeServer) -> None:
+def test_ctrl_c_exits_130(server: FakeServer) -> None:
     server.silent = True
     argv = [sys.executable, "-m", "ddb", "--server", server.address, "put", "k", "v", "--timeout", "60"]
     with Forked(argv, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
@@ -369,7 +369,7 @@ def test_ctrl_c_is_130(server: FakeServer) -> None:
 
 
 @pytest.mark.slow
-def test_ctrl_c_while_the_program_is_still_being_loaded_is_130_too(tmp_path: Path) -> None:
+def test_ctrl_c_during_startup_exits_130(tmp_path: Path) -> None:
     (tmp_path / "argparse.py").write_text("raise KeyboardInterrupt  # as if it had come just here")
     env = {**environment(), "PYTHONPATH": f"{tmp_path}{os.pathsep}{REPOSITORY}"}
     for argv in ([sys.executable, "-m", "ddb"], [sys.executable, "-S", str(REPOSITORY / "bin/ddb")]):
@@ -377,7 +377,7 @@ def test_ctrl_c_while_the_program_is_still_being_loaded_is_130_too(tmp_path: Pat
         assert (ran.returncode, ran.stdout, ran.stderr) == (130, b"", b"")
 
 
-def test_a_reader_that_has_seen_enough_causes_no_traceback(server: FakeServer) -> None:
+def test_a_broken_pipe_exits_141_without_a_traceback(server: FakeServer) -> None:
     page = [item(f"key{n}", "x" * 1000) for n in range(1000)]
     server.answer = lambda request: {"ok": True, "items": page, "more": False, "rev": 1}
     argv = [sys.executable, "-m", patient_cli.__name__, "--server", server.address, "scan"]
@@ -392,7 +392,7 @@ def test_a_reader_that_has_seen_enough_causes_no_traceback(server: FakeServer) -
 # Commands
 
 
-def test_scan_shows_a_line_for_each_item_and_goes_on_until_the_end(server: FakeServer, run_here: Run) -> None:
+def test_scan_prints_one_line_per_item_across_all_pages(server: FakeServer, run_here: Run) -> None:
     pages = [
         {"ok": True, "items": [item("a", "one"), item("b", "two\nlines")], "more": True, "rev": 9},
         {"ok": True, "items": [item("c", 3)], "more": False, "rev": 9},
@@ -431,7 +431,7 @@ def test_a_text_that_could_be_taken_for_json_is_shown_in_quotes(server: FakeServ
     ]  # fmt: skip
 
 
-def test_json_is_one_document_however_many_pages_there_are(server: FakeServer, run_here: Run) -> None:
+def test_json_output_merges_all_pages_into_one_document(server: FakeServer, run_here: Run) -> None:
     """So that any program can read it."""
     pages = {
         "scan": [{"items": [item("a", 1), item("b", '"')]}, {"items": [item("c", None)]}],
@@ -450,7 +450,7 @@ def test_json_is_one_document_however_many_pages_there_are(server: FakeServer, r
         assert json.loads(ran.out) == {"ok": True, "rev": 9, name: whole, "more": False}
 
 
-def test_a_value_that_is_too_large_says_what_bytes_cost(server: FakeServer, run_here: Run) -> None:
+def test_the_too_large_error_for_bytes_explains_the_base64_overhead(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: failure("too_large")
     assert run_here("put", "k", "v").err == "ddb: The fake server says too_large.\n"
     assert run_here("put", "k", "v", "-t", "bytes").err.endswith(
@@ -458,7 +458,7 @@ def test_a_value_that_is_too_large_says_what_bytes_cost(server: FakeServer, run_
     )
 
 
-def test_a_pattern_as_a_prefix_finds_nothing_and_says_why(server: FakeServer, run_here: Run) -> None:
+def test_scan_explains_that_a_prefix_is_not_a_glob_pattern(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "items": [], "more": False, "rev": 9}
     said = "ddb: No key begins with 'user*'. A prefix is not a pattern, so leave out the *.\n"
     assert run_here("scan", "user*") == Ran(0, "", said)
@@ -472,7 +472,7 @@ def test_scan_takes_no_more_than_its_limit(server: FakeServer, run_here: Run) ->
     assert server.requests[1] == {**server.requests[0], "limit": 1, "end": "a", "timeout": mock.ANY}
 
 
-def test_del_reads_back_each_key_that_scan_shows(server: FakeServer, run_here: Run) -> None:
+def test_del_accepts_every_key_as_printed_by_scan(server: FakeServer, run_here: Run) -> None:
     keys = ["tmp/a", "tmp/b\nprod", "tmp/\t\r\u2028å", '"tmp/"', '"', "\\n"]
     server.answer = lambda request: {"ok": True, "items": [item(key, 1) for key in keys], "more": False, "rev": 9}
     shown = run_here("scan", "--keys-only").out
@@ -588,7 +588,7 @@ def test_status_asks_every_member_and_shows_one_aligned_table(
     assert shown["members"][2]["error"] == "unreachable"
 
 
-def test_status_shows_spares_and_how_many_failures_are_survived_and_warns(server: FakeServer, run_here: Run) -> None:
+def test_status_shows_spares_failure_tolerance_and_warnings(server: FakeServer, run_here: Run) -> None:
     with FakeServer() as other:
         members = [voter("n1", server.address), {**voter("n2", other.address), "spare": True}]
         leader = status_of("n1", "leader", 9, 9, members)
@@ -621,7 +621,7 @@ def test_status_leaves_out_removed_members_and_warns_of_equal_names(server: Fake
 
 @pytest.mark.slow
 @pytest.mark.proof
-def test_without_a_majority_every_command_names_the_voters_to_start_again(server: FakeServer, run_here: Run) -> None:
+def test_without_a_majority_commands_list_the_voters_to_restart(server: FakeServer, run_here: Run) -> None:
     members = [voter("n1", server.address), voter("n3", NOBODY_3), voter("n2", NOBODY_2)]
     members += [{**voter("n4", NOBODY), "role": "learner"}]
     server.answer = lambda request: (
@@ -635,7 +635,7 @@ def test_without_a_majority_every_command_names_the_voters_to_start_again(server
     assert run_here("incr", "k", "--timeout", "1") == Ran(6, "", f"ddb: The outcome is unknown. {reason}\n")
 
 
-def test_lost_data_is_no_reason_to_wait(server: FakeServer, run_here: Run) -> None:
+def test_status_explains_how_to_recover_when_nodes_have_lost_their_data(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {**status_of("n1", "learner", 0, 0, []), "cluster": None}
     assert re.match("ddb: These nodes are new .* create a new cluster: .* start it again\\.", run_here("status").err)
     with FakeServer() as emptied:
@@ -649,7 +649,9 @@ def test_lost_data_is_no_reason_to_wait(server: FakeServer, run_here: Run) -> No
     )
 
 
-def test_an_election_is_no_reason_to_start_anything(server: FakeServer, run_here: Run) -> None:
+def test_during_an_election_status_advises_retrying_instead_of_restarting_nodes(
+    server: FakeServer, run_here: Run
+) -> None:
     members = [voter("n1", server.address), voter("n2", NOBODY_2), voter("n3", NOBODY_3)]
     with FakeServer() as other:
         members[1]["address"] = other.address
@@ -661,7 +663,7 @@ def test_an_election_is_no_reason_to_start_anything(server: FakeServer, run_here
     )  # fmt: skip
 
 
-def test_a_leader_that_only_this_host_does_not_reach_still_leads(server: FakeServer, run_here: Run) -> None:
+def test_status_only_warns_if_the_leader_is_unreachable_from_this_host_alone(server: FakeServer, run_here: Run) -> None:
     n2 = {**voter("n2", NOBODY), "reached": True}
     leader = {"name": "n2", "address": n2["address"]}
     status = {**status_of("n1", "follower", 3, 3, [voter("n1", server.address), n2]), "leader": leader}
@@ -686,7 +688,7 @@ def test_log_shows_commands_as_json_and_configurations_as_names(server: FakeServ
     assert {"from": 9, "limit": 2}.items() <= server.requests[0].items()
 
 
-def test_colours_are_for_terminals_of_people_who_want_them(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_color_is_used_only_on_a_terminal_and_honors_no_color(monkeypatch: pytest.MonkeyPatch) -> None:
     class Terminal:
         def isatty(self) -> bool:
             return True
@@ -779,11 +781,11 @@ def test_the_overview_has_every_command_and_fits_a_terminal(run_here: Run) -> No
         ),
     ],
 )
-def test_a_mistake_is_told_with_what_was_probably_meant(run_here: Run, argv: list[str], said: str) -> None:
+def test_a_mistyped_command_or_option_gets_a_suggestion(run_here: Run, argv: list[str], said: str) -> None:
     assert run_here(*argv) == Ran(2, "", f"ddb: {said}\n")
 
 
-def test_a_prefix_may_be_named(server: FakeServer, run_here: Run) -> None:
+def test_a_prefix_can_be_positional_or_given_with_the_prefix_option(server: FakeServer, run_here: Run) -> None:
     """As other programs want it, and some of our own commands."""
     server.answer = lambda request: {"ok": True, "count": 1}
     for words in (["a/"], ["--prefix", "a/"], ["--prefix=a/"]):
@@ -791,7 +793,7 @@ def test_a_prefix_may_be_named(server: FakeServer, run_here: Run) -> None:
     assert [request["prefix"] for request in server.requests] == ["a/"] * 3
 
 
-def test_options_may_stand_anywhere_before_two_dashes(server: FakeServer, run_here: Run) -> None:
+def test_options_can_appear_anywhere_before_a_double_dash(server: FakeServer, run_here: Run) -> None:
     server.answer = lambda request: {"ok": True, "found": True, "rev": 1, **item("k", "v")}
     run_here("--timeout=2", "get", "a", "--stale", "b", "--", "-c", "--stale")
     assert [(r["key"], r["read"]) for r in server.requests] == [(key, "stale") for key in ("a", "b", "-c", "--stale")]
@@ -803,7 +805,7 @@ def test_the_commands_that_messages_name_exist() -> None:
     assert "export" in named and named <= {"node", "registry", *COMMANDS}
 
 
-def test_a_registry_finds_the_nodes_or_says_how(server: FakeServer, run_here: Run) -> None:
+def test_a_registry_address_is_used_for_discovery_or_produces_a_usage_hint(server: FakeServer, run_here: Run) -> None:
     refused = {"ok": False, "error": "bad_request", "message": "`op` must be one of nodes, register."}
     server.answer = lambda request: refused
     assert run_here("get", "k").err.endswith(f"If it is a registry, use --server registry={server.address}.\n")
@@ -874,7 +876,7 @@ def test_a_process_that_imports_a_launcher_does_not_run_it(launcher: str, monkey
 @pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("way", size(["bin/ddb"], ["bin/ddb", "-m ddb", "ddb.pyz"]))
-def test_sim_runs_seeds_in_processes_however_ddb_is_started(way: str, tmp_path: Path) -> None:
+def test_sim_runs_parallel_jobs_under_every_launcher(way: str, tmp_path: Path) -> None:
     (tmp_path / "bin").symlink_to(REPOSITORY / "bin")
     if way == "ddb.pyz":
         subprocess.run([sys.executable, "bin/build"], cwd=tmp_path, check=True, capture_output=True, timeout=60)
@@ -883,7 +885,7 @@ def test_sim_runs_seeds_in_processes_however_ddb_is_started(way: str, tmp_path: 
     assert (ran.returncode, ran.stderr, json.loads(ran.stdout)["runs"]) == (0, "", 2)
 
 
-def test_a_python_that_is_too_old_gets_a_sentence_however_ddb_is_started() -> None:
+def test_an_unsupported_python_version_prints_a_one_line_error() -> None:
     """Each way reads ddb/__init__.py first, after a file that old Pythons must understand."""
     for path in [REPOSITORY / "ddb" / "__init__.py", *(REPOSITORY / "bin").glob("ddb*")]:
         ast.parse(path.read_text(encoding="utf-8"), feature_version=(3, 6))
@@ -894,7 +896,7 @@ def test_a_python_that_is_too_old_gets_a_sentence_however_ddb_is_started() -> No
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_what_a_script_started_in_the_background(server: FakeServer) -> None:
+def test_sigint_stops_a_command_that_a_script_started_in_the_background(server: FakeServer) -> None:
     """There SIGINT is ignored at first."""
     server.silent = True
     line = (

@@ -17,7 +17,7 @@ from tests.support import processes
 from tests.support.harness import Cluster
 
 
-def test_every_command_that_connects_has_the_flag_and_an_alias_may_give_it() -> None:
+def test_every_client_command_accepts_no_discover_even_before_the_command_name() -> None:
     for one in map(find, COMMANDS):
         assert bool(one.option("--no-discover")) == bool(one.option("--server")), one.name
     assert split(["--no-discover", "--server", "h:1", "up", "--nodes", "1"]) == ("up", ["--nodes", "1"])
@@ -45,14 +45,14 @@ def test_the_flag_reaches_the_client(client: Client, monkeypatch: pytest.MonkeyP
     assert asked == [False, True] and "DDB_NO_DISCOVER" not in os.environ
 
 
-def test_the_commands_of_a_shell_and_of_a_job_inherit_it(client: Client) -> None:
+def test_shell_commands_and_jobs_inherit_no_discover(client: Client) -> None:
     script = b"lock a -- sh -c 'echo $DDB_NO_DISCOVER'\n"
     ran = processes.ddb(client.servers[0], "--no-discover", "shell", stdin=script)
     assert (ran.returncode, ran.stdout) == (0, "1\n")
 
 
 @pytest.mark.slow
-def test_one_follower_is_enough_for_commands_that_would_look_for_the_leader(tmp_path: Path) -> None:
+def test_lock_and_bench_work_through_a_single_follower_without_discovery(tmp_path: Path) -> None:
     with Cluster(tmp_path, 3) as cluster:
         leader = cluster.leader()
         follower = next(node for node in cluster.nodes if node is not leader)

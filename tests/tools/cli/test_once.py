@@ -81,7 +81,7 @@ def wait_for_job(tmp_path: Path) -> int:
 
 
 @pytest.mark.slow
-def test_three_hosts_whose_clocks_are_hours_off_run_a_quick_job_once(start: Start, once) -> None:
+def test_three_hosts_with_skewed_clocks_run_a_short_job_only_once(start: Start, once) -> None:
     hosts = [start("echo ran", off_h=off_h) for off_h in (-5, 0, 7)]
     assert sorted(map(end_of, hosts)) == [(0, ""), (0, ""), (0, "ran\n")]
     assert end_of(start("echo ran", off_h=30)) == (0, "")
@@ -99,7 +99,7 @@ def test_the_exit_code_is_that_of_the_command_and_a_failure_is_not_retried(start
 
 
 @pytest.mark.slow
-def test_after_sigkill_the_command_ends_and_the_run_is_missed(start: Start, once, tmp_path: Path) -> None:
+def test_after_sigkill_the_command_stops_and_the_run_is_not_repeated(start: Start, once, tmp_path: Path) -> None:
     first = start(HANGS, "--ttl", "3")
     pid = wait_for_job(tmp_path)
     assert once("--every", "1h", "--", "false") == (0, "", "") and once("-o", "raw")[1] == "running\n"
@@ -113,7 +113,7 @@ def test_after_sigkill_the_command_ends_and_the_run_is_missed(start: Start, once
     ("number", "code", "result"),
     [pytest.param(signal.SIGKILL, -9, "died", marks=pytest.mark.slow), (signal.SIGTERM, 143, "interrupted")],
 )
-def test_with_retry_one_waiter_makes_another_attempt(
+def test_with_retry_exactly_one_waiter_reruns_an_interrupted_job(
     start: Start, once, client: Client, tmp_path: Path, number: int, code: int, result: str
 ) -> None:
     first = start(HANGS, "--ttl", "3")
@@ -137,7 +137,7 @@ def test_a_lost_lock_kills_the_command(start: Start, once, client: Client, tmp_p
     assert once("-o", "raw")[1] == "lost\n"
 
 
-def test_a_monitor_learns_that_a_job_is_unknown_or_overdue(once, client: Client) -> None:
+def test_job_status_exits_nonzero_for_an_unknown_or_overdue_job(once, client: Client) -> None:
     assert once() == (3, "", f"ddb: The job {JOB!r} has never run.\n")
     client.once(JOB, int, every_s=3600)
     record = client.get(KEY).value
@@ -175,12 +175,12 @@ def test_a_monitor_needs_only_the_right_to_read(cluster, capsys: pytest.CaptureF
         *((f"--every={text} -- true", "is not a time") for text in ("0", "-1h", "1M", "h", "nan", "", "9999w")),
     ],
 )
-def test_a_wrong_line_does_not_look_like_success(once, client: Client, words: str, message: str) -> None:
+def test_invalid_arguments_exit_2_and_change_nothing(once, client: Client, words: str, message: str) -> None:
     code, out, said = once(*words.split())
     assert (code, out, client.count()) == (2, "", 0) and message in said
 
 
-def test_a_period_has_a_unit_or_is_seconds() -> None:
+def test_a_period_accepts_a_unit_suffix_and_defaults_to_seconds() -> None:
     assert list(map(duration, ["90", "90s", "5m", "1.5h", "1d", "2w"])) == [90, 90, 300, 5400, 86400, 1209600]
 
 
@@ -199,7 +199,7 @@ def move_back(client: Client, by_s: float) -> None:
 
 
 @pytest.mark.slow
-def test_a_person_learns_why_a_failed_job_does_not_run_and_forces_it(start: Start, once, client: Client) -> None:
+def test_a_skipped_run_is_explained_on_a_terminal_and_can_be_forced(start: Start, once, client: Client) -> None:
     assert end_of(start("exit 7")) == (7, "")
     move_back(client, 1200)
     assert once()[2] == ""
@@ -217,7 +217,7 @@ def test_a_person_learns_why_a_failed_job_does_not_run_and_forces_it(start: Star
 
 
 @pytest.mark.slow
-def test_the_list_and_the_findings_follow_the_overdue_limit(start: Start, client: Client, capsys) -> None:
+def test_the_job_list_and_doctor_respect_the_overdue_limit(start: Start, client: Client, capsys) -> None:
     def listed() -> tuple[int, list[tuple[str, ...]]]:
         code = main(["once", "--server", client.servers[0], "-o", "csv"])
         rows = csv.DictReader(capsys.readouterr().out.splitlines())
@@ -241,7 +241,9 @@ def test_the_list_and_the_findings_follow_the_overdue_limit(start: Start, client
 
 
 @pytest.mark.slow
-def test_no_forced_run_is_advised_while_an_overdue_job_runs(start: Start, client: Client, tmp_path: Path) -> None:
+def test_doctor_does_not_suggest_force_while_an_overdue_job_is_still_running(
+    start: Start, client: Client, tmp_path: Path
+) -> None:
     start(HANGS, "--ttl", str(HANG_S))
     wait((tmp_path / "pid").exists, HANG_S, "the job runs")
     move_back(client, 7200)
@@ -250,7 +252,9 @@ def test_no_forced_run_is_advised_while_an_overdue_job_runs(start: Start, client
 
 
 @pytest.mark.slow
-def test_a_client_of_5_2_0_shares_the_job_and_keeps_its_limit(start: Start, client: Client, tmp_path: Path) -> None:
+def test_a_5_2_0_client_shares_the_job_and_preserves_its_overdue_limit(
+    start: Start, client: Client, tmp_path: Path
+) -> None:
     assert end_of(start("true", "--force", "--overdue", "3h")) == (0, "")
     words = ["once", JOB, "--server", client.servers[0], "--every", "1h", "--", "echo", "ran"]
     assert releases.ddb("5.2.0", *words, cwd=tmp_path).strip() == "ran"

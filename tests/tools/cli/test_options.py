@@ -22,7 +22,7 @@ def value(client: Client) -> object:
     return item and item.value
 
 
-def test_bytes_come_as_they_are_or_in_base64(client: Client) -> None:
+def test_put_accepts_raw_bytes_or_base64(client: Client) -> None:
     ddb(client.servers[0], "put", KEY, "-", "--bytes", stdin=b"\x00\xff")
     assert value(client) == b"\x00\xff"
     ddb(client.servers[0], "put", KEY, "AQID\nBA==\n", "-t", "base64", "--if-value", "AP8=")
@@ -55,14 +55,14 @@ def test_a_key_is_deleted_only_if_the_condition_holds(client: Client, stored: ob
     assert value(client) is None
 
 
-def test_a_condition_from_standard_input_is_that_of_every_key(client: Client) -> None:
+def test_a_condition_read_from_standard_input_applies_to_every_key(client: Client) -> None:
     client.batch([{"op": "put", "key": key, "value": "x"} for key in "ab"])
     assert ddb(client.servers[0], "del", "-", "--if-value", "-", stdin=b"a\n").returncode == 2
     assert ddb(client.servers[0], "del", "a", "b", "--if-value", "-", stdin=b"x").returncode == 0
     assert client.count() == 0
 
 
-def test_a_value_with_a_blank_is_no_option(client: Client) -> None:
+def test_a_value_with_a_leading_dash_and_a_space_is_not_parsed_as_an_option(client: Client) -> None:
     ddb(client.servers[0], "put", KEY, "-v --verbose")
     assert value(client) == "-v --verbose"
 
@@ -104,7 +104,7 @@ def test_completion_lists_the_next_level_of_keys_or_nothing(client: Client) -> N
     assert (ran.returncode, ran.stdout, ran.stderr) == (0, "", "")
 
 
-def test_no_fault_strikes_after_so_many_steps() -> None:
+def test_no_fault_is_injected_after_the_step_limit() -> None:
     trace: list[str] = []
     result = run(Options(seed=1, nodes=3, faults=("pause",), steps=500), trace.append)
     struck = [int(line.split()[0]) for line in trace if "--- pause at" in line]
@@ -112,7 +112,7 @@ def test_no_fault_strikes_after_so_many_steps() -> None:
     assert "--steps 500" in result.options.command(1)
 
 
-def test_sim_takes_its_steps_and_the_options_of_an_alias() -> None:
+def test_sim_accepts_steps_and_global_options_before_the_command_name() -> None:
     ran = ddb(NOBODY, "--timeout=1", "-o", "json", "sim", "--seed", "1", "--nodes", "3", "--steps", "100")
     report = json.loads(ran.stdout)
     assert report["simulated_s"] < 30 and report["met"] == report["events"] and not report["violations"]
@@ -122,7 +122,7 @@ def test_sim_takes_its_steps_and_the_options_of_an_alias() -> None:
 @pytest.mark.parametrize(
     ("kind", "blocked"), [("mute", 4), ("deafen", 4), ("ring", 10), ("registry-slow", 0), ("lost-tail", 0)]
 )
-def test_faults_that_no_seed_draws_strike_if_they_are_named(kind: str, blocked: int) -> None:
+def test_opt_in_faults_take_effect_when_requested_by_name(kind: str, blocked: int) -> None:
     simulation = Simulation(Options(seed=1, nodes=5, faults=(), until=2500))
     simulation.run()
     cluster = simulation.cluster

@@ -83,13 +83,13 @@ def prepare(directory):
     return directory
 
 
-def test_the_table_has_every_command_that_asks_a_cluster():
+def test_the_outage_tests_cover_every_command_that_contacts_a_cluster():
     online = {name for name in COMMANDS if find(name).online}
     assert {line.split()[0] for line in LINES} == online - {"consul"}  # a server, which starts without its cluster
 
 
 @pytest.mark.release
-def test_with_a_timeout_every_command_outlasts_a_boot(cluster, tmp_path):
+def test_with_a_long_timeout_every_command_survives_a_full_cluster_restart(cluster, tmp_path):
     three = cluster(3)
     rev = three.client().put("old", 1).rev
     three.wait_equal()
@@ -130,7 +130,7 @@ def pauses(monkeypatch):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", LINES)
-def test_a_command_waits_as_long_as_it_was_told_and_else_briefly(line, pauses, tmp_path, monkeypatch):
+def test_a_command_retries_until_its_timeout_or_only_briefly_by_default(line, pauses, tmp_path, monkeypatch):
     monkeypatch.chdir(prepare(tmp_path))
     monkeypatch.setattr(socket, "getaddrinfo", resolver({}))
     for servers, flags, least_s, most_s in [
@@ -178,7 +178,7 @@ def test_wrong_credentials_are_no_reason_to_wait(client, tmp_path, capsys):
                 assert reason in capsys.readouterr().err
 
 
-def test_if_the_default_node_is_down_the_advice_begins_with_the_other_nodes(pauses, monkeypatch, capsys):
+def test_if_the_default_node_is_down_the_error_suggests_other_nodes_before_ddb_up(pauses, monkeypatch, capsys):
     monkeypatch.setattr(main, "DEFAULT_SERVER", NOBODY)
     assert exit_code_of(words_of("get k", NOBODY)) == 5
     said = capsys.readouterr().err

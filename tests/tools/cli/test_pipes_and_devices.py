@@ -92,7 +92,7 @@ def test_a_backup_survives_a_round_trip_through_gzip():
     assert not os.path.exists("-")
 
 
-def test_messages_stay_out_of_a_backup_that_shares_their_stream():
+def test_messages_do_not_corrupt_a_backup_when_stderr_is_merged_into_stdout():
     assert_complete(bash("ddb backup - 2>&1").stdout)
 
 
@@ -239,7 +239,7 @@ def test_restore_stops_reading_input_that_is_not_a_backup():
 
 
 @pytest.mark.slow
-def test_only_a_person_with_a_secured_cluster_is_told_to_copy_the_registry(cluster, terminal):
+def test_the_registry_backup_reminder_appears_only_on_a_terminal_for_a_secured_cluster(cluster, terminal):
     def is_told(script):
         bash(f"{script}; echo END", stdout=terminal[1], stderr=terminal[1])
         shown = b""

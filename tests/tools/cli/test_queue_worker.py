@@ -64,7 +64,7 @@ def says(directory, text):
 
 
 @pytest.mark.parametrize(("code", "left"), few([(0, []), (3, [("failed", 1, "exit code 3")])]))
-def test_within_the_grace_the_command_comes_to_its_own_end(client, start, tmp_path, code, left):
+def test_a_command_may_finish_normally_during_the_grace_period(client, start, tmp_path, code, left):
     client.queue(NAME).put_all([1, 2])
     worker = start(*work(f"{TRAPS}; touch done; exit {code}", "--grace=1h"))
     wait((tmp_path / "pids").exists)
@@ -92,7 +92,7 @@ def test_a_command_that_gets_the_signal_does_not_complete_its_item(client, start
 
 @pytest.mark.slow
 @pytest.mark.parametrize("how", few(["Ctrl-C", "kill %1"]))
-def test_a_signal_for_a_terminals_whole_job_does_not_complete_the_item(client, tmp_path, how):
+def test_signaling_the_whole_process_group_at_a_terminal_does_not_complete_the_item(client, tmp_path, how):
     client.queue(NAME).put(1)
     with (
         Terminal([*ddb_at(client), *work(TRAPS, "--grace=1h")], tmp_path, environment(), False) as terminal,
@@ -107,7 +107,7 @@ def test_a_signal_for_a_terminals_whole_job_does_not_complete_the_item(client, t
 @pytest.mark.ci_cases(2)
 @pytest.mark.parametrize("ends", few([True, False]))
 @pytest.mark.parametrize("how", few(["stopped", "lock", "failed"]))
-def test_nothing_is_released_while_the_child_of_a_wrapper_lives(client, start, tmp_path, how, ends):
+def test_a_lock_or_claim_is_held_until_the_child_of_a_wrapper_script_exits(client, start, tmp_path, how, ends):
     client.queue(NAME).put(1)
     (tmp_path / "child").write_text(f"trap '' TERM; {WAITS}; touch done")
     daemon = "(setsid sh -c 'echo $$ > daemon.new; mv daemon.new daemon; exec sleep 999' 2>/dev/null &)"
@@ -136,7 +136,7 @@ def test_a_command_that_hangs_is_killed_with_its_children_and_the_worker_goes_on
 
 @pytest.mark.slow
 @pytest.mark.parametrize("values", few([["missing", "/", "true"], ["true", *["missing"] * UNRUNNABLE_ITEMS, "true"]]))
-def test_a_program_that_only_some_items_need_ends_no_worker(client, start, values):
+def test_a_program_missing_for_only_some_items_does_not_stop_the_worker(client, start, values):
     client.queue(NAME).put_all(values)
     assert start(*work('"$DDB_VALUE"', f"--limit={len(values)}")).wait(HANG_S) == 0
     assert [state for state, *_ in items(client)] == ["failed" for value in values if value != "true"]
@@ -145,7 +145,9 @@ def test_a_program_that_only_some_items_need_ends_no_worker(client, start, value
 @pytest.mark.parametrize(
     ("script", "failed"), few([("#!/usr/bin/env missing", 1), ("#!/bin/sh\nmissing", UNRUNNABLE_ITEMS)])
 )
-def test_a_script_that_never_runs_does_not_fail_the_backlog(client, start, tmp_path, script, failed):
+def test_an_unrunnable_script_stops_the_worker_before_it_fails_the_whole_backlog(
+    client, start, tmp_path, script, failed
+):
     client.queue(NAME).put_all(range(20))
     (tmp_path / "job").write_text(script + "\n")
     (tmp_path / "job").chmod(0o755)
@@ -154,7 +156,7 @@ def test_a_script_that_never_runs_does_not_fail_the_backlog(client, start, tmp_p
 
 
 @pytest.mark.slow
-def test_the_value_is_in_a_variable_if_it_fits(client, start, tmp_path):
+def test_the_item_value_is_passed_in_an_environment_variable_if_it_fits(client, start, tmp_path):
     last = client.queue(NAME).put_all([f"$(x) {NAME}\n", "", [10**30], "a\0b", "x" * 200_000])
     assert start(*work('printf %s "${DDB_VALUE-unset}" > $DDB_ITEM', "--limit=5"), DDB_VALUE="outer").wait(HANG_S) == 0
     got = [(tmp_path / str(number)).read_text() for number in range(last - 4, last + 1)]
@@ -189,7 +191,7 @@ def test_a_child_in_another_process_group_is_told_to_end_before_it_is_killed(cli
 
 @pytest.mark.slow
 @pytest.mark.skipif(signal.getsignal(signal.SIGHUP) is signal.SIG_IGN, reason="SIGHUP is ignored")
-def test_the_job_of_a_lock_may_leave_a_process_after_a_reload(start, tmp_path):
+def test_a_lock_command_can_leave_a_background_process_running_after_sighup(start, tmp_path):
     process = start("lock", NAME, "--", "sh", "-c", f"trap ': > go' HUP; {WAITS}; sleep 999 & echo $! > left")
     wait((tmp_path / "pids").exists)
     process.send_signal(signal.SIGHUP)

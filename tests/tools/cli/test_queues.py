@@ -100,7 +100,7 @@ def test_one_item_is_shown_with_its_traceback(run, client):
     assert [run("show", NAME, *words)[0] for words in ([number + 1], ["x"], [1, 2])] == [3, 2, 2]
 
 
-def test_a_table_fetches_only_the_start_of_a_value_and_all_other_forms_the_whole(run, client, monkeypatch):
+def test_tables_fetch_a_truncated_value_but_other_formats_fetch_the_full_value(run, client, monkeypatch):
     value = "🌊" * 100_000
     number = client.queue(NAME).put(value)
     for words in ([number], [number, "-o", "raw"], ["--json"], ["-o", "csv"]):
@@ -117,7 +117,7 @@ def test_retry_takes_only_failed_items(run, client):
     assert run("retry", NAME, number)[0] == run("retry", "typo", "--all")[0] == run("show", "typo")[0] == 3
 
 
-def test_drop_and_clear_show_first_and_need_consent(run, client, monkeypatch):
+def test_drop_and_clear_show_a_preview_and_require_confirmation(run, client, monkeypatch):
     queue = client.queue(NAME)
     queue.put("other")
     number = queue.put("doomed", priority=7, delay_s=3600)
@@ -130,7 +130,7 @@ def test_drop_and_clear_show_first_and_need_consent(run, client, monkeypatch):
     assert shown(run, "value") == [("other",)]
 
 
-def test_clear_spares_an_item_that_is_put_during_its_question(run, client, monkeypatch):
+def test_clear_keeps_an_item_added_during_the_confirmation_prompt(run, client, monkeypatch):
     queue = client.queue(NAME)
     queue.put_all(list(range(40)))
     queue.put("urgent", priority=1)
@@ -143,7 +143,7 @@ def test_clear_spares_an_item_that_is_put_during_its_question(run, client, monke
 @pytest.mark.parametrize(
     "words", ["q", "show", "list q", "put q", "put q a b", "put q a --ttl 5", "retry q", "drop q x", "clear q 7 --yes"]
 )
-def test_a_wrong_line_changes_nothing(run, client, words):
+def test_invalid_arguments_exit_2_and_change_nothing(run, client, words):
     assert run(*words.split())[:2] == (2, "") and client.count() == 0
 
 
@@ -169,7 +169,7 @@ def test_a_user_sees_only_readable_queues(run, cluster, tmp_path):
 
 
 @pytest.mark.parametrize("name", [NAME, "-x"])
-def test_the_commands_in_a_finding_repair_the_queue(run, client, name):
+def test_the_commands_suggested_by_doctor_repair_the_queue(run, client, name):
     put_failed(client, name)
     ((check, message),) = queue_summary.findings(client)
     assert [run(*shlex.split(words))[0] for words in re.findall("`ddb queue (.*?)`", message)] == [0, 0]
@@ -184,7 +184,7 @@ def test_work_gives_each_value_to_the_command(client, worker, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_failed_item_keeps_the_exit_code_and_the_last_complaint(run, client, worker, tmp_path):
+def test_a_failed_item_records_the_exit_code_and_last_stderr_line(run, client, worker, tmp_path):
     client.queue(NAME).put(1)
     script = r'printf "first\nno \377 paper $DDB_ATTEMPT\n" >&2; exit 3'
     assert worker("--limit=2", "--attempts-max=2", "--backoff=0", "--", "sh", "-c", script).wait(HANG_S) == 0
@@ -202,7 +202,7 @@ def test_a_command_that_cannot_start_stops_the_worker(run, client, worker, words
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", few(["terminate", "kill", "drop"]))
-def test_the_command_ends_with_its_worker_or_its_claim(run, client, worker, tmp_path, end):
+def test_the_command_is_killed_if_its_worker_exits_or_its_item_is_dropped(run, client, worker, tmp_path, end):
     number = client.queue(NAME).put(1)
     process = worker("--attempts-max=1", "--", "sh", "-c", HANGS)
     wait((tmp_path / "pid").exists)
@@ -226,7 +226,7 @@ def test_a_worker_outlasts_an_outage(cluster, worker, tmp_path):
 
 
 @pytest.mark.slow
-def test_a_failed_item_has_the_end_of_standard_error(client, worker):
+def test_a_failed_item_stores_the_tail_of_standard_error(client, worker):
     client.queue(NAME).put(1)
     script = r"seq 5000 >&2; printf 'at \377\000\nNode.js\n' >&2; exit 1"
     assert worker("--attempts-max=1", "--limit=1", f"--ttl={HANG_S}", "--", "sh", "-c", script).wait(HANG_S) == 0
@@ -235,7 +235,7 @@ def test_a_failed_item_has_the_end_of_standard_error(client, worker):
     assert item.traceback.endswith("5000\nat \ufffd\0\nNode.js")
 
 
-def test_retry_all_names_the_command_for_items_that_back_off(run, client, monkeypatch):
+def test_retry_all_suggests_promote_for_items_that_are_backing_off(run, client, monkeypatch):
     put_failed(client)
     queue = client.queue(NAME, backoff_s=3600)
     queue.put("backs off")

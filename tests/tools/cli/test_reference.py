@@ -17,7 +17,7 @@ def test_every_command_appears_in_the_reference(name: str) -> None:
     assert f"\n### ddb {name}\n" in REFERENCE
 
 
-def test_the_common_options_are_listed_with_the_commands_that_lack_them() -> None:
+def test_the_reference_lists_the_common_options_and_which_commands_lack_them() -> None:
     section = REFERENCE.partition("## Common options")[2].partition("\n#")[0]
     assert all(flag in section for option in find("put").common_options for flag in option.flags)
     connecting, printing = (set(re.findall(r"`(\w+)`", names)) for names in re.findall(r"except ([^:.]*)", section))

@@ -37,14 +37,16 @@ def credentials(cluster: Cluster) -> list[str]:
         "verify --seconds 0.2", "bench --seconds 0.5",
     ],
 )  # fmt: skip
-def test_a_command_follows_the_registry(one: Cluster, line: str, tmp_path: Path, capsys: Capture) -> None:
+def test_commands_find_the_nodes_through_a_registry_address(
+    one: Cluster, line: str, tmp_path: Path, capsys: Capture
+) -> None:
     (tmp_path / "in.json").write_text('{"a": 1}')
     code = main.main(["--server", one.registry.address, *credentials(one), *line.format(tmp_path).split()])
     assert code == (1 if line == "doctor" else 0), capsys.readouterr()
 
 
 @pytest.mark.slow
-def test_a_watch_follows_the_registry(one: Cluster) -> None:
+def test_watch_finds_the_nodes_through_a_registry_address(one: Cluster) -> None:
     argv = [sys.executable, "-m", "ddb", "watch", "k", "--from", "1", "--server", one.registry.address]
     with subprocess.Popen([*argv, *credentials(one)], stdout=subprocess.PIPE) as process:
         try:
@@ -54,7 +56,7 @@ def test_a_watch_follows_the_registry(one: Cluster) -> None:
 
 
 @pytest.mark.slow
-def test_an_open_registry_still_answers_ping_itself(one: Cluster) -> None:
+def test_an_unsecured_registry_answers_ping_itself(one: Cluster) -> None:
     argv = [sys.executable, "-m", "ddb", "shell", "--server", one.registry.address, *credentials(one)]
     out = subprocess.run(argv, input="ping\nget k\nstatus\n", text=True, capture_output=True, check=True).stdout
     assert out.startswith("n1 answered" if one.registry.is_secured else "registry answered") and "\nv\n" in out
@@ -62,19 +64,21 @@ def test_an_open_registry_still_answers_ping_itself(one: Cluster) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("line", ["-ra {} status", "status -ra {}", "--server 127.0.0.1:1 --registry {} status"])
-def test_ra_stands_before_or_after_the_command(one: Cluster, line: str, capsys: Capture) -> None:
+def test_the_registry_option_can_come_before_or_after_the_command(one: Cluster, line: str, capsys: Capture) -> None:
     assert main.main([*line.format(one.registry.address).split(), *credentials(one)]) == 0
     assert one.addresses in capsys.readouterr().out
 
 
-def test_only_a_host_gets_a_port() -> None:
+def test_the_default_port_is_added_only_to_bare_host_names() -> None:
     assert with_ports("h1, 10.0.0.1,[::1],registry=h") == "h1:8050,10.0.0.1:8050,[::1]:8050,registry=h:8080"
     unchanged = "8050,registry=8080,h:1,[::1]:1,./ddb.sock,"
     assert with_ports(unchanged) == unchanged
 
 
 @pytest.mark.slow
-def test_a_host_with_only_a_registry_gets_advice_that_works(tmp_path: Path, capsys: Capture) -> None:
+def test_a_host_running_only_a_registry_gets_a_working_hint_to_use_the_registry_option(
+    tmp_path: Path, capsys: Capture
+) -> None:
     try:
         with Namespace(), Cluster(tmp_path, 1, registry_flags=["--port", "8080"]):
             assert main.main(["status", "--server", "127.0.0.1"]) == 5

@@ -23,11 +23,11 @@ def says(client, capsys):
 
 
 @pytest.mark.parametrize("name", ["locks", "lease", "queue", "once", "user", "del"])
-def test_the_help_says_it(name):
+def test_help_warns_that_work_in_progress_keeps_running(name):
     assert SAID in arguments.find(name).help
 
 
-def test_free_says_it_before_it_asks(client, says, capsys, monkeypatch):
+def test_locks_free_warns_that_the_holder_keeps_running_before_it_prompts(client, says, capsys, monkeypatch):
     with pytest.raises(LockLost), client.lock("a"):
         assert not says("locks", "free", "a", "--yes", "--json")
     monkeypatch.setattr(holders, "confirm", lambda *_: SAID in capsys.readouterr().err)
@@ -35,7 +35,7 @@ def test_free_says_it_before_it_asks(client, says, capsys, monkeypatch):
         says("locks", "free", "a")
 
 
-def test_drop_says_it_only_of_a_running_item(client, says):
+def test_queue_drop_warns_that_the_worker_keeps_running_only_for_a_running_item(client, says):
     queue = client.queue("q")
     running, waiting = queue.put(1), queue.put(2)
     with pytest.raises(LockLost), queue.take():
@@ -43,7 +43,7 @@ def test_drop_says_it_only_of_a_running_item(client, says):
         assert says("queue", "drop", "q", running, "--yes")
 
 
-def test_revoke_says_it_only_at_a_terminal(client, says, monkeypatch):
+def test_lease_revoke_warns_that_the_holder_keeps_running_only_on_a_terminal(client, says, monkeypatch):
     with pytest.raises(LockLost), client.lock("a") as lock:
         assert not says("lease", "revoke", lock.lease.id)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
@@ -52,7 +52,7 @@ def test_revoke_says_it_only_at_a_terminal(client, says, monkeypatch):
 
 
 @pytest.mark.parametrize("option", [(), ("--prefix",)])
-def test_del_says_it_only_at_a_terminal_and_of_a_recipe(client, says, monkeypatch, option):
+def test_del_warns_that_a_lock_holder_keeps_running_only_on_a_terminal(client, says, monkeypatch, option):
     with pytest.raises(LockLost), client.lock("a") as lock:
         assert not says("del", *option, lock.key)
     for stream in (sys.stdout, sys.stderr):

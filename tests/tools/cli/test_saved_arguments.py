@@ -13,7 +13,9 @@ from tests.support.processes import ddb
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
 @pytest.mark.parametrize("end", ["\r\n", "\r"])
-def test_keys_json_and_base64_are_parsed_however_they_were_saved(tmp_path: Path, encoding: str, end: str) -> None:
+def test_keys_json_and_base64_are_parsed_in_any_encoding_and_line_ending(
+    tmp_path: Path, encoding: str, end: str
+) -> None:
     def saved(*lines: str) -> str:
         (tmp_path / "saved").write_bytes("".join(line + end for line in lines).encode(encoding))
         return f"@{tmp_path / 'saved'}"
@@ -24,7 +26,7 @@ def test_keys_json_and_base64_are_parsed_however_they_were_saved(tmp_path: Path,
     assert console.value(saved("AP", "8="), "base64") == {"$b64": "AP8="}
 
 
-def test_a_value_keeps_every_byte_and_a_transaction_is_parsed(client: Client) -> None:
+def test_values_are_stored_byte_for_byte_but_transactions_are_decoded(client: Client) -> None:
     saved = "\ufeffa\r\nb\r"
     transaction = '{"then":\r\n[{"op":"put","key":"txn","value":"🌊"}]}'.encode("utf-16")
     assert ddb(client.servers[0], "put", "text", "-", stdin=saved.encode()).returncode == 0

@@ -115,7 +115,7 @@ def test_ctrl_c_cancels_a_line_and_a_command_but_not_the_shell(client: Client, t
 @pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("tmux", SOME_KINDS)
-def test_the_history_is_there_the_next_time_and_nobody_else_s(client: Client, tmp_path: Path, tmux: bool) -> None:
+def test_history_persists_across_sessions_and_is_private(client: Client, tmp_path: Path, tmux: bool) -> None:
     with in_terminal(client, tmp_path, tmux) as terminal:
         terminal.wait_for("ddb>")
         terminal.type("get city" + ENTER)
@@ -137,7 +137,7 @@ def test_the_history_is_there_the_next_time_and_nobody_else_s(client: Client, tm
 # By a script
 
 
-def test_a_script_runs_without_a_prompt_and_ends_with_what_failed(client: Client) -> None:
+def test_a_script_runs_without_a_prompt_and_exits_with_the_code_of_the_failed_command(client: Client) -> None:
     ran = script(client, "get city\nput j '{\"a\":\n[1]}' \\\n-t json\nget j\nget nothing\ncount user/\n")
     assert ran.stdout.splitlines() == ["<city>", ran.stdout.splitlines()[1], '{"a":[1]}', "3"]
     assert ran.stderr == "ddb: There is no key 'nothing'.\n"
@@ -157,7 +157,7 @@ def test_a_script_runs_without_a_prompt_and_ends_with_what_failed(client: Client
         ('put k -t json [ # it\'s one\n"\\" # \'"] # two', ["put", "k", "-t", "json", '[ \n"\\" # \'"]']),
     ],
 )
-def test_a_hash_that_stands_alone_begins_a_comment(line: str, words: list[str]) -> None:
+def test_a_standalone_hash_starts_a_comment(line: str, words: list[str]) -> None:
     assert words_of(line) == words
 
 
@@ -169,13 +169,13 @@ def test_a_script_runs_however_it_was_saved(client: Client, encoding: str, end: 
     assert {item.key: item.value for item in client.scan_all("f/")} == {"f/a": "Oslo", "f/y": "🌊\n"}
 
 
-def test_a_script_that_was_cut_within_a_character_does_not_run_its_last_line(client: Client) -> None:
+def test_a_script_truncated_mid_character_does_not_run_its_last_line(client: Client) -> None:
     ran = ddb(client.servers[0], "shell", stdin="del cityx".encode("utf-16")[:-1])
     assert ran.returncode == 2 and "not valid UTF-16" in ran.stderr
     assert client.get("city") is not None
 
 
-def test_input_that_ends_in_the_middle_of_a_command_runs_nothing(client: Client) -> None:
+def test_an_unclosed_quote_skips_the_rest_of_the_script(client: Client) -> None:
     ran = script(client, '# one\nget city\nput half \'{"a":\nget city\n')
     assert (ran.returncode, ran.stdout) == (2, "<city>\n")
     assert ran.stderr == "ddb: A quote on line 3 is not closed, so the rest of the script was not run.\n"
@@ -194,7 +194,7 @@ def test_ctrl_c_ends_a_script(monkeypatch: pytest.MonkeyPatch, line: str) -> Non
     assert shell.Shell(cast(Any, None), execute).run() == 130
 
 
-def test_no_command_of_a_script_reads_the_script(client: Client) -> None:
+def test_a_command_in_a_script_cannot_consume_the_script_as_standard_input(client: Client) -> None:
     refused = ["put city -", "put -- city -", "put city Rome --if-value=-", "get -", "del -", "txn", "import -"]
     ran = script(client, "\n".join([*refused, "export - -q", "lock a -- echo -", "get city"]))
     assert ran.stderr == "ddb: Standard input is the script itself. Read a file instead.\n" * len(refused)
@@ -218,11 +218,11 @@ def test_no_command_of_a_script_reads_the_script(client: Client) -> None:
         ("scan {", ["scan", "{"]),
     ],
 )
-def test_json_needs_no_quotes_where_the_line_can_mean_nothing_else(line: str, words: list[str]) -> None:
+def test_unambiguous_json_needs_no_shell_quoting(line: str, words: list[str]) -> None:
     assert words_of(line) == words
 
 
-def test_json_keeps_its_quotes_or_is_refused(client: Client) -> None:
+def test_unquoted_json_is_kept_verbatim_or_rejected_if_invalid(client: Client) -> None:
     wrong = ["{'a':1}", '{"a":1,}', '{a:"b"}', '["a"]x', "['1'] -t json", '1 --if-value={"a":}']
     lines = [
         *(f"put j/no {value}" for value in wrong),
@@ -249,7 +249,7 @@ def test_a_tilde_is_the_home_directory_in_the_names_of_files_only(
     assert {item.key: item.value for item in client.scan("copy")} == {"copy~/a": "~/v", "copy~/b": "from a file"}
 
 
-def test_json_takes_as_many_lines_as_it_needs(client: Client) -> None:
+def test_json_can_span_multiple_lines(client: Client) -> None:
     ran = script(client, 'txn {\n"then": [{"op": "put", "key": "j", "value": "#\\\\"}\n]}\ntxn {"then":\n')
     assert ran.stdout.startswith("succeeded") and script(client, "get j").stdout == "#\\\n"
     assert ran.stderr == "ddb: A bracket on line 4 is not closed, so the rest of the script was not run.\n"
@@ -291,14 +291,14 @@ def test_a_command_is_repeated_until_ctrl_c(monkeypatch: pytest.MonkeyPatch) -> 
     assert done == [["count", "a b"], 2.5] * 2
 
 
-def test_help_is_that_of_the_program(client: Client) -> None:
+def test_shell_help_matches_the_command_line_help(client: Client) -> None:
     said = script(client, "help\nhelp put\nhelp nonsense\n")
     assert said.stdout.startswith(main.overview()) and "ddb put city Oslo" in said.stdout
     assert script(client, "?\n\\? put\n").stdout == said.stdout and r"\timing" in script(client, "help timing").stdout
     assert said.stderr == "ddb: There is no command 'nonsense'. `ddb --help` lists them all.\n"
 
 
-def test_a_mistake_is_a_sentence_and_the_shell_goes_on(client: Client) -> None:
+def test_a_bad_command_prints_a_one_line_error_and_the_shell_continues(client: Client) -> None:
     ran = script(
         client,
         "frobnicate\nget a --frob\nput\nget city --timeout x\nput city {nonsense} -t json\nget city --timeout 2\n",
@@ -314,7 +314,7 @@ def test_another_server_may_be_named_for_one_command(client: Client) -> None:
 
 
 @pytest.mark.slow
-def test_without_readline_all_else_works(client: Client, tmp_path: Path) -> None:
+def test_the_shell_works_without_readline(client: Client, tmp_path: Path) -> None:
     code = (
         "import sys; sys.modules['readline'] = None\n"
         "from ddb.tools.cli.main import main\n"
@@ -353,7 +353,7 @@ def test_libedit_completes_with_tab_and_keeps_the_history(
 
 
 @pytest.mark.slow
-def test_the_shell_starts_where_nobody_answers(tmp_path: Path) -> None:
+def test_the_shell_starts_even_if_no_server_is_reachable(tmp_path: Path) -> None:
     argv = [sys.executable, "-m", "ddb", "--server", NOBODY, "--timeout", "0.2", "shell"]
     env = environment(XDG_STATE_HOME=str(tmp_path), HOME=str(tmp_path))
     with Terminal(argv, tmp_path, env, False) as terminal:
@@ -363,7 +363,7 @@ def test_the_shell_starts_where_nobody_answers(tmp_path: Path) -> None:
         terminal.leave("ddb>")
 
 
-def test_what_is_offered_fits_what_was_typed(client: Client) -> None:
+def test_completions_match_the_typed_context_and_quoting(client: Client) -> None:
     one = shell.Shell(client, lambda words: 0)
 
     def offered(line: str) -> list[str]:
@@ -392,7 +392,7 @@ def test_the_history_file_is_where_xdg_says(monkeypatch: pytest.MonkeyPatch, tmp
 
 
 @given(st.lists(st.text(st.characters(blacklist_categories=["Cs"]), max_size=12), min_size=1, max_size=4))
-def test_a_quoted_text_is_one_word_and_itself(texts: list[str]) -> None:
+def test_quoted_text_parses_back_to_the_same_single_word(texts: list[str]) -> None:
     for mark in "'\"":
         line = " ".join(shell.quoted(text, mark) for text in texts)
         assert shlex.split(line) == texts
@@ -401,7 +401,7 @@ def test_a_quoted_text_is_one_word_and_itself(texts: list[str]) -> None:
 
 @given(st.text("abc'\"\\ \t", max_size=12))
 @example("\\  ")
-def test_a_line_may_be_completed_wherever_it_ends(line: str) -> None:
+def test_completion_can_parse_any_partial_line(line: str) -> None:
     before, typed, start = last_word(line)
     assert shlex.split(line[:start]) == before and (start or not before)
     assert len(typed) <= len(line) - start

@@ -79,7 +79,7 @@ needs_full = pytest.mark.skipif(not FULL.exists(), reason="no /dev/full")
 @both_bufferings
 @lines("get a", "scan", "scan --json", "scan -o csv", "put a b", "incr a", "count")
 @pytest.mark.proof
-def test_what_a_full_disk_does_not_take_is_told_in_a_sentence(ran: Any, line: str) -> None:
+def test_output_to_a_full_disk_prints_a_one_line_error(ran: Any, line: str) -> None:
     assert ran(line, ">/dev/full") == (1, "", "ddb: No space left on device.\n")
 
 
@@ -87,7 +87,7 @@ def test_what_a_full_disk_does_not_take_is_told_in_a_sentence(ran: Any, line: st
 @both_bufferings
 @lines("scan", "get a", "scan --json")
 @pytest.mark.proof
-def test_a_disk_that_takes_only_a_part_is_told(ran: Any, tmp_path: Path, line: str) -> None:
+def test_a_partial_write_of_the_output_is_reported(ran: Any, tmp_path: Path, line: str) -> None:
     limit = partial(resource.setrlimit, resource.RLIMIT_FSIZE, (50, 50))
     assert ran(line, f"> {tmp_path}/out", preexec_fn=limit) == (1, "", "ddb: File too large.\n")
 
@@ -104,36 +104,36 @@ def test_a_script_on_a_full_disk_fails(ran: Any) -> None:
 @pytest.mark.proof
 @pytest.mark.parametrize(("line", "code"), [("get nothing", 3), *size([], [("put", 2), ("get a", 0)])])
 @pytest.mark.parametrize("redirection", ["2>/dev/full", "2>&-"])
-def test_where_nobody_can_be_told_why_the_exit_code_tells_it(ran: Any, line: str, code: int, redirection: str) -> None:
+def test_the_exit_code_is_preserved_when_stderr_is_unwritable(ran: Any, line: str, code: int, redirection: str) -> None:
     assert ran(line, redirection)[0] == code
 
 
 @lines("get a", "scan", "put a b")
 @pytest.mark.proof
-def test_a_closed_output_is_a_sentence(ran: Any, line: str) -> None:
+def test_closed_stdout_prints_a_one_line_error(ran: Any, line: str) -> None:
     assert ran(line, ">&-") == (1, "", CLOSED)
 
 
 @lines("put a -", "get -", "txn -", "import -", "shell")
 @pytest.mark.proof
-def test_a_closed_input_is_no_empty_one(ran: Any, server: FakeServer, line: str) -> None:
+def test_closed_stdin_is_an_error_rather_than_empty_input(ran: Any, server: FakeServer, line: str) -> None:
     assert ran(line, "<&-") == (1, "", CLOSED)
     assert not {request["op"] for request in server.requests} - {"session_open", "session_close", "status"}
 
 
 @pytest.mark.proof
-def test_a_closed_input_that_nobody_wants_does_no_harm(ran: Any) -> None:
+def test_closed_stdin_is_harmless_if_the_command_does_not_read_it(ran: Any) -> None:
     assert ran("get a", "<&-") == (0, "x" * 100 + "\n", "")
 
 
 @pytest.mark.proof
-def test_no_connection_gets_the_number_of_a_closed_stream(ran: Any, server: FakeServer) -> None:
+def test_a_socket_never_reuses_the_descriptor_of_a_closed_standard_stream(ran: Any, server: FakeServer) -> None:
     """Or what is said to a closed stream would be said to the server."""
     assert ran("get nothing", "<&- >&- 2>&-")[0] == 3
     assert [request["op"] for request in server.requests] == ["get"]
 
 
-def test_a_reader_that_went_away_before_anything_was_said_is_no_error_of_the_command(server: FakeServer) -> None:
+def test_a_pipe_closed_before_any_output_exits_141_silently(server: FakeServer) -> None:
     reading, writing = os.pipe()
     os.close(reading)
     argv = [sys.executable, "-m", "ddb", "--server", server.address, "scan"]
@@ -161,7 +161,7 @@ def test_a_script_is_utf_8_whatever_the_locale_says(server: FakeServer, encoding
 
 
 @pytest.mark.slow
-def test_a_command_that_the_locale_can_t_name_is_a_sentence(server: FakeServer) -> None:
+def test_a_command_that_the_locale_cannot_encode_prints_a_one_line_error(server: FakeServer) -> None:
     line = {"ok": True, "items": [{**ITEM, "key": f"ddb/lock/l/{5:016x}"}], "more": False, "rev": 9}
     replies = {"lease_grant": {"lease": 5, "ttl": 10.0}, "txn": {"succeeded": True, "results": [{"ok": True}, line]}}
     server.answer = lambda request: {**line, "deleted": 1, **replies.get(request["op"], {})}
@@ -190,6 +190,6 @@ def test_an_input_without_an_end_is_refused_before_it_fills_the_memory(
 
 
 @pytest.mark.parametrize("text", ["\x1b[2J", "\x9b31m", "a\x7f", "\u202eevil", "\U000e0001", 'ø"\n→'])
-def test_no_text_from_the_database_commands_the_terminal(text: str) -> None:
+def test_control_characters_in_keys_and_values_are_escaped(text: str) -> None:
     for shown, back in ((console.one_key(text), text), (console.one_line([text]), [text])):
         assert shown.isprintable() and json.loads(shown) == back

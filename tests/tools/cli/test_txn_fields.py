@@ -46,7 +46,7 @@ def test_a_field_without_effect_is_refused(
     assert [item.value for item in client.scan_all()] == ["ada"]
 
 
-def test_every_field_of_the_protocol_passes_and_values_are_not_looked_into(
+def test_every_protocol_field_is_accepted_and_values_are_not_inspected(
     client: Client, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     then = [{"op": op, **dict.fromkeys(OPERATION_FIELDS - {"op"})} for op in NESTED_FIELDS]

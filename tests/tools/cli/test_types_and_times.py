@@ -34,7 +34,7 @@ def test_put_warns_only_if_text_that_reads_as_json_replaces_another_type(client,
         assert not run("put", KEY, *argv).err
 
 
-def test_only_a_table_at_a_terminal_quotes_text_that_reads_as_json(client, run):
+def test_json_like_text_is_quoted_in_tables_only_on_a_terminal(client, run):
     client.put("1", False)
     client.put("2", "false")
     for argv in (["scan"], ["get", "1", "2"], ["history", "--from", str(client.get("1").rev)]):

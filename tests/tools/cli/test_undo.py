@@ -118,7 +118,9 @@ def test_nothing_is_written_without_a_yes(client: Client, run: Run) -> None:
     assert rows(client) == {}
 
 
-def test_a_person_is_told_the_command_and_is_asked(client: Client, tmp_path: Path) -> None:
+def test_on_a_terminal_del_prints_the_undo_command_and_undo_asks_for_confirmation(
+    client: Client, tmp_path: Path
+) -> None:
     client.put("tmp/a", "kept")
     command = shlex.join(DDB)
     script = f"{command} del --prefix tmp/; read rev; {command} undo $rev; {command} undo $rev; read end"
@@ -154,7 +156,7 @@ def test_keys_that_have_changed_since_are_named_and_nothing_is_written(client: C
     assert rows(client) == {"a": True, "c": 1}
 
 
-def test_a_change_between_two_named_revisions_is_not_undone_with_them(client: Client, run: Run) -> None:
+def test_undo_refuses_to_overwrite_a_change_made_between_two_listed_revisions(client: Client, run: Run) -> None:
     first, _, last = (client.put("k", n).rev for n in range(3))
     assert run("undo", f"{first},{last}", "--yes")[0] == 4
 
@@ -178,7 +180,7 @@ def test_a_key_that_changes_after_the_plan_is_refused_too(
     assert rows(client) == after
 
 
-def test_locks_and_leases_are_neither_revived_nor_taken_away(client: Client, run: Run) -> None:
+def test_undo_neither_restores_nor_removes_locks_and_leased_keys(client: Client, run: Run) -> None:
     consul = {"consul/kv/locked": {"session": "s"}, "consul/held/s/locked": 1, "consul/session/s": {}}
     put_all(client, {"plain": 1, **consul})
     client.put("online", 1, lease=client.lease(600))
@@ -198,7 +200,7 @@ def test_locks_and_leases_are_neither_revived_nor_taken_away(client: Client, run
     assert rows(client) == {"plain": 1}
 
 
-def test_a_key_that_expires_gets_the_time_that_is_left(client: Client, run: Run) -> None:
+def test_a_restored_key_gets_its_remaining_ttl(client: Client, run: Run) -> None:
     client.put("long", 1, ttl_s=600)
     client.put("short", 1, ttl_s=0.2)
     client.put("lasting", 1)
@@ -211,7 +213,9 @@ def test_a_key_that_expires_gets_the_time_that_is_left(client: Client, run: Run)
     assert 500 < client.get("long").ttl_s < 599.9 and client.get("lasting").ttl_s is None
 
 
-def test_time_runs_on_while_the_person_thinks(client: Client, run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_time_spent_at_the_prompt_is_deducted_from_restored_ttls(
+    client: Client, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
     client.put("hour", 1, ttl_s=3600)
     client.put("minutes", 1, ttl_s=600)
     revisions = span(client, lambda: client.delete_prefix(""))
@@ -234,7 +238,9 @@ class Diary:
         self.lines.append(line)
 
 
-def test_a_deleted_object_and_queue_come_back_but_their_own_changes_stay(client: Client, run: Run) -> None:
+def test_undo_restores_a_deleted_object_or_queue_but_does_not_revert_normal_operations(
+    client: Client, run: Run
+) -> None:
     diary, queue = client.replicated("diary", Diary), client.queue("jobs")
     calls = span(client, lambda: [(diary.call(Diary.add, n), queue.put(n)) for n in range(8)])
     code, _, err = run("undo", calls, "--yes")
@@ -250,7 +256,7 @@ def test_a_deleted_object_and_queue_come_back_but_their_own_changes_stay(client:
 
 
 @pytest.mark.parametrize("clears", [False, True])
-def test_all_items_come_back_though_a_newer_one_has_come(client, run, clears):
+def test_all_deleted_queue_items_are_restored_even_after_a_newer_put(client, run, clears):
     queue = client.queue("jobs", attempts_max=1)
     queue.put_all(range(49))
     queue.put("later", delay_s=600)
@@ -264,7 +270,7 @@ def test_all_items_come_back_though_a_newer_one_has_come(client, run, clears):
     assert rows(client, queue.prefix) == before | {f"{queue.prefix}tickets": last}
 
 
-def test_a_delayed_item_comes_back_though_it_is_due_by_now(client, run, monkeypatch):
+def test_a_delayed_item_is_restored_even_if_it_is_now_due(client, run, monkeypatch):
     queue = client.queue("jobs")
     number = queue.put("due", delay_s=600)
     deletion = span(client, lambda: queue.drop(number))
@@ -274,7 +280,7 @@ def test_a_delayed_item_comes_back_though_it_is_due_by_now(client, run, monkeypa
     assert queue.get(30) == "due"
 
 
-def test_neither_a_move_nor_a_get_without_a_session_is_undone(client, run):
+def test_undo_does_not_restore_items_that_failed_or_were_consumed_without_a_session(client, run):
     queue = client.queue("jobs", attempts_max=1)
     queue.put_all(["a", "b"])
 
@@ -287,7 +293,7 @@ def test_neither_a_move_nor_a_get_without_a_session_is_undone(client, run):
     assert queue.size() == 0
 
 
-def test_revisions_that_can_not_be_undone_get_a_sentence(client: Client, run: Run) -> None:
+def test_invalid_or_no_op_revisions_print_an_error(client: Client, run: Run) -> None:
     rev = client.put("k", 1).rev
     idle = client.call({"op": "delete", "key": "nothing"})["rev"]
     for words, code, sentence in (
@@ -315,7 +321,7 @@ def test_an_older_node_can_undo_only_the_creation_of_a_key(
         assert run_as_person("del", "--all", "--server", relay.address) == (0, "1 key deleted\n", "")
 
 
-def test_the_steps_are_applied_once_if_replies_are_lost_and_an_interrupted_undo_goes_on(
+def test_an_interrupted_undo_resumes_and_applies_each_batch_once_despite_lost_replies(
     alone: Cluster, client: Client, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(undo, "OPERATIONS_MAX", 2)
@@ -359,7 +365,7 @@ def test_an_interrupted_undo_leaves_its_values_in_a_private_file_and_a_complete_
     assert rows(client) == ODD
 
 
-def test_a_value_that_fits_into_no_transaction_is_put_back_alone(client: Client, run: Run) -> None:
+def test_a_value_too_deeply_nested_for_a_transaction_is_restored_separately(client: Client, run: Run) -> None:
     values = {"a": 1, "deep": json.loads("[" * 127 + "]" * 127), "z": 1}
     for key, value in values.items():
         client.put(key, value)
@@ -380,7 +386,7 @@ def test_the_hint_undoes_a_large_deletion(client: Client, run: Run, run_as_perso
 
 
 @pytest.mark.slow
-def test_the_hint_leaves_out_what_others_write_between_the_steps(
+def test_the_suggested_undo_command_excludes_concurrent_writes_by_other_clients(
     alone: Cluster, client: Client, run: Run, run_as_person: Run
 ) -> None:
     values = {f"k/{n:04}": n for n in range(2002)}
@@ -404,7 +410,7 @@ def test_the_hint_leaves_out_what_others_write_between_the_steps(
 
 
 @pytest.mark.parametrize("prefix", ['it\'s "$(false)" `x` \\ *;🌊', "-h", "--", "=ls", "a\n\x1b[2Jb", "\t"])
-def test_the_hint_can_be_pasted_whatever_the_prefix_holds(
+def test_the_suggested_undo_command_quotes_any_prefix_safely(
     client: Client, run: Run, run_as_person: Run, prefix: str
 ) -> None:
     client.put(f"{prefix}1", 1)
@@ -412,7 +418,7 @@ def test_the_hint_can_be_pasted_whatever_the_prefix_holds(
     assert rows(client) == {f"{prefix}1": 1}
 
 
-def test_there_is_no_hint_for_a_script_or_if_nothing_could_come_back(
+def test_del_suggests_no_undo_in_a_script_or_if_nothing_is_restorable(
     client: Client, run: Run, run_as_person: Run
 ) -> None:
     client.put("a", 1)
@@ -423,7 +429,9 @@ def test_there_is_no_hint_for_a_script_or_if_nothing_could_come_back(
 
 
 @pytest.mark.slow
-def test_beyond_the_history_both_commands_point_to_a_backup(tmp_path: Path, run: Run, run_as_person: Run) -> None:
+def test_del_and_undo_suggest_a_backup_if_the_history_is_too_short(
+    tmp_path: Path, run: Run, run_as_person: Run
+) -> None:
     with Cluster(tmp_path, 1, registry=False, retain=2) as cluster:
         rev = put_all(cluster.client(), {f"k{n}": n for n in range(6001)})
         said = run_as_person("del", "--all", "--server", cluster.addresses)[2]
@@ -475,7 +483,7 @@ def test_completed_items_stay_completed_with_their_results(
     assert list(rows(client, f"{queue.prefix}item/").values()) == [3] + [4] * has_put
 
 
-def test_of_a_deleted_queue_only_the_items_come_back_that_nobody_has_completed(client: Client, run: Run) -> None:
+def test_undoing_a_queue_deletion_restores_only_uncompleted_items(client: Client, run: Run) -> None:
     queue = client.queue("jobs")
     queue.put_all(range(3))
 
@@ -501,7 +509,7 @@ def test_a_key_stays_while_a_lease_holds_it(client: Client, run: Run) -> None:
 
 
 @pytest.mark.slow
-def test_a_mistaken_value_goes_if_the_time_of_the_old_one_is_over(client: Client, run: Run) -> None:
+def test_undo_deletes_a_key_if_its_previous_value_has_expired(client: Client, run: Run) -> None:
     client.batch([{"op": "put", "key": key, "value": 1, "ttl": 1} for key in ("code", "timer")])
     revisions = span(client, lambda: client.put("code", "for ever"))
     wait(lambda: client.get("timer") is None)
@@ -509,7 +517,7 @@ def test_a_mistaken_value_goes_if_the_time_of_the_old_one_is_over(client: Client
     assert rows(client) == {}
 
 
-def test_a_write_that_was_held_up_gives_no_key_more_time(
+def test_a_delayed_undo_write_does_not_extend_any_ttl(
     client: Client, run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client.put("hour", 1, ttl_s=3600)
@@ -529,7 +537,9 @@ def test_a_write_that_was_held_up_gives_no_key_more_time(
 
 
 @pytest.mark.slow
-def test_a_user_who_sees_neither_queues_nor_leases_of_others_harms_neither(tmp_path: Path, run: Run) -> None:
+def test_undo_by_a_restricted_user_spares_leased_keys_and_queue_results_of_other_users(
+    tmp_path: Path, run: Run
+) -> None:
     with Cluster(tmp_path, 1, secure=True) as cluster:
         file, db = str(tmp_path / "app.ddb"), cluster.client()
         admin = ("--server", cluster.addresses, "--credentials", tmp_path / "registry" / "admin.ddb")
@@ -548,7 +558,9 @@ def test_a_user_who_sees_neither_queues_nor_leases_of_others_harms_neither(tmp_p
         assert rows(db, "app/") == {"app/online": 1, "app/result": 1}
 
 
-def test_deleted_items_and_counters_come_back_though_programs_used_them_in_the_range(client: Client, run: Run) -> None:
+def test_deleted_items_and_counters_are_restored_even_if_used_in_the_same_revision_range(
+    client: Client, run: Run
+) -> None:
     queue, counter = client.queue("jobs"), client.counter("visits")
     queue.put("a")
 
@@ -576,7 +588,7 @@ def test_an_undo_gives_an_item_no_extra_attempt(client: Client, run: Run) -> Non
     assert [(item.value, item.attempts) for item in queue.failed()] == [("dropped", 1)]
 
 
-def test_an_item_whose_keys_were_deleted_one_by_one_comes_back_with_its_attempts(client: Client, run: Run) -> None:
+def test_an_item_deleted_key_by_key_is_restored_with_its_attempt_count(client: Client, run: Run) -> None:
     queue = client.queue("jobs", attempts_max=2)
     queue.put("a")
     with pytest.raises(KeyError), queue.take():

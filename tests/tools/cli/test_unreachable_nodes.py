@@ -34,7 +34,9 @@ def network() -> Iterator[None]:
         ("10.0.0.1:8050", "port 8050"),
     ],
 )
-def test_only_the_registry_answers(network: None, tmp_path: Path, capsys: Capture, address: str, fix: str) -> None:
+def test_status_and_doctor_suggest_a_fix_if_only_the_registry_responds(
+    network: None, tmp_path: Path, capsys: Capture, address: str, fix: str
+) -> None:
     cluster = Cluster(tmp_path, 0, registry_flags=["--insecure", "--ttl", "60"])
     cluster.registry.address = "10.0.0.1:0"
     try:
@@ -52,7 +54,9 @@ def test_only_the_registry_answers(network: None, tmp_path: Path, capsys: Captur
 
 
 @pytest.mark.parametrize("secure", [False, True])
-def test_only_a_new_node_answers(tmp_path: Path, capsys: Capture, secure: bool) -> None:
+def test_status_and_doctor_report_a_node_that_is_still_waiting_to_join(
+    tmp_path: Path, capsys: Capture, secure: bool
+) -> None:
     cluster = Cluster(tmp_path, 1, secure=secure, expect=3)
     options = ["--credentials", str(cluster.registry.directory / "admin.ddb")] if secure else []
     try:

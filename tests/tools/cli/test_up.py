@@ -43,7 +43,7 @@ def up(tmp_path: Path) -> Iterator[Callable[..., Up]]:
 pytestmark = pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it looks at /proc")
 
 
-def test_one_command_runs_a_cluster_ctrl_c_stops_all_of_it_and_the_next_run_has_its_data(
+def test_up_starts_a_cluster_stops_it_on_ctrl_c_and_keeps_its_data_for_the_next_run(
     up: Callable[..., Up], tmp_path: Path
 ) -> None:
     directory = tmp_path / "ddb-data"
@@ -74,7 +74,7 @@ def test_one_command_runs_a_cluster_ctrl_c_stops_all_of_it_and_the_next_run_has_
 
 
 @pytest.mark.slow
-def test_a_cluster_can_be_run_with_more_nodes_than_before_and_they_end_even_when_it_is_killed_outright(
+def test_up_can_add_nodes_on_restart_and_they_exit_if_up_is_killed(
     up: Callable[..., Up],
 ) -> None:
     assert up("--nodes", "1").stop(signal.SIGTERM) == 0
@@ -98,7 +98,7 @@ def test_it_waits_for_the_servers_of_a_run_that_was_killed(up: Callable[..., Up]
 
 @pytest.mark.slow
 @pytest.mark.parametrize("options", [["--json"], ["-o", "json", "--nodes", "1", "--secure"]], ids=["open", "secured"])
-def test_a_program_reads_one_line_of_json_and_ends_the_cluster_with_sigterm(tmp_path: Path, options: list[str]) -> None:
+def test_up_json_prints_one_line_and_stops_the_cluster_on_sigterm(tmp_path: Path, options: list[str]) -> None:
     command = [*DDB, "up", "--port", "0", "--data-dir", 'a "b",é', *options]
     env = environment(PYTHONUNBUFFERED="")
     with Forked(command, cwd=tmp_path, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:
@@ -126,7 +126,7 @@ def test_a_program_gets_no_line_of_json_if_the_start_fails() -> None:
     assert (ran.returncode, ran.stdout) == (1, b"") and b"\nddb: registry did not start" in ran.stderr
 
 
-def test_a_start_that_is_interrupted_is_taken_up_with_as_many_nodes(up: Callable[..., Up]) -> None:
+def test_an_interrupted_start_resumes_with_the_same_node_count(up: Callable[..., Up]) -> None:
     first = up("--nodes", "5", ready=False)
     wait(lambda: "Starting 5 nodes" in first.said, what="it starts")
     first.stop()
@@ -144,7 +144,7 @@ def test_fewer_nodes_than_the_directory_holds_are_refused(up: Callable[..., Up],
 
 
 @pytest.mark.slow
-def test_a_killed_node_is_started_again_unless_its_user_was_first(up: Callable[..., Up], tmp_path: Path) -> None:
+def test_up_restarts_a_killed_node_unless_the_user_already_started_it(up: Callable[..., Up], tmp_path: Path) -> None:
     running = up()
     first, second, _ = running.addresses
     killed = running.children()["n2"]
@@ -171,7 +171,7 @@ def test_a_killed_node_is_started_again_unless_its_user_was_first(up: Callable[.
     assert running.stop() == 0
 
 
-def test_a_busy_port_is_one_sentence_with_ports_that_are_free(tmp_path: Path) -> None:
+def test_a_busy_port_error_suggests_free_ports(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy:
         port = busy.getsockname()[1]
         ran = run("ddb.tools.cli.main", "up", "--port", port, cwd=tmp_path)
@@ -185,7 +185,7 @@ def test_a_busy_port_is_one_sentence_with_ports_that_are_free(tmp_path: Path) ->
         socket.create_server(("127.0.0.1", free)).close()
 
 
-def test_a_registry_port_that_can_not_be_used_is_one_sentence(tmp_path: Path) -> None:
+def test_an_unusable_registry_port_prints_a_one_line_error(tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as busy:
         port = busy.getsockname()[1]
         ran = run("ddb.tools.cli.main", "up", "--port", 0, "--registry-port", port)
@@ -200,7 +200,7 @@ def test_it_gives_up_if_the_cluster_is_not_ready_in_time() -> None:
 
 
 @pytest.mark.slow
-def test_the_registry_gets_its_port_and_a_second_one_says_where_the_cluster_is(up: Callable[..., Up]) -> None:
+def test_up_honors_the_registry_port_and_a_second_up_points_to_the_running_cluster(up: Callable[..., Up]) -> None:
     port = hold_port(up, "127.0.0.1")
     first = up("--nodes", "1", "--registry-port", str(port))
     assert [node["address"] for node in ask(f"127.0.0.1:{port}", op="nodes")["nodes"]] == first.addresses
@@ -211,7 +211,7 @@ def test_the_registry_gets_its_port_and_a_second_one_says_where_the_cluster_is(u
 
 
 @pytest.mark.slow
-def test_one_that_a_script_started_in_the_background_is_interrupted_all_the_same(tmp_path: Path) -> None:
+def test_sigint_stops_up_when_a_script_started_it_in_the_background(tmp_path: Path) -> None:
     """There SIGINT is ignored at first."""
     line = f"{shlex.quote(sys.executable)} -m ddb up --port 0 --nodes 1 & echo $!; wait $!; echo $?"
     with subprocess.Popen(
@@ -236,7 +236,9 @@ def test_one_that_a_script_started_in_the_background_is_interrupted_all_the_same
         (["--host", "192.0.2.1"], "192.0.2.1 is not an address of this machine: [^\n]+. Choose another --host."),
     ],
 )
-def test_a_place_that_can_not_be_used_is_one_sentence(tmp_path: Path, options: list[str], said: str) -> None:
+def test_an_unusable_data_directory_or_host_prints_a_one_line_error(
+    tmp_path: Path, options: list[str], said: str
+) -> None:
     (tmp_path / "file").write_text("")
     ran = run("ddb.tools.cli.main", "up", *options, cwd=tmp_path)
     assert (ran.returncode, ran.stdout) == (2, b"")
@@ -248,7 +250,7 @@ def test_a_cluster_that_other_machines_reach_is_secured(tmp_path: Path) -> None:
     assert Settings(tmp_path).credentials == ""
 
 
-def test_a_server_that_does_not_start_is_named_with_its_last_words(tmp_path: Path) -> None:
+def test_a_failed_server_start_reports_its_name_and_last_output(tmp_path: Path) -> None:
     (tmp_path / "ddb-data").mkdir()
     (tmp_path / "ddb-data" / "n1").write_text("not a directory")
     ran = run("ddb.tools.cli.main", "up", "--port", 0, cwd=tmp_path)

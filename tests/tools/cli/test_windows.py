@@ -43,7 +43,7 @@ def test_the_help_lists_all_commands(tmp_path: Path) -> None:
     assert done.stdout.count("needs Linux, macOS or WSL") == len(UNIX_ONLY)
 
 
-def test_the_data_commands_work_and_the_others_say_what_they_need(client: Client, tmp_path: Path) -> None:
+def test_data_commands_work_and_the_rest_report_that_they_need_unix(client: Client, tmp_path: Path) -> None:
     working = ["put k 🪟", "incr n", "export all", "import all --into copy/", "get copy/k", "lease list", "status"]
     script = "\n".join([*working, *UNIX_ONLY])
     done = windows(tmp_path, "ddb", "--server", client.servers[0], "--timeout", "30", "shell", script=script)
@@ -54,6 +54,6 @@ def test_the_data_commands_work_and_the_others_say_what_they_need(client: Client
 
 @pytest.mark.slow
 @pytest.mark.parametrize("command", ["ddb.node", "ddb.registry", "ddb node"])
-def test_the_servers_say_what_they_need(tmp_path: Path, command: str) -> None:
+def test_node_and_registry_report_that_they_need_unix(tmp_path: Path, command: str) -> None:
     done = windows(tmp_path, *command.split())
     assert (done.returncode, done.stderr) == (1, "ddb: A node or a registry needs Linux, macOS or WSL.\n")

@@ -18,7 +18,7 @@ from ddb.tools.consul.formats import duration_ns, quoted, unsigned
         ("+1.9ns", 1),
     ],
 )
-def test_durations(text, ns):
+def test_go_durations_are_parsed_to_nanoseconds(text, ns):
     assert duration_ns(text) == ns
 
 
@@ -27,7 +27,7 @@ def test_durations(text, ns):
     ["", "5", "s", ".s", "1 s", "1d", "1e3s", "--1s", "١s", "1s\n", "3000000h", "9" * 9999 + "s"],
     ids=lambda text: text[:9],
 )
-def test_what_is_no_duration(text):
+def test_invalid_durations_are_rejected(text):
     with pytest.raises(ValueError, match="invalid duration"):
         duration_ns(text)
 
@@ -39,5 +39,5 @@ def test_numbers_have_64_bits_and_no_sign():
             unsigned(text)
 
 
-def test_quoting():
+def test_strings_are_quoted_as_in_go():
     assert quoted('é🦀 "\\\n\v\0\x7f\xa0\u2028\U000e0001') == r'"é🦀 \"\\\n\v\x00\x7f\u00a0\u2028\U000e0001"'

@@ -59,7 +59,7 @@ def test_a_raw_value_names_its_charset_if_it_is_utf8_beyond_ascii(front):
     assert requests.get(f"{url}?raw", timeout=60).headers["content-type"] == "text/plain"
 
 
-def test_a_raw_value_is_never_a_web_page(front):
+def test_a_raw_value_is_never_served_as_html(front):
     front.send("PUT", "/v1/kv/page", "<script>alert(1)</script>")
     headers = front.send("GET", "/v1/kv/page?raw").headers
     shown = [headers[name] for name in ("content-type", "x-content-type-options", "content-security-policy")]
@@ -79,7 +79,7 @@ def test_prefixes_are_listed(consul, front):
         assert consul.kv.get("b", consistency=consistency)[1]["Value"] == b"b"
 
 
-def test_cas_writes_only_over_the_given_index(consul):
+def test_cas_succeeds_only_if_the_index_matches(consul):
     assert consul.kv.put("k", "1", cas=7) is False
     assert consul.kv.put("k", "1", cas=0) is True
     assert consul.kv.put("k", "2", cas=0) is False
@@ -157,7 +157,7 @@ def test_many_writers_of_one_key_all_succeed(alone, front, tmp_path):
         assert [reply.text for reply in replies] == ["true"] * 600
 
 
-def test_the_stored_form_stays_as_it_is(consul, client):
+def test_the_storage_format_of_values_is_stable(consul, client):
     """Clusters keep these values, so later versions must read them."""
     stored = {"value": 'é"', "flags": "18446744073709551615", "locks": 0, "session": ""}
     consul.kv.put("text", 'é"'.encode(), flags=2**64 - 1)
@@ -181,7 +181,7 @@ def test_a_key_may_hold_any_character_escaped_or_not(front, key):
 
 
 @pytest.mark.parametrize("key", [b"caf\xe9", b"\xc2\x9b", b"\xed\xa0\x80", b"%\xc3\xa9"])
-def test_unescaped_bytes_must_be_a_key_too(front, client, key):
+def test_a_key_with_invalid_unescaped_bytes_is_rejected(front, client, key):
     assert (status_of_unescaped(front, b"PUT", b"/v1/kv/" + key), client.count()) == (400, 0)
 
 
@@ -249,7 +249,7 @@ def test_another_tenant_does_not_overwrite_the_default_one(front, header):
     assert front.send("GET", "/v1/kv/k?raw").text == "ours"
 
 
-def test_the_cluster_is_described(consul, alone):
+def test_the_status_and_agent_endpoints_describe_the_cluster(consul, alone):
     assert (consul.status.leader(), consul.status.peers()) == (alone.addresses, [alone.addresses])
     agent = consul.agent.self()
     assert agent["Config"] == {"Datacenter": "dc1", "NodeName": "here", "Server": False, "SessionTTLMin": 10**9}
@@ -258,7 +258,7 @@ def test_the_cluster_is_described(consul, alone):
 
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="there is no curl")
-def test_curl_may_put_nothing_or_wait_for_100_continue(front):
+def test_curl_can_send_an_empty_put_or_use_expect_100_continue(front):
     def curl(path, *options):
         command = ["curl", "-sS", "--noproxy", "*", *options, f"http://localhost:{front.port}/v1/{path}"]
         return subprocess.run(command, input=b"x" * 5000, capture_output=True, timeout=60, check=True).stdout

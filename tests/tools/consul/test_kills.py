@@ -142,7 +142,7 @@ def test_a_lock_has_one_holder(three, fronts, record_property):
 
 
 @pytest.mark.slow
-def test_a_lock_expires_although_its_front_and_the_leader_are_dead(three, fronts, tmp_path):
+def test_a_lock_expires_even_if_its_gateway_and_the_leader_are_dead(three, fronts, tmp_path):
     with Front(tmp_path, three.addresses, "--session-ttl-min", 2) as front:
         session = front.send("PUT", "/v1/session/create", {"TTL": "2s", "Behavior": "delete"}).json["ID"]
         assert front.send("PUT", f"/v1/kv/lock?acquire={session}").json is True
@@ -152,7 +152,7 @@ def test_a_lock_expires_although_its_front_and_the_leader_are_dead(three, fronts
 
 
 @pytest.mark.parametrize("lost", few([1, 10**6]))
-def test_a_write_whose_reply_is_lost_is_never_answered_false(alone, client, tmp_path, lost):
+def test_a_cas_whose_reply_is_lost_never_returns_false(alone, client, tmp_path, lost):
     """The cluster applies the `cas`, so a second one would fail. But its reply is lost, once or always."""
     losses = itertools.count()
 

@@ -11,7 +11,7 @@ from tests.support.manual import blocks, examples, make_place, matches
 from tests.support.processes import REPOSITORY
 
 
-def test_the_first_steps_print_what_the_page_shows(front, alone, tmp_path):
+def test_the_quick_start_commands_print_the_documented_output(front, alone, tmp_path):
     ((_, block),) = blocks((REPOSITORY / "docs/consul.md").read_text(encoding="utf-8"), "bash")
     directory, variables = make_place(tmp_path)
     steps = list(examples(f"```console\n{block.replace('8500', str(front.port))}```"))
@@ -22,7 +22,7 @@ def test_the_first_steps_print_what_the_page_shows(front, alone, tmp_path):
         assert matches(step.expected, printed.rstrip("\n") + "\n"), printed
 
 
-def test_the_units_command_starts_a_front_with_a_token(alone, tmp_path):
+def test_the_systemd_unit_starts_a_gateway_that_requires_a_token(alone, tmp_path):
     unit = (REPOSITORY / "systemd/ddb-consul.service").read_text(encoding="utf-8")
     (state,) = re.findall("^StateDirectory=(.*)$", unit, re.MULTILINE)
     (flags,) = re.findall(r"/ddb consul (.*) \$DDB_CONSUL_OPTIONS$", unit, re.MULTILINE)

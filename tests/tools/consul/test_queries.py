@@ -77,7 +77,7 @@ def test_other_changes_leave_the_index_as_it_is(filled, client, query):
 
 
 @pytest.mark.parametrize("query", ["kv/new?", "kv/new/?recurse&", "kv/new/?keys&", "kv/a/1?", "session/list?"])
-def test_the_index_1_is_answered_at_once(filled, query):
+def test_a_query_with_index_1_returns_immediately(filled, query):
     reply, plain = filled.send("GET", f"/v1/{query}index=1&wait=5m"), filled.send("GET", f"/v1/{query}")
     assert (reply.status, reply.body) == (plain.status, plain.body) and reply.index > 1
 
@@ -96,7 +96,7 @@ def test_py_consul_waits_for_a_key_and_for_sessions(consul, front, pool):
 
 
 @pytest.mark.parametrize("query", ["a/1?", "a/?recurse&"])
-def test_an_index_of_another_cluster_is_corrected_when_the_wait_is_over(filled, query):
+def test_a_query_with_a_future_index_returns_the_current_index_after_the_wait(filled, query):
     assert filled.send("GET", f"/v1/kv/{query}index={2**64 - 1}&wait=50ms").index < 10**6
 
 
@@ -116,7 +116,7 @@ def test_a_deletion_that_the_history_has_forgotten_counts_as_a_change(cluster, t
 @pytest.mark.slow
 @pytest.mark.ci_cases(1)
 @pytest.mark.parametrize("fault", ["kill", "freeze", "isolate"])
-def test_a_query_wakes_whichever_node_fails(tmp_path, pool, fault):
+def test_a_query_wakes_no_matter_which_node_fails(tmp_path, pool, fault):
     with forked_servers(), ddb.testing.Cluster(3) as three, Front(tmp_path, three.address, "--timeout", 30) as front:
         for node in three.nodes:  # one of them serves the front's watch
             _, answer = waiting(pool, front, "/v1/kv/k?")
@@ -144,7 +144,7 @@ def test_a_query_fails_if_the_cluster_is_gone_and_works_with_a_new_one(cluster, 
 
 
 @pytest.mark.slow
-def test_a_query_wakes_if_a_new_cluster_took_the_address_unnoticed(cluster, tmp_path, pool):
+def test_a_query_wakes_after_the_cluster_is_silently_replaced_at_the_same_address(cluster, tmp_path, pool):
     one = cluster(1, registry=False)
     (node,) = one.nodes
     with Front(tmp_path, one.addresses, "--timeout", 60) as front:
@@ -158,7 +158,7 @@ def test_a_query_wakes_if_a_new_cluster_took_the_address_unnoticed(cluster, tmp_
 
 
 @pytest.mark.slow
-def test_queries_that_wake_together_get_each_their_own_form(filled):
+def test_queries_woken_together_each_get_their_own_response_format(filled):
     forms = ["a/?recurse&", "a/?keys&", "a/1?raw&"] * 5
     with ThreadPoolExecutor(len(forms)) as pool:
         answers = [waiting(pool, filled, f"/v1/kv/{form}")[1] for form in forms]
@@ -205,7 +205,7 @@ def test_a_prefix_is_read_whole_or_refused(client, monkeypatch):
 
 
 @pytest.mark.slow
-def test_a_key_that_a_restore_has_set_back_wakes_its_query(cluster, tmp_path, pool):
+def test_a_query_wakes_when_a_restore_rolls_its_key_back(cluster, tmp_path, pool):
     one = cluster(1, registry=False)
     (node,) = one.nodes
     with Front(tmp_path, one.addresses, "--timeout", 60) as front:

@@ -52,7 +52,7 @@ def test_it_listens_on_loopback_only(front):
     assert "0100007F" in hosts and hosts <= {"0100007F", "0" * 24 + "01000000"}
 
 
-def test_web_pages_can_neither_rebind_nor_write(front, client, alone, tmp_path):
+def test_dns_rebinding_and_cross_origin_writes_are_rejected(front, client, alone, tmp_path):
     for method, headers in (("GET", {"Host": "evil.invalid"}), ("PUT", {"Origin": "http://evil.invalid"})):
         reply = front.send(method, "/v1/kv/k", "1", headers=headers)
         assert reply.status == 403 and "--allow-host" in reply.text
@@ -82,7 +82,7 @@ def secured_front(one, directory, user="front"):
 
 
 @pytest.mark.slow
-def test_a_front_with_rights_does_not_start_without_a_token(secured):
+def test_a_gateway_with_credentials_refuses_to_start_without_a_token_file(secured):
     credentials = str(secured.directory / "front.ddb")
     for done in (
         run("ddb.tools.cli.main", "consul", "--port", 0, "--credentials", credentials),
@@ -100,7 +100,7 @@ def test_a_front_that_the_cluster_refuses_does_not_start(secured, tmp_path):
         assert done.returncode == 1 and words in done.stderr and b"listening" not in done.stdout
 
 
-def test_callers_send_the_token_as_they_do_to_consul(secured, tmp_path):
+def test_the_token_is_required_and_accepted_in_the_same_ways_as_in_consul(secured, tmp_path):
     with secured_front(secured, tmp_path) as front:
         token = (tmp_path / "token").read_text().strip()
         assert stat.S_IMODE((tmp_path / "token").stat().st_mode) == 0o600 and token not in front.log
@@ -120,7 +120,7 @@ def test_callers_send_the_token_as_they_do_to_consul(secured, tmp_path):
         assert front.send("GET", f"/v1/kv/k?raw&token={token}").text == "secret"
 
 
-def test_only_the_leader_and_the_peers_are_told_without_a_token(secured, tmp_path):
+def test_only_the_leader_and_peers_endpoints_work_without_a_token(secured, tmp_path):
     with secured_front(secured, tmp_path) as front:
         for token in (None, "wrong"):
             with Consul(front.host, front.port, token=token) as consul:
@@ -135,7 +135,7 @@ def test_only_the_leader_and_the_peers_are_told_without_a_token(secured, tmp_pat
             assert re.findall(rb"HTTP/1.1 (\d+)", all_from(stranger)) == [b"200", b"403"]
 
 
-def test_a_full_front_closes_a_stranger_who_waits_for_the_leader():
+def test_a_full_gateway_evicts_an_unauthenticated_client_to_admit_an_authenticated_one():
     async def ask():
         limiter, guard, asked = server.Limiter(), server.Guard("token"), asyncio.Event()
         limiter.connections_max = 1
@@ -159,7 +159,7 @@ def test_a_full_front_closes_a_stranger_who_waits_for_the_leader():
     assert asyncio.run(ask()).startswith(b"HTTP/1.1 200")
 
 
-def test_a_front_of_another_user_does_not_take_a_session_for_expired(secured, tmp_path):
+def test_renewing_through_a_gateway_with_other_credentials_fails_without_expiring_the_session(secured, tmp_path):
     (tmp_path / "token").write_text("\ufeff0123456789abcdef\r\n", encoding="utf-8")
     (tmp_path / "token").chmod(0o644)
     with secured_front(secured, tmp_path) as front, secured_front(secured, tmp_path, "other") as other:
@@ -296,7 +296,7 @@ def test_idle_connections_lock_nobody_out(small_front):
 
 
 @pytest.mark.slow
-def test_a_front_that_is_full_of_busy_connections_says_so(small_front):
+def test_a_gateway_at_its_connection_limit_returns_429(small_front):
     def is_full():
         stack.enter_context(connections(small_front, 10, head("GET /v1/kv/k?index=99999999")))
         return small_front.send("GET", "/v1/status/leader").status == 429

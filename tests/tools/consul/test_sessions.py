@@ -86,7 +86,7 @@ def test_bad_settings_create_nothing(front, client, body, status, begins):
     assert (reply.status, reply.text[: len(begins)], client.count()) == (status, begins, 0)
 
 
-def test_a_lock_has_one_holder_and_counts_them(consul):
+def test_a_lock_has_one_holder_and_lock_index_counts_acquisitions(consul):
     def state():
         entry = consul.kv.get("lock")[1]
         return entry["Value"], entry["LockIndex"], entry.get("Session")
@@ -107,7 +107,7 @@ def test_a_lock_has_one_holder_and_counts_them(consul):
 
 
 @pytest.mark.parametrize("session", ["1" * 36, "x", "g" * 36, "a/🦀", "x" * 5000], ids=lambda text: text[:4])
-def test_an_id_that_is_no_uuid_is_an_unknown_session(front, client, session):
+def test_a_non_uuid_id_is_treated_as_an_unknown_session(front, client, session):
     session = quote(session)
     assert front.send("GET", f"/v1/session/info/{session}").json == []
     assert front.send("PUT", f"/v1/session/renew/{session}").status == 404
@@ -136,7 +136,7 @@ def test_the_end_of_a_session_frees_only_the_keys_that_it_still_holds(front, con
 
 @pytest.mark.parametrize(("count", "value"), [(700, b""), (12, b'"' * (512 << 10))], ids=["many", "large"])
 @pytest.mark.release
-def test_a_session_may_hold_more_than_one_transaction_can_release(front, consul, client, count, value):
+def test_destroying_a_session_releases_more_keys_than_fit_in_one_transaction(front, consul, client, count, value):
     session = create(front, LockDelay="60s")
     for n in range(count):
         assert consul.kv.put(f"k/{n}", value, acquire=session)
@@ -171,7 +171,7 @@ def test_a_lock_delay_begins_when_the_session_ends(front):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("delay", ["0s", "0.001s"])
-def test_patronis_tiny_delay_is_none(front, delay):
+def test_the_1_ms_lock_delay_used_by_patroni_is_treated_as_zero(front, delay):
     for _ in range(10):
         session = create(front, LockDelay=delay)
         assert acquire(front, "leader", session) is True
@@ -179,7 +179,7 @@ def test_patronis_tiny_delay_is_none(front, delay):
 
 
 @pytest.mark.release
-def test_a_delay_that_is_over_before_its_commit_does_not_keep_the_lock(front):
+def test_a_lock_is_released_even_if_its_delay_expires_before_the_commit(front):
     for n in range(10):
         session = create(front, LockDelay="1.1ms")
         assert acquire(front, f"k{n}", session, "x" * 500_000)
@@ -206,7 +206,7 @@ def test_a_new_front_ends_the_sessions_that_expired_while_none_ran(cluster, tmp_
 
 @pytest.mark.slow
 @pytest.mark.parametrize("way", ["export", "mirror"])
-def test_a_copy_has_the_keys_but_no_lock_and_no_delay(front, alone, cluster, tmp_path, way):
+def test_export_and_mirror_copy_keys_but_not_locks_or_lock_delays(front, alone, cluster, tmp_path, way):
     holding, ended = create(front, TTL="1h"), create(front, LockDelay="60s")
     assert acquire(front, "held", holding, "a") and acquire(front, "delayed", ended, "b")
     front.send("PUT", f"/v1/session/destroy/{ended}")
@@ -233,7 +233,7 @@ def test_many_sessions_that_expire_together_all_end(front, client):
 
 
 @pytest.mark.slow
-def test_without_a_lease_for_the_delay_the_lock_stays_until_that_is_over(cluster, tmp_path):
+def test_if_no_lease_can_be_granted_the_lock_is_held_until_its_delay_expires(cluster, tmp_path):
     (node,) = cluster(1, registry=False).nodes
 
     def pass_on(request):
@@ -249,7 +249,7 @@ def test_without_a_lease_for_the_delay_the_lock_stays_until_that_is_over(cluster
 
 
 @pytest.mark.slow
-def test_a_front_far_from_the_cluster_releases_many_locks(cluster, tmp_path):
+def test_a_gateway_on_a_slow_link_can_release_many_locks(cluster, tmp_path):
     """Reading all of them would take longer than its timeout."""
     (node,) = cluster(1, registry=False).nodes
 

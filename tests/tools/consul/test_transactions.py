@@ -24,7 +24,7 @@ def results(consul, *operations):
     return [one["KV"] for one in reply["Results"]]
 
 
-def test_writes_share_one_index_and_only_gets_show_values(consul):
+def test_writes_share_one_index_and_only_reads_return_values(consul):
     consul.kv.put("t/old", "0")
     old = int(consul.kv.get("t/old")[0])
     found = results(
@@ -47,7 +47,7 @@ def test_writes_share_one_index_and_only_gets_show_values(consul):
     ]
 
 
-def test_locks_checks_and_deletes(consul, client):
+def test_lock_check_and_delete_verbs_work_in_a_transaction(consul, client):
     session = consul.session.create()
     (locked, checked) = results(consul, op("lock", "a", Session=session), op("check-session", "a", Session=session))
     assert locked == checked and (locked["Session"], locked["LockIndex"]) == (session, 1)
@@ -60,7 +60,7 @@ def test_locks_checks_and_deletes(consul, client):
 
 
 @pytest.mark.parametrize("verb", ["delete", "delete-tree"])
-def test_a_key_that_is_deleted_and_set_is_new(consul, verb):
+def test_a_key_deleted_and_set_in_one_transaction_gets_a_new_create_index(consul, verb):
     (first,) = results(consul, op("set", "k", b"v"))
     _, second = results(consul, op(verb, "k"), op("set", "k", b"w"), op("set", "k", b"v"))
     stored = consul.kv.get("k")[1]
@@ -96,7 +96,7 @@ def test_a_failed_transaction_names_every_cause_and_writes_nothing(front, client
     assert list(client.items()) == before
 
 
-def test_a_missing_key_and_a_lock_delay_are_found_first(front):
+def test_empty_key_and_lock_delay_errors_take_precedence_over_other_errors(front):
     ended, session = create(front, LockDelay="60s"), create(front)
     acquire(front, "k", ended)
     front.send("PUT", f"/v1/session/destroy/{ended}")
@@ -128,14 +128,14 @@ def test_a_bad_transaction_writes_nothing(front, client, body, status, words):
     assert (reply.status, client.count()) == (status, 0) and words in reply.text
 
 
-def test_names_may_be_in_any_case_and_128_operations_fit(front):
+def test_field_names_are_case_insensitive_and_128_operations_are_allowed(front):
     body = [{"kv": {"verb": "set", "KEY": f"k{n}", "value": "eA=="}, "Node": None} for n in range(128)]
     assert len(front.send("PUT", "/v1/txn", json.dumps(body)).json["Results"]) == 128
     assert front.send("GET", "/v1/kv/k127?raw").body == b"x"
 
 
 @pytest.mark.slow
-def test_concurrent_transactions_see_each_other_whole(front):
+def test_concurrent_transactions_are_atomic(front):
     def work(n):
         with Consul(front.host, front.port) as consul:
             keys = ["a", "b"] if n % 2 else ["b", "a"]
@@ -149,7 +149,7 @@ def test_concurrent_transactions_see_each_other_whole(front):
 
 
 @pytest.mark.slow
-def test_the_causes_of_a_failure_were_true_together(front):
+def test_the_errors_of_a_failed_transaction_reflect_a_single_revision(front):
     """`a` and `d/b` exist together or not at all, so exactly one of the two checks fails."""
 
     def flip():
@@ -169,7 +169,7 @@ def test_the_causes_of_a_failure_were_true_together(front):
     assert counts == {1}
 
 
-def test_the_results_are_limited_and_then_nothing_is_written(front):
+def test_a_transaction_with_oversized_results_fails_and_writes_nothing(front):
     front.send("PUT", "/v1/kv/t/large", b"x" * 500_000)
     reply = front.send("PUT", "/v1/txn", [op("set", "k"), *[op("get-tree", "t/")] * 64])
     assert (reply.status, front.send("GET", "/v1/kv/k").status) == (413, 404)

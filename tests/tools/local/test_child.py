@@ -44,7 +44,7 @@ def started(tmp_path: Path) -> Iterator[Make]:
         child.kill()
 
 
-def test_a_server_is_frozen_resumed_and_stopped_while_frozen_and_keeps_its_port(started: Make) -> None:
+def test_a_server_can_be_frozen_resumed_and_stopped_and_keeps_its_port(started: Make) -> None:
     child = started()
     address = child.address
     child.freeze()
@@ -61,13 +61,13 @@ def test_a_server_is_frozen_resumed_and_stopped_while_frozen_and_keeps_its_port(
         does_nothing()
 
 
-def test_a_server_that_does_not_leave_is_killed(started: Make) -> None:
+def test_a_server_that_does_not_stop_in_time_is_killed(started: Make) -> None:
     child = started(sys.executable, "-c", DEAF)
     child.stop(0.05)
     assert child.exit_code == -signal.SIGKILL
 
 
-def test_a_server_whose_parent_died_before_it_looked_kills_itself_if_it_can_not_leave(
+def test_a_hung_server_kills_itself_if_its_parent_died_during_startup(
     started: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "getpid", os.getppid)
@@ -76,7 +76,7 @@ def test_a_server_whose_parent_died_before_it_looked_kills_itself_if_it_can_not_
     assert child.wait(60) and child.exit_code == -signal.SIGKILL
 
 
-def test_a_failed_start_is_told_by_its_last_error_and_not_by_an_earlier_run(started: Make, tmp_path: Path) -> None:
+def test_a_failed_start_reports_the_last_error_and_ignores_earlier_runs(started: Make, tmp_path: Path) -> None:
     (tmp_path / "log").write_text("listening on 127.0.0.1:1\n")
     lines = "2030-01-01 10:00:00,000 ERROR No.\n  Try this.\n2030-01-01 10:00:00,001 INFO left"
     with pytest.raises(StartupError) as raised:
@@ -85,7 +85,7 @@ def test_a_failed_start_is_told_by_its_last_error_and_not_by_an_earlier_run(star
 
 
 @pytest.mark.slow
-def test_a_log_is_cut_to_its_last_lines_at_a_start_and_while_the_server_runs(started: Make, tmp_path: Path) -> None:
+def test_the_log_is_truncated_at_startup_and_while_the_server_runs(started: Make, tmp_path: Path) -> None:
     log = tmp_path / "log"
     line = b"x" * 999 + b"\n"
     log.write_bytes(line * 2000)

@@ -37,7 +37,7 @@ def test_a_paused_holder_loses_its_lock_to_another_program(sim):
 
 
 @pytest.mark.slow
-def test_a_call_takes_the_round_trip_and_the_time_of_its_bytes_on_a_shared_line(sim):
+def test_call_latency_is_the_round_trip_plus_transfer_time_on_a_shared_link(sim):
     async def took_s(*calls):
         began_at = sim.now
         await asyncio.gather(*calls)
@@ -55,7 +55,7 @@ def test_a_call_takes_the_round_trip_and_the_time_of_its_bytes_on_a_shared_line(
     sim.play(main())
 
 
-def test_held_bytes_arrive_although_their_program_is_dead(sim):
+def test_delayed_bytes_arrive_even_after_the_sender_dies(sim):
     async def write():
         db = sim.connect(sim.leader)
         await db.put("k", "first")
@@ -76,7 +76,7 @@ def test_held_bytes_arrive_although_their_program_is_dead(sim):
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("power", "reason"), [(False, "connection refused"), (True, "no answer in time")])
-def test_a_dead_node_refuses_connections_and_one_without_power_is_silent(sim, power, reason):
+def test_a_killed_node_refuses_connections_and_a_powered_off_node_times_out(sim, power, reason):
     async def main():
         sim.kill("n1", power)
         async with sim.connect("n1") as db:
@@ -103,7 +103,7 @@ def test_an_error_that_asyncio_would_log_fails_the_test():
         sim.run(0.1)
 
 
-def test_the_client_gets_the_real_library_back():
+def test_the_real_time_and_socket_modules_are_restored_after_a_simulation():
     with SimulatedPrograms(1):
         assert aio_connections.time is not time
     assert (aio_connections.time, aio_connections.socket) == (time, socket)

@@ -43,7 +43,7 @@ def test_events_happen_in_the_order_of_time_and_then_of_scheduling() -> None:
     assert seen == [(1.0, "a"), (1.0, "b"), (1.0, "c"), (1.0, "after all that was due now"), (7.5, "d")]
 
 
-def test_a_run_stops_before_events_that_are_due_at_its_end_and_never_goes_back() -> None:
+def test_step_stops_before_events_due_at_the_limit_and_never_rewinds_time() -> None:
     clock, seen = Clock(), list[str]()
     clock.at(2.0, None, seen.append, "x")
     assert not clock.step(2.0) and (clock.now, clock.steps, seen) == (2.0, 0, [])
@@ -51,7 +51,7 @@ def test_a_run_stops_before_events_that_are_due_at_its_end_and_never_goes_back()
     assert clock.step(2.1) and (clock.now, seen) == (2.0, ["x"])
 
 
-def test_events_of_an_earlier_life_of_a_host_are_dropped_and_count_for_nothing() -> None:
+def test_events_scheduled_before_a_host_restart_are_dropped_and_not_counted() -> None:
     clock, host, seen = Clock(), Host(), list[str]()
     clock.at(1.0, host, seen.append, "first life")
     host.life += 1

@@ -183,7 +183,7 @@ def test_what_is_reported_saved_survives_power_loss(bench: Bench, log: Log) -> N
     after_a_crash(writer)
 
 
-def test_an_idle_writer_saves_in_place_and_reports_nothing(
+def test_an_idle_writer_saves_inline_without_a_callback(
     bench: Bench, log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("ddb.storage.group_commit.QUICK_SYNC_S", 60.0)  # whatever else this machine's disk does
@@ -198,7 +198,7 @@ def test_an_idle_writer_saves_in_place_and_reports_nothing(
     writer.close()
 
 
-def test_a_busy_writer_saves_nothing_in_place(bench: Bench, log: Log) -> None:
+def test_a_busy_writer_does_not_save_inline(bench: Bench, log: Log) -> None:
     writer = bench.writer(log)
     bench.disk.room_bytes = 0  # so it is busy for as long as that lasts
     writer.save(None, [batch(1)])
@@ -210,7 +210,7 @@ def test_a_busy_writer_saves_nothing_in_place(bench: Bench, log: Log) -> None:
     writer.close()
 
 
-def test_a_full_disk_is_told_once_and_what_was_saved_waits_for_room(bench: Bench, log: Log) -> None:
+def test_a_full_disk_is_reported_once_and_pending_saves_wait_for_space(bench: Bench, log: Log) -> None:
     writer = bench.writer(log)
     bench.disk.room_bytes = 0
     writer.save(None, [batch(1)])
@@ -226,7 +226,7 @@ def test_a_full_disk_is_told_once_and_what_was_saved_waits_for_room(bench: Bench
     after_a_crash(writer)
 
 
-def test_where_there_is_no_room_in_place_the_writer_takes_over(bench: Bench, log: Log) -> None:
+def test_an_inline_save_on_a_full_disk_falls_back_to_the_background_writer(bench: Bench, log: Log) -> None:
     writer = bench.writer(log)
     bench.disk.room_bytes = 0
     writer.save(None, [batch(1)], in_place=True)
@@ -251,7 +251,7 @@ def test_a_failing_disk_is_reported_and_nothing_is_saved_any_more(bench: Bench, 
     writer.close()
 
 
-def test_a_failure_in_place_is_reported_at_once_and_nothing_is_saved_any_more(bench: Bench, log: Log) -> None:
+def test_an_inline_save_error_is_reported_immediately_and_stops_all_further_saves(bench: Bench, log: Log) -> None:
     writer = bench.writer(log)
     bench.disk.fail("fdatasync", errno.EIO, times=1)
     writer.save(None, [batch(1)], in_place=True)
@@ -263,7 +263,7 @@ def test_a_failure_in_place_is_reported_at_once_and_nothing_is_saved_any_more(be
     writer.close()
 
 
-def test_closing_saves_what_waits(bench: Bench, log: Log) -> None:
+def test_closing_the_writer_flushes_pending_saves(bench: Bench, log: Log) -> None:
     writer = bench.writer(log)
     writer.save(None, [batch(1)])
     writer.save(None, [batch(2)])
@@ -272,7 +272,7 @@ def test_closing_saves_what_waits(bench: Bench, log: Log) -> None:
     assert survivors(bench) == 2
 
 
-def test_closing_on_a_failing_disk_raises_nothing(bench: Bench, log: Log) -> None:
+def test_closing_the_writer_on_a_failing_disk_does_not_raise(bench: Bench, log: Log) -> None:
     writer = bench.writer(log)
     bench.disk.fail("fdatasync", errno.EIO)
     writer.save(None, [batch(1)])
@@ -280,7 +280,7 @@ def test_closing_on_a_failing_disk_raises_nothing(bench: Bench, log: Log) -> Non
     assert writer.saved == 0
 
 
-def test_closing_on_a_full_disk_gives_up_what_waits(bench: Bench, log: Log) -> None:
+def test_closing_the_writer_on_a_full_disk_discards_pending_saves(bench: Bench, log: Log) -> None:
     writer = bench.writer(log)
     bench.disk.room_bytes = 0
     writer.save(None, [batch(1)])
@@ -292,7 +292,7 @@ def test_closing_on_a_full_disk_gives_up_what_waits(bench: Bench, log: Log) -> N
 # ------------------------------------------------------------ the worker
 
 
-def test_work_is_done_one_thing_after_the_other_and_reported_so(bench: Bench) -> None:
+def test_background_jobs_run_and_complete_in_order(bench: Bench) -> None:
     worker, done, at_work = bench.background(), list[Any](), list[int]()
 
     def work(number: int) -> int:
@@ -309,7 +309,7 @@ def test_work_is_done_one_thing_after_the_other_and_reported_so(bench: Bench) ->
     worker.close()
 
 
-def test_what_work_raises_is_reported_and_the_next_is_done(bench: Bench) -> None:
+def test_a_job_exception_is_reported_and_the_next_job_still_runs(bench: Bench) -> None:
     worker, done = bench.background(), list[Any]()
 
     def fails() -> None:
@@ -322,7 +322,7 @@ def test_what_work_raises_is_reported_and_the_next_is_done(bench: Bench) -> None
     worker.close()
 
 
-def test_who_is_told_may_ask_for_more(bench: Bench) -> None:
+def test_a_completion_callback_can_submit_another_job(bench: Bench) -> None:
     worker, done = bench.background(), list[Any]()
     worker.run(lambda: 1, lambda *_: worker.run(lambda: 2, lambda result, _: done.append(result)))
     bench.until(lambda: done == [2])
@@ -341,7 +341,7 @@ def test_two_workers_do_not_wait_for_each_other(bench: Bench) -> None:
     quick.close()
 
 
-def test_closing_ends_what_was_begun_and_takes_no_more(bench: Bench) -> None:
+def test_closing_a_worker_finishes_queued_jobs_and_ignores_new_ones(bench: Bench) -> None:
     worker, worked = bench.background(), list[int]()
     worker.run(lambda: worked.append(1), lambda *_: None)
     worker.run(lambda: worked.append(2), lambda *_: None)
@@ -511,7 +511,7 @@ def test_a_call_later_happens_once_and_a_cancelled_one_never(place: Place) -> No
     assert done == ["now", "late"]
 
 
-def test_every_goes_on_until_it_is_cancelled_also_by_itself(place: Place) -> None:
+def test_a_periodic_timer_repeats_until_its_own_callback_cancels_it(place: Place) -> None:
     done = list[int]()
 
     def tick() -> None:
@@ -525,7 +525,7 @@ def test_every_goes_on_until_it_is_cancelled_also_by_itself(place: Place) -> Non
     assert done == [0, 1, 2]
 
 
-def test_what_is_posted_is_called_in_order_and_what_that_posts_after_on_turn(place: Place) -> None:
+def test_posted_callbacks_run_in_order_and_nested_posts_run_in_the_next_turn(place: Place) -> None:
     done = list[str]()
     place.loop.on_turn.append(lambda: done.append("turn"))
 
@@ -540,14 +540,14 @@ def test_what_is_posted_is_called_in_order_and_what_that_posts_after_on_turn(pla
     assert done[:4] == ["first", "second", "turn", "third"]
 
 
-def test_what_was_sent_before_a_connection_stands_is_sent_when_it_does(place: Place) -> None:
+def test_data_sent_while_connecting_is_delivered_once_connected(place: Place) -> None:
     caller = Caller(place)
     caller.say(b'{"op":"hello"}', b"early")
     place.until(lambda: place.service.heard == [b"early"])
     assert caller.news == ["open"]
 
 
-def test_a_refused_dial_only_closes(place: Place) -> None:
+def test_a_refused_connection_reports_close_but_not_open(place: Place) -> None:
     place.deafen()
     caller = Caller(place)
     assert caller.news == []
@@ -556,7 +556,7 @@ def test_a_refused_dial_only_closes(place: Place) -> None:
     assert caller.news == ["close"] and caller.channel.reason == "Connection refused"
 
 
-def test_a_channel_closed_before_it_stands_only_closes(place: Place) -> None:
+def test_a_channel_closed_while_connecting_reports_close_but_not_open(place: Place) -> None:
     caller = Caller(place)
     caller.channel.close()
     place.until(lambda: caller.news)
@@ -564,7 +564,7 @@ def test_a_channel_closed_before_it_stands_only_closes(place: Place) -> None:
     assert caller.news == ["close"] and caller.channel.reason == "closed here"
 
 
-def test_on_close_is_posted_once_however_often_a_channel_ends(place: Place) -> None:
+def test_on_close_fires_once_however_many_times_a_channel_is_closed(place: Place) -> None:
     caller, _ = peers(place)
     caller.channel.end("first")
     caller.channel.end("second")
@@ -576,14 +576,14 @@ def test_on_close_is_posted_once_however_often_a_channel_ends(place: Place) -> N
     assert caller.news == ["open", "close"] and caller.channel.reason == "first"
 
 
-def test_the_other_side_is_told_of_an_end(place: Place) -> None:
+def test_the_peer_is_notified_when_a_channel_closes(place: Place) -> None:
     caller, _ = peers(place)
     caller.channel.close()
     place.until(lambda: place.service.news)
     assert place.service.news == ["closed by the other side"]
 
 
-def test_what_waits_is_lost_by_close_and_sent_by_close_when_flushed(place: Place) -> None:
+def test_close_drops_buffered_output_but_close_when_flushed_sends_it(place: Place) -> None:
     for politely in (False, True):
         caller, inbound = peers(place)
         heard = len(place.service.heard)
@@ -594,7 +594,7 @@ def test_what_waits_is_lost_by_close_and_sent_by_close_when_flushed(place: Place
         assert place.service.heard[heard:] == ([b"last words"] if politely else [])
 
 
-def test_after_the_end_nothing_is_sent_heard_or_held(place: Place) -> None:
+def test_a_closed_channel_does_not_send_receive_or_buffer_data(place: Place) -> None:
     caller, inbound = peers(place)
     inbound.send(wire.frame(b"crossing"))
     caller.channel.close()
@@ -604,7 +604,7 @@ def test_after_the_end_nothing_is_sent_heard_or_held(place: Place) -> None:
     assert place.service.heard == []
 
 
-def test_frames_that_come_together_are_handed_over_one_by_one_until_the_end(place: Place) -> None:
+def test_coalesced_frames_are_delivered_one_at_a_time_until_the_channel_closes(place: Place) -> None:
     caller, inbound = peers(place)
 
     def end_at_two(payload: bytes) -> None:
@@ -619,7 +619,7 @@ def test_frames_that_come_together_are_handed_over_one_by_one_until_the_end(plac
     assert place.service.heard == [b"1", b"2"]
 
 
-def test_a_handler_that_is_replaced_hears_the_rest(place: Place) -> None:
+def test_a_replacement_handler_receives_subsequent_frames(place: Place) -> None:
     caller, _ = peers(place)
     caller.channel.on_payload = lambda payload: caller.news.append(payload.decode())
     place.service.inbound[0].send(wire.frame(b"hi"))
@@ -627,7 +627,7 @@ def test_a_handler_that_is_replaced_hears_the_rest(place: Place) -> None:
     assert caller.heard == []
 
 
-def test_what_is_no_frame_ends_the_connection(place: Place) -> None:
+def test_an_invalid_frame_closes_the_connection(place: Place) -> None:
     caller, _ = peers(place)
     caller.channel.send(b"no frame at all\n")
     place.until(lambda: place.service.news)

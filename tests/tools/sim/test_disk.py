@@ -79,7 +79,7 @@ def test_what_was_not_synced_survives_wholly_in_part_or_not_at_all() -> None:
     assert all(content and len(set(content[i : i + 16])) == 1 for content in found for i in (0, 16, 32))
 
 
-def test_a_length_may_survive_without_its_bytes() -> None:
+def test_a_crash_may_keep_the_new_file_size_but_lose_the_data() -> None:
     found = after_crashes(lambda disk: disk.pwrite(synced(disk, b"a" * 16), b"b" * 16, 16))
     assert found == {b"a" * 16, b"a" * 16 + bytes(16), b"a" * 16 + b"b" * 16}
 
@@ -108,7 +108,7 @@ def test_a_rename_without_a_sync_of_the_directory_may_be_undone() -> None:
     assert after_crashes(synced_work) == {b"new"}
 
 
-def test_a_file_in_a_directory_that_is_not_there_is_refused() -> None:
+def test_a_missing_file_or_directory_raises_file_not_found() -> None:
     with pytest.raises(FileNotFoundError):
         SimDisk().open(FILE)
     with pytest.raises(FileNotFoundError):
@@ -125,7 +125,7 @@ def test_a_directory_lists_files_and_directories_sorted() -> None:
     assert disk.exists(HOME / "log") and not disk.exists(HOME / "c")
 
 
-def test_replacing_durably_leaves_the_old_or_the_new_at_every_crash() -> None:
+def test_a_durable_replace_leaves_the_old_or_new_content_at_every_crash_point() -> None:
     found: list[bytes] = []
     for crash_at in range(20):
         for seed in range(10):
@@ -168,7 +168,7 @@ def test_a_disk_that_is_down_refuses_everything_until_it_is_started() -> None:
     assert disk.content(FILE) == b"x"
 
 
-def test_a_write_that_a_crash_interrupts_may_be_there() -> None:
+def test_a_write_interrupted_by_a_crash_may_or_may_not_persist() -> None:
     def work(disk: SimDisk) -> None:
         handle = synced(disk, b"")
         disk.crash_at = disk.changes
@@ -220,7 +220,7 @@ def test_after_a_failed_fdatasync_the_next_one_succeeds_and_the_data_are_lost() 
     assert disk.content(FILE) == b"a" * 16 + bytes(16), "but it is not on the disk"
 
 
-def test_a_failed_fdatasync_may_lose_a_part() -> None:
+def test_a_failed_fdatasync_may_lose_part_of_the_data() -> None:
     found = set()
     for seed in SEEDS:
         disk = SimDisk(random.Random(seed))
@@ -234,7 +234,7 @@ def test_a_failed_fdatasync_may_lose_a_part() -> None:
     assert {b"a" * 48, b"b" * 48} < found
 
 
-def test_without_the_cache_it_is_visible_what_a_failed_fdatasync_has_lost() -> None:
+def test_dropping_the_cache_reveals_data_lost_by_a_failed_fdatasync() -> None:
     disk = home()
     handle = synced(disk, b"a" * 16)
     disk.fail("fdatasync", errno.EIO, times=1)
@@ -260,7 +260,7 @@ def test_only_the_chosen_calls_fail() -> None:
     assert failed == [(3, errno.EIO, str(HOME / "1.log")), (4, errno.EIO, str(HOME / "1.log"))]
 
 
-def test_a_full_disk_takes_what_fits_and_regains_what_is_deleted() -> None:
+def test_a_full_disk_accepts_partial_writes_and_reclaims_deleted_space() -> None:
     disk = home()
     disk.room_bytes = 10
     handle = disk.open(FILE)
@@ -335,7 +335,7 @@ def test_a_transaction_sees_what_it_has_written_and_nobody_else_does() -> None:
     assert connection.execute(question).fetchone() == (0,)
 
 
-def test_a_commit_is_one_change_and_reading_none() -> None:
+def test_only_a_commit_that_writes_counts_as_a_disk_change() -> None:
     disk = home()
     connection = database(disk)
     before = disk.changes
@@ -349,7 +349,7 @@ def test_a_commit_is_one_change_and_reading_none() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", ["crash", "restart"])
-def test_a_commit_that_a_crash_interrupts_has_happened_or_not(ending: str) -> None:
+def test_a_commit_interrupted_by_a_crash_is_atomic(ending: str) -> None:
     found = []
     for seed in SEEDS:
         disk = home()
@@ -365,7 +365,7 @@ def test_a_commit_that_a_crash_interrupts_has_happened_or_not(ending: str) -> No
 
 
 @pytest.mark.slow
-def test_a_commit_that_was_visible_after_a_restart_may_still_be_lost_as_a_whole() -> None:
+def test_a_commit_visible_after_a_restart_may_still_be_lost_in_a_later_crash() -> None:
     found = []
     for seed in range(200):
         disk = home()
@@ -382,7 +382,7 @@ def test_a_commit_that_was_visible_after_a_restart_may_still_be_lost_as_a_whole(
 
 
 @pytest.mark.slow
-def test_without_synchronous_a_crash_may_leave_a_part() -> None:
+def test_with_synchronous_off_a_crash_may_leave_a_partial_commit() -> None:
     found = set()
     for seed in SEEDS:
         disk = home()
@@ -438,7 +438,7 @@ def test_a_full_disk_fails_a_commit_as_sqlite_does() -> None:
     assert rows(disk) == [1]
 
 
-def test_the_next_process_may_see_a_commit_that_failed() -> None:
+def test_a_failed_commit_may_be_visible_after_a_restart() -> None:
     found = []
     for seed in SEEDS:
         disk = home()
@@ -453,7 +453,7 @@ def test_the_next_process_may_see_a_commit_that_failed() -> None:
     assert [] in found and [1] in found
 
 
-def test_a_file_that_is_no_database_is_refused_as_sqlite_does(tmp_path: Path) -> None:
+def test_a_non_database_file_is_rejected_as_in_real_sqlite(tmp_path: Path) -> None:
     for content in (b"half", b"half a database" * 500):
         (tmp_path / "base").write_bytes(content)
         disk = home()
@@ -491,7 +491,7 @@ def test_a_dead_process_leaves_no_connection_open() -> None:
         connection.execute("SELECT 1")
 
 
-def test_a_registrys_memory_that_was_read_once_is_durable() -> None:
+def test_registry_state_is_durable_once_it_has_been_read() -> None:
     found = set()
     for crash_at in range(8):
         disk = SimDisk()
@@ -544,7 +544,7 @@ print(trace)
 
 
 @pytest.mark.slow
-def test_a_seed_decides_everything_whatever_the_hash_seed() -> None:
+def test_the_disk_is_deterministic_regardless_of_the_python_hash_seed() -> None:
     traces = {
         subprocess.run(
             [sys.executable, "-c", TRACE],

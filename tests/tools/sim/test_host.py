@@ -39,7 +39,7 @@ def made() -> Hosts:
 # --- turns
 
 
-def test_what_a_turn_posts_and_sends_at_its_end_is_not_forgotten(hosts: Hosts) -> None:
+def test_posts_and_sends_at_the_end_of_a_turn_are_not_lost(hosts: Hosts) -> None:
     dialled, rounds = hosts.connect(), iter(range(3))
 
     def on_turn() -> None:
@@ -53,7 +53,7 @@ def test_what_a_turn_posts_and_sends_at_its_end_is_not_forgotten(hosts: Hosts) -
     assert hosts.program("b").received == [b"0", b"1", b"2"]
 
 
-def test_a_busy_host_handles_several_events_in_one_turn_and_in_their_order(hosts: Hosts) -> None:
+def test_a_busy_host_handles_several_events_in_order_in_one_turn(hosts: Hosts) -> None:
     host, program = hosts["a"], hosts.program("a")
     host.busy = 1.0
     for number in range(5):
@@ -63,7 +63,7 @@ def test_a_busy_host_handles_several_events_in_one_turn_and_in_their_order(hosts
     assert program.calls == [0, 1, 2, 3, 4, "turn"] and hosts.turns["a"] == 1
 
 
-def test_a_paused_host_handles_all_that_came_in_one_turn(hosts: Hosts) -> None:
+def test_a_resumed_host_handles_all_queued_events_in_one_turn(hosts: Hosts) -> None:
     host, program = hosts["a"], hosts.program("a")
     ticks = list[float]()
     host.pause()
@@ -116,7 +116,9 @@ EFFECTS = ["open", "write", "fdatasync", "rename", "fsync_dir", "send", "finally
     ("after", "kind", "done"),
     [*((n, None, n) for n in range(9)), (0, "send", 5), (0, "fdatasync", 2), (0, "pwrite", 1), (0, "truncate", 6)],
 )
-def test_a_program_dies_before_the_chosen_effect(hosts: Hosts, after: int, kind: str | None, done: int) -> None:
+def test_a_program_crashes_just_before_the_selected_side_effect(
+    hosts: Hosts, after: int, kind: str | None, done: int
+) -> None:
     found = list[str]()
     work = working(hosts, found)
     hosts["a"].crash_in, hosts["a"].crash_only = after, kind
@@ -149,7 +151,7 @@ def test_a_dead_program_has_no_effects(hosts: Hosts) -> None:
     assert hosts.program("b").received == [] and disk.content(HOME / "file") == b"before"
 
 
-def test_a_new_life_starts_without_the_crash_point_and_the_pause_of_the_old_one(hosts: Hosts) -> None:
+def test_a_restart_clears_the_crash_point_and_the_pause(hosts: Hosts) -> None:
     hosts["a"].crash_in = 3
     hosts["a"].pause()
     hosts["a"].die(power=True)
@@ -174,7 +176,7 @@ def test_unsynced_data_may_be_lost_with_the_power_and_never_by_a_kill() -> None:
     assert (False, b"new") in found and (True, b"") in found and (False, b"") not in found
 
 
-def test_a_killed_writer_has_saved_everything_or_a_part() -> None:
+def test_a_save_in_flight_may_or_may_not_survive_when_the_host_dies() -> None:
     found = set[int]()
     for seed in range(60):
         hosts = made()
@@ -188,7 +190,7 @@ def test_a_killed_writer_has_saved_everything_or_a_part() -> None:
     assert found == {0, 1}
 
 
-def test_a_killed_worker_has_done_a_part_of_its_job() -> None:
+def test_a_killed_worker_may_have_completed_any_prefix_of_its_job() -> None:
     found = set[tuple[str, ...]]()
     for seed in range(60):
         hosts = made()
@@ -205,7 +207,7 @@ def test_a_killed_worker_has_done_a_part_of_its_job() -> None:
     assert found == {(), ("1",), ("1", "2"), ("1", "2", "3")}
 
 
-def test_a_save_is_durable_a_moment_before_the_loop_hears_of_it(hosts: Hosts) -> None:
+def test_a_save_is_durable_before_its_callback_runs(hosts: Hosts) -> None:
     told = list[int]()
     log = Log(HOME / "log", disk=hosts["a"].disk)
     writer = hosts.program("a").system.writer(log, told.append, lambda _: None, lambda _: None)
@@ -234,7 +236,7 @@ def test_a_host_has_its_own_clocks_and_its_timers_use_them(hosts: Hosts) -> None
     assert len(fired) == 10 and {round(b - a, 9) for a, b in pairwise(fired)} == {0.5}
 
 
-def test_hosts_do_not_tick_together(hosts: Hosts) -> None:
+def test_periodic_timers_start_at_different_offsets(hosts: Hosts) -> None:
     first = dict[int, float]()
     for number in range(10):
         hosts.program("a").loop.every(1.0, lambda n=number: first.setdefault(n, hosts.clock.now))  # type: ignore[misc]
@@ -249,7 +251,7 @@ def test_hosts_do_not_tick_together(hosts: Hosts) -> None:
 @pytest.mark.parametrize(
     "error", [Fatal("the disk has failed"), ReadOnly("there is no room"), OSError(errno.EIO, "Input/output error")]
 )
-def test_an_error_that_leaves_the_loop_ends_the_program_in_order(hosts: Hosts, error: Exception, where: str) -> None:
+def test_a_fatal_error_in_the_loop_shuts_the_program_down_cleanly(hosts: Hosts, error: Exception, where: str) -> None:
     dialled, program = hosts.connect(), hosts.program("a")
 
     def fail() -> None:
@@ -267,7 +269,7 @@ def test_an_error_that_leaves_the_loop_ends_the_program_in_order(hosts: Hosts, e
     assert dialled.channel.reason and hosts.program("b").ended == ["closed by the other side"]
 
 
-def test_a_program_that_stops_its_loop_has_left_after_the_turn(hosts: Hosts) -> None:
+def test_a_program_that_stops_its_loop_exits_at_the_end_of_the_turn(hosts: Hosts) -> None:
     dialled, program = hosts.connect(), hosts.program("a")
 
     def leave() -> None:
@@ -280,7 +282,7 @@ def test_a_program_that_stops_its_loop_has_left_after_the_turn(hosts: Hosts) -> 
     assert hosts.program("b").received == [b"1"]
 
 
-def test_a_program_may_crash_while_it_closes_or_starts(hosts: Hosts) -> None:
+def test_a_program_can_crash_during_shutdown_or_startup(hosts: Hosts) -> None:
     host, disk = hosts["a"], hosts["a"].disk
     hosts.program("a").on_close = lambda: disk.open(HOME / "last")
     host.crash_in = 0
@@ -297,7 +299,7 @@ def test_a_program_may_crash_while_it_closes_or_starts(hosts: Hosts) -> None:
     assert hosts.exits == [("a", Crash)] * 2 and host.program is None
 
 
-def test_a_program_that_cannot_start_has_ended(hosts: Hosts) -> None:
+def test_a_program_that_fails_to_start_exits_and_releases_its_lock(hosts: Hosts) -> None:
     hosts["a"].die(power=False)
 
     def boot(system: SimOperatingSystem) -> Program:

@@ -365,7 +365,7 @@ def test_a_violation_is_noticed_at_once(
     assert invariant in found
 
 
-def test_every_invariant_is_violated_here_and_names_its_source() -> None:
+def test_every_invariant_has_a_violation_test_and_cites_its_source() -> None:
     names = {value for name, value in vars(invariants).items() if name.isupper() and isinstance(value, str)}
     assert names - {invariant for invariant, _ in BREACHES} == {invariants.ASSERTIONS}
     assert {name for name in names if not name.endswith(")")} == {invariants.ASSERTIONS, invariants.ONE_CLUSTER}
@@ -382,7 +382,7 @@ def test_repeated_and_refused_votes_violate_nothing(healthy: Healthy) -> None:
     healthy.sends(healthy.follower, VoteReply, healthy.other, term=1, granted=False)
 
 
-def test_an_entry_counts_as_held_by_a_member_whose_disk_was_replaced_after_it_had_acknowledged(
+def test_an_acknowledged_entry_still_counts_toward_a_majority_after_a_disk_is_replaced(
     healthy: Healthy,
 ) -> None:
     healthy.write_alone()

@@ -113,7 +113,7 @@ def test_bytes_arrive_in_order_whatever_the_links_do(hosts: Hosts) -> None:
     assert hosts.program("b").received == sent
 
 
-def test_what_a_blocked_link_holds_back_arrives_when_all_blocks_are_gone(hosts: Hosts) -> None:
+def test_data_on_a_blocked_link_arrives_once_all_blocks_are_removed(hosts: Hosts) -> None:
     dialled = hosts.connect()
     hosts.network.block(THERE)
     hosts.network.block(BOTH)
@@ -156,7 +156,7 @@ def test_a_connection_without_traffic_survives_any_partition(hosts: Hosts) -> No
     assert hosts.program("b").received == [b"1"] and dialled.channel.reason == ""
 
 
-def test_after_a_timeout_the_other_side_is_reset_when_it_sends(hosts: Hosts) -> None:
+def test_after_a_timeout_the_peer_gets_a_reset_when_it_next_sends(hosts: Hosts) -> None:
     dialled = hosts.connect()
     hosts.network.block(BOTH)
     dialled.send(b"1")
@@ -171,7 +171,7 @@ def test_after_a_timeout_the_other_side_is_reset_when_it_sends(hosts: Hosts) -> 
 
 
 @pytest.mark.parametrize("killed", [False, True])
-def test_a_kernel_sends_the_rest_over_a_blocked_link_and_then_closes(hosts: Hosts, killed: bool) -> None:
+def test_buffered_data_is_still_delivered_after_the_sender_closes_or_is_killed(hosts: Hosts, killed: bool) -> None:
     dialled = hosts.connect()
     hosts.network.block(THERE)
     dialled.send(b"last")
@@ -186,7 +186,7 @@ def test_a_kernel_sends_the_rest_over_a_blocked_link_and_then_closes(hosts: Host
     assert hosts.program("b").ended == ["closed by the other side"]
 
 
-def test_a_reset_breaks_what_was_dialled_in_one_direction(hosts: Hosts) -> None:
+def test_a_reset_affects_only_connections_opened_in_the_given_direction(hosts: Hosts) -> None:
     there, back = hosts.connect("a", "b"), hosts.connect("b", "a")
     hosts.network.reset("a", "b")
     hosts.wait()
@@ -208,7 +208,7 @@ def test_a_killed_program_is_noticed_at_once_and_a_loss_of_power_only_by_a_timeo
     assert off.channel.reason == "Connection timed out"
 
 
-def test_a_host_that_is_back_resets_connections_on_which_something_is_sent(hosts: Hosts) -> None:
+def test_a_rebooted_host_resets_old_connections_when_they_carry_traffic(hosts: Hosts) -> None:
     active, silent = hosts.connect("a"), hosts.connect("c")
     hosts["b"].die(power=True)
     active.send(b"1")
@@ -251,7 +251,7 @@ def test_a_dead_program_sends_nothing(hosts: Hosts, power: bool) -> None:
     assert dialled.received == [b"alive"]
 
 
-def test_a_host_without_power_loses_what_its_kernel_had_to_send(hosts: Hosts) -> None:
+def test_power_loss_discards_unsent_kernel_buffers(hosts: Hosts) -> None:
     dialled = hosts.connect()
     hosts.network.block(THERE)
     dialled.send(b"1")
@@ -308,7 +308,7 @@ def test_no_other_message_is_lost_repeated_or_reordered(hosts: Hosts) -> None:
     assert not hosts.faults
 
 
-def test_no_message_arrives_before_the_one_that_introduces_its_sender(hosts: Hosts) -> None:
+def test_no_message_overtakes_the_hello_message(hosts: Hosts) -> None:
     hosts.network.chances.repeat = hosts.network.chances.reorder = 1.0
     hosts.network.slow[("a", "b")] = 0.3
     dialled = hosts.dial()

@@ -18,7 +18,7 @@ from tests.tools.sim.programs.run import BY_NAME, WORKLOADS, Run
 @pytest.mark.proof
 @pytest.mark.ci_cases(len(WORKLOADS))
 @pytest.mark.parametrize("seed", few(range(size(3, 30) * len(WORKLOADS))))
-def test_the_client_keeps_its_promises(seed):
+def test_seeded_client_workloads_violate_no_invariant(seed):
     run = Run(seed).play()
     assert run.violation is None, run.story
 
@@ -28,14 +28,14 @@ def test_the_client_keeps_its_promises(seed):
 @pytest.mark.ci_cases(len(BY_NAME))
 @pytest.mark.parametrize("workload", BY_NAME)
 @pytest.mark.parametrize("seed", range(size(3, 30)))
-def test_a_named_workload_keeps_its_promises(workload, seed):
+def test_each_named_workload_violates_no_invariant(workload, seed):
     run = Run(seed, workload).play()
     assert run.violation is None, run.story
 
 
 @pytest.mark.release
 @pytest.mark.parametrize("name", MENDED)
-def test_a_fault_that_is_put_back_is_found(name):
+def test_each_reintroduced_bug_is_detected(name):
     mended = MENDED[name]
 
     def finds(seed):
@@ -55,7 +55,7 @@ def test_a_fault_that_is_put_back_is_found(name):
     [("p1", 3.9, 1.0, True), ("p2", 3.9, 1.0, False), ("p1", 4.1, 1.0, False), ("p1", 3.9, 5.0, False)],
 )
 @pytest.mark.parametrize("earlier_requests_s", [0, 2])
-def test_dropped_packets_excuse_only_a_call_that_met_them_and_had_no_time_to_leave(
+def test_packet_loss_excuses_only_affected_calls_that_had_no_time_to_fail_over(
     hit, began_at, timeout_s, is_excused, earlier_requests_s
 ):
     run = mock.Mock(scenario=Scenario(timeouts_s=(timeout_s,), discovering=0), conditions=Conditions())
@@ -68,7 +68,7 @@ def test_dropped_packets_excuse_only_a_call_that_met_them_and_had_no_time_to_lea
     assert run.fail.called != is_excused
 
 
-def test_every_fault_still_fits_the_code():
+def test_every_reintroduced_bug_still_applies_to_the_current_code():
     for mended in MENDED.values():
         with planted(mended.bug):
             assert mended.seed < SEEDS

@@ -106,7 +106,7 @@ def test_no_seed_finds_a_violation(eventful: list[Result]) -> None:
 
 @pytest.mark.release
 @pytest.mark.proof
-def test_many_seeds_cover_what_is_rare(results: list[Result]) -> None:
+def test_the_seeds_together_cover_every_rare_event(results: list[Result]) -> None:
     """It runs more seeds as long as something rare has not happened."""
     results = list(results)
     while missing(results) and len(results) < COUNT_MAX:
@@ -122,7 +122,7 @@ def test_many_seeds_cover_what_is_rare(results: list[Result]) -> None:
 
 
 @pytest.mark.proof
-def test_most_histories_can_be_judged(results: list[Result]) -> None:
+def test_the_checker_reaches_a_verdict_on_most_histories(results: list[Result]) -> None:
     undecided = sum(result.events["history too hard to judge"] for result in results)
     assert undecided <= 1 + len(results) / 20
 
@@ -145,7 +145,7 @@ def test_the_same_seed_gives_the_same_trace_in_every_process(seed: int) -> None:
 
 
 @pytest.mark.release
-def test_a_seed_decides_everything() -> None:
+def test_a_run_is_fully_determined_by_its_seed() -> None:
     one, two = run(Options(6)), run(Options(6))
     assert (one.plan, one.faults, one.events, one.steps, one.state) == (
         two.plan,
@@ -157,7 +157,7 @@ def test_a_seed_decides_everything() -> None:
     assert run(Options(16)).steps != one.steps
 
 
-def test_a_seed_uses_some_kinds_of_faults_and_only_chosen_ones() -> None:
+def test_each_seed_picks_a_subset_of_the_allowed_fault_kinds() -> None:
     kinds = [{fault.kind for fault in draw_faults(random.Random(seed), 30.0, None)} for seed in range(40)]
     assert set().union(*kinds) == set(KINDS)
     assert min(map(len, kinds)) < 10 < max(map(len, kinds))
@@ -285,7 +285,7 @@ def test_the_command_reports_one_run(capsys: pytest.CaptureFixture[str]) -> None
     assert "\nfaults: " in said
 
 
-def test_the_command_shows_every_node_where_it_ends(capsys: pytest.CaptureFixture[str]) -> None:
+def test_sim_prints_the_state_of_the_nodes_at_the_last_step(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sim", "--seed", "3", "--nodes", "3", "--faults", "none", "--trace", "--until", "700"]) == 0
     said = capsys.readouterr().out
     assert "the nodes at that step:\n  n1: n1@" in said
@@ -294,7 +294,7 @@ def test_the_command_shows_every_node_where_it_ends(capsys: pytest.CaptureFixtur
 
 
 @pytest.mark.slow
-def test_the_command_runs_many_seeds_and_speaks_json(capsys: pytest.CaptureFixture[str]) -> None:
+def test_sim_runs_several_seeds_and_prints_json(capsys: pytest.CaptureFixture[str]) -> None:
     import json
 
     assert main(["sim", "--seed", "1", "--seeds", "4", "--jobs", "2", "--until", "800", "--json"]) == 0
@@ -313,7 +313,7 @@ def test_the_command_runs_many_seeds_and_speaks_json(capsys: pytest.CaptureFixtu
         (["--election", "king"], "--election"),
     ],
 )
-def test_a_wrong_option_gets_a_sentence(
+def test_an_invalid_option_prints_a_one_line_error(
     arguments: list[str], sentence: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert main(["sim", *arguments]) == 2

@@ -56,7 +56,7 @@ def tell(one: Watcher, *said: dict[str, Any]) -> None:
 BEGUN = {"ok": True, "watch": True, "rev": 0}
 
 
-def test_the_right_changes_violate_nothing(changes: Changes) -> None:
+def test_a_correct_event_stream_is_not_a_violation(changes: Changes) -> None:
     one = watcher(changes)
     tell(one, BEGUN, *EVENTS[:2], {"event": "progress", "rev": 2}, *EVENTS[2:], {"event": "progress", "rev": 4})
     assert one.received_rev == 4
@@ -85,7 +85,7 @@ def test_a_change_that_is_left_out_repeated_or_made_up_is_noticed(changes: Chang
 
 
 @pytest.mark.parametrize("said", [[{**EVENTS[0], "more": True}], [*EVENTS[:2], {**EVENTS[2], "more": False}]])
-def test_a_wrong_end_of_a_revision_is_noticed(changes: Changes, said: list[dict[str, Any]]) -> None:
+def test_a_wrong_end_of_revision_flag_is_detected(changes: Changes, said: list[dict[str, Any]]) -> None:
     with pytest.raises(Violation) as caught:
         tell(watcher(changes), BEGUN, *said)
     assert caught.value.invariant == MORE
@@ -97,7 +97,7 @@ def test_progress_ahead_of_the_changes_is_noticed(changes: Changes) -> None:
     assert caught.value.invariant == PROGRESS
 
 
-def test_a_watch_that_begins_in_the_past_is_noticed(changes: Changes) -> None:
+def test_a_watch_that_starts_at_a_stale_revision_is_detected(changes: Changes) -> None:
     one = watcher(changes)
     one.received_rev = -1
     one._asked_committed = 4
@@ -119,7 +119,7 @@ def test_a_watcher_resumes_within_a_revision_and_skips_what_it_knows(changes: Ch
         tell(one, EVENTS[4])
 
 
-def test_a_change_that_is_not_repeated_after_resumption_is_noticed(changes: Changes) -> None:
+def test_a_change_skipped_after_resuming_is_detected(changes: Changes) -> None:
     one = watcher(changes)
     tell(one, BEGUN, *EVENTS[:3])
     one._awaits_reply = True

@@ -236,7 +236,7 @@ def refuted(history: list[Operation], **options: Any) -> Verdict:
 
 
 @pytest.mark.parametrize("history", GOOD.values(), ids=GOOD.keys())
-def test_a_good_history_is_explained(history: list[Operation]) -> None:
+def test_a_linearizable_history_is_accepted(history: list[Operation]) -> None:
     verdict = check(history)
     assert verdict.ok and str(verdict).startswith("Linearizable: ")
 
@@ -248,13 +248,13 @@ def test_a_bad_history_is_refuted(history: list[Operation]) -> None:
 
 
 @pytest.mark.parametrize("history", BAD_REVISIONS.values(), ids=BAD_REVISIONS.keys())
-def test_wrong_revisions_refute_a_history_whose_values_are_right(history: list[Operation]) -> None:
+def test_a_history_with_correct_values_but_wrong_revisions_is_rejected(history: list[Operation]) -> None:
     assert refuted(history).counterexample
     assert check(without_revisions(history)).ok
 
 
 @pytest.mark.parametrize("history", CONTRADICTIONS.values(), ids=CONTRADICTIONS.keys())
-def test_revisions_that_no_key_by_itself_refutes_are_contradictions(
+def test_inconsistent_revisions_are_reported_even_if_each_key_is_linearizable(
     history: list[Operation], request: pytest.FixtureRequest
 ) -> None:
     verdict = check(history)
@@ -265,7 +265,7 @@ def test_revisions_that_no_key_by_itself_refutes_are_contradictions(
 
 
 @pytest.mark.parametrize("swapped", [False, True])
-def test_an_order_that_breaks_the_times_or_a_reply_explains_nothing(swapped: bool) -> None:
+def test_an_order_that_violates_real_time_or_a_reply_is_not_a_valid_linearization(swapped: bool) -> None:
     (component,) = components([*BAD["a stale read"][:2], got("c2", 4, 5, "a", 2)])
     assert explains(component, [0, 1, 2]) is True
     assert explains(component, [1, 0, 2] if swapped else [0, 2, 1]) is False
@@ -276,7 +276,7 @@ def test_an_order_that_breaks_the_times_or_a_reply_explains_nothing(swapped: boo
 # ------------------------------------------------------------- the prefix
 
 
-def test_the_culprit_ends_the_smallest_prefix_that_cannot_be_explained() -> None:
+def test_the_culprit_is_the_last_operation_of_the_shortest_non_linearizable_prefix() -> None:
     history = simulate(3, Load(400, 8, keys=2, unknown=0.03))
     gets = [
         o for o in history if o.outcome is Outcome.DONE and o.request["op"] == "get" and o.reply and o.reply["found"]
@@ -297,7 +297,7 @@ def test_the_culprit_ends_the_smallest_prefix_that_cannot_be_explained() -> None
     }
 
 
-def test_of_several_keys_the_first_to_go_wrong_is_shown() -> None:
+def test_the_counterexample_shows_the_key_with_the_earliest_violation() -> None:
     history = [
         op("c1", 0, 1, "put b 1"), op("c1", 0, 1, "put a 1"), op("c1", 0, 1, "put c 1"),
         got("c2", 6, 7, "a", 2), got("c3", 4, 5, "b", 2), got("c4", 6, 9, "c", 1),
@@ -309,7 +309,7 @@ def test_of_several_keys_the_first_to_go_wrong_is_shown() -> None:
     assert counterexample.rows == {"b": "1"} or counterexample.rows == {"b": ""}
 
 
-def test_what_no_operation_connects_is_judged_apart() -> None:
+def test_independent_keys_are_checked_separately() -> None:
     history = [op("c1", 0, 1, "put a 1"), op("c1", 2, 3, "put b 1"), op("c1", 4, 5, "put c 1")]
     assert [component.keys for component in components(history)] == [("a",), ("b",), ("c",)]
     history.append(op("c1", 6, 7, '{"op":"txn","if":{"key":"a","exists":true},"then":[{"op":"get","key":"c"}]}'))
@@ -320,7 +320,7 @@ def test_what_no_operation_connects_is_judged_apart() -> None:
     assert [component.keys for component in components(history)] == [("a", "b", "c")]
 
 
-def test_where_there_is_too_much_to_try_nothing_is_claimed() -> None:
+def test_the_verdict_is_undecided_if_the_search_limit_is_exceeded() -> None:
     history = simulate(1, Load(200, 10, unknown=0.1))
     verdict = check(history, configurations_max=5)
     assert verdict.linearizable is None and not verdict.ok and verdict.counterexample is None
@@ -349,7 +349,7 @@ LOADS = [
 
 @pytest.mark.proof
 @pytest.mark.parametrize("load", LOADS, ids=map(str, LOADS))
-def test_what_the_machine_answers_is_always_explained(load: Load) -> None:
+def test_histories_from_the_real_state_machine_are_always_linearizable(load: Load) -> None:
     for seed in range(size(40, 150)):
         history = simulate(seed, replace(load, operations=20, clients=5))
         verdict = check(history)
@@ -358,7 +358,7 @@ def test_what_the_machine_answers_is_always_explained(load: Load) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("load", LOADS, ids=map(str, LOADS))
-def test_a_history_is_refuted_exactly_where_brute_force_finds_no_order(load: Load) -> None:
+def test_the_checker_agrees_with_brute_force(load: Load) -> None:
     refuted_count = 0
     for seed in range(60):
         chance = random.Random(seed)
@@ -405,7 +405,7 @@ def test_thousands_of_operations_are_judged_with_little_search(load: Load) -> No
 
 @pytest.mark.slow
 @pytest.mark.proof
-def test_a_lie_among_thousands_of_operations_is_found() -> None:
+def test_one_stale_read_among_thousands_of_operations_is_detected() -> None:
     history = simulate(1, Load(MANY, 10, keys=5, unknown=0.01))
     gets = [
         n for n, o in enumerate(history) if o.request == {"op": "get", "key": "k1"} and o.reply and o.reply["found"]

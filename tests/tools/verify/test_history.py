@@ -24,7 +24,7 @@ PUT = {"op": "put", "key": "a", "value": 1}
         ({"ok": False, "error": "unreachable"}, Outcome.NOT_DONE),
     ],
 )
-def test_only_a_definite_error_says_that_nothing_was_done(reply: dict[str, object] | None, outcome: Outcome) -> None:
+def test_only_a_definite_error_marks_an_operation_as_failed(reply: dict[str, object] | None, outcome: Outcome) -> None:
     assert Operation("c1", PUT, 0, 1, reply).outcome is outcome
 
 
@@ -60,5 +60,5 @@ def test_only_a_definite_error_says_that_nothing_was_done(reply: dict[str, objec
     ],
     ids=str,
 )  # fmt: skip
-def test_an_operation_is_said_in_short(operation: Operation, text: str) -> None:
+def test_an_operation_is_formatted_as_a_short_summary(operation: Operation, text: str) -> None:
     assert str(operation) == text

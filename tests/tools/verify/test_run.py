@@ -142,7 +142,7 @@ class Stale:
 # ------------------------------------------------------------ yes, and no
 
 
-def test_a_right_database_is_found_to_be_so_and_left_as_it_was(ddb_verify: Callable[..., Ran]) -> None:
+def test_a_correct_database_passes_and_its_data_is_left_unchanged(ddb_verify: Callable[..., Ran]) -> None:
     with FakeDatabase() as fake:
         fake.database({"op": "put", "key": "city", "value": "Oslo"})
         ran = ddb_verify(fake, *BRIEF)
@@ -154,9 +154,7 @@ def test_a_right_database_is_found_to_be_so_and_left_as_it_was(ddb_verify: Calla
         assert {"get", "put", "delete", "incr", "txn", "batch", "scan", "count"} <= asked
 
 
-def test_a_stale_read_is_found_and_shown_on_the_terminal_and_as_a_page(
-    ddb_verify: Callable[..., Ran], tmp_path: Path
-) -> None:
+def test_a_stale_read_is_detected_and_shown_as_text_and_html(ddb_verify: Callable[..., Ran], tmp_path: Path) -> None:
     page = tmp_path / "picture.html"
     stale = Stale()
     with FakeDatabase(stale) as fake:
@@ -216,7 +214,7 @@ def test_a_write_that_was_acknowledged_and_lost_is_found(ddb_verify: Callable[..
 
 
 @pytest.mark.slow
-def test_a_write_that_nobody_reads_before_the_end_is_missed_all_the_same(ddb_verify: Callable[..., Ran]) -> None:
+def test_a_lost_write_is_detected_by_the_final_read(ddb_verify: Callable[..., Ran]) -> None:
     fake = FakeDatabase()
 
     def forget(request: dict[str, Any], reply: Reply) -> Reply:
@@ -234,7 +232,7 @@ def test_a_write_that_nobody_reads_before_the_end_is_missed_all_the_same(ddb_ver
 
 
 @pytest.mark.slow
-def test_keys_that_can_not_be_read_at_the_end_are_no_pass(
+def test_verify_does_not_pass_if_the_final_reads_fail(
     ddb_verify: Callable[..., Ran], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(verify, "SILENCE_S", 0.1)
@@ -262,7 +260,7 @@ def test_two_writes_with_one_revision_are_a_contradiction(ddb_verify: Callable[.
 
 
 @pytest.mark.slow
-def test_a_stale_read_that_says_it_is_stale_may_be_old_but_not_wrong(ddb_verify: Callable[..., Ran]) -> None:
+def test_an_explicit_stale_read_may_be_outdated_but_not_wrong(ddb_verify: Callable[..., Ran]) -> None:
     old: dict[str, Reply] = {}
 
     def late(request: dict[str, Any], reply: Reply) -> Reply:
@@ -284,7 +282,7 @@ def test_a_stale_read_that_says_it_is_stale_may_be_old_but_not_wrong(ddb_verify:
 
 
 @pytest.mark.slow
-def test_what_is_unknown_may_have_happened_or_not(ddb_verify: Callable[..., Ran]) -> None:
+def test_a_write_with_an_unknown_outcome_may_or_may_not_have_been_applied(ddb_verify: Callable[..., Ran]) -> None:
     with FakeDatabase(every(15, "put", lambda request, reply: None)) as fake:  # done, and not answered
         ran = ddb_verify(fake, *BRIEF)
     assert ran.code == 0 and re.search(r"^unknown +[1-9]", ran.out, re.MULTILINE)
@@ -303,7 +301,7 @@ def test_what_is_unknown_may_have_happened_or_not(ddb_verify: Callable[..., Ran]
     assert ran.code == 0 and re.search(r"^unknown +[1-9]", ran.out, re.MULTILINE)
 
 
-def test_an_unknown_write_that_happens_twice_is_found(ddb_verify: Callable[..., Ran]) -> None:
+def test_an_unanswered_write_that_is_applied_twice_is_detected(ddb_verify: Callable[..., Ran]) -> None:
     fake = FakeDatabase()
 
     def twice(request: dict[str, Any], reply: Reply) -> Reply:
@@ -317,7 +315,7 @@ def test_an_unknown_write_that_happens_twice_is_found(ddb_verify: Callable[..., 
 
 
 @pytest.mark.slow
-def test_a_refusal_is_no_evidence_and_a_dirty_one_is_found(ddb_verify: Callable[..., Ran]) -> None:
+def test_a_rejected_write_is_a_violation_only_if_it_took_effect(ddb_verify: Callable[..., Ran]) -> None:
     refuse = every(10, "put", lambda request, reply: failure("read_only"))
     fake = FakeDatabase()
     count = 0
@@ -335,7 +333,9 @@ def test_a_refusal_is_no_evidence_and_a_dirty_one_is_found(ddb_verify: Callable[
         assert ddb_verify(fake, *BRIEF, rounds=UNTIL_FOUND).code == 1
 
 
-def test_too_much_to_try_is_no_pass(ddb_verify: Callable[..., Ran], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_verify_does_not_pass_if_the_search_limit_is_exceeded(
+    ddb_verify: Callable[..., Ran], monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(verify, "CONFIGURATIONS_MAX", 1)
     with FakeDatabase() as fake:
         ran = ddb_verify(fake, *BRIEF)
@@ -345,7 +345,7 @@ def test_too_much_to_try_is_no_pass(ddb_verify: Callable[..., Ran], monkeypatch:
 # --------------------------------------------------------------- the report
 
 
-def test_json_says_all_of_it_in_one_object(ddb_verify: Callable[..., Ran]) -> None:
+def test_json_output_contains_the_full_report_in_one_object(ddb_verify: Callable[..., Ran]) -> None:
     with FakeDatabase(Stale()) as fake:
         ran = ddb_verify(fake, *BRIEF, "--json", rounds=UNTIL_FOUND)
     found = json.loads(ran.out)
@@ -361,16 +361,14 @@ def test_json_says_all_of_it_in_one_object(ddb_verify: Callable[..., Ran]) -> No
     assert 0 < found["judged"] <= found["operations"]
 
 
-def test_a_page_is_only_written_where_there_is_something_to_show(
-    ddb_verify: Callable[..., Ran], tmp_path: Path
-) -> None:
+def test_no_html_page_is_written_if_there_is_no_violation(ddb_verify: Callable[..., Ran], tmp_path: Path) -> None:
     with FakeDatabase() as fake:
         assert ddb_verify(fake, *BRIEF, "--html", str(tmp_path / "picture.html")).code == 0
     assert not list(tmp_path.iterdir())
 
 
 @pytest.mark.slow
-def test_a_long_run_is_judged_in_rounds_with_keys_of_their_own(
+def test_a_long_run_is_checked_in_rounds_with_separate_keys(
     ddb_verify: Callable[..., Ran], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(verify, "ROUND_OPERATIONS", 80)
@@ -393,7 +391,7 @@ def test_a_long_run_is_judged_in_rounds_with_keys_of_their_own(
 
 
 @pytest.mark.slow
-def test_the_rate_is_kept(ddb_verify: Callable[..., Ran]) -> None:
+def test_the_rate_limit_is_respected(ddb_verify: Callable[..., Ran]) -> None:
     with FakeDatabase() as fake:
         ran = ddb_verify(fake, "--seconds", "0.5", "--rate", "50", "--clients", "2", "--json")
     found = json.loads(ran.out)
@@ -413,14 +411,14 @@ def test_the_rate_is_kept(ddb_verify: Callable[..., Ran]) -> None:
     ],
     ids=" ".join,
 )  # fmt: skip
-def test_nonsense_is_refused_in_one_line(argv: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_options_print_a_one_line_error(argv: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
     assert main.main(["verify", *argv]) == 2
     said = capsys.readouterr()
     assert said.out == "" and re.fullmatch(r"ddb[^\n]+\n", said.err)
 
 
 @pytest.mark.slow
-def test_a_cluster_that_is_not_there_is_one_sentence(ddb_verify: Callable[..., Ran]) -> None:
+def test_an_unreachable_cluster_prints_a_one_line_error(ddb_verify: Callable[..., Ran]) -> None:
     with FakeServer() as server:
         address = server.address
     ran = ddb_verify(address, "--seconds", "1")
@@ -429,7 +427,7 @@ def test_a_cluster_that_is_not_there_is_one_sentence(ddb_verify: Callable[..., R
 
 
 @pytest.mark.slow
-def test_a_cluster_without_a_leader_is_one_sentence(
+def test_a_cluster_without_a_leader_prints_a_one_line_error(
     ddb_verify: Callable[..., Ran], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(verify, "TIMEOUT_S", 1.5)
@@ -449,7 +447,7 @@ def test_servers_of_two_clusters_are_refused(ddb_verify: Callable[..., Ran]) -> 
 
 
 @pytest.mark.slow
-def test_what_is_no_database_is_one_sentence(ddb_verify: Callable[..., Ran]) -> None:
+def test_a_server_that_is_not_a_ddb_node_fails_without_a_traceback(ddb_verify: Callable[..., Ran]) -> None:
     with FakeServer(lambda request: failure("bad_request")) as server:  # a registry, say
         ran = ddb_verify(server.address, "--seconds", "1")
     assert (ran.code, ran.out, ran.err) == (2, "", "ddb: The fake server says bad_request.\n")
@@ -462,9 +460,7 @@ def test_what_is_no_database_is_one_sentence(ddb_verify: Callable[..., Ran]) -> 
 @pytest.mark.parametrize(
     "nonsense", [{"rev": "x"}, {"items": 7}, {"items": ["x"]}, {"results": None}, {"version": 0.5}]
 )
-def test_an_answer_that_makes_no_sense_is_one_sentence(
-    ddb_verify: Callable[..., Ran], nonsense: dict[str, Any]
-) -> None:
+def test_a_malformed_reply_prints_a_one_line_error(ddb_verify: Callable[..., Ran], nonsense: dict[str, Any]) -> None:
     def tamper(request: dict[str, Any], reply: Reply) -> Reply:
         return {**reply, **nonsense} if request["op"] in ("get", "scan") and reply and "more" not in reply else reply
 
@@ -474,7 +470,7 @@ def test_an_answer_that_makes_no_sense_is_one_sentence(
     assert re.fullmatch(r"ddb: The cluster sent an invalid reply: [^\n]+\n", ran.err)
 
 
-def test_an_answer_that_makes_no_sense_in_a_later_round_is_no_pass(
+def test_a_malformed_reply_in_a_later_round_fails_the_run(
     ddb_verify: Callable[..., Ran], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(verify, "ROUND_OPERATIONS", 80)
@@ -487,7 +483,7 @@ def test_an_answer_that_makes_no_sense_in_a_later_round_is_no_pass(
 
 
 @pytest.mark.slow
-def test_a_cluster_that_dies_meanwhile_ends_the_load_and_what_was_seen_is_judged(
+def test_the_load_stops_and_the_verdict_is_undecided_if_the_cluster_dies(
     ddb_verify: Callable[..., Ran], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(verify, "SILENCE_S", 0.3)
@@ -508,7 +504,7 @@ def test_a_cluster_that_dies_meanwhile_ends_the_load_and_what_was_seen_is_judged
 
 
 @pytest.mark.slow
-def test_keys_that_can_not_be_removed_are_told(ddb_verify: Callable[..., Ran]) -> None:
+def test_a_failure_to_remove_the_test_keys_is_reported(ddb_verify: Callable[..., Ran]) -> None:
     with FakeDatabase(every(1, "delete_range", lambda request, reply: failure("read_only"))) as fake:
         ran = ddb_verify(fake, *BRIEF, "--mix", "put,get")
     assert ran.code == 1
@@ -566,7 +562,7 @@ def start(tmp_path: Path) -> Iterator[Callable[..., Process]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_ctrl_c_ends_the_load_and_what_was_seen_is_judged(number: int, start: Callable[..., Process]) -> None:
+def test_ctrl_c_stops_the_load_and_checks_the_history_so_far(number: int, start: Callable[..., Process]) -> None:
     with FakeDatabase() as fake:
         running = start(fake.server.address, "--seconds", "600")
         wait(lambda: len(fake.server.requests) > 100, 20, "there is load")
@@ -577,7 +573,7 @@ def test_ctrl_c_ends_the_load_and_what_was_seen_is_judged(number: int, start: Ca
 
 
 @pytest.mark.slow
-def test_ctrl_c_does_not_turn_a_no_into_a_yes(start: Callable[..., Process]) -> None:
+def test_ctrl_c_does_not_hide_a_violation(start: Callable[..., Process]) -> None:
     stale = Stale()
     with FakeDatabase(stale) as fake:
         running = start(fake.server.address, "--seconds", "600", "--clients", "4")
@@ -586,7 +582,7 @@ def test_ctrl_c_does_not_turn_a_no_into_a_yes(start: Callable[..., Process]) -> 
         assert running.end().code == 1
 
 
-def test_a_second_ctrl_c_ends_everything_but_the_cleaning(start: Callable[..., Process]) -> None:
+def test_a_second_interrupt_aborts_the_run_but_still_cleans_up(start: Callable[..., Process]) -> None:
     hanging, is_hanging = threading.Event(), threading.Event()
     fake = FakeDatabase()
 
@@ -628,12 +624,12 @@ def asked(seed: int, count: int = 500) -> list[dict[str, Any]]:
 
 
 @pytest.mark.slow
-def test_the_same_seed_asks_the_same() -> None:
+def test_the_same_seed_generates_the_same_requests() -> None:
     assert asked(3) == asked(3)
     assert asked(3) != asked(4)
 
 
-def test_a_condition_asks_for_what_was_seen_so_it_holds_where_nobody_came_in_between() -> None:
+def test_conditional_writes_use_observed_state_and_usually_succeed() -> None:
     conditional = [r for r in asked(5, 2000) if isinstance(r.get("if"), dict) and r["op"] != "txn"]
     blind = [r for r in conditional if "exists" in r["if"]]
     seeing = [r for r in conditional if "exists" not in r["if"]]
@@ -656,18 +652,18 @@ def test_every_value_is_written_once() -> None:
     assert len(written) == len(set(map(repr, written))) > 500
 
 
-def test_no_request_touches_two_families() -> None:
+def test_each_request_stays_within_one_key_group() -> None:
     for request in asked(7, 1000):
         text = json.dumps({name: value for name, value in request.items() if name != "reply"})
         assert len(set(re.findall(r'"(\d+)/', text))) == 1, request
 
 
-def test_a_mix_reads_as_it_is_shown() -> None:
+def test_an_operation_mix_round_trips_through_its_text_form() -> None:
     assert parse_mix(mix_shown(MIX)) == MIX
     assert parse_mix("get, put=3") == {"get": 1, "put": 3}
 
 
-def test_only_what_the_mix_names_is_asked(ddb_verify: Callable[..., Ran]) -> None:
+def test_only_operations_in_the_mix_are_sent(ddb_verify: Callable[..., Ran]) -> None:
     with FakeDatabase() as fake:
         assert ddb_verify(fake, *BRIEF, "--mix", "incr=3,batch=1,scan=0").code == 0
         load = [r for r in fake.server.requests if r["op"] not in ("status", "count", "delete_range")]
@@ -677,7 +673,7 @@ def test_only_what_the_mix_names_is_asked(ddb_verify: Callable[..., Ran]) -> Non
 # ------------------------------------------------------- colour, progress
 
 
-def test_the_verdict_is_coloured_only_where_that_is_wanted() -> None:
+def test_the_verdict_is_colored_only_when_color_is_enabled() -> None:
     found = Findings(7, "verify/x/")
     found.count(bad := [op("c1", 0, 1, "put a 1"), got("c2", 2, 3, "a", 2)])
     found.judge(check(bad), 0.1)
@@ -685,7 +681,7 @@ def test_the_verdict_is_coloured_only_where_that_is_wanted() -> None:
     assert not any("\x1b" in line for line in found.lines(colour=False))
 
 
-def test_a_contradiction_refutes_also_what_is_too_hard_to_judge() -> None:
+def test_a_revision_contradiction_fails_the_run_even_if_the_search_is_undecided() -> None:
     found = Findings(7, "verify/x/")
     found.count(bad := [op("c1", 0, 1, "put a 1", rev=7), op("c2", 0, 1, "put b 1", rev=7)])
     found.judge(check(bad, configurations_max=0), 0.1)
@@ -713,7 +709,7 @@ def test_progress_changes_one_line_on_a_terminal_and_clears_it(monkeypatch: pyte
     assert len(terminal.getvalue()) < 200
 
 
-def test_progress_elsewhere_is_a_plain_line_now_and_then(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_progress_prints_periodic_plain_lines_when_not_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     stream = io.StringIO()
     with progress.Progress(stream) as shown:
         shown.show("too early")
@@ -748,7 +744,9 @@ def test_a_real_cluster_is_linearizable_while_its_leader_dies(
 
 @pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it looks at /proc")
-def test_a_cluster_of_its_own_is_harmed_and_leaves_nothing(start: Callable[..., Process], tmp_path: Path) -> None:
+def test_fault_mode_injects_faults_into_a_temporary_cluster_and_cleans_up(
+    start: Callable[..., Process], tmp_path: Path
+) -> None:
     running = start("127.0.0.1:1", "--faults", "--seconds", "2.5", "--json", "--seed", "5")
     nodes = wait(lambda: len(found := servers_of(running.process.pid)) == 4 and found, 20, "it has started").values()
     ran = running.end()
@@ -771,9 +769,7 @@ if "ddb.node" in sys.orig_argv:
 
 
 @pytest.mark.slow
-def test_nodes_with_a_known_bug_are_found_out_and_their_logs_stay(
-    start: Callable[..., Process], tmp_path: Path
-) -> None:
+def test_an_injected_node_bug_is_detected_and_the_logs_are_kept(start: Callable[..., Process], tmp_path: Path) -> None:
     (tmp_path / "sitecustomize.py").write_text(PLANTED)
     path = os.pathsep.join([str(tmp_path), str(REPOSITORY)])
     running = start("127.0.0.1:1", "--faults", "kill", "--seconds", "2", "--json", PYTHONPATH=path)
@@ -785,7 +781,9 @@ def test_nodes_with_a_known_bug_are_found_out_and_their_logs_stay(
 
 @pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it looks at /proc")
-def test_a_node_that_ends_by_itself_is_a_flaw_and_its_log_stays(start: Callable[..., Process], tmp_path: Path) -> None:
+def test_an_unexpected_node_exit_fails_the_run_and_its_log_is_kept(
+    start: Callable[..., Process], tmp_path: Path
+) -> None:
     running = start("127.0.0.1:1", "--faults", "stop", "--seconds", "600", "--election", "raft")
     wait(lambda: frozen(running.process.pid), 30, "a fault has come")
     victim = servers_of(running.process.pid)["n2"]
@@ -799,7 +797,7 @@ def test_a_node_that_ends_by_itself_is_a_flaw_and_its_log_stays(start: Callable[
 
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it looks at /proc")
 @pytest.mark.slow
-def test_frozen_nodes_end_even_when_it_is_killed_outright(start: Callable[..., Process]) -> None:
+def test_frozen_nodes_exit_even_if_verify_is_killed_with_sigkill(start: Callable[..., Process]) -> None:
     running = start("127.0.0.1:1", "--faults", "stop", "--seconds", "600")
     wait(lambda: frozen(running.process.pid), 30, "a node is frozen")
     nodes = servers_of(running.process.pid).values()
@@ -810,7 +808,7 @@ def test_frozen_nodes_end_even_when_it_is_killed_outright(start: Callable[..., P
 
 @pytest.mark.slow
 @pytest.mark.skipif(not sys.platform.startswith("linux"), reason="it looks at /proc")
-def test_ctrl_c_while_a_node_is_frozen_heals_judges_and_leaves_nothing(
+def test_ctrl_c_while_a_node_is_frozen_still_gives_a_verdict_and_cleans_up(
     start: Callable[..., Process], tmp_path: Path
 ) -> None:
     running = start("127.0.0.1:1", "--faults", "stop", "--seconds", "600")

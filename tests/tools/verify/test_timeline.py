@@ -28,7 +28,7 @@ def counterexample(history: list[Operation]) -> Counterexample:
     return found
 
 
-def test_the_picture_shows_who_overlaps_and_who_cannot_be_explained() -> None:
+def test_the_diagram_shows_overlapping_operations_and_marks_the_culprit() -> None:
     assert to_text(counterexample(STALE)) == (
         "No order of the 5 operations on a up to this one explains it: c1: get a → 1. "
         "What returned before can be explained, and may have left a 2.\n"
@@ -46,7 +46,7 @@ def test_the_picture_shows_who_overlaps_and_who_cannot_be_explained() -> None:
 
 
 @pytest.mark.slow
-def test_bars_of_one_row_never_overlap_and_the_order_of_moments_is_kept() -> None:
+def test_bars_in_a_row_never_overlap_and_preserve_real_time_order() -> None:
     pictures = 0
     for seed in range(60):
         history = spoil(random.Random(seed), simulate(seed, Load(80, 6, keys=2, unknown=0.1, various=seed % 2 == 0)))
@@ -69,7 +69,7 @@ def test_bars_of_one_row_never_overlap_and_the_order_of_moments_is_kept() -> Non
 
 
 @pytest.mark.slow
-def test_what_came_long_before_is_shown_only_if_it_matters() -> None:
+def test_old_operations_are_shown_only_if_relevant() -> None:
     history = [op("c1", n, n + 0.5, f'put a "{n}"') for n in range(500)]
     history.append(got("c2", 501, 502, "a", "7"))
     chosen = [operation.request.get("value") for operation in shown(counterexample(history))]
@@ -104,7 +104,7 @@ class Page(HTMLParser):
         self.words += data
 
 
-def test_the_page_stands_alone_and_is_well_formed() -> None:
+def test_the_html_page_is_self_contained_and_well_formed() -> None:
     text = to_html(check(STALE))
     page = Page(text)
     assert page.open == [] and page.loads == []
@@ -120,7 +120,7 @@ def test_a_page_without_a_counterexample_names_the_contradictions() -> None:
     assert "revisions contradict each other" in words and "two writes have revision 7" in words
 
 
-def test_keys_and_values_cannot_break_out_of_the_picture() -> None:
+def test_keys_and_values_are_escaped_in_diagrams() -> None:
     nasty = '<script>alert("1")</script>&\x1b[31m\n\u202e'
     history = [
         Operation(nasty, {"op": "put", "key": nasty, "value": nasty}, 0, 1, {"ok": True}),

@@ -61,7 +61,7 @@ ODD: dict[str, Any] = {
 }  # fmt: skip
 
 
-def test_what_goes_out_comes_in_again(source: Client, target: Client, tmp_path: Path) -> None:
+def test_export_and_import_round_trip_all_values(source: Client, target: Client, tmp_path: Path) -> None:
     for key, value in ODD.items():
         source.put(key, value)
     first, second = tmp_path / "first", tmp_path / "second"
@@ -74,7 +74,7 @@ def test_what_goes_out_comes_in_again(source: Client, target: Client, tmp_path: 
     assert not list(tmp_path.glob("*.part")) and not list(tmp_path.glob("*.import*"))
 
 
-def test_it_goes_through_a_pipe(source: Client, target: Client) -> None:
+def test_export_can_be_piped_into_import(source: Client, target: Client) -> None:
     source.put("user/1", "Ann")
     source.put("other", "x")
     out = run_raw(source, "export", "-", "--prefix", "user/", "-q")
@@ -119,7 +119,7 @@ def half_way(servers: Sequence[str], command: str, file: Path) -> Iterator[subpr
 
 @pytest.mark.slow
 @pytest.mark.proof
-def test_an_import_that_was_killed_goes_on_where_it_was(target: Client, tmp_path: Path, record_property: State) -> None:
+def test_a_killed_import_resumes_where_it_stopped(target: Client, tmp_path: Path, record_property: State) -> None:
     file, note = tmp_path / "in", tmp_path / "in.import"
     wanted = write_lines(file, LINES, KEYS)
     with half_way(target.servers, "import", file) as process:
@@ -141,7 +141,7 @@ def test_an_import_that_was_killed_goes_on_where_it_was(target: Client, tmp_path
 
 @pytest.mark.proof
 @pytest.mark.release
-def test_a_pipe_whose_two_ends_were_killed_half_way_leaves_an_identical_digest_when_it_is_gone_on_with(
+def test_a_killed_export_import_pipeline_resumes_and_produces_an_identical_digest(
     source: Client, target: Client, tmp_path: Path, record_property: State
 ) -> None:
     file, note = tmp_path / "in", tmp_path / "note"
@@ -209,7 +209,7 @@ def export_killed(client: Client, file: Path) -> tuple[Path, int]:
 
 
 @pytest.mark.slow
-def test_ctrl_c_ends_an_import_whose_cluster_is_away(tmp_path: Path) -> None:
+def test_ctrl_c_stops_an_import_while_the_cluster_is_down(tmp_path: Path) -> None:
     with Cluster(tmp_path, 1, registry=False) as cluster, connect(cluster.addresses) as client:
         argv = [*DDB, "--server", cluster.addresses, "import", "-"]
         with Forked(argv, stdin=subprocess.PIPE, stderr=subprocess.PIPE) as process:
@@ -239,14 +239,14 @@ def test_ctrl_c_keeps_what_is_done(target: Client, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_long_lists_come_in_batches_that_a_node_takes(target: Client) -> None:
+def test_long_lists_are_imported_in_batches_within_the_request_limit(target: Client) -> None:
     lines = io.BytesIO(b"".join(export_data.put(f"k{n}", [n] * 3000) for n in range(100)))
     with Importer(target, Source(lines, "-"), None, 30.0, lambda text: None) as work:
         work.run()
     assert work.written == target.count() == 100
 
 
-def test_another_file_under_the_same_name_is_noticed(target: Client, tmp_path: Path) -> None:
+def test_import_refuses_to_resume_from_a_different_file_with_the_same_name(target: Client, tmp_path: Path) -> None:
     file = tmp_path / "in"
     file.write_bytes(export_data.put("a", 1) + b"nonsense\n")
     assert run_raw(target, "import", str(file)).returncode == 2
@@ -274,7 +274,7 @@ def test_another_file_under_the_same_name_is_noticed(target: Client, tmp_path: P
         (b"\xff\xfe", "The line is not UTF-8"),
     ],
 )
-def test_a_line_that_can_t_be_taken_is_named_and_what_stands_before_it_is_in(
+def test_an_invalid_line_is_reported_and_earlier_lines_are_imported(
     target: Client, tmp_path: Path, line: bytes, why: str
 ) -> None:
     file = tmp_path / "in"
@@ -285,7 +285,7 @@ def test_a_line_that_can_t_be_taken_is_named_and_what_stands_before_it_is_in(
     assert rows(target) == {"a/before": 1}
 
 
-def test_an_export_that_is_not_whole_is_said_to_be_so(source: Client, target: Client, tmp_path: Path) -> None:
+def test_import_reports_a_truncated_or_modified_export(source: Client, target: Client, tmp_path: Path) -> None:
     file = tmp_path / "out"
     for n in range(3):
         source.put(f"k{n}", n)
@@ -317,7 +317,7 @@ def test_a_file_that_is_there_is_not_overwritten(source: Client, tmp_path: Path)
 @pytest.mark.slow
 @pytest.mark.proof
 @pytest.mark.parametrize("kept", [40, 0.3, *size([], [0, 0.7, 1.0])])
-def test_an_export_that_was_killed_goes_on_where_it_was(source: Client, tmp_path: Path, kept: float) -> None:
+def test_a_killed_export_resumes_where_it_stopped(source: Client, tmp_path: Path, kept: float) -> None:
     for n in range(0, 5000, 500):
         source.batch([{"op": "put", "key": f"k{m:05}", "value": m} for m in range(n, n + 500)])
     whole, file = tmp_path / "whole", tmp_path / "out"
@@ -332,7 +332,7 @@ def test_an_export_that_was_killed_goes_on_where_it_was(source: Client, tmp_path
     assert last_line(file)["keys"] == 5000
 
 
-def test_an_export_begins_anew_if_it_is_told_to(source: Client, tmp_path: Path) -> None:
+def test_export_restart_discards_the_partial_file(source: Client, tmp_path: Path) -> None:
     source.put("a", 1)
     head, *_ = run_raw(source, "export", "-").stdout.splitlines(keepends=True)
     (tmp_path / "out.part").write_bytes(head + export_data.put("a", "wrong"))
@@ -363,7 +363,7 @@ def test_two_exports_do_not_write_the_same_file(source: Client, tmp_path: Path) 
     assert ran.returncode == 2 and b"Another export is writing" in ran.stderr
 
 
-def test_the_part_of_another_range_is_not_gone_on_with(source: Client, tmp_path: Path) -> None:
+def test_a_partial_export_of_a_different_range_is_not_resumed(source: Client, tmp_path: Path) -> None:
     source.put("a", 1)
     source.put("b", 1)
     out = run_raw(source, "export", "-", "--prefix", "b").stdout
@@ -372,7 +372,7 @@ def test_the_part_of_another_range_is_not_gone_on_with(source: Client, tmp_path:
     assert last_line(tmp_path / "out")["keys"] == 2
 
 
-def test_an_export_made_under_load_is_the_state_of_one_moment(
+def test_an_export_under_load_is_a_consistent_snapshot(
     source: Client, target: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(export_data, "PAGE_ITEMS", 10)
@@ -400,7 +400,7 @@ def test_an_export_made_under_load_is_the_state_of_one_moment(
     assert rows(target) == rows(source)
 
 
-def test_what_can_t_be_of_one_moment_says_between_which_it_lies(
+def test_an_inconsistent_export_reports_the_range_of_revisions_it_spans(
     source: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for n in range(4):
@@ -445,7 +445,7 @@ def test_an_export_that_is_too_old_to_resume_begins_anew(
     assert "too old to resume" in said and "not a consistent snapshot" in said  # whatever --quiet says
 
 
-def test_a_line_tells_a_value_or_a_deletion() -> None:
+def test_an_export_line_encodes_either_a_value_or_a_deletion() -> None:
     assert export_data.read(export_data.put("k", None)) == {"key": "k", "value": None}
     assert export_data.read(export_data.deleted("k")) == {"key": "k", "deleted": True}
     with pytest.raises(BadRequest):

@@ -53,7 +53,7 @@ def back_up(client: Client, run: Run, values: dict[str, Any], name: str = "b.db"
     return Path(name)
 
 
-def test_the_keys_of_a_prefix_come_back_and_the_file_stays_as_it_is(client: Client, run: Run) -> None:
+def test_importing_a_prefix_restores_its_keys_without_modifying_the_backup(client: Client, run: Run) -> None:
     client.put("a/brief", 1, ttl_s=600)
     client.put("a/online", 1, lease=client.lease(600))
     file = back_up(client, run, {**ODD, "a": 1, "b": 1}, "what? 100%#.csv")
@@ -69,13 +69,13 @@ def test_the_keys_of_a_prefix_come_back_and_the_file_stays_as_it_is(client: Clie
     assert (file.read_bytes(), file.stat().st_mtime_ns) == before and list(Path().iterdir()) == [file]
 
 
-def test_the_deepest_value_that_a_put_takes_comes_back(client: Client, run: Run) -> None:
+def test_a_maximally_nested_value_is_imported_from_a_backup(client: Client, run: Run) -> None:
     values = {"a": 1, "deep": json.loads("[" * 127 + "]" * 127), "z": 1}
     assert run("import", back_up(client, run, values), "--all")[0] == 0
     assert rows(client) == values
 
 
-def test_a_whole_backup_replaces_nothing_by_accident(client: Client, run: Run) -> None:
+def test_importing_a_whole_backup_requires_an_explicit_option(client: Client, run: Run) -> None:
     file = back_up(client, run, {"a": 1, "b": 2})
     for options in ([], ["--prefix", ""], ["--into", ""], ["--all", "--prefix", "a"]):
         code, _, err = run("import", file, *options)
@@ -159,19 +159,19 @@ def test_the_backups_of_earlier_releases_are_imported(client: Client, run: Run, 
         ),
     ],
 )
-def test_a_prefix_selects_by_the_key_in_the_file_in_every_format(run: Run, name: str, content: str) -> None:
+def test_the_prefix_option_matches_the_original_keys_in_every_format(run: Run, name: str, content: str) -> None:
     Path(name).write_text(content)
     assert run("import", name, "--prefix", "a", "--into", "a/", "--dry-run")[:2] == (0, 'put\ta/ab\t"1"\n')
 
 
-def test_an_export_is_still_checked_as_a_whole_with_a_prefix(client: Client, run: Run) -> None:
+def test_importing_only_a_prefix_of_an_export_passes_the_checksum_check(client: Client, run: Run) -> None:
     client.put("a", 1)
     client.put("b", 2)
     run("export", "all")
     assert run("import", "all", "--prefix", "b", "--dry-run")[:2] == (0, "put\tb\t2\n")
 
 
-def test_an_export_warns_of_a_name_that_promises_another_format(client: Client, run: Run) -> None:
+def test_export_warns_if_the_file_extension_suggests_another_format(client: Client, run: Run) -> None:
     client.put("a", 1)
     advice = {
         "x.CSV": "ddb scan -o csv",
@@ -189,7 +189,7 @@ def test_an_export_warns_of_a_name_that_promises_another_format(client: Client, 
 
 
 @pytest.mark.slow
-def test_restore_says_what_a_file_is_that_is_no_backup(client: Client, run: Run) -> None:
+def test_restore_identifies_the_file_type_when_given_something_other_than_a_backup(client: Client, run: Run) -> None:
     good = back_up(client, run, {"a": "milk"}).read_bytes()
     run("export", "export")
     with closing(sqlite3.connect("other.db")) as other:

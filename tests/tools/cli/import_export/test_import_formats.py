@@ -147,7 +147,7 @@ def test_encodings_line_ends_and_names_make_no_difference(name: str) -> None:
         ),
     ],
 )  # fmt: skip
-def test_the_forms_of_a_format_are_read(name: str, content: str, wanted: dict[str, Any]) -> None:
+def test_variants_of_each_format_are_parsed(name: str, content: str, wanted: dict[str, Any]) -> None:
     found, source = read(content, name)
     assert (json.dumps(found, sort_keys=True).replace("-0.0", "0"), source.notes, source.export_problem) == (
         json.dumps(wanted, sort_keys=True),
@@ -173,7 +173,7 @@ def test_the_forms_of_a_format_are_read(name: str, content: str, wanted: dict[st
         ("A=${HOME}/x", {"A": "${HOME}/x"}, 'not expanded in "A"'),
     ],
 )
-def test_what_is_not_stored_as_it_stands_is_named(content: str, wanted: dict[str, Any], note: str) -> None:
+def test_skipped_or_altered_input_produces_a_warning(content: str, wanted: dict[str, Any], note: str) -> None:
     found, source = read(content)
     assert found == wanted and len(source.notes) == 1 and note in source.notes[0]
 
@@ -227,7 +227,7 @@ REFUSED: list[tuple[str, str | bytes, str]] = [
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("name", "content", "why"), REFUSED, ids=range(len(REFUSED)))
-def test_a_file_in_doubt_is_refused_and_leaves_nothing(
+def test_an_ambiguous_or_invalid_file_is_rejected_and_nothing_is_written(
     run_here: Run, client: Client, tmp_path: Path, name: str, content: str | bytes, why: str
 ) -> None:
     (tmp_path / name).write_bytes(content.encode() if isinstance(content, str) else content)
@@ -238,7 +238,7 @@ def test_a_file_in_doubt_is_refused_and_leaves_nothing(
 
 
 @pytest.mark.parametrize("line", [json.dumps(kv(b"a", b"1")), '{"ddb":{"port":1},"a":1}'])
-def test_a_line_of_another_kind_is_neither_skipped_nor_stored(line: str) -> None:
+def test_a_line_in_a_different_format_is_an_error(line: str) -> None:
     with pytest.raises(UsageError, match="standard input:2: "):
         read(f"{CITY}\n{line}\n")
 
@@ -257,7 +257,7 @@ def test_a_line_of_another_kind_is_neither_skipped_nor_stored(line: str) -> None
         ("csv", "{title}\nkey,value\ncity,Oslo", OSLO),
     ],
 )
-def test_the_format_that_is_named_wins(
+def test_the_format_option_overrides_detection(
     run_here: Run, client: Client, tmp_path: Path, form: str, content: str, wanted: dict[str, Any]
 ) -> None:
     (tmp_path / "in.toml").write_text(content)
@@ -265,7 +265,7 @@ def test_the_format_that_is_named_wins(
     assert rows(client) == wanted
 
 
-def test_a_dry_run_shows_all_and_needs_no_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_dry_run_lists_every_change_and_needs_no_cluster(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "in"
     file.write_text(lines({"key": "a\n", "value": "5"}, {"key": "b", "deleted": True}))
     assert main.main(["--server", NOBODY, "import", str(file), "--dry-run", "--into", "x/"]) == 0
@@ -307,7 +307,7 @@ def test_an_import_of_any_format_resumes(
 
 
 @pytest.mark.parametrize(("first", "is_resumed"), [(CITY, True), (json.dumps(kv(b"city", b"Oslo")), False)])
-def test_the_progress_of_5_0_counts_unless_it_misread_the_file(
+def test_a_progress_file_from_5_0_is_resumed_unless_that_release_misread_the_input(
     run_here: Run, client: Client, tmp_path: Path, first: str, is_resumed: bool
 ) -> None:
     line = f"{first}\r\n".encode()
@@ -320,7 +320,7 @@ def test_the_progress_of_5_0_counts_unless_it_misread_the_file(
     assert rows(client) == ({} if is_resumed else OSLO)
 
 
-def test_only_lines_may_be_longer_than_the_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_json_lines_input_is_streamed_and_exempt_from_the_size_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(import_source, "WHOLE_BYTES_MAX", 1000)
     for line in (f"{CITY}\n", lines(kv(b"city", b"Oslo"))):
         stream = io.BytesIO((line * 5000).encode("utf-16"))

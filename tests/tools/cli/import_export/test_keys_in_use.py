@@ -24,7 +24,7 @@ def drained(queue):
 
 
 @pytest.mark.parametrize("save", ["export", "backup"])
-def test_old_items_come_back_beside_newer_ones_and_a_worker_keeps_its_own(client, run, save):
+def test_importing_queue_items_preserves_newer_items_and_active_claims(client, run, save):
     queue = client.queue('"q"/🌊')
     queue.put_all(["done", [b"running", {"$b64": 1}]])
     run(save, "saved")
@@ -37,7 +37,7 @@ def test_old_items_come_back_beside_newer_ones_and_a_worker_keeps_its_own(client
     assert drained(queue) == ["done", "a", "b", "c"]
 
 
-def test_an_old_item_replaces_no_new_one_that_gets_its_number_at_the_last_moment(alone, client, run):
+def test_an_imported_item_does_not_overwrite_a_concurrent_item_with_the_same_number(alone, client, run):
     queue = client.queue("q")
     queue.put_all(["old 1", "old 2"])
     run("export", "saved")
@@ -55,7 +55,9 @@ def test_an_old_item_replaces_no_new_one_that_gets_its_number_at_the_last_moment
 
 
 @pytest.mark.parametrize("batch_ops", [1, 1000])
-def test_a_deletion_in_the_input_removes_only_items_of_the_input(client, run, tmp_path, monkeypatch, batch_ops):
+def test_an_imported_deletion_removes_only_queue_items_from_the_same_import(
+    client, run, tmp_path, monkeypatch, batch_ops
+):
     monkeypatch.setattr("ddb.tools.cli.import_export.import_data.BATCH_OPS", batch_ops)
     queue = client.queue("q")
     queue.put("new")
@@ -68,7 +70,7 @@ def test_a_deletion_in_the_input_removes_only_items_of_the_input(client, run, tm
 
 @pytest.mark.slow
 @pytest.mark.parametrize("save", ["export", "backup"])
-def test_a_moved_item_is_not_doubled_and_a_delayed_one_never_expires(client, run, save):
+def test_import_neither_duplicates_a_failed_item_nor_lets_a_delayed_item_expire(client, run, save):
     queue = client.queue("moved", attempts_max=1)
     queue.put("fails")
     queue.put("later", delay_s=600)
@@ -85,7 +87,7 @@ def test_a_moved_item_is_not_doubled_and_a_delayed_one_never_expires(client, run
 
 
 @pytest.mark.slow
-def test_a_mirror_follows_items_that_are_in_another_folder_in_the_target(client, run, tmp_path):
+def test_mirror_stays_in_sync_when_a_delayed_item_becomes_ready_in_the_target_first(client, run, tmp_path):
     queue = client.queue("mirrored", backoff_s=600)
     number = queue.put("job")
     with pytest.raises(OSError, match="no paper"), queue.take():
@@ -116,7 +118,7 @@ def test_a_key_keeps_its_lease(client, run):
     assert {item.key: item.value for item in client.scan()} == {"plain": 1}
 
 
-def test_a_deletion_in_a_resumed_input_removes_no_item_of_the_cluster(client, run, tmp_path):
+def test_a_deletion_in_a_resumed_import_does_not_remove_an_existing_queue_item(client, run, tmp_path):
     queue = client.queue("resumed")
     key = f"{queue.prefix}item/64{queue.put('new'):014x}"
     first = json.dumps({"key": "plain", "value": 1}) + "\n" + json.dumps({"key": key, "value": "old"}) + "\n"

@@ -43,7 +43,7 @@ def mirrored(source: Client, target: Client, prefix: str = "", into: str = "", a
     return said
 
 
-def test_a_copy_is_the_source_and_what_was_there_before_goes(source: Client, target: Client) -> None:
+def test_mirror_makes_the_target_match_the_source_and_deletes_extra_keys(source: Client, target: Client) -> None:
     for n in range(10):
         source.put(f"user/{n}", {"n": n})
     source.put("other", b"\x00bytes")
@@ -53,7 +53,7 @@ def test_a_copy_is_the_source_and_what_was_there_before_goes(source: Client, tar
     assert rows(target) == rows(source)
 
 
-def test_a_cluster_that_is_no_copy_is_not_emptied_by_mistake(source: Client, target: Client) -> None:
+def test_mirror_refuses_to_overwrite_an_unrelated_cluster_without_force(source: Client, target: Client) -> None:
     source.put("a", 1)
     target.put("jobs/1", 1)
     command = ("mirror", target.servers[0], "--once", "--quiet")
@@ -65,7 +65,7 @@ def test_a_cluster_that_is_no_copy_is_not_emptied_by_mistake(source: Client, tar
         assert rows(target) == {"a": 1}
 
 
-def test_only_a_prefix_and_into_another_one(source: Client, target: Client) -> None:
+def test_mirror_can_copy_one_prefix_into_a_different_prefix(source: Client, target: Client) -> None:
     source.put("user/1", 1)
     source.put("other", 2)
     target.put("eu/user/9", "goes")
@@ -75,7 +75,7 @@ def test_only_a_prefix_and_into_another_one(source: Client, target: Client) -> N
     assert rows(target) == {"eu/user/1": 1, "eu/else": "stays", "user/9": "stays"}
 
 
-def test_what_programs_hold_is_neither_copied_nor_exported(source: Client, target: Client) -> None:
+def test_locks_and_claims_are_neither_mirrored_nor_exported(source: Client, target: Client) -> None:
     queue = source.queue("a/b")
     queue.put_all([1, 2])
     source.counter("n").incr()
@@ -114,7 +114,7 @@ def test_the_next_run_writes_only_what_has_changed_since(source: Client, target:
 
 
 @pytest.mark.slow
-def test_what_the_source_forgot_is_copied_again_and_said_so(source: Client, target: Client) -> None:
+def test_mirror_reports_a_compacted_source_history_and_copies_everything_again(source: Client, target: Client) -> None:
     source.put("a", 1)
     mirrored(source, target)
     source.delete("a")
@@ -128,7 +128,7 @@ def test_what_the_source_forgot_is_copied_again_and_said_so(source: Client, targ
 
 
 @pytest.mark.slow
-def test_a_copy_that_was_cut_off_goes_on_behind_what_it_has(
+def test_an_interrupted_initial_copy_resumes_after_the_last_copied_key(
     source: Client, target: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(mirror, "PAGE_ITEMS", 10)
@@ -177,7 +177,9 @@ def test_a_short_outage_does_not_end_the_first_copy(
     assert rows(target) == rows(source)
 
 
-def test_a_step_without_an_answer_is_done_once(source: Client, target: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_mirror_stays_correct_when_a_transaction_has_an_unknown_outcome(
+    source: Client, target: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from ddb.errors import OutcomeUnknown
 
     call, lost = target.call, [True, False, True]
@@ -198,7 +200,7 @@ def test_a_step_without_an_answer_is_done_once(source: Client, target: Client, m
     assert rows(target) == rows(source)
 
 
-def test_two_mirrors_of_the_same_never_mix(source: Client, target: Client) -> None:
+def test_a_superseded_mirror_cannot_write_to_the_target(source: Client, target: Client) -> None:
     source.put("a", 1)
     first = Mirror(source, target, "", "", lambda text: None, lambda text: None)
     first.run(once=True)
@@ -212,7 +214,7 @@ def test_two_mirrors_of_the_same_never_mix(source: Client, target: Client) -> No
     assert rows(target) == {"a": 2}
 
 
-def test_a_mirror_that_waited_does_not_end_the_one_that_followed_it(
+def test_a_mirror_that_retries_after_an_outage_does_not_displace_its_successor(
     source: Client, target: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     source.put("a", 1)
@@ -229,12 +231,12 @@ def test_a_mirror_that_waited_does_not_end_the_one_that_followed_it(
         first.run()
 
 
-def test_a_cluster_is_not_mirrored_into_what_is_mirrored(source: Client) -> None:
+def test_mirroring_a_prefix_into_itself_is_rejected(source: Client) -> None:
     ran = ddb(source.servers[0], "mirror", source.servers[0], "a/", "--into", "a/")
     assert ran.returncode == 2 and "the copy would be copied" in ran.stderr
 
 
-def test_it_follows_live_and_a_killed_one_is_taken_up_again(source: Client, target: Client) -> None:
+def test_mirror_follows_live_changes_and_resumes_after_being_killed(source: Client, target: Client) -> None:
     for n in range(5):
         source.put(f"k{n}", n)
     argv = [*DDB, "--server", source.servers[0], "mirror", target.servers[0]]
@@ -259,7 +261,7 @@ def test_it_follows_live_and_a_killed_one_is_taken_up_again(source: Client, targ
             process.terminate()
 
 
-def test_pieces_hold_whole_revisions(source: Client, target: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batches_never_split_a_revision(source: Client, target: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror, "STEP_OPS", 4)
     work = Mirror(source, target, "", "", lambda text: None, lambda text: None)
     changed = [
@@ -270,7 +272,7 @@ def test_pieces_hold_whole_revisions(source: Client, target: Client, monkeypatch
 
 
 @pytest.mark.slow
-def test_no_step_has_more_values_than_a_request_may_have() -> None:
+def test_no_batch_exceeds_the_limit_on_values_per_request() -> None:
     many = [{"op": "put", "key": f"k{n}", "value": [n] * 3000} for n in range(100)]
     steps = [ops for ops, _ in mirror._steps(([op], 0) for op in many)]
     assert [op for ops in steps for op in ops] == many and len(steps) == 2
@@ -279,7 +281,9 @@ def test_no_step_has_more_values_than_a_request_may_have() -> None:
 
 
 @pytest.mark.slow
-def test_it_waits_for_a_cluster_that_is_away(pair: tuple[Cluster, Cluster], source: Client, target: Client) -> None:
+def test_mirror_waits_out_an_outage_of_either_cluster(
+    pair: tuple[Cluster, Cluster], source: Client, target: Client
+) -> None:
     source.put("a", 1)
     argv = [*DDB, "--server", source.servers[0], "mirror", target.servers[0]]
     with Forked(argv, stderr=subprocess.PIPE) as process:
@@ -298,7 +302,7 @@ def test_it_waits_for_a_cluster_that_is_away(pair: tuple[Cluster, Cluster], sour
 
 
 @pytest.mark.slow
-def test_a_revision_of_the_source_comes_all_at_once(source: Client, target: Client) -> None:
+def test_each_source_revision_is_applied_atomically(source: Client, target: Client) -> None:
     stop = threading.Event()
 
     def write() -> None:
@@ -328,7 +332,7 @@ def test_a_revision_of_the_source_comes_all_at_once(source: Client, target: Clie
         writing.join()
 
 
-def test_a_new_mirror_ends_the_old_one_whoever_of_them_writes_first(source: Client, target: Client) -> None:
+def test_a_new_mirror_supersedes_the_old_one_even_before_copying_a_change(source: Client, target: Client) -> None:
     old, new = (Mirror(source, target, "", "", lambda text: None, lambda text: None) for _ in range(2))
     source.put("a", 1)
     old.run(once=True)

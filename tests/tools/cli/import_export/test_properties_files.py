@@ -30,7 +30,7 @@ def test_values_are_those_that_java_reads(text):
 
 
 @pytest.mark.parametrize(("written", "in_env"), [('"x"', "x"), ("x # y", "x"), ("x ", "x")])
-def test_a_value_that_may_be_meant_as_in_env_gets_a_warning(written, in_env):
+def test_a_value_that_env_syntax_would_read_differently_gets_a_warning(written, in_env):
     values, source = read(f"a={written}", "app.properties")
     assert values == {"a": written} and "--format env" in source.notes[0]
     assert read(f"a={written}", "app.properties", "env")[0] == {"a": in_env}
@@ -44,7 +44,7 @@ def test_a_line_that_would_lose_data_is_named(line):
 
 @pytest.mark.parametrize("name", ["-", "app.conf"])
 @pytest.mark.parametrize("line", ["colour = #336699", r"url=https\://x", r"time=06\:48", r"city=M\u00fcnchen"])
-def test_under_another_name_it_is_not_mistaken_for_env(name, line):
+def test_properties_syntax_without_the_extension_is_not_mistaken_for_env(name, line):
     with pytest.raises(UsageError, match=r":2:.*ends in \.properties, or add --format env"):
         read(f"a=x\n{line}\n", name)
     assert read(line, name, "env")[0] == read(line, ".env")[0]
@@ -85,7 +85,7 @@ def test_each_encoding_gives_the_same_values_and_only_latin_1_gets_a_warning(enc
     assert [note[:19] for note in source.notes] == (["Line 2 is not UTF-8"] if encoding == "latin-1" else [])
 
 
-def test_a_late_byte_selects_latin_1_unless_that_would_garble_utf_8():
+def test_a_late_non_utf_8_byte_selects_latin_1_unless_the_file_also_contains_utf_8():
     rest = b"# a comment\n" * 10_000 + b"z=caf\xe9"
     assert read(b"a=u\n" + rest, "a.properties")[0] == {"a": "u", "z": "café"}
     with pytest.raises(UsageError, match=":10002: The byte 0xE9 is not UTF-8, but other"):
