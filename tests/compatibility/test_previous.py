@@ -31,6 +31,14 @@ def test_a_test_file_deleted_since_the_release_is_not_skipped(checkouts):
     assert skipped(checkouts) == "b"
 
 
+def test_renaming_a_test_does_not_count_as_a_change_but_editing_it_does(checkouts):
+    file = checkouts[1] / "tests/client/test_a.py"
+    file.write_text("def test_a_longer_name(\n): pass\n")
+    assert skipped(checkouts) == "ab"
+    file.write_text("def test_a(): assert True\n")
+    assert skipped(checkouts) == "b"
+
+
 @pytest.mark.parametrize(
     ("mark", "expected"), [("slow", "ab"), ("release", "ab"), ("ci_cases(2)", "ab"), ("skip", "b")]
 )
