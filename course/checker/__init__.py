@@ -1,46 +1,46 @@
-"""The parts that scenarios are made of. The scenarios are in course/rules, and course/runners runs them.
+"""Building blocks for scenarios. The scenarios themselves are in course/rules, and course/runners runs them.
 
-What a scenario is, and what it leaves:
+A scenario and its results:
 
-    scenario.py          its rule, its record and its failure
-    story.py             its steps in sentences
+    scenario.py          the rule, record and failure report of a scenario
+    story.py             the story: a scenario's steps, in plain sentences
     logs.py              the nodes' logs at each step
-    output.py            what the processes print
+    output.py            the output of the processes
 
 Finding the cause of a failure:
 
-    inspected.py         notices malformed messages
-    traffic.py           sums up the messages that repeat during a stall
-    differences.py       says where two JSON values differ
-    source.py            reads the program's text for the next two
+    inspected.py         detects malformed messages
+    traffic.py           summarizes the messages that repeat during a stall
+    differences.py       describes how two JSON values differ
+    source.py            parses the program's source for tasks.py and slips.py
     tasks.py             names the method that the student should write next
-    slips.py             finds slips in Python that raise no exception
-    threads.py           says where each thread waits, or how it ended
+    slips.py             finds Python mistakes that don't raise an exception
+    threads.py           reports where each thread is waiting, or how it exited
     restarts.py          shows what a restart did to a node's files
 
-Where the program runs:
+Running the program:
 
-    processes.py         starts, asks, freezes and kills its processes. Begin here
-    machine.py           real processes, which launch.py starts
-    virtual_machine.py   simulated ones
-    network.py           a network that can be cut
-    disk.py              a disk that can lose its power
-    interleaving.py      threads that pause between their statements
+    processes.py         starts, queries, freezes and kills the program's processes (read this first)
+    machine.py           runs real processes, through launch.py
+    virtual_machine.py   runs simulated processes
+    network.py           a network that can be partitioned
+    disk.py              a disk that can lose power
+    interleaving.py      pauses threads between statements
 
-One real node, whose peers the check plays:
+Testing one real node against fake peers, which the checker impersonates:
 
-    peers.py             all that the next five share
-    bully_peers.py       the messages of version 3.0
-    raft_peers.py        votes and appends, with the fields in raft_messages.py
+    peers.py             the base class for all fake peers
+    bully_peers.py       the protocol of version 3.0
+    raft_peers.py        votes and appends, whose fields are defined in raft_messages.py
     snapshot_peers.py    snapshots
-    member_peers.py      changes of membership
-    gaps.py              messages that arrive while a thread is without its lock
-    contact.py           whether the node, as leader, was entitled to step down
+    member_peers.py      membership changes
+    gaps.py              delivers messages while a thread is not holding its lock
+    contact.py           tracks whether the node was allowed to step down as leader
 
-A whole cluster:
+Testing a whole cluster:
 
-    cluster.py           as its clients see it
-    clients.py           several clients at the same time
-    history.py           judges whether their answers are linearizable
-    load.py              clients that never leave the leader idle
+    cluster.py           the cluster as its clients see it
+    clients.py           concurrent clients
+    history.py           checks that the clients' history is linearizable
+    load.py              clients that keep the leader busy
 """

@@ -1,4 +1,4 @@
-"""Played peers that speak the messages of version 3.0, which has a log, but no terms and no votes."""
+"""Fake peers that speak the protocol of version 3.0, which has a log but no terms or votes."""
 
 from collections.abc import Sequence
 from typing import ClassVar
@@ -9,7 +9,7 @@ from course.checker.story import Message, setup, show
 
 
 class BullyPeers(Peers):
-    """n1 and n3 are played. n2 is real: it follows while n3 is alive, and leads otherwise."""
+    """Impersonates n1 and n3. The real node is n2, which follows while n3 is alive and leads otherwise."""
 
     node = "n2"
     requests: ClassVar = {"alive": {}, "append": {"leader": str, "start": int, "entries": list, "committed": int}}
@@ -20,13 +20,13 @@ class BullyPeers(Peers):
         return super().__enter__()
 
     def answer(self, peer: Peer, request: Message) -> Message:
-        """The reply of a played peer that follows the rules."""
+        """Return the reply that a correct peer would give."""
         if request["op"] == "append" and request["start"] <= len(peer.log):
             peer.log[request["start"] :] = request["entries"]
         return {"ok": True, "length": len(peer.log)}
 
     def describe(self, receiver: str, request: Message, reply: Message | None) -> str | None:
-        """A message between nodes and its reply in words. None if it is not worth telling."""
+        """Describe a request between nodes and its reply. Return None if they aren't worth including in the story."""
         if request["op"] == "alive" or (reply is None and receiver != self.node and not request["entries"]):
             return None
         values = [entry.get("value", entry.get("op")) for entry in request["entries"]]
@@ -40,13 +40,16 @@ class BullyPeers(Peers):
         return f"{words}\n{receiver} replied that its log had length {reply['length']}."
 
     def append(self, log: Sequence[str], start: int = 0, committed: int = 0) -> Message:
-        """n3 leads, and sends its log from `start` on. The log is given as the values that it writes."""
+        """Send n3's log from `start` onward, with n3 as the leader. `log` lists the values that its entries write."""
         self.hear(lambda request: request["op"] == "alive", "n3")
         return self.send(append("n3", log, start, committed))
 
     @setup()
     def elect(self, n1: Filter = nothing, n3: Filter = nothing) -> None:
-        """n3 seems dead until the node leads. The peers get those of its entries that their filters let through."""
+        """Make n3 appear dead, and wait until the node becomes the leader.
+
+        The filters `n1` and `n3` decide which of the node's requests reach each peer.
+        """
         self.tell("n3 stopped responding.")
         self.hear(n1, "n1")
         self.hear(lambda request: request["op"] == "append" and n3(request), "n3")
@@ -58,6 +61,6 @@ class BullyPeers(Peers):
 
 
 def append(leader: str, log: Sequence[str], start: int = 0, committed: int = 0) -> Message:
-    """The message in which a leader sends its log from `start` on."""
+    """Build the `append` request in which a leader sends its log from `start` onward."""
     entries = [put(KEY, value) for value in log[start:]]
     return {"op": "append", "leader": leader, "start": start, "entries": entries, "committed": committed}

@@ -1,4 +1,4 @@
-"""Clients that use one counter at the same time, and keep a history of it."""
+"""Concurrent clients that share one counter and record a history of their operations."""
 
 import threading
 import time
@@ -10,14 +10,14 @@ from course.checker.processes import NAMES
 from course.checker.story import Blocked, Interrupted, Message, setup, show
 
 COUNTER = "visits"
-PAUSE_S = 0.05  # between two requests of a client
+PAUSE_S = 0.05  # the delay between a client's requests
 WRITES_PER_PHASE = 15
 UNRELIABILITY = 0.1
 FAULT_S = 2.5  # long enough for an election
 
 
 class Clients:
-    """One writer and one reader at each node, as long as the `with` block lasts."""
+    """Runs one writer and one reader against each node for the duration of a `with` block."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.history: list[Operation] = []
@@ -44,7 +44,7 @@ class Clients:
 
     @setup()
     def go_on(self) -> None:
-        """Let the clients work until some more writes are acknowledged."""
+        """Let the clients run until WRITES_PER_PHASE more writes have been acknowledged."""
         goal = self._writes() + WRITES_PER_PHASE
         is_done = self._cluster.poll(lambda: self._writes() >= goal, ELECTION_S)
         self._tell_progress()
@@ -52,7 +52,7 @@ class Clients:
             raise Interrupted("A majority of the nodes could reach each other, but writes did not get through.")
 
     def endure(self) -> None:
-        """Let the clients try for a while. Raft must stay safe on such a network, but promises no progress."""
+        """Let the clients run for FAULT_S. On a faulty network, Raft must stay safe but doesn't guarantee progress."""
         self._cluster.pause(FAULT_S)
         self._tell_progress()
 
@@ -86,7 +86,7 @@ class Clients:
 
 
 def history_under_faults(cluster: NetworkedCluster) -> list[Operation]:
-    """Let the clients work while the network fails in one way after the other. Return what they have seen."""
+    """Run the clients through a series of network faults, and return their history."""
     cluster.leader()
     with Clients(cluster) as clients:
         clients.go_on()
@@ -109,7 +109,7 @@ def history_under_faults(cluster: NetworkedCluster) -> list[Operation]:
 
 
 def history_under_crashes(cluster: Cluster) -> list[Operation]:
-    """Let the clients work while nodes are killed and started again. Return what they have seen."""
+    """Run the clients while nodes are killed and restarted, and return their history."""
     cluster.leader()
     with Clients(cluster) as clients:
         clients.go_on()

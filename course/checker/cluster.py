@@ -1,4 +1,4 @@
-"""A whole cluster of the program, seen as its clients see it."""
+"""Runs a whole cluster of the program and tests it from a client's point of view."""
 
 import time
 from collections import Counter
@@ -14,28 +14,28 @@ from course.checker.processes import NAMES
 from course.checker.raft_messages import is_raft, members_in
 from course.checker.story import Blocked, Interrupted, Message, Stalled, Wrong, setup, show
 
-SETTLE_S = 3.0  # a wrong value may become right for so long, because a follower is a moment behind
-ELECTION_S = 20.0  # for so long, a cluster may be without a leader, on a slow machine
-NOTHING_DONE = ("no_leader", "not_leader")  # the errors after which a client knows that its write was not done
+SETTLE_S = 3.0  # how long to wait for the expected value, since a follower may lag slightly
+ELECTION_S = 20.0  # how long a cluster may go without a leader, allowing for a slow machine
+NOTHING_DONE = ("no_leader", "not_leader")  # errors that guarantee that the client's write had no effect
 
 
 def get(key: object) -> Message:
-    """The request that reads a key."""
+    """Build a request that reads a key."""
     return {"op": "get", "key": key}
 
 
 def put(key: str, value: object, **fields: object) -> Message:
-    """The request that writes a key."""
+    """Build a request that writes a key."""
     return {"op": "put", "key": key, "value": value, **fields}
 
 
 def incr(key: str, **fields: object) -> Message:
-    """The request that adds 1 to a key."""
+    """Build a request that increments a key."""
     return {"op": "incr", "key": key, **fields}
 
 
 def leader_in(status: Message | None) -> str | None:
-    """The name of the leader in a reply to `status`."""
+    """Return the name of the leader in a `status` reply, or None if there isn't one."""
     leader = (status or {}).get("leader")
     return str(leader.get("name")) if isinstance(leader, dict) else None
 
@@ -46,7 +46,7 @@ def _compare_names(expected: Collection[str], actual: Collection[str]) -> str:
 
 
 class Cluster(Inspected):
-    """The registry and three nodes. Version 1.0 has one server instead."""
+    """Runs the registry and three nodes, or a single server for version 1.0."""
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
         super().__init__(program, directory, version)
@@ -54,7 +54,7 @@ class Cluster(Inspected):
         self._has_had_a_leader = False
 
     def arguments(self, name: str) -> list[str]:
-        """The arguments of one process. Version 1.0 and ddb itself take other ones."""
+        """Return the command-line arguments for a process. They differ for version 1.0 and for ddb itself."""
         if self.program != DDB:
             return [self.addresses[name]] if self.version == "1.0" else super().arguments(name)
         module = "ddb.registry" if name == "registry" else "ddb.node"
@@ -65,13 +65,13 @@ class Cluster(Inspected):
         return arguments
 
     def ask(self, name: str, request: Message) -> Message | None:
-        """The reply to a client's request. None if there is none."""
+        """Send a client request and add it to the story. Return the reply, or None if there isn't one."""
         reply = self.call(name, request)
         self.story.tell_of_client(name, request, reply)
         return reply
 
     def ask_patiently(self, name: str, request: Message) -> Message | None:
-        """The same as `ask`, but while the node knows no leader, ask again."""
+        """Like `ask`, but retry while the node replies `no_leader` or `not_leader`."""
         reply = None
 
         def is_answered() -> bool:
@@ -84,24 +84,24 @@ class Cluster(Inspected):
 
     @setup()
     def do(self, name: str, request: Message, settle_s: float = SETTLE_S) -> Message:
-        """Ask until the reply is `ok`, because the rest of the scenario needs that."""
+        """Retry a request until the reply is `ok`. Use this for steps that the rest of the scenario depends on."""
         return self.expect(name, request, {"ok": True}, settle_s)
 
     def open_session(self, name: str) -> object:
-        """Open a session at a node, and return the client's number."""
+        """Open a session on a node and return the client ID."""
         reply = self.do(name, {"op": "session_open"})
         if flaw := difference({"client": object}, reply):
             raise Blocked(f"The reply to `session_open` is malformed. {flaw}")
         return reply["client"]
 
     def expect(self, name: str, request: Message, expected: Message, settle_s: float = SETTLE_S) -> Message:
-        """Ask until the reply has the `expected` fields, at most for `settle_s`."""
+        """Retry a request for up to `settle_s`, until the reply has the `expected` fields."""
         return self.expect_that(name, request, partial(difference, expected), show(expected), settle_s)
 
     def expect_names(
         self, name: str, request: Message, field: str, names: Collection[str], settle_s: float = SETTLE_S
     ) -> None:
-        """Ask until the list in a `field` of the reply has exactly these `names`."""
+        """Retry a request until the list in the reply's `field` contains exactly these `names`."""
 
         def compare(reply: Message) -> str:
             return flaw_in_list(reply, field, "name") or _compare_names(names, [one["name"] for one in reply[field]])
@@ -111,13 +111,13 @@ class Cluster(Inspected):
     def expect_that(
         self, name: str, request: Message, compare: Callable[[Message], str], expected: str, settle_s: float
     ) -> Message:
-        """Ask until `compare` finds no difference in the reply. Raise Wrong if it still does after `settle_s`."""
+        """Retry a request until `compare` finds no difference in the reply. Raise Wrong after `settle_s`."""
         reply: Message = {}
 
         def is_final() -> bool:
             nonlocal reply
             reply = self.ask_patiently(name, request) or {}
-            return not compare(reply) or reply.get("error") == "bad_request"  # a wrong request stays wrong
+            return not compare(reply) or reply.get("error") == "bad_request"  # retrying can't fix a bad request
 
         self.poll(is_final, settle_s)
         if reply and not compare(reply):
@@ -132,7 +132,7 @@ class Cluster(Inspected):
 
     @setup()
     def leader(self, among: Collection[str] = NAMES) -> tuple[str, list[str]]:
-        """Wait until the nodes that run name the same leader, which is one of them. Return it and the others."""
+        """Wait until the running nodes agree that one of them is the leader. Return the leader and its followers."""
         running = [name for name in among if self.is_running(name) and name not in self.frozen]
         named: dict[str, str | None] = {}
 
@@ -151,20 +151,20 @@ class Cluster(Inspected):
 
 
 class CourseCluster(Cluster):
-    """The same, for a scenario that is only about the course's programs, and not about ddb."""
+    """A cluster for scenarios that apply only to the course's programs, not to ddb itself."""
 
 
 class GrowingCluster(Cluster):
-    """The same, and more nodes can join."""
+    """A cluster that new nodes can join."""
 
     def add(self, *names: str) -> None:
-        """Start new nodes, which are told only the address of the registry."""
+        """Start new nodes. The registry is the only other process whose address they are given."""
         for name in names:
             self.move(name)
         self.start(*names)
 
     def expect_members(self, name: str, members: list[str], settle_s: float = ELECTION_S) -> None:
-        """Ask a node for its `status`, until that names these members."""
+        """Poll a node's `status` until it lists these members."""
 
         def compare(reply: Message) -> str:
             return difference({"members": list}, reply) or _compare_names(members, members_in(reply) or ())
@@ -173,7 +173,7 @@ class GrowingCluster(Cluster):
 
 
 class NetworkedCluster(Cluster):
-    """Three nodes whose messages pass through the check's network."""
+    """Three nodes whose messages pass through a network that the checker controls."""
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
         super().__init__(program, directory, version)
@@ -186,11 +186,11 @@ class NetworkedCluster(Cluster):
         self.network.close()
 
     def registry_of(self, name: str) -> str:
-        """The network plays the registry."""
+        """Return the address of the fake registry that the network provides for this node."""
         return self.network.registries[name]
 
     def _deliver(self, sender: str, receiver: str, request: Message) -> Message | None:
-        has_terms = is_raft(request) and self.version != "3.0"  # that version has an `append` of its own
+        has_terms = is_raft(request) and self.version != "3.0"  # version 3.0 has a different `append`
         self.note_request(sender, request, flaw_in_request(request) if has_terms else "")
         reply = self.relay.deliver(sender, receiver, request)
         if reply is not None and has_terms:
@@ -200,7 +200,7 @@ class NetworkedCluster(Cluster):
         return reply
 
     def isolate(self, name: str) -> None:
-        """Cut a node off from the other nodes. Clients still reach it."""
+        """Cut a node off from the other nodes. Clients can still reach it."""
         self.story.tell(f"A partition cut {name} off from the other nodes.")
         self.relay.isolate([name])
 

@@ -1,4 +1,4 @@
-"""Sentences that point to the place where a JSON value is not as expected."""
+"""Describes how a JSON value differs from the expected one."""
 
 from collections.abc import Collection
 from difflib import get_close_matches
@@ -19,9 +19,10 @@ KINDS = {
 
 
 def difference(expected: Any, actual: Any, path: str = "", allows_more: bool = False) -> str:
-    """The first difference, or "" if there is none. A type in `expected` stands for any value of that type.
+    """Describe the first difference, or return "" if there is none.
 
-    The outermost object may have more fields than expected. With `allows_more`, the inner ones may, too.
+    A type in `expected` matches any value of that type. The outermost object may have extra fields. With `allows_more`,
+    nested objects may have them too.
     """
     place = f"`{path}`" if path else "It"
     if isinstance(expected, type):
@@ -34,7 +35,7 @@ def difference(expected: Any, actual: Any, path: str = "", allows_more: bool = F
         return ""
     if type(expected) is not type(actual):
         return f"{place} should be {show(expected)}, but is {_typed(actual)}."
-    if isinstance(expected, str) and len(show(expected)) > SHOWN_MAX:  # `show` could leave out the difference
+    if isinstance(expected, str) and len(show(expected)) > SHOWN_MAX:  # `show` might omit the part that differs
         start = [one == other for one, other in zip_longest(expected, actual)].index(False)
         place, expected, actual = f"Starting at character {start + 1}, {place}", expected[start:], actual[start:]
     return f"{place} should be {show(expected)}, but is {show(actual)}."
@@ -67,13 +68,13 @@ def _typed(value: object) -> str:
 
 
 def most_similar(name: str, others: Collection[str]) -> str:
-    """The one of `others` that is spelt almost like `name`, or ""."""
+    """Return the string in `others` that most closely resembles `name`, or "" if none is close."""
     by_lower_case = {other.lower(): other for other in others}
     return "".join(by_lower_case[match] for match in get_close_matches(name.lower(), by_lower_case, 1, cutoff=0.72))
 
 
 def flaw_in_list(message: Message, field: str, inner: str, kind: type = str) -> str:
-    """Check that `field` is a list of objects whose `inner` has this type. Return the error, or ""."""
+    """Check that `field` is a list of objects whose `inner` field has the type `kind`. Return the error, or ""."""
     if flaw := difference({field: list}, message):
         return flaw
     return difference([{inner: kind}] * len(message[field]), message[field], field, allows_more=True)
@@ -89,7 +90,7 @@ def flaw_in_request(request: Message) -> str:
 
 
 def flaw_in_reply(request: Message, reply: Any) -> str:
-    """The same for the reply to any request."""
+    """Describe why the reply to a request is malformed. Return "" for a valid reply."""
     if reply is None:
         return "It is `null`, which is Python's `None`. Is a method missing a `return`?"
     if flaw := difference({"ok": bool}, reply):

@@ -1,14 +1,14 @@
-"""A disk that can lose its power, hang and fail.
+"""A disk that can lose power, hang and fail.
 
-`kill -9` does not show whether a program calls fsync, because the operating system keeps what it was given. So the
-check watches each fsync, and copies into a directory of its own what a real disk would now be sure to have: the content
-of a file, or the names in a directory. A copy is named after the inode. A hard link beside it keeps a new file from
-getting the same inode. A power cut puts these copies in the place of the files.
+`kill -9` can't reveal a missing fsync, because the operating system still holds the written data. Instead, the checker
+intercepts each fsync and copies the data that is now durable (a file's contents, or a directory's entries) into a
+separate directory. Each copy is named after its inode, and a hard link next to it stops a new file from reusing that
+inode. To simulate a power cut, the checker replaces the program's files with these copies.
 
 An fsync covers only the bytes that were written before it began. Another thread may write more while it runs.
-Emptying a file, as `open(path, "w")` does, needs no fsync: the old content is gone immediately.
+Emptying a file, as `open(path, "w")` does, needs no fsync: the old contents are lost immediately.
 
-Directories themselves always survive. So do SQLite's files, because Python does not see how SQLite syncs them.
+Directories themselves always survive. So do SQLite's files, because SQLite's fsync calls aren't visible to Python.
 """
 
 import builtins
@@ -32,51 +32,52 @@ from typing import Any, Literal
 from course.checker.restarts import FileAtRestart
 
 SQLITE = b"SQLite format 3\0"
-KEPT_BYTES_MAX = 4_000_000  # of one file, because the check holds the files of all scenarios in memory
+KEPT_BYTES_MAX = 4_000_000  # a per-file limit, because the checker keeps the files of all scenarios in memory
 
 Fault = Literal["hangs", "fails", "slow"]
 
 
 class Disk:
-    """The files below `directory`, and the copies of those parts that are safe."""
+    """Tracks the files under `directory`, and keeps copies of their durable parts in `synced`."""
 
     def __init__(self, directory: Path, synced: Path) -> None:
         self.directory = directory
         self.synced = synced
         self.synced.mkdir(exist_ok=True)
-        self.before_cuts: list[dict[Path, bytes]] = []  # for each power cut: the files that it changed, as they were
+        self.before_cuts: list[dict[Path, bytes]] = []  # for each power cut, the old contents of the changed files
         self.restarts: list[list[FileAtRestart]] = []
-        self.on_growth: Callable[[int], object] = bool  # gets the number of bytes by which a safe copy has grown
-        self._numbers = itertools.count(1)  # of the syncs, in the order in which they begin
-        self._latest: dict[int, tuple[int, int]] = {}  # by inode: the number and the size of its copy
-        self._directory_paths: dict[int, str] = {}  # by inode: where each was last seen. It can't have a hard link
+        self.on_growth: Callable[[int], object] = bool  # called with the number of bytes added to a durable copy
+        self._numbers = itertools.count(1)  # numbers the syncs in the order in which they start
+        self._latest: dict[int, tuple[int, int]] = {}  # maps an inode to the sync number and size of its latest copy
+        # The last known path of each directory, by inode. Unlike files, directories can't be hard-linked.
+        self._directory_paths: dict[int, str] = {}
 
     def files(self) -> list[Path]:
-        """All files of the program."""
+        """Return the paths of all the program's files."""
         return sorted(Path(path) for path in self._all_paths() if os.path.isfile(path))
 
     def data_files(self) -> list[Path]:
-        """The same, without logs for debugging: a program that syncs its data does not sync those."""
+        """Like `files`, but omit debug logs. If the program syncs any files, the unsynced ones count as debug logs."""
         files = self.files()
         synced = [path for path in files if (status := _status(str(path))) and self._load(status.st_ino) is not None]
         return synced or files
 
     def _contents(self) -> tuple[dict[Path, bytes], tuple[str, ...]]:
-        """The files that are not SQLite's, and the paths with which SQLite's begin."""
+        """Return the contents of all files except SQLite's, and the path prefixes that identify SQLite's files."""
         contents = {}
         for path in self.files():
-            with suppress(FileNotFoundError):  # the program has just renamed it
+            with suppress(FileNotFoundError):  # the program has just renamed the file
                 contents[path] = _read(path)
         databases = tuple(str(path) for path, content in contents.items() if content.startswith(SQLITE))
         return {path: content for path, content in contents.items() if not str(path).startswith(databases)}, databases
 
     def data(self) -> dict[Path, bytes]:
-        """The contents of the data files, except SQLite's."""
+        """Return the contents of the data files, except SQLite's."""
         contents = self._contents()[0]
         return {path: contents[path] for path in self.data_files() if path in contents}
 
     def size(self) -> int:
-        """The bytes in those. SQLite gives space back when it likes."""
+        """Return the total size of the data files. SQLite's are excluded, since it frees space unpredictably."""
         return sum(map(len, self.data().values()))
 
     @contextmanager
@@ -88,25 +89,25 @@ class Disk:
         finally:
             after, databases = self._contents()
             files = [FileAtRestart(path.name, data, after.get(path)) for path, data in before.items()]
-            self.restarts.append([] if databases else files)  # without SQLite's files, the others would mislead
+            self.restarts.append([] if databases else files)  # a report without SQLite's files would mislead
 
     def copy_of(self, path: Path) -> Path:
-        """The place for the safe content of a file, or the safe names of a directory."""
+        """Return the path of the durable copy of a file's contents or a directory's entries."""
         return self.synced / str(path.stat().st_ino)
 
     def sync(self, inode: int) -> None:
-        """Take the present state of a file or directory as safe."""
+        """Mark the current state of a file or directory as durable."""
         self.begin_sync(inode)()
 
     def begin_sync(self, inode: int) -> Callable[[], None]:
-        """The same, but that state is only safe once the returned function is called."""
+        """Capture the current state of a file or directory, and return a function that marks that state as durable."""
         for path in self._candidates(inode):
             if (status := _status(path)) and status.st_ino == inode:
                 return self._copy(path, status)
         return lambda: None
 
     def _candidates(self, inode: int) -> Iterator[str]:
-        """The paths that may lead to an inode, the most likely first."""
+        """Yield the paths that might refer to an inode, most likely first."""
         if inode in self._directory_paths:
             yield self._directory_paths[inode]
         yield self._link_to(inode)
@@ -129,7 +130,7 @@ class Disk:
 
     def _finish_sync(self, inode: int, number: int, content: bytes) -> None:
         latest, size = self._latest.get(inode, (0, 0))
-        if number > latest:  # otherwise a later sync has overtaken this one
+        if number > latest:  # skip this sync if a later one has already finished
             self._latest[inode] = number, len(content)
             self._store(inode, content)
             self.on_growth(max(0, len(content) - size))
@@ -144,20 +145,20 @@ class Disk:
         return inode
 
     def note_size(self, status: os.stat_result) -> None:
-        """The program has opened or truncated a file. If it is empty now, no power cut brings its content back."""
+        """Record that the program opened or truncated a file. If the file is now empty, empty its durable copy too."""
         if stat.S_ISREG(status.st_mode) and not status.st_size and self._load(status.st_ino):
             self._store(status.st_ino, b"")
 
     def sync_all(self) -> None:
-        """Take everything as safe."""
+        """Mark every file and directory as durable."""
         for path in list(self._all_paths()):
             self._copy(path, os.stat(path))()
 
-    # --- the copies ----------------------------------------------------------------------------------------------
+    # --- durable copies ------------------------------------------------------------------------------------------
 
     def _store(self, inode: int, content: bytes) -> None:
         copy, draft = f"{self.synced}/{inode}", f"{self.synced}/draft"
-        if (status := _status(copy)) and status.st_ino == inode:  # it was opened with O_SYNC
+        if (status := _status(copy)) and status.st_ino == inode:  # the file was opened with O_SYNC
             return
         with FileIO(draft, "w") as file:
             file.write(content)
@@ -176,40 +177,43 @@ class Disk:
     # --- faults --------------------------------------------------------------------------------------------------
 
     def plan(self, fault: Fault, spared: int = 0) -> None:
-        """An fsync never returns, or fails: the next one, or the one after so many `spared` ones."""
+        """Schedule a fault for an upcoming fsync. The first `spared` calls are unaffected."""
         (self.synced / fault).write_bytes(bytes(spared))
 
     def slow_down(self, duration_s: float) -> None:
-        """The next fsync takes this long. Those of other threads may overtake it."""
+        """Make the next fsync take `duration_s`. Meanwhile, fsyncs in other threads may finish first."""
         (self.synced / "duration").write_text(str(duration_s))
         self.plan("slow")
 
     def delay_s(self) -> float:
-        """An fsync begins. Return how long it takes."""
+        """Return the delay to apply to an fsync that is starting now."""
         return float(_read(self.synced / "duration")) if self.strikes("slow") else 0.0
 
     def strikes(self, fault: Fault) -> bool:
-        """An fsync begins. Return whether it meets this fault."""
+        """Return whether this fault hits the current fsync. Each call counts as one fsync."""
         if not self.is_planned(fault):
             return False
-        with suppress(FileNotFoundError):  # the check has just withdrawn it
+        with suppress(FileNotFoundError):  # the checker has just withdrawn the fault
             if spared := (self.synced / fault).stat().st_size:
                 os.truncate(self.synced / fault, spared - 1)
                 return False
         return self.withdraw(fault)
 
     def is_planned(self, fault: Fault) -> bool:
-        """Whether no fsync has met this fault yet."""
+        """Return whether this fault is scheduled and has not yet hit an fsync."""
         return os.access(f"{self.synced}/{fault}", os.F_OK)
 
     def withdraw(self, fault: Fault) -> bool:
-        """Spare the next fsync this fault. Return whether it was planned."""
+        """Cancel a scheduled fault. Return whether it was still pending."""
         if was_planned := self.is_planned(fault):
             (self.synced / fault).unlink(missing_ok=True)
         return was_planned
 
     def sync_names(self) -> None:
-        """Take each renaming and each shortening of a file as safe, but no new byte. A disk may work in that order."""
+        """Mark all renames and truncations as durable, but not newly written bytes.
+
+        A real disk may persist changes in that order.
+        """
         for directory in (self.directory, *self.directory.rglob("*/")):
             self.sync(directory.stat().st_ino)
         for path, content in self._contents()[0].items():
@@ -218,7 +222,10 @@ class Disk:
                 self._store(inode, content if safe.startswith(content) else b"")
 
     def lose_power(self, tear: Callable[[bytes], bytes] = lambda unsynced: b"") -> list[str]:
-        """Leave only what was synced, and what `tear` leaves of later additions. Return a sentence for each loss."""
+        """Simulate a power cut, and return a sentence describing each loss.
+
+        Only synced data survives, plus whatever `tear` keeps of the bytes that were appended after the last sync.
+        """
         before, databases = self._contents()
         after = self._safe_files()
         losses = []
@@ -251,18 +258,18 @@ class Disk:
 
 
 def files_to_keep(directory: Path, disk: Disk | None) -> dict[str, bytes]:
-    """The files in a working directory, by their relative paths, and those that power cuts have changed."""
+    """Return the files in a working directory by relative path, plus their versions from before each power cut."""
     kept: dict[str, bytes] = {}
     for number, changed in enumerate(disk.before_cuts if disk else [], 1):
         kept |= {f"{path.relative_to(directory)}.before-power-cut-{number}": data for path, data in changed.items()}
     for path in filter(Path.is_file, directory.rglob("*")):
-        with suppress(OSError):  # a real process has just renamed it
+        with suppress(OSError):  # a real process has just renamed the file
             kept[str(path.relative_to(directory))] = path.read_bytes()
     return {name + ".tail" * (len(data) > KEPT_BYTES_MAX): data[-KEPT_BYTES_MAX:] for name, data in kept.items()}
 
 
 class MemoryDisk(Disk):
-    """A faster disk for simulated processes, which share the check's memory. It keeps its copies there."""
+    """A faster disk that keeps its durable copies in memory. Only simulated processes can use it."""
 
     def __init__(self, directory: Path, synced: Path) -> None:
         super().__init__(directory, synced)
@@ -280,21 +287,21 @@ class MemoryDisk(Disk):
         self._copies.clear()
 
     def is_planned(self, fault: Fault) -> bool:
-        """Never: this disk can lose its power, but it can't hang or fail."""
+        """Return False, because this disk can lose power but can't hang or fail."""
         return False
 
 
 class Syncs:
-    """The calls of fsync of one process. Each of them first calls `before`, which may take a while."""
+    """Handles the fsync calls of one process. Each fsync first calls `before`, which may block for a while."""
 
     def __init__(self, disk: Disk, before: Callable[[], object] = lambda: None) -> None:
         self.disk = disk
         self._before = before
         self._lock = threading.Lock()
-        self._failed: set[int] = set()  # inodes; Linux throws their data away, and lets the next fsync succeed
+        self._failed: set[int] = set()  # inodes whose fsync failed; Linux discards their data, yet later fsyncs succeed
 
     def fsync(self, inode: int) -> None:
-        """Make a file safe, unless a fault is planned."""
+        """Make a file durable, unless a scheduled fault hits this call."""
         with self._lock:
             finish, delay_s = self.disk.begin_sync(inode), self.disk.delay_s()
         self._before()
@@ -311,7 +318,7 @@ class Syncs:
 
 
 def watch_syncs(syncs_of_caller: Callable[[], Syncs | None]) -> None:
-    """Replace each way in which Python can sync a file. For a process that faces no power cut, they do nothing."""
+    """Patch every Python function that can sync a file. In a process with no `Disk`, syncing becomes a no-op."""
     _watch_truncation(syncs_of_caller)
     real_open, real_fcntl = os.open, fcntl.fcntl
 
@@ -328,7 +335,7 @@ def watch_syncs(syncs_of_caller: Callable[[], Syncs | None]) -> None:
         if flags & (os.O_SYNC | os.O_DSYNC) and (syncs := syncs_of_caller()):
             copy = syncs.disk.copy_of(Path(os.fsdecode(path)))
             copy.unlink(missing_ok=True)
-            os.link(path, copy)  # every write is safe at once, so the file is its own copy
+            os.link(path, copy)  # every write is durable immediately, so the file is its own copy
         return descriptor
 
     def control(file: Any, command: int, *arguments: Any) -> Any:
@@ -340,7 +347,7 @@ def watch_syncs(syncs_of_caller: Callable[[], Syncs | None]) -> None:
 
 
 def _watch_truncation(syncs_of_caller: Callable[[], Syncs | None]) -> None:
-    """The same for each way to empty a file."""
+    """Patch every Python function that can empty a file, so that the disk learns about it."""
     real_os_open, real_truncate = os.open, os.truncate
 
     def note(file: Any) -> None:
@@ -384,5 +391,5 @@ def _read(path: str | Path) -> bytes:
 def _status(path: str) -> os.stat_result | None:
     try:
         return os.stat(path)
-    except (FileNotFoundError, NotADirectoryError):  # the program may have renamed it
+    except (FileNotFoundError, NotADirectoryError):  # the program may have renamed the file
         return None

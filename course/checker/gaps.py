@@ -1,8 +1,8 @@
-"""Played peers whose message arrives while a thread of the node is in a gap between two uses of its lock.
+"""Fake peers that deliver a message while one of the node's threads is in a gap between critical sections.
 
-A gap is a line that uses the node's state without a lock, or that takes a lock again right after using the state. A
-correct program has a few harmless ones. A scenario tries each gap once, and judges only the messages that follow.
-Real processes can't be paused, so they have no gaps.
+A gap is a line that uses the node's state without holding a lock, or that reacquires a lock right after using the
+state. Even a correct program has a few harmless gaps, so a scenario tries each gap once and judges only the messages
+that follow. Real processes can't be paused at a chosen line, so no gaps are tested in them.
 """
 
 import sys
@@ -23,21 +23,21 @@ from course.simulation.process import current
 from course.simulation.program import Statement, is_of_program, program
 from course.simulation.scheduler import Task, scheduler
 
-PAUSE_S = 0.02  # long enough for a message, and much shorter than any timeout
-NOT_RAFT = {"addresses"}  # the skeleton needs no lock for it
+PAUSE_S = 0.02  # long enough for a message to arrive, but much shorter than any timeout
+NOT_RAFT = {"addresses"}  # attributes that the skeleton can use without a lock
 
 
 class PausingPeers(RaftPeers):
-    """n1 and n2 are played, and n3 is real."""
+    """Impersonates n1 and n2, and can pause a thread of the real node, n3, in a gap."""
 
-    paused_in: Sequence[str] = ()  # the calls that led to this round's gap, the outermost first
+    paused_in: Sequence[str] = ()  # the call stack at this round's gap, outermost function first
     _gap: Statement | None = None
 
     def __enter__(self) -> Self:
         self._tried: set[Statement] = set()
         self._used_state_at: dict[Task, float] = {}
         self._has_paused = threading.Event()
-        self._has_paused.set()  # a thread pauses only while this is clear
+        self._has_paused.set()  # a thread can pause only while this event is clear
         if isinstance(self.machine, VirtualMachine):
             other_hook = program.hook
 
@@ -62,14 +62,17 @@ class PausingPeers(RaftPeers):
             scheduler.pause(PAUSE_S)
 
     def next_round(self) -> int:
-        """Begin a new story. Return a term that the node can't have reached on its own."""
+        """Start a new story. Return a term that the node can't have reached on its own."""
         self.story.steps.clear()
         self._gap, self.paused_in = None, ()
         self.term = max(self.term, self.status()["term"])
         return self.term + 10
 
     def pause_a_thread(self, is_over: Callable[[], object] = bool, limit_s: float = WAIT_S) -> bool:
-        """Pause the next thread that reaches a new gap. Return False if none does before the node's work `is_over`."""
+        """Pause the next thread that reaches an untried gap.
+
+        Return False if no thread reaches one before `is_over()` becomes true or `limit_s` elapses.
+        """
         self._has_paused.clear()
         deadline, was_over = time.monotonic() + limit_s, False
         while not (self._has_paused.wait(POLL_S) or was_over):
@@ -85,7 +88,7 @@ class PausingPeers(RaftPeers):
         self.pause(2 * PAUSE_S)
 
     def race(self, request: Message) -> Future[Message]:
-        """Send a peer's message, and don't wait. The reply is empty if the node has started an election meanwhile."""
+        """Send a peer's message without waiting. The future's result is empty if the node has started an election."""
         future: Future[Message] = Future()
 
         def offer() -> None:

@@ -1,8 +1,8 @@
-"""The judge of a history, in which clients have used one counter at the same time.
+"""Checks the history of concurrent operations on a single counter for linearizability.
 
-A history is linearizable if every request seems to have happened at one moment between its start and its reply
-(Herlihy and Wing, 1990). In general, a judge has to search for such an order. A counter needs no search, because each
-`incr` returns its own place in the order.
+A history is linearizable if every request appears to take effect at a single instant between its start and its reply
+(Herlihy and Wing, 1990). In general, a checker has to search for such an ordering. A counter needs no search, because
+each `incr` returns its own position in the order.
 """
 
 from collections.abc import Sequence
@@ -14,12 +14,12 @@ from course.checker.story import Wrong
 
 @dataclass(eq=False)
 class Operation:
-    """A request of a client. Times are seconds since the first one began."""
+    """A client request and its result. Times are in seconds since the history began."""
 
     op: str
     node: str
     began_s: float
-    ended_s: float = inf  # a write without an answer may be done at any later time
+    ended_s: float = inf  # an unanswered write may take effect at any later time
     value: int | None = None
 
     def __str__(self) -> str:
@@ -27,7 +27,7 @@ class Operation:
 
 
 class NotLinearizable(Wrong):
-    """No order explains these operations."""
+    """Raised when no sequential order can explain these operations."""
 
     def __init__(self, reason: str, *operations: Operation) -> None:
         super().__init__("\n".join([f"{reason}:", *map(str, operations)]))

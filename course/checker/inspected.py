@@ -1,4 +1,4 @@
-"""Processes whose messages are inspected, so that a malformed one is not mistaken for a broken rule."""
+"""Inspects the messages of the processes, so that a malformed message isn't reported as a broken rule."""
 
 import json
 
@@ -9,29 +9,33 @@ from course.checker.story import Message, show
 
 
 class Inspected(Processes):
-    """Remembers the first obstacle. That alone fails no scenario, but if the scenario fails, it is the explanation."""
+    """Processes whose messages are checked for obstacles, such as a malformed reply.
+
+    An obstacle doesn't fail a scenario by itself. But if the scenario does fail, the first obstacle is reported as the
+    cause.
+    """
 
     obstacle = ""
 
     def note_obstacle(self, sentence: str) -> None:
-        """Something has happened after which a failure proves nothing about the scenario's rule."""
+        """Record an obstacle: an event after which a failure proves nothing about the scenario's rule."""
         self.obstacle = self.obstacle or sentence
 
     def note_request(self, sender: str, request: Message, flaw: str) -> None:
-        """A request is an obstacle if it has a flaw."""
+        """Record an obstacle if a request is malformed or is a pre-vote."""
         if is_pre_vote(request):
             self.note_obstacle(f"{sender} sent {show(request)}\n{NO_PRE_VOTE}")
         elif flaw:
             self.note_obstacle(f"{sender} sent a malformed request. {flaw}\n{show(request)}")
 
     def note_reply(self, sender: str, request: Message, reply: object, flaw: str) -> None:
-        """The same for a reply."""
+        """Record an obstacle if a reply is malformed."""
         if flaw:
             exchange = f"request:  {show(request)}\nreply:    {show(reply)}"
             self.note_obstacle(f"{sender}'s reply to `{request.get('op')}` is malformed. {flaw}\n{exchange}")
 
     def decode(self, name: str, request: Message, line: bytes) -> Message | None:
-        """Also note what is wrong with the reply."""
+        """Parse a reply, and record an obstacle if something is wrong with it."""
         try:
             reply = json.loads(line)
         except ValueError:
@@ -41,7 +45,7 @@ class Inspected(Processes):
         self.note_reply(name, request, reply, flaw_in_reply(request, reply))
         if not isinstance(reply, dict):
             return None
-        if "`op` must be one of" in str(reply.get("message")):  # the words of `refuse` in the course's programs
+        if "`op` must be one of" in str(reply.get("message")):  # the error text of `refuse` in the course's programs
             self.note_obstacle(
                 f"{name} did not recognize the request `{request['op']}`. Is it listed in `self.fields`?"
             )

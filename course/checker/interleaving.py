@@ -1,4 +1,4 @@
-"""Programs whose threads are paused between their statements, so that a race shows even in a short run."""
+"""Pauses a program's threads between statements, so that races show up even in a short run."""
 
 import random
 import re
@@ -18,18 +18,18 @@ from course.simulation.process import Process, current
 from course.simulation.program import Line, Statement, is_of_program, program
 from course.simulation.scheduler import Task, scheduler
 
-NAME = "program"  # of a script's process
-INTERLEAVINGS = 40  # seeds that a script must pass. Even a narrow race shows in about one of eight
-PAUSES_S_MAX = (1.0, 1.0, 5.0, 40.0)  # each pause draws one of these limits
-IDLE_S = 15.0  # a longer sleep or timeout counts as a hang, and some pause outlasts any shorter one
+NAME = "program"  # the name of a script's process
+INTERLEAVINGS = 40  # the number of seeds a script must pass; even a narrow race shows up in about one seed in eight
+PAUSES_S_MAX = (1.0, 1.0, 5.0, 40.0)  # each pause picks one of these upper limits at random
+IDLE_S = 15.0  # a longer sleep or timeout counts as a hang; some pause will outlast any shorter one
 STEPS_MAX = 1000
 BEFORE, MIDWAY = "runs this line next", "has read, but not yet written"
 CHANGE_S = 0.01  # long enough for another request to catch up
-SLOW_CHANGES = 100  # so that the pauses don't add up to a timeout
+SLOW_CHANGES = 100  # limits the number of pauses, so that they don't add up to a timeout
 
 
 def _pause_with(pause: Callable[[Statement, bool], object]) -> None:
-    """Call `pause` before each statement, and again with True between the read and the write of an assignment."""
+    """Call `pause` before each statement, and again (passing True) between an assignment's read and its write."""
     other_hook = program.hook
 
     def arrive(number: int, is_midway: bool = False) -> None:
@@ -43,7 +43,10 @@ def _pause_with(pause: Callable[[Statement, bool], object]) -> None:
 
 
 class SlowServer(Cluster):
-    """A server or cluster that can be slowed down. Real processes can't, so they reveal a race only by chance."""
+    """A server or cluster whose threads can be slowed down to expose races.
+
+    Real processes can't be slowed down this way, so they reveal a race only by chance.
+    """
 
     _pauses_left = 0
     _only = ""
@@ -54,7 +57,7 @@ class SlowServer(Cluster):
         return super().__enter__()
 
     def slow_down(self, only: str = "") -> None:
-        """From now on, each thread pauses before it changes shared data, or `only` the attribute of that name."""
+        """Make threads pause before they change shared data. If `only` is given, pause only for that attribute."""
         self._pauses_left, self._only = SLOW_CHANGES, only
 
     def _pause(self, statement: Statement, is_midway: bool) -> None:
@@ -64,13 +67,13 @@ class SlowServer(Cluster):
 
 
 def thread_name(task: Task) -> str:
-    """The name that the program gave a thread."""
+    """Return the name that the program gave a thread."""
     name = "MainThread" if task.thread is None else vars(task.thread).get("name")
     return name if type(name) is str else "Thread"
 
 
 class Script(Processes):
-    """A simulated program that starts two threads, prints a result and exits. The seed decides how they take turns."""
+    """A simulated program that starts two threads, prints a result and exits. The seed decides the interleaving."""
 
     _process: Process
 
@@ -104,7 +107,10 @@ class Script(Processes):
         self.story.tell(f"Thread {thread_name(task)}, {statement.place}: {statement.text}{half}", may_repeat=True)
 
     def expect(self, label: str, value: str, advice: str) -> None:
-        """Run the program to its end. It must print `label: value`, and `advice` explains another value."""
+        """Run the program to completion and check that it prints `label: value`.
+
+        If it prints a different value, the failure message includes `advice`.
+        """
         while self.is_running(NAME) and scheduler.now < self._busy_until + IDLE_S and len(self.story.steps) < STEPS_MAX:
             scheduler.pause(1.0)
         if self.crash():
@@ -136,7 +142,7 @@ class Script(Processes):
         return "\n".join(["The program hangs.", *lines])
 
     def threads(self) -> list[tuple[str, Line, str]]:
-        """The name of each thread, the line that it has reached, and what it is doing. The main thread comes first."""
+        """Return each thread's name, current line and state, starting with the main thread."""
         found = []
         for task in self._process.tasks:
             frames = [frame for frame, _ in traceback.walk_stack(task.frame())] if task.turn else []
@@ -146,16 +152,16 @@ class Script(Processes):
         return found
 
     def crash(self) -> Crash | None:
-        """There is only one process, so the place leaves out its name."""
+        """Return the crash, if any. Its location omits the process name, since there is only one process."""
         crash = super().crash()
         return crash and replace(crash, place=crash.place.removeprefix(f"{NAME}, at "))
 
     def last_words(self) -> str:
-        """None, because a script is meant to exit."""
+        """Return "", because a script is expected to exit."""
         return ""
 
     def stuck_node(self) -> str:
-        """None, because a script takes no requests."""
+        """Return "", because a script doesn't serve requests."""
         return ""
 
 

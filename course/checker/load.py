@@ -1,9 +1,9 @@
 """A cluster whose leader is never idle.
 
 As soon as the leader sends a write to a follower, the next write arrives. The links are slow, so the leader's log has
-always grown by the time that a reply comes. A program that needs a quiet moment to make progress never gets one.
+always grown by the time the reply comes back. A program that needs a quiet moment to make progress never gets one.
 
-The program sets the pace, so this load can't overwhelm a slow one. It tests liveness, and not speed.
+The program sets the pace, so the load can't overwhelm a slow implementation. This tests liveness, not speed.
 """
 
 import threading
@@ -18,9 +18,9 @@ from course.checker.raft_messages import as_append
 from course.checker.story import Message, Stalled, show
 
 ROUND_TRIP_S = 0.04
-GAP_S_MIN = ROUND_TRIP_S / 3  # between two writes
-GAP_S_MAX = 0.5  # for a write that the leader does not send
-PROGRESS_S = 30.0  # a cluster that needs longer for one step has stalled
+GAP_S_MIN = ROUND_TRIP_S / 3  # the minimum interval between writes
+GAP_S_MAX = 0.5  # the next write starts after this long even if the leader hasn't sent the previous one
+PROGRESS_S = 30.0  # a cluster that takes longer than this for one step has stalled
 
 
 @dataclass
@@ -32,16 +32,16 @@ class _Write:
 
 
 class BusyCluster(NetworkedCluster):
-    """Three nodes, and clients that write from `begin_load` until the scenario ends."""
+    """Three nodes, plus clients that keep writing from `begin_load` until the scenario ends."""
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
         super().__init__(program, directory, version)
-        self.paced_by: str | None = None  # if set, only the messages to this node bring the next write
-        self._latest_leader = (0, self.names[0])  # its term and its name
+        self.paced_by: str | None = None  # if set, only messages to this node trigger the next write
+        self._latest_leader = (0, self.names[0])  # the term and name of the most recent leader
         self._writes: list[_Write] = []
 
     def begin_load(self) -> tuple[str, list[str]]:
-        """Wait for a leader, and start the clients. Return the leader and the others."""
+        """Wait for a leader and start the clients. Return the leader and its followers."""
         leader, others = self.leader()
         self.do(leader, put("parcel", None))
         self.story.tell(
@@ -67,7 +67,7 @@ class BusyCluster(NetworkedCluster):
         is_of_a_leader = as_append(request).get("op") == "append" and type(request.get("term")) is int
         if is_new := is_of_a_leader and request["term"] > self._latest_leader[0]:
             self._latest_leader = request["term"], sender
-        # Votes stay fast: on slow links, fixed election timeouts would collide far more often.
+        # Don't delay votes: on slow links, nodes with fixed election timeouts would collide far more often.
         if is_of_a_leader and self._writes:
             newest = self._writes[-1]
             if is_new or (self.paced_by in (None, receiver) and carries(request, newest.value)):
@@ -76,7 +76,7 @@ class BusyCluster(NetworkedCluster):
         return super()._deliver(sender, receiver, request)
 
     def expect_writes(self, span_s: float = 0.3, limit_s: float = PROGRESS_S) -> None:
-        """Wait for a stretch of `span_s` in which every write is acknowledged."""
+        """Wait for a period of `span_s` during which every write is acknowledged."""
         first, term = len(self._writes), self._latest_leader[0]
 
         def has_such_a_stretch() -> bool:
@@ -99,7 +99,7 @@ class BusyCluster(NetworkedCluster):
         self.story.tell(f"{self._latest_leader[1]} was the leader and acknowledged the writes.")
 
     def expect_all_to_catch_up(self) -> None:
-        """Each node must commit the entries that any node has committed by now."""
+        """Check that every node eventually commits all the entries that any node has committed so far."""
         goal = max(map(self._committed, self.names))
         if not self.poll(lambda: min(map(self._committed, self.names)) >= goal, PROGRESS_S):
             last = min(self.names, key=self._committed)
@@ -116,7 +116,7 @@ class BusyCluster(NetworkedCluster):
         return 0
 
     def expect_answer(self, name: str, request: Message) -> Message:
-        """Ask until the reply is `ok`."""
+        """Retry a request until the reply is `ok`, and return that reply."""
 
         def answer() -> Message | None:
             reply = self.ask(name, request)
@@ -131,7 +131,7 @@ class BusyCluster(NetworkedCluster):
         return reply
 
     def do_without(self, name: str) -> None:
-        """Cut a node off for a while. The others must keep working, and it must catch up afterwards."""
+        """Isolate a node for a while. Check that the others keep working and that the node catches up afterwards."""
         self.isolate(name)
         self.expect_writes()
         self.heal()

@@ -1,4 +1,4 @@
-"""The logs of the nodes, as far as their messages show them. They are only drawn: no verdict depends on them."""
+"""Reconstructs the nodes' logs from their messages. The result is only for display and never affects a verdict."""
 
 import threading
 from collections.abc import Sequence
@@ -8,47 +8,51 @@ from typing import Any
 
 from course.checker.raft_messages import as_append, members_in
 
-LENGTH_MAX = 100_000  # no scenario has a longer log, so a message that claims one is nonsense
+LENGTH_MAX = 100_000  # no scenario has a longer log, so a message that claims one is invalid
 
-Terms = tuple[int | None, ...]  # of the entries of a log; None for an entry whose term no message has shown
+Terms = tuple[int | None, ...]  # the term of each entry in a log, or None if no message has revealed it
 
 
 @dataclass(frozen=True)
 class Log:
-    """A node's log, its term, role and vote, and how many entries it has called committed."""
+    """The known state of a node: its log, term, role, vote and number of committed entries."""
 
     entries: Terms = ()
     term: int | None = None
     committed: int = 0
-    base: int = 0  # so many entries its snapshot stands for
-    members: Sequence[str] = ()  # in its last `status`
+    base: int = 0  # the number of entries that its snapshot covers
+    members: Sequence[str] = ()  # as reported in its latest `status`
     role: str | None = None
-    vote: str | None = None  # in its term
+    vote: str | None = None  # the candidate it voted for in its current term
 
 
 class Logs:
-    """Follows the messages of a scenario. A wrong program may send anything, so nonsense is skipped."""
+    """Tracks the logs by watching a scenario's messages.
+
+    A buggy program may send anything, so invalid data is ignored.
+    """
 
     def __init__(self) -> None:
         self._logs: dict[str, Log] = {}
         self._lock = threading.Lock()
 
     def now(self) -> dict[str, Log]:
-        """The logs by the names of their nodes."""
+        """Return the current logs by node name."""
         with self._lock:
             return dict(self._logs)
 
     def set(self, name: str, entries: Sequence[int]) -> None:
-        """A node that the check plays has this log."""
+        """Set the log of a fake peer."""
         with self._lock:
             self._change(name, entries=tuple(entries))
 
     def saw_status(self, name: str, status: dict[str, Any]) -> None:
-        """A node has answered `status`."""
+        """Update a node's state from its `status` reply."""
         with self._lock, suppress(KeyError, TypeError, ValueError):
             if "term" in status:
                 self._enter(name, int(status["term"]))
-            if status["role"] != "follower" or self._of(name).role != "candidate":  # a candidate may say either
+            # A candidate may report its role as "follower", so don't let that overwrite "candidate".
+            if status["role"] != "follower" or self._of(name).role != "candidate":
                 self._change(name, role=str(status["role"]))
             length = int(status["log"]["last"])
             entries = _padded(self._of(name).entries, length)[:length]
@@ -57,7 +61,7 @@ class Logs:
             self._change(name, base=int(status["log"]["base"]))
 
     def saw(self, sender: str, receiver: str, request: dict[str, Any], reply: dict[str, Any] | None) -> None:
-        """One node has sent another a request. `reply` is None if it has not arrived."""
+        """Update both nodes' states from a request and its reply. `reply` is None if no reply arrived."""
         request = as_append(request)
         with self._lock, suppress(KeyError, TypeError, ValueError):
             self._enter(sender, int(request["term"]))
@@ -69,7 +73,7 @@ class Logs:
         self.saw_reply(receiver, request, reply)
 
     def saw_reply(self, receiver: str, request: dict[str, Any], reply: dict[str, Any] | None) -> None:
-        """The same for the receiver alone."""
+        """Like `saw`, but update only the receiver."""
         if reply is None:
             return
         request = as_append(request)
@@ -99,7 +103,7 @@ def _padded(entries: Terms, length: int) -> Terms:
 
 
 def _merged(entries: Terms, append: dict[str, Any]) -> Terms:
-    """A log that has the entries of `append`. An entry that conflicts with them goes, with all that follow it."""
+    """Return the log after applying `append`. A conflicting entry is removed, along with all the entries after it."""
     merged = list(_padded(entries, append["start"]))
     if "snapshot" in append and append["start"] and merged[append["start"] - 1] != append["term_before"]:
         merged = [*[None] * (append["start"] - 1), int(append["term_before"])]

@@ -1,4 +1,4 @@
-"""The machine on which the program's processes run: a real one here, and a simulated one in virtual_machine.py."""
+"""Runs the program as real processes. virtual_machine.py implements the same interface for simulated ones."""
 
 import os
 import random
@@ -15,18 +15,18 @@ from course.checker.disk import Disk
 from course.checker.output import Output
 from course.simulation.simulator import PYTHON
 
-DDB = "ddb.node"  # in the place of a program's file: ddb itself
+DDB = "ddb.node"  # pass this instead of a program's path to check ddb itself
 LAUNCH = Path(__file__).resolve().with_name("launch.py")
-NODE_COUNT = "COURSE_NODES"  # the variable of the environment that tells a program how many nodes there are
-PORTS = range(30_100, 32_700)  # below those that the system gives to outgoing connections
-STACKS_S = 0.3  # for a process to print where its threads are
+NODE_COUNT = "COURSE_NODES"  # the environment variable that tells a program how many nodes there are
+PORTS = range(30_100, 32_700)  # below the ephemeral ports that the OS assigns to outgoing connections
+STACKS_S = 0.3  # how long to wait for a process to print its threads' stacks
 
 GUARD = ["/bin/sh", "-c", "trap '' HUP; read line; kill -9 0"]
-"""Kills its process group when its input ends. That happens even if the check dies by `kill -9`."""
+"""A command that kills its process group when its stdin closes, which happens even if the checker is killed."""
 
 
 class Process(Protocol):
-    """The part of `subprocess.Popen` that the check uses."""
+    """The part of the `subprocess.Popen` interface that the checker uses."""
 
     def poll(self) -> int | None: ...
     def wait(self) -> int | None: ...
@@ -35,31 +35,31 @@ class Process(Protocol):
 
 
 class Machine(Protocol):
-    """All that differs between real and simulated processes."""
+    """The operations that differ between real and simulated processes."""
 
     def set_node_count(self, count: int) -> None:
-        """Tell the processes that start from now on how many nodes there are."""
+        """Set the cluster size for processes that start after this call."""
 
     def free_address(self) -> str:
-        """An address that nobody else will use."""
+        """Return an address that no other process will use."""
 
     def start(self, name: str, arguments: Sequence[str], directory: Path, disk: Disk | None) -> Process:
-        """Start the program. `disk` watches its calls of fsync."""
+        """Start the program. If `disk` is given, use it to track the program's fsync calls."""
 
     def stuck_threads(self, name: str) -> list[str]:
-        """The places of the threads that may keep a process from answering."""
+        """Describe the threads that may be preventing a process from responding."""
 
     def close(self) -> None:
-        """End all that is left."""
+        """Stop any remaining processes."""
 
 
 def environment() -> dict[str, str]:
-    """The variables for the program. PYTHONPATH says where ddb and the course are."""
+    """Return the environment variables for the program. PYTHONPATH lets it import ddb and the course."""
     return {**os.environ, "PYTHONPATH": str(LAUNCH.parents[2]), NODE_COUNT: "3"}
 
 
 class RealMachine:
-    """A `Machine` with processes of the operating system, on real time."""
+    """A `Machine` that runs operating system processes in real time."""
 
     def __init__(self, program: str, output: Output) -> None:
         self._program = program
@@ -70,11 +70,14 @@ class RealMachine:
         self._guard = subprocess.Popen(GUARD, stdin=subprocess.PIPE, process_group=0)
 
     def set_node_count(self, count: int) -> None:
-        """Tell the processes that start from now on how many nodes there are."""
+        """Set the cluster size for processes that start after this call."""
         self._environment[NODE_COUNT] = str(count)
 
     def free_address(self) -> str:
-        """The UDP port with the same number stays taken. So no other check chooses it while its process is dead."""
+        """Reserve a free TCP port and return its address.
+
+        The UDP port with the same number stays bound, so that no other checker takes the port while the node is down.
+        """
         while True:
             address = ("127.0.0.1", random.choice(PORTS))
             reservation = socket.socket(type=socket.SOCK_DGRAM)
@@ -88,7 +91,7 @@ class RealMachine:
             return f"{address[0]}:{address[1]}"
 
     def start(self, name: str, arguments: Sequence[str], directory: Path, disk: Disk | None) -> Process:
-        """Start the program, in the process group of the guard."""
+        """Start the program in the guard's process group."""
         self._processes[name] = subprocess.Popen(
             [*PYTHON, *(["-m"] if self._program == DDB else [str(LAUNCH), self._program]), *arguments],
             cwd=directory,
@@ -101,9 +104,9 @@ class RealMachine:
         return self._processes[name]
 
     def stuck_threads(self, name: str) -> list[str]:
-        """The places of all threads, because a real process does not tell what they wait for."""
+        """Describe where every thread is, since a real process doesn't reveal what its threads are waiting for."""
         size = len(self._output.printed_by(name))
-        self._processes[name].send_signal(signal.SIGUSR1)  # see launch.py
+        self._processes[name].send_signal(signal.SIGUSR1)  # launch.py handles this signal by printing the stacks
         time.sleep(STACKS_S)
         file = re.escape(Path(self._program).name.encode("ascii", "backslashreplace").decode())
         stacks = self._output.printed_by(name)[size:].split("\n\n")
@@ -111,7 +114,7 @@ class RealMachine:
         return [f"A thread is at {place}." for place in sorted(places) if place]
 
     def close(self) -> None:
-        """End the processes that the program has started itself, too."""
+        """Kill all processes, including any that the program started itself, and release the ports."""
         self._guard.communicate()
         for reservation in self._reservations:
             reservation.close()

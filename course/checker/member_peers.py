@@ -1,4 +1,7 @@
-"""Played peers that join and leave, as in version 3.5. Five nodes are registered, and three are members at first."""
+"""Fake peers that join and leave the cluster, as in version 3.5.
+
+Of the five registered nodes, three start as members.
+"""
 
 from concurrent.futures import Future
 from pathlib import Path
@@ -12,26 +15,26 @@ from course.checker.raft_messages import configured_by, members_in
 from course.checker.snapshot_peers import SnapshotPeers
 from course.checker.story import CLIENT, Blocked, Exchange, Interrupted, Message, Wrong, setup, show
 
-NOT_YET = ("busy", *NOTHING_DONE)  # the errors after which a client retries a change
+NOT_YET = ("busy", *NOTHING_DONE)  # errors that make a client retry a membership change
 
 
 def add(name: str) -> Message:
-    """The request that adds a member."""
+    """Build a request that adds a member."""
     return {"op": "member_add", "name": name}
 
 
 def remove(name: str) -> Message:
-    """The request that removes a member."""
+    """Build a request that removes a member."""
     return {"op": "member_remove", "name": name}
 
 
 def no_change(request: Message) -> bool:
-    """A filter for a peer that never gets a `configure`."""
+    """Let a request through unless it contains a `configure` entry."""
     return not any(map(configured_by, request.get("entries", ())))
 
 
 class MemberPeers(SnapshotPeers):
-    """n3 is real, and the other four are played. Scenarios write members as one string, such as "n1 n3 n4"."""
+    """Impersonates four peers of the real node, n3. Scenarios list members in one string, such as "n1 n3 n4"."""
 
     registered = (*NAMES, *NEW_NAMES)
 
@@ -40,15 +43,15 @@ class MemberPeers(SnapshotPeers):
         self._configurations: dict[tuple[int, int], Message] = {}
 
     def command_of(self, number: int, term: int) -> Message:
-        """The command in an entry of a played leader."""
+        """Return the command for an entry in a fake leader's log."""
         return self._configurations.get((number, term)) or super().command_of(number, term)
 
     def configure(self, number: int, term: int, members: str) -> None:
-        """In the logs of the played peers, this entry is a `configure`."""
+        """Put a `configure` command in the fake peers' logs, at the entry with this number and term."""
         self._configurations[number, term] = {"op": "configure", "members": members.split()}
 
     def begin_with(self, *changes: str, is_committed: bool = True) -> list[int]:
-        """n1 leads term 10, and changes the members step by step. Return the log, which all five nodes have then."""
+        """Have n1, as leader of term 10, replicate these membership changes to all five nodes. Return the log."""
         log = [10] * (1 + len(changes))
         for number, members in enumerate(changes, 2):
             self.configure(number, 10, members)
@@ -58,7 +61,7 @@ class MemberPeers(SnapshotPeers):
         return log
 
     def members(self) -> list[str]:
-        """The members in the node's `status`."""
+        """Return the members listed in the node's `status`."""
         members = members_in(status := self.status())
         if members is None:
             flaw = difference({"members": list}, status)
@@ -66,24 +69,27 @@ class MemberPeers(SnapshotPeers):
         return members
 
     def expect_members(self, members: str, reason: str) -> None:
-        """The node must name these members."""
+        """Check that the node reports exactly these members."""
         if (named := self.members()) != members.split():
             raise Wrong(f"{self.node} reported the members {show(named)} instead of {show(members.split())}. {reason}")
 
     def expect_no_candidacy(self, reason: str) -> None:
-        """The node hears nothing, and must stay in its term."""
+        """Check that the node stays in its current term even though it receives no messages."""
         term = max([self.term, *self.terms_led()])
         if self.poll(lambda: self.status()["term"] > term, TIMEOUT_S_MAX):
             raise Wrong(f"{self.node} started a new term, even though {reason}.")
 
     def begin_change(self, request: Message) -> Future[Message]:
-        """Send a client's request, and don't wait for the reply."""
+        """Send a client's membership change without waiting for the reply."""
         step = f"A client asked {self.node}: {show(request)}"
         self.story.tell(step, Exchange(CLIENT, self.node, request), may_repeat=True)
         return self.begin(request)
 
     def decision_on(self, request: Message) -> Message:
-        """The reply to a change. The leader may stay `busy` until it has applied its last entry."""
+        """Request a membership change and return the reply.
+
+        Retry once if necessary, because the leader may reply `busy` until it has applied its last entry.
+        """
         reply = self.reply_to(self.begin_change(request))
         if reply.get("error") in NOT_YET:
             self.pause(SOON_S)
@@ -92,7 +98,7 @@ class MemberPeers(SnapshotPeers):
 
     @setup()
     def begin_stored_change(self, request: Message) -> Future[Message]:
-        """Send a change that the node must put into its log. While it is `busy`, the client asks again."""
+        """Request a membership change and wait until the node appends it to its log. Retry while the node is `busy`."""
         before, reply = self.status(), self.begin_change(request)
 
         def is_stored() -> bool:
@@ -113,7 +119,7 @@ class MemberPeers(SnapshotPeers):
 
     @setup()
     def change(self, request: Message, members: str) -> None:
-        """The same, and the node must commit the change, and reply with these members."""
+        """Request a membership change, and check that the node commits it and replies with these members."""
         reply = self.reply_to(self.begin_stored_change(request))
         if not reply.get("ok") or members_in(reply) != members.split():
             expected = {"ok": True, "members": members.split()}
@@ -124,7 +130,7 @@ class MemberPeers(SnapshotPeers):
             )
 
     def expect_busy(self, request: Message, reason: str) -> None:
-        """The node must refuse a change for now."""
+        """Check that the node rejects a membership change with a retryable error."""
         error = self.expect_no_change(request, reason).get("error")
         if error not in NOT_YET:
             raise (Interrupted if error == "timeout" else Wrong)(
@@ -132,7 +138,7 @@ class MemberPeers(SnapshotPeers):
             )
 
     def expect_no_change(self, request: Message, reason: str) -> Message:
-        """The node must not put this change into its log. Return its reply."""
+        """Check that the node doesn't append this membership change to its log. Return its reply."""
         before = self.status()
         reply = self.reply_to(self.begin_change(request))
         if self.entries_added_since(before) > 0 or members_in(before) != self.members():
@@ -140,15 +146,15 @@ class MemberPeers(SnapshotPeers):
         return reply
 
     def entries_added_since(self, status: Message) -> int:
-        """How much the node's log has grown, apart from the `noop` of each election that it has won meanwhile."""
+        """Count the entries that the node has appended since `status`, excluding the `noop` of each election it won."""
         return int(self.status()["last"] - status["last"] - sum(term > status["term"] for term in self.terms_led()))
 
 
 class PeersOfNewNode(MemberPeers):
-    """The same, but n4 is the real one."""
+    """Like `MemberPeers`, but the real node is n4, which isn't a member yet."""
 
     node = "n4"
-    join_reply: Message | None = None  # to its `member_add`. None: that request is lost
+    join_reply: Message | None = None  # the reply to the node's `member_add`, or None to drop that request
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
         super().__init__(program, directory, version)

@@ -1,8 +1,8 @@
-"""A network between the nodes that the check controls.
+"""A network between the nodes, controlled by the checker.
 
-A node learns where the others are from the registry alone. So the network plays the registry, and tells each node
-addresses of its own in the place of the real ones. Every message then arrives here, and its port says who has sent it,
-and to whom. The program needs no change for that.
+A node learns its peers' addresses only from the registry. The network therefore acts as the registry and gives each
+node its own set of proxy addresses instead of the real ones. Every message then arrives here, and the port that it
+arrives on identifies both its sender and its receiver. This works without any change to the program.
 """
 
 import json
@@ -20,18 +20,18 @@ from itertools import permutations, product
 from course.checker.processes import NAMES, NEW_NAMES, call
 from course.checker.story import Message
 
-LOSS_S = 0.05  # the sender of a lost message is left waiting for so long, so that it does not spin
-HOLD_S_MAX = 0.7  # longer than a node of the course waits for a reply
+LOSS_S = 0.05  # how long the sender of a lost message is kept waiting, so that it doesn't retry in a tight loop
+HOLD_S_MAX = 0.7  # longer than the course's nodes wait for a reply
 TRICKLE_S = 0.05
 
 
 @dataclass
 class Held:
-    """A reply that stays in the network until it is `released`.
+    """A reply that the network holds back until `released` is set.
 
-    Meanwhile the network sends spaces, which JSON ignores. To the node, that is a reply on a very slow link. So it goes
-    on waiting, even for as long as it takes to lose the lead and win it again. A program may rely on its call timing
-    out, though, so the spaces stop once the link `is_silent`.
+    In the meantime, the network sends spaces, which JSON parsers ignore. To the node, this looks like a reply on a very
+    slow link, so it keeps waiting, even long enough to lose leadership and regain it. However, a program may rely on
+    its call timing out, so the spaces stop once `is_silent` is set.
     """
 
     request: Message
@@ -40,12 +40,12 @@ class Held:
     is_silent: bool = False
 
 
-Answer = Callable[[Message], Message | Held | None]  # None: the request or its reply is lost
+Answer = Callable[[Message], Message | Held | None]  # returns None if the request or its reply is lost
 Deliver = Callable[[str, str, Message], Message | Held | None]
 
 
 class Network:
-    """Hands each message between two nodes to `deliver(sender, receiver, request)`, which returns the reply."""
+    """Passes each message between two nodes to `deliver(sender, receiver, request)`, which returns the reply."""
 
     def __init__(self, addresses: dict[str, str], deliver: Deliver, names: Sequence[str] = NAMES) -> None:
         self.registered = list(names)  # the nodes that the registry lists
@@ -59,7 +59,7 @@ class Network:
         self._thread.start()
 
     def listen(self, answer: Answer, port: int = 0) -> str:
-        """Let `answer` reply to the requests that arrive at a port. Return the address."""
+        """Listen on a port and handle its requests with `answer`. Return the address."""
         listener = socket.create_server(("127.0.0.1", port))
         listener.setblocking(False)
         self._selector.register(listener, selectors.EVENT_READ, (listener, answer))
@@ -74,13 +74,13 @@ class Network:
         self._selector.close()
 
     def register(self, name: str, address: str) -> None:
-        """From now on, the registry lists this node, which must be one of the network's `names`."""
+        """Add a node to the registry's list. It must be one of the `names` that the network was created with."""
         self._addresses[name] = address
         if name not in self.registered:
             self.registered.append(name)
 
     def list_nodes(self, asker: str, _request: Message) -> Message:
-        """The reply of the registry to a node."""
+        """Return the registry's reply to `asker`, with proxy addresses for its peers."""
         addresses = {name: self.links.get((asker, name)) or self._addresses[name] for name in self.registered}
         return {"ok": True, "nodes": [{"name": name, "address": address} for name, address in addresses.items()]}
 
@@ -91,14 +91,14 @@ class Network:
         while not self._is_closed:
             for key, _ in self._selector.select(LOSS_S):
                 listener, answer = key.data
-                with suppress(OSError):  # the sender has hung up already
+                with suppress(OSError):  # the sender has already disconnected
                     connection, _ = listener.accept()
                     connection.setblocking(True)
                     threading.Thread(target=_talk, args=(connection, answer), daemon=True).start()
 
 
 def _talk(connection: socket.socket, answer: Answer) -> None:
-    """Answer the requests on one connection. A lost message ends it."""
+    """Answer the requests on one connection. Close the connection if a message is lost."""
     with suppress(OSError, ValueError), connection, connection.makefile("rb") as lines:
         for line in lines:
             request = json.loads(line)
@@ -121,13 +121,13 @@ def _trickle(connection: socket.socket, held: Held) -> Message | None:
 
 
 class Relay:
-    """Passes messages on to the real nodes, unless their link is cut or unreliable."""
+    """Forwards messages to the real nodes. It drops or delays them if their link is cut or unreliable."""
 
     def __init__(self, addresses: Mapping[str, str]) -> None:
         self.cuts: set[frozenset[str]] = set()
         self.dropped_ops: list[str] = []
-        self.delay_s = 0.0  # of each request, and again of its reply
-        self.unreliability = 0.0  # this share of all requests and replies is dropped, and as many are held back
+        self.delay_s = 0.0  # added to each request, and again to its reply
+        self.unreliability = 0.0  # the fraction of messages to drop; the same fraction is delayed
         self._addresses = addresses
 
     def cut(self, one: str, other: str) -> None:
@@ -135,7 +135,7 @@ class Relay:
         self.cuts.add(frozenset((one, other)))
 
     def isolate(self, group: Collection[str]) -> None:
-        """Cut all links between these nodes and the others, also those that join later."""
+        """Cut all links between this group and the other nodes, including nodes that join later."""
         for name, other in product(group, {*NAMES, *NEW_NAMES} - {*group}):
             self.cut(name, other)
 
@@ -146,7 +146,7 @@ class Relay:
         self.unreliability = 0.0
 
     def deliver(self, sender: str, receiver: str, request: Message) -> Message | None:
-        """Carry a request there, and its reply back. Each of them may get lost."""
+        """Forward a request and return its reply, or None if either one is lost."""
         if request.get("op") in self.dropped_ops:
             return None
         reply = call(self._addresses[receiver], request) if self._carries(sender, receiver) else None

@@ -1,4 +1,4 @@
-"""The output of the program's processes: their `print`s and tracebacks, with the steps of the story in between."""
+"""Collects the output of the program's processes (prints and tracebacks), interleaved with the steps of the story."""
 
 import re
 from collections.abc import Collection
@@ -9,41 +9,43 @@ from typing import BinaryIO
 
 from course.checker.launch import THREAD_HAS_CRASHED
 
-STEP = "[check] "  # begins each line that the check adds
+STEP = "[check] "  # the prefix of each line that the checker adds
 LAST_LINES = 10
 LOGGED_ERRORS_SHOWN = 3
 
 _HEADING = "Traceback (most recent call last):\n"
 _EXCEPTION = rf"{re.escape(_HEADING)}(?:[ \t].*\n)+\w.*\n"
 TRACEBACK = re.compile(rf"{_EXCEPTION}(?:\n(?:During handling of the|The) above exception.*\n\n{_EXCEPTION})*")
-# A traceback starts at the frame that caught the exception. These files catch what the program did not.
+# A traceback starts at the frame that caught the exception. If that frame is in one of these files, the program itself
+# didn't handle it.
 _LAST_RESORT = re.compile(
     r'[ |]+File ".*[/ ](?:checker/launch|course/simulation/\w+|runpy|threading|socketserver|asyncio/\w+'
     r'|futures/_base|multiprocessing/process)(?:\.py|>)"'
 )
-# asyncio's tasks and `_thread` catch it in C, which leaves no frame. They print such a line before the traceback.
+# asyncio tasks and `_thread` catch exceptions in C, which leaves no frame. Recognize those cases by the line that they
+# print before the traceback.
 _LAST_RESORT_IN_C = re.compile(r"(?:future|task|transport): <|Exception ignored in thread")
 _FRAME_OF_THE_LAUNCH = re.compile(
     r'  File ".*(?:launch\.py|runpy>|runpy\.py|threading\.py|/ast\.py|course/simulation/\w+\.py)", .*\n(?:    .*\n)*'
 )
 _FRAME_OF_A_LIBRARY = re.compile(r'  File ".*/lib/python3[^/]*/.*\n(?:    .*\n)*')
-_HANG_UP = re.compile(r"(?:BrokenPipe|Connection\w+)Error")  # a server may print these and continue
+_HANG_UP = re.compile(r"(?:BrokenPipe|Connection\w+)Error")  # a server may log these errors and keep running
 
 
 @dataclass(frozen=True)
 class Crash:
-    """An exception that a process has not handled."""
+    """An unhandled exception in a process."""
 
-    place: str  # such as "n3, in line 212 of mine.py, in give_vote"
+    place: str  # such as "n3, at line 212 of mine.py, in give_vote"
     traceback: str
 
     def is_timeout(self) -> bool:
-        """Whether a slow machine may have caused it."""
+        """Return whether the exception is a timeout, which a slow machine could have caused."""
         return self.traceback.splitlines()[-1].startswith("TimeoutError")
 
 
 class Output:
-    """One file for each process, which takes both its standard output and its standard error."""
+    """Keeps one file per process, which receives both its standard output and its standard error."""
 
     def __init__(self, directory: Path, program: str) -> None:
         self._directory = directory
@@ -51,16 +53,16 @@ class Output:
         self._files: dict[str, BinaryIO] = {}
 
     def file_of(self, name: str) -> BinaryIO:
-        """The open file of a process. A restart continues it."""
+        """Return the open output file of a process. A restarted process appends to the same file."""
         if name not in self._files:
             self._files[name] = (self._directory / f"{name}.txt").open("ab", buffering=0)
         return self._files[name]
 
     def add_step(self, step: str) -> None:
-        """Write a step of the story into all files, so that a reader sees what has caused each `print`."""
+        """Write a step of the story to every file, so that a reader can see what caused each `print`."""
         lines = "".join(f"{STEP}{line}\n" for line in step.splitlines())
         for file in list(self._files.values()):
-            with suppress(ValueError):  # the scenario is over
+            with suppress(ValueError):  # the scenario has finished and the file is closed
                 file.write(lines.encode(errors="backslashreplace"))
 
     def close(self) -> None:
@@ -69,21 +71,22 @@ class Output:
             file.close()
 
     def texts(self) -> dict[str, str]:
-        """The content of the files, by process."""
+        """Return the contents of the files by process name."""
         return {name: Path(file.name).read_text("utf-8", "replace") for name, file in list(self._files.items())}
 
     def printed_by(self, name: str) -> str:
-        """The output of a process, without the steps."""
+        """Return the output of a process, without the story's steps."""
         return re.sub(rf"{re.escape(STEP)}.*\n", "", self.texts()[name])
 
     def last_lines_of(self, name: str) -> str:
-        """The end of the same."""
+        """Return the last few lines that a process printed."""
         return "\n".join(self.printed_by(name).strip().splitlines()[-LAST_LINES:])
 
     def crash(self, of_a_thread: bool = False, exited: Collection[str] = ()) -> Crash | None:
-        """The first unhandled exception. With `of_a_thread`, only one that launch.py has marked as a crash.
+        """Return the first unhandled exception, if any.
 
-        A process in `exited` also crashed if the last thing it did was to log an exception.
+        With `of_a_thread`, consider only exceptions that launch.py marked as a thread crash. A process in `exited` also
+        counts as crashed if the last thing it did was log an exception.
         """
         for name in list(self._files):
             text = self.printed_by(name)
@@ -93,12 +96,13 @@ class Output:
         return None
 
     def logged_errors(self, crash: Crash | None) -> str:
-        """The exceptions that the program caught and printed, without repetitions, apart from `crash`."""
+        """Return the exceptions that the program caught and printed, excluding duplicates and `crash`."""
         errors: dict[str, str] = {}
         for name in list(self._files):
             for found in _tracebacks(self.printed_by(name)):
                 traceback = _tidy(found[0])
-                is_routine = traceback.splitlines()[-1].startswith("TimeoutError")  # the check loses messages
+                # Timeouts are expected, because the checker drops messages.
+                is_routine = traceback.splitlines()[-1].startswith("TimeoutError")
                 if not (_is_unhandled(found) or is_routine or (crash and crash.traceback == traceback)):
                     frames = traceback.rpartition("\n")[0]
                     own_part = _FRAME_OF_A_LIBRARY.sub("", traceback)
@@ -106,7 +110,7 @@ class Output:
         return "\n\n".join(list(errors.values())[-LOGGED_ERRORS_SHOWN:])
 
     def _place(self, name: str, traceback: str) -> str:
-        """The innermost line of the traceback that is in the program."""
+        """Describe the innermost frame of the traceback that belongs to the program."""
         frames = re.findall(rf'File "{re.escape(self._program)}", line (\d+)(.*)', traceback)
         return f"{name}, at line {frames[-1][0]} of {Path(self._program).name}{frames[-1][1]}" if frames else name
 

@@ -1,7 +1,7 @@
-"""One real node, whose peers the check plays.
+"""Tests one real node against fake peers, which the checker impersonates.
 
-A scenario sends the node what a peer would send, and decides what becomes of each message from the node: it is
-answered, lost, or its reply is held back. So the rare cases happen on purpose, and not by luck.
+A scenario sends the node the messages that a peer would send. It also decides whether each message from the node is
+answered, dropped, or answered late. This lets it trigger rare cases deliberately instead of relying on luck.
 """
 
 import json
@@ -33,61 +33,61 @@ from course.checker.story import (
     show,
 )
 
-WAIT_S = 10.0  # for the next move of the node, which may be an election on a slow machine
+WAIT_S = 10.0  # how long to wait for the node's next action, which may be an election on a slow machine
 TIMEOUT_S_MIN = 0.15  # the shortest election timeout that docs/course/messages.md allows
-TIMEOUT_S_MAX = 3.5  # longer than the longest
-SOON_S = 1.0  # for work that a node may leave to another thread, such as applying entries
-QUEUED_S = 0.3  # a write that isn't in the log by then is waiting for the previous one
-ENDING_S = 3.0  # a process may have closed its connections, and not have ended yet
-KEY = "city"  # all writes of these scenarios go to it
+TIMEOUT_S_MAX = 3.5  # longer than the longest election timeout allowed
+SOON_S = 1.0  # how long to wait for background work, such as applying entries
+QUEUED_S = 0.3  # a write that isn't in the log after this long is queued behind the previous one
+ENDING_S = 3.0  # how long a process may take to exit after it closes its connections
+KEY = "city"  # the key that all writes in these scenarios use
 
-Filter = Callable[[Message], bool]  # it sees an `install` as an `append` that has a `snapshot`
+Filter = Callable[[Message], bool]  # a filter sees an `install` as an `append` with a `snapshot` field
 
 
 def everything(_request: Message) -> bool:
-    """A filter for a peer that is well connected."""
+    """Let every request through. This is the filter for a fully connected peer."""
     return True
 
 
 def nothing(_request: Message) -> bool:
-    """A filter for a peer that is cut off."""
+    """Drop every request. This is the filter for a peer that is cut off."""
     return False
 
 
 def carries(message: Message, value: str) -> bool:
-    """Whether a message or an entry has the write of `value`, in whichever form the program keeps it."""
+    """Return whether a message or an entry contains the write of `value`, however the program represents it."""
     return value in json.dumps(message)
 
 
 def all_but(value: str) -> Filter:
-    """A filter for a peer that never gets the entry that writes `value`."""
+    """Return a filter that drops any request containing the write of `value`."""
     return lambda request: not carries(request, value)
 
 
 class Peer:
-    """A node that the check plays."""
+    """A fake node that the checker impersonates."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.log: list[Message] = []
         self.hears: Filter = nothing
         self.gives_errors = False  # whether it answers each message with an error
-        self.sent_to_it: list[Message] = []  # by the real node, whether it was heard or lost
-        self.holds: Filter = nothing  # the reply to such a message is held back
-        self.held: Held | None = None  # from then on, the peer hears nothing more
+        self.sent_to_it: list[Message] = []  # every request from the real node, whether delivered or dropped
+        self.holds: Filter = nothing  # selects the request whose reply is held back
+        self.held: Held | None = None  # once this is set, the peer receives no more messages
         self.released = threading.Event()
 
     def number_of(self, value: str) -> int | None:
-        """The number of the entry in its log that writes `value`. The first entry has number 1."""
+        """Return the number (starting at 1) of the entry that writes `value`, or None if the log doesn't have it."""
         return next((number for number, entry in enumerate(self.log, 1) if carries(entry, value)), None)
 
 
 class Peers(Inspected):
-    """The peers of the real node, which is called `node`. A subclass knows the messages of its versions."""
+    """The fake peers of the real node, whose name is in `node`. Subclasses implement each version's protocol."""
 
     node: ClassVar[str]
     registered: ClassVar[tuple[str, ...]] = NAMES  # the node and its peers
-    requests: ClassVar[dict[str, Fields]]  # by `op`: the fields of a message between nodes
+    requests: ClassVar[dict[str, Fields]]  # the required fields of each `op` that nodes send to each other
     replies: ClassVar[dict[str, Fields]]
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
@@ -95,7 +95,7 @@ class Peers(Inspected):
         self.names = (self.node,)
         self.peers = {name: Peer(name) for name in self.registered if name != self.node}
         self.network = Network(self.addresses, self._deliver, self.registered)
-        self.forwarded: list[Message] = []  # the requests of clients that the node has passed on
+        self.forwarded: list[Message] = []  # client requests that the node forwarded to a peer
         self.last_exchange = ""  # the last message to the node and its reply, as JSON
         self._lock = threading.Lock()  # the peers answer one message at a time
         self._has_sent_nonsense = False
@@ -108,7 +108,7 @@ class Peers(Inspected):
         return self.peers[name]
 
     def registry_of(self, name: str) -> str:
-        """The network plays the registry."""
+        """Return the address of the fake registry that the network provides for this node."""
         return self.network.registries[name]
 
     def tell(self, step: str) -> None:
@@ -118,7 +118,7 @@ class Peers(Inspected):
     # --- messages from the node ----------------------------------------------------------------------------------
 
     def knows(self, request: Message) -> bool:
-        """Whether the played peers answer this kind of request."""
+        """Return whether the fake peers handle this kind of request."""
         return request.get("op") in list(self.requests)
 
     def flaw_in(self, request: Message) -> str:
@@ -126,22 +126,25 @@ class Peers(Inspected):
         return difference(self.requests[request["op"]], request, allows_more=True) if self.knows(request) else ""
 
     def answer(self, peer: Peer, request: Message) -> Message:
-        """The reply of a played peer that follows the rules."""
+        """Return the reply that a correct peer would give."""
         raise NotImplementedError
 
     def describe(self, receiver: str, request: Message, reply: Message | None) -> str | None:
-        """A message between nodes and its reply in words. None if it is not worth telling."""
+        """Describe a request between nodes and its reply. Return None if they aren't worth including in the story."""
         raise NotImplementedError
 
     def observe(self, peer: Peer, request: Message, reply: Message | None) -> None:
-        """Called for each of the node's requests. A lost or delayed reply is None."""
+        """Let a subclass inspect each request from the node. `reply` is None if it was lost or held back."""
 
     def has_lost_its_majority(self) -> bool:
-        """Whether the node stepped down as leader after the scenario cut it off."""
+        """Return whether the node stepped down as leader after the scenario cut it off."""
         return False
 
     def excuses(self, wrong: Wrong) -> bool:
-        """A leader that rightly stepped down can't finish the scenario. It must still do nothing unsafe."""
+        """Return whether a failure is excused because the leader legitimately stepped down.
+
+        Such a node can't finish the scenario, so a lack of progress is excused. Unsafe behavior never is.
+        """
         if isinstance(wrong, Stalled | Interrupted) and self.has_lost_its_majority():
             self.tell(f"{self.node} lost contact with a majority and stepped down. That is allowed, so the run ended.")
             return True
@@ -175,7 +178,7 @@ class Peers(Inspected):
                 peer.held = Held(as_append(request), reply, peer.released)
             elif words and peer.hears is not nothing:
                 self.story.note(words, exchange)
-            if is_heard:  # the scenario drops the others on purpose
+            if is_heard:  # don't record messages that the scenario drops on purpose
                 self.story.traffic.add(time.monotonic(), self.node, receiver, request, reply)
             peer.sent_to_it.append(as_append(request))
             return peer.held if is_held else reply
@@ -185,14 +188,17 @@ class Peers(Inspected):
         self._has_sent_nonsense = True
 
     def hear(self, hears: Filter, *names: str) -> None:
-        """From now on, these peers get the messages that the filter lets through. Without names: all."""
+        """Set the filter that decides which messages reach these peers. If no names are given, set it for all peers."""
         with self._lock:
             for name in names or self.peers:
                 self.peers[name].hears = hears
 
     @contextmanager
     def holding(self, name: str, holds: Filter) -> Iterator[None]:
-        """Hold a peer's reply to the next such message back until the end of the block. It hears no later ones."""
+        """Hold back a peer's reply to the next message that matches `holds`, until the end of the `with` block.
+
+        The peer receives no further messages after that one.
+        """
         peer = self.peers[name]
         peer.holds = holds
         try:
@@ -205,41 +211,44 @@ class Peers(Inspected):
             peer.released.set()
 
     def reconnect(self, name: str) -> None:
-        """After `holding`, let the peer hear messages again."""
+        """Let a peer receive messages again after `holding`."""
         with self._lock:
             self.peers[name].holds, self.peers[name].held = nothing, None
 
     def let_calls_time_out(self) -> None:
-        """Stop prolonging the calls whose replies are held back."""
+        """Stop keeping alive the calls whose replies are held back, so that they can time out."""
         for peer in self.peers.values():
             if peer.held and not peer.released.is_set():
                 peer.held.is_silent = True
 
     @setup()
     def wait_until_held(self, *names: str, op: str = "append") -> Message:
-        """Wait for the message that `holding` means, at one of these peers. Return it. A failure names the `op`."""
+        """Wait until one of these peers holds back a reply (see `holding`), and return the request.
+
+        `op` is used only in the failure message.
+        """
 
         def held() -> Held | None:
-            with self._lock:  # so that the message is in `sent_to_it`, too
+            with self._lock:  # ensures that the message is also in `sent_to_it`
                 return next(filter(None, [self.peers[name].held for name in names]), None)
 
         otherwise = f"{self.node} should have sent `{op}` to {' or '.join(names)} at this point, but did not."
         return self.wait(held, otherwise).request
 
     def expect_parallel_calls(self, op: str) -> None:
-        """All peers hold their replies back. The node must call each of them without waiting for another."""
+        """Check that the node calls all its peers in parallel. Every peer must be set to hold back its reply."""
         self.wait_until_held(*self.peers, op=op)
         if not self.poll(lambda: all(peer.held for peer in self.peers.values()), WAIT_S):
             self.expect_to_answer()
             raise Stalled(f"{self.node} sent `{op}` to only one node, and then waited for the reply.")
 
     def expect_to_answer(self) -> None:
-        """The node must answer `status`, whatever else it waits for."""
+        """Check that the node still answers `status`, even if it is waiting for something else."""
         if stuck := self.stuck_node():
             raise Wrong(stuck)
 
     def wait(self, find: Callable[[], Found | None], otherwise: str) -> Found:
-        """Wait until `find` returns something true. If it doesn't, the node is wrong as `otherwise` says."""
+        """Wait until `find` returns a truthy value, and return it. On timeout, fail with the message `otherwise`."""
         began_at = time.monotonic()
 
         def look() -> Found | None:
@@ -247,7 +256,8 @@ class Peers(Inspected):
                 raise Blocked(self.obstacle)
             if not self.is_running(self.node):
                 raise Blocked(f"{self.node} exited.")
-            if time.monotonic() - began_at > TIMEOUT_S_MAX:  # it isn't waiting for a timer, so perhaps for a reply
+            # By now the node can't be waiting for a timer, so it may be waiting for a held reply.
+            if time.monotonic() - began_at > TIMEOUT_S_MAX:
                 self.let_calls_time_out()
             return find()
 
@@ -258,7 +268,7 @@ class Peers(Inspected):
 
     @setup()
     def let_it_react(self, name: str) -> None:
-        """Wait until the node has sent a peer three more messages. By then, it has acted on the earlier replies."""
+        """Wait until the node sends a peer three more messages, by which time it has processed the earlier replies."""
         sent = self.peers[name].sent_to_it
         count = len(sent) + 3
         self.wait(
@@ -269,7 +279,7 @@ class Peers(Inspected):
     # --- messages to the node ------------------------------------------------------------------------------------
 
     def offer(self, request: Message) -> Message | None:
-        """Send the node a peer's message. Return its reply, or None if it gives none or an error."""
+        """Send the node a message from a peer. Return the reply, or None if it is missing, malformed or an error."""
         reply = self.call(self.node, request)
         self.last_exchange = f"{show(request)}\n{show(reply) if reply else 'no reply'}"
         if reply and reply.get("ok"):
@@ -282,7 +292,7 @@ class Peers(Inspected):
         return reply
 
     def send(self, request: Message) -> Message:
-        """The same as `offer`, but the node must reply."""
+        """Like `offer`, but fail unless the node gives a valid reply."""
         reply = self.offer(request)
         if reply is None:
             fields = ", ".join(f"`{field}`" for field in ("ok", *self.replies[request["op"]]))
@@ -290,7 +300,7 @@ class Peers(Inspected):
         return reply
 
     def status(self) -> Message:
-        """The node's `role`, `leader` and `term`, and from its log `last` and `commit`."""
+        """Return the node's `role`, `leader` and `term`, along with its log's `last` and `commit`, in one flat dict."""
         reply = self.call(self.node, {"op": "status"}) or {}
         if not reply:
             has_ended = self.poll(lambda: not self.is_running(self.node), ENDING_S)
@@ -307,13 +317,16 @@ class Peers(Inspected):
     # --- clients -------------------------------------------------------------------------------------------------
 
     def begin(self, request: Message) -> Future[Message]:
-        """Send a client's request, and don't wait for the reply. It is empty if none comes."""
+        """Send a client request without waiting. The future's result is empty if no reply arrives."""
         future: Future[Message] = Future()
         threading.Thread(target=lambda: future.set_result(self.call(self.node, request) or {}), daemon=True).start()
         return future
 
     def _is_ready_for_a_retry(self, reply: Message) -> bool:
-        """A new leader may turn clients away until its `noop` is committed and applied. If it did, wait for that."""
+        """If the node turned a client away, wait briefly and return whether it is now ready for a retry.
+
+        A new leader may reject requests until its `noop` is committed and applied.
+        """
         if reply.get("error") not in NOTHING_DONE:
             return False
         self.let_calls_time_out()
@@ -323,7 +336,7 @@ class Peers(Inspected):
 
     @setup()
     def do(self, request: Message, may_retry: bool = True) -> Message:
-        """The reply to a client's request at the node, which leads and has a follower."""
+        """Send a client request and return the reply. The node must be the leader and have a reachable follower."""
         reply = self.begin(request).result()
         self.story.tell_of_client(self.node, request, reply)
         if may_retry and self._is_ready_for_a_retry(reply):
@@ -336,20 +349,23 @@ class Peers(Inspected):
         return reply
 
     def expect(self, request: Message, expected: Message) -> None:
-        """The same, and the reply must have the `expected` fields."""
+        """Like `do`, but also check that the reply has the `expected` fields."""
         if found := difference(expected, self.do(request)):
             raise Wrong(f"The reply should contain {show(expected)}. {found}")
 
     def begin_write(self, value: str) -> Future[Message]:
-        """Let a client write at the leader. Return the future reply as soon as the leader's log has grown."""
+        """Send a client's write to the leader. Return a future for the reply as soon as the leader's log has grown."""
         return self._begin_entry(put(KEY, value), f'write "{value}"')
 
     def begin_incr(self, key: str) -> Future[Message]:
-        """The same for an `incr`."""
+        """Like `begin_write`, but send an `incr`."""
         return self._begin_entry(incr(key), f'add 1 to "{key}"')
 
     def begin_incrs(self, key: str, count: int) -> list[Future[Message]]:
-        """Several clients send an `incr`, in order. A leader may keep each one waiting until the previous commits."""
+        """Send an `incr` from each of `count` clients, in order, and return futures for the replies.
+
+        A leader is allowed to queue each request until the previous one commits.
+        """
 
         def begin_another() -> Future[Message]:
             last = self.status()["last"]
@@ -365,11 +381,11 @@ class Peers(Inspected):
         return [first, *(begin_another() for _ in range(count - 1))]
 
     def expect_counts(self, writes: list[Future[Message]]) -> None:
-        """Those clients must get 1, 2, and so on."""
+        """Check that the clients from `begin_incrs` receive the counts 1, 2, 3 and so on."""
         replies, counts = [self.reply_to(write) for write in writes], list(range(1, len(writes) + 1))
         if [reply.get("value") for reply in replies] == counts:
             return
-        if (status := self.status())["commit"] < status["last"]:  # then the replies are not to blame
+        if (status := self.status())["commit"] < status["last"]:  # the bug is in the commit logic, not the replies
             self.note_obstacle(
                 f"The checker waited for {self.node} to commit entry {status['last']}, but it never did."
             )
@@ -392,14 +408,17 @@ class Peers(Inspected):
         return reply
 
     def reply_to(self, write: Future[Message]) -> Message:
-        """Wait for the reply to a write that a client has begun. It is empty if none comes."""
+        """Wait for the reply to a pending write and return it. The result is empty if no reply arrives."""
         reply = write.result()
         words = f"The client got {show(reply)}" if reply else "The client got no reply."
         self.story.tell(words, Exchange(CLIENT, self.node, None, reply or None))
         return reply
 
     def write_before_a_reply_arrives(self, name: str) -> None:
-        """A peer answers a message from before a write, which no peer ever gets. The node must not commit it."""
+        """Check that the node doesn't commit a write based on the reply to an earlier `append`.
+
+        The peer's reply is held back until the write is in the leader's log. No peer ever receives the write itself.
+        """
         with self.holding(name, lambda request: request["op"] == "append"):
             self.wait_until_held(name)
             reply = self.begin_write("Oslo")
@@ -407,7 +426,10 @@ class Peers(Inspected):
         self.expect_uncommitted("Oslo", reply)
 
     def write_at_a_follower(self) -> None:
-        """A client writes at the node, whose leader gets the write, but gives no reply."""
+        """Send a write to the node while it is a follower, and drop the leader's reply to the forwarded request.
+
+        The node must not forward the write twice, or claim to know whether it took effect.
+        """
         request = put(KEY, "Oslo")
         self.story.tell(f'A client asked {self.node} to write "Oslo".', Exchange(CLIENT, self.node, request))
         reply = self.reply_to(self.begin(request))
@@ -417,13 +439,13 @@ class Peers(Inspected):
             raise Wrong(f"{self.node} could not know whether the write took effect, but it replied {show(reply)}.")
 
     def expect_committed_at_most(self, count: int, reason: str) -> None:
-        """The node must not take more entries as committed."""
+        """Check that the node considers at most `count` entries committed."""
         committed = self.status()["commit"]
         if committed > count:
             raise Wrong(f"{self.node} counted {committed} of its entries as committed, even though {reason}.")
 
     def expect_uncommitted(self, value: str, reply: Future[Message]) -> None:
-        """No peer has got the write of this value. The node must not act as if one had."""
+        """Check that the node doesn't acknowledge, commit or apply the write of `value`, which no peer has received."""
         if reply.done() and self.reply_to(reply).get("ok"):
             raise Wrong(f"{self.node} acknowledged the write before any other node had it.")
         self.hear(nothing)
@@ -436,7 +458,7 @@ class Peers(Inspected):
             raise Wrong(f"{self.node} applied the write before any other node had it.")
 
     def read(self) -> Message:
-        """The reply to a client's read. It may be an error: a node need not answer without its peers."""
+        """Send a client's read and return the reply. It may be an error, since a node may need its peers for reads."""
         reply = self.begin(get(KEY)).result()
         self.story.tell_of_client(self.node, get(KEY), reply)
         return reply

@@ -1,4 +1,4 @@
-"""The processes of the program that is checked: started, asked, frozen and killed."""
+"""Starts, queries, freezes and kills the processes of the program under test."""
 
 import json
 import signal
@@ -17,20 +17,23 @@ from course.checker.output import Crash, Output
 from course.checker.story import CLIENT, Message, Story, Wrong
 
 NAMES = ("n1", "n2", "n3")
-NEW_NAMES = ("n4", "n5")  # of the nodes that join
+NEW_NAMES = ("n4", "n5")  # the nodes that join later
 START_S = 20.0
-DDB_START_S = 90.0  # it has much more code to load, which shows on a busy machine
-STUCK_S = 5.0  # a node that takes longer for `status` is stuck
-TRACEBACK_S = 3.0  # a thread that crashes closes its connection first, and prints its traceback a moment later
+DDB_START_S = 90.0  # ddb has much more code to load, which is noticeable on a busy machine
+STUCK_S = 5.0  # a node that takes longer than this to answer `status` is stuck
+TRACEBACK_S = 3.0  # a crashing thread closes its connection first and prints its traceback a moment later
 REPLY_S = 10.0
 POLL_S = 0.03
-POLL_S_MAX = 0.2  # a long wait looks less and less often
+POLL_S_MAX = 0.2  # the polling interval grows up to this limit during a long wait
 
 Found = TypeVar("Found")
 
 
 class Processes:
-    """Processes of one program, in a directory of their own. A `with` block starts `names`, and ends all."""
+    """The processes of one program, running in their own directory.
+
+    Entering a `with` block starts the processes in `names`, and leaving it kills every process.
+    """
 
     names: tuple[str, ...]
     disk: Disk | None = None
@@ -51,7 +54,7 @@ class Processes:
 
     @cached_property
     def machine(self) -> Machine:
-        """The real one, unless another one is set before the start."""
+        """The machine that runs the processes. It is a `RealMachine` unless another is assigned before they start."""
         return RealMachine(self.program, self.output)
 
     def __enter__(self) -> Self:
@@ -59,7 +62,7 @@ class Processes:
             for name in self.names:
                 self.move(name)
             self.start(*self.names)
-        except BaseException:  # also Ctrl-C
+        except BaseException:  # including Ctrl-C
             self.__exit__()
             raise
         return self
@@ -70,27 +73,30 @@ class Processes:
         self.machine.close()
 
     def cancel(self) -> None:
-        """End all processes for good. Another thread may do this: the scenario then fails at its next step."""
+        """Kill all processes and prevent restarts.
+
+        If called from another thread, the scenario fails at its next step.
+        """
         with self._starting:
             self._is_cancelled = True
             self.end(*self.processes)
 
-    # --- starting and ending -------------------------------------------------------------------------------------
+    # --- starting and stopping -----------------------------------------------------------------------------------
 
     def arguments(self, name: str) -> list[str]:
-        """The arguments of one process."""
+        """Return the command-line arguments for a process."""
         return [name, self.addresses[name], self.registry_of(name)]
 
     def registry_of(self, name: str) -> str:
-        """The address at which a node finds the registry."""
+        """Return the registry address to give to a node."""
         return self.addresses["registry"]
 
     def move(self, name: str) -> None:
-        """Give a process a free address for its next start."""
+        """Assign a process a free address to use the next time it starts."""
         self.addresses[name] = self.machine.free_address()
 
     def start(self, *names: str) -> None:
-        """Start processes, and wait until they answer."""
+        """Start processes and wait until they respond."""
         self.story.tell(f"{', '.join(names)} started.")
         is_restart = any(name in self.processes for name in names)
         with self.disk.watch_restart() if self.disk and is_restart else nullcontext():
@@ -100,9 +106,9 @@ class Processes:
         for name in names:
             with self._starting:
                 self._raise_if_cancelled()
-                self.output.file_of(name)  # from now on, it gets the steps
+                self.output.file_of(name)  # create the file now, so that it receives the story's steps
                 self.processes[name] = self.machine.start(name, self.arguments(name), self.directory, self.disk)
-            if name == "registry":  # the nodes need it
+            if name == "registry":  # the nodes need the registry to be up first
                 self._wait_for_answer(name)
         for name in names:
             self._wait_for_answer(name)
@@ -118,29 +124,29 @@ class Processes:
             raise Wrong("\n".join([f"{name} did not respond at {self.addresses[name]}.", *threads]))
 
     def is_running(self, name: str) -> bool:
-        """Whether a process has not ended."""
+        """Return whether a process is still running."""
         return self.processes[name].poll() is None
 
     def kill(self, *names: str) -> None:
-        """`kill -9`"""
+        """Kill processes as `kill -9` does, and add a step to the story."""
         self.story.tell(f"{', '.join(names)} {'was' if len(names) == 1 else 'were'} killed.")
         self.end(*names)
 
     def end(self, *names: str) -> None:
-        """The same, but it is no step of the story."""
+        """Kill processes without adding a step to the story."""
         for name in names:
             self.processes[name].kill()
             self.processes[name].wait()
             self.frozen.discard(name)
 
     def freeze(self, name: str) -> None:
-        """`kill -STOP`: the process pauses, and keeps its connections."""
+        """Suspend a process with SIGSTOP. Its connections stay open."""
         self.story.tell(f"{name} was frozen.")
         self.processes[name].send_signal(signal.SIGSTOP)
         self.frozen.add(name)
 
     def wake(self, name: str) -> None:
-        """`kill -CONT`"""
+        """Resume a frozen process with SIGCONT."""
         self.story.tell(f"{name} resumed.")
         self.processes[name].send_signal(signal.SIGCONT)
         self.frozen.discard(name)
@@ -148,7 +154,10 @@ class Processes:
     # --- finding the cause of a failure --------------------------------------------------------------------------
 
     def crash(self) -> Crash | None:
-        """The first exception that a process has not handled. After a missing reply, wait for it."""
+        """Return the first unhandled exception in any process.
+
+        If a reply went missing, wait briefly for a traceback.
+        """
         deadline = time.monotonic() + (TRACEBACK_S if self._has_missed_a_reply else 0.0)
         while True:
             crash = self.output.crash(exited=self._exited())
@@ -157,29 +166,29 @@ class Processes:
             time.sleep(POLL_S)
 
     def last_words(self) -> str:
-        """The last lines of the processes that have ended by themselves."""
+        """Return the last lines printed by the processes that exited on their own."""
         return "\n".join(map(self.output.last_lines_of, self._exited()))
 
     def _exited(self) -> list[str]:
         return [name for name, process in self.processes.items() if process.poll() not in (None, -signal.SIGKILL)]
 
     def stuck_node(self) -> str:
-        """A sentence about a node that runs but no longer answers, and the places of its threads. Empty if none."""
+        """Describe a node that is running but not responding, and where its threads are. Return "" if there is none."""
         for name in self.processes:
             began = time.monotonic()
             if name in self.frozen or self.call(name, {"op": "status"}, STUCK_S) is not None:
                 continue
             if time.monotonic() - began < STUCK_S:
-                continue  # it has ended, or hung up
+                continue  # the process exited or closed the connection
             return "\n".join([f"{name} stopped responding.", *self.machine.stuck_threads(name)])
         return ""
 
-    # --- asking and waiting --------------------------------------------------------------------------------------
+    # --- requests and waiting ------------------------------------------------------------------------------------
 
     def call(self, name: str, request: Message, timeout_s: float = REPLY_S) -> Message | None:
-        """The reply of a process. None if there is none."""
+        """Send a request to a process. Return the reply, or None if there isn't one."""
         reply = self.decode(name, request, _line_from(self.addresses[name], request, timeout_s))
-        if "term" not in request:  # otherwise the check plays a node
+        if "term" not in request:  # a request with a term comes from a fake peer, not from a client
             self.story.traffic.add(time.monotonic(), CLIENT, name, request, reply)
         if reply is None:
             self._has_missed_a_reply = True
@@ -188,11 +197,11 @@ class Processes:
         return reply
 
     def decode(self, name: str, request: Message, line: bytes) -> Message | None:
-        """The reply in a line from a process. None if it is no JSON object."""
+        """Parse a line from a process as a reply. Return None if it isn't a JSON object."""
         return _as_message(line)
 
     def poll(self, find: Callable[[], Found | None], limit_s: float) -> Found | None:
-        """Call `find` until it returns something true. None if it has not after `limit_s`."""
+        """Call `find` until it returns a truthy value, and return that value. Return None after `limit_s`."""
         began_at = time.monotonic()
         while not (found := find()):
             self._raise_if_cancelled()
@@ -203,7 +212,7 @@ class Processes:
         return found
 
     def pause(self, seconds: float) -> None:
-        """Give the program time for something that it need not, or must not, do."""
+        """Wait for a fixed time. Use this to watch for an event that is optional or must not happen."""
         self.poll(lambda: False, seconds)
 
     def _raise_if_cancelled(self) -> None:
@@ -212,7 +221,7 @@ class Processes:
 
 
 def send(address: str, request: Message, timeout_s: float = REPLY_S) -> socket.socket:
-    """Send a request, and return the connection on which the reply will come."""
+    """Send a request and return the connection on which the reply will arrive."""
     host, port = address.split(":")
     connection = socket.create_connection((host, int(port)), timeout_s)
     try:
@@ -224,7 +233,7 @@ def send(address: str, request: Message, timeout_s: float = REPLY_S) -> socket.s
 
 
 def call(address: str, request: Message, timeout_s: float = REPLY_S) -> Message | None:
-    """The reply to a request. None if there is none, or if it is no JSON object."""
+    """Send a request and return the reply. Return None if there is no reply or it isn't a JSON object."""
     return _as_message(_line_from(address, request, timeout_s))
 
 

@@ -1,4 +1,4 @@
-"""The messages between Raft's nodes, as docs/course/messages.md defines them: their fields, and their meaning."""
+"""The fields and meaning of the Raft messages between nodes, as defined in docs/course/messages.md."""
 
 import re
 from typing import Any
@@ -27,7 +27,7 @@ NO_PRE_VOTE = (
 
 
 def missing_field(message: Message, fields: Fields) -> str | None:
-    """The name of the first of `fields` that `message` lacks, or has with another type."""
+    """Return the name of the first of `fields` that is missing from `message` or has the wrong type, or None."""
     for name, kind in fields.items():
         if not isinstance(message.get(name), dict if isinstance(kind, dict) else kind):
             return name
@@ -37,17 +37,17 @@ def missing_field(message: Message, fields: Fields) -> str | None:
 
 
 def is_install(request: Message) -> bool:
-    """Whether a request brings a snapshot. Before version 3.4, a program may have an `install` of its own design."""
+    """Return whether a request is a standard `install`. Before version 3.4, a program may define its own `install`."""
     return request.get("op") == "install" and not missing_field(request, REQUESTS["install"])
 
 
 def is_raft(request: Message) -> bool:
-    """Whether a request is one that the check judges."""
+    """Return whether a request is one of the Raft requests that the checker validates."""
     return request.get("op") in ("vote", "append") or is_install(request)
 
 
 def is_pre_vote(request: Message) -> bool:
-    """Whether a request calls itself a pre-vote, in its `op` or in an extra field of a `vote`."""
+    """Return whether a request is marked as a pre-vote, either by its `op` or by an extra field in a `vote`."""
     words = [request.get("op")]
     if words == ["vote"]:
         words = [word for field, value in request.items() if value for word in (field, value)]
@@ -55,7 +55,10 @@ def is_pre_vote(request: Message) -> bool:
 
 
 def as_append(request: Message) -> Message:
-    """An accepted `install` says as much about the logs as a heartbeat at its base. Other requests stay as they are."""
+    """Convert an `install` to the equivalent `append`. Return any other request unchanged.
+
+    An accepted `install` reveals as much about the logs as a heartbeat that starts at the snapshot's base.
+    """
     if not is_install(request):
         return request
     base, term = request["snapshot"]["base"], request["snapshot"]["base_term"]
@@ -63,12 +66,12 @@ def as_append(request: Message) -> Message:
 
 
 def members_in(message: object) -> list[str] | None:
-    """The sorted `members` of a status, a snapshot or a command. None if it has no proper ones."""
+    """Return the sorted `members` of a status, snapshot or command, or None if they are missing or malformed."""
     members = message.get("members") if isinstance(message, dict) else None
     return sorted(members) if isinstance(members, list) and all(type(name) is str for name in members) else None
 
 
 def configured_by(entry: Message) -> list[str] | None:
-    """The members that an entry puts in force. None for all but a `configure`."""
+    """Return the members that a `configure` entry sets, or None for any other entry."""
     command = entry.get("command")
     return members_in(command) if isinstance(command, dict) and command.get("op") == "configure" else None

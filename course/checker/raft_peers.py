@@ -1,7 +1,7 @@
-"""Played peers that speak Raft, as versions 3.1 and later do.
+"""Fake peers that speak Raft, for versions 3.1 and later.
 
-Scenarios write a log as the terms of its entries, like the figures of the paper. Their terms begin at 10, so that it
-does no harm if the node has campaigned before the scenario begins.
+Scenarios write a log as the list of its entries' terms, as the figures in the Raft paper do. The terms start at 10, so
+it doesn't matter if the node has already held a few elections before the scenario begins.
 """
 
 import time
@@ -31,34 +31,34 @@ from course.checker.raft_messages import (
 from course.checker.source import Source
 from course.checker.story import Blocked, Interrupted, Message, Wrong, listed, setup, show_log
 
-PRELOADED_AT_ONCE = 100  # entries
+PRELOADED_AT_ONCE = 100  # entries per `append`
 IGNORING_S_MAX = 4.0  # longer than an election timeout
-TRIAL_S_MIN = 1.5  # longer than the election timeout of the course's n3
-REPEAT_S = 0.08  # between two messages that try the node's timer
-HEARTBEAT_S = 0.05  # of a played leader
+TRIAL_S_MIN = 1.5  # longer than n3's election timeout in the course's programs
+REPEAT_S = 0.08  # the interval between messages that test the node's election timer
+HEARTBEAT_S = 0.05  # the heartbeat interval of a fake leader
 FAR_AHEAD = 100_000  # longer than the log in any scenario
-LONG_LOG = [10] * 1200  # more than a leader of the course sends in one message
+LONG_LOG = [10] * 1200  # more entries than the course's leaders send in one message
 
 Terms = Sequence[int]
 
 
 def value_of(number: int, term: int) -> str:
-    """The value that a played leader writes with its entry `number`. The first one has number 1."""
+    """Return the value that a fake leader writes in the entry with this number (starting at 1) and term."""
     return f"entry {number} of term {term}"
 
 
 def terms_of(log: Sequence[Message]) -> list[int]:
-    """A log as scenarios write it."""
+    """Return the terms of a log's entries, which is how scenarios write a log."""
     return [entry["term"] for entry in log]
 
 
 def is_vote(request: Message) -> bool:
-    """A filter for a peer that gets only requests for its vote."""
+    """Return whether a request is a `vote`. As a filter, this lets only vote requests through."""
     return bool(request["op"] == "vote")
 
 
 def is_append(request: Message) -> bool:
-    """A filter for a peer that gets only the messages of a leader."""
+    """Return whether a request is an `append`. As a filter, this lets only a leader's messages through."""
     return bool(request["op"] == "append")
 
 
@@ -67,13 +67,13 @@ def _appends(hears: Filter) -> Filter:
 
 
 def continues(log: Sequence[Message], request: Message) -> bool:
-    """Whether a log has the entry that comes before those of an `append`."""
+    """Return whether a log has the entry that precedes an `append`'s entries (Raft's consistency check)."""
     start = request["start"]
     return bool(start == 0 or (0 < start <= len(log) and log[start - 1]["term"] == request["term_before"]))
 
 
 def request_in_words(receiver: str, request: Message) -> str:
-    """A request of Raft, as a story tells it."""
+    """Describe a Raft request for the story."""
     term = request["term"]
     if is_vote(request):
         log = (
@@ -102,7 +102,7 @@ def request_in_words(receiver: str, request: Message) -> str:
 
 
 def reply_in_words(receiver: str, request: Message, reply: Message) -> str:
-    """The same for its reply."""
+    """Describe the reply to a Raft request for the story."""
     if not reply["ok"]:
         return f"{receiver} replied with an error."
     answers = ("granted its vote", "denied the vote") if is_vote(request) else ("accepted", "rejected the request")
@@ -111,7 +111,7 @@ def reply_in_words(receiver: str, request: Message, reply: Message) -> str:
 
 
 class RaftPeers(Peers):
-    """n1 and n2 are played. n3 is real, because it is the first to campaign."""
+    """Impersonates n1 and n2. The real node is n3, because it is the first to start an election."""
 
     node = "n3"
     requests = REQUESTS
@@ -120,27 +120,27 @@ class RaftPeers(Peers):
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
         super().__init__(program, directory, version)
-        self.term = 0  # the highest one that the scenario has meant the node to enter
-        self.peers_term = 0  # the played peers refuse the messages of lower ones
-        self.grants = True  # whether they vote for the node
-        self._leaders: dict[int, str] = {}  # the played ones, by term
+        self.term = 0  # the highest term that the scenario expects the node to have entered
+        self.peers_term = 0  # the fake peers reject messages with a lower term
+        self.grants = True  # whether the fake peers vote for the node
+        self._leaders: dict[int, str] = {}  # the fake leader of each term
         self._contact = Contact()
 
     def command_of(self, number: int, term: int) -> Message:
-        """The command in an entry of a played leader."""
+        """Return the command for an entry in a fake leader's log."""
         return put(KEY, value_of(number, term))
 
     def entries(self, log: Terms) -> list[Message]:
-        """The log of a played peer."""
+        """Build the entries of a fake peer's log from their terms."""
         return [{"term": term, "command": self.command_of(number, term)} for number, term in enumerate(log, 1)]
 
     def give_log(self, name: str, log: Terms) -> None:
-        """From now on, a played peer has this log."""
+        """Set the log of a fake peer."""
         self[name].log = self.entries(log)
         self.story.logs.set(name, log)
 
     def knows(self, request: Message) -> bool:
-        """Whether the played peers answer this kind of request."""
+        """Return whether the fake peers handle this kind of request."""
         return is_raft(request)
 
     def flaw_in(self, request: Message) -> str:
@@ -148,7 +148,7 @@ class RaftPeers(Peers):
         return super().flaw_in(request) or flaw_in_request(request)
 
     def answer(self, peer: Peer, request: Message) -> Message:
-        """The reply of a played peer that follows the rules."""
+        """Return the reply that a correct peer would give."""
         if peer.gives_errors:
             return {"ok": False, "error": "bad_request", "message": "This node does not understand the request."}
         self.story.logs.set(peer.name, terms_of(peer.log))
@@ -168,12 +168,15 @@ class RaftPeers(Peers):
         return reply
 
     def _entries_of_snapshot(self, request: Message) -> list[Message]:
-        """A played peer keeps a log in the place of a snapshot. Another peer has it, if that has helped to commit."""
+        """Return the entries that a snapshot covers, since a fake peer stores a log instead of a snapshot.
+
+        If another peer helped to commit those entries, copy them from its log. Otherwise, make them up.
+        """
         logs = [peer.log for peer in self.peers.values() if continues(peer.log, request)]
         return logs[0][: request["start"]] if logs else self.entries([request["term_before"]] * request["start"])
 
     def describe(self, receiver: str, request: Message, reply: Message | None) -> str | None:
-        """A message between nodes and its reply in words. None if it is not worth telling."""
+        """Describe a request between nodes and its reply. Return None if they aren't worth including in the story."""
         if reply is None and receiver != self.node and not request.get("entries") and not is_install(request):
             return None  # a lost vote or heartbeat
         words = request_in_words(receiver, request)
@@ -189,7 +192,7 @@ class RaftPeers(Peers):
             self._contact.note(peer.name, request["term"], reply)
 
     def has_lost_its_majority(self) -> bool:
-        """Whether the node stepped down as leader after the scenario cut it off."""
+        """Return whether the node stepped down as leader after the scenario cut it off."""
         status = self.call(self.node, {"op": "status"})
         if not status or (status.get("role"), status.get("term")) == ("leader", self.term):
             return False
@@ -198,7 +201,7 @@ class RaftPeers(Peers):
     # --- the node as voter and follower --------------------------------------------------------------------------
 
     def offer(self, request: Message) -> Message | None:
-        """Send the node a peer's message. The node must not have begun a term of its own meanwhile."""
+        """Send the node a message from a peer. Raise Interrupted if the node has started a new term on its own."""
         self.term = max(self.term, request["term"])
         if "leader" in request:
             self._leaders[request["term"]] = request["leader"]
@@ -206,9 +209,9 @@ class RaftPeers(Peers):
         return reply and self.undisturbed(reply)
 
     def settle(self, find: Callable[[], Found | None], limit_s: float = SOON_S) -> Found | None:
-        """Like `poll`, but the node's leader keeps sending heartbeats, so that even a short timer doesn't expire.
+        """Like `poll`, but keep sending the node heartbeats, so that even a short election timer doesn't expire.
 
-        They fail the consistency check, so they can't change the node's log or cover up a mistake.
+        The heartbeats fail the consistency check, so they can't change the node's log or hide a mistake.
         """
         sent_at = time.monotonic()
 
@@ -224,7 +227,7 @@ class RaftPeers(Peers):
 
     @setup()
     def undisturbed(self, message: Message) -> Message:
-        """Return a reply or status of the node, unless it shows an election that the scenario has not waited for."""
+        """Return the node's reply or status unchanged. Raise Interrupted if its term reveals an unexpected election."""
         if message["term"] > self.term:
             raise Interrupted(
                 f"{self.node} moved to term {message['term']}, even though the highest term so far was {self.term}. "
@@ -235,9 +238,10 @@ class RaftPeers(Peers):
 
     @setup()
     def vote(self, candidate: str, term: int, log: Terms = ()) -> Message:
-        """A played candidate with this log asks the node for its vote, until the node has entered its term.
+        """Request the node's vote for a fake candidate with this log, and return the reply.
 
-        A node may ignore candidates for the minimum election timeout after it has heard from a leader (§6).
+        Repeat the request until the node enters the candidate's term, because a node may ignore candidates for the
+        minimum election timeout after it hears from a leader (§6).
         """
         self.story.logs.set(candidate, log)
         terms: set[int] = set()
@@ -245,7 +249,7 @@ class RaftPeers(Peers):
         def heeded() -> Message | None:
             reply = self.send(vote(candidate, term, log))
             terms.add(reply["term"])
-            if len(terms) > 5:  # elections of its own are much rarer
+            if len(terms) > 5:  # the node's own elections can't explain this many terms
                 raise Wrong(f"{self.node} saw term {term} in a request and should have jumped straight to that term.")
             return reply if reply["granted"] or reply["term"] >= term else None
 
@@ -255,7 +259,7 @@ class RaftPeers(Peers):
         return reply
 
     def get_vote(self, candidate: str, term: int, log: Terms = ()) -> None:
-        """The same, and the rest of the scenario assumes that the node has granted it."""
+        """Like `vote`, but record an obstacle if the vote is denied, because the rest of the scenario depends on it."""
         if not self.vote(candidate, term, log)["granted"]:
             self.note_obstacle(
                 f"This scenario needs {self.node} to vote for {candidate} in term {term}, but it denied the vote."
@@ -264,20 +268,20 @@ class RaftPeers(Peers):
     def append_request(
         self, leader: str, term: int, log: Terms, start: int = 0, end: int | None = None, committed: int = 0
     ) -> Message:
-        """The message in which a played leader sends `log[start:end]` of its log."""
+        """Build the `append` request in which a fake leader sends `log[start:end]`."""
         request = heartbeat(leader, term, start, log[start - 1] if start else 0)
         return {**request, "entries": self.entries(log)[start:end], "committed": committed}
 
     def append(
         self, leader: str, term: int, log: Terms, start: int = 0, end: int | None = None, committed: int = 0
     ) -> Message:
-        """A played leader sends `log[start:end]` of its log."""
+        """Send the node `log[start:end]` from a fake leader, and return the reply."""
         self.story.logs.set(leader, log)
         return self.send(self.append_request(leader, term, log, start, end, committed))
 
     @setup()
     def replicate(self, leader: str, term: int, log: Terms, start: int = 0, committed: int = 0) -> None:
-        """The same as `append`, but the node must accept."""
+        """Like `append`, but fail unless the node accepts the entries."""
         if not self.append(leader, term, log, start, committed=committed)["matches"]:
             raise Wrong(
                 f"{self.node} should have accepted this `append`: its log has everything that precedes these entries."
@@ -285,10 +289,10 @@ class RaftPeers(Peers):
 
     @setup()
     def preload(self, log: Terms) -> None:
-        """Begin the story at a point where the node has this log, none of it committed."""
+        """Give the node this log, with nothing committed, and start the story from that point."""
 
         def takes(start: int) -> bool:
-            term = max(log[-1], self.status()["term"])  # a long log takes a while, and the node may campaign meanwhile
+            term = max(log[-1], self.status()["term"])  # the node may start an election while a long log loads
             with suppress(Interrupted):
                 return bool(self.append("n1", term, log, start, start + PRELOADED_AT_ONCE)["matches"])
             return False
@@ -300,7 +304,7 @@ class RaftPeers(Peers):
         self.tell(f"{self.node} was in term {self.term}, and its log was {show_log(log)}.")
 
     def expect_log(self, leader: str, term: int, log: Terms, otherwise: str) -> None:
-        """The node must have exactly this log. Its length is in `status`, and a heartbeat asks for its last term."""
+        """Check that the node has exactly this log, using `status` for the length and a heartbeat for the last term."""
         length = self.undisturbed(self.status())["last"]
         if length != len(log):
             raise Wrong(f"{self.node}'s log has length {length}, but the log should be {show_log(log)}. {otherwise}")
@@ -310,14 +314,14 @@ class RaftPeers(Peers):
     # --- the node as candidate and leader ------------------------------------------------------------------------
 
     def candidacies(self) -> dict[int, Message]:
-        """By term: the node's requests for votes."""
+        """Return the node's vote requests by term."""
         return {
             request["term"]: request for peer in self.peers.values() for request in peer.sent_to_it if is_vote(request)
         }
 
     @setup()
     def candidacy(self, term_min: int) -> Message:
-        """Wait until the node campaigns in this term or a later one. Return its request for votes."""
+        """Wait until the node starts an election in term `term_min` or later. Return its vote request."""
 
         def latest() -> Message | None:
             term = max(self.candidacies(), default=-1)
@@ -336,13 +340,16 @@ class RaftPeers(Peers):
         return request
 
     def terms_led(self) -> set[int]:
-        """The terms in which the node has sent the messages of a leader, or now calls itself one."""
+        """Return the terms in which the node sent an `append`, plus its current term if it claims to be the leader."""
         status = self.status()
         appends = [request for peer in self.peers.values() for request in peer.sent_to_it if is_append(request)]
         return {request["term"] for request in appends} | ({status["term"]} if status["role"] == "leader" else set())
 
     def elect(self, n1: Filter = nothing, n2: Filter = nothing, voter: str = "n1") -> int:
-        """One peer votes for the node. After that, both get what their filters let through. Returns the new term."""
+        """Elect the node with the vote of `voter`, and return the new term.
+
+        After that, the filters `n1` and `n2` decide which of the node's requests reach each peer.
+        """
         term_before, filters = self.term, {"n1": n1, "n2": n2}
         for name, hears in filters.items():
             self.hear(_appends(hears), name)
@@ -353,7 +360,7 @@ class RaftPeers(Peers):
 
     @setup()
     def wait_until_elected(self, voter: str) -> int:
-        """Wait until the node leads in a new term, and return that."""
+        """Wait until the node becomes the leader of a new term, and return that term."""
         try:
             self.term = self.wait(
                 lambda: max((term for term in self.terms_led() if term > self.term), default=None),
@@ -365,12 +372,15 @@ class RaftPeers(Peers):
         return self.term
 
     def _expect_any_candidacy(self) -> None:
-        """After a failure: a node that does not campaign even when it is left alone has a more basic fault."""
+        """After a failure, check for a more basic bug: a node that never starts an election, even when left alone."""
         if self.is_running(self.node) and not self.poll(self.candidacies, IGNORING_S_MAX):
             raise Blocked(f"The checker waited for {self.node} to ask for votes, but it never did.")
 
     def elect_by(self, voters: str, hears: Filter = everything) -> None:
-        """Several peers vote for the node, and then get what the filter lets through. The others are silent."""
+        """Elect the node with the votes of several peers.
+
+        After that, the voters receive the requests that `hears` lets through. The other peers receive nothing.
+        """
         term = self.term
         self.hear(nothing)
         self.hear(lambda request: request["term"] > term if is_vote(request) else hears(request), *voters.split())
@@ -378,7 +388,7 @@ class RaftPeers(Peers):
 
     @setup()
     def lead_with(self, voters: str) -> None:
-        """The same, and wait until the node has committed its `noop`."""
+        """Like `elect_by`, but also wait until the node has committed its `noop`."""
         length = self.status()["last"]
         self.elect_by(voters)
         self.wait_in_term(
@@ -388,10 +398,13 @@ class RaftPeers(Peers):
         )
 
     def expect_defeat(self, voters: Sequence[str], reason: str) -> None:
-        """Only these peers vote for the node, if it asks them. It must not lead, but campaign again."""
+        """Let only these peers vote for the node.
+
+        Check that it loses and then starts another election.
+        """
         self.candidacy(self.term + 1)
         self.hear(is_vote, *voters)
-        self.term += 1  # the first one in which its requests are sure to arrive
+        self.term += 1  # the first term in which the node's vote requests are sure to be delivered
         with setup():
             self.wait(
                 lambda: self.terms_led() or max(self.candidacies()) > self.term,
@@ -401,36 +414,40 @@ class RaftPeers(Peers):
             raise Wrong(f"{self.node} became the leader, even though {reason}.")
 
     def wait_in_term(self, find: Callable[[], object], otherwise: str) -> None:
-        """The same as `wait`, for something that the node must do in its present term."""
+        """Like `wait`, but raise Interrupted if the node leaves its current term before `find` succeeds."""
         if self.wait(lambda: bool(find()) or self.status()["term"] > self.term, otherwise) and not find():
             raise Interrupted(otherwise)
 
     @setup()
     def wait_for_write(self, name: str, value: str) -> int:
-        """Wait until a peer has the write of this value. Return the number of its entry."""
+        """Wait until a peer has received the write of `value`. Return the number of that entry."""
         self.wait_in_term(lambda: self[name].number_of(value), f"{name} did not receive the write.")
         return self[name].number_of(value) or 0
 
     # --- the node's election timer -------------------------------------------------------------------------------
 
     def expect_no_election(self, send: Callable[[], object], otherwise: str) -> None:
-        """Measure the node's timeout. Then repeat a message that must restart the timer, for three times as long.
+        """Check that the message sent by `send` resets the node's election timer.
 
-        The next timeout is random, and may be twice the measured one.
+        First measure the node's election timeout, then keep sending the message for three times as long. The margin is
+        needed because the next timeout is random and may be twice the measured one.
         """
         began = time.monotonic()
         self.term = self.candidacy(self.term + 1)["term"] + 10
         if self._campaigns_despite(send, max(TRIAL_S_MIN, 3 * (time.monotonic() - began))):
-            raise Interrupted(otherwise)  # on a busy machine, the check itself may have been late
+            raise Interrupted(otherwise)  # on a busy machine, the checker itself may have been late
 
     def expect_election(self, send: Callable[[], object], otherwise: str) -> None:
-        """Repeat a message that must not restart the timer, until the node campaigns."""
+        """Check that the message sent by `send` doesn't reset the election timer.
+
+        Keep sending the message until the node starts an election.
+        """
         if not self._campaigns_despite(send, WAIT_S):
             self._expect_any_candidacy()
             raise Wrong(f"{otherwise} The checker waited for {WAIT_S:.0f} seconds.")
 
     def _campaigns_despite(self, send: Callable[[], object], limit_s: float) -> bool:
-        """Call `send` again and again, for at most `limit_s`. Return whether the node has campaigned meanwhile."""
+        """Call `send` repeatedly for up to `limit_s`. Return whether the node started an election during that time."""
         term = self.term
         deadline = time.monotonic() + limit_s
 
@@ -450,7 +467,7 @@ class RaftPeers(Peers):
 
 
 class FivePeers(RaftPeers):
-    """n3 is one of five nodes. That is optional: a program that doesn't read COURSE_NODES has only three."""
+    """Runs n3 in a five-node cluster. This is optional: a program that ignores COURSE_NODES assumes three nodes."""
 
     registered = first_members = (*NAMES, *NEW_NAMES)
 
@@ -463,7 +480,7 @@ class FivePeers(RaftPeers):
 
 
 class RaftPeersAndDisk(RaftPeers):
-    """The same, and the node has a disk that can lose its power."""
+    """Like `RaftPeers`, but the node has a disk that can lose power."""
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
         super().__init__(program, directory, version)
@@ -471,14 +488,14 @@ class RaftPeersAndDisk(RaftPeers):
 
     @setup()
     def restart(self) -> None:
-        """Kill the node, and start it again. Its files stay as they are."""
+        """Kill the node and restart it, leaving its files unchanged."""
         self.kill(self.node)
         self.disk.withdraw("hangs")
         self.start(self.node)
 
     @setup()
     def cut_power(self, tear: Callable[[bytes], bytes] = lambda unsynced: b"", keeps_names: bool = False) -> None:
-        """The same, but its files lose what was not synced. For `keeps_names`, see `Disk.sync_names`."""
+        """Like `restart`, but discard all unsynced data first. For `keeps_names`, see `Disk.sync_names`."""
         self.end(self.node)
         sentences = [f"{self.node} lost power."]
         if keeps_names:
@@ -491,12 +508,12 @@ class RaftPeersAndDisk(RaftPeers):
 
 
 def vote(candidate: str, term: int, log: Terms = ()) -> Message:
-    """The request of a candidate with this log."""
+    """Build the `vote` request of a candidate with this log."""
     return {"op": "vote", "term": term, "candidate": candidate, "last_term": log[-1] if log else 0, "length": len(log)}
 
 
 def heartbeat(leader: str, term: int, start: int, term_before: int) -> Message:
-    """The `append` that only asks whether a node has an entry."""
+    """Build an empty `append`, which only checks whether the node has a given entry."""
     return {
         "op": "append",
         "term": term,

@@ -1,33 +1,34 @@
 """Describes a node's files before and after its restarts.
 
-A node that forgot something didn't save it, didn't load it, or destroyed it during startup. Only the files from before
-the restart can tell these apart. If startup destroys data after loading it, the loss shows one restart later.
+If a node forgets something, it either didn't save it, didn't load it, or destroyed it during startup. Only the files
+from before the restart can distinguish these cases. If startup destroys data after loading it, the loss shows up one
+restart later.
 """
 
 from collections.abc import Sequence
 from typing import NamedTuple
 
-LINES_SHOWN = 4  # at each end of a file, because a snapshot comes first and the latest records come last
-BYTES_SHOWN = 80  # at each end of a line
+LINES_SHOWN = 4  # lines shown from each end of a file, since a snapshot comes first and the latest records come last
+BYTES_SHOWN = 80  # bytes shown from each end of a line
 
 
 class FileAtRestart(NamedTuple):
-    """A file's contents before a node restarted, and once it responded again."""
+    """A file's contents before a node restarted, and after the node began responding again."""
 
     name: str
     before: bytes
-    after: bytes | None  # None if it no longer existed
+    after: bytes | None  # None if the file no longer existed
 
     def has_lost_data(self) -> bool:
-        """Whether startup did more than append to the file."""
+        """Return whether startup removed or overwrote any of the file's contents."""
         return not (self.after or b"").startswith(self.before)
 
 
 def describe(restarts: Sequence[Sequence[FileAtRestart]]) -> str:
-    """The files at the last restart, and which code to check. Empty if there are no files to show."""
+    """Describe the files at the last restart and suggest which code to check. Return "" if there are no files."""
     if not restarts or not restarts[-1]:
         return ""
-    last = [file for file in restarts[-1] if file.before or file.after] or restarts[-1]  # a lock file is always empty
+    last = [file for file in restarts[-1] if file.before or file.after] or restarts[-1]  # skip empty lock files
     earlier = [file for files in restarts[:-1] for file in files if file.has_lost_data()][-1:]
     lines = [line for file in earlier for line in _history(file, "an earlier restart")]
     lines += [line for file in last for line in _history(file, "the last restart")]

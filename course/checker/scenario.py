@@ -1,4 +1,4 @@
-"""Scenarios, and their outcomes. A scenario is a function in course/rules, and its docstring is its rule."""
+"""Scenarios and their outcomes. A scenario is a function in course/rules whose docstring states the rule it tests."""
 
 import inspect
 import re
@@ -22,72 +22,74 @@ Scenario = Callable[[Any], None]
 
 
 def scenarios_in(module: ModuleType) -> list[Scenario]:
-    """The public functions of a file in course/rules, in their order."""
+    """Return the public functions of a module in course/rules, in definition order."""
     functions = [value for name, value in vars(module).items() if inspect.isfunction(value) and name[0] != "_"]
     return [function for function in functions if function.__module__ == module.__name__]
 
 
 def needs(scenario: Scenario) -> Any:
-    """The class of a scenario's argument, which says what it runs on."""
+    """Return the class of a scenario's parameter, which determines the setup that the scenario runs on."""
     return next(iter(inspect.signature(scenario, eval_str=True).parameters.values())).annotation
 
 
 def rule_of(scenario: Scenario) -> str:
-    """The first paragraph of a scenario's docstring."""
+    """Return a scenario's rule, which is the first paragraph of its docstring."""
     return (inspect.getdoc(scenario) or "").partition("\n\n")[0]
 
 
 @dataclass
 class Record:
-    """The last attempt at a scenario, however it has ended."""
+    """The recording of the last attempt at a scenario, whether it passed or failed."""
 
     steps: list[Step] = field(default_factory=list)
-    logs: dict[str, Log] = field(default_factory=dict)  # at the end
-    output: dict[str, str] = field(default_factory=dict)  # by process
+    logs: dict[str, Log] = field(default_factory=dict)  # each node's log at the end of the run
+    output: dict[str, str] = field(default_factory=dict)  # the output of each process
     is_skipped: bool = False
-    seed: int | None = None  # with which the simulation repeats it. None after a run on real time
-    actions: list[Any] = field(default_factory=list)  # of a random schedule; only course/schedules looks inside
-    # The program's files, by relative path. Equal runs may differ here, because SQLite adds random bytes.
+    seed: int | None = None  # reproduces the run in the simulation; None if it ran in real time
+    actions: list[Any] = field(default_factory=list)  # a random schedule's actions; opaque outside course/schedules
+    # The program's files, by relative path. These may differ between identical runs, because SQLite adds random bytes.
     files: dict[str, bytes] = field(default_factory=dict, compare=False)
-    figures: dict[str, int] = field(default_factory=dict)  # of a measured run, by quantity
+    figures: dict[str, int] = field(default_factory=dict)  # the results of a measured run, by metric
 
 
 @dataclass
 class Failure:
-    """A scenario that has ended badly."""
+    """Describes a failed scenario and the evidence for its cause."""
 
     scenario: Scenario
     steps: list[Step]
     wrong: str
     crash: Crash | None = None
-    last_words: str = ""  # of a process that has ended
+    last_words: str = ""  # the final output of any process that exited
     is_stuck: bool = False
-    suspects: list[str] = field(default_factory=list)  # sentences about threads or lines that may have caused it
-    seed: int | None = None  # of a random schedule
-    rule: str = ""  # that a random schedule has found broken, in the form of a scenario's docstring
-    is_judged: bool = True  # if not, `wrong` says why, and the program may be correct
-    is_blocked: bool = False  # the scenario has not got as far as testing its rule
+    suspects: list[str] = field(default_factory=list)  # descriptions of threads or lines that may be the cause
+    seed: int | None = None  # set only for a random schedule
+    rule: str = ""  # the rule that a random schedule found broken, formatted like a scenario's docstring
+    is_judged: bool = True  # if False, the program may be correct, and `wrong` says why it couldn't be judged
+    is_blocked: bool = False  # the scenario failed before it could test its rule
     next_task: str = ""  # a sentence about a method that the student has yet to write
-    repetitions: list[str] = field(default_factory=list)  # of a stall; see traffic.py
-    threads: list[str] = field(default_factory=list)  # if something did not happen; see threads.py
-    lost_threads: dict[str, str] = field(default_factory=dict)  # by method: a sentence, if it ended too early
-    is_absence: bool = False  # something did not happen, and nothing forbidden did
+    repetitions: list[str] = field(default_factory=list)  # the messages that repeated during a stall; see traffic.py
+    # What the threads were doing, if the failure is that something didn't happen. See threads.py.
+    threads: list[str] = field(default_factory=list)
+    lost_threads: dict[str, str] = field(default_factory=dict)  # threads that exited early, keyed by method name
+    is_absence: bool = False  # an expected event never happened, but nothing forbidden happened either
     logged_errors: str = ""  # tracebacks of exceptions that the program handled
-    saved_data: str = ""  # of a node that restarted; see restarts.py
-    open_tasks: dict[Task, str] = field(default_factory=dict)  # each with its sentence; `next_task` is one of those
-    places: list[str] = field(default_factory=list)  # methods that the failing run implicates, the likeliest first
+    saved_data: str = ""  # describes the files of a node that restarted; see restarts.py
+    # Maps each unfinished task to the sentence that describes it. `next_task` is one of these sentences.
+    open_tasks: dict[Task, str] = field(default_factory=dict)
+    places: list[str] = field(default_factory=list)  # methods that the failing run implicates, most likely first
 
     def blames_its_rule(self) -> bool:
-        """Whether the program has broken the rule. If not, the scenario has only come across another fault."""
+        """Return whether the program broke the scenario's rule, as opposed to failing for some other reason."""
         has_other_cause = self.crash or self.is_stuck or self.next_task or (self.suspects and not self.rule)
         return self.is_judged and not self.is_blocked and not has_other_cause
 
     def has_ended(self) -> bool:
-        """Whether the program has crashed, or has given up with a message."""
+        """Return whether the program crashed or exited with a message."""
         return bool(self.crash or self.last_words)
 
     def verdict(self, width: int = WIDTH) -> dict[str, str]:
-        """All that follows the story, by its titles."""
+        """Return the sections of the report that follow the story, keyed by title."""
         if not self.is_judged:
             return {"The checker could not judge this rule:": rule_of(self.scenario), "The reason:": self.wrong}
         crash = self.crash
@@ -96,7 +98,7 @@ class Failure:
         if self.is_absence and any(name in " ".join(harm.split()) for name in SAFETY):
             harm = ""  # a node can't break a safety property by doing nothing
         went_wrong = "This went wrong before the rule could be tested:" if self.is_blocked else "This went wrong:"
-        # The list of threads says more about their locks.
+        # Drop the sentences about locks if there is a thread list, which covers them in more detail.
         wrong = re.sub(r"\nA thread .*\block\b.*", "", self.wrong) if self.threads and not crash else self.wrong
         parts = {
             "The program crashed:": f"{crash.place}\n\n{crash.traceback}" if crash else "",
@@ -117,10 +119,10 @@ class Failure:
         return self.report()
 
     def report(self, width: int = WIDTH) -> str:
-        """The story and the verdict."""
+        """Return the full report: the story followed by the verdict."""
         steps = [step.text for step in self.steps]
-        if len(steps) > STEPS_SHOWN and self.seed is None:  # a shrunk story has no step to spare
-            middle = self.steps[4 : 5 - STEPS_SHOWN]  # its last snapshot may explain the log at the end
+        if len(steps) > STEPS_SHOWN and self.seed is None:  # a random schedule is already shrunk, so every step matters
+            middle = self.steps[4 : 5 - STEPS_SHOWN]  # the last snapshot in these steps may explain the final log
             installs = [step.text for step in middle if step.exchange and is_install(step.exchange.request or {})]
             steps = [*steps[:4], *(["…", installs[-1]] if installs else []), "…", *steps[5 - STEPS_SHOWN :]]
         parts = {"This happened:": "\n".join(_wrap(step, width, "- ") for step in steps), **self.verdict(width)}
@@ -129,16 +131,16 @@ class Failure:
 
 @dataclass
 class Outcome:
-    """The end of an attempt at a scenario."""
+    """The result of one attempt at a scenario."""
 
     failure: Failure | None
     record: Record = field(default_factory=Record)
     is_interrupted: bool = False  # see `Interrupted`
-    has_started: bool = True  # all processes have answered before the first step
+    has_started: bool = True  # whether every process responded before the first step
 
     @classmethod
     def unjudged(cls, scenario: Scenario, reason: str) -> "Outcome":
-        """The check can't say whether the program keeps the rule."""
+        """Return an outcome for a run in which the checker couldn't tell whether the program follows the rule."""
         return cls(Failure(scenario, [], reason, is_judged=False))
 
 

@@ -1,4 +1,7 @@
-"""Slips in Python that raise no exception, such as a forgotten `self.`. They look like mistakes about Raft."""
+"""Finds Python mistakes that don't raise an exception, such as a forgotten `self.`.
+
+Their symptoms are easy to mistake for bugs in the Raft logic.
+"""
 
 import ast
 from collections.abc import Iterator
@@ -8,7 +11,7 @@ from course.checker.source import Function, Source
 
 
 def slips_in(source: Source) -> list[str]:
-    """A sentence for each line of the class `Node` that can hardly do what its author meant."""
+    """Return a sentence for each line in the `Node` class that is unlikely to do what its author intended."""
     state = _attributes(source.methods["__init__"], ast.Store) if "__init__" in source.methods else set()
     known = state | _attributes(source.tree, ast.Load)
     return [

@@ -1,6 +1,6 @@
-"""Played peers that have snapshots, as versions 3.4 and later do.
+"""Fake peers that support snapshots, for versions 3.4 and later.
 
-Each of their entries adds 1 to a counter. So the count shows an entry that was skipped, or applied twice.
+Each of their entries increments a counter, so the count reveals whether an entry was skipped or applied twice.
 """
 
 from collections.abc import Sequence
@@ -16,18 +16,21 @@ from course.checker.story import Blocked, Message, Wrong, setup, show
 
 
 class SnapshotPeers(RaftPeersAndDisk):
-    """n1 and n2 are played, and n3 is real."""
+    """Impersonates n1 and n2, and exchanges snapshots with the real node, n3."""
 
     def knows(self, request: Message) -> bool:
-        """Here, an `install` of another form is a mistake."""
+        """Return whether the fake peers handle this kind of request.
+
+        Here, a nonstandard `install` is malformed.
+        """
         return request.get("op") in list(self.requests)
 
     def command_of(self, number: int, term: int) -> Message:
-        """The command in an entry of a played leader."""
+        """Return the command for an entry in a fake leader's log."""
         return incr(COUNTER)
 
     def base(self) -> int:
-        """The number of entries that the node's snapshot stands for."""
+        """Return the number of entries that the node's snapshot covers."""
         status = self.status()
         if type(status.get("base")) is not int:
             flaw = difference({"log": {"base": int}}, status, allows_more=True)
@@ -36,12 +39,12 @@ class SnapshotPeers(RaftPeersAndDisk):
 
     @setup()
     def take_snapshot(self) -> None:
-        """A client asks the node for a snapshot, which must stand for all that is committed."""
+        """Ask the node to take a snapshot, and check that the snapshot covers every committed entry."""
         request, committed = {"op": "snapshot"}, int(self.status()["commit"])
 
         def is_taken() -> bool:
             reply = self.call(self.node, request) or {}
-            self.status()  # so that the diagram of this step has the snapshot
+            self.status()  # refresh the logs, so that this step's diagram shows the snapshot
             self.story.tell_of_client(self.node, request, reply)
             if not reply.get("ok"):
                 raise Blocked(f"{self.node} should have taken a snapshot and replied with `ok`.")
@@ -54,7 +57,7 @@ class SnapshotPeers(RaftPeersAndDisk):
             )
 
     def install_request(self, leader: str, term: int, log: Terms, sessions: Sequence[object] = ()) -> Message:
-        """The message in which a played leader sends its snapshot of this log."""
+        """Build the `install` request in which a fake leader sends a snapshot of this log."""
         entries = self.entries(log)
         snapshot = {
             "base": len(log),
@@ -68,7 +71,7 @@ class SnapshotPeers(RaftPeersAndDisk):
 
     @setup()
     def install(self, leader: str, term: int, log: Terms, sessions: Sequence[object] = ()) -> None:
-        """Send that message. The node must accept."""
+        """Send the node a snapshot of this log, and fail unless the node accepts it."""
         if not self.send(self.install_request(leader, term, log, sessions))["matches"]:
             raise Wrong(
                 f"{self.node} should have accepted the snapshot. Otherwise the leader will keep resending it forever."
@@ -76,9 +79,9 @@ class SnapshotPeers(RaftPeersAndDisk):
 
     @setup()
     def wait_for_snapshot(self, name: str, hears: Filter = everything) -> Message | None:
-        """Connect a peer that is behind, and return the next snapshot that the node sends it.
+        """Connect a lagging peer, and return the next snapshot that the node sends it.
 
-        Return None if the node has kept the missing entries despite its snapshot, and sends those instead.
+        Return None if the node kept the missing entries despite its snapshot and sends those instead.
         """
         sent, count, length = self[name].sent_to_it, len(self[name].sent_to_it), len(self[name].log)
 
@@ -86,7 +89,7 @@ class SnapshotPeers(RaftPeersAndDisk):
             return [request["snapshot"] for request in sent[count:] if "snapshot" in request]
 
         def has_the_next_entry() -> bool:
-            with self._lock:  # so that the message that brought it is in `sent`
+            with self._lock:  # ensures that the message that delivered the entry is already in `sent`
                 return len(self[name].log) > length
 
         self.hear(hears, name)
@@ -104,7 +107,10 @@ class SnapshotPeers(RaftPeersAndDisk):
         return None
 
     def expect_data(self, log: Terms) -> None:
-        """The node's data must be that of this log. Only a leader has to tell, so it is elected first."""
+        """Check that the node's data is the result of applying this log.
+
+        Only a leader is required to serve its data, so the node is elected first.
+        """
         self.give_log("n1", log)
         self.elect(everything)
         if self.do(incr(COUNTER)).get("value") != len(log) + 1:

@@ -1,4 +1,4 @@
-"""The text of the program, in which the check looks for the cause of a failure."""
+"""Parses the program's source code, which the checker searches for the cause of a failure."""
 
 import ast
 import threading
@@ -12,13 +12,16 @@ _parsing = threading.Lock()
 
 
 def parse(text: str) -> ast.Module:
-    """`ast.parse` for code that runs in threads: in Python 3.11.2, overlapping calls raise SystemError (gh-106905)."""
+    """Call `ast.parse` under a lock, because concurrent calls raise SystemError in Python 3.11.2 (gh-106905)."""
     with _parsing:
         return ast.parse(text)
 
 
 class Source:
-    """A program that can't be parsed counts as empty, because its crash says all there is to say."""
+    """A program's parsed source.
+
+    A file that can't be parsed is treated as empty, because the crash report already explains the error.
+    """
 
     def __init__(self, path: str) -> None:
         try:
@@ -36,20 +39,23 @@ class Source:
                     self._definitions[name] = part
 
     def text_of(self, method: str) -> str:
-        """A method of `Node`, with its comments."""
+        """Return the source of a `Node` method, including its comments."""
         return ast.get_source_segment(self._text, self.methods[method]) or ""
 
     def has_string(self, string: str) -> bool:
-        """Whether the code has exactly this string."""
+        """Return whether the code contains exactly this string literal."""
         return any(isinstance(part, ast.Constant) and part.value == string for part in ast.walk(self.tree))
 
     def reads(self, attribute: str) -> bool:
-        """Whether the code reads an attribute of this name."""
+        """Return whether the code reads an attribute with this name."""
         parts = [part for part in ast.walk(self.tree) if isinstance(part, ast.Attribute) and part.attr == attribute]
         return any(isinstance(part.ctx, ast.Load) for part in parts)
 
     def words_in(self, method: str, unfollowed: Collection[str]) -> set[str]:
-        """The names and strings in a method, and in the helpers and constants that it uses, except the `unfollowed`."""
+        """Return the names and strings in a method and, recursively, in the helpers and constants that it uses.
+
+        The helpers and constants named in `unfollowed` are not searched.
+        """
         words: set[str] = set()
         waiting: list[ast.stmt] = [self.methods[method]]
         while waiting:

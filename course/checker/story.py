@@ -1,8 +1,8 @@
-"""The story of a scenario, and the ways in which it can end badly.
+"""The story of a scenario (its steps, in plain sentences), and the exceptions that signal a failure.
 
-Most steps of a scenario are its setup: they elect a leader, or fill a log. A failure there says nothing about the
-scenario's rule. So the helpers for such steps are marked with `@setup()`. If a rule is about that very step, its
-scenario calls the helper inside `with the_point():`.
+Most steps of a scenario are setup, such as electing a leader or filling a log. A failure during setup says nothing
+about the scenario's rule, so the helpers for these steps are decorated with `@setup()`. If a rule is about one of
+these steps, its scenario calls the helper inside `with the_point():`.
 """
 
 import json
@@ -17,8 +17,8 @@ from course.checker.logs import Log, Logs
 from course.checker.raft_messages import Message as Message
 from course.checker.traffic import Traffic
 
-CLIENT = "client"  # in the place of a node's name
-SHOWN_MAX = 300  # characters of one message
+CLIENT = "client"  # used instead of a node name when the sender is a client
+SHOWN_MAX = 300  # the maximum number of characters shown per message
 SILENCE_S = 1.0
 
 
@@ -29,27 +29,33 @@ class Wrong(Exception):
 
 
 class Blocked(Wrong):
-    """Something more basic than the scenario's rule has failed, such as the form of a message. It blames no rule."""
+    """The scenario hit a basic problem, such as a malformed message, before it could test its rule.
+
+    The report therefore doesn't blame the rule.
+    """
 
 
 class Stalled(Wrong):
-    """The check has waited in vain. The story then shows the messages that kept repeating meanwhile."""
+    """The checker timed out waiting for the program.
+
+    The report shows the messages that kept repeating in the meantime.
+    """
 
 
 class Interrupted(Wrong):
-    """A timer of the program came between two steps. So the scenario proves nothing.
+    """One of the program's timers fired between two steps, so the attempt is inconclusive.
 
-    The scenario begins again. Only a program that interrupts every attempt is wrong.
+    The checker retries the scenario. The program fails only if every attempt is interrupted.
     """
 
 
 class Declined(Interrupted):
-    """The leader turned a write down. It may do so until its `noop` is committed."""
+    """The leader rejected a write, which it is allowed to do until its `noop` is committed."""
 
 
 @contextmanager
 def setup() -> Iterator[None]:
-    """A failure in this block or function does not blame the scenario's rule."""
+    """Mark a block or function as setup, so that a failure inside it isn't blamed on the scenario's rule."""
     try:
         yield
     except Wrong as wrong:
@@ -59,7 +65,7 @@ def setup() -> Iterator[None]:
 
 @contextmanager
 def the_point() -> Iterator[None]:
-    """The scenario's rule demands these steps, which other scenarios use as their setup."""
+    """Blame a failure in this block on the scenario's rule, even if it occurs in a helper that is marked as setup."""
     try:
         yield
     except Wrong as wrong:
@@ -69,19 +75,19 @@ def the_point() -> Iterator[None]:
 
 @dataclass(frozen=True)
 class Exchange:
-    """A request and its reply, for the page that draws the story."""
+    """A request and its reply, as drawn on the story's web page."""
 
     sender: str
     receiver: str
-    request: Message | None  # None: the step has only a reply that was held back
+    request: Message | None  # None if this step shows only a delayed reply
     reply: Message | None = None
-    is_lost: bool = False  # the request does not arrive
-    is_held: bool = False  # the reply stays in the network for now
+    is_lost: bool = False  # the request never arrives
+    is_held: bool = False  # the network is holding back the reply
 
 
 @dataclass(frozen=True)
 class Step:
-    """One step of a story, and the logs after it."""
+    """One step of a story, and the nodes' logs after that step."""
 
     text: str
     exchange: Exchange | None
@@ -89,7 +95,7 @@ class Step:
 
 
 class Story:
-    """The steps of a scenario, in sentences. `on_step` gets each new one."""
+    """The steps of a scenario, in plain sentences. `on_step` is called with each new step."""
 
     def __init__(self, on_step: Callable[[str], None]) -> None:
         self.steps: list[Step] = []
@@ -110,11 +116,11 @@ class Story:
                 self._on_step(step)
 
     def ends_in_silence(self) -> bool:
-        """Whether nothing new has happened for a while."""
+        """Return whether no step has been added for at least SILENCE_S."""
         return time.monotonic() - self._told_at >= SILENCE_S
 
     def left_a_client_waiting(self) -> bool:
-        """Whether the last client got no reply, or the error `timeout`."""
+        """Return whether the last client request got no reply or a `timeout` error."""
         for step in reversed(self.steps):
             if step.exchange and step.exchange.sender == CLIENT:
                 return step.text.endswith("no reply.") or (step.exchange.reply or {}).get("error") == "timeout"
@@ -122,7 +128,7 @@ class Story:
 
     @contextmanager
     def skipping(self) -> Iterator[None]:
-        """Leave out the steps of this block, which only repeat earlier ones."""
+        """Omit the steps in this block from the story. Use this when they only repeat earlier steps."""
         self._is_skipping = True
         try:
             yield
@@ -130,25 +136,25 @@ class Story:
             self._is_skipping = False
 
     def tell_of_client(self, node: str, request: Message, reply: Message | None) -> None:
-        """Add a client's request, and the reply of the node."""
+        """Add a step for a client request and the node's reply."""
         step = f"A client asked {node}: {show(request)}\n{show(reply) if reply else 'It got no reply.'}"
         self.tell(step, Exchange(CLIENT, node, request, reply or None))
 
     def note(self, step: str, exchange: Exchange | None = None) -> None:
-        """Add a step that the program takes, unless it has taken the same one before, like a heartbeat."""
+        """Add a step that the program takes, unless the story already has it (a repeated heartbeat, for example)."""
         if step not in self._noted:
             self._noted.add(step)
             self.tell(step, exchange)
 
 
 def show(message: object) -> str:
-    """A message as `nc` shows it, without the middle of a long one."""
+    """Format a message as compact JSON, the way `nc` shows it. If it is long, omit the middle."""
     text = json.dumps(message, separators=(",", ":"), ensure_ascii=False)
     return text if len(text) <= SHOWN_MAX else f"{text[: SHOWN_MAX // 2]} … {text[-SHOWN_MAX // 2 :]}"
 
 
 def show_log(terms: Sequence[int]) -> str:
-    """A log as the paper draws it, by the terms of its entries: [10 10 20]. A long run is counted: [1000×10 20]."""
+    """Format a log as its entries' terms, like the Raft paper: [10 10 20]. Long runs are abbreviated: [1000×10 20]."""
     runs = [(term, len(list(run))) for term, run in groupby(terms)]
     return (
         "[" + " ".join(f"{count}×{term}" if count > 5 else " ".join([str(term)] * count) for term, count in runs) + "]"
@@ -156,5 +162,5 @@ def show_log(terms: Sequence[int]) -> str:
 
 
 def listed(names: Sequence[str]) -> str:
-    """Such as "n1, n2 and n3"."""
+    """Join names into an English list, such as "n1, n2 and n3"."""
     return f"{', '.join(names[:-1])} and {names[-1]}" if len(names) > 1 else names[0]

@@ -1,7 +1,8 @@
-"""The tasks of docs/course/write.md and finish.md, and which of them a program has not done yet.
+"""Lists the tasks in docs/course/write.md and finish.md, and detects which ones a program hasn't done yet.
 
-A TODO comment proves nothing: students leave it above their code, or delete it from an empty method. So this looks at
-the code, and says only what it has seen there. It explains a failure, and never causes one.
+A TODO comment proves nothing: students leave it above finished code, or delete it from an empty method. This module
+therefore inspects the code itself and reports only what it finds there. Its findings can explain a failure, but never
+cause one.
 """
 
 import ast
@@ -13,12 +14,12 @@ from course.checker.source import Source, parse
 
 
 class Task(NamedTuple):
-    """A method to write, or to extend."""
+    """A method that the student has to write or extend."""
 
     stage: str
     method: str
-    word: str = ""  # if the method exists already: a name or a string that the new part needs
-    is_urgent: bool = False  # it completes the task before it. Until then, any scenario may fail
+    word: str = ""  # for a task that extends a method: a name or string that the new code must use
+    is_urgent: bool = False  # this task completes the previous one, and any scenario may fail until it is done
 
 
 TASKS = [
@@ -77,7 +78,7 @@ TASKS = [
     Task("members", "join"),
     Task("members", "start", "join"),
 ]
-"""In the order of the text."""
+"""All tasks, in the order in which the manual presents them."""
 
 SECOND_PARTS = {
     "length": Task("snapshots", "term_before", "base_term"),
@@ -88,9 +89,9 @@ SECOND_PARTS = {
     "rewrite_file": Task("snapshots", "take_snapshot", "rewrite_file"),
     "load": Task("snapshots", "restore", "applied"),
 }
-"""By the method of a task in the same stage: another method that it includes, since neither can be tested alone."""
+"""Maps a task's method to a second method that belongs to the same task, because neither can be tested alone."""
 
-LATER_STAGES = ("sessions", "snapshots", "members")  # those of finish.md, which have no TODOs
+LATER_STAGES = ("sessions", "snapshots", "members")  # the stages in finish.md, which have no TODO comments
 STILL_A_TODO = "is still a TODO"
 
 PLACEHOLDERS = {
@@ -100,22 +101,22 @@ PLACEHOLDERS = {
     "vote_for": "self.vote = candidate",
     "store": "self.log[start:] = entries",
 }
-"""By method: a line that lets the earlier stages pass while the method is unwritten. The others get `pass`."""
+"""The stub body of each unwritten method, which lets earlier stages pass. Methods not listed here use `pass`."""
 
 
 def number_of(stage: str, method: str | None = None) -> int:
-    """The index of a task in TASKS. Without a method: that of the stage's last task."""
+    """Return the index of a task in TASKS. If `method` is omitted, return the index of the stage's last task."""
     return max(number for number, task in enumerate(TASKS) if task.stage == stage and method in (None, task.method))
 
 
 def parts_of(task: Task) -> list[Task]:
-    """The task itself, and its second part if it has one."""
+    """Return the task, followed by its second part if it has one."""
     second = SECOND_PARTS.get(task.method)
     return [task, second] if second and second.stage == task.stage else [task]
 
 
 def open_tasks(source: Source) -> dict[Task, str]:
-    """The tasks that look undone, each with a sentence that says why."""
+    """Return the tasks that appear unfinished, each with a sentence that explains why."""
     return {
         task: f"{lack} See the {task.stage} stage in {_page_of(task)}."
         for task in TASKS
@@ -124,9 +125,12 @@ def open_tasks(source: Source) -> dict[Task, str]:
 
 
 def next_task(source: Source, last_needed: int, blames_a_rule: bool) -> str:
-    """A sentence about the first open task that may explain a failure. The scenario needs those up to `last_needed`."""
+    """Describe the first unfinished task that may explain a failure, or return "".
+
+    `last_needed` is the index of the last task that the scenario depends on.
+    """
     if any(task.method not in source.methods for task in TASKS if task.stage not in LATER_STAGES):
-        return ""  # the program was not made from the skeleton
+        return ""  # the program isn't based on the skeleton
     sentences = open_tasks(source)
     lacks = [sentences.get(task, "") for task in TASKS]
     reached = _reached(lacks)
@@ -134,7 +138,7 @@ def next_task(source: Source, last_needed: int, blames_a_rule: bool) -> str:
         last_needed = max(last_needed, reached)
     for number, (task, lack) in enumerate(zip(TASKS[: last_needed + 1], lacks, strict=False)):
         if blames_a_rule and number < reached and task.stage != TASKS[last_needed].stage:
-            continue  # the setup has worked without it
+            continue  # the scenario's setup succeeded without this task
         # Within the stage in progress, a student may do the tasks in any order.
         is_left_for_later = all(lacks[number : last_needed + 1]) and number < reached <= number_of(task.stage)
         if lack and (number == reached or is_left_for_later or _is_marked(source, task)):
@@ -143,7 +147,7 @@ def next_task(source: Source, last_needed: int, blames_a_rule: bool) -> str:
 
 
 def task_before(source: Source, faulty: Collection[str]) -> str:
-    """The same, but only a task that comes before these methods. Later ones must wait until those work."""
+    """Like `next_task`, but consider only tasks before the `faulty` methods. Later tasks can wait until those work."""
     first = next((number for number, task in enumerate(TASKS) if task.method in faulty), 0)
     return next_task(source, first - 1, blames_a_rule=False)
 
@@ -153,13 +157,16 @@ def _page_of(task: Task) -> str:
 
 
 def _reached(lacks: list[str]) -> int:
-    """The place that best divides done tasks from open ones. A student may have done a task in another way."""
+    """Return the index that best separates finished tasks from unfinished ones.
+
+    The split may not be clean, because a task that the student solved in a different way looks unfinished.
+    """
     scores = list(accumulate((-1 if lack else 1 for lack in lacks), initial=0))
     return max(reversed(range(len(scores))), key=scores.__getitem__)
 
 
 def _is_called_early(source: Source, task: Task, last_needed: int) -> bool:
-    """Whether the task's method is missing, although a method of its stage that the scenario needs already calls it."""
+    """Return whether the task's method is missing but is already called by a required method of the same stage."""
     callers = [one.method for one in TASKS[: last_needed + 1] if one.stage == task.stage]
     return task.method not in source.methods and any(
         task.method in source.words_in(caller, source.methods) for caller in callers if caller in source.methods
@@ -167,14 +174,14 @@ def _is_called_early(source: Source, task: Task, last_needed: int) -> bool:
 
 
 def _is_marked(source: Source, task: Task) -> bool:
-    """Whether the method is as the skeleton left it, or still has the task's comment."""
+    """Return whether the method is unchanged from the skeleton or still has the task's TODO comment."""
     if task.method not in source.methods:
         return False
     return is_unwritten(source, task.method) or f"TODO {task.stage}" in source.text_of(task.method)
 
 
 def _lack(source: Source, task: Task) -> str:
-    """The sign that a task is open, or ""."""
+    """Return a sentence that explains why a task appears unfinished, or "" if it appears done."""
     if task.method not in source.methods:
         return f"Your `Node` has no method `{task.method}` yet."
     if is_unwritten(source, task.method):
@@ -187,7 +194,7 @@ def _lack(source: Source, task: Task) -> str:
 
 
 def is_unwritten(source: Source, method: str) -> bool:
-    """Whether a method does no more than it did in the skeleton."""
+    """Return whether a method still does nothing beyond its stub in the skeleton."""
 
     def does_nothing(statement: ast.stmt) -> bool:
         match statement:

@@ -1,7 +1,8 @@
-"""Describes the threads of simulated nodes. The verdict and the page show the same sentences.
+"""Describes the threads of simulated nodes. The verdict and the web page show the same descriptions.
 
-The sentences state facts and accuse nobody, because a thread may have every reason to wait or to end. The unusual ones
-come first. Threads that only serve connections or talk to the registry are left out, unless a lock is involved.
+The descriptions state facts without assigning blame, because a thread may have a good reason to wait or exit. Unusual
+threads are listed first. Threads that only serve connections or talk to the registry are omitted, unless a lock is
+involved.
 """
 
 import ast
@@ -22,12 +23,12 @@ from course.simulation.program import Line, is_of_program, program
 from course.simulation.scheduler import Task, scheduler
 
 SHOWN_MAX = 8
-DETAILS_MAX = 3  # lines under one sentence
-RECENT_S = 15.0  # the checker waits 10 seconds before it gives up
+DETAILS_MAX = 3  # the maximum number of detail lines under one sentence
+RECENT_S = 15.0  # longer than the 10 seconds that the checker waits before it gives up
 JUST_NOW_S = 0.5
-CARRIERS = ("<module>", "serve", "talk", "answer", "ask", "call")  # the given functions that only pass a message on
-PERMANENT = ("replicate", "watch_leader", "stay_registered")  # the skeleton's threads that must never end
-STARTUP = {"start", "stay_registered"}  # the methods that start each of those once
+CARRIERS = ("<module>", "serve", "talk", "answer", "ask", "call")  # supplied functions that only relay a message
+PERMANENT = ("replicate", "watch_leader", "stay_registered")  # the skeleton's threads that must never exit
+STARTUP = {"start", "stay_registered"}  # the methods that start each permanent thread exactly once
 VERBS = {
     "sleep": "is sleeping",
     "pause": "is paused",
@@ -41,9 +42,9 @@ VERBS = {
     "serve_forever": "",
     "run_forever": "",
 }
-"""By a library function that a thread is in. An empty verb marks an idle server."""
+"""Maps a library function to the description of a thread that is inside it. An empty string marks an idle server."""
 
-UNUSUAL, BLOCKED, ORDINARY, MINOR = range(4)  # the minor ones are left out if there is an unusual one
+UNUSUAL, BLOCKED, ORDINARY, MINOR = range(4)  # MINOR facts are omitted if any fact is UNUSUAL
 
 
 class _Fact(NamedTuple):
@@ -56,7 +57,7 @@ class _Fact(NamedTuple):
 
 
 def describe(processes: Iterable[Process]) -> list[str]:
-    """One text for each group of threads that are doing the same."""
+    """Return one description for each group of threads that are doing the same thing."""
     nodes = _nodes_among(processes)
     groups: dict[tuple[int, str, str], list[tuple[str, _Fact]]] = {}
     for node in nodes:
@@ -68,7 +69,7 @@ def describe(processes: Iterable[Process]) -> list[str]:
 
 
 def lost_threads(processes: Iterable[Process]) -> dict[str, str]:
-    """By method: a sentence about a thread that the node needs all its life, but that has ended."""
+    """Describe each thread that exited but should run for as long as its node does. The keys are method names."""
     return {
         job.function: f"`{job.function}` {job.ending}, and nothing started its thread again. It must loop for as "
         "long as the node runs. To skip the rest of a round, use `continue`. Fix this first."
@@ -92,12 +93,12 @@ def _in_words(group: list[tuple[str, _Fact]]) -> str:
         which = f" ({len(group)} threads, all for {arguments[0]})"
     values = {fact.values: node + (fact.argument and f", for {fact.argument}") for node, fact in group if fact.values}
     details = [f"{who}: {text}" if len(values) > 1 else text for text, who in values.items()]
-    details.sort(key=len, reverse=True)  # a leader's condition gets further than a follower's
+    details.sort(key=len, reverse=True)  # leaders first: their conditions evaluate more operands than a follower's
     sentence = f"{', '.join(nodes)}: `{first.function}`{which} {first.state}{':' if first.source else '.'}"
     return "\n".join(filter(None, [sentence, first.source and f"  {first.source}", *details[:DETAILS_MAX]]))
 
 
-# --- the threads that exist -----------------------------------------------------------------------------------------
+# --- running threads ------------------------------------------------------------------------------------------------
 
 
 def _present(node: Process) -> Iterator[_Fact]:
@@ -110,14 +111,17 @@ def _present(node: Process) -> Iterator[_Fact]:
         while type(coroutine) is CoroutineType and coroutine.cr_frame:
             frames.insert(0, coroutine.cr_frame)
             coroutine = coroutine.cr_await
-        if frames and not job.coroutine.cr_running:  # otherwise it is on its thread's stack
+        if frames and not job.coroutine.cr_running:  # a running coroutine is already covered by its thread's stack
             yield from _waiting(node, frames, None)
 
 
 def _waiting(node: Process, frames: list[FrameType], task: Task | None) -> Iterator[_Fact]:
-    """`frames` begins with the innermost call. A coroutine has no `task`."""
+    """Describe a waiting thread or coroutine.
+
+    `frames` starts at the innermost call. For a coroutine, `task` is None.
+    """
     own = [frame for frame in frames if is_of_program(frame) and not frame.f_code.co_name.startswith("<")]
-    if not own:  # an idle worker of a pool, or a timer
+    if not own:  # an idle pool worker or a timer
         return
     library = [frame.f_code.co_name for frame in frames[: frames.index(own[0])] if not is_of_program(frame)]
     verb = next((VERBS[name] for name in library if name in VERBS), "is waiting")
@@ -156,7 +160,7 @@ def _last_check(wait: Wait) -> str:
     return f"At its last check, {wait.seen() or f'the condition was {wait.is_met}'}."
 
 
-# --- what is over, or never began -----------------------------------------------------------------------------------
+# --- past events, and threads that never started --------------------------------------------------------------------
 
 
 def _past(node: Process) -> Iterator[_Fact]:
@@ -180,14 +184,14 @@ def _past(node: Process) -> Iterator[_Fact]:
 
 
 def _is_a_timer(wait: Wait, node: Process) -> bool:
-    """A thread's main loop, such as the one that sends heartbeats, times out all the time."""
+    """Return whether a wait is in a thread's main loop, such as the heartbeat loop, where timeouts are routine."""
     notes = activity.notes[node]
     jobs = {job.function for job in (*notes.running.values(), *notes.ended.values())}
     return wait.line.function in jobs and _has_a_loop(wait.line.function)
 
 
 def _ended(node: Process) -> Iterator[Job]:
-    """The jobs that no other one has replaced."""
+    """Yield the jobs that have exited and have not been restarted."""
     notes = activity.notes[node]
     running = {(job.function, job.argument) for job in notes.running.values()}
     for key, job in notes.ended.items():
@@ -205,7 +209,7 @@ def _unstarted(nodes: Collection[Process]) -> Iterator[_Fact]:
             )
 
 
-# --- what the source says -------------------------------------------------------------------------------------------
+# --- source analysis ------------------------------------------------------------------------------------------------
 
 
 @cache
@@ -225,14 +229,18 @@ def _is_a_todo(name: str) -> bool:
 
 @cache
 def _is_permanent(name: str) -> bool:
-    """Another design may start a new `replicate` in each term, and rightly let the old one end."""
+    """Return whether this method's thread must run for as long as the node does.
+
+    That is true only if the thread is started once, at startup. A different design may start a new `replicate` in each
+    term and correctly let the old one exit.
+    """
     users = {user for user, method in _source().methods.items() if name in map(name_in, ast.walk(method))}
     return name in PERMANENT and name in _source().methods and users <= STARTUP
 
 
 @cache
 def _expected_threads() -> list[str]:
-    """The methods that loop forever or are a thread's target. Only a new node runs `join`."""
+    """Return the methods that loop forever or are a thread's target. `join` is excluded, as only new nodes run it."""
     source = _source()
     keywords = [node for node in ast.walk(source.tree) if isinstance(node, ast.keyword)]
     targets = {name_in(keyword.value) for keyword in keywords if keyword.arg == "target"}

@@ -1,6 +1,7 @@
-"""Sums up the last messages of a cluster that has stalled.
+"""Summarizes the recent messages of a stalled cluster.
 
-A stall has no single wrong message. The same exchange repeats, and a number that should grow stays the same.
+In a stall, no single message is wrong. Instead, the same exchange keeps repeating, and a number that should grow stays
+the same.
 """
 
 from collections import deque
@@ -9,27 +10,27 @@ from typing import NamedTuple
 from course.checker.raft_messages import Message
 
 RECENT_S = 8.0  # long enough for several elections
-KEPT_MAX = 5000  # exchanges
+KEPT_MAX = 5000  # the maximum number of exchanges to keep
 KINDS_SHOWN = 7
 NUMBERS = ("term", "length", "last_term", "start", "committed", "base")
 
 
 class _Exchange(NamedTuple):
     at: float
-    kind: str  # in words. Exchanges of one kind differ only in their numbers
+    kind: str  # a description, shared by exchanges that differ only in their numbers
     numbers: dict[str, int]
     has_succeeded: bool
 
 
 class Traffic:
-    """The recent requests and their replies. Several threads may add to it."""
+    """Records recent requests and their replies. Several threads may add to it concurrently."""
 
     def __init__(self) -> None:
         self._exchanges: deque[_Exchange] = deque(maxlen=KEPT_MAX)
 
     def add(self, at: float, sender: str, receiver: str, request: Message, reply: Message | None) -> None:
-        """Note an exchange that has ended. Its messages may be malformed."""
-        if request.get("op") == "status":  # only the check asks for it
+        """Record a finished exchange. Its messages may be malformed."""
+        if request.get("op") == "status":  # only the checker sends this request
             return
         snapshot, entries = request.get("snapshot"), request.get("entries")
         fields = {**request, **snapshot} if isinstance(snapshot, dict) else request
@@ -40,7 +41,7 @@ class Traffic:
         self._exchanges.append(_Exchange(at, kind, numbers, outcome in ("accepted", "ok")))
 
     def repetitions(self, now: float) -> list[str]:
-        """A line for each kind of exchange that has repeated lately, failures and elections first."""
+        """Describe each kind of exchange that has repeated recently, with failures and elections first."""
         kinds: dict[str, list[_Exchange]] = {}
         for exchange in self._exchanges.copy():
             if exchange.at > now - RECENT_S:

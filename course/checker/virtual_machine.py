@@ -1,4 +1,4 @@
-"""The check's `Machine` inside the simulation."""
+"""Implements the checker's `Machine` interface inside the simulation."""
 
 import errno
 import os
@@ -26,7 +26,7 @@ _real_exit = suppress.__exit__
 
 
 class VirtualMachine:
-    """Simulated processes of the program that the worker has loaded. `write(name, data)` takes their output."""
+    """Runs the worker's program as simulated processes. Their output is passed to `write(name, data)`."""
 
     def __init__(self, write: Callable[[str, bytes], object]) -> None:
         self.processes: dict[str, Process] = {}
@@ -47,8 +47,11 @@ class VirtualMachine:
         suppress.__exit__ = exit_suppress  # type: ignore[method-assign]
 
     def _note_hidden(self, error: OSError) -> None:
-        """The given `talk` ignores each OSError, because clients hang up. That also hides a missing file."""
-        if isinstance(error, ConnectionError | TimeoutError) or error.errno == errno.EIO:  # the check causes these
+        """Record an OSError that the supplied `talk` swallowed.
+
+        `talk` ignores every OSError because clients may disconnect, but that also hides errors such as a missing file.
+        """
+        if isinstance(error, ConnectionError | TimeoutError) or error.errno == errno.EIO:  # the checker causes these
             return
         calls = [(frame.f_code, line) for frame, line in traceback.walk_tb(error.__traceback__) if is_of_program(frame)]
         if len(calls) > 1 and calls[0][0].co_name == "talk":
@@ -57,26 +60,26 @@ class VirtualMachine:
             self._hidden_errors.append(f"`talk` ignored an error from {place} and sent no reply: {error}")
 
     def watch_statements(self) -> None:
-        """From now on, note which statements run. A hook that is added later must call this one."""
+        """Start recording which statements run. Any hook that is installed later must also call this one."""
         program.before_each_statement(self._statements_run.add)
 
     def functions_run(self) -> set[str]:
-        """The functions of those statements."""
+        """Return the names of the functions that have run since `watch_statements` was called."""
         return {program.statements[number].function for number in self._statements_run}
 
     def set_node_count(self, count: int) -> None:
-        """Tell the processes that start from now on how many nodes there are."""
+        """Set the cluster size for processes that start after this call."""
         os.environ[NODE_COUNT] = str(count)
 
     def free_address(self) -> str:
-        """An address that nobody else will use."""
+        """Return an address that no other process will use."""
         return f"{HOST}:{next(network.free_ports)}"
 
     def start(self, name: str, arguments: Sequence[str], directory: Path, disk: Disk | None) -> Process:
-        """Start the program. `disk` watches its calls of fsync."""
+        """Start the program. If `disk` is given, use it to track the program's fsync calls."""
         write, seed = partial(self.write, name), (self._seed, name, scheduler.now)
         process = Process(name, arguments, directory, write, lambda crash: write(crash_report(crash)), seed)
-        process.ahead_s = process.random.random()  # a program may seed its timeouts with the time of its start
+        process.ahead_s = process.random.random()  # a program may seed its timeouts with its start time
         self.processes[name] = process
         self._syncs[process] = Syncs(disk, lambda: self.before_fsync()) if disk else None
         if disk:
@@ -84,24 +87,30 @@ class VirtualMachine:
         return process
 
     def stuck_threads(self, name: str) -> list[str]:
-        """The threads that are in a deadlock or a busy loop. If there are none, the places of all."""
+        """Describe the threads that are deadlocked or busy-looping. If there are none, list where every thread is."""
         process = self.processes[name]
         places = {program.calls(task.frame()) for task in process.tasks if task.turn}
         return process.stuck_threads() or [f"A thread is waiting at {place}." for place in sorted(places) if place]
 
     def add_threads_to(self, failure: Failure) -> None:
-        """Let a failure say what the threads of the running nodes are doing now."""
+        """Attach the current state of the running nodes' threads to a failure."""
         failure.threads = describe(self.processes.values())
         failure.lost_threads = lost_threads(self.processes.values())
 
     def suspects(self) -> list[str]:
-        """The threads that are in a deadlock or a busy loop, even if their process answers, and a hidden error."""
+        """Describe any deadlocked or busy-looping threads, and the first error that `talk` swallowed.
+
+        Threads are included even if their process still responds.
+        """
         running = [process for process in self.processes.values() if process.poll() is None]
         stuck = [f"{process.name}: {sentence}" for process in running for sentence in process.stuck_threads()]
         return stuck + self._hidden_errors[:1]
 
     def stray_files(self, directory: Path) -> list[str]:
-        """A sentence if the program keeps data outside this directory. A log that it never reads does no harm."""
+        """Return a warning if the program stores data outside this directory.
+
+        Write-only logs are harmless and ignored.
+        """
         paths = [path for path in files.written if not Path(path).is_relative_to(directory.resolve())]
         return [
             f"The program writes to {path}, which all scenarios share. Keep a node's data inside its working directory."
@@ -110,4 +119,4 @@ class VirtualMachine:
         ][:1]
 
     def close(self) -> None:
-        """The end of the run ends all."""
+        """Do nothing, because all simulated processes stop when the run ends."""
