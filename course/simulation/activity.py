@@ -1,7 +1,8 @@
-"""Records what a stack can't show: how a thread ended, what `wait_for` last saw, and who kept a lock while waiting.
+"""Records what a stack can't show: how a thread exited, what `wait_for` last saw, and any waits while holding a lock.
 
-The program calls this module through probes.py. The notes hold only text and numbers, because a reference to one of
-the program's objects could keep a socket open. They keep the latest case of each kind, so they stay small.
+probes.py inserts the calls to this module into the program. The records hold only text and numbers, because a reference
+to one of the program's objects could keep a socket open. To stay small, they keep only the latest occurrence of each
+kind.
 """
 
 import builtins
@@ -19,23 +20,23 @@ from course.simulation.program import Line, is_of_program
 from course.simulation.scheduler import Owner, Task, scheduler
 
 LONG_HOLD_S = 0.05
-TEXT_MAX = 24  # characters of an argument or a value
+TEXT_MAX = 24  # the maximum number of characters shown for an argument or a value
 KEYS_MAX = 4
 
 Value = TypeVar("Value")
 
 
 class _Text(str):
-    """The description of a value, as opposed to a string of the program."""
+    """Marks a string as the description of a value, to distinguish it from one of the program's own strings."""
 
 
 @dataclass(slots=True)
 class Job:
-    """The outermost call of a thread, a timer, a pool's worker or an asyncio task."""
+    """The top-level function call of a thread, timer, pool worker or asyncio task."""
 
     function: str
-    argument: str = ""  # its first short string, which usually names a peer
-    coroutine: Any = None  # while it runs
+    argument: str = ""  # its first short string argument, which usually names a peer
+    coroutine: Any = None  # set only while an asyncio task is running
     ending: str = "finished"
     reason: str = ""
     has_failed: bool = False
@@ -44,29 +45,30 @@ class Job:
 
 @dataclass(slots=True)
 class Wait:
-    """A call of `Condition.wait_for`."""
+    """A call to `Condition.wait_for`."""
 
     line: Line
     timeout_s: float | None
-    values: dict[str, object] = field(default_factory=dict)  # of the last evaluation, by their source
+    values: dict[str, object] = field(default_factory=dict)  # operands at the last check, keyed by their source code
     is_met: bool = False
     was_notified: bool = False
     ended_at: float = 0.0
 
     def seen(self) -> str:
-        """The values in words."""
+        """Describe the operand values from the last time the condition was checked."""
         return ", ".join(f"`{source}` was {_shown(value)}" for source, value in self.values.items())
 
 
 @dataclass
 class Notes:
-    """Of one process."""
+    """The recorded activity of one process."""
 
-    begun: set[str] = field(default_factory=set)  # functions
-    running: dict[int, Job] = field(default_factory=dict)  # by the id of the frame
-    ended: dict[tuple[str, str], Job] = field(default_factory=dict)  # by function and argument
+    begun: set[str] = field(default_factory=set)  # the names of the functions that have been entered
+    running: dict[int, Job] = field(default_factory=dict)  # keyed by the `id` of the job's frame
+    ended: dict[tuple[str, str], Job] = field(default_factory=dict)  # keyed by function name and argument
     timeouts: dict[Line, Wait] = field(default_factory=dict)
-    holds: dict[Line, tuple[list[Line], float]] = field(default_factory=dict)  # by `Lock.taken`: a stack, and its time
+    # Waits that occurred while a lock was held. Maps the line that took the lock to the stack and time of the wait.
+    holds: dict[Line, tuple[list[Line], float]] = field(default_factory=dict)
 
 
 notes: defaultdict[Owner, Notes] = defaultdict(Notes)
@@ -77,7 +79,7 @@ _real_wait_for = threading.Condition.wait_for
 
 
 def begin(*arguments: object) -> None:
-    """A function begins. It is a job unless another function of the program called it."""
+    """Record that a function was entered. It counts as a job unless another of the program's functions called it."""
     frame, own = sys._getframe(1), notes[scheduler.current.owner]
     own.begun.add(frame.f_code.co_name)
     caller = frame.f_back
@@ -94,13 +96,13 @@ def begin(*arguments: object) -> None:
 
 
 def leave(ending: str, reason: str) -> None:
-    """It is about to return, or to leave its main loop."""
+    """Record that the calling function is about to return or leave its main loop."""
     if job := notes[scheduler.current.owner].running.get(id(sys._getframe(1))):
         job.ending, job.reason = ending, reason
 
 
 def fail() -> None:
-    """It raises an exception, which a pool or asyncio would keep to itself."""
+    """Record that the calling function raised an exception, which a thread pool or asyncio would otherwise hide."""
     if job := notes[scheduler.current.owner].running.get(id(sys._getframe(1))):
         _, error, frames = sys.exc_info()
         frame, number = [one for one in traceback.walk_tb(frames) if is_of_program(one[0])][-1]
@@ -110,7 +112,7 @@ def fail() -> None:
 
 
 def end() -> None:
-    """It ends."""
+    """Record that the calling function has finished."""
     own = notes[scheduler.current.owner]
     if job := own.running.pop(id(sys._getframe(1)), None):
         job.coroutine, job.ended_at = None, scheduler.now
@@ -118,15 +120,15 @@ def end() -> None:
 
 
 def see(source: str, value: Value) -> Value:
-    """A condition has computed one of its operands."""
+    """Record the value of one operand in a `wait_for` condition, and return the value unchanged."""
     if wait := waits.get(scheduler.current):
-        kind = type(value)  # an immutable value can be described later, which saves time
+        kind = type(value)  # to save time, immutable values are formatted later, only if needed
         wait.values[source] = value if kind is int or kind is str or kind is bool else _Text(_shown(value))
     return value
 
 
 def _shown(value: Any, is_key: bool = False) -> object:
-    """Only exact built-in types are safe to look at: a subclass could run the program's code."""
+    """Describe a value briefly. Inspect only exact built-in types, because a subclass could run the program's code."""
     kind = type(value)
     if kind is str:
         return repr(value) if len(value) <= TEXT_MAX else f"{value[:TEXT_MAX]!r}…"
@@ -141,7 +143,7 @@ def _shown(value: Any, is_key: bool = False) -> object:
 
 
 def wait_for(self: threading.Condition, predicate: Callable[[], Value], timeout: float | None = None) -> Value:
-    """`Condition.wait_for`, step for step, but with notes."""
+    """Behave exactly like `Condition.wait_for`, but also record the wait."""
     task, caller = scheduler.current, sys._getframe(1)
     if not is_of_program(caller):
         return _real_wait_for(self, predicate, timeout)
@@ -163,7 +165,7 @@ def wait_for(self: threading.Condition, predicate: Callable[[], Value], timeout:
             wait.was_notified |= is_in_time
     finally:
         waits.pop(task, None)
-    for lock, taken_in in locks:  # a reader looks for the `with`, although each wait takes the lock again
+    for lock, taken_in in locks:  # report the original `with` line, not the wait that reacquired the lock
         lock.taken_in = taken_in
     if not (wait.is_met and is_in_time):
         wait.ended_at, notes[task.owner].timeouts[wait.line] = scheduler.now, wait
@@ -177,7 +179,7 @@ def _note_hold(task: Task, waited_s: float) -> None:
 
 
 def install() -> None:
-    """Let the probes, the conditions and the scheduler report here."""
+    """Connect the probes, `Condition.wait_for` and the scheduler to this module."""
     vars(builtins)["__activity__"] = sys.modules[__name__]
     threading.Condition.wait_for = wait_for  # type: ignore[method-assign]
     scheduler.after_waiting_with_a_lock = _note_hold

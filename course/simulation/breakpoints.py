@@ -1,4 +1,4 @@
-"""Outside the debugger, `breakpoint()` leaves a note in the output, and the program continues."""
+"""When no debugger is attached, `breakpoint()` prints a notice and the program continues."""
 
 import os
 import sys
@@ -7,18 +7,18 @@ from types import FrameType
 
 SKIPPED = "Skipped breakpoint(). It opens the debugger when you run course.check with --only.\n"
 
-_told: set[int] = set()  # pids
+_told: set[int] = set()  # the PIDs of the processes that have printed the notice
 
 
 def skip(_frame: FrameType) -> None:
-    """Leave the note, once in each process."""
+    """Print the notice, once per process."""
     if os.getpid() not in _told:
         _told.add(os.getpid())
         sys.stderr.write(SKIPPED)
 
 
 def install(stop: Callable[[FrameType], None] = skip) -> None:
-    """Let `stop` get the frame that calls `breakpoint()`, or `pdb.set_trace()` if pdb is imported by now."""
+    """Make `breakpoint()` call `stop` with the caller's frame. Also patch `pdb.set_trace()` if pdb is imported."""
 
     def hook(*_: object, **__: object) -> None:
         if os.environ.get("PYTHONBREAKPOINT") != "0":

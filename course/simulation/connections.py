@@ -1,8 +1,8 @@
-"""TCP in memory: ports, and connections with two ends.
+"""In-memory TCP: listening ports, and connections between two endpoints (`End`).
 
 Invariants:
-- The bytes of a connection arrive in their order, however long each part is under way.
-- When an end closes or its process dies, the other end reads the end of the stream. Its second write after that fails.
+- The bytes on a connection arrive in order, no matter how long each packet is delayed.
+- When an endpoint closes or its process dies, the other endpoint reads EOF, and its second write after that fails.
 """
 
 import itertools
@@ -14,26 +14,27 @@ from math import inf
 from course.simulation.scheduler import Owner, Task, scheduler
 
 LATENCY_S = 0.0005
-FLOOD_GAP_S = 0.005  # equal requests that follow each other so quickly are a flood
-FLOOD_DELAYS_S = {1: 0.0, 20: 0.015, 120: 0.05}  # from so many on. At first it stays quick enough to be noticed
-FIRST_DESCRIPTOR = 100_000  # above those of real files
+FLOOD_GAP_S = 0.005  # identical requests that are less than this far apart count as a flood
+# Maps the length of a flood to the delay per request. The first delay is short, so that the flood stays noticeable.
+FLOOD_DELAYS_S = {1: 0.0, 20: 0.015, 120: 0.05}
+FIRST_DESCRIPTOR = 100_000  # higher than any real file descriptor
 FIRST_FREE_PORT = 40_000
 
 
 @dataclass(eq=False, slots=True)
 class Packet:
-    """Bytes on their way from an end to its peer."""
+    """Bytes in flight from an endpoint to its peer."""
 
     start: "End"
     data: bytes
     due_at: float
     then: Callable[[], object] | None
-    label: object = None  # becomes the `cause` of the task that reads them
+    label: object = None  # becomes the `cause` of the task that reads the packet
     is_lost: bool = False
 
 
 class End:
-    """One end of a connection, or a port that listens."""
+    """One endpoint of a connection, or a listening port."""
 
     def __init__(self, owner: Owner) -> None:
         self.owner = owner
@@ -41,24 +42,25 @@ class End:
         self.port = 0
         self.peer: End | None = None
         self.inbox = bytearray()
-        self.backlog: list[End] = []  # the connections that wait for `accept`
-        self.is_at_end = False  # no more bytes will come
-        self.is_broken = False  # no more bytes can go
+        self.backlog: list[End] = []  # connections waiting to be accepted
+        self.is_at_end = False  # no more bytes will arrive
+        self.is_broken = False  # no more bytes can be sent
         self.is_closed = False
         self.waiters: list[Task] = []
-        self.on_arrival: Callable[[], object] | None = None  # for an end at which no task waits
-        self.send: Callable[[bytes], object] = self.transmit  # the driver may put itself in between
+        # Called when something arrives. Used for endpoints that have no task waiting on them.
+        self.on_arrival: Callable[[], object] | None = None
+        self.send: Callable[[bytes], object] = self.transmit  # the driver may replace this to intercept data
         self.latency_s = LATENCY_S
-        self.label: object = None  # of the last bytes that have arrived
+        self.label: object = None  # the label of the last packet that arrived
         self._under_way: list[Packet] = []
         network.ends[self.descriptor] = self
 
     def is_readable(self) -> bool:
-        """Whether `recv` or `accept` would return at once."""
+        """Return whether `recv` or `accept` would return immediately."""
         return bool(self.inbox or self.backlog or self.is_at_end)
 
     def transmit(self, data: bytes, delay_s: float = 0.0, then: Callable[[], object] | None = None) -> Packet:
-        """Put bytes on their way. No bytes end the stream. `then` is called if they arrive at an open end."""
+        """Send bytes to the peer, or EOF if `data` is empty. Call `then` on arrival if the peer is still open."""
         if data and self.peer and self.peer.port in network.listeners and self.owner is not scheduler.driver:
             delay_s += network.congestion_s(self.owner, self.peer.port, data)
         packet = Packet(self, data, scheduler.now + self.latency_s + delay_s, then)
@@ -69,15 +71,16 @@ class End:
         return packet
 
     def hurry(self, packet: Packet) -> None:
-        """Let a packet arrive now, after all that were sent before it."""
+        """Deliver a packet now, right after any packets that were sent before it."""
         network.complete(self)
         for earlier in self._under_way[: self._under_way.index(packet) + 1]:
             earlier.due_at = scheduler.now
-        for _ in self._under_way:  # later ones may have been waiting behind it
+        for _ in self._under_way:  # later packets may have been queued behind this one
             scheduler.call_at(scheduler.now, self._deliver_next)
 
     def _deliver_next(self) -> None:
-        if not self._under_way or self._under_way[0].due_at > scheduler.now:  # it was hurried, or is held
+        # The packet may have been delivered early by `hurry`, or may still be held back.
+        if not self._under_way or self._under_way[0].due_at > scheduler.now:
             return
         packet, peer = self._under_way.pop(0), self.peer
         if peer is None or peer.is_closed or peer.is_at_end:
@@ -92,14 +95,14 @@ class End:
         peer.notify()
 
     def notify(self) -> None:
-        """Tell those who wait that something has arrived."""
+        """Wake the tasks that are waiting for something to arrive, and call `on_arrival`."""
         if self.waiters or self.owner.busy_tasks:
             scheduler.wake(self.waiters + self.owner.busy_tasks)
         if self.on_arrival is not None:
             self.on_arrival()
 
     def close(self) -> None:
-        """Hang up, or stop listening."""
+        """Close the connection, or stop listening."""
         if self.is_closed:
             return
         self.is_closed = True
@@ -113,19 +116,23 @@ class End:
 
 
 class Network:
-    """All open ends."""
+    """Tracks all open endpoints."""
 
     def __init__(self) -> None:
-        self.ends: dict[int, End] = {}  # by descriptor
-        self.listeners: dict[int, End] = {}  # by port
+        self.ends: dict[int, End] = {}  # keyed by file descriptor
+        self.listeners: dict[int, End] = {}  # keyed by port
         self.descriptors = itertools.count(FIRST_DESCRIPTOR)
         self.free_ports = itertools.count(FIRST_FREE_PORT)
         self.on_connect: Callable[[End, End], object] = lambda caller, callee: None
-        self._connecting: dict[End, tuple[End, End]] = {}  # by caller: the listener and the callee
+        self._connecting: dict[End, tuple[End, End]] = {}  # maps a caller to its listener and callee
         self._last_sent: dict[tuple[Owner, int], tuple[bytes, int, float, float]] = {}
 
     def congestion_s(self, sender: Owner, port: int, data: bytes) -> float:
-        """A flood of equal requests is slowed down. Each virtual second of it would cost a real one."""
+        """Return the delay for a request.
+
+        A flood of identical requests is throttled, because each virtual second of it would take a real second to
+        simulate.
+        """
         last, count, delay_s, last_at = self._last_sent.get((sender, port), (b"", 0, 0.0, 0.0))
         count = count + 1 if data == last and scheduler.now < last_at + FLOOD_GAP_S else 1
         delay_s = FLOOD_DELAYS_S.get(count, delay_s)
@@ -133,7 +140,7 @@ class Network:
         return delay_s
 
     def connect(self, caller: End, port: int) -> bool:
-        """Connect an end to a port. Return whether anybody listens there."""
+        """Connect an endpoint to a port. Return whether anything is listening on that port."""
         listener = self.listeners.get(port)
         if listener is None:
             return False
@@ -145,7 +152,7 @@ class Network:
         return True
 
     def complete(self, caller: End) -> None:
-        """Offer a new connection to its listener, unless that is done already."""
+        """Add a new connection to its listener's backlog, unless that has already happened."""
         if caller not in self._connecting:
             return
         listener, callee = self._connecting.pop(caller)
@@ -156,7 +163,10 @@ class Network:
             listener.notify()
 
     def serve(self, answer: Callable[[bytes], bytes]) -> int:
-        """Answer each line that arrives at a free port, and return the port. This needs no task, so it is cheap."""
+        """Listen on a free port, reply to each line with `answer`, and return the port.
+
+        This is cheap: it uses no task.
+        """
         listener = End(scheduler.driver)
 
         def talk(end: End) -> None:
@@ -175,7 +185,7 @@ class Network:
         return listener.port
 
     def close_all_of(self, owner: Owner) -> None:
-        """A process has died."""
+        """Close all endpoints of a process that has died."""
         for end in [end for end in self.ends.values() if end.owner is owner]:
             end.close()
 

@@ -1,7 +1,8 @@
-"""pdb inside the simulation.
+"""Runs pdb inside the simulation.
 
-The thread at the prompt keeps the baton, so no other thread runs and no clock moves. A run has no terminal. It suspends
-itself with all that pdb has written as its result, and is resumed with the line that the user has typed.
+The thread at the prompt never yields to the scheduler, so no other thread runs and the clocks stand still. A run has no
+terminal. Instead, it suspends itself and returns pdb's output as its result, and the caller resumes it with the line
+that the user typed.
 """
 
 import io
@@ -19,19 +20,19 @@ NEWS_LINES_MAX = 20
 
 
 class Console(io.StringIO):
-    """pdb's input and output. It also shows what has happened between two prompts."""
+    """Serves as pdb's input and output, and also shows what happened between two prompts."""
 
     def __init__(self) -> None:
         super().__init__()
         self._news: deque[str] = deque(maxlen=NEWS_LINES_MAX)
-        self._unfinished: dict[str, bytes] = {}  # by process: the start of a line
+        self._unfinished: dict[str, bytes] = {}  # each process's incomplete last line of output
 
     def add_news(self, text: str) -> None:
-        """Show this before pdb's next words."""
+        """Queue text to show before pdb's next output."""
         self._news.extend(text.splitlines())
 
     def take_output(self, name: str, data: bytes) -> None:
-        """A process has printed something."""
+        """Queue a process's output, prefixing each line with the name of the process."""
         *lines, self._unfinished[name] = (self._unfinished.get(name, b"") + data).split(b"\n")
         self._news.extend(f"{name}: {line.decode(errors='replace')}" for line in lines)
 
@@ -47,7 +48,7 @@ class Console(io.StringIO):
 
 
 class _Debugger(pdb.Pdb):
-    """Steps through the program's own lines, in the thread that has met the breakpoint."""
+    """Steps through only the program's own lines, in the thread that hit the breakpoint."""
 
     def __init__(self, console: Console) -> None:
         super().__init__(stdin=console, stdout=console, nosigint=True)
@@ -64,7 +65,7 @@ class _Debugger(pdb.Pdb):
     def interaction(self, *arguments: Any) -> None:
         self.prompt = f"(Pdb {scheduler.current.owner.name} at {scheduler.now:.3f} s) "
         hook = program.hook
-        program.before_each_statement(bool)  # a method that the user calls must not be paused by the schedule
+        program.before_each_statement(bool)  # don't let the schedule pause a method that the user calls
         try:
             super().interaction(*arguments)
         finally:
@@ -78,7 +79,7 @@ class _Debugger(pdb.Pdb):
 
 
 def attach() -> Console:
-    """From now on, each `breakpoint()` of this run opens pdb."""
+    """Make every later `breakpoint()` in this run open pdb. Return the console."""
     console = Console()
     Process.on_output = console.take_output
     breakpoints.install(lambda frame: _Debugger(console).set_trace(frame))

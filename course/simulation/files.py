@@ -1,4 +1,7 @@
-"""Files stay real. But a killed process must lose them: its locks are released, and its buffers are never written."""
+"""Tracks the real files that simulated processes open, so that they can be closed when a process is killed.
+
+As after a real `kill -9`, the process's file locks are released and its buffers are never flushed.
+"""
 
 import builtins
 import fcntl
@@ -14,31 +17,31 @@ from course.simulation import unsimulated
 from course.simulation.scheduler import Owner, scheduler
 
 written: dict[str, None] = {}  # the paths that the program has opened for writing
-read: set[str] = set()  # the same for reading
+read: set[str] = set()  # the paths that the program has opened for reading
 
 _real_flock = fcntl.flock
-_descriptors: dict[int, tuple[Owner, int]] = {}  # who has opened each one last, and the inode of that file
+_descriptors: dict[int, tuple[Owner, int]] = {}  # the last process to open each descriptor, and the file's inode
 _handles: weakref.WeakKeyDictionary[Any, Owner] = weakref.WeakKeyDictionary()  # SQLite's connections and cursors
 _writers: weakref.WeakSet[Any] = weakref.WeakSet()  # the program's open files
 
 
 def flush_all() -> None:
-    """The run is over. Write the buffers of the processes that are still alive, so that their logs are complete."""
+    """Flush the files of the surviving processes at the end of a run, so that their logs are complete."""
     for file in list(_writers):
-        with suppress(ValueError, OSError):  # it is closed
+        with suppress(ValueError, OSError):  # the file is closed
             file.flush()
 
 
 def close_all_of(owner: Owner) -> None:
-    """A process has died."""
+    """Close the files and SQLite connections of a process that has died, without flushing them."""
     with open(os.devnull, "wb") as nothing:
         for descriptor, (opener, inode) in _descriptors.items():
-            with suppress(OSError):  # it is closed already
+            with suppress(OSError):  # the descriptor is already closed
                 if opener is owner and os.fstat(descriptor).st_ino == inode:
-                    os.dup2(nothing.fileno(), descriptor)  # the number stays taken, because an object may still use it
+                    os.dup2(nothing.fileno(), descriptor)  # keep the number reserved, as an object may still use it
     for handle, opener in reversed(list(_handles.items())):  # an open cursor would keep its database locked
         if opener is owner:
-            with suppress(sys.modules["sqlite3"].ProgrammingError):  # it is closed already
+            with suppress(sys.modules["sqlite3"].ProgrammingError):  # the handle is already closed
                 handle.close()
 
 
@@ -64,7 +67,7 @@ def _noting(real_open: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def _flock(file: Any, operation: int) -> None:
-    _note(file)  # in whichever way it was opened
+    _note(file)  # the file may have been opened by a function that isn't patched
     _real_flock(file, operation)
 
 
@@ -72,7 +75,10 @@ def _watch_sqlite(sqlite3: Any) -> None:
     real_connect = sqlite3.connect
 
     class Connection(sqlite3.Connection):  # type: ignore[misc]
-        """Any thread may kill a process, and close this. So the test for the same thread is done here."""
+        """A connection that does the same-thread check itself.
+
+        SQLite's own check is disabled, because any thread may kill a process and must then close its connections.
+        """
 
         task: object = None
 
@@ -100,7 +106,7 @@ def _watch_sqlite(sqlite3: Any) -> None:
 
 
 def install() -> None:
-    """Note who opens each file. Call this after the imports."""
+    """Patch Python to record which process opens each file. Call this after the program's libraries are imported."""
     vars(builtins)["open"] = vars(io)["open"] = _noting(open)
     vars(os)["open"] = _noting(os.open)
     vars(os)["dup"] = _noting(os.dup)

@@ -1,10 +1,12 @@
-"""Loops that never wait.
+"""Advances virtual time in loops that never wait.
 
-Virtual time passes only while all tasks wait. So `while not done: pass` would stop the clock, and the thread that sets
-`done` would never run. Such a busy loop is wasteful, but not wrong. Therefore each of its rounds takes some time.
+Virtual time passes only while all tasks are waiting. `while not done: pass` would therefore stop the clock, and the
+thread that sets `done` would never run. A busy loop like this is wasteful but not wrong, so the simulation makes each
+of its iterations take some time.
 
-A loop counts as busy after many rounds without a wait, unless its local variables show that it gets somewhere. After
-very many rounds it counts as busy anyway. An endless loop is a busy loop, too, and the run goes on around it.
+A loop counts as busy after ROUNDS_IN_PLACE iterations without a wait, unless its local variables show that it is making
+progress. After ROUNDS_MAX iterations, it counts as busy regardless. An infinite loop is treated the same way, so the
+rest of the run continues.
 """
 
 import builtins
@@ -13,13 +15,13 @@ from types import FrameType
 
 from course.simulation.scheduler import scheduler
 
-ROUNDS_IN_PLACE = 3000  # more than a log of the check has entries
+ROUNDS_IN_PLACE = 3000  # more than the number of entries in any of the checker's logs
 ROUNDS_MAX = 100_000
-ROUNDS_IF_KNOWN = 10  # for a loop that has been busy before
-ROUND_S = 0.025  # or until something arrives for the process
+ROUNDS_IF_KNOWN = 10  # the threshold for a loop that has been busy before
+ROUND_S = 0.025  # the duration of a busy iteration, unless data arrives for the process sooner
 
 _known: set[int] = set()
-_variables: dict[int, list[object]] = {}  # by loop: what they were one round before ROUNDS_IN_PLACE
+_variables: dict[int, list[object]] = {}  # each loop's local variables, one iteration before ROUNDS_IN_PLACE
 
 
 def _begin_loop(loop: int) -> None:
@@ -44,7 +46,7 @@ def _begin_round(loop: int) -> None:
 
 
 def _progress_in(frame: FrameType) -> list[object]:
-    """The counters, positions and sizes among the local variables. A reading of the clock is no progress."""
+    """Return the counters, positions and sizes among the local variables. Clock readings don't count as progress."""
     return [
         value if isinstance(value, int | str | bytes) else len(value)
         for value in frame.f_locals.values()
@@ -53,5 +55,5 @@ def _progress_in(frame: FrameType) -> list[object]:
 
 
 def install() -> None:
-    """Set the hooks that program.py puts into each loop."""
+    """Install the hooks that program.py calls from each loop."""
     vars(builtins).update(__loop__=_begin_loop, __round__=_begin_round)

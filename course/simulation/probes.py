@@ -1,4 +1,4 @@
-"""Adds the calls of activity.py to a syntax tree. Only threads' functions and the conditions of `wait_for` get them.
+"""Inserts calls to activity.py into a syntax tree. Only thread functions and `wait_for` conditions are instrumented.
 
     def send(self, other):                       def send(self, other):
         self.changed.wait_for(lambda: self.n)        __activity__.begin(other)
@@ -9,7 +9,7 @@
                                                      except: __activity__.fail(); raise
                                                      finally: __activity__.end()
 
-No probe waits or evaluates an expression twice, so the run is the same without them.
+A probe never waits or evaluates an expression twice, so the probes don't affect the run.
 """
 
 import ast
@@ -22,22 +22,22 @@ Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 
 def name_in(node: ast.AST) -> str:
-    """The last name of `replicate` or `self.replicate`, or else ""."""
+    """Return the last name in an expression such as `replicate` or `self.replicate`, or "" for any other node."""
     return node.id if isinstance(node, ast.Name) else node.attr if isinstance(node, ast.Attribute) else ""
 
 
 def is_endless(function: Function) -> bool:
-    """Whether it ends with a `while True` loop."""
+    """Return whether a function ends with a `while True` loop."""
     return isinstance(last := function.body[-1], ast.While) and isinstance(last.test, ast.Constant)
 
 
 class Probes:
-    """Reads the nodes of a tree as its author wrote it. `add` changes them after all other hooks are in place."""
+    """Finds where probes belong in the original syntax tree. `add` inserts them after all other hooks are in place."""
 
     def __init__(self, nodes: list[ast.AST], place: Callable[[int], str]) -> None:
         self._place = place
-        self._exits: dict[ast.AST, tuple[str, str]] = {}  # the arguments of `leave`
-        self._operands: dict[ast.AST, str] = {}  # with their source
+        self._exits: dict[ast.AST, tuple[str, str]] = {}  # the arguments to `leave` for each exit point
+        self._operands: dict[ast.AST, str] = {}  # maps each operand to its source code
         self._conditions: list[ast.AST] = []
         functions = [node for node in nodes if isinstance(node, Function)]
         calls = [node for node in nodes if isinstance(node, ast.Call)]
@@ -73,7 +73,7 @@ class Probes:
             self._find_exits(child, reason, child if is_loop else loop)
 
     def _find_operands(self, arguments: list[ast.expr], functions: list[Function]) -> None:
-        """A condition is a lambda or a function, and may leave the work to a helper."""
+        """Find the operands of a `wait_for` condition, which is a lambda or a function and may call a helper."""
         tests = [one.body for one in arguments if isinstance(one, ast.Lambda)]
         parts = [*arguments, *(part.func for test in tests for part in _parts_of(test) if isinstance(part, ast.Call))]
         helpers = [one for one in functions if one.name in map(name_in, parts)]
@@ -88,7 +88,7 @@ class Probes:
                     self._operands[operand] = ast.unparse(operand)
 
     def add(self) -> None:
-        """Change the tree."""
+        """Insert the probes into the tree."""
         inserter = _Inserter(self._exits, self._operands)
         for node in (*self._conditions, *self._jobs):
             inserter.generic_visit(node)
@@ -97,7 +97,7 @@ class Probes:
             names = [ast.Name(one.arg, ast.Load()) for one in job.args.args if one.arg != "self"]
             handler = ast.ExceptHandler(None, None, [ast.Expr(_call("fail")), ast.Raise()])
             block = ast.Try([], [handler], [], [ast.Expr(_call("end"))])
-            for part in ast.walk(block):  # without a line, a debugger does not stop here
+            for part in ast.walk(block):  # give these nodes no line number, so that a debugger doesn't stop on them
                 vars(part).update(lineno=-1, end_lineno=-1, col_offset=-1, end_col_offset=-1)
             block.body = job.body[start:] or [ast.Pass()]
             job.body[start:] = [ast.Expr(_call("begin", *names)), block]

@@ -1,7 +1,7 @@
 """A simulated process: one running copy of the program.
 
-All copies live in one Python. But each has its own global variables, arguments, environment, output, working directory
-and imported files. `enter` puts these in place whenever the baton passes from one process to another.
+All copies share one Python interpreter, but each has its own global variables, arguments, environment, output, working
+directory and imported modules. `enter` swaps these in whenever the scheduler switches to a different process.
 """
 
 import builtins
@@ -25,21 +25,22 @@ from course.simulation.connections import network
 from course.simulation.program import program
 from course.simulation.scheduler import Owner, Task, scheduler
 
-OWN_LIBRARY = "logging"  # it keeps its settings in global variables, so each process imports it anew
-CORES = 4  # the size of a pool of threads depends on this
+OWN_LIBRARY = "logging"  # `logging` keeps its settings in globals, so each process imports its own copy
+CORES = 4  # the reported CPU count, which determines the default size of a thread pool
 PYTHONS_LIBRARY = str(Path(os.__file__).parent)
 
 _real_chdir, _real_print = os.chdir, print
 _environ: Any = os.environ
-_environb: Any = os.environb  # both keep their variables in one dictionary
+_environb: Any = os.environb  # `environ` and `environb` share one underlying dictionary
 _first_environment = _environ._data
-_entered: "Process | None" = None  # the one that ran last
+_entered: "Process | None" = None  # the process that ran most recently
 
 
 class Process(Owner):
-    """Runs the program with `arguments`. It has the methods of `subprocess.Popen` that a check needs."""
+    """Runs the program with `arguments`. It provides the `subprocess.Popen` methods that the checker needs."""
 
-    on_output: ClassVar[Callable[[str, bytes], object] | None] = None  # also gets all that is printed, with the name
+    # An optional hook that receives everything a process prints, along with the name of the process.
+    on_output: ClassVar[Callable[[str, bytes], object] | None] = None
     _pids = itertools.count(1001)
 
     def __init__(
@@ -55,8 +56,9 @@ class Process(Owner):
         self.pid = next(self._pids)
         self.directory = str(directory)
         self.modules = {"__main__": ModuleType("__main__")}
-        self.on_exit: Callable[[], object] = bool  # if it ends by itself
-        self.imports = 0  # that are under way. Python holds a real lock meanwhile, so no thread should be paused
+        self.on_exit: Callable[[], object] = bool  # called if the process exits on its own
+        # The number of imports in progress. Python holds a real lock during an import, so threads must not be paused.
+        self.imports = 0
         streams = [io.TextIOWrapper(_Pipe(write), "utf-8", "backslashreplace", write_through=True) for _ in range(2)]
         self._environment = dict(_first_environment)
         self._variables: list[Any] = [[program.path, *arguments], *streams, excepthook, _real_print]
@@ -80,15 +82,15 @@ class Process(Owner):
         self.kill(code)
 
     def enter(self) -> None:
-        """Put its own things in the place of those of the process that has run last."""
-        global _entered  # assigning to a class attribute would discard what Python has cached about the class
+        """Swap in this process's global state, and save that of the process that ran last."""
+        global _entered  # assigning to a class attribute would invalidate Python's caches for the class
         last, _entered = _entered, self
         if last is self:
             return
         if last is not None:
             last._variables = [sys.argv, sys.stdout, sys.stderr, threading.excepthook, builtins.print]
             for name in list(last.modules):
-                if sys.modules.pop(name, None) is None:  # its import has failed
+                if sys.modules.pop(name, None) is None:  # the module failed to import
                     del last.modules[name]
         sys.argv, sys.stdout, sys.stderr, threading.excepthook, builtins.print = self._variables
         _environ._data = _environb._data = self._environment
@@ -97,33 +99,33 @@ class Process(Owner):
             _real_chdir(self.directory)
 
     def poll(self) -> int | None:
-        """Its exit code, or None while it runs."""
+        """Return the exit code, or None if the process is still running."""
         return self.returncode
 
     wait = poll
 
     def kill(self, code: int = -signal.SIGKILL) -> None:
-        """End it at once."""
+        """Terminate the process immediately."""
         if self.returncode is None:
             self.returncode = code
             network.close_all_of(self)
             files.close_all_of(self)
         if scheduler.current.owner is self:
             self.on_exit()
-            scheduler.pass_baton()  # for good
+            scheduler.pass_baton()  # never returns
 
     def send_signal(self, number: int) -> None:
-        """Freeze it with SIGSTOP, or wake it with SIGCONT."""
+        """Freeze the process with SIGSTOP, or resume it with SIGCONT."""
         parked = self.parked or []
         self.parked = parked if number == signal.SIGSTOP else None
         if self.parked is None:
             scheduler.wake(parked)
 
     def stuck_threads(self) -> list[str]:
-        """A sentence for each thread that is in a busy loop, waits for a lock, or keeps others waiting for one."""
+        """Describe each thread that is in a busy loop, is waiting for a lock, or holds a lock that others need."""
         holders = [task.wanted_lock.holder for task in self.tasks if task.wanted_lock and task.wanted_lock.locked()]
         waiting = [task for task in self.tasks if task.wanted_lock or task.busy_loop is not None]
-        tasks = [*holders, *waiting]  # the cause comes before its victims
+        tasks = [*holders, *waiting]  # list the lock holders before the threads that they block
         return list(dict.fromkeys(sentence for task in tasks for sentence in _why_stuck(task, task in holders)))
 
 
@@ -162,7 +164,7 @@ class _Pipe(io.RawIOBase):
 
 
 def current() -> Process:
-    """The process that runs."""
+    """Return the process that is currently running."""
     owner = scheduler.current.owner
     assert isinstance(owner, Process)
     return owner
@@ -172,7 +174,7 @@ def current() -> Process:
 
 
 class _Importer:
-    """Gives each process its own copy of the program's other files, and keeps it inside the simulation."""
+    """Gives each process its own copy of the program's modules, and guards imports that could escape the simulation."""
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> Any:
         if not isinstance(scheduler.current.owner, Process):
@@ -180,10 +182,11 @@ class _Importer:
         package = name.partition(".")[0]
         spec = importlib.machinery.PathFinder.find_spec(name, path)
         if spec is None:
-            if isinstance(sys.modules.get(package), unsimulated.InstalledModule):  # its code might have added this
+            # The installed module's real code might have created this submodule.
+            if isinstance(sys.modules.get(package), unsimulated.InstalledModule):
                 unsimulated.give_up(f"the installed module {package}")
             return None
-        file = spec.origin or ""  # a package may have none
+        file = spec.origin or ""  # a namespace package has no file
         is_pythons = file.startswith(PYTHONS_LIBRARY) or (file and not file.endswith(".py"))
         if package == OWN_LIBRARY or name in unsimulated.FUNCTIONS or _is_installed(file) or not is_pythons:
             spec.loader = self  # type: ignore[assignment]
@@ -234,11 +237,11 @@ def _kill(real_kill: Callable[[int, int], None], pid: int, number: int) -> None:
 
 
 def _system(real_system: Callable[[str], int], command: str) -> int:
-    return 0 if command in ("", "clear", "cls") else real_system(command)  # these only tidy the terminal
+    return 0 if command in ("", "clear", "cls") else real_system(command)  # these only clear the terminal
 
 
 def install() -> None:
-    """Let the functions about "this process" mean the simulated one. No signal ever reaches it."""
+    """Make functions such as `os.getpid` act on the current simulated process. Signal handlers are never called."""
     vars(os).update(_exit=lambda code: current().kill(code), abort=lambda: current().kill(-signal.SIGABRT))
     vars(os).update(getpid=lambda: getattr(scheduler.current.owner, "pid", 1), chdir=_chdir)
     vars(os).update(cpu_count=lambda: CORES, process_cpu_count=lambda: CORES)

@@ -1,7 +1,7 @@
-"""The program's files, compiled with a hook before each statement.
+"""Compiles the program's files with a hook before each statement.
 
-A real thread can lose the processor anywhere, and not only where it waits. So the simulation needs a say between any
-two statements. The files stay as they are, and only their syntax trees get calls:
+A real thread can be preempted anywhere, not just where it waits, so the simulation must be able to step in between any
+two statements. The files on disk are unchanged. The hook calls are inserted only into their syntax trees:
 
     def count(self):                 def count(self):
         while self.is_on:                __statement__(0); __loop__(0)
@@ -10,7 +10,8 @@ two statements. The files stay as they are, and only their syntax trees get call
                                              __statement__(1)
                                              self.n = self.n + 1
 
-The number is a place in `Program.statements`. Unlike `sys.settrace`, this sees the same steps on every Python.
+The argument is an index into `Program.statements`. Unlike `sys.settrace`, this yields the same steps on every Python
+version.
 """
 
 import ast
@@ -34,14 +35,14 @@ CALLS_SHOWN = 3
 
 @dataclass(frozen=True, eq=False, slots=True)
 class Statement:
-    """A statement, or the head of an `if`, a loop or a `with`."""
+    """A simple statement, or the header of an `if`, a loop or a `with`."""
 
     place: str  # such as "line 212", or "line 7 of log.py" outside the main file
     line: int
     function: str
     text: str
-    uses: frozenset[str]  # the names of attributes and global variables
-    changes: frozenset[str]  # those of them that it seems to change
+    uses: frozenset[str]  # the names of the attributes and global variables that it uses
+    changes: frozenset[str]  # the names in `uses` that it appears to modify
     may_lock: bool
     touches_file: bool
     path: str = ""
@@ -58,47 +59,50 @@ class Line(NamedTuple):
 
     @classmethod
     def of(cls, frame: FrameType) -> "Line":
-        """The line that a call is at."""
+        """Return the line that a frame is executing."""
         return cls(frame.f_code.co_filename, frame.f_code.co_name, frame.f_lineno or frame.f_code.co_firstlineno)
 
     def place(self) -> str:
-        """Such as "line 212"."""
+        """Describe the line's location, such as "line 212"."""
         return program.place(self.path, self.number)
 
     def source(self) -> str:
-        """Its code, without a comment."""
+        """Return the line's source code, without any trailing comment."""
         return program.lines[self.path][self.number - 1].partition("  #")[0].strip()
 
 
 class Program:
-    """The main file, and the files beside it that it imports."""
+    """The program's main file, and the local files that it imports."""
 
     def __init__(self) -> None:
         self.path = ""
         self.statements: list[Statement] = []
-        self.state: set[str] = set()  # the names that change after `__init__`
-        self.uses_of: dict[str, set[str]] = {}  # by function
-        self.libraries: set[str] = set()  # the modules of Python that it imports
+        self.state: set[str] = set()  # the names that are modified outside `__init__`
+        self.uses_of: dict[str, set[str]] = {}  # the names that each function uses
+        self.libraries: set[str] = set()  # the standard library modules that the program imports
         self.strings: set[str] = set()
-        self.codes: dict[str, CodeType] = {}  # by file
-        self.lines: dict[str, list[str]] = {}  # by file
+        self.codes: dict[str, CodeType] = {}  # the compiled code of each file
+        self.lines: dict[str, list[str]] = {}  # the source lines of each file
         self.splits_assignments = False
         self._add_more_hooks: Callable[[str, ast.Module], object] = lambda path, tree: None
 
     def load(self, path: str) -> None:
         """Compile the program, once for all runs."""
         self.path = path
-        self.before_each_statement(bool)  # which does nothing, and quickly
-        with suppress(SyntaxError, ValueError, OSError):  # each process will meet it again, and report it
+        self.before_each_statement(bool)  # `bool` serves as a fast no-op
+        with suppress(SyntaxError, ValueError, OSError):  # each process will hit the same error and report it
             self.code_of(path)
 
     def compile_again(self, add_more_hooks: Callable[[str, ast.Module], object]) -> None:
-        """Let a function change the tree of each file, for this run only. The statements keep their numbers."""
+        """Recompile for this run only, letting `add_more_hooks` modify each syntax tree.
+
+        Statement numbers don't change.
+        """
         self._add_more_hooks, self.statements, self.codes = add_more_hooks, [], {}
         self.load(self.path)
 
     def before_each_statement(self, hook: Callable[[int], object]) -> None:
-        """Let `hook` get the number of each statement of a function, in the thread that is about to run it."""
+        """Call `hook` with a statement's number before each statement in a function, in the thread that will run it."""
         self.hook = vars(builtins)["__statement__"] = hook
 
     def split_assignments(self, hook: Callable[[int], object]) -> None:
@@ -113,7 +117,7 @@ class Program:
         self.before_each_statement(statement_hook)
 
     def code_of(self, path: str) -> CodeType:
-        """A file of the program, with its hooks."""
+        """Return the compiled code of one of the program's files, with the hooks inserted."""
         if path not in self.codes:
             with warnings.catch_warnings(action="ignore"):
                 source = Path(path).read_bytes()
@@ -144,11 +148,11 @@ class Program:
                     self.code_of(file)
 
     def place(self, path: str, line: int) -> str:
-        """A line in words."""
+        """Describe a line's location. The file name is included unless it is the main file."""
         return f"line {line}" if path == self.path else f"line {line} of {Path(path).name}"
 
     def calls(self, innermost: FrameType, count: int = CALLS_SHOWN) -> str:
-        """The innermost calls of a thread that are in the program, in words."""
+        """Describe the innermost `count` calls on a thread's stack that belong to the program."""
         calls: list[str] = []
         frame: FrameType | None = innermost
         while frame and len(calls) < count:
@@ -160,7 +164,7 @@ class Program:
 
 
 class _Hooks:
-    """Adds the hooks to the tree of one file."""
+    """Inserts the hooks into the syntax tree of one file."""
 
     def __init__(self, program: Program, path: str, source: bytes, tree: ast.Module) -> None:
         self._program = program
@@ -194,7 +198,7 @@ class _Hooks:
 
         if isinstance(node, ast.Assign | ast.AugAssign) and self._program.statements[number].is_split:
             midway = ast.Call(ast.Name("__midway__", ast.Load()), [ast.Constant(number), node.value], [])
-            node.value = ast.copy_location(midway, node.value)  # `+=` reads its target before it evaluates this
+            node.value = ast.copy_location(midway, node.value)  # `+=` reads its target before evaluating the value
         if function:
             yield call("__statement__")
         if isinstance(node, ast.While | ast.For):
@@ -231,7 +235,7 @@ class _Hooks:
         return len(self._program.statements) - 1
 
     def _reads_first(self, node: ast.stmt) -> bool:
-        """Whether it is an assignment whose value may depend on shared data."""
+        """Return whether a statement is an assignment whose value may depend on shared data."""
         if isinstance(node, ast.Assign):
             return any(isinstance(part, ast.Call) or self._name_of(part) for part in ast.walk(node.value))
         return isinstance(node, ast.AugAssign)
@@ -245,7 +249,10 @@ class _Hooks:
 
 
 def _needs_no_hook(node: ast.stmt) -> bool:
-    """A docstring must stay first, and a new `print` or `breakpoint()` should not change the run."""
+    """Return whether to leave a statement without a hook.
+
+    A docstring must remain the first statement, and adding a `print` or a `breakpoint()` shouldn't change the run.
+    """
     match node:
         case ast.Expr(ast.Constant() | ast.Call(ast.Name("print"), keywords=[] | [ast.keyword("flush")])):
             return True
@@ -255,7 +262,7 @@ def _needs_no_hook(node: ast.stmt) -> bool:
 
 
 def _head_of(node: ast.AST) -> Iterator[ast.AST]:
-    """The parts of a statement, without the statements inside it."""
+    """Yield the nodes of a statement, excluding any statements nested inside it."""
     for child in ast.iter_child_nodes(node):
         if not isinstance(child, ast.stmt):
             yield child
@@ -270,5 +277,5 @@ program = Program()
 
 
 def is_of_program(frame: FrameType) -> bool:
-    """Whether a call is one of the program's own code, and not of Python's library."""
+    """Return whether a frame is running the program's own code, as opposed to library code."""
     return frame.f_code.co_filename in program.codes

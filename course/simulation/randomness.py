@@ -1,7 +1,9 @@
-"""All chance comes from the seed. Each process has its own numbers, so one that draws more does not shift the others.
+"""Derives all randomness from the seed.
 
-The order of a set is chance, too. For strings, simulator.py fixes it with PYTHONHASHSEED. Most other objects are
-ordered by their address in memory, so the sets of futures that Python makes get an order here.
+Each process has its own generator, so drawing more numbers in one process doesn't affect the others.
+
+The iteration order of a set is another source of randomness. For strings, simulator.py pins it with PYTHONHASHSEED.
+Most other objects hash by memory address, so this module gives the standard library's sets of futures a fixed order.
 """
 
 import importlib
@@ -18,7 +20,7 @@ MODULES_WITH_SETS = ("asyncio.tasks", "asyncio.taskgroups")
 
 
 class OrderedSet(MutableSet[Any]):
-    """A set that keeps the order in which its items came."""
+    """A set that preserves insertion order."""
 
     def __init__(self, items: Iterable[Any] = ()) -> None:
         self._items = dict.fromkeys(items)
@@ -33,7 +35,7 @@ class OrderedSet(MutableSet[Any]):
         return len(self._items)
 
     def __getattr__(self, name: str) -> Any:
-        """All other methods of `set`, which then lose the order of new items."""
+        """Delegate any other method to `set`. Items added this way don't keep their insertion order."""
         method = getattr(set, name)
 
         def call(*others: Any) -> Any:
@@ -49,12 +51,15 @@ class OrderedSet(MutableSet[Any]):
         self._items[item] = None
 
     def discard(self, item: Any) -> None:
-        """Remove an item, if it is there."""
+        """Remove an item if it is present."""
         self._items.pop(item, None)
 
 
 def order_sets() -> None:
-    """Give asyncio ordered sets, and number the futures of threads. Call this after the imports."""
+    """Make asyncio use ordered sets, and give `concurrent.futures` futures deterministic hashes.
+
+    Call this after the program's libraries are imported.
+    """
     for name in sys.modules.keys() & MODULES_WITH_SETS:
         vars(sys.modules[name])["set"] = OrderedSet
     numbers = itertools.count()
@@ -67,7 +72,7 @@ def _of_the_caller(method: str) -> Callable[..., Any]:
 
 
 def install() -> None:
-    """Put seeded numbers in the place of Python's. `uuid`, `secrets` and `tempfile` get theirs from these."""
+    """Replace Python's sources of randomness with seeded ones. This also covers `uuid`, `secrets` and `tempfile`."""
     for name in random.__all__:
         if hasattr(random.Random, name):
             setattr(random, name, _of_the_caller(name))

@@ -1,4 +1,4 @@
-"""The way into the simulation, from a Python whose own threads, clocks and sockets stay real."""
+"""The entry point to the simulation. The caller's own threads, clocks and sockets remain real."""
 
 import os
 import pickle
@@ -15,13 +15,19 @@ ROOT = Path(__file__).resolve().parents[2]
 START = "from course.simulation.worker import main; main()"
 
 PYTHON = ["/bin/sh", "-c", 'exec "$0" "$@"', sys.executable]
-"""Starts Python unseen by an editor's debugger, which would attach to it and add threads and sockets of its own."""
+"""A command that starts Python through a shell, to hide it from an editor's debugger.
+
+The debugger would otherwise attach to the process and add its own threads and sockets.
+"""
 
 Result = TypeVar("Result")
 
 
 class Simulator:
-    """A worker for one program, which imports `modules` for its jobs. It ends with this process, even at `kill -9`."""
+    """Starts a worker process that simulates one program.
+
+    The worker imports `modules` for its jobs. It exits when this process does, even after `kill -9`.
+    """
 
     def __init__(self, program: str, modules: Sequence[str] = (), environment: Mapping[str, str] = os.environ) -> None:
         reader, writer = os.pipe()
@@ -31,7 +37,7 @@ class Simulator:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             env={**environment, "PYTHONPATH": str(ROOT), "PYTHONHASHSEED": "0"},
-            process_group=0,  # Ctrl-C would keep it from removing its files
+            process_group=0,  # shield the worker from Ctrl-C, which would stop it from removing its files
         )
         os.close(reader)
         self._orders = os.fdopen(writer, "wb")
@@ -39,15 +45,15 @@ class Simulator:
         self._jobs, self._outcomes = self._worker.stdin, self._worker.stdout
 
     def run(self, work: Callable[[Path], Result], seed: int = 0) -> Result:
-        """Call `work` with an empty directory, as the first task of a new run. It and its result travel as pickles.
+        """Start a new run whose first task calls `work` with an empty directory, and return the result.
 
-        Raises Unsimulated or Died.
+        Both `work` and its result must be picklable. Raises Unsimulated or Died.
         """
         result: Result = self._exchange(self._jobs, (seed, work))
         return result
 
     def resume(self, order: object) -> Any:
-        """Let a run go on whose last result came from `scheduler.suspend`, up to its next result."""
+        """Resume a run that called `scheduler.suspend`, and return its next result."""
         return self._exchange(self._orders, order)
 
     def _exchange(self, pipe: IO[bytes], message: object) -> Any:
@@ -62,7 +68,7 @@ class Simulator:
         return result
 
     def close(self) -> None:
-        """End the worker and its run. Another thread may do this."""
+        """Stop the worker and its current run. This is safe to call from another thread."""
         for pipe in (self._jobs, self._orders):
             with suppress(OSError):
                 pipe.close()

@@ -1,6 +1,6 @@
-"""Python's `socket` and `select`, on the connections of connections.py.
+"""Implements Python's `socket` and `select` on top of connections.py.
 
-`selectors`, `socketserver` and `asyncio` are written on top of these two, and run as they are.
+`selectors`, `socketserver` and `asyncio` are built on these two modules, so they run unmodified.
 """
 
 import errno
@@ -15,7 +15,7 @@ from course.simulation import unsimulated
 from course.simulation.connections import FIRST_DESCRIPTOR, LATENCY_S, End, network
 from course.simulation.scheduler import Owner, scheduler
 
-HOST = "127.0.0.1"  # every name means this one
+HOST = "127.0.0.1"  # every host name resolves to this address
 PEEK, DONT_WAIT, WAIT_FOR_ALL = int(socket.MSG_PEEK), int(socket.MSG_DONTWAIT), int(socket.MSG_WAITALL)
 
 _RealSocket = socket.socket
@@ -27,7 +27,7 @@ def _error(number: int) -> OSError:
 
 
 class Socket:
-    """`socket.socket`, for TCP. Its methods do what Python's manual says."""
+    """A TCP-only replacement for `socket.socket`. Its methods behave as described in the Python documentation."""
 
     family, type, proto = socket.AF_INET, socket.SOCK_STREAM, 0
     makefile = _RealSocket.makefile
@@ -39,8 +39,8 @@ class Socket:
             unsimulated.give_up("a socket other than a newly created IPv4 TCP socket")
         self.end = end or End(scheduler.current.owner)
         self.timeout = _getdefaulttimeout()
-        self._error = 0  # of a `connect` that did not wait
-        self._io_refs = 0  # `makefile` counts its files here, which keep the connection open
+        self._error = 0  # the pending error from a non-blocking `connect`
+        self._io_refs = 0  # the number of open `makefile` objects, which keep the connection open
         self._closed = False
 
     def __hash__(self) -> int:
@@ -92,7 +92,7 @@ class Socket:
         end = self.end
         if end.is_closed or self._error:
             raise _error(self._error or errno.EBADF)
-        # A jump of the clock leaves this timeout alone. Otherwise no reply could outlast an election.
+        # Clock jumps don't affect this timeout. Otherwise, a delayed reply could never arrive after an election.
         if not (end.is_readable() or scheduler.wait(end.is_readable, timeout_s, end.waiters, by_own_clock=False)):
             raise TimeoutError("timed out") if timeout_s else _error(errno.EAGAIN)
 
@@ -101,7 +101,7 @@ class Socket:
         data = bytes(self.end.inbox[:size])
         if data and not flags & PEEK:
             del self.end.inbox[:size]
-            scheduler.current.rounds.clear()  # a loop that reads is getting somewhere
+            scheduler.current.rounds.clear()  # a loop that reads data is making progress
             scheduler.current.cause = self.end.label
             if flags & WAIT_FOR_ALL and len(data) < size:
                 data += self.recv(size - len(data), flags)
@@ -192,7 +192,10 @@ class Socket:
 
 
 class _Missing:
-    """An attribute of real sockets that `Socket` lacks. A `__getattr__` would slow down all its other attributes."""
+    """A descriptor that aborts the run if the program uses a socket attribute that `Socket` lacks.
+
+    Using `__getattr__` instead would slow down access to all the other attributes.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -241,7 +244,7 @@ def _descriptor_of(file: Any) -> int:
 
 
 class Poll:
-    """`select.poll`. A socket can always be written to."""
+    """A replacement for `select.poll`. Sockets are always writable."""
 
     def __init__(self) -> None:
         self._masks: dict[int, int] = {}
@@ -281,7 +284,7 @@ def _select(
 
 
 def install() -> None:
-    """Put these parts in the place of Python's."""
+    """Replace Python's sockets and selectors with the simulated ones."""
     Socket.__name__ = "socket"  # for error messages
     for name in set(dir(_RealSocket)) - set(dir(Socket)):
         if not name.startswith("__"):

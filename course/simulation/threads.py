@@ -1,8 +1,8 @@
-"""Locks and threads that wait on virtual time.
+"""Locks and threads that wait in virtual time.
 
 Python builds `Condition`, `Event`, `Semaphore`, `Timer`, `Queue`, futures and pools on these two, so they need no
-replacement. Some of them also exist in C, where they would wait with the baton in their hand. `install` picks the forms
-that are written in Python.
+replacement. Some of them also have C implementations, which would block without yielding to the scheduler, so `install`
+selects the pure Python versions.
 """
 
 import _threading_local
@@ -18,14 +18,14 @@ from course.simulation.scheduler import Task, scheduler
 
 
 class Signal:
-    """A lock that belongs to nobody. A thread in `Condition.wait` sleeps on one, until `notify` releases it."""
+    """A lock without an owner. A thread in `Condition.wait` blocks on one until `notify` releases it."""
 
     def __init__(self) -> None:
         self._is_held = False
         self._waiters: list[Task] = []
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Take it, and return whether that has worked."""
+        """Acquire the lock, and return whether that succeeded."""
         if self._is_held and blocking:
             scheduler.wait(lambda: not self._is_held, None if timeout < 0 else timeout, self._waiters)
         if self._is_held:
@@ -34,7 +34,7 @@ class Signal:
         return True
 
     def release(self) -> None:
-        """Give it up."""
+        """Release the lock."""
         if not self._is_held:
             raise RuntimeError("release unlocked lock")
         self._is_held = False
@@ -42,20 +42,20 @@ class Signal:
             scheduler.wake(self._waiters)
 
     def locked(self) -> bool:
-        """Whether it is taken."""
+        """Return whether the lock is held."""
         return self._is_held
 
     _at_fork_reinit = __init__
 
 
 class Lock(Signal):
-    """`threading.Lock`. It notes who holds it and who wants it, so that a deadlock can be told."""
+    """A replacement for `threading.Lock` that tracks its holder and waiters, so that deadlocks can be reported."""
 
     holder: Task
-    taken_in: tuple[CodeType, int] | None = None  # an offset in the code, because a line number takes time to compute
+    taken_in: tuple[CodeType, int] | None = None  # uses a bytecode offset, as line numbers are slow to compute
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Take it, and return whether that has worked."""
+        """Acquire the lock, and return whether that succeeded."""
         task = scheduler.current
         task.wanted_lock = self
         has_it = Signal.acquire(self, blocking, timeout)
@@ -70,7 +70,7 @@ class Lock(Signal):
         return has_it
 
     def taken(self) -> Line | None:
-        """The line of the program that took it last."""
+        """Return the line of the program that last acquired the lock."""
         if self.taken_in is None:
             return None
         code, offset = self.taken_in
@@ -78,7 +78,7 @@ class Lock(Signal):
         return Line(code.co_filename, code.co_name, number or code.co_firstlineno)
 
     def release(self, *_: object) -> None:
-        """Give it up."""
+        """Release the lock."""
         Signal.release(self)
         self.holder.locks.remove(self)
 
@@ -92,7 +92,7 @@ def _reentrant_lock() -> Any:
 
 
 class Thread:
-    """`threading.Thread`. Programs inherit from it, so its own attributes have private names."""
+    """A replacement for `threading.Thread`. Programs subclass it, so its internal attributes have private names."""
 
     __numbers = itertools.count(1)
 
@@ -117,10 +117,10 @@ class Thread:
         self.native_id: int | None = None
 
     def __hash__(self) -> int:
-        return self.__number  # its address in memory would give a set of threads another order in each run
+        return self.__number  # hashing by memory address would order a set of threads differently in each run
 
     def start(self) -> None:
-        """Let `run` begin as a task."""
+        """Start `run` in a new task."""
         if self.__task is not None:
             raise RuntimeError("threads can only be started once")
         self._attach_to_task(scheduler.spawn(scheduler.current.owner, self.__live))
@@ -139,12 +139,12 @@ class Thread:
         self._target, self._args, self._kwargs = None, (), {}
 
     def run(self) -> None:
-        """The work of the thread."""
+        """Call the thread's target."""
         if self._target is not None:
             self._target(*self._args, **self._kwargs)
 
     def join(self, timeout: float | None = None) -> None:
-        """Wait for its end."""
+        """Wait for the thread to finish."""
         task = self.__task
         if task is None:
             raise RuntimeError("cannot join thread before it is started")
@@ -153,12 +153,12 @@ class Thread:
         scheduler.wait(lambda: task.is_done, timeout, task.joiners)
 
     def is_alive(self) -> bool:
-        """Whether it has begun, and not ended."""
+        """Return whether the thread has started and not yet finished."""
         return self.__task is not None and not self.__task.is_done
 
 
 def current_thread() -> Thread:
-    """The thread that runs."""
+    """Return the thread that is currently running."""
     return _thread_of(scheduler.current)
 
 
@@ -170,7 +170,7 @@ def _thread_of(task: Task) -> Thread:
 
 
 def install() -> None:
-    """Put these parts in the place of Python's."""
+    """Replace Python's locks and threads with the simulated ones."""
     for old_name in ("getName", "setName", "isDaemon", "setDaemon"):
         setattr(Thread, old_name, getattr(threading.Thread, old_name, None))
     threading.Timer.__bases__ = (Thread,)
@@ -183,7 +183,7 @@ def install() -> None:
         main_thread=lambda: _thread_of(scheduler.current.owner.tasks[0]),
         enumerate=lambda: list(map(_thread_of, scheduler.current.owner.tasks)),
         active_count=lambda: len(scheduler.current.owner.tasks),
-        local=_threading_local.local,  # the one in C would hand a task's values to the next task of its carrier
+        local=_threading_local.local,  # the C version would leak values to the next task on the same real thread
     )
     vars(_threading_local).update(current_thread=current_thread, RLock=_reentrant_lock)
     vars(sys)["modules"]["_queue"] = None

@@ -1,7 +1,7 @@
-"""The edge of the simulation. A program that crosses it is not wrong, but it must run as real processes.
+"""Detects features that can't be simulated. A program that uses one isn't wrong, but must run as real processes.
 
-Only a use counts, never an import alone. The run then ends immediately, and no exception passes through the program,
-which might catch it. A wait that is not listed here stops the whole run, and watchdog.py notices that.
+Only using such a feature counts; importing it doesn't. The run then ends immediately, without raising an exception that
+the program might catch. A blocking call that isn't listed here hangs the whole run, and watchdog.py detects that.
 """
 
 import ast
@@ -35,7 +35,7 @@ FUNCTIONS = {
     "signal": "alarm setitimer pause sigwait raise_signal pthread_kill",
     "subprocess": "Popen.__init__",
 }
-NOT_FOR_SOCKETS = {  # these take a descriptor, and the operating system does not know those of simulated sockets
+NOT_FOR_SOCKETS = {  # these functions pass a descriptor to the OS, which doesn't know about simulated sockets
     "builtins": "open",
     "fcntl": "fcntl ioctl",
     "io": "open",
@@ -44,11 +44,11 @@ NOT_FOR_SOCKETS = {  # these take a descriptor, and the operating system does no
 
 
 class Unsimulated(Exception):
-    """The program uses this, which has no simulated form."""
+    """Raised when the program uses a feature that can't be simulated. The message names the feature."""
 
 
 def give_up(thing: str) -> NoReturn:
-    """End the run, because the program uses `thing`."""
+    """Abort the run because the program uses `thing`, which can't be simulated."""
     calls = program.calls(scheduler.current.frame()).partition(",")[0]
     scheduler.abort(Unsimulated(f"{thing} ({calls})" if calls else thing))
 
@@ -74,7 +74,7 @@ def _guarded_from_sockets(name: str, function: Callable[..., Any]) -> Callable[.
 
 
 def guard(module: ModuleType) -> None:
-    """Let each listed function of one of Python's modules end the run if the program calls it."""
+    """Patch the listed functions of a standard library module, so that the run aborts if the program calls them."""
     for table, guarded in ((FUNCTIONS, _guarded), (NOT_FOR_SOCKETS, _guarded_from_sockets)):
         for entry in table.get(module.__name__, "").split():
             name, _, method = entry.partition(".")
@@ -84,10 +84,10 @@ def guard(module: ModuleType) -> None:
 
 
 class InstalledModule(ModuleType):
-    """Takes the place of a module from outside Python's library, which may do anything, until the program uses it."""
+    """A placeholder for a third-party module, whose real code could do anything. Using it aborts the run."""
 
     def __getattr__(self, name: str) -> None:
-        if name in ("__path__", "__file__", "__cached__"):  # `import` looks for these before it sets them
+        if name in ("__path__", "__file__", "__cached__"):  # `import` reads these attributes before setting them
             raise AttributeError(name)
         if name not in _unused_imports():
             give_up(f"the installed module {self.__name__.partition('.')[0]}")
@@ -95,7 +95,7 @@ class InstalledModule(ModuleType):
 
 @cache
 def _unused_imports() -> set[str]:
-    """Each `name` of a `from module import name` that no file of the program mentions again."""
+    """Return each name imported with `from module import name` that the program never mentions again."""
     nodes = [node for path in program.codes for node in ast.walk(ast.parse(Path(path).read_bytes()))]
     mentioned = {getattr(node, field, None) for node in nodes for field in ("id", "attr")} | program.strings
     aliases = [alias for node in nodes if isinstance(node, ast.ImportFrom) for alias in node.names]
@@ -104,9 +104,9 @@ def _unused_imports() -> set[str]:
 
 
 def install() -> None:
-    """Guard the modules that are imported by now, or may be built into Python. process.py guards the later ones."""
+    """Guard the modules that are already imported or may be built into Python. process.py guards later imports."""
     for name in ("fcntl", "select"):
         importlib.import_module(name)
-    vars(mmap)["mmap"] = type("mmap", (mmap.mmap,), {})  # a class in C can't be changed
+    vars(mmap)["mmap"] = type("mmap", (mmap.mmap,), {})  # a class implemented in C can't be patched, so subclass it
     for name in sys.modules.keys() & {*FUNCTIONS, *NOT_FOR_SOCKETS}:
         guard(sys.modules[name])

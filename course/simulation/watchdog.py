@@ -1,9 +1,10 @@
-"""Ends a run that stands still, because it computes forever or waits for something real.
+"""Aborts a run that has hung, because it is computing forever or is blocked in a real system call.
 
-The first thread of a run stays outside the simulation. While the run makes progress, it postpones a deadline, which is
-in processor time. It can't enforce that deadline itself, because a long call of C lets no other thread run. So a timer
-signal sends the worker the stack of the running thread, as an alarm. That timer can fire far too early on macOS
-(php-src issue 12814), so the worker reads the run's processor clock before it believes an alarm.
+A run's first thread stays outside the simulation and acts as the watchdog. As long as the run makes progress, this
+thread keeps postponing a deadline, which is measured in CPU time. It can't enforce the deadline itself, because a long
+call into C code blocks all other threads. Instead, a timer signal sends the running thread's stack to the worker as an
+alarm. That timer can fire far too early on macOS (php-src issue 12814), so the worker checks the run's CPU time before
+it trusts an alarm.
 """
 
 import _thread
@@ -26,14 +27,14 @@ from course.simulation import unsimulated
 from course.simulation.program import CALLS_SHOWN, program
 from course.simulation.scheduler import scheduler
 
-LOOK_S = 0.1  # between two looks of the watchdog
-BLOCKED_LOOKS = 20  # fewer than the 5 seconds after which SQLite gives up on a lock
-STANDSTILL_S = 3.0  # of processor time, in which neither the clock nor a loop of the program moves on
-INSTANT_S_MAX = 20.0  # of processor time, in which only loops do
-ALARM_S = 1.05  # of processor time between alarms, so that the third comes just after the deadline
+LOOK_S = 0.1  # the interval between the watchdog's checks
+BLOCKED_LOOKS = 20  # give up after this many idle checks, which is sooner than SQLite's 5-second lock timeout
+STANDSTILL_S = 3.0  # the CPU time allowed while neither the virtual clock nor any of the program's loops advances
+INSTANT_S_MAX = 20.0  # the CPU time allowed while loops advance but the virtual clock doesn't
+ALARM_S = 1.05  # the CPU time between alarms, chosen so that the third alarm comes just after the deadline
 PROC = Path("/proc")
 
-_deadline = memoryview(mmap.mmap(-1, 8)).cast("d")  # one number, which the worker shares with its runs
+_deadline = memoryview(mmap.mmap(-1, 8)).cast("d")  # a single float in memory that the worker shares with its runs
 _resting = _thread.allocate_lock()
 
 
@@ -41,7 +42,7 @@ _resting = _thread.allocate_lock()
 
 
 def arm(alarms: int) -> None:
-    """Send alarms to this file descriptor."""
+    """Start the timer, and send its alarms to the file descriptor `alarms`."""
     faulthandler.register(signal.SIGPROF, alarms, all_threads=False)
     _postpone()
 
@@ -53,14 +54,14 @@ def _postpone() -> None:
 
 @contextmanager
 def resting() -> Iterator[None]:
-    """During this block the run may wait for a person."""
+    """Suspend the watchdog for this block, in which the run may wait for user input."""
     with _resting:
         _postpone()
         yield
 
 
 def watch() -> NoReturn:
-    """Postpone the deadline while the run moves on. Give up if a task waits for something real."""
+    """Keep postponing the deadline while the run makes progress. Abort the run if a task blocks in real time."""
     rounds: dict[int, int] = {}
     now, moved_s, used_s, idle_looks = scheduler.now, 0.0, 0.0, 0
     while True:
@@ -82,14 +83,14 @@ def watch() -> NoReturn:
 
 
 def _wants_the_processor() -> bool:
-    """Whether Linux says that a thread besides the watchdog is ready to run, or waits for the disk."""
+    """Return whether Linux reports that any thread besides the watchdog is runnable or waiting for disk I/O."""
     states = [stat_of(thread)[0] for thread in PROC.glob("self/task/*")]
     return len(states) - states.count(b"S") > 1
 
 
 def stat_of(directory: Path) -> list[bytes]:
-    """Linux's fields about a process or a thread, after its name."""
-    with FileIO(directory / "stat") as file:  # `open` belongs to the simulation
+    """Return the fields that follow the name in the `stat` file of a process or thread in /proc."""
+    with FileIO(directory / "stat") as file:  # avoid `open`, which the simulation has patched
         return file.readall().rpartition(b")")[2].split()
 
 
@@ -97,21 +98,21 @@ def stat_of(directory: Path) -> list[bytes]:
 
 
 def is_overdue(pid: int) -> bool:
-    """Whether the processor clock of a run confirms its alarm."""
+    """Return whether a run's CPU time has really passed the deadline."""
     return processor_time_s(pid) > _deadline[0]
 
 
 def processor_time_s(pid: int) -> float:
-    """How long another process has computed."""
+    """Return the CPU time that another process has used."""
     try:
         return sum(map(int, stat_of(PROC / str(pid))[11:13])) / os.sysconf("SC_CLK_TCK")
-    except OSError:  # macOS has no /proc. Its `ps` prints minutes:seconds
+    except OSError:  # macOS has no /proc, so use `ps`, which prints minutes:seconds
         shown = subprocess.run(["ps", "-o", "time=", "-p", str(pid)], stdout=subprocess.PIPE).stdout
         return sum(float(part) * 60.0**place for place, part in enumerate(reversed(re.findall(rb"[\d.]+", shown))))
 
 
 def explain(alarms: bytes) -> str:
-    """Say where an overdue run was. Its end may have cut the last alarm short, so this reads the one before."""
+    """Describe where an overdue run was stuck. The last alarm may be truncated, so use the one before it."""
     stack = "".join(alarms.decode("ascii").split("Stack (most recent call first)")[-2:-1])
     paths = {path.encode("ascii", "backslashreplace").decode(): path for path in program.codes}
     frames = re.findall(r'File "(.*)", line (\d+) in (\S+)', stack)

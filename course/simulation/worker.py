@@ -1,9 +1,9 @@
-"""The Python in which the simulation runs. simulator.py starts it, and sends it jobs.
+"""The worker process in which the simulation runs. simulator.py starts it and sends it jobs.
 
-It replaces parts of Python's library, and compiles the program. Then it forks for each job. So each run begins in the
-same state, and nothing needs cleaning up: the threads of a run end with its process.
+The worker patches parts of the standard library, compiles the program, and then forks for each job. As a result, every
+run starts in the same state and needs no cleanup: its threads exit with its process.
 
-The worker ends a run when the one who asked for it has gone, or when watchdog.py finds that it stands still.
+The worker kills a run if the process that requested it has gone away, or if watchdog.py finds that the run has hung.
 """
 
 import gc
@@ -40,16 +40,16 @@ from course.simulation import (
 from course.simulation.program import program
 from course.simulation.scheduler import scheduler
 
-MEMORY = "/dev/shm"  # files are quickest here, on Linux
-MEMORY_BYTES_MIN = 2**29  # a container has little room there, which a talkative program would fill
+MEMORY = "/dev/shm"  # a RAM-backed directory, the fastest place for files on Linux
+MEMORY_BYTES_MIN = 2**29  # containers have little space in /dev/shm, and a verbose program could fill it
 
 
 class Died(Exception):
-    """The run has ended without an outcome."""
+    """The run ended without producing an outcome."""
 
 
 def main() -> None:
-    """Answer each job on the standard input with its outcome, until that input ends."""
+    """Read jobs from standard input and write each outcome to standard output, until the input is closed."""
     jobs, outcomes = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     orders = os.fdopen(int(sys.argv[1]), "rb")
     for descriptor in (0, 1):
@@ -68,22 +68,22 @@ def main() -> None:
 
 
 def _prepare(path: str, modules: list[str]) -> None:
-    for part in (threads, clocks, randomness, sockets, loops):  # before the imports, which copy names such as `Lock`
+    for part in (threads, clocks, randomness, sockets, loops):  # patch first, since imports copy names such as `Lock`
         part.install()
     program.load(path)
     for name in modules:
         importlib.import_module(name)
-    for name in sorted(program.libraries):  # once, and not in each run
+    for name in sorted(program.libraries):  # import these once here, instead of in every run
         with suppress(ImportError):
             importlib.import_module(name)
     randomness.order_sets()
     for part in (files, unsimulated, process, breakpoints, activity):
         part.install()
-    gc.disable()  # it would close forgotten sockets at moments that differ
+    gc.disable()  # garbage collection would close abandoned sockets at unpredictable times
 
 
 def _converse(outcomes: BinaryIO, orders: BinaryIO, result: object) -> object:
-    """A run sends a result past the worker, and waits for the next order."""
+    """Send a result from a run directly to the `Simulator`, bypassing the worker, and wait for the next command."""
     with watchdog.resting():
         outcomes.write(pickle.dumps((result, None)))
         outcomes.flush()
@@ -91,7 +91,7 @@ def _converse(outcomes: BinaryIO, orders: BinaryIO, result: object) -> object:
 
 
 def _fork(job: Any, directory: Path, jobs: BinaryIO, converse: Callable[[object], object]) -> bytes:
-    """The outcome of a job, as a pickle of its result and its exception."""
+    """Run a job in a child process. Return its outcome as a pickled (result, exception) pair."""
     directory.mkdir()
     (reader, writer), (alarm_reader, alarm_writer) = os.pipe(), os.pipe()
     if (pid := os.fork()) == 0:
@@ -116,7 +116,7 @@ def _supervise(pid: int, pipe: FileIO, alarms: FileIO, jobs: BinaryIO) -> str | 
     """Wait until the run sends its outcome, or return a reason to kill it."""
     stacks = b""
     while pipe not in (ready := real_select([pipe, alarms, jobs], [], [])[0]):
-        if jobs in ready:  # no job comes during a run, so the input has ended
+        if jobs in ready:  # no new job arrives during a run, so the input must have been closed
             return "The simulation was stopped."
         stacks += alarms.read(2**16)
         if watchdog.is_overdue(pid):
@@ -144,7 +144,10 @@ def _run(job: Any, directory: Path, pipe: BinaryIO, converse: Callable[[object],
 
 
 def _stay_on_this_core() -> None:
-    """On Linux, the baton passes several times faster if all threads share a core, and don't interrupt each other."""
+    """On Linux, pin the run to its current core.
+
+    Switching tasks is several times faster if all threads share one core and don't preempt each other.
+    """
     with suppress(AttributeError, OSError):
         core = int(watchdog.stat_of(watchdog.PROC / "self")[36])
         os.sched_setaffinity(0, {core})
