@@ -1,22 +1,22 @@
-"""Random schedules: a whole cluster of the program in the simulation, under faults that a seed chooses.
+"""Random schedules: runs a whole cluster of the program in the simulation, with faults chosen by a seed.
 
-A run is a function of the program, a seed and a list of actions. Only chance.py invents actions. All other parts carry
-out what they are given, so a list can be replayed, shortened, or written by hand.
+A run is determined by the program, a seed and a list of actions. Only chance.py generates actions. The other modules
+execute the actions that they are given, so a list can be replayed, shortened, or written by hand.
 
-    actions.py          all that can be done to a cluster, as plain data
-    traps.py            keeps those actions that wait for a thread or a message
+    actions.py          defines the actions that can be applied to a cluster, as plain data
+    traps.py            holds the actions that are waiting for a thread or a message
     chance.py           chooses actions at random
-    cluster.py          carries them out, with the help of the next three
-    messages.py         carries the messages, and loses, delays or repeats some
+    cluster.py          executes the actions, using the next three modules
+    messages.py         delivers messages, and drops, delays or duplicates some of them
     pauses.py           pauses threads between two statements
-    clients.py          writes and reads, and judges the answers
-    invariants.py       judges the messages of the nodes
-    entries.py          judges the entries in them
-    configurations.py   knows the members at each entry, and judges their changes
-    guarantees.py       the words for all that the judges ask for
-    trace.py            keeps all that happens
-    run.py              one run: the start, the faults, and the calm after them
-    search.py           tries seed after seed
-    shrinking.py        removes the needless actions from a run that fails
-    telling.py          makes a short story of it
+    clients.py          sends reads and writes, and checks the replies
+    invariants.py       checks the nodes' messages against Raft's invariants
+    entries.py          checks the log entries in those messages
+    configurations.py   tracks the members at each entry, and checks membership changes
+    guarantees.py       states the guarantees that these checks enforce
+    trace.py            records everything that happens
+    run.py              performs one run: startup, faults and recovery
+    search.py           tries one seed after another
+    shrinking.py        removes unnecessary actions from a failing run
+    telling.py          turns a run into a short story
 """

@@ -1,14 +1,14 @@
-"""All that can be done to a cluster. Times are virtual seconds since the start of the run."""
+"""The actions that can be applied to a cluster. Times are in virtual seconds since the start of the run."""
 
 from dataclasses import dataclass
 from typing import Literal
 
-FSYNC = "fsync"  # in the place of a line
+FSYNC = "fsync"  # used instead of a line as the place of a `Pause`
 
 
 @dataclass(frozen=True)
 class TimeOut:
-    """The clock of a node jumps ahead, so that its timers run out. Raft's safety must not depend on clocks (§5.6)."""
+    """Moves a node's clock forward so that its timers expire. Raft's safety must not depend on clocks (§5.6)."""
 
     at: float
     node: str
@@ -16,7 +16,7 @@ class TimeOut:
 
 @dataclass(frozen=True)
 class Ask:
-    """A client sends a request. With `session`, it sends one `incr` of a session to two nodes."""
+    """Sends a client request. The op `session` opens a session and sends the same `incr` to two nodes."""
 
     at: float
     node: str
@@ -26,7 +26,7 @@ class Ask:
 
 @dataclass(frozen=True)
 class Repeat:
-    """A node gets a request of Raft once more: the last one that it has got, or one that is `back` before it."""
+    """Delivers a Raft request to a node again. `back` selects it: 0 is the latest, 1 is the one before, and so on."""
 
     at: float
     node: str
@@ -35,7 +35,7 @@ class Repeat:
 
 @dataclass(frozen=True)
 class Cut:
-    """All messages between two groups of nodes are lost for a while."""
+    """Drops all messages between two groups of nodes for `duration_s`."""
 
     at: float
     side: tuple[str, ...]
@@ -45,7 +45,10 @@ class Cut:
 
 @dataclass(frozen=True)
 class Restart:
-    """A node dies, and starts again. At a power cut, only a share of its unsynced bytes survives."""
+    """Kills a node and restarts it after `duration_s`.
+
+    A power cut keeps only `surviving_share` of the unsynced bytes.
+    """
 
     at: float
     node: str
@@ -56,7 +59,7 @@ class Restart:
 
 @dataclass(frozen=True)
 class Pause:
-    """The next thread of a node that comes to a line, or to FSYNC, stops there for a while."""
+    """Pauses the next thread of a node that reaches `place`, which is either a line or FSYNC."""
 
     at: float
     node: str
@@ -66,7 +69,7 @@ class Pause:
 
 @dataclass(frozen=True)
 class Route:
-    """A kind of message."""
+    """Identifies a kind of message by its sender, receiver and type."""
 
     sender: str
     receiver: str
@@ -77,7 +80,7 @@ class Route:
 
 @dataclass(frozen=True)
 class Mishap:
-    """The next message of a kind is lost, or late by `duration_s`."""
+    """Drops the next message that matches `route`, or delays it by `duration_s`."""
 
     at: float
     route: Route

@@ -1,14 +1,16 @@
-"""The choice of actions, by a seed.
+"""Chooses random actions from a seed.
 
-Blind chance would rarely find a race: one thread must pause at one line, and just then something else must happen. So
-this chance leans in four ways:
+Uniformly random faults would rarely expose a race, because one thread must pause at a particular line while something
+else happens at just that moment. The choices are therefore biased in four ways:
 
-- Each seed has its own mix of faults, and leaves some kinds out (swarm testing, Groce and others 2012).
-- Threads pause most often in a gap: they have just used the state, are without the lock now, and are about to use the
-  state again. A line that runs once in an election gets as many pauses as one that runs at every heartbeat.
-- While a thread is paused or a message is late, more happens to its node: an election, a write or a power cut.
-- Many runs have an opening: a few steps that other faults would upset, so those wait. A follower gets a snapshot, or a
-  leader is elected again before its first `append` arrives, or it is asked for a change before its `noop` commits.
+- Each seed has its own mix of faults, and omits some kinds entirely (swarm testing, Groce et al. 2012).
+- Threads pause most often in a gap: they have just used the node's state, don't hold the lock, and are about to use the
+  state again. A line that runs once per election gets as many pauses as one that runs on every heartbeat.
+- While a thread is paused or a message is delayed, something else happens to its node: an election, a write or a power
+  cut.
+- Many runs start with an opening: a short scripted sequence during which other faults are postponed, so that they can't
+  disrupt it. In an opening, a follower receives a snapshot, a leader is reelected before its first `append` arrives, or
+  a leader is asked for a membership change before its `noop` commits.
 """
 
 import random
@@ -28,22 +30,22 @@ from course.simulation.program import Statement, program
 from course.simulation.scheduler import Owner, Task, scheduler
 
 STEP_S = 0.008  # long enough for an election and its first entry
-AT_ONCE_S = 0.0004  # shorter than the way of a message
-ACTIONS_MAX = 200  # moves cause messages, and messages cause moves
-SHARE_MAX = 0.5  # of the threads that come to one line, at most so many pause there
+AT_ONCE_S = 0.0004  # shorter than the latency of a message
+ACTIONS_MAX = 200  # a limit is needed because actions cause messages, which in turn trigger more actions
+SHARE_MAX = 0.5  # the maximum probability that a thread pauses when it reaches a given line
 
-VOTES_OF_FIVE_SHARE = 0.25  # that are lost or late
-WATCHED_SHARE = 0.4  # of the statements that don't use the state
-ANYWHERE_SHARE = 0.0005  # of the threads at a statement without a weight
+VOTES_OF_FIVE_SHARE = 0.25  # the fraction of vote messages that are dropped or delayed in a five-node cluster
+WATCHED_SHARE = 0.4  # the fraction of statements that can be pause points even though they don't use the node's state
+ANYWHERE_SHARE = 0.0005  # the probability that a thread pauses at a statement whose weight is zero
 
-# The weights of a statement as a place for a pause:
+# Relative weights for choosing a statement as a pause point:
 AT_AN_UNLOCKED_FILE = 24.0
 IN_A_GAP = 6.0
 AT_AN_EDGE = 1.0
 
 
 class Chance:
-    """Plans random actions for a cluster, from now until `ends_at`. `ops` are those that its clients choose from."""
+    """Schedules random actions on a cluster until `ends_at`. Clients choose their requests from `ops`."""
 
     def __init__(self, cluster: SimulatedCluster, seed: str, ends_at: float, ops: Sequence[Any], crashes: bool) -> None:
         self._cluster = cluster
@@ -65,19 +67,20 @@ class Chance:
             self._change: choice((3, 8)) if cluster.has_changes else 0,
             self._read_everywhere: 0 if cluster.clients.stale_reads else 3,
         }
-        staying = self._random.sample(NAMES, 2) if cluster.has_changes else ()  # a lone member sends no messages
+        staying = self._random.sample(NAMES, 2) if cluster.has_changes else ()  # a one-member cluster sends no messages
         self._changeable = [name for name in cluster.names if name not in staying]
         self._moves_per_s = choice((5, 15))
         self._pauses_per_s = choice((0, 20, 20, 40, 40, 40, 80, 80))
         self._mishap_share = choice((0, 0.02, 0.06)) if self._pauses_per_s else 0.2
         self._visits: defaultdict[tuple[Statement, float], int] = defaultdict(int)
-        self._weights = 0.0  # of all that have been visited
+        self._weights = 0.0  # the total weight of all statements visited so far
         self._lock_uses: defaultdict[object, int] = defaultdict(int)  # faster than a Counter
         self._main_locks: dict[Owner, object] = {}
         self._used_state_at: dict[Task, float] = {}
         self._with_state = {IN_FSYNC, *(one for one in program.statements if one.uses & program.state)}
         for statement in (IN_FSYNC, *program.statements) if self._pauses_per_s else ():
-            draw = random.Random(f"{seed} {statement.text}").random()  # so a new statement shifts no other draw
+            # Seed each draw separately, so that adding a statement to the program doesn't change the other draws.
+            draw = random.Random(f"{seed} {statement.text}").random()
             if statement in self._with_state or statement.may_lock or draw < WATCHED_SHARE:
                 cluster.pauses.watched.add(statement.place)
         cluster.pauses.choose, cluster.messages.choose = self._choose_pause, self._choose_mishap
@@ -105,26 +108,32 @@ class Chance:
         move(self._just_after(at), node)
 
     def _provoke(self, node: str) -> float:
-        """Plan a few moves around a node. Return how long they take."""
+        """Schedule a few random moves that affect a node. Return how long they take."""
         count = self._random.choice((0, 1, 1, 2, 3))
         for step in range(count):
             self._move(scheduler.now + step * STEP_S, node)
         return count * STEP_S + self._random.uniform(0.001, self._random.choice((STEP_S, STEP_S, 0.12)))
 
     def _overtake(self, node: str) -> float:
-        """The same, for a node that is installing a snapshot: a new leader brings it further, and it takes its own."""
+        """Like `_provoke`, but for a node that is installing a snapshot.
+
+        A new leader sends the node newer entries, and the node then takes a snapshot of its own.
+        """
         self._awaits_install = False
-        at = scheduler.now + LOSS_S  # by then, nobody waits for a message that the node has missed
+        at = scheduler.now + LOSS_S  # by then, no sender is still waiting on a message that the node missed
         successor = self._elect_other_than(at, node)
         self._cluster.plan(Ask(self._just_after(at + STEP_S), successor, "incr"))
         self._cluster.plan(Ask(self._just_after(at + 2 * STEP_S), node, "snapshot"))
         return LOSS_S + 3 * STEP_S
 
     def _just_after(self, at: float) -> float:
-        """No two actions get the same time, so their order does not depend on when they were planned."""
+        """Return a time slightly after `at`.
+
+        This gives every action a distinct time, so their order doesn't depend on when they were scheduled.
+        """
         return at + self._random.uniform(0, AT_ONCE_S)
 
-    # --- openings: each elects the first leader ------------------------------------------------------------------
+    # --- openings: each one elects the first leader --------------------------------------------------------------
 
     def _open_with_comeback(self, at: float, node: str) -> None:
         route = Route(node, self._random.choice(self._others(node)), "append", False, False)
@@ -143,10 +152,10 @@ class Chance:
         self._cluster.plan(TimeOut(at, node))
         self._cluster.plan(Cut(elected_at, (node,), tuple(self._others(node)), STEP_S))
         self._cluster.plan(Ask(self._just_after(elected_at), node, "member_remove", self._changeable[0]))
-        self._cluster.plan(TimeOut(at + LOSS_S + STEP_S, node))  # so that it sends its entries again
+        self._cluster.plan(TimeOut(at + LOSS_S + STEP_S, node))  # makes the node send its entries again
         self._calm_until = at + LOSS_S + 2 * STEP_S
 
-    # --- moves: each plans actions that may trouble a node -------------------------------------------------------
+    # --- moves: each one schedules actions that stress a node ----------------------------------------------------
 
     def _elect(self, at: float, node: str) -> None:
         self._cluster.plan(TimeOut(at, self._random.choice(self._others(self._cluster.leader() or ""))))
@@ -161,7 +170,7 @@ class Chance:
             self._cluster.plan(TimeOut(self._just_after(at), name))
 
     def _elect_again(self, at: float, node: str) -> None:
-        """The node campaigns. If it leads, it first loses the lead."""
+        """Make the node start an election. If it is the leader, have another node depose it first."""
         if node == self._cluster.leader():
             self._elect(at, node)
             at += STEP_S / 2
@@ -176,13 +185,13 @@ class Chance:
             self._cluster.plan(Ask(self._just_after(at), name, self._random.choice(self._ops)))
 
     def _read_everywhere(self, at: float, node: str) -> None:
-        """Just after a write, when most nodes don't know yet that it is committed."""
+        """Read from every node just after a write, while most nodes don't yet know that the write is committed."""
         self._cluster.plan(Ask(at, self._cluster.leader() or node, "incr"))
         for name in self._cluster.names:
             self._cluster.plan(Ask(self._just_after(at + STEP_S / 2), name, "get"))
 
     def _strand(self, at: float, node: str) -> None:
-        """The leader takes writes in a minority, while the others elect a new one. So the logs diverge."""
+        """Make the logs diverge: the leader accepts writes in a minority partition while the rest hold an election."""
         leader = self._cluster.leader() or node
         others = self._random.sample(self._others(leader), len(self._cluster.names) // 2 + 1)
         minority = tuple(name for name in self._cluster.names if name not in others)
@@ -191,7 +200,7 @@ class Chance:
         self._cluster.plan(TimeOut(self._just_after(at + STEP_S / 2), others[0]))
 
     def _leave_behind(self, at: float, node: str) -> None:
-        """A follower misses writes, of which the others then take snapshots."""
+        """Cut off a follower so that it misses some writes, and have the other nodes compact them into snapshots."""
         leader = self._cluster.leader() or node
         absent = self._random.choice(self._others(leader))
         self._cluster.plan(Cut(at, (absent,), tuple(self._others(absent)), STEP_S))
@@ -199,10 +208,10 @@ class Chance:
             self._cluster.plan(Ask(self._just_after(at + step * STEP_S / 4), leader, "incr"))
         for name in self._others(absent):
             self._cluster.plan(Ask(self._just_after(at + STEP_S / 2), name, "snapshot"))
-        self._elect_other_than(at + STEP_S, absent)  # a new leader sends its snapshot at once
+        self._elect_other_than(at + STEP_S, absent)  # a new leader sends its snapshot immediately
 
     def _change(self, at: float, node: str) -> None:
-        """One or two changes of the members, often at a leader that is stranded, or has only just been elected."""
+        """Request one or two membership changes, often from a leader that is cut off or newly elected."""
         leader, members = self._cluster.leader() or node, self._cluster.invariants.configurations.committed()
         draw = self._random.random()
         if draw < 0.25:
@@ -226,12 +235,12 @@ class Chance:
     def _others(self, node: str) -> list[str]:
         return [name for name in self._cluster.names if name != node]
 
-    # --- occasions -----------------------------------------------------------------------------------------------
+    # --- faults triggered by a message or a statement ------------------------------------------------------------
 
     def _choose_mishap(self, route: Route) -> Offer | None:
         if scheduler.now < self._calm_until:
             return None
-        is_miscountable = route.op == "vote" and len(self._cluster.names) > 3  # among three, any one vote is enough
+        is_miscountable = route.op == "vote" and len(self._cluster.names) > 3  # with three nodes, one vote is enough
         share = VOTES_OF_FIVE_SHARE if is_miscountable else self._mishap_share
         return partial(self._plan_mishap, route) if self._random.random() < share else None
 
@@ -239,11 +248,12 @@ class Chance:
         draw = self._random.random()
         if draw < 0.4:
             self._cluster.plan(Mishap(at, route, "lost"))
-        elif draw < 0.6 and route.is_reply:  # it arrives during the next election of its receiver, or just after
+        elif draw < 0.6 and route.is_reply:  # deliver the reply during or just after its receiver's next election
             self._elect_again(self._just_after(scheduler.now), route.receiver)
             self._cluster.plan(Mishap(at, route, "late", self._random.uniform(AT_ONCE_S, STEP_S)))
         else:
-            is_provoking = draw > 0.8 or route.op != "vote"  # or each election would cause more than one other
+            # Delayed votes provoke moves less often. Otherwise, each election would cause more than one new election.
+            is_provoking = draw > 0.8 or route.op != "vote"
             delay_s = self._provoke(route.receiver) if is_provoking else self._random.uniform(0, 2 * STEP_S)
             self._cluster.plan(Mishap(at, route, "late", delay_s))
 
@@ -261,7 +271,7 @@ class Chance:
         return partial(self._plan_pause, statement, weight) if self._random.random() < share else None
 
     def _request_at_hand(self) -> Message:
-        """The request that has arrived at this moment, and has no reply yet. Empty if there is none."""
+        """Return the request that arrived at this instant and hasn't been answered yet, or {} if there is none."""
         last = self._cluster.trace.events[-1]
         return last.call.request if last.call and last.kind == "arrived" and last.at == scheduler.now else {}
 
@@ -270,20 +280,24 @@ class Chance:
         request = self._request_at_hand()
         duration_s = self._overtake(node) if is_install(request) else self._provoke(node)
         self._cluster.plan(Pause(at, node, statement.place, duration_s))
-        if weight == AT_AN_UNLOCKED_FILE:  # a new leader makes another thread write to the file
+        if weight == AT_AN_UNLOCKED_FILE:  # a new leader will cause another thread to write to the file
             self._elect_other_than(scheduler.now, node)
         if request and self._random.random() < 0.5:
-            twin_at = self._just_after(scheduler.now)  # a second thread takes the same way through the program
+            twin_at = self._just_after(scheduler.now)  # send a second thread down the same code path
             if "term" in request:
                 self._repeat(twin_at, node)
             else:
                 self._cluster.plan(Ask(twin_at, node, self._random.choice(self._ops)))
-        crash_share = 0.6 if statement.touches_file else 0.1  # only a restart reads the file
+        crash_share = 0.6 if statement.touches_file else 0.1  # the file is read only after a restart
         if self._crashes and self._random.random() < crash_share:
             self._restart(scheduler.now + duration_s + self._random.uniform(-0.001, 0.0015), node)
 
     def _weight_of(self, statement: Statement, task: Task) -> float:
-        """A program may have several locks. The one under which it uses its state most often counts as the lock."""
+        """Return the weight of a statement as a pause point for this task.
+
+        A program may have several locks. Its main lock is taken to be the one that it most often holds while using its
+        state.
+        """
         uses_state, has_used_it = statement in self._with_state, self._used_state_at.get(task) == scheduler.now
         main_lock = self._main_locks.get(task.owner)
         if uses_state:

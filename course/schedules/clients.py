@@ -1,4 +1,4 @@
-"""The clients of a run. They count with `incr`, write values that all differ, and read. Each answer is judged."""
+"""The clients of a run. They increment a counter, write unique values, and read. Every reply is checked."""
 
 import itertools
 from collections.abc import Callable, Sequence
@@ -18,7 +18,7 @@ from course.simulation.scheduler import scheduler
 
 
 class Clients:
-    """Each request has a client of its own, which waits for the reply as long as it takes."""
+    """Sends each request from a separate client, which waits indefinitely for the reply."""
 
     def __init__(self, names: Sequence[str], messages: Messages, entries: Entries, trace: Trace) -> None:
         self.stale_reads = True
@@ -26,12 +26,12 @@ class Clients:
         self._messages = messages
         self._entries = entries
         self._fail = trace.fail
-        self._history: dict[Operation, Call] = {}  # of the counter
+        self._history: dict[Operation, Call] = {}  # the operations on the counter
         self._refused: list[Call] = []
         self._numbers = itertools.count(1)
 
     def ask(self, ask: Ask) -> None:
-        """Carry out an action."""
+        """Execute an `Ask` action."""
         if ask.op == "session":
             self._messages.call(Call(CLIENT, ask.node, {"op": "session_open"}, scheduler.now), self._send_twice)
         elif ask.op == "snapshot":
@@ -44,13 +44,13 @@ class Clients:
             self.send(ask.node, incr(COUNTER) if ask.op == "incr" else get(COUNTER))
 
     def new_put(self) -> Message:
-        """Each attempt needs a value of its own, by which the judges find its entry."""
+        """Build a `put` with a unique value, which lets the checker find the entry for this particular attempt."""
         return put(KEY, f"town {next(self._numbers):03}")
 
     def send(
         self, node: str, request: Message, then: Callable[[Call], object] = bool, origin: Origin = "sender"
     ) -> Call:
-        """Send a request. `then` is called at the reply, or if none can come."""
+        """Send a request. Call `then` when the reply arrives, or when it becomes clear that none will."""
         call = Call(CLIENT, node, request, scheduler.now, origin)
         operation = Operation(request["op"], node, scheduler.now)
 
@@ -67,7 +67,7 @@ class Clients:
         return call
 
     def _send_twice(self, opening: Call) -> None:
-        """Both requests are one operation."""
+        """Send the same `incr` to two nodes, within one session. The two requests count as a single operation."""
         if opening.reply and opening.reply.get("ok") and "client" in opening.reply:
             request = incr(COUNTER, client=opening.reply["client"], seq=1)
             operation = Operation("incr", opening.receiver, scheduler.now)
@@ -105,11 +105,11 @@ class Clients:
             self._fail(guarantees.LINEARIZABLE, node, wrong, self._history[operation], call)
 
     def _committable(self, word: str) -> int:
-        """The number of entries that may be committed and have this word, in whichever form the program keeps it."""
+        """Count the entries that may be committed and contain `word`, however the program represents its commands."""
         return sum(word in entry.text for entry in self._entries.committable.values())
 
     def judge_history(self) -> None:
-        """Hold all answers so far against each other."""
+        """Check that all the replies so far are consistent with each other and with the committed entries."""
         for call, entry in itertools.product(self._refused, self._entries.committed.values()):
             if call.request["op"] == "put" and call.request["value"] in entry.text:
                 wrong = f"{call.receiver} told the client that the write had no effect, but the write was committed."

@@ -1,4 +1,4 @@
-"""Three or five simulated nodes, to which actions are done. The cluster chooses none itself."""
+"""A cluster of three or five simulated nodes. It executes the actions that it is given and never chooses any itself."""
 
 import json
 import operator
@@ -29,19 +29,19 @@ from course.simulation.sockets import HOST
 FIRST_PORT = 8050
 JUMP_S = 4.0  # longer than any election timeout
 PROBE_AFTER_S = 0.0002
-RECENT_S = 0.15  # an older reply has left before the pause
+RECENT_S = 0.15  # a reply older than this was sent before the pause began
 
 
 class SimulatedCluster:
-    """The nodes, their network and clients, and the judges. Each node has a directory of its own."""
+    """The nodes, their network, the clients and the invariant checks. Each node has its own directory."""
 
     def __init__(self, size: int, directory: Path, has_disks: bool, has_changes: bool = False) -> None:
-        self.has_changes = has_changes  # then only three nodes are members at first, and the others join
+        self.has_changes = has_changes  # if true, only three nodes start as members, and the others join later
         self.names = tuple(f"n{number + 1}" for number in range(size))
         members = NAMES if has_changes else self.names
         os.environ[NODE_COUNT] = str(len(members))
-        self.may_pose_as_node = True  # in its probes
-        self.has_jumped = False  # the clock of any node
+        self.may_pose_as_node = True  # whether probes may impersonate another node
+        self.has_jumped = False  # whether any node's clock has been moved forward
         self.trace = Trace()
         self.pauses = Pauses(self.trace, self._probe_soon)
         self.invariants = Invariants(self.names, members, self.trace, self.pauses.was_undisturbed)
@@ -63,22 +63,22 @@ class SimulatedCluster:
             self.start(name)
 
     def is_listening(self, name: str) -> bool:
-        """Whether a node has started."""
+        """Return whether a node is listening on its port."""
         return self._ports[name] in network.listeners
 
     def leader(self) -> str | None:
-        """The node that has led last."""
+        """Return the most recent leader, or None if there hasn't been one."""
         leaders = self.invariants.leaders
         return leaders[max(leaders)].sender if leaders else None
 
     def files(self) -> dict[str, bytes]:
-        """The files of all nodes at the end of the run, each below the name of its node."""
+        """Return the files of all nodes at the end of the run. Each path is prefixed with the name of its node."""
         files.flush_all()
         kept = {name: files_to_keep(self._directory / name, self._disks.get(name)) for name in self.names}
         return {f"{name}/{path}": content for name in kept for path, content in kept[name].items()}
 
     def plan(self, action: Action) -> None:
-        """Let an action happen at its time, or at its first occasion after that."""
+        """Schedule an action. A `Pause` or `Mishap` takes effect at the first opportunity after its time."""
         if isinstance(action, Pause):
             self.pauses.add(action)
         elif isinstance(action, Mishap):
@@ -108,7 +108,7 @@ class SimulatedCluster:
                 self._restart(action)
 
     def time_out(self, name: str) -> None:
-        """Make a follower campaign."""
+        """Move a node's clock forward, so that it starts an election if it is a follower."""
         self.has_jumped = True
         self.trace.tell(name, f"{name} timed out early because the checker advanced its clock.")
         clocks.jump(self.machine.processes[name], JUMP_S)
@@ -116,11 +116,11 @@ class SimulatedCluster:
     # --- processes -----------------------------------------------------------------------------------------------
 
     def is_running(self, name: str) -> bool:
-        """Whether a node has a process, which may be frozen."""
+        """Return whether a node's process is alive, even if it is frozen."""
         return name in self.machine.processes and self.machine.processes[name].poll() is None
 
     def start(self, name: str) -> None:
-        """Start a node, unless it runs."""
+        """Start a node unless it is already running."""
         if self.is_running(name):
             return
         arguments = [name, f"{HOST}:{self._ports[name]}", self._registry]
@@ -129,7 +129,10 @@ class SimulatedCluster:
         self._probe_soon(name)
 
     def kill(self, name: str, is_power_cut: bool, surviving_share: float = 0.0) -> list[str]:
-        """End the process of a node. Return a sentence about that, and one about each loss of its disk."""
+        """Kill a node's process.
+
+        Return a sentence that reports this, followed by one for each loss of data on its disk.
+        """
         self.machine.processes[name].kill()
         self.pauses.forget(name)
         self.invariants.restarted(name)
@@ -156,7 +159,7 @@ class SimulatedCluster:
         scheduler.call_at(scheduler.now + PROBE_AFTER_S, partial(self._probe, name))
 
     def _probe(self, name: str) -> None:
-        """After a pause or a restart, ask what the node still knows. None of this changes a correct node's state."""
+        """Check what a node remembers after a pause or a restart. The probes don't change a correct node's state."""
 
         def ask(sender: str, request: Message) -> None:
             self.messages.call(Call(sender, name, request, scheduler.now, origin="check"))

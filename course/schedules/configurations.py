@@ -1,7 +1,8 @@
-"""The members with which a node may count, as far as the messages show them, and the invariants about their changes.
+"""Infers from the messages which members a node may count toward a majority, and checks membership changes.
 
-A leader counts with a new list as soon as it has stored it, which is before any message shows it. So a change that a
-leader has been asked for, and has not answered, is taken as possible. In a run without changes, there is one list.
+A leader uses a new configuration as soon as it has stored it, before any message reveals it. Any change that a leader
+has been asked for and hasn't answered is therefore assumed to be possibly in effect. A run without membership changes
+has only one configuration.
 """
 
 from collections.abc import Collection, Sequence
@@ -16,28 +17,28 @@ Members = frozenset[str]
 
 
 def is_majority(names: Collection[str], members: Members) -> bool:
-    """Whether more than half of the members are among these names."""
+    """Return whether `names` includes more than half of the members."""
     return 2 * len(members.intersection(names)) > len(members)
 
 
 class Configurations:
-    """The members at each entry of the tree. `first` are those of an empty log."""
+    """Tracks the members at each entry in the tree of entries (see entries.py). `first` lists the initial members."""
 
     def __init__(self, first: Sequence[str], may_change: bool, entries: Entries, trace: Trace) -> None:
         self.may_change = may_change
-        self.requests: list[Call] = []  # for changes, once they have arrived
+        self.requests: list[Call] = []  # the membership change requests that have reached a node
         self._first = frozenset(first)
         self._entries = entries
         self._fail = trace.fail
         self._changes: dict[Position, Members] = {}
 
     def at(self, position: Position) -> Members | None:
-        """The members of the log that ends here. None if no message has shown that log."""
+        """Return the members for the log that ends at `position`, or None if no message has revealed that log."""
         last = self._last_change(position) if self.may_change else (0, 0)
         return last and self._changes.get(last, self._first)
 
     def committed(self) -> Members:
-        """The members at the last entry that a leader has called committed."""
+        """Return the members as of the last entry that a leader reported as committed."""
         return self.at(max(self._entries.committed, default=(0, 0))) or self._first
 
     def _last_change(self, position: Position) -> Position | None:
@@ -48,7 +49,7 @@ class Configurations:
         return position
 
     def for_commit(self, leader: str, term: int, position: Position) -> list[Members]:
-        """The lists with which a leader may commit an entry: its own, and each later one."""
+        """Return the configurations under which a leader may commit an entry: the entry's own and all later ones."""
         later = [one for one in self._changes if one[1] == term and one > position]
         lists = [members for one in (position, *sorted(later)) if (members := self.at(one))]
         for latest in lists[-1:]:
@@ -59,7 +60,7 @@ class Configurations:
         return lists
 
     def note_sent(self, call: Call, append: Message) -> None:
-        """Judge the members in a leader's message. Its entries are in the tree already."""
+        """Check the membership in a leader's message. The message's entries must already be in the tree."""
         for number, entry in enumerate(append["entries"] if self.may_change else (), append["start"] + 1):
             if (members := configured_by(entry)) and (number, entry["term"]) not in self._changes:
                 self._note_change((number, entry["term"]), frozenset(members), call)
@@ -67,7 +68,7 @@ class Configurations:
             self.expect(append["snapshot"], (append["start"], append["term_before"]), call.sender, call)
 
     def expect(self, message: Message, position: Position, node: str, *calls: Call) -> None:
-        """A status or a snapshot must name the members of the log that ends here."""
+        """Check that a status or a snapshot lists the members of the log that ends at `position`."""
         if self.may_change and (members := self.at(position)) and members_in(message) != sorted(members):
             wrong = (
                 f"After entry {position[0]} of term {position[1]}, the members are {show(sorted(members))}, "

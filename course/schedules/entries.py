@@ -1,7 +1,8 @@
-"""The entries that leaders have sent, and the invariants about them.
+"""Tracks the entries that leaders have sent, and checks the invariants on them.
 
-Its number and its term identify an entry, and each entry has one before it (§5.3). So all entries of a run form a tree,
-and each log is a path from its root. The committed entries must be one path that only grows (§5.4.3).
+An entry is identified by its number and term, and has exactly one predecessor (§5.3). The entries of a run therefore
+form a tree, and each log is a path from the root. The committed entries must form a single path that only grows
+(§5.4.3).
 """
 
 import json
@@ -14,54 +15,59 @@ from course.checker.story import Message, show
 from course.schedules import guarantees
 from course.schedules.trace import Call, Trace
 
-Position = tuple[int, int]  # the number of an entry, from 1 on, and its term
+Position = tuple[int, int]  # an entry's number (starting at 1) and its term
 
 
 class Entry(NamedTuple):
-    """An entry, and the first message that had it."""
+    """A log entry, and the first message that contained it."""
 
     term_before: int
     command: object
     call: Call
-    text: str  # all of it, as JSON
+    text: str  # the whole entry as JSON
 
 
 def last_of(append: Message) -> Position:
-    """The last entry that an `append` speaks of."""
+    """Return the position of the last entry in an `append`, or of the preceding entry if the `append` is empty."""
     entries = append["entries"]
     return append["start"] + len(entries), entries[-1]["term"] if entries else append["term_before"]
 
 
 class Entries:
-    """The tree, and the parts of it that may be committed, and that leaders have called committed."""
+    """The tree of entries.
+
+    It tracks which entries may be committed, and which ones leaders have reported as committed.
+    """
 
     def __init__(self, trace: Trace) -> None:
         self.committable: dict[Position, Entry] = {}
         self.committable_length = 0
         self.committed: dict[Position, Entry] = {}
         self._tree: dict[Position, Entry] = {}
-        self._logs: dict[tuple[int, int], tuple[int, Call]] = {}  # by a leader's term and a number: the entry's term
-        self._commits: dict[int, tuple[int, Call]] = {}  # by number: the term of the committed entry, and who said so
+        # Maps a leader's term and an entry number to that entry's term and the call that revealed it.
+        self._logs: dict[tuple[int, int], tuple[int, Call]] = {}
+        # Maps the number of a committed entry to its term and the call that reported it as committed.
+        self._commits: dict[int, tuple[int, Call]] = {}
         self._fail = trace.fail
 
     def allow_commit(self, number: int, term: int) -> None:
-        """Enough followers have confirmed this entry."""
+        """Mark an entry and its predecessors as committable, because enough followers have acknowledged it."""
         self.committable.update(list(self._path((number, term), self.committable)))
         self.committable_length = max(self.committable_length, number)
 
     def before(self, position: Position) -> Position | None:
-        """The entry before this one. None if no message has had this one."""
+        """Return the position of the preceding entry, or None if no message has contained this entry."""
         entry = self._tree.get(position)
         return entry and (position[0] - 1, entry.term_before)
 
     def _path(self, position: Position, known: dict[Position, Entry]) -> Iterator[tuple[Position, Entry]]:
-        """An entry and those before it, back to the first that is `known`."""
+        """Yield an entry and its predecessors, newest first, stopping before any entry that is in `known`."""
         while position not in known and (entry := self._tree.get(position)):
             yield position, entry
             position = position[0] - 1, entry.term_before
 
     def note_sent(self, call: Call) -> None:
-        """Judge an `append` or an `install`, which shows a part of its leader's log."""
+        """Check an `append` or an `install`, which reveals part of the leader's log."""
         request = as_append(call.request)
         number, term = request["start"], request["term_before"]
         self._note_in_log(number, term, call)
@@ -76,7 +82,10 @@ class Entries:
             self._expect_state(request["snapshot"], call)
 
     def _expect_state(self, snapshot: Message, call: Call) -> None:
-        """The count in a snapshot follows from its entries. The clients of a run write only once in each session."""
+        """Check that the counter in a snapshot matches the entries that the snapshot covers.
+
+        The clients of a run write only once per session, so each session adds at most 1.
+        """
         path = self._path((snapshot["base"], snapshot["base_term"]), {})
         commands = [json.loads(entry.text).get("command") for _, entry in path]
         if len(commands) == snapshot["base"] and all(isinstance(command, dict) for command in commands):
@@ -89,7 +98,7 @@ class Entries:
 
     def _note_entry(self, number: int, term_before: int, entry: Message, call: Call) -> None:
         term, command = entry["term"], entry.get("command")
-        if isinstance(command, dict):  # a program may add fields of its own, and remove them again
+        if isinstance(command, dict):  # ignore other fields, which a program may add and later remove
             command = command.get("op"), command.get("key"), command.get("value")
         first = self._tree.get((number, term))
         if first is None:

@@ -1,13 +1,14 @@
-"""Raft's invariants, judged from outside: by the messages of the nodes, and by their `status`.
+"""Checks Raft's invariants from the outside, using only the nodes' messages and `status` replies.
 
-A lost write needs several accidents in a row, but it begins with one broken promise, such as a second vote. So each
-message is held against what its node has said before. That finds a mistake long before a client could.
+Losing a write takes several unlucky events in a row, but it starts with one broken promise, such as a second vote. Each
+message is therefore compared with what its node said earlier, which catches a bug long before a client could notice it.
 
-No correct program may fail here. So the judge allows for these:
-- A thread may be paused after it has built a message. A reply is only held against what its node had said before the
-  request arrived, and a request may be old.
-- A node may forget at a restart what nobody counts on: a term in which it has only refused or campaigned, and entries
-  that it has sent as the leader while its own disk was still writing them (§10.2.1 of Ongaro's thesis).
+A correct program must never fail these checks, so they allow for the following:
+- A thread may be paused after it has built a message. A request may therefore be stale, and a reply is compared only
+  with what its node had said before the request arrived.
+- When a node restarts, it may forget anything that no other node relies on. That includes a term in which it only
+  rejected requests or ran for election, and entries that it sent as leader while it was still writing them to its own
+  disk (§10.2.1 of Ongaro's thesis).
 """
 
 from collections.abc import Callable, Sequence
@@ -24,14 +25,14 @@ from course.schedules.trace import Call, Event, Trace
 
 
 class Said(NamedTuple):
-    """A number, and the call in which a node has named it."""
+    """A number that a node reported, and the call in which it did so."""
 
     number: int
     call: Call
 
 
 class Confirmed(NamedTuple):
-    """A node has the first `length` entries of the leader of `term`."""
+    """A node's acknowledgment that it has the first `length` entries of the leader of `term`."""
 
     term: int
     length: int
@@ -41,18 +42,18 @@ class Confirmed(NamedTuple):
 
 @dataclass
 class Node:
-    """All that a node has said."""
+    """The claims that a node has made in its messages so far."""
 
-    term: Said | None = None  # the highest
-    promised_term: Said | None = None  # the highest that it must still know after a restart
-    log: Confirmed | None = None  # the latest and longest
-    logs: dict[int, Confirmed] = field(default_factory=dict)  # the longest, by term
-    votes: dict[int, Call] = field(default_factory=dict)  # by term; the sender of the call has got the vote
-    offered: dict[int, int] = field(default_factory=dict)  # by term: the end of the longest `append` that has arrived
+    term: Said | None = None  # the highest term that it has reported
+    promised_term: Said | None = None  # the highest term that it must still remember after a restart
+    log: Confirmed | None = None  # the longest log that it acknowledged in the latest term
+    logs: dict[int, Confirmed] = field(default_factory=dict)  # the longest log that it acknowledged in each term
+    votes: dict[int, Call] = field(default_factory=dict)  # its vote in each term, cast for the call's sender
+    offered: dict[int, int] = field(default_factory=dict)  # the highest entry number it was sent in each term
 
 
 def is_well_formed(call: Call) -> bool:
-    """Whether a call is one of Raft, with all fields in its request and in a reply that is `ok`."""
+    """Return whether a call is a Raft call whose request, and any `ok` reply, have all the required fields."""
     request, reply = call.request, call.reply
     if not is_raft(request) or missing_field(request, REQUESTS[request["op"]]):
         return False
@@ -63,23 +64,27 @@ def is_well_formed(call: Call) -> bool:
 
 
 class Invariants:
-    """The judge. `was_undisturbed(node, since_at)` says whether no thread was paused in the middle of a change."""
+    """Checks each message against Raft's invariants.
+
+    `was_undisturbed(node, since_at)` must return whether none of the node's threads has been paused since that time. A
+    paused thread may be in the middle of a change.
+    """
 
     def __init__(
         self, names: Sequence[str], members: Sequence[str], trace: Trace, was_undisturbed: Callable[[str, float], bool]
     ) -> None:
         self.nodes = {name: Node() for name in names}
-        self.leaders: dict[int, Call] = {}  # by term: the first `append`
+        self.leaders: dict[int, Call] = {}  # the first `append` sent in each term
         self.entries = Entries(trace)
         self.configurations = Configurations(members, names != members, self.entries, trace)
-        self._candidacies: dict[tuple[str, int], Message] = {}  # by candidate and term: its request
+        self._candidacies: dict[tuple[str, int], Message] = {}  # vote requests, keyed by candidate and term
         self._trace = trace
         self._pre_vote: Call | None = None
         self._was_undisturbed = was_undisturbed
         self._at_arrival: dict[Call, Node] = {}
 
     def observe(self, event: Event) -> None:
-        """Judge a step of a call."""
+        """Check one step of a call (sent, arrived or replied) against the invariants."""
         call = event.call
         if call is None or event.kind == "returned":
             return
@@ -90,7 +95,7 @@ class Invariants:
                 self._count(call.receiver, term)
         if op != "status" and not is_raft(call.request):
             return
-        if is_pre_vote(call.request):  # the judge takes it for a real vote, so it can't blame a rule from here on
+        if is_pre_vote(call.request):  # pre-votes look like real votes, so later failures can't be blamed on a rule
             self._pre_vote = self._pre_vote or call
         if op != "status" and not is_well_formed(call):
             self._fail(guarantees.WELL_FORMED, event.node, "A field is missing or has the wrong type.", call)
@@ -108,7 +113,7 @@ class Invariants:
             self._trace.fail(guarantee, name, wrong, *calls)
 
     def restarted(self, name: str) -> None:
-        """A node has lost its memory."""
+        """Record that a node restarted and lost its in-memory state."""
         node = self.nodes[name]
         node.term = node.promised_term
         led = [term for term, call in self.leaders.items() if call.sender == name]
@@ -152,7 +157,7 @@ class Invariants:
         followers = self._followers_with(committed, term)
         lists = self.configurations.for_commit(name, term, (committed, term))
         if (committed, term) in self.entries.committable and not any(is_majority(followers, one) for one in lists):
-            self._note_log(name, Confirmed(term, committed, term, call))  # it has counted itself
+            self._note_log(name, Confirmed(term, committed, term, call))  # the leader counted itself in the majority
 
     def _arrived(self, call: Call) -> None:
         node, request = self.nodes[call.receiver], as_append(call.request)
@@ -184,7 +189,7 @@ class Invariants:
         name, node = call.receiver, self.nodes[call.receiver]
         status = reply | reply["log"] if isinstance(reply.get("log"), dict) else reply
         if missing_field(status, REPLIES["status"]) or not self._was_undisturbed(name, call.sent_at):
-            return  # `status` need not take the lock
+            return  # `status` isn't required to take the lock, so it may show a half-finished change
         term, length, committed = status["term"], status["last"], status["commit"]
         self._expect_term(name, term, call, before)
         self._note_term(name, term, call, is_promise=False)
@@ -226,12 +231,12 @@ class Invariants:
             self._fail(guarantees.ONE_VOTE, name, wrong, first, call)
 
     def votes_for(self, name: str, term: int) -> list[Call]:
-        """The calls in which other nodes have voted for a candidate."""
+        """Return the calls in which other nodes voted for a candidate in this term."""
         votes = [node.votes.get(term) for voter, node in self.nodes.items() if voter != name]
         return [vote for vote in votes if vote and vote.sender == name]
 
     def _electors(self, name: str, term: int) -> Members | None:
-        """The members of a candidate. None if its log ends with entries that it has never sent."""
+        """Return the members according to a candidate's log, or None if its last entries were never sent."""
         request = self._candidacies.get((name, term))
         return self.configurations.at((request["length"], request["last_term"]) if request else (0, 0))
 
@@ -249,7 +254,10 @@ class Invariants:
             self._fail(guarantees.ELECTED, name, wrong, *(votes or filter(None, [own])), call)
 
     def _expect_up_to_date(self, name: str) -> None:
-        """A vote comes after all that the node has confirmed in earlier terms, whichever reply has left first."""
+        """Check that the node voted only for candidates whose logs are at least as up to date as its own.
+
+        A vote logically follows everything that the node acknowledged in earlier terms, whichever reply was sent first.
+        """
         node = self.nodes[name]
         for term, vote in list(node.votes.items())[-2:]:
             log = node.logs.get(max((one for one in (*node.offered, *node.logs) if one <= term), default=term))
@@ -272,11 +280,11 @@ class Invariants:
             self._expect_up_to_date(name)
 
     def _still_binding(self, name: str, log: Confirmed | None) -> Confirmed | None:
-        """The same, unless a later leader may have replaced these entries."""
+        """Return the acknowledgment `log`, or None if a later leader may have replaced its entries."""
         return log if log and max(self.nodes[name].offered, default=0) <= log.term else None
 
     def _confirmations(self, term: int) -> list[Confirmed]:
-        """Those of the followers in a term, the longest first."""
+        """Return the followers' acknowledgments in a term, longest first."""
         logs = [log for name, node in self.nodes.items() if (log := node.logs.get(term)) and log.call.sender != name]
         return sorted(logs, key=lambda log: -log.length)
 
@@ -284,7 +292,10 @@ class Invariants:
         return [log.call.receiver for log in self._confirmations(term) if log.length >= length]
 
     def _count(self, leader: str, term: int) -> None:
-        """Find what the leader may commit: an entry of its term that a majority has, or one that all members have."""
+        """Mark the entries that the leader may commit.
+
+        It may commit an entry from its own term once a majority has it, and any entry once all members have it.
+        """
         for log in self._confirmations(term):
             if (log.length, log.last_term) in self.entries.committable:
                 break

@@ -1,6 +1,7 @@
-"""The messages of a run. Each line that a node sends passes through here, and may be lost, late or repeated.
+"""Delivers the messages of a run. Every line that a node sends passes through here.
 
-TCP loses nothing in the middle of a connection. So a lost message breaks its connection, as in the staged scenarios.
+A message may be dropped, delayed or duplicated. TCP never loses data in the middle of a stream, so dropping a message
+also breaks its connection, as it does in the staged scenarios.
 """
 
 import json
@@ -21,20 +22,23 @@ from course.simulation.scheduler import scheduler
 
 
 class Messages:
-    """Watches all connections to the nodes, and hands each step of a call to `observe`."""
+    """Intercepts all connections to the nodes, and passes each step of each call to `observe`."""
 
     def __init__(self, ports: Mapping[str, int], trace: Trace, observe: Callable[[Event], object]) -> None:
         self.mishaps: Traps[Mishap] = Traps()
-        self.cuts: Counter[frozenset[str]] = Counter()  # by link: the partitions that cut it
-        self.delay_s = 0.0  # of each message but the check's own. A player needs time to see them
-        self.choose: Callable[[Route], Offer | None] | None = None  # sees each message, and may add a mishap
+        self.cuts: Counter[frozenset[str]] = Counter()  # the number of active partitions that cut each link
+        self.delay_s = 0.0  # delays all messages except the checker's own, so that a player has time to see them
+        self.choose: Callable[[Route], Offer | None] | None = None  # called for each message; may add a mishap
         self._ports = ports
         self._trace = trace
         self.observe = observe
         network.on_connect = self._watch
 
     def call(self, call: Call, then: Callable[[Call], object] = bool) -> None:
-        """Send a request of the check. No mishap befalls it. `then` is called at the reply, or if none can come."""
+        """Send a request from the checker. It is never dropped or delayed by a `Mishap`.
+
+        Call `then` when the reply arrives, or when it becomes clear that none will.
+        """
         end, delay_s = End(scheduler.driver), 0.0 if call.origin == "check" else self.delay_s
 
         def finish() -> None:
@@ -47,10 +51,10 @@ class Messages:
             self._note("replied", call.receiver, call)
             Leg(call, True).travels_in(callee.transmit(line, delay_s, tell_return))
 
-        def tell_return() -> None:  # no judge needs it, so the trace does not keep it
+        def tell_return() -> None:  # no check needs this event, so it isn't stored in the trace
             if call.sender == CLIENT:
                 self._trace.on_event(Event(scheduler.now, "returned", CLIENT, call))
-            else:  # the node has not asked, and never gets this reply
+            else:  # the impersonated node didn't send the request, so it never gets the reply
                 call.packets[True].is_lost = True
 
         call.sent_at = scheduler.now
@@ -64,13 +68,16 @@ class Messages:
         return self._transmit(Leg(call, False), end, json.dumps(call.request).encode() + b"\n", delay_s)
 
     def drop(self, leg: Leg) -> None:
-        """Lose a message that is under way."""
+        """Drop a message that is in flight."""
         packet = leg.call.packets[leg.is_reply]
         packet.data, packet.then, packet.is_lost = b"", None, True
         packet.start.hurry(packet)
 
     def repeat(self, node: str, back: int) -> None:
-        """Deliver a copy of a request of Raft. Its reply goes nowhere. A forwarded write would be done twice."""
+        """Deliver a duplicate of a Raft request, and discard the reply.
+
+        Other requests are never duplicated, because a forwarded write would be applied twice.
+        """
         calls = [event.call for event in self._trace.events if event.kind == "arrived" and event.node == node]
         rafts = [call for call in calls if call and call.origin == "sender" and is_raft(call.request)]
         if recent := rafts[-1 - back :]:
@@ -84,7 +91,7 @@ class Messages:
 
         def take_request(line: bytes) -> None:
             call = Call(sender, receiver, parsed(line), scheduler.now)
-            call.place = program.calls(sys._getframe()).rpartition("from ")[2]  # the inner calls only pass it on
+            call.place = program.calls(sys._getframe()).rpartition("from ")[2]  # the inner calls only relay the request
             unanswered.append(call)
             self._note("sent", sender, call)
             call.fate = self._carry(line, call, caller, callee, is_reply=False)
@@ -98,7 +105,7 @@ class Messages:
         caller.send, callee.send = _Lines(caller, take_request), _Lines(callee, take_reply)
 
     def _carry(self, line: bytes, call: Call, start: End, goal: End, is_reply: bool) -> str:
-        """Send a message on its way, and return its fate."""
+        """Send a message. Return its fate: "lost", "late", "cut", or "" if it is delivered normally."""
         sender, receiver = start.owner.name, goal.owner.name
         fate, delay_s = "", 0.0
         route = Route(sender, receiver, str(call.request.get("op")), is_reply, call.request.get("entries") == [])
@@ -123,12 +130,12 @@ class Messages:
         self._trace.add(event)
         try:
             self.observe(event)
-        except Exception as error:  # this may be a thread of the program, which must not be blamed for it
+        except Exception as error:  # this may be one of the program's threads, but the error isn't the program's fault
             scheduler.abort(error)
 
 
 class _Lines:
-    """Stands in for `End.send`, and hands each whole line to `take`."""
+    """Replaces `End.send`, and passes each complete line to `take`."""
 
     def __init__(self, end: End, take: Callable[[bytes], object]) -> None:
         self._end = end
@@ -145,7 +152,7 @@ class _Lines:
 
 
 def parsed(line: bytes) -> Message:
-    """The message in a line. Empty if the line is no JSON object."""
+    """Parse a line as a message. Return {} if the line isn't a JSON object."""
     try:
         message = json.loads(line.decode())
     except ValueError:

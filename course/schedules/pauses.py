@@ -1,4 +1,7 @@
-"""Pauses of threads. A race needs one thread to stop between two statements, while another one changes the state."""
+"""Pauses threads to expose races.
+
+A race needs one thread to stop between statements while another changes the state.
+"""
 
 import sys
 from collections import defaultdict
@@ -13,8 +16,8 @@ from course.simulation.program import CALLS_SHOWN, Statement, program
 from course.simulation.scheduler import Task, scheduler
 
 CHANGES_SHOWN = 4
-CALLS_WITH_A_LOCK = 4  # the thread may be deep below the method that has taken it
-TEXT_MAX = 70  # characters of a statement
+CALLS_WITH_A_LOCK = 4  # stack frames shown for a thread with a lock, which it may have taken far up the stack
+TEXT_MAX = 70  # the maximum number of characters shown for a statement
 IN_FSYNC = Statement(FSYNC, 0, "", "", frozenset([FSYNC]), frozenset(), may_lock=False, touches_file=True)
 
 
@@ -22,17 +25,21 @@ IN_FSYNC = Statement(FSYNC, 0, "", "", frozenset([FSYNC]), frozenset(), may_lock
 class _Paused:
     task: Task
     statement: Statement
-    functions: set[str]  # that the thread is in
-    meanwhile: dict[Statement, bool] = field(default_factory=dict)  # changes by other threads, and if they had a lock
+    functions: set[str]  # the functions on the thread's stack
+    # The changes that other threads made during the pause, and whether each was made while holding a lock.
+    meanwhile: dict[Statement, bool] = field(default_factory=dict)
 
 
 class Pauses:
-    """Sees each statement before it runs. `on_end` gets the name of a node whose thread has missed a change."""
+    """Intercepts each statement before it runs, and pauses the thread if a `Pause` is due there.
+
+    After a pause, `on_end` is called with the node's name if the thread held a lock or other threads changed the state.
+    """
 
     def __init__(self, trace: Trace, on_end: Callable[[str], object]) -> None:
         self.watched: set[str] = set()  # the places at which a thread may pause
-        self.choose: Callable[[Statement], Offer | None] | None = None  # sees each thread there, and may add a pause
-        self._traps: defaultdict[str, Traps[Pause]] = defaultdict(Traps)  # by node
+        self.choose: Callable[[Statement], Offer | None] | None = None  # called at each watched place; may add a pause
+        self._traps: defaultdict[str, Traps[Pause]] = defaultdict(Traps)  # the pending pauses of each node
         self._trace = trace
         self._on_end = on_end
         self._paused: list[_Paused] = []
@@ -40,29 +47,29 @@ class Pauses:
         program.before_each_statement(self._before_statement)
 
     def add(self, pause: Pause) -> None:
-        """Let a pause wait for its thread."""
+        """Register a pause, which takes effect when a thread reaches its place."""
         self.watched.add(pause.place)
         self._traps[pause.node].add(pause.place, pause)
 
     def before_fsync(self) -> None:
-        """A slow disk is a pause, too."""
+        """Pause the current thread if a pause is due at FSYNC. This simulates a slow disk."""
         if FSYNC in self.watched:
             self._arrive_at(IN_FSYNC)
 
     def was_undisturbed(self, node: str, since_at: float) -> bool:
-        """Whether no thread of a node has been paused since then."""
+        """Return whether none of a node's threads has been paused at any time since `since_at`."""
         return self._ended_at.get(node, 0.0) < since_at and all(one.task.owner.name != node for one in self._paused)
 
     def places_in(self, node: str) -> list[str]:
-        """The places at which threads of a node are paused."""
+        """Return the places at which a node's threads are currently paused."""
         return [paused.statement.place for paused in self._paused if paused.task.owner.name == node]
 
     def forget(self, node: str) -> None:
-        """A node has died."""
+        """Discard the paused threads of a node that has died."""
         self._paused = [paused for paused in self._paused if paused.task.owner.name != node]
 
     def unfinished(self, node: str) -> list[str]:
-        """A text about each thread of a node that is still paused, and has missed something."""
+        """Describe each thread of a node that is still paused and whose data other threads have changed."""
         return [
             f"A thread on {node} was still {_where(paused.statement)}.{changes}"
             for paused in self._paused
@@ -105,7 +112,7 @@ class Pauses:
 
 
 def _queue_behind(task: Task) -> str:
-    """The threads that wait for the lock of a paused one are paused, too."""
+    """Describe the threads that are waiting for a paused thread's lock, and so are effectively paused too."""
     calls = [program.calls(other.frame()) for other in task.owner.tasks if other.wanted_lock in task.locks]
     places = dict.fromkeys(call.partition(",")[0] for call in calls if call)
     return f"\nOther threads were waiting for its lock: {', '.join(places)}." if places else ""
@@ -116,10 +123,13 @@ def _where(statement: Statement) -> str:
 
 
 def _changes_during(paused: _Paused) -> str:
-    """The statements that have changed what the paused thread works with, the nearest to it first."""
+    """Describe the statements that changed data that the paused thread uses.
+
+    If there are too many to show, prefer changes to data that is used closest to the pause.
+    """
     if not paused.meanwhile:
         return ""
-    nearest: dict[frozenset[str], Statement] = {}  # one for each thing that has changed
+    nearest: dict[frozenset[str], Statement] = {}  # one statement for each set of changed names
     for uses in _uses_around(paused.statement, paused.functions):
         for change in paused.meanwhile:
             if change.changes & uses:
@@ -131,14 +141,15 @@ def _changes_during(paused: _Paused) -> str:
 
 
 def _uses_around(here: Statement, functions: set[str]) -> Iterator[set[str]]:
-    """The names that each statement of these functions uses, nearest statement first. Repeats are skipped."""
+    """Yield the names that each statement in these functions uses, starting nearest to `here` and skipping repeats."""
     neighbours = [statement for statement in program.statements if statement.function in functions]
     neighbours.sort(key=lambda statement: (statement.function != here.function, abs(statement.line - here.line)))
     seen: set[str] = set()
     for neighbour in neighbours:
         if names := {*neighbour.uses} - seen:
             seen |= names
-            yield names.union(*[program.uses_of.get(name, ()) for name in names])  # it may call these
+            # Also include the names used by any functions that this statement may call.
+            yield names.union(*[program.uses_of.get(name, ()) for name in names])
 
 
 def _shortened(text: str) -> str:

@@ -1,4 +1,4 @@
-"""One run: the nodes start, faults strike for a while, and then the cluster must recover."""
+"""Performs one run: starts the nodes, injects faults for a while, and then checks that the cluster recovers."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -22,26 +22,26 @@ from course.simulation.connections import LATENCY_S
 from course.simulation.program import program
 from course.simulation.scheduler import scheduler
 
-FAULTS_S = {3: 1.0, 5: 0.5}  # by the number of nodes. Clocks jump, so a second is time for a dozen elections
+FAULTS_S = {3: 1.0, 5: 0.5}  # keyed by cluster size; with clock jumps, one second is enough for a dozen elections
 FAULTS_WITH_CHANGES_S = 0.8
 RECOVERY_S = 30.0
 RETRY_S = 0.1
-STARTING_S = 0.01  # between two looks whether the nodes listen
-START_COST, IDLE_COST_PER_S = 100, 50  # as much as so many events
-FIVE_EVERY = 4  # seeds
-ROTATION_EVERY = 5  # seeds: after the recovery, each member gets a turn as leader
+STARTING_S = 0.01  # the interval between checks of whether the nodes are listening
+START_COST, IDLE_COST_PER_S = 100, 50  # the cost of startup and of each virtual second, measured in events
+FIVE_EVERY = 4  # every fourth seed uses five nodes
+ROTATION_EVERY = 5  # for every fifth seed, each member gets a turn as leader after the recovery
 ELECTING_S = 0.01
 
 
 @dataclass(frozen=True)
 class Job:
-    """A job for a `Simulator`. Without `actions`, the seed chooses them."""
+    """A job that performs one run in a `Simulator`. If `actions` is None, they are generated from the seed."""
 
     scenario: Scenario
     version: str
     seed: int
     actions: Sequence[Action] | None = None
-    ends_at: float = inf  # a replay need not go on long after the time of the failure
+    ends_at: float = inf  # lets a replay stop soon after the time of the original failure
     recovery_s: float = RECOVERY_S
     wants_story: bool = False
 
@@ -63,22 +63,25 @@ class Job:
 
 @dataclass
 class Report:
-    """The end of a run."""
+    """The result of a run."""
 
-    broken: str | None  # the guarantee, which is empty after a crash or a deadlock. None if all was well
-    actions: list[Action]  # those that have taken effect
-    elections: list[TimeOut]  # for each leader: the action that would elect it at the same time in a new cluster
+    broken: str | None  # the violated guarantee, "" after a crash or a deadlock, or None if the run passed
+    actions: list[Action]  # the actions that took effect
+    elections: list[TimeOut]  # for each leader: an action that would elect it at the same time in a fresh cluster
     ended_at: float
-    cost: int  # in events. A budget in seconds would make the story depend on the machine
+    cost: int  # measured in events, because a budget in seconds would make the story depend on the machine
     outcome: Outcome | None
 
 
 class _Over(Exception):
-    """The run has failed, or has lasted as long as it should."""
+    """Raised when the run has failed or has reached its end time."""
 
 
 class Run:
-    """The argument of a scenario in rules/schedules.py. `on_start` gets the cluster before anything happens in it."""
+    """The object passed to each scenario in rules/schedules.py.
+
+    `on_start` is called with the cluster before it runs.
+    """
 
     cluster: SimulatedCluster
 
@@ -87,12 +90,12 @@ class Run:
         self._on_start = on_start
         self._job = job
         self._directory = directory
-        self._deadline = inf  # of the recovery
+        self._deadline = inf  # the deadline for the recovery
 
     def play(
         self, crashes: bool = False, stale_reads: bool = True, more_ops: Sequence[str] = (), changes: bool = False
     ) -> None:
-        """Run the cluster. Its trace has the violation afterwards, if there was one."""
+        """Run the cluster. Any violation is recorded in the cluster's trace."""
         has_five = changes or (NODE_COUNT in program.strings and self._job.seed % FIVE_EVERY == 0)
         self.cluster = SimulatedCluster(5 if has_five else 3, self._directory, has_disks=crashes, has_changes=changes)
         self.cluster.clients.stale_reads = stale_reads
@@ -141,7 +144,7 @@ class Run:
             self._insist(name, incr(COUNTER))
         self._expect_agreement()
         self._try_each_request(cluster.leader() or cluster.names[0], ops)
-        # Something that a node has kept from an earlier term may only do harm when it leads again.
+        # State left over from an earlier term may cause trouble only when the node becomes the leader again.
         for name in cluster.names if self._job.seed % ROTATION_EVERY == 0 else ():
             if self._is_member(name) and name != cluster.leader():
                 cluster.time_out(name)
@@ -150,7 +153,7 @@ class Run:
                 self._try_each_request(name, ops)
 
     def _is_member(self, name: str) -> bool:
-        """A late change may still take effect during the recovery."""
+        """Return whether a node is currently a member. A delayed change can still take effect during the recovery."""
         return name in self.cluster.invariants.configurations.committed()
 
     def _try_each_request(self, name: str, ops: Sequence[str]) -> None:
@@ -165,7 +168,10 @@ class Run:
         self._insist(name, get(COUNTER))
 
     def _insist(self, name: str, request: Message | Callable[[], Message]) -> Message:
-        """Ask a member until its reply is `ok`, and return that. Other nodes need not answer."""
+        """Retry a request until the reply is `ok`, and return that reply.
+
+        Return {} for a non-member, which needn't answer.
+        """
         while self._is_member(name):
             call = self._call(name, request() if callable(request) else request)
             if call.reply and call.reply.get("ok"):
@@ -191,7 +197,7 @@ class Run:
         self._wait(max(RETRY_S, scheduler.now / 20))
 
     def _call(self, name: str, request: Message) -> Call:
-        """Send a request and wait for its end. A node that answers neither that nor `status` is stuck."""
+        """Send a request and wait for it to finish. A node that answers neither the request nor `status` is stuck."""
         ended: list[Call] = []
 
         def wake(call: Call) -> None:

@@ -1,4 +1,7 @@
-"""Tries seed after seed. After a failure it tries a few more, because an earlier failure makes a shorter story."""
+"""Searches for a seed that makes the program fail.
+
+After the first failure, the search tries a few more seeds, because a run that fails sooner makes a shorter story.
+"""
 
 from collections.abc import Callable, Sequence
 
@@ -10,18 +13,21 @@ from course.simulation.worker import Died
 
 SEEDS = range(1, 51)
 FEW_ACTIONS = 15
-FURTHER_COST = 12_000  # of the seeds after a failure; about a dozen
+FURTHER_COST = 12_000  # the cost budget for seeds tried after the first failure, enough for about a dozen
 
 
 def is_random(scenario: Scenario) -> bool:
-    """Whether a scenario is one of random schedules."""
+    """Return whether a scenario runs random schedules."""
     return needs(scenario) is Run
 
 
 def search(
     simulator: Simulator, scenario: Scenario, version: str, seeds: Sequence[int], on_seed: Callable[[], object] = bool
 ) -> Outcome:
-    """The story of a seed that fails, or else of the last one."""
+    """Run the seeds.
+
+    Return the shrunk outcome of a failing seed, or the outcome of the last seed if all of them pass.
+    """
     failed: dict[Job, Report] = {}
     budget = FURTHER_COST
     try:

@@ -1,8 +1,9 @@
-"""Shrinks a run that has failed.
+"""Shrinks a failing run.
 
-It has about a hundred actions, and few of them matter. So it is replayed without half of them, then without a quarter,
-and so on. If it still fails, they stay out (delta debugging, Zeller and Hildebrandt 2002). That alone would keep most
-elections, because the later actions need their leader. So all before a leader is also replaced by one election.
+A run has about a hundred actions, and few of them matter. The shrinker replays the run without half of them, then
+without a quarter, and so on. Whenever the run still fails, the removed actions stay out (delta debugging, Zeller and
+Hildebrandt 2002). That alone would keep most elections, because later actions depend on the leaders that they produce.
+So the shrinker also tries replacing everything before a leader's election with a single action that elects it.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -14,13 +15,13 @@ from course.schedules.run import Job, Report
 from course.schedules.traps import SLACK_S
 from course.simulation.simulator import Simulator
 
-BUDGET = 35_000  # for the `cost` of all replays
+BUDGET = 35_000  # the limit on the total `cost` of all replays
 OVERTIME_S = 0.15  # with fewer actions, the failure may come one heartbeat later
 BRIEF_RECOVERY_S = 2.5
 
 
 def shrink(simulator: Simulator, job: Job, failed: Report) -> Report:
-    """A failing run with as few actions as the budget finds."""
+    """Return a failing run with as few actions as can be found within the budget."""
     shrinker = _Shrinker(simulator, job, failed)
     before = None
     while shrinker.best is not before:
@@ -28,7 +29,7 @@ def shrink(simulator: Simulator, job: Job, failed: Report) -> Report:
         shrinker.go_through()
     if shrinker.best.broken != guarantees.PROGRESS:
         return shrinker.best
-    patient = simulator.run(replace(job, actions=shrinker.best.actions), job.seed)  # the replays have given up early
+    patient = simulator.run(replace(job, actions=shrinker.best.actions), job.seed)  # retry with the full recovery time
     return failed if patient.broken is None else patient
 
 
@@ -41,7 +42,7 @@ class _Shrinker:
         self._tried: set[tuple[Action, ...]] = set()
 
     def go_through(self) -> None:
-        for share in (0.0, 0.5, 0.8):  # the harm may have been done long before it showed
+        for share in (0.0, 0.5, 0.8):  # the damage may have been done long before it was detected
             while self._try(self.best.actions[: int(share * len(self.best.actions))]):
                 pass
         for election in reversed(self.best.elections):
@@ -54,7 +55,7 @@ class _Shrinker:
             size = min(size, len(self.best.actions)) // 2
 
     def _try(self, some: Iterable[Action]) -> bool:
-        """Replay some actions. If they still fail, they are the best so far."""
+        """Replay these actions. If the run still fails, keep it as the best so far and return True."""
         actions = tuple(some)
         if self._budget <= 0 or actions in self._tried or len(actions) >= len(self.best.actions):
             return False
@@ -75,14 +76,14 @@ def _lasts_until(action: Action) -> float:
 
 
 def _groups(actions: Sequence[Action], size: int) -> Iterator[Sequence[Action]]:
-    """Groups of actions that may be needless: all of one kind, or neighbours in time."""
+    """Yield groups of actions to try removing: all actions of one kind, or actions that are adjacent in time."""
     if size == len(actions):
         for kind in (Repeat, Mishap, Ask, Cut, Restart, Pause):
             yield [action for action in actions if isinstance(action, kind)]
         for place in dict.fromkeys(action.place for action in actions if isinstance(action, Pause)):
             yield [action for action in actions if isinstance(action, Pause) and action.place == place]
-    for start in reversed(range(0, len(actions), size)):  # a late one changes least of the rest
+    for start in reversed(range(0, len(actions), size)):  # removing late actions disturbs the rest of the run least
         group = actions[start : start + size]
         yield group
         if 4 * size >= len(actions):
-            yield [action for action in group if not isinstance(action, TimeOut)]  # the same nodes still lead
+            yield [action for action in group if not isinstance(action, TimeOut)]  # keep the same leaders

@@ -1,7 +1,7 @@
-"""The story of a run. Of its hundreds of messages, it has those that lead to the violation.
+"""Builds the story of a run, selecting from its hundreds of messages the ones that led to the violation.
 
-It always has the faults, the requests of clients, the snapshots that nodes received, and the messages that contradict
-each other. As far as there is room, it adds the elections, and the last messages of the node that went wrong.
+The story always includes the faults, the client requests, the snapshots that nodes received, and the messages that
+contradict each other. If there is room, it also includes the elections and the last messages of the node at fault.
 """
 
 from collections.abc import Iterator
@@ -25,12 +25,12 @@ from course.simulation.program import program
 
 STEPS_WANTED = 25
 CONTEXT_CALLS = 5
-PROMPT_S = 0.001  # a reply that leaves so soon is told in one step with its request
+PROMPT_S = 0.001  # a reply sent within this time is shown in the same step as its request
 NO_FIELDS = "It is either empty or not a JSON object. Is a method missing a `return`?"
 
 
 def tell(cluster: SimulatedCluster, scenario: Scenario, seed: int, directory: Path) -> Outcome:
-    """The outcome of a run that has ended."""
+    """Build the outcome of a finished run, including its story."""
     output = Output(directory, program.path)
     story, violation = Story(output.add_step), cluster.trace.violation
     steps = _choose_steps(cluster)
@@ -57,7 +57,7 @@ def tell(cluster: SimulatedCluster, scenario: Scenario, seed: int, directory: Pa
         if obstacle := _obstacle(cluster, violation):
             failure.wrong, failure.is_blocked = _verdict(replace(violation, wrong=obstacle)), True
         failure.suspects = cluster.pauses.unfinished(violation.node)
-        if violation.guarantee in ("", guarantees.PROGRESS):  # otherwise a crash is beside the point
+        if violation.guarantee in ("", guarantees.PROGRESS):  # for any other violation, a crash is irrelevant
             exited = [] if violation.guarantee or cluster.is_running(violation.node) else [violation.node]
             failure.crash = output.crash(of_a_thread=True) or output.crash(exited=exited)
             failure.suspects += cluster.machine.suspects() if violation.guarantee else []
@@ -86,7 +86,7 @@ def _obstacle(cluster: SimulatedCluster, violation: Violation) -> str:
         return f"The checker waited for a leader, but no node ever sent an `append`.\n{violation.wrong}"
     if violation.guarantee == guarantees.PROGRESS and not (cluster.trace.actions or cluster.has_jumped):
         return f"The cluster did not work even without faults.\n{violation.wrong}"
-    return "" if violation.guarantee else violation.wrong  # a node has ended, or is stuck
+    return "" if violation.guarantee else violation.wrong  # a node exited or is stuck
 
 
 def _verdict(violation: Violation) -> str:
@@ -149,20 +149,23 @@ def _choose_steps(cluster: SimulatedCluster) -> dict[Event, list[tuple[str, Exch
 
 
 def _installs(calls: dict[Call, list[Event]]) -> list[Call]:
-    """The call that first brought each snapshot to each node. A mistake there may show much later, on any node."""
+    """Return the call that first delivered each snapshot to each node.
+
+    A mistake in handling a snapshot may show up much later, on any node.
+    """
     first: dict[tuple[str, int, int], Call] = {}
     for call, events in calls.items():
         is_rejected = call.reply is not None and not call.reply.get("matches")
         if is_install(call.request) and not is_rejected and any(event.kind == "arrived" for event in events):
             snapshot = call.request["snapshot"]
             key = call.receiver, snapshot["base"], snapshot["base_term"]
-            if key not in first or (call.reply and not first[key].reply):  # a crash interrupted the earlier one
+            if key not in first or (call.reply and not first[key].reply):  # a crash interrupted the earlier call
                 first[key] = call
     return list(first.values())
 
 
 def _may_have_changed(node: str, call: Call, events: list[Event]) -> bool:
-    """Whether a node has got the request or the reply of a call that is more than a plain heartbeat."""
+    """Return whether a node received the request or the reply of a call, ignoring routine heartbeats."""
     if call.origin == "check" or not is_well_formed(call):
         return False
     is_plain = call.request.get("entries") == [] and _is_prompt(call) and (call.reply or {}).get("matches")

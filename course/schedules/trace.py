@@ -1,4 +1,4 @@
-"""All that happens in a run, in its order, up to the first violation of a guarantee."""
+"""Records everything that happens in a run, in order, up to the first violation of a guarantee."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
@@ -10,45 +10,46 @@ from course.simulation.connections import Packet
 from course.simulation.scheduler import Task, scheduler
 
 Kind = Literal["sent", "arrived", "replied", "returned", "fault", "output"]
-Origin = Literal["sender", "network", "check"]  # the network repeats requests, and the check sends some to judge
+# The source of a request: its stated sender, the network (for a duplicate), or the checker (for a probe).
+Origin = Literal["sender", "network", "check"]
 
 
 @dataclass(eq=False, slots=True)
 class Call:
-    """A request, and what has become of it."""
+    """A request, its reply, and what happened to each of them."""
 
     sender: str
     receiver: str
     request: Message
     sent_at: float
     origin: Origin = "sender"
-    place: str = ""  # the line of the program that has sent it
+    place: str = ""  # the line of the program that sent the request
     reply: Message | None = None
     replied_at: float = 0.0
-    fate: str = ""  # of the request: "lost", "late", or "cut" by a partition
+    fate: str = ""  # what happened to the request: "lost", "late", "cut" (by a partition), or "" if delivered
     reply_fate: str = ""
-    packets: dict[bool, Packet] = field(default_factory=dict)  # by `is_reply`
+    packets: dict[bool, Packet] = field(default_factory=dict)  # the request's and reply's packets, keyed by `is_reply`
 
 
 class Leg(NamedTuple):
-    """One message: the request of a call, or its reply."""
+    """A single message: either the request or the reply of a call."""
 
     call: Call
     is_reply: bool
 
     @property
     def ends(self) -> tuple[str, str]:
-        """Its sender and its receiver."""
+        """The names of the message's sender and receiver."""
         return (self.call.receiver, self.call.sender) if self.is_reply else (self.call.sender, self.call.receiver)
 
     def travels_in(self, packet: Packet) -> None:
-        """Tie it to its bytes."""
+        """Associate this message with the packet that carries it."""
         self.call.packets[self.is_reply], packet.label = packet, self
 
 
 @dataclass(eq=False, slots=True)
 class Event:
-    """A step of a call, a sentence about a fault, or the output of a node."""
+    """A step in a call, the description of a fault, or a node's output."""
 
     at: float
     kind: Kind
@@ -59,7 +60,7 @@ class Event:
 
 @dataclass
 class Violation:
-    """A broken guarantee, and the calls that show it. A crash or a deadlock breaks no certain one."""
+    """A violated guarantee, and the calls that prove it. For a crash or a deadlock, `guarantee` is empty."""
 
     guarantee: str
     node: str
@@ -74,23 +75,23 @@ class Trace:
     """The events of a run."""
 
     events: list[Event] = field(default_factory=list)
-    actions: list[Action] = field(default_factory=list)  # those that have taken effect
+    actions: list[Action] = field(default_factory=list)  # the actions that have taken effect
     violation: Violation | None = None
-    waiters: list[Task] = field(default_factory=list)  # a violation wakes them
-    on_event: Callable[[Event], object] = bool  # gets those after a violation, too
+    waiters: list[Task] = field(default_factory=list)  # the tasks to wake when a violation occurs
+    on_event: Callable[[Event], object] = bool  # called for every event, even after a violation
 
     def add(self, event: Event) -> None:
-        """Add an event, unless the run has failed already."""
+        """Add an event, unless the run has already failed."""
         self.on_event(event)
         if self.violation is None:
             self.events.append(event)
 
     def tell(self, node: str, text: str) -> None:
-        """Add a sentence about a fault."""
+        """Add an event that describes a fault."""
         self.add(Event(scheduler.now, "fault", node, text=text))
 
     def fail(self, guarantee: str, node: str, wrong: str, *calls: Call, is_stuck: bool = False) -> None:
-        """End the run."""
+        """Record a violation, which ends the run. Only the first violation is kept."""
         if self.violation is None:
             self.violation = Violation(guarantee, node, wrong, calls, scheduler.now, is_stuck)
             scheduler.wake(self.waiters)

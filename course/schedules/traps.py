@@ -1,4 +1,8 @@
-"""Actions that wait for their occasion: a `Pause` for a thread at its line, and a `Mishap` for its message."""
+"""Holds actions until they are triggered.
+
+Such an action is called a trap, and its trigger is called an occasion. A `Pause` is triggered when a thread reaches its
+line, and a `Mishap` when a matching message is sent.
+"""
 
 from collections.abc import Callable, Hashable
 from typing import Generic, TypeVar
@@ -6,28 +10,32 @@ from typing import Generic, TypeVar
 from course.schedules.actions import Mishap, Pause
 from course.simulation.scheduler import scheduler
 
-SLACK_S = 0.02  # when a run is shrunk, an occasion may come a little earlier than it did
+SLACK_S = 0.02  # in a shrunk run, a trigger may occur this much earlier than it originally did
 INSTANT_S = 1e-5
 
 Trap = TypeVar("Trap", Pause, Mishap)
 
 Offer = Callable[[float], object]
-"""Sets a trap for the occasion at hand. It gets a time after the last such occasion, so a replay meets this one."""
+"""A callback that sets a trap for the current occasion.
+
+Its argument is the time for the trap. That time is later than the previous matching occasion, so that a replay triggers
+the trap at the same point.
+"""
 
 
 class Traps(Generic[Trap]):
-    """The traps that have not sprung yet, by their occasion."""
+    """Holds the traps that haven't been triggered yet, keyed by the occasion that triggers them."""
 
     def __init__(self) -> None:
         self._waiting: dict[Hashable, list[Trap]] = {}
         self._seen_at: dict[Hashable, float] = {}
 
     def add(self, occasion: Hashable, trap: Trap) -> None:
-        """Set a trap."""
+        """Register a trap to be triggered by this occasion."""
         self._waiting.setdefault(occasion, []).append(trap)
 
     def spring(self, occasion: Hashable, offer: Offer | None) -> Trap | None:
-        """The occasion has come. Return the trap that springs, if any."""
+        """Report that an occasion has occurred. Remove and return the trap that it triggers, if any."""
         now = scheduler.now
         if offer and (at := max(self._seen_at.get(occasion, 0.0) + INSTANT_S, now - SLACK_S)) <= now:
             offer(at)
