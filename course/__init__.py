@@ -15,7 +15,7 @@ threads/ has the three broken programs of the chapter on threads.
 Each package imports only from those before it in this list, and has a map of its own in its __init__.py:
 
     simulation/   runs unchanged Python programs on virtual time
-    checker/      what scenarios are made of: processes, a network, a disk, played peers and a story
+    checker/      what scenarios are made of: processes, a network, a disk, fake peers and a story
     schedules/    a whole cluster under random faults
     measuring/    the time, messages and fsyncs that a cluster needs
     rules/        the scenarios, one for each rule

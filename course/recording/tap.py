@@ -72,7 +72,7 @@ class Tap:
         reply = deliver(sender, receiver, request)
         if reply is None:
             call.fate = call.reply_fate = "lost"  # whichever is still under way
-        elif call.reply is None:  # a played peer has answered
+        elif call.reply is None:  # a fake peer has answered
             call.reply, call.reply_fate = (reply.reply or {}, "late") if isinstance(reply, Held) else (reply, "")
             self._note("arrived", call)
             self._note("replied", call)
