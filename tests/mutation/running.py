@@ -92,15 +92,17 @@ def judge(mutation, tests, budget_s, hints):
         return test.seconds / (odds + 100 * (test.item.nodeid in proven))
 
     tests = sorted(tests, key=cost)
-    totals = itertools.accumulate((test.seconds for test in tests), initial=0)
-    chosen = [test for test, spent_s in zip(tests, totals) if spent_s < budget_s]
+    give_up_at = time.monotonic() + budget_s
     resource.setrlimit(resource.RLIMIT_DATA, (MEMORY_BYTES_MAX, MEMORY_BYTES_MAX))
-    for test, following in itertools.pairwise([*chosen, None]):
+    for test, following in itertools.pairwise([*tests, None]):
+        if time.monotonic() > give_up_at:
+            test.item.session._setupstate.teardown_exact(None)  # stops the servers that fixtures have started
+            return Verdict("undecided")
         if word := _failure(test, following and following.item):
             with hint.open("a", encoding="utf-8") as file:
                 print(test.item.nodeid, file=file)
             return Verdict(word, test.item.nodeid)
-    return Verdict("survived" if chosen == tests else "undecided")
+    return Verdict("survived")
 
 
 def _failure(test, following):
