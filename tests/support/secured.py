@@ -34,6 +34,7 @@ def secured() -> Iterator[None]:
         mock.patch.object(ServedConnection, "is_encrypted", always(True)),
         mock.patch.object(ServedConnection, "machine", ""),
         mock.patch("ddb.cluster.admission.machine_of", lambda id: ""),
+        mock.patch("ddb.service.status.is_exposed", lambda host: False),  # would look up "n1" in the real DNS
     ):
         yield
 
@@ -71,6 +72,9 @@ class Talk:
     def send(self, **request: Any) -> None:
         """Send a request without waiting for the reply."""
         self._host.post(self._channel.send, wire.frame(wire.encode(request)))
+
+    def close(self) -> None:
+        self._host.post(self._channel.close)
 
 
 def add_user(simulated: Simulated, name: str, allow: dict[str, str]) -> None:

@@ -1,0 +1,321 @@
+"""Every way to make a write conditional. With a false condition the key stays as it is, and with a true one it changes.
+
+The key starts with the value "old" at version 2. The nodes for the protocol and for HTTP are simulated, so that
+mutation testing can change their code.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from urllib.parse import quote
+
+import pytest
+
+import ddb
+from ddb import aio
+from ddb.tools.cli.main import main
+from tests.support.either_client import Program
+from tests.support.secured import Talk, add_user, secured
+from tests.support.sim_dialects import DIALECTS, HttpTalk
+from tests.support.simulated import CALM, Simulated
+from tests.support.timeouts import HANG_S
+
+KEY = 'k/"\\🐬'
+PATH = f"/kv/{quote(KEY, safe='')}"
+PUT = {"op": "put", "key": KEY, "value": "new"}
+DELETE = {"op": "delete", "key": KEY}
+
+
+def conditions(rev):
+    """Pairs of a false and a true condition, while KEY has the revision `rev`."""
+    own = [
+        ({"exists": False}, {"exists": True}),
+        ({"rev": 0}, {"rev": rev}),
+        ({"rev": rev, "op": "!="}, {"rev": 0, "op": "!="}),
+        ({"rev": rev, "op": "<"}, {"rev": rev + 1, "op": "<"}),
+        ({"version": 2, "op": ">"}, {"version": 1, "op": ">"}),
+        ({"value": None}, {"value": "old"}),
+        ({"value": ""}, {"value": "", "op": "!="}),
+    ]
+    pairs = [({"key": KEY, **false}, {"key": KEY, **true}) for false, true in own]
+    false, true = pairs[0]
+    return [
+        *pairs,
+        ({"key": "absent", "exists": True}, {"key": "absent", "exists": False}),
+        ({"prefix": "k/", "count": 0}, {"prefix": "k/", "count": 1}),
+        ([true, false], [true, true]),
+        ([false, true], [true]),
+    ]
+
+
+def check(reset, write, read):
+    """`reset()` restores the key and returns its revision. `write(condition)` returns whether it was applied."""
+    for index in range(len(conditions(0))):
+        false, true = conditions(reset())[index]
+        assert not write(false) and read() == "old", false
+        assert write(true) and read() != "old", true
+
+
+# --- the protocol and HTTP
+
+
+@pytest.fixture(scope="module")
+def simulated():
+    with secured():
+        three = Simulated(3, expect=3, timing=CALM)
+        three.settle()
+        add_user(three, "writer", {"": "rw"})
+        yield three
+
+
+def reset(simulated):
+    ops = [DELETE, {**PUT, "value": "first"}, {**PUT, "value": "old"}]
+    return Talk(simulated, simulated.leader, None).ask(op="txn", then=ops)["rev"]
+
+
+def read(simulated):
+    return Talk(simulated, simulated.leader, None).ask(op="get", key=KEY)["value"]
+
+
+REQUESTS = {
+    "put": lambda condition: {**PUT, "if": condition},
+    "put with a TTL": lambda condition: {**PUT, "if": condition, "ttl": 3600},
+    "put of a long value": lambda condition: {**PUT, "if": condition, "value": "x" * 70_000},
+    "delete": lambda condition: {**DELETE, "if": condition},
+    "txn": lambda condition: {"op": "txn", "if": condition, "then": [PUT], "else": [{"op": "get", "key": KEY}]},
+}
+
+
+@pytest.mark.parametrize(
+    ("dialect", "token", "in_session"),
+    [("frames", None, False), ("words", "writer", False), ("HTTP", "writer", True)],
+)
+@pytest.mark.parametrize("name", REQUESTS)
+def test_a_request_is_applied_only_if_its_condition_holds(simulated, name, dialect, token, in_session):
+    talk = DIALECTS[dialect](simulated, simulated.followers[0] if token else simulated.leader, token)
+    client = talk.ask(op="session_open")["client"]
+    numbers = iter(range(1, 1000))
+
+    def write(condition):
+        session = {"client": client, "seq": next(numbers)} if in_session else {}
+        reply = talk.ask(**REQUESTS[name](condition), **session)
+        return reply["succeeded" if name == "txn" else "applied"]
+
+    check(lambda: reset(simulated), write, lambda: read(simulated))
+
+
+FALSE = {"key": KEY, "exists": False}
+
+
+@pytest.mark.parametrize("dialect", ["frames", "HTTP"])
+@pytest.mark.parametrize(
+    "request_",
+    [
+        {"op": "delete_range", "prefix": "k/", "if": FALSE},
+        {"op": "batch", "ops": [PUT], "if": FALSE},
+        {"op": "batch", "ops": [{**PUT, "if": FALSE}]},
+        {"op": "txn", "then": [{**PUT, "if": FALSE}]},
+        {"op": "incr", "key": "absent", "if": FALSE},
+        {"op": "queue_put", "queue": "q", "value": 1, "if": FALSE},
+        {**PUT, "if_": FALSE},
+        {**PUT, "nx": True},
+        {**DELETE, "prev_value": "other"},
+        {**PUT, "if": {"exists": True, "rev": 0}},
+    ],
+    ids=lambda request: "-".join([request["op"], *list(request)[1:]]),
+)
+def test_a_condition_that_would_be_ignored_is_refused(simulated, dialect, request_):
+    reset(simulated)
+    assert DIALECTS[dialect](simulated, simulated.leader, None).ask(**request_)["error"] == "bad_request"
+    assert read(simulated) == "old"
+
+
+HEADERS = [  # the name, a false value and a true one
+    ("If-Match", '"1"', '"REV"'),
+    ("If-Match", '"1", "2"', '"1", "REV"'),
+    ("If-Match", '"1", "2"', '"REV", "1"'),
+    ("If-Match", 'W/"REV"', '"0REV"'),
+    ("If-Match", "REV", "*"),
+    ("If-None-Match", "*", '"1"'),
+    ("If-None-Match", '"1", "REV"', '"1", "2"'),
+    ("If-None-Match", 'W/"REV"', 'W/"1"'),
+]
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+@pytest.mark.parametrize(("name", "false", "true"), HEADERS)
+def test_an_http_write_is_applied_only_if_its_header_matches(simulated, method, name, false, true):
+    talk = HttpTalk(simulated, simulated.followers[0], "writer")
+    rev = str(reset(simulated))
+    assert talk.http(method, PATH, headers={name: false.replace("REV", rev)})[0] == 412 and read(simulated) == "old"
+    assert talk.http(method, PATH, headers={name: true.replace("REV", rev)})[0] < 300 and read(simulated) != "old"
+
+
+def test_an_http_write_must_satisfy_both_of_its_headers(simulated):
+    talk = HttpTalk(simulated, simulated.followers[0], "writer")
+    rev = reset(simulated)
+    for match, none_match in [("*", f'"{rev}"'), (f'"1", "{rev}"', "*"), ('"1"', '"2"')]:
+        assert talk.http("PUT", PATH, headers={"If-Match": match, "If-None-Match": none_match})[0] == 412
+    assert talk.http("PUT", "/kv/absent", headers={"If-Match": "*"})[0] == 412
+    assert read(simulated) == "old"
+
+
+@pytest.mark.parametrize(
+    ("method", "target", "body", "headers"),
+    [
+        ("PUT", f"{PATH}?if=1", b"", {}),
+        ("PUT", f"{PATH}?rev=1", b"", {}),
+        ("PUT", f"{PATH}?cas=1", b"", {}),
+        ("PUT", f"{PATH}?prevExist=false", b"", {}),
+        ("PUT", PATH, b"", {"If-Unmodified-Since": "Sat, 01 Jan 2000 00:00:00 GMT"}),
+        ("PUT", PATH, b"", {"If-None-Match": "7"}),
+        ("PUT", PATH, b"", {"If-None-Match": '"other"'}),
+        ("PUT", PATH, b"", {"If-None-Match": '"1", 7'}),
+        ("PUT", PATH, b"", {"Content-Range": "bytes 0-0/3"}),
+        ("DELETE", PATH, b'{"if":{"rev":1}}', {}),
+        ("DELETE", PATH, b"rev=1", {}),
+        ("DELETE", "/kv?prefix=k/", b"", {"If-Match": '"1"'}),
+        ("DELETE", "/kv?prefix=k/", b"", {"If-Match": '"1", "2"'}),
+        ("DELETE", "/kv?prefix=k/&dry_run=1", b"", {}),
+        ("POST", "/rpc", json.dumps(PUT).encode(), {"If-Match": '"1"'}),
+        ("POST", "/rpc", json.dumps(PUT).encode(), {"If-None-Match": "*"}),
+        ("POST", "/rpc?if=1", json.dumps(PUT).encode(), {}),
+    ],
+)
+def test_an_http_condition_that_would_be_ignored_is_refused(simulated, method, target, body, headers):
+    reset(simulated)
+    assert HttpTalk(simulated, simulated.leader, "writer").http(method, target, body, headers)[0] == 400
+    assert read(simulated) == "old"
+
+
+# --- the Python clients
+
+
+@pytest.fixture(params=[ddb, aio], ids=["blocking", "asyncio"])
+def do(request):
+    with contextlib.closing(Program(request.param)) as program:
+        yield program
+
+
+def reset_with(client):
+    return client.txn(then=[DELETE, {**PUT, "value": "first"}, {**PUT, "value": "old"}]).rev
+
+
+def read_with(client):
+    return item.value if (item := client.get(KEY)) else None
+
+
+CALLS = {
+    "put": lambda target, condition: target.put(KEY, "new", if_=condition),
+    "put with a TTL": lambda target, condition: target.put(KEY, "new", if_=condition, ttl_s=3600),
+    "delete": lambda target, condition: target.delete(KEY, if_=condition),
+    "txn": lambda target, condition: target.txn(condition, [PUT]),
+}
+
+
+@pytest.mark.parametrize("through", ["client", "exactly once", "pipeline"])
+@pytest.mark.parametrize("name", CALLS)
+def test_a_client_call_is_applied_only_if_its_condition_holds(alone, client, do, name, through):
+    db = do.connect(alone.addresses, exactly_once=through == "exactly once")
+
+    def write(condition):
+        if through != "pipeline":
+            return do(CALLS[name](db, condition))
+        pipeline = db.pipeline()
+        later = CALLS[name](pipeline, condition)
+        do(pipeline.send())
+        return later.result
+
+    check(lambda: reset_with(client), write, lambda: read_with(client))
+
+
+def test_a_pipelined_txn_runs_its_else_branch_if_its_condition_fails(client):
+    reset_with(client)
+    with client.pipeline() as pipeline:
+        pipeline.txn(FALSE, [DELETE], [PUT])
+    assert read_with(client) == "new"
+
+
+def test_setdefault_keeps_an_existing_value(client):
+    reset_with(client)
+    assert client.setdefault(KEY, "new") == read_with(client) == "old"
+
+
+@pytest.mark.parametrize("method", ["put", "delete"])
+def test_a_conditional_write_cannot_be_repeated_outside_a_session(client, method):
+    with pytest.raises(ddb.BadRequest, match="repeat"):
+        getattr(client, method)(*[KEY, "new"][: 1 + (method == "put")], if_=FALSE, repeat=True)
+
+
+async def listed(tx, prefix):
+    return [pair async for pair in tx.items(prefix)]
+
+
+async def after(first, second):
+    await first
+    await second
+
+
+READS = {  # a read within a transaction, and another client's write that must invalidate it
+    "get, then put": (lambda tx: tx.get(KEY), PUT),
+    "get, then delete": (lambda tx: tx.get(KEY), DELETE),
+    "item, then put": (lambda tx: tx.item(KEY), PUT),
+    "pop, then put": (lambda tx: tx.pop(KEY), PUT),
+    "get of a missing key, then put": (lambda tx: tx.get("k/2"), {**PUT, "key": "k/2"}),
+    "items, then put": (lambda tx: listed(tx, "k/"), PUT),
+    "items, then add": (lambda tx: listed(tx, "k/"), {**PUT, "key": "k/2"}),
+    "items, then delete": (lambda tx: listed(tx, "k/"), DELETE),
+    "other items and get, then put": (lambda tx: after(listed(tx, "other/"), tx.get(KEY)), PUT),
+    "narrow and wide items, then put": (lambda tx: after(listed(tx, "k/x"), listed(tx, "k/")), PUT),
+    "get and items, then add": (lambda tx: after(tx.get("k/"), listed(tx, "k/")), {**PUT, "key": "k/2"}),
+}
+
+
+@pytest.mark.parametrize("writes", [True, False], ids=["writing", "read-only"])
+@pytest.mark.parametrize("name", READS)
+def test_a_transaction_commits_only_if_its_reads_are_still_valid(alone, client, name, writes):
+    read, interference = READS[name]
+    reset_with(client)
+    attempts = []
+
+    async def body(tx):
+        attempts.append(tx)
+        await read(tx)
+        if len(attempts) == 1:
+            client.call(interference)
+        if writes:
+            tx.put(f"attempt/{len(attempts)}", True)
+
+    async def run():
+        async with aio.connect(alone.addresses, timeout_s=HANG_S) as db:
+            await db.transact(body)
+
+    asyncio.run(run())
+    assert [attempt.succeeded() for attempt in attempts] == [False, True]
+    assert list(client.keys("attempt/")) == (["attempt/2"] if writes else [])
+
+
+# --- the command line
+
+
+@pytest.mark.parametrize("command", [["put", KEY, "new"], ["del", KEY]], ids=["put", "del"])
+@pytest.mark.parametrize(
+    ("false", "true"),
+    [
+        ("--if-rev=0", "--if-rev=REV"),
+        ("--if-version=0", "--if-version=2"),
+        ("--if-value=", "--if-value=old"),
+        ("--if-exists --if-version=1", "--if-exists"),
+        ("--if-absent", "--if-exists"),
+    ],
+)
+def test_a_command_is_applied_only_if_its_condition_holds(alone, client, capsys, command, false, true):
+    rev = str(reset_with(client))
+
+    def run(options):
+        return main(["--server", alone.addresses, *command, *options.replace("REV", rev).split()])
+
+    assert run(false) == 4 and read_with(client) == "old"
+    assert run(true) == 0 and read_with(client) != "old"
