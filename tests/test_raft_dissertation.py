@@ -95,7 +95,7 @@ def test_a_removed_member_cannot_disrupt_the_cluster_by_starting_elections(elect
         net.provoke("n4", transfer=False)
         net.run(0.3)
     assert net["n4"].term > 1
-    assert (net.leading.id, net["n1"].term) == ("n1", 1) or net["n1"].role is Role.LEADER
+    assert (net.leading.id, net["n1"].term) == ("n1", 1)
     assert [net[id].leader for id in ("n1", "n2", "n3")] == ["n1"] * 3
 
 

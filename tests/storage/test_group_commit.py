@@ -114,7 +114,7 @@ def test_what_is_reported_saved_can_be_read_at_once(tmp_path: Path, disk: GatedD
     writer = LogWriter(log, lambda call, *a: call(*a), lambda ticket: read.put(log.read(ticket)), print, print)
     for i in range(1, 20):
         writer.save(None, [batch(i, i)])
-        assert read.get(timeout=10)[:11] == b'{"first":%d' % i if i > 9 else b'{"first":%d,' % i
+        assert read.get(timeout=10).startswith(b'{"first":%d,' % i)
     writer.close()
 
 
