@@ -125,7 +125,7 @@ def test_a_follower_the_leader_and_the_last_node_each_exit_within_two_seconds_of
         assert stop_s(sim, name) < 2.0, name
 
 
-def test_a_node_that_has_no_cluster_yet_ends_within_two_seconds(election: str, seed: int) -> None:
+def test_a_node_that_has_no_cluster_yet_shuts_down_within_two_seconds(election: str, seed: int) -> None:
     sim = Simulated(1, seed, expect=3, election=election)
     sim.run(1.0)
     assert stop_s(sim, "n1") < 2.0

@@ -39,7 +39,8 @@ class LineTalk(_RawTalk):
             self.greeting = self.ask(op="auth", token=token)
 
     def ask(self, **request: Any) -> Reply:
-        is_special = request["op"] in ("help", "peer")  # one replies with text, and the other has no fields in words
+        # Send these two as JSON: in words, `help` replies with plain text, and `peer` takes no fields.
+        is_special = request["op"] in ("help", "peer")
         return json.loads(self.exchange(wire.encode(request) + b"\n" if is_special else words(request)).splitlines()[0])
 
 
