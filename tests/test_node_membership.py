@@ -30,18 +30,18 @@ SPARSE = Timing(tick_s=0.1, heartbeat_s=0.2)
 
 def test_a_cluster_still_forms_if_the_bootstrap_reply_from_the_registry_is_lost() -> None:
     sim = Simulated(1)
-    operations = sim.registry.service._operations
-    bootstrap = operations["bootstrap"]
+    requests = sim.registry.service._requests
+    bootstrap = requests._may_found
     lost: list[dict[str, Any]] = []
 
-    def lose_the_grant(request: dict[str, Any]) -> dict[str, Any]:
-        reply = bootstrap(request)
+    def lose_the_grant(*arguments: Any) -> dict[str, Any]:
+        reply = bootstrap(*arguments)
         if reply["granted"] and not lost:
             lost.append(reply)
             sim.cluster.network.reset("n1", "registry")
         return reply
 
-    operations["bootstrap"] = lose_the_grant
+    requests._may_found = lose_the_grant
     sim.wait(lambda: lost)
     assert sim.node("n1").identity.cluster_id is None, "the reply did not arrive"
     sim.wait(lambda: sim.voters == "n1")
@@ -50,9 +50,9 @@ def test_a_cluster_still_forms_if_the_bootstrap_reply_from_the_registry_is_lost(
 def test_a_node_that_waits_for_others_asks_the_registry_at_a_steady_pace() -> None:
     sim = Simulated(1, expect=2)
     asked: list[float] = []
-    operations = sim.registry.service._operations
-    bootstrap = operations["bootstrap"]
-    operations["bootstrap"] = lambda request: asked.append(sim.clock.now) or bootstrap(request)  # type: ignore[func-returns-value]
+    requests = sim.registry.service._requests
+    bootstrap = requests._may_found
+    requests._may_found = lambda *arguments: asked.append(sim.clock.now) or bootstrap(*arguments)
     sim.run(30.0)
     assert 0 < len([at for at in asked if at >= 29.0]) <= 11
 
