@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
+from unittest import mock
 from urllib.parse import quote
 
 import pytest
@@ -62,11 +63,17 @@ def check(reset, write, read):
 
 
 @pytest.fixture(scope="module")
-def simulated():
+def three():
     with secured():
         three = Simulated(3, expect=3, timing=CALM)
         three.settle()
         add_user(three, "writer", {"": "rw"})
+    return three
+
+
+@pytest.fixture
+def simulated(three):
+    with secured():  # not for the whole module, or the real node below could be forked with these patches
         yield three
 
 
@@ -168,6 +175,13 @@ def test_an_http_write_must_satisfy_both_of_its_headers(simulated):
         ("PUT", f"{PATH}?if=1", b"", {}),
         ("PUT", f"{PATH}?rev=1", b"", {}),
         ("PUT", f"{PATH}?cas=1", b"", {}),
+        ("PUT", f"{PATH}?tll=60", b"", {}),
+        ("PUT", f"{PATH}?value=new", b"", {}),
+        ("PUT", PATH, b"", {"X-Ddb-Ttl": "60"}),
+        ("DELETE", "/kv?prefix=", b"", {}),
+        ("DELETE", "/kv?prefix=k/&limit=1", b"", {}),
+        ("DELETE", "/kv?start=k/", b'{"end":"k/"}', {}),
+        ("POST", "/rpc?ttl=60", json.dumps(PUT).encode(), {}),
         ("PUT", f"{PATH}?prevExist=false", b"", {}),
         ("PUT", PATH, b"", {"If-Unmodified-Since": "Sat, 01 Jan 2000 00:00:00 GMT"}),
         ("PUT", PATH, b"", {"If-None-Match": "7"}),
@@ -184,10 +198,42 @@ def test_an_http_write_must_satisfy_both_of_its_headers(simulated):
         ("POST", "/rpc?if=1", json.dumps(PUT).encode(), {}),
     ],
 )
-def test_an_http_condition_that_would_be_ignored_is_refused(simulated, method, target, body, headers):
+def test_an_http_condition_or_limit_that_would_be_ignored_is_refused(simulated, method, target, body, headers):
     reset(simulated)
     assert HttpTalk(simulated, simulated.leader, "writer").http(method, target, body, headers)[0] == 400
     assert read(simulated) == "old"
+
+
+@pytest.mark.parametrize("token", [None, "writer"])
+@pytest.mark.parametrize("request_", [PUT, {"op": "delete_range", "prefix": "k/"}], ids=["put", "delete_range"])
+def test_a_write_is_not_applied_once_its_deadline_has_passed(simulated, token, request_):
+    reset(simulated)
+    follower = simulated.followers[0]
+    talk = Talk(simulated, follower, token)
+    deadline = talk.ask(op="ping")["clock"] + 50
+    with mock.patch.dict(simulated.cluster.network.slow, {(follower, simulated.leader): 0.1}):
+        assert not talk.ask(**request_, deadline=deadline)["ok"]
+    simulated.settle()
+    assert read(simulated) == "old"
+
+
+@pytest.mark.parametrize("token", [None, "writer"])
+def test_a_range_delete_in_several_steps_stays_within_its_range(simulated, token):
+    talk = Talk(simulated, simulated.leader, token)
+    assert talk.ask(
+        op="batch", ops=[{**PUT, "key": key} for key in ("range", "range/1", "range/2", "range/3", "range0")]
+    )["ok"]
+    with mock.patch("ddb.state.kv.DELETED_ROWS_MAX", 1):
+        assert talk.ask(op="delete_range", prefix="range/")["deleted"] == 3
+        simulated.settle()
+    assert [item["key"] for item in talk.ask(op="scan", prefix="range")["items"]] == ["range", "range0"]
+
+
+def test_an_http_write_with_a_used_sequence_number_is_not_applied_again(simulated):
+    talk = HttpTalk(simulated, simulated.leader, "writer")
+    target = f"{PATH}?client={talk.ask(op='session_open')['client']}&seq=1"
+    assert [talk.http("PUT", target, value)[0] < 300 for value in (b"once", b"twice")] == [True, True]
+    assert read(simulated) == "once"
 
 
 # --- the Python clients
@@ -236,6 +282,11 @@ def test_a_pipelined_txn_runs_its_else_branch_if_its_condition_fails(client):
     with client.pipeline() as pipeline:
         pipeline.txn(FALSE, [DELETE], [PUT])
     assert read_with(client) == "new"
+
+
+def test_pop_in_a_transaction_deletes_the_key(client):
+    reset_with(client)
+    assert client.transact(lambda tx: tx.pop(KEY)) == "old" and read_with(client) is None
 
 
 def test_setdefault_keeps_an_existing_value(client):

@@ -106,6 +106,18 @@ def test_it_refuses_clients_from_the_start(sim, how):
     assert not sim.serves() and sim.advises_to_start_empty
 
 
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_restart_during_an_outage_of_the_old_cluster_does_not_lift_the_fence(sim, is_damaged):
+    sim.restore()
+    assert not sim.serves()
+    for name in ("n1", "n2"):
+        sim.cluster.hosts[name].die(power=True)
+    if is_damaged:
+        sim.cluster.hosts["n3"].disk.put(Path("/restored/restored.json"), b"{")
+    sim.start()
+    assert sim.node("n3").cluster.fence.needs_consent if is_damaged else not sim.serves()
+
+
 def test_clients_wait_while_the_old_members_are_slow_to_answer(sim):
     for name in ("n1", "n2"):
         sim.cluster.network.slow |= {("n3", name): 0.6, (name, "n3"): 0.6}

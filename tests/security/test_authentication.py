@@ -6,6 +6,8 @@ from unittest import mock
 
 import pytest
 
+from ddb.protocol.grammar import LEVELS
+from ddb.security.tls import machine_of
 from ddb.tools.sim.server import ServedConnection
 from tests.support.secured import Reply, Talk, add_user, always
 from tests.support.simulated import Simulated
@@ -81,3 +83,20 @@ def test_permissions_are_rechecked_on_every_repeat_of_the_same_request(secured_n
     assert bob.ask(**asked)["error"] == "forbidden"
     assert local.ask(op="user_remove", name="bob")["ok"]
     assert bob.ask(**asked)["error"] == "unauthorized"
+
+
+@pytest.mark.parametrize("is_probe", [False, True])
+def test_a_peer_must_show_its_own_certificate_and_a_probe_never_becomes_a_peer(
+    secured_nodes: None, is_probe: bool
+) -> None:
+    one = Simulated(1)
+    one.settle()
+    node = one.node(one.leader)
+    introduction = {"op": "peer", "id": ID, "name": "n9", "address": "n9:1", "to": node.identity.id, "probe": is_probe}
+    with mock.patch("ddb.cluster.admission.machine_of", machine_of):
+        for machine in ("", "node other"):
+            with mock.patch.object(ServedConnection, "machine", machine):
+                assert Talk(one, one.leader, "").ask(**introduction)["error"] == "unauthorized"
+    if is_probe:
+        assert Talk(one, one.leader, "").ask(**introduction, levels=list(LEVELS))["ok"]
+        assert ID not in node.cluster.peers.introduced()

@@ -282,6 +282,23 @@ def test_no_option_of_a_read_skips_the_check_of_rights(shared, dialect, read):
         assert DIALECTS[dialect](shared, shared.followers[0], "neighbor").ask(**read)["error"] == "forbidden"
 
 
+def test_a_count_in_another_thread_includes_only_the_callers_range(shared):
+    keys = ["a", "q/1", "q/2", "z"]
+    rev = local(shared).ask(op="batch", ops=[{"op": "put", "key": key, "value": 1} for key in keys])["rev"]
+    talk = Talk(shared, shared.leader, "neighbor")
+    with mock.patch("ddb.service.reading.COUNTED_AT_ONCE", -1):
+        assert talk.ask(op="count", prefix="q/")["count"] == 2
+        assert talk.ask(op="count", prefix="q/", rev=rev)["error"] == "too_large"
+
+
+def test_a_member_cannot_forward_an_operation_that_skips_the_check_of_rights(shared):
+    service, replies = shared.node(shared.leader).service, []
+    with mock.patch.object(service, "_send", replies.append):
+        for op in ("log", "user_list", "put", "backup"):
+            service.on_call(mock.Mock(request={"op": op}, deadline_ms=0, user=0))
+    assert ["can't be forwarded" in str(reply) for reply in replies] == [True] * 4
+
+
 def test_a_reader_cannot_take_the_turn_of_a_worker(shared):
     assert Talk(shared, shared.leader, "reader").ask(op="watch", queue="p")["error"] == "forbidden"
 

@@ -112,7 +112,6 @@ def test_a_different_key_cannot_get_a_certificate_for_an_already_joined_machine(
     assert issuer.join(request(issuer.invite(), hosts=["10.0.0.3"]))[1], "a node that has moved keeps its key"
 
 
-@pytest.mark.slow
 def test_a_code_gives_as_many_certificates_as_it_has_uses(begin: Callable[..., Issuer], clock: Clock) -> None:
     issuer = begin(Authority.new())
     code, late = issuer.invite(3), issuer.invite(3)
@@ -286,3 +285,23 @@ def test_damaged_files_are_named(begin: Callable[..., Issuer], tmp_path: Path) -
 )  # fmt: skip
 def test_a_server_is_exposed_if_other_machines_reach_it(host: str, exposed: bool) -> None:
     assert is_exposed(host) is exposed
+
+
+def test_a_used_code_buys_no_second_certificate_while_it_is_still_valid(begin: Callable[..., Issuer]) -> None:
+    issuer = begin(Authority.new())
+    code = issuer.invite()
+    certificate, _ = issuer.join(request(code))
+    assert issuer.join(request(code, hosts=["bank.example"])) == (certificate, False)
+    with pytest.raises(Forbidden, match="was used by another node"):
+        issuer.join(request(code, id="n-2", key=Key(8).public.hex()))
+
+
+def test_the_key_of_a_machine_that_connected_is_protected_after_a_restart(begin: Callable[..., Issuer]) -> None:
+    """The record of its join may have been lost with codes.json."""
+    issuer = begin(Authority.new())
+    code = issuer.invite()
+    issuer.record_key("n-1", Key(8).public)
+    issuer.record_key("n-1", Key(7).public)
+    with pytest.raises(Forbidden, match="already joined with a different key"):
+        begin().join(request(code))
+    assert begin().join(request(code, id="n-2"))[1]

@@ -17,6 +17,7 @@ from ddb.errors import DdbError
 from ddb.net.addresses import Ends
 from ddb.protocol.operations import REGISTRY_OPERATIONS
 from ddb.registry import Registry
+from ddb.security.credentials import ADMIN, Credentials
 from ddb.security.tls import machine_of
 
 A, B, C, GONE = (letter * 36 for letter in "abcd")
@@ -126,6 +127,81 @@ def test_while_a_cluster_is_being_secured_nobody_can_report_a_removal(file):
     assert not secured.registry.security.requires_tls
     assert secured.ask(PLAIN, "invite")["error"] == "forbidden"
     assert secured.register(A)["ok"] and secured.registry.security.requires_tls
+
+
+def test_an_open_registry_believes_no_report_of_a_removal(file):
+    """It would still refuse those machines after it was secured."""
+    registry = Registry(file)
+    request = {"op": "register", "id": A, "name": "a", "address": "a:1", "cluster": "ours", "removed": [B]}
+    registry.request(request, mock.Mock(connection=PLAIN))
+    assert file.load().removed == ()
+
+
+def test_a_member_learns_of_removals_from_the_registry(secured):
+    assert secured.register(B)["removed"] == [machine_of(GONE)]
+
+
+def test_the_administrators_file_lists_only_members_that_were_not_removed(secured, file):
+    secured.register(C, cluster=None)
+    secured.register(C, cluster="other")
+    assert Credentials.load(file.path.with_name(ADMIN)).members.keys() == {A, B}
+    secured.register(A, removed=[machine_of(B)])
+    assert Credentials.load(file.path.with_name(ADMIN)).members.keys() == {A}
+
+
+def test_a_clone_can_neither_replace_nor_unregister_the_original(file):
+    secured = Secured(file)
+    original, clone = of(A), of(A)
+    original.closed = clone.closed = False
+    for error in ("identity_in_use", "outdated"):
+        assert secured.register(A, original)["ok"]
+        assert secured.register(A, clone, address="clone:1")["error"] == error
+        secured.wait(0.1)
+        secured.ask(clone, "unregister", id=A)
+        assert secured.registry.nodes[A].address == "a:1"
+
+
+@pytest.mark.parametrize(
+    ("caller", "is_secured", "gives_way"), [(of(B), True, True), (of(B), False, False), (PLAIN, True, False)]
+)
+def test_an_unused_cluster_gives_way_only_to_a_secured_one_that_shows_a_certificate(
+    file, caller, is_secured, gives_way
+):
+    secured = Secured(file)
+    unused = {"holds": {"members": 1, "unused": True}}
+    assert secured.register(A, **unused)["ok"]
+    secured.register(B, caller, cluster="other", secured=is_secured, holds={"members": 3})
+    secured.register(A, **unused)
+    assert secured.registry.cluster == ("other" if gives_way else "ours")
+
+
+@pytest.mark.parametrize("fenced", [None, True])
+def test_a_new_registry_refuses_a_restored_node_whose_old_cluster_may_still_work(file, fenced):
+    secured = Secured(file)
+    holds = {"members": 1, "restored": True, "fenced": fenced}
+    assert secured.register(A, holds=holds, former="old")["error"] == "wrong_cluster"
+    assert secured.register(A, holds={**holds, "fenced": False}, former="old")["ok"]
+
+
+def test_consent_does_not_replace_a_cluster_whose_majority_is_running(secured):
+    secured.wait(100)
+    holds = {"members": 3, "voters": 3}
+    assert secured.register(A, holds=holds)["ok"] and secured.register(B, holds=holds)["ok"]
+    assert secured.ask(LOCAL, "invite", cluster_of=C)["ok"]
+    assert secured.register(C, cluster="other")["error"] == "wrong_cluster"
+    assert secured.ask(of(B), "unregister", id=B)["ok"]
+    assert secured.register(C, cluster="other")["ok"]
+
+
+def test_an_open_registry_needs_consent_to_replace_a_running_minority(file):
+    now_s = 0.0
+    registry = Registry(file, now=lambda: now_s)
+    now_s = 100.0
+    fields = {"op": "register", "name": "n", "holds": {"members": 3, "voters": 3}}
+    registry.request({**fields, "id": A, "address": "a:1", "cluster": "ours"}, mock.Mock(connection=PLAIN))
+    with pytest.raises(DdbError, match="To switch now"):
+        restored = {**fields, "id": C, "address": "c:1", "cluster": "other", "former": "ours"}
+        registry.request(restored, mock.Mock(connection=PLAIN))
 
 
 def test_another_cluster_takes_over_only_with_the_operators_recent_consent_for_that_node(secured):

@@ -142,3 +142,9 @@ def test_a_file_that_the_operator_replaced_is_kept(registry):
     with pytest.raises(StartupError, match="has changed"):
         install_renewed(own, registry.renew(own.client))
     assert own.path.read_text() == "another certificate"
+
+
+def test_a_member_of_a_replaced_cluster_cannot_renew_its_certificate(registry):
+    own = registry.member()
+    registry.service._bootstrap.change(cluster="successor")
+    registry.refuses(own.client, "current member")

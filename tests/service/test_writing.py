@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from unittest import mock
 
-from ddb.errors import NoLeader, Timeout
+import pytest
+
+from ddb.errors import Forbidden, NoLeader, Timeout
 from ddb.service.writing import RangeDelete, Writing
 
 
@@ -19,6 +21,21 @@ def test_a_lagging_node_catches_up_on_the_feature_level_before_refusing_a_new_ki
     _, caught_up = reads.confirm.call_args.args
     caught_up()
     assert writes.add.call_args.args[0] == b'["put","a",1,{"keep_ttl":true}]'
+
+
+@pytest.mark.parametrize("lags_in", ["level", "rights"])
+def test_a_write_that_waits_for_its_node_to_catch_up_keeps_its_user_and_deadline(lags_in) -> None:
+    raft, writes, reads, other = (mock.Mock() for _ in range(4))
+    raft.config.level = 3 if lags_in == "level" else 4
+    check_rights = mock.Mock(side_effect=[Forbidden("Not yet."), None] if lags_in == "rights" else None)
+    responder = mock.Mock(begin_by=12.5)
+    request = {"op": "put", "key": "a", "value": 1, "keep_ttl": True}
+    Writing(raft, writes, reads, other, check_rights, other).write(request, responder, user=7)
+    assert not writes.add.called and responder.connection.await_reply.called
+    raft.config.level = 4
+    reads.confirm.call_args.args[1]()
+    entry, _, _, begin_by = writes.add.call_args.args
+    assert (entry, begin_by) == (b'["as",7,["put","a",1,{"keep_ttl":true}]]', 12.5)
 
 
 def test_a_partially_applied_range_delete_is_never_reported_as_a_definite_failure() -> None:
