@@ -12,11 +12,14 @@ from ddb.cluster.leftovers import Unused
 from ddb.cluster.repair import set_data_aside
 from ddb.config import NodeSettings
 from ddb.errors import DdbError
+from ddb.net import inquiry
 from ddb.node import Node
+from ddb.security.tls import OTHER_AUTHORITY
 from ddb.tools.admin.recovery import Recovery, restore
 from ddb.tools.sim.clients import Caller
 from ddb.tools.sim.host import PORT
 from tests.support.restoring import FILE, saved
+from tests.support.secured import Talk
 from tests.support.simulated import CALM, Simulated
 
 NEVER = 1e9
@@ -130,8 +133,24 @@ def test_a_restored_node_serves_until_the_old_cluster_regains_a_majority(sim):
     follower.die(power=True)  # for a moment, the other one still calls itself the leader
     sim.restore()
     assert sim.serves() and not sim.advises_to_start_empty
+    connected = Talk(sim, "n3", "")
+    assert connected.ask(op="get", key="old")["found"]
     follower.start()
     sim.wait(lambda: sim.advises_to_start_empty, within_s=5)
+    assert not sim.serves() and connected.is_over
+
+
+def test_it_refuses_clients_even_if_the_old_members_reject_its_certificate(sim, monkeypatch):
+    """Its certificate is from a new registry, so it can only ask the old members whether they are ready."""
+
+    def inquire(loop, address, encrypt, requests, done):
+        if requests[0]["op"] == "ready":
+            inquiry.inquire(loop, address, None, requests, done)
+        else:
+            loop.post(done, OTHER_AUTHORITY, {})
+
+    monkeypatch.setattr("ddb.cluster.fence.inquire", inquire)
+    sim.restore()
     assert not sim.serves()
 
 

@@ -6,11 +6,15 @@ from unittest import mock
 
 import pytest
 
+from ddb.cluster.advertising import Advertising
+from ddb.config import NodeSettings
 from ddb.protocol.grammar import LEVELS
+from ddb.security.joining import CERTIFICATE
 from ddb.security.tls import machine_of
+from ddb.storage.disk import Disk
 from ddb.tools.sim.server import ServedConnection
-from tests.support.secured import Reply, Talk, add_user, always
-from tests.support.simulated import Simulated
+from tests.support.secured import Reply, Talk, add_user, always, secured
+from tests.support.simulated import CALM, Simulated
 
 ID = "12345678-1234-1234-1234-123456789abc"
 
@@ -100,3 +104,43 @@ def test_a_peer_must_show_its_own_certificate_and_a_probe_never_becomes_a_peer(
     if is_probe:
         assert Talk(one, one.leader, "").ask(**introduction, levels=list(LEVELS))["ok"]
         assert ID not in node.cluster.peers.introduced()
+
+
+@pytest.mark.parametrize("witness", ["its log", "the registry", "nobody"])
+def test_a_peer_is_admitted_only_if_it_is_known_not_to_have_been_removed(secured_nodes: None, witness: str) -> None:
+    three = Simulated(3, expect=3, timing=CALM)
+    three.settle()
+    name, other = three.followers
+    node = three.node(name)
+    if witness == "its log":
+        assert Talk(three, three.leader, None).ask(op="member_remove", name=ID)["ok"]
+        three.settle()
+    else:  # the node missed the removal, and can't ask a majority
+        three.registry.service._bootstrap.change(removed=(ID,) if witness == "the registry" else ())
+        for down in [three.leader, other] + ["registry"] * (witness == "nobody"):
+            three.cluster.kill(down, False, 1e9)
+        three.run(5.0)
+    introduction = {"id": ID, "name": "n9", "address": "n9:1", "to": node.identity.id, "levels": list(LEVELS)}
+    error = Talk(three, name, "").ask(op="peer", **introduction)["error"]
+    assert error == ("forbidden" if witness == "its log" else "shutting_down")
+
+
+def test_secure_ends_anonymous_access_but_only_once_there_is_an_administrator() -> None:
+    one = Simulated(1)
+    one.settle()
+    with secured(), mock.patch.object(one.node(one.leader).service, "_has_certificate", True):
+        anonymous = Talk(one, one.leader, "")
+        add_user(one, "bob", {"": "rw"})
+        assert "no administrator" in anonymous.ask(op="secure")["message"]
+        add_user(one, "admin", {"": "admin"})
+        assert anonymous.ask(op="get", key="a")["ok"] and anonymous.ask(op="secure")["ok"]
+        assert anonymous.ask(op="get", key="a")["error"] == "unauthorized"
+
+
+@pytest.mark.parametrize(("join", "has_file"), [("CODE", False), (None, True), (None, False)])
+def test_a_node_with_a_join_code_or_a_certificate_never_starts_open(tmp_path, join, has_file) -> None:
+    if has_file:
+        (tmp_path / CERTIFICATE).touch()
+    system = mock.Mock(disk=Disk())
+    advertising = Advertising(NodeSettings(tmp_path, join=join), mock.Mock(path=tmp_path), system)
+    assert advertising.needs_certificate is bool(join or has_file)

@@ -9,12 +9,16 @@ from unittest import mock
 
 import pytest
 
+from ddb import registry as registry_module
+from ddb.discovery import registry_process
 from ddb.discovery.founder_grant import LISTEN_S, GrantFile
 from ddb.discovery.host_names import HostNames
 from ddb.discovery.registry_requests import RENEW_AFTER_S
 from ddb.discovery.secured_registry import CONSENT_S
-from ddb.errors import DdbError
+from ddb.errors import DdbError, ReadOnly
 from ddb.net.addresses import Ends
+from ddb.net.loop import Loop
+from ddb.net.server import Server
 from ddb.protocol.operations import REGISTRY_OPERATIONS
 from ddb.registry import Registry
 from ddb.security.credentials import ADMIN, Credentials
@@ -137,6 +141,16 @@ def test_an_open_registry_believes_no_report_of_a_removal(file):
     assert file.load().removed == ()
 
 
+def test_a_removal_survives_a_restart_of_the_registry(secured, file):
+    assert Secured(file).register(GONE)["error"] == "forbidden"
+
+
+def test_a_removal_takes_effect_even_if_it_cannot_be_saved(secured, file):
+    with mock.patch.object(file, "save", side_effect=ReadOnly("The disk is full.")):
+        assert secured.register(A, removed=[machine_of(B)])["ok"]
+        assert secured.register(B)["error"] == "forbidden"
+
+
 def test_a_member_learns_of_removals_from_the_registry(secured):
     assert secured.register(B)["removed"] == [machine_of(GONE)]
 
@@ -159,6 +173,8 @@ def test_a_clone_can_neither_replace_nor_unregister_the_original(file):
         secured.wait(0.1)
         secured.ask(clone, "unregister", id=A)
         assert secured.registry.nodes[A].address == "a:1"
+    original.closed = True
+    assert secured.register(A, clone, address="clone:1")["error"] == "outdated"
 
 
 @pytest.mark.parametrize(
@@ -239,3 +255,34 @@ def test_the_public_status_does_not_describe_a_clusters_data(secured):
     assert "4,711 keys" in secured.register(C, cluster="other", holds=holds)["message"]
     warning = secured.ask(connection(), "status")["warning"]
     assert "second cluster" in warning and "4,711" not in warning
+
+
+@pytest.mark.parametrize(
+    ("before", "is_exposed", "options", "outcome"),
+    [
+        ("empty", False, [], "open"),
+        ("empty", False, ["--secure"], "secured"),
+        ("empty", True, [], "secured"),
+        ("empty", True, ["--insecure"], "open"),
+        ("open", True, [], "exits"),
+        ("secured", False, ["--insecure"], "secured"),
+    ],
+)
+def test_a_registry_is_open_to_the_network_only_on_request(tmp_path, monkeypatch, before, is_exposed, options, outcome):
+    with closing(GrantFile(tmp_path)) as file:
+        if before == "secured":
+            Secured(file)
+        elif before == "open":
+            Registry(file)._bootstrap.change(cluster="ours", seen=True)
+    for name in ("logs", "end_on_signals", "raise_descriptor_limit", "own_code", "systemd"):  # they change the process
+        monkeypatch.setattr(registry_process, name, mock.Mock())
+    monkeypatch.setattr(registry_process, "is_exposed", lambda host: is_exposed)
+    monkeypatch.setattr(Loop, "run", mock.Mock())
+    monkeypatch.setattr(Server, "serve", serve := mock.Mock())
+    exit_code = registry_module.main(["--port", "0", "--data-dir", str(tmp_path), *options])
+    assert (exit_code != 0) is (outcome == "exits") is not serve.called
+    if serve.called:
+        _, access = serve.call_args.args
+        assert (
+            access.requires_tls() is (access.encrypt is not None) is access.admits("node a") is (outcome == "secured")
+        )
