@@ -217,6 +217,15 @@ def test_a_write_is_not_applied_once_its_deadline_has_passed(simulated, token, r
     assert read(simulated) == "old"
 
 
+def test_a_write_with_a_deadline_from_another_nodes_clock_is_not_applied(simulated):
+    reset(simulated)
+    talks = [Talk(simulated, name, None) for name in simulated.followers]
+    clocks = [talk.ask(op="ping")["clock"] for talk in talks]
+    for talk, clock in zip(talks, reversed(clocks)):
+        assert talk.ask(**PUT, deadline=clock + 5000)["error"] == "overloaded" and read(simulated) == "old"
+    assert talks[0].ask(**PUT, deadline=clocks[0] + 5000)["ok"]
+
+
 @pytest.mark.parametrize("token", [None, "writer"])
 def test_a_range_delete_in_several_steps_stays_within_its_range(simulated, token):
     talk = Talk(simulated, simulated.leader, token)

@@ -13,7 +13,7 @@ from ddb import wire
 from ddb.cluster.own_address import CONFIRMED_S, GUESS_S
 from ddb.config import NodeSettings
 from ddb.discovery.host_names import HostNames
-from ddb.errors import ShuttingDown
+from ddb.errors import DdbError, ShuttingDown
 from ddb.net.addresses import Ends
 from ddb.node import Node
 from ddb.tools.sim.host import PORT
@@ -277,6 +277,11 @@ def test_a_clone_of_a_running_process_is_refused_without_banning_the_original(la
     with pytest.raises(ShuttingDown, match="still connected from"):
         check(introduction, sim.ips["clone"])
     check(introduction, sim.ips["n2"])
+    with pytest.raises(DdbError, match="copy"):  # a copy on the same host, at another port
+        check(
+            {**introduction, "address": "n2:1", "starts": [*introduction["starts"], "99-copy"]},
+            sim.ips["n2"],
+        )
 
 
 @pytest.mark.parametrize("content", [b"", b"[]", b"\xff", b'{"external_ip": 1, "lost_ips": ["?"]}'])

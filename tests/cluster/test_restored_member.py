@@ -140,6 +140,23 @@ def test_a_restored_node_serves_until_the_old_cluster_regains_a_majority(sim):
     assert not sim.serves() and connected.is_over
 
 
+def test_it_stops_asking_the_registry_to_switch_once_it_needs_consent(sim, monkeypatch):
+    monkeypatch.setattr("ddb.cluster.fence.CONSENT_AFTER_S", 3.0)
+    sim.restore()
+    introduce = sim.node("n3").cluster.contacts.discovery._introduce
+    assert introduce()["former"] == sim.original
+    sim.run(5)
+    assert "former" not in introduce()
+
+
+def test_it_refuses_clients_at_the_address_of_a_member_that_joined_after_the_backup(sim):
+    sim.cluster._host("n4")
+    sim.start("n4", "/n4")
+    sim.wait(lambda: len(sim.config.members) == 4)
+    sim.restore("n4")
+    assert not sim.serves("n4")
+
+
 def test_it_refuses_clients_even_if_the_old_members_reject_its_certificate(sim, monkeypatch):
     """Its certificate is from a new registry, so it can only ask the old members whether they are ready."""
 

@@ -136,6 +136,7 @@ def expect(simulated, talk, caller, request):
         assert not commands, "a refused write must not fill the log"
     else:
         assert reply["ok"] or reply["error"] in ("bad_request", "read_only"), (caller.token, request, reply)
+    assert len(commands) <= 1
     if caller.token and commands:
         # The deciding check of a write is made when it is applied, so its entry must name the user.
         user = simulated.node(simulated.leader).engine.replica.machine.users.named(caller.token)

@@ -202,7 +202,7 @@ def test_a_new_registry_refuses_a_restored_node_whose_old_cluster_may_still_work
 def test_consent_does_not_replace_a_cluster_whose_majority_is_running(secured):
     secured.wait(100)
     holds = {"members": 3, "voters": 3}
-    assert secured.register(A, holds=holds)["ok"] and secured.register(B, holds=holds)["ok"]
+    assert secured.register(A, holds=holds)["ok"] and secured.register(B, holds={**holds, "voters": 5})["ok"]
     assert secured.ask(LOCAL, "invite", cluster_of=C)["ok"]
     assert secured.register(C, cluster="other")["error"] == "wrong_cluster"
     assert secured.ask(of(B), "unregister", id=B)["ok"]

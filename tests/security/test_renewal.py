@@ -22,12 +22,13 @@ from ddb.security.tls import Certificate, machine_of, unverified
 
 ID = "01234567-89ab-cdef-0123-456789abcdef"
 SOURCE = "127.0.0.1"
+STARTED_AT = 1000.0
 HOSTS = ["db.example", "bücher.example", "10.0.0.1", "fd00::1"]
 
 
 class Secured:
     def __init__(self, file, server):
-        self.now_s = 0.0
+        self.now_s = STARTED_AT
         self.directory = file.path.parent
         self.address = server.address
         self.service = Registry(file, now=lambda: self.now_s)
@@ -36,7 +37,7 @@ class Secured:
         self.issuer = security.begin([SOURCE])
         accept = self.issuer.certificate.accept
         server.serve(self.service, Access(accept, requires_tls=lambda: security.requires_tls, admits=security.admits))
-        self.now_s = RENEW_AFTER_S
+        self.now_s += RENEW_AFTER_S
 
     def certify(self, id, hosts=HOSTS, authority=None):
         key = Key.new()
@@ -115,9 +116,9 @@ def test_a_machine_that_has_not_joined_is_refused(registry):
 
 def test_renewal_is_refused_if_the_registry_may_have_missed_a_removal(registry):
     own = registry.member()
-    registry.now_s = 0.0
+    registry.now_s = STARTED_AT
     registry.refuses(own.client, "just started")
-    registry.now_s = RENEW_AFTER_S
+    registry.now_s += RENEW_AFTER_S
     registry.service._bootstrap.change(open=True)
     registry.refuses(own.client, "ddb secure")
     registry.refuses(None, "current certificate")
