@@ -184,6 +184,7 @@ def test_an_http_write_must_satisfy_both_of_its_headers(simulated):
         ("POST", "/rpc?ttl=60", json.dumps(PUT).encode(), {}),
         ("PUT", f"{PATH}?prevExist=false", b"", {}),
         ("PUT", PATH, b"", {"If-Unmodified-Since": "Sat, 01 Jan 2000 00:00:00 GMT"}),
+        ("PUT", PATH, b"", {"If-Unmodified-Since": "Sat, 01 Jan 2000 00:00:00 GMT", "If-None-Match": '"1"'}),
         ("PUT", PATH, b"", {"If-None-Match": "7"}),
         ("PUT", PATH, b"", {"If-None-Match": '"other"'}),
         ("PUT", PATH, b"", {"If-None-Match": '"1", 7'}),
@@ -328,6 +329,8 @@ READS = {  # a read within a transaction, and another client's write that must i
     "items, then add": (lambda tx: listed(tx, "k/"), {**PUT, "key": "k/2"}),
     "items, then delete": (lambda tx: listed(tx, "k/"), DELETE),
     "other items and get, then put": (lambda tx: after(listed(tx, "other/"), tx.get(KEY)), PUT),
+    "get and other items, then put": (lambda tx: after(tx.get(KEY), listed(tx, "other/")), PUT),
+    "items and other get, then put": (lambda tx: after(listed(tx, "k/"), tx.get("other")), PUT),
     "narrow and wide items, then put": (lambda tx: after(listed(tx, "k/x"), listed(tx, "k/")), PUT),
     "get and items, then add": (lambda tx: after(tx.get("k/"), listed(tx, "k/")), {**PUT, "key": "k/2"}),
 }

@@ -106,22 +106,28 @@ def test_a_peer_must_show_its_own_certificate_and_a_probe_never_becomes_a_peer(
         assert ID not in node.cluster.peers.introduced()
 
 
+@pytest.mark.parametrize("id", [ID, f"{ID}+12345678"], ids=["same id", "new id"])
 @pytest.mark.parametrize("witness", ["its log", "the registry", "nobody"])
-def test_a_peer_is_admitted_only_if_it_is_known_not_to_have_been_removed(secured_nodes: None, witness: str) -> None:
-    three = Simulated(3, expect=3, timing=CALM)
-    three.settle()
-    name, other = three.followers
-    node = three.node(name)
+def test_a_peer_is_admitted_only_if_its_machine_is_known_not_to_have_been_removed(
+    secured_nodes: None, witness: str, id: str
+) -> None:
+    two = Simulated(2, expect=2, timing=CALM)
+    two.settle()
+    (name,) = two.followers
     if witness == "its log":
-        assert Talk(three, three.leader, None).ask(op="member_remove", name=ID)["ok"]
-        three.settle()
-    else:  # the node missed the removal, and can't ask a majority
-        three.registry.service._bootstrap.change(removed=(ID,) if witness == "the registry" else ())
-        for down in [three.leader, other] + ["registry"] * (witness == "nobody"):
-            three.cluster.kill(down, False, 1e9)
-        three.run(5.0)
-    introduction = {"id": ID, "name": "n9", "address": "n9:1", "to": node.identity.id, "levels": list(LEVELS)}
-    error = Talk(three, name, "").ask(op="peer", **introduction)["error"]
+        assert Talk(two, two.leader, None).ask(op="member_remove", name=ID)["ok"]
+        two.settle()
+    else:  # the node may have missed the removal, and is only half of the voters
+        two.registry.service._bootstrap.change(removed=(machine_of(ID),) if witness == "the registry" else ())
+        for down in [two.leader] + ["registry"] * (witness == "nobody"):
+            two.cluster.kill(down, False, 1e9)
+        two.run(5.0)
+    introduction = {"id": id, "name": "n9", "address": "n9:1", "to": two.node(name).identity.id, "levels": list(LEVELS)}
+    with (
+        mock.patch("ddb.cluster.admission.machine_of", machine_of),
+        mock.patch.object(ServedConnection, "machine", machine_of(ID)),
+    ):
+        error = Talk(two, name, "").ask(op="peer", **introduction)["error"]
     assert error == ("forbidden" if witness == "its log" else "shutting_down")
 
 

@@ -212,6 +212,15 @@ def test_the_http_paths_need_the_same_rights_as_their_operations(shared, name):
     talk.close()
 
 
+@pytest.mark.parametrize(
+    ("origin", "status"),
+    [("http://127.0.0.1:8050", 200), ("http://127.0.0.1:3000", 403), ("http://example.org:8050", 403), ("null", 403)],
+)
+def test_a_web_page_may_write_only_if_it_has_the_nodes_own_host_and_port(shared, origin, status):
+    headers = {"Host": "127.0.0.1:8050", "Origin": origin}
+    assert HttpTalk(shared, shared.leader, "admin").http("DELETE", "/kv?prefix=none", headers=headers)[0] == status
+
+
 @pytest.mark.parametrize("dialect", DIALECTS)
 def test_while_a_cluster_is_being_secured_only_callers_with_a_token_are_restricted(shared, dialect):
     with mock.patch.object(NodeIdentity, "requires_tls", return_value=False):
@@ -335,9 +344,10 @@ def test_a_follower_that_has_not_heard_of_a_revocation_still_refuses_the_user(th
     assert [talk.received[1].get("error") for talk in talks] == [error] * len(refused)
 
 
-@pytest.mark.parametrize("error", REVOCATIONS)
-def test_a_revocation_ends_the_users_streams_before_they_reveal_anything(three, error):
+@pytest.mark.parametrize(("error", "has_heartbeats"), [("forbidden", False), ("unauthorized", True)])
+def test_a_revocation_ends_the_users_streams_before_they_reveal_anything(three, error, has_heartbeats):
     watch, trace = Talk(three, three.followers[0], "admin"), Talk(three, three.followers[0], "admin")
+    assert watch.ask(op="ping", heartbeats=has_heartbeats).get("heartbeats", False) is has_heartbeats
     assert watch.ask(op="watch", prefix="")["ok"] and trace.ask(op="trace")["ok"]
     assert local(three).ask(**REVOCATIONS[error])["ok"]
     assert local(three).ask(op="put", key=SECRET, value=SECRET)["ok"]
@@ -356,10 +366,13 @@ def test_a_revocation_stops_a_range_delete_between_its_steps(three):
     assert deleting.received[1]["more"] and 0 < deleting.received[1]["deleted"] < 20
 
 
-def test_a_restarted_node_does_not_trust_a_token_that_its_unapplied_log_revokes(three):
+@pytest.mark.parametrize(("error", "by"), [("forbidden", None), ("unauthorized", "chief")])
+def test_a_restarted_node_does_not_trust_a_token_that_its_unapplied_log_revokes(three, error, by):
     name = three.followers[0]
+    add_user(three, "chief", {"": "admin"})
+    three.settle()
     assert Talk(three, name, None).ask(op="snapshot")["ok"]
-    assert local(three).ask(**REVOCATIONS["unauthorized"])["ok"]
+    assert Talk(three, three.leader, by).ask(**REVOCATIONS[error])["ok"]
     three.settle()
     for other in list(three.cluster.nodes):
         three.cluster.kill(other, False, 0.1 if other == name else 1e9)

@@ -11,6 +11,7 @@ from unittest import mock
 import pytest
 
 from ddb import wire
+from ddb.cluster.renewal import Renewal
 from ddb.discovery.founder_grant import GrantFile
 from ddb.errors import StartupError
 from ddb.net.access import Access
@@ -74,6 +75,20 @@ def test_a_machine_does_not_trust_a_server_of_another_authority_with_the_right_n
         pytest.raises(OSError, match="not from the authority"),
     ):
         impostors["member"].dial(sock, REGISTRY)
+
+
+def test_a_member_does_not_ask_another_member_to_renew_its_certificate(impostors):
+    member = impostors["member"]
+    identity = mock.Mock(certificate=member, host="10.0.0.9")
+    with mock.patch("ddb.cluster.renewal.inquire") as inquire:
+        Renewal(identity, *(mock.Mock() for _ in range(4))).tick(0.0)
+    _, _, encrypt, *_ = inquire.call_args.args
+    with (
+        running(access=Access(member.accept)) as server,
+        server.connect() as sock,
+        pytest.raises(OSError, match="belongs to node member, not registry"),
+    ):
+        encrypt(sock)
 
 
 def test_a_client_trusts_only_its_own_authority_and_the_host_that_it_asked_for(issuer, impostors):
