@@ -1,5 +1,6 @@
 """Mutation testing tells a mutant that a test catches from one that it misses."""
 
+import ast
 import subprocess
 import sys
 
@@ -7,6 +8,7 @@ import pytest
 
 from tests.mutants.planting import Mutant, planted
 from tests.mutation.__main__ import SOURCES, python_files
+from tests.mutation.arguments import without_an_argument
 from tests.mutation.functions import mutations, probes
 from tests.support.processes import REPOSITORY, environment
 
@@ -56,3 +58,19 @@ def test_every_default_function_can_be_patched_and_both_clients_get_each_mutant(
         pass
     first, *_ = mutations(next(file for file in files if file.name == "locks.py"))
     assert [patch.where.split(".")[2] for patch in first.bug().patches] == ["aio", "generated"]
+
+
+@pytest.mark.parametrize(
+    ("call", "mutants"),
+    [
+        ("forwarding.ask_leader(request, responder, user)", ["forwarding.ask_leader(request, responder)"]),
+        ("forwarding.ask_leader(request, responder)", []),
+        ("partial(self.ask_leader, request, responder, user)", ["partial(self.ask_leader, request, responder)"]),
+        ("partial(begin_it, user=user)", ["partial(begin_it)"]),
+        ("may_unregister(connection=connection)", []),
+        ("_limit_time(action, request, responder, 5)", []),
+        ("prepare_read(request)", []),
+    ],
+)
+def test_only_optional_arguments_are_left_out(call, mutants):
+    assert [ast.unparse(one) for one in without_an_argument(ast.parse(call, mode="eval").body)] == mutants
