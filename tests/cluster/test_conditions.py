@@ -294,6 +294,27 @@ def test_a_pipelined_txn_runs_its_else_branch_if_its_condition_fails(client):
     assert read_with(client) == "new"
 
 
+def test_a_pipelined_put_keeps_its_lease_and_ttl_and_is_sent_only_once(client):
+    reset_with(client)
+    pipeline = client.pipeline()
+    pipeline.put(KEY, "new", lease=10**9)
+    pipeline.incr("visits", 5, ttl_s=3600)
+    pipeline.put("code", 1, ttl_s=3600)
+    pipeline.put("code", 2, keep_ttl=True)
+    with pytest.raises(ddb.BadRequest, match="lease"):
+        pipeline.send()
+    pipeline.send()
+    assert read_with(client) == "old" and client["visits"] == 5
+    assert client.get("visits").ttl_s and client.get("code").ttl_s
+
+
+def test_a_transaction_whose_block_raises_writes_nothing(client):
+    reset_with(client)
+    with pytest.raises(ZeroDivisionError):
+        client.transact(lambda tx: (tx.put(KEY, "new"), 1 / 0))
+    assert read_with(client) == "old"
+
+
 def test_pop_in_a_transaction_deletes_the_key(client):
     reset_with(client)
     assert client.transact(lambda tx: tx.pop(KEY)) == "old" and read_with(client) is None

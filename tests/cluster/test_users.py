@@ -16,7 +16,6 @@ import pytest
 import ddb
 from ddb import aio
 from ddb.errors import Forbidden, Unauthorized, Unreachable
-from ddb.protocol.grammar import ON_QUEUES
 from ddb.security.certificates import Authority
 from ddb.security.credentials import Credentials, hash_token
 from ddb.tools.cli.main import main
@@ -25,19 +24,14 @@ from tests.support.harness import Cluster, Server
 from tests.support.operations import Given, table
 from tests.support.proving import few
 from tests.support.raw_connection import Talk, http, line, words
+from tests.support.rights import FOR_ALL, FOR_READERS, FOR_USERS, FOR_WRITERS
 
-FOR_ALL = {"auth", "help", "ready", "peer"}
-FOR_USERS = {
-    "authority", "ping", "status", "members", "session_close", "lease_keepalive", "lease_list", "lease_revoke",
-}  # fmt: skip
-FOR_READERS = {"get", "scan", "count", "history", "watch", "work_status"}
-FOR_WRITERS = {"session_open", "lease_grant", "put", "delete", "delete_range", "incr", "batch", "txn", *ON_QUEUES}
 RIGHTS = {
     "nobody": FOR_ALL,
     "stranger": FOR_ALL,
-    "monitor": FOR_ALL | FOR_USERS | {"metrics"},
-    "reader": FOR_ALL | FOR_USERS | FOR_READERS,
-    "writer": FOR_ALL | FOR_USERS | FOR_READERS | FOR_WRITERS,
+    "monitor": FOR_USERS | {"metrics"},
+    "reader": FOR_READERS,
+    "writer": FOR_WRITERS,
     "ruler": {row.op for row in table(Given())},
 }
 ALLOW = {

@@ -12,23 +12,15 @@ from unittest import mock
 import pytest
 
 from ddb.cluster.identity import NodeIdentity
-from ddb.protocol.grammar import ON_QUEUES
 from ddb.protocol.operations import OPERATIONS, Action
 from ddb.service.metrics import Metrics
 from ddb.tools.sim.server import ServedConnection
 from tests.support.operations import Given, table
+from tests.support.rights import FOR_ALL, FOR_ANY_WRITER, FOR_READERS, FOR_USERS, FOR_WRITERS
 from tests.support.secured import Talk, add_user, always, secured
 from tests.support.sim_dialects import DIALECTS, HttpTalk
 from tests.support.simulated import CALM, Simulated
 
-# The expected rights are written out, because a table derived from protocol/operations.py would repeat its mistakes.
-FOR_ALL = {"auth", "help", "ready", "peer"}
-FOR_USERS = FOR_ALL | {
-    "authority", "ping", "status", "members", "session_close", "lease_keepalive", "lease_list", "lease_revoke",
-}  # fmt: skip
-FOR_READERS = FOR_USERS | {"get", "scan", "count", "history", "watch", "work_status"}
-FOR_ANY_WRITER = {"session_open", "lease_grant"}
-FOR_WRITERS = FOR_READERS | FOR_ANY_WRITER | {"put", "delete", "delete_range", "incr", "batch", "txn", *ON_QUEUES}
 EVERYTHING = set(OPERATIONS)
 
 USERS = {
