@@ -313,8 +313,8 @@ def main(arguments: list[str] | None = None) -> int:
 
 
 class _Process:
-    """Runs one node at a time. It starts another one after it has set unusable data aside, or rewritten files that
-    somebody deleted."""
+    """Runs one node at a time. A new node follows in the same process if the data had to be set aside, or if deleted
+    files had to be rewritten. `settings` are those of the latest start."""
 
     def __init__(self, settings: NodeSettings) -> None:
         self.settings = settings
@@ -349,7 +349,8 @@ class _Process:
                     raise
                 self._set_aside_to_rejoin(error)
             except StartupError as error:
-                # A node that is joining waits for its network, such as a VPN, to come up.
+                # A joining node on all addresses keeps trying until its network, such as a VPN, comes up. Each attempt
+                # already waits 10 s for the registry (security/joining.py).
                 if self._must_leave or self.settings.host not in ALL_ADDRESSES or not error.fields.get("no_network"):
                     raise
             gc.unfreeze()  # lets the garbage collector free the old node

@@ -48,6 +48,7 @@ class Registry:
         self._file = file
         self._ttl_s = ttl_s
         self._now = now
+        # The server needs these two to translate plain words and HTTP into requests.
         self.operations = REGISTRY_OPERATIONS
         self.routes = {**registry_routes(), **web.routes("registry.html")}
         self._bootstrap = Bootstrap(file, now())
@@ -72,6 +73,7 @@ class Registry:
             case "nodes":
                 succeed(responder, self._list())
             case "unregister":
+                # A clone has its original's id, so it must not remove that entry when it shuts down.
                 if self.gatekeeper.may_unregister(responder.connection):
                     self._unregister(short_string(request, "id"))
                 succeed(responder, {})
@@ -100,7 +102,8 @@ class Registry:
 
     def _list(self) -> Request:
         """List the id, name, address and age of every registered node."""
-        ours = [node for node in self.nodes.values() if node.cluster in (None, self.cluster)]  # not a replaced one's
+        # Leave out the nodes of a cluster that has been replaced, as by `ddb restore`.
+        ours = [node for node in self.nodes.values() if node.cluster in (None, self.cluster)]
         return {"nodes": describe(ours, self._now()), "cluster": self.cluster}
 
     def _unregister(self, id: str) -> None:

@@ -28,7 +28,7 @@ from typing import Final
 
 from ddb.errors import BadFrame, BadRequest, DdbError, TooLarge
 
-# Other modules get the functions and limits for JSON payloads from here, too.
+# Other modules get the functions and limits for JSON payloads from here. `X as X` marks a re-export (PEP 484).
 from ddb.strict_json import BACKSLASH as BACKSLASH
 from ddb.strict_json import DEPTH_MAX as DEPTH_MAX
 from ddb.strict_json import DIGITS_MAX as DIGITS_MAX
