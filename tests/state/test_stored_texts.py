@@ -25,7 +25,7 @@ MODULES = [f"ddb.state.{one.name}" for one in pkgutil.iter_modules(state.__path_
 MODULES.append("ddb.engine.migration")
 # Only a scan with `columns` uses these, and a txn refuses that field (test_kv.py).
 OF_COLUMNS = {repr('{"ok":true,"keys":['), repr('],"values":[')}
-ADVICE = "Restore the old text. Only a text for a new feature level may be added to stored_texts.txt."
+ADVICE = "Restore any missing text. Add a new one to stored_texts.txt only if it belongs to a new feature level."
 
 
 def texts_of(name, old="", new=""):
