@@ -75,7 +75,8 @@ class Accident(Simulated):
         if isinstance(replies[0], DdbError):
             assert "runs on restored data" in replies[0].message
             return False
-        return replies[0]["found"]
+        assert replies[0]["found"]
+        return True
 
     @property
     def advises_to_start_empty(self):
@@ -124,6 +125,28 @@ def test_a_restart_during_an_outage_of_the_old_cluster_does_not_lift_the_fence(s
 def test_clients_wait_while_the_old_members_are_slow_to_answer(sim):
     for name in ("n1", "n2"):
         sim.cluster.network.slow |= {("n3", name): 0.6, (name, "n3"): 0.6}
+    sim.restore()
+    assert "runs on restored data" in Talk(sim, "n3", "").ask(op="get", key="old")["message"]
+
+
+def test_the_unix_socket_works_while_network_clients_are_refused(sim):
+    sim.restore()
+    assert not sim.serves()
+    assert Talk(sim, "n3", None).ask(op="get", key="old")["found"]
+
+
+def test_it_refuses_clients_if_a_members_address_is_another_name_for_its_host(sim):
+    sim.cluster.network.hosts["n3"] = sim.cluster._host("renamed")
+    sim.restore("renamed")
+    assert not sim.serves("renamed")
+
+
+def test_it_refuses_clients_at_a_members_address_if_the_backup_is_from_another_cluster(sim):
+    other = Simulated(1, seed=2)
+    other.settle()
+    other.put("n1", "old")
+    sim.backup, _ = saved(other)
+    sim.cluster.network.block([("n3", "n1")])  # the backup lists only n1, so n3 must learn of n2 from the registry
     sim.restore()
     assert not sim.serves()
 
