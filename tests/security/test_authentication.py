@@ -131,6 +131,17 @@ def test_a_peer_is_admitted_only_if_its_machine_is_known_not_to_have_been_remove
     assert error == ("forbidden" if witness == "its log" else "shutting_down")
 
 
+@pytest.mark.parametrize("id", [ID, f"{ID}+12345678"], ids=["same id", "new id"])
+def test_removing_a_machine_closes_its_open_peer_connection(secured_nodes: None, id: str) -> None:
+    one = Simulated(1)
+    one.settle()
+    peer, to = Talk(one, one.leader, ""), one.node(one.leader).identity.id
+    assert peer.ask(op="peer", id=id, name="n9", address="n9:1", to=to, levels=list(LEVELS), welcome=True)["ok"]
+    assert Talk(one, one.leader, None).ask(op="member_remove", name=ID)["ok"]
+    one.wait(lambda: peer.is_over, within_s=1)
+    assert peer.received[-1]["error"] == "forbidden"
+
+
 def test_secure_ends_anonymous_access_but_only_once_there_is_an_administrator() -> None:
     one = Simulated(1)
     one.settle()

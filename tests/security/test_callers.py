@@ -12,6 +12,7 @@ from unittest import mock
 import pytest
 
 from ddb.cluster.identity import NodeIdentity
+from ddb.net.streams import Stream
 from ddb.protocol.operations import OPERATIONS, Action
 from ddb.service.metrics import Metrics
 from ddb.tools.sim.server import ServedConnection
@@ -344,6 +345,18 @@ def test_a_revocation_ends_the_users_streams_before_they_reveal_anything(three, 
     assert local(three).ask(**REVOCATIONS[error])["ok"]
     assert local(three).ask(op="put", key=SECRET, value=SECRET)["ok"]
     three.wait(lambda: watch.is_over and trace.is_over)
+    assert watch.received[-1]["error"] == error and SECRET not in str(watch.received)
+
+
+@pytest.mark.parametrize("error", REVOCATIONS)
+def test_a_revocation_ends_a_watch_that_has_fallen_behind(three, error):
+    watch = Talk(three, three.leader, "admin")
+    assert watch.ask(op="watch", prefix="")["ok"]
+    with mock.patch.object(Stream, "is_writable", False):
+        assert local(three).ask(op="put", key="missed", value=1)["ok"]
+        assert local(three).ask(**REVOCATIONS[error])["ok"]
+        assert local(three).ask(op="put", key=SECRET, value=SECRET)["ok"]
+    three.wait(lambda: watch.is_over, within_s=5)
     assert watch.received[-1]["error"] == error and SECRET not in str(watch.received)
 
 
