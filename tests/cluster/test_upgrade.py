@@ -89,7 +89,7 @@ def test_after_ddb_upgrade_leases_keep_their_remaining_ttl_across_restarts_and_5
 
 
 @pytest.mark.parametrize(
-    ("old", "level"), few([("5.1.0", 2), ("5.2.0", 3), ("5.3.0", 4), ("5.4.0", 5), ("5.5.0", 5), ("5.6.0", 5)])
+    ("old", "level"), few([("5.1.0", 2), ("5.2.0", 3), ("5.3.0", 4), *((old, 5) for old in releases.since("5.4.0"))])
 )
 def test_ddb_upgrade_keeps_the_data_and_locks_out_only_releases_with_a_lower_feature_level(
     cluster: Callable[..., Cluster], old: str, level: int
