@@ -257,12 +257,14 @@ class ReadRequest(RaftMessage):
 class ReadReply(RaftMessage):
     """The answer to a ReadRequest: the follower may answer those reads once it has applied the log up to `index`.
     `steady_ms` is the leader's monotonic clock when it replied, or a little earlier. `expiry_ms` is its expiry clock
-    (replica/running_clock.py), or 0 from a version before 5.3.0."""
+    (replica/running_clock.py), or 0 from a version before 5.3.0. `in_doubt` is the index of the last write whose client
+    may have given up (replica/in_doubt.py), if that is beyond `index`. Versions before 5.8.0 ignore it."""
 
     ticket: int
     index: int
     steady_ms: int
     expiry_ms: int = 0
+    in_doubt: int = 0
 
 
 @_immutable

@@ -12,7 +12,8 @@ elected a new leader and committed x=3 without A noticing. So each read takes th
 This costs no log entry and no disk write, and one exchange serves all reads that wait. A *stale* read skips the three
 steps, and needs no leader. The field `lag` of its reply says how old the data may be.
 
-When reads take more time than one turn of the event loop has, the large ones take turns (fair_queue.py).
+A read also waits for a write to its keys whose client has given up (in_doubt.py). When reads take more time than one
+turn of the event loop has, the large ones take turns (fair_queue.py).
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from ddb.protocol.grammar import OP, Command, unwrapped
 from ddb.protocol.request_size import SMALL_ROWS, rows_touched
 from ddb.protocol.waiter import Waiter
 from ddb.replica.fair_queue import FairQueue
+from ddb.replica.in_doubt import PendingKeys
 from ddb.replica.replica_state import ReplicaState
 from ddb.state.expiry import BEHIND
 from ddb.state.kv import StateMachine
@@ -56,6 +58,11 @@ applied, half of the empty ones are dropped."""
 BYTES_BEFORE_BACKPRESSURE: Final = 1 << 20
 """After this many bytes of replies in one turn, a read is deferred if its client is not taking its earlier replies."""
 
+IN_DOUBT: Final = (
+    "An earlier write to these keys is still waiting for a majority, so its outcome is unknown; try again, or allow "
+    "stale reads."
+)
+
 NOTHING: Final[Command] = ["count", {"start": "", "end": ""}]
 """A read of an empty range, for callers that only want to wait until this member is up to date."""
 NOTHING_LARGE: Final[Command] = list(NOTHING)
@@ -69,6 +76,8 @@ class _ReadGroup:
     asked_at: float  # when the request was first sent
     reads: list[Read]
     index: int = 0  # the read index, once the leader has replied
+    in_doubt: int = 0  # the index of the last write that was in doubt at that time
+    checked: bool = False  # whether each of the reads is known to need that write
 
 
 class Reads:
@@ -92,6 +101,7 @@ class Reads:
     ) -> None:
         self.confirm_times = Histogram()  # how long reads waited, from the request for a read index to the reply
         self.waiting: list[Read] = []  # the reads for which no read index was requested yet
+        self.in_doubt = 0  # the index of the last write in doubt, as the present leader has reported it
         # The large reads that could be answered now. A stale one comes with its `max_lag_s`, any other with None.
         self.large = FairQueue[tuple[Command, Waiter, float | None]]()
         self._is_busy = False  # a read was slow lately, so look for large ones
@@ -106,9 +116,11 @@ class Reads:
         self._clock = clock
         self._asked: dict[int, _ReadGroup] = {}  # by request id: the groups that wait for the leader's reply
         self._confirmed: deque[_ReadGroup] = deque()  # the groups that wait until their read index is applied
+        self._held: list[_ReadGroup] = []  # the groups whose read index lies before a write in doubt
         # The reads that are ready, but wait for their clients to take replies (backpressure), or for keys to expire.
         self._deferred: list[Read] = []
         self._retry_deferred = False
+        self._pending: tuple[object, PendingKeys] | None = None
         self._request_id = first_request_id
         self._asked_at = float("-inf")
         self._fresh_at = float("-inf")  # this member has applied all writes that were committed before this moment
@@ -148,6 +160,9 @@ class Reads:
         while request_id in self._asked:
             oldest = self._asked.pop(next(iter(self._asked)))
             oldest.index = index
+            if self.in_doubt > index and oldest.reads:
+                self._held.append(_ReadGroup(oldest.asked_at, oldest.reads, index, self.in_doubt))
+                oldest.reads = []
             self._confirmed.append(oldest)
         # If this member applies nothing for a long time, the empty groups of `tick` pile up. They only serve to update
         # `lag_s`, so half of them can go.
@@ -157,6 +172,8 @@ class Reads:
     def answer(self) -> bool:
         """Answer the reads whose read index this member has applied, as many as one turn has time for. Returns whether
         more could be answered now, so that the event loop should take another turn at once."""
+        if self._held:
+            self._release_held()
         if not self._confirmed and not self._deferred:
             return False
         leader_field = b"" if self._state.is_leader else self._state.leader_field
@@ -196,6 +213,31 @@ class Reads:
                     return True
         return self._retry_deferred and bool(self._deferred)
 
+    def _release_held(self) -> None:
+        """Pass on the held reads that no write in doubt can affect any more."""
+        raft, applied = self._state.raft, self._machine.applied
+        for group in self._held:
+            free: list[Read] = []
+            if applied >= group.in_doubt:
+                free, group.reads = group.reads, []
+            # A follower can tell which keys are affected only once its log has the leader's entries.
+            elif not group.checked and applied >= group.index and raft.log.term_at(group.in_doubt) == raft.term:
+                group.checked = True
+                pending = self._pending_keys(raft.term, group.in_doubt)
+                reads, group.reads = group.reads, []
+                for read in reads:
+                    (group.reads if pending.affect(read[0]) else free).append(read)
+            if free:
+                self._confirmed.appendleft(_ReadGroup(group.asked_at, free, group.index))
+        self._held = [group for group in self._held if group.reads]
+
+    def _pending_keys(self, term: int, last: int) -> PendingKeys:
+        """Reuse the previous result if possible, because decoding the entries for each read would be slow."""
+        state = (term, last, self._machine.applied)
+        if self._pending is None or self._pending[0] != state:
+            self._pending = (state, PendingKeys(self._state.raft.log, self._machine, last))
+        return self._pending[1]
+
     def _answer(self, command: Command, waiter: Waiter, field: bytes, is_stale: bool = False) -> int:
         """Answer one read from the state as it is, with `field` added to the reply. Returns the size of the reply."""
         machine = self._machine
@@ -228,6 +270,7 @@ class Reads:
         return not (
             self.waiting
             or self._deferred
+            or self._held
             or self.large.count
             or any(group.reads for group in self._asked.values())
             or any(group.reads for group in self._confirmed)
@@ -357,9 +400,11 @@ class Reads:
     def leader_changed(self, now: float) -> None:
         """Ask the new leader about the reads that the old one has left unconfirmed. Unlike a write, a read changes
         nothing, so it is always safe to retry."""
-        for group in self._asked.values():
+        for group in (*self._held, *self._asked.values()):  # the new leader also decides the writes in doubt
             self.waiting.extend(group.reads)
+        self._held.clear()
         self._asked.clear()
+        self.in_doubt = 0
         self._asked_at = float("-inf")
         self.tick(now)
 
@@ -387,6 +432,7 @@ class Reads:
         # Once its read index is committed here, a read waits only for this member's own work.
         commit = self._state.raft.commit
         confirmed = [(group.reads, late if group.index <= commit else unconfirmed) for group in self._confirmed]
+        confirmed += [(group.reads, Overloaded(IN_DOUBT) if group.checked else unconfirmed) for group in self._held]
         for reads, error in ((self.waiting, unconfirmed), *asked, *confirmed, (self._deferred, Overloaded(BEHIND))):
             for _, reader in reads:
                 if reader.reply_by <= now and not reader.done:

@@ -198,6 +198,7 @@ class Replica:
                 # the deadline of a forwarded write comes a little early, and never late.
                 self.state.leader_ahead_s = m.steady_ms / 1000 - now
                 self.clock.tell(m.term, m.expiry_ms)
+                self.reads.in_doubt = max(self.reads.in_doubt, m.in_doubt)
         elif isinstance(m, Forward):
             self.writes.on_forward(m)
         elif isinstance(m, ForwardReply):
@@ -239,19 +240,26 @@ class Replica:
         # These messages don't depend on the save, so they go first. A leader thus saves its entries in parallel with
         # the followers (diss. §10.2.1). It counts its own copy only once that is durable.
         for message in ready.messages:
-            if type(message) is ReadReply and self.clock.may_log and was_ttl_used(self.machine.table.system_records):
-                message = replace(message, expiry_ms=self.clock.read_ms())
-            self.state.send(message)
+            self.state.send(self._completed(message, now) if type(message) is ReadReply else message)
         if ready.batches and ready.messages:
             # Write to the sockets before the log's thread wakes up and competes for Python's global lock. The
             # followers' disks are further away than the leader's own, so this head start makes a single put a fifth
             # faster.
             self._callbacks.push()
         self._save(ready, now)
+        if ready.reads:
+            self.reads.in_doubt = max(self.reads.in_doubt, self.writes.deadlines.in_doubt(self.raft.term, now))
         for request_id, index in ready.reads:
             self.reads.confirmed(request_id, index)
         if ready.committed:
             self._apply_some(ready.committed, now)
+
+    def _completed(self, reply: ReadReply, now: float) -> ReadReply:
+        """Add the fields that Raft itself doesn't know to the leader's `reply`."""
+        if self.clock.may_log and was_ttl_used(self.machine.table.system_records):
+            reply = replace(reply, expiry_ms=self.clock.read_ms())
+        in_doubt = self.writes.deadlines.in_doubt(reply.term, now)
+        return replace(reply, in_doubt=in_doubt) if in_doubt > reply.index else reply
 
     def _save(self, ready: Ready, now: float) -> None:
         """Start saving the new term, vote and entries of `ready`. Its `after_save` messages wait until they are

@@ -52,6 +52,7 @@ from ddb.protocol.phrases import UPGRADE
 from ddb.protocol.request_size import LONG_BYTES, ROW_BYTES, SMALL_ROWS, rows_touched, values_in
 from ddb.protocol.waiter import Waiter
 from ddb.replica.full_disks import WorkerBudget, space_needed
+from ddb.replica.in_doubt import Deadlines
 from ddb.replica.replica_state import ReplicaState
 from ddb.replica.running_clock import RunningClock
 from ddb.replica.write_queue import Write, WriteQueue
@@ -119,6 +120,7 @@ class Writes:
     ) -> None:
         self.commit_times = Histogram()  # how long this member's batches took from being proposed to being applied
         self.worker_budget = WorkerBudget(BALLAST_BYTES)  # the engine sets one for the size of its own ballast
+        self.deadlines = Deadlines(state.raft)
         self._state = state
         self._raft = state.raft
         self._machine = machine
@@ -283,6 +285,7 @@ class Writes:
                 commands.append(command)
             batch = self._raft.propose(entries, commands, self._wall_ms())
             self._proposed.append(_Proposal(batch.first, batch.term, now, writes))
+            self.deadlines.add(batch, min(map(_expires_at, writes)), now)
 
     def _forward(self, leader: str, now: float) -> None:
         """As a follower, send the queued writes to `leader`. Their replies wait for `on_forward_reply`."""

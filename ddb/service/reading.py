@@ -14,6 +14,7 @@ from ddb.errors import BadRequest, CorruptStore, DdbError, NoLeader, TooLarge
 from ddb.net.client_connection import Responder
 from ddb.protocol.grammar import Command
 from ddb.protocol.waiter import Waiter
+from ddb.replica.in_doubt import SETTLES
 from ddb.replica.reads import NOTHING, Then
 from ddb.service.leader_requests import Forwarding
 from ddb.service.surveys import Surveys
@@ -66,7 +67,7 @@ class Reading:
         if op == "count" and asked[1] != ALL_KEYS and self._replica.machine.table.count() > COUNTED_AT_ONCE:
             if is_of_the_past:
                 raise TooLarge("The database has too many keys to count a range at a past revision. Omit `rev`.")
-            command = ["count", {**ALL_KEYS, STANDS_FOR: asked[1]}]
+            command = ["count", {**ALL_KEYS, STANDS_FOR: asked[1], SETTLES: asked[1]}]
             reader = Then(responder, partial(self._count, asked[1], responder))
         elif "brief" in request and is_brief(request):
             reader = Then(responder, partial(self._brief, request["key"]))
@@ -82,7 +83,8 @@ class Reading:
             del reply["count"]
             self._surveys.add(self._surveys.work_status(prefix, user, reply, responder), responder)
 
-        command = ["as", user, asked, NOTHING] if user else NOTHING
+        empty = ["count", {**NOTHING[1], SETTLES: asked[1]}] if prefix else NOTHING
+        command = ["as", user, asked, empty] if user else empty
         self._begin(request, responder, user, command, Then(responder, survey))
 
     def _begin(self, request: Request, responder: Responder, user: int, command: Command, reader: Waiter) -> None:

@@ -20,6 +20,7 @@ IN_ORDER = (
 DONE = "an acknowledged write is applied, and one that failed definitely is not (docs/client.md)"
 SENT_ONCE = "large writes that share a thin line are not all sent twice (client/transport/deadlines.py)"
 SEEN = "a read sees all writes that were acknowledged before it began (docs/client.md)"
+SETTLED = "a write that has failed is seen by the next read, or is never applied (docs/guarantees.md)"
 WATCHED = "a watch delivers every change exactly once and in order (docs/client.md)"
 ATOMIC = "a transaction sees and changes its keys atomically (docs/client.md)"
 ONE_HISTORY = "all copies of a replicated object have one history, with each call once (docs/embedding.md)"
@@ -33,8 +34,10 @@ class Write:
     is_delete: bool = False
     may_repeat: bool = False
     outcome: str = "unknown"
+    has_failed: bool = False  # if it was cancelled instead, its deadline may still be ahead
 
     def failed(self, error: aio.DdbError) -> None:
+        self.has_failed = True
         if error.definite and not self.is_delete:  # `delete_prefix` may have deleted some keys
             self.outcome = "refused"
 
@@ -60,10 +63,12 @@ class Writes(Workload):
         Scenario(Conditions(line_bytes_per_s=125_000), timeouts_s=(30.0,)),
         Scenario(kinds=("outage",), timeouts_s=(1.0, 5.0)),
         FAR_FAILOVER,
+        Scenario(kinds=("slow disks",), timeouts_s=(1.0,)),
     )
 
     def begin(self) -> None:
         self._writes: dict[str, list[Write]] = {program.name: [] for program in self.run.programs}
+        self._settled: list[tuple[Program, Write, int | None]] = []  # failed writes, and what the next read saw
         self._watched: list[aio.Event] = []
         watcher = self.run.programs[0]
         self.run.sim.start(self._watch(watcher), on=watcher.name).add_done_callback(self.run.ended)
@@ -90,11 +95,16 @@ class Writes(Workload):
         key = _key(me.name)
         kind = me.rng.choice(["put", "put", "repeat", "delete_prefix", "get"])
         size = me.rng.choice(self.sizes)
+        if self._unsettled(me):
+            kind = "get"  # as the manual advises
         if not self.run.scenario.kinds and me.rng.random() < 0.1:
             await self._burst(me)
         elif kind == "get":
             with me.expecting("get", limited=True, size=max(self.sizes)):
-                self._check_read(me, await me.db.get(key), len(self._writes[me.name]))
+                item = await me.db.get(key)
+            self._check_read(me, item, len(self._writes[me.name]))
+            if write := self._unsettled(me):
+                self._settled.append((me, write, item and item.value[0]))
         elif kind == "delete_prefix":
             with self._next(me, is_delete=True).trying(), me.expecting(kind, retried=me.exactly_once, limited=True):
                 await me.db.delete_prefix(key)
@@ -103,6 +113,14 @@ class Writes(Workload):
             retried = me.exactly_once or write.may_repeat
             with write.trying(), me.expecting(f"{kind} {write.number}", retried=retried, limited=True, size=size):
                 await me.db.put(key, self._value(write, size), repeat=write.may_repeat)
+
+    def _unsettled(self, me: Program) -> Write | None:
+        """The program's last put, if its outcome is unknown and no read has followed it."""
+        for write in self._writes[me.name][-1:]:
+            is_read = any(write is settled for _, settled, _ in self._settled)
+            if write.has_failed and write.outcome == "unknown" and not (write.is_delete or is_read):
+                return write
+        return None
 
     async def _burst(self, me: Program) -> None:
         count, size = 6, 60_000
@@ -128,6 +146,9 @@ class Writes(Workload):
             for write in self._writes[me.name]:
                 if not write.is_delete and write.outcome != "unknown":
                     me.require((write.number in numbers) == (write.outcome == "done"), DONE, write)
+        for me, write, seen in self._settled:
+            is_applied = any(one.key == _key(me.name) and one.value and one.value[0] == write.number for one in changes)
+            me.require(is_applied == (seen == write.number), SETTLED, f"the read after {write} saw {seen}")
         wanted = [(change.rev, change.kind, change.key, change.value) for change in changes]
         with contextlib.suppress(AssertionError):
             await self.run.sim.until(lambda: len(self._watched) >= len(wanted), within_s=30)

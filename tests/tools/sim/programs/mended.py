@@ -57,6 +57,11 @@ MENDED = dict(
             "await self._drive(outwait_interrupted(self.cluster, time.monotonic))", "pass",
         ),
         _mended(
+            "read-overtakes", 0, keys.SETTLED,
+            "a read does not wait for a write whose client has given up",
+            "ddb.replica.in_doubt:PendingKeys.affect", 'if read[OP] == "at":', "if True:",
+        ),
+        _mended(
             "pipeline-order", 411, keys.SEEN,
             "the writes of a pipeline don't name the one before, so a repeated one overtakes",
             TRANSPORT + "attempts:_encoded", "if before is not None:", "if False:",
