@@ -107,7 +107,7 @@ class Cluster:
 
     def connect(self, **options: Any) -> Client:
         """Return a new client that is closed with the cluster. Accepts the keywords of `ddb.connect`: `servers`,
-        `registry`, `credentials`, `timeout_s`, `discover`, `unreachable_s` and `exactly_once`."""
+        `registry`, `credentials`, `timeout_s`, `discover`, `unreachable_s`, `exactly_once` and `fail_fast`."""
         with self._while_open():
             given: dict[str, Any] = {"servers": self.address, "credentials": self.credentials, **options}
             return self._opened.enter_context(connect(**given))

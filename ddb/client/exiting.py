@@ -23,6 +23,7 @@ from typing import Final, Protocol
 
 from ddb.client.runtime.owner import Owner
 from ddb.client.transport import dns
+from ddb.client.transport.availability import Availability
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.servers import ClusterView
 from ddb.client.undo import Request, Undo, pending
@@ -121,4 +122,5 @@ def _close_forgotten() -> None:
 def _connect(cluster: ClusterView, timeout_s: float) -> contextlib.closing[Connections]:
     """Return new connections that use a copy of `cluster`. Closing them marks only the copy as closed, so other exit
     handlers can still use the client."""
-    return contextlib.closing(Connections(dataclasses.replace(cluster, closed=False, on_state=[]), timeout_s))
+    copy = dataclasses.replace(cluster, closed=False, on_state=[], availability=Availability())
+    return contextlib.closing(Connections(copy, timeout_s))

@@ -240,15 +240,17 @@ class Replica:
         # These messages don't depend on the save, so they go first. A leader thus saves its entries in parallel with
         # the followers (diss. §10.2.1). It counts its own copy only once that is durable.
         for message in ready.messages:
-            self.state.send(self._completed(message, now) if type(message) is ReadReply else message)
+            if type(message) is ReadReply:
+                message = self._completed(message, now)
+            self.state.send(message)
+        if ready.reads:
+            self.reads.in_doubt = max(self.reads.in_doubt, self.writes.deadlines.in_doubt(self.raft.term, now))
         if ready.batches and ready.messages:
             # Write to the sockets before the log's thread wakes up and competes for Python's global lock. The
             # followers' disks are further away than the leader's own, so this head start makes a single put a fifth
             # faster.
             self._callbacks.push()
         self._save(ready, now)
-        if ready.reads:
-            self.reads.in_doubt = max(self.reads.in_doubt, self.writes.deadlines.in_doubt(self.raft.term, now))
         for request_id, index in ready.reads:
             self.reads.confirmed(request_id, index)
         if ready.committed:

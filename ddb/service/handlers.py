@@ -44,6 +44,7 @@ from ddb.service.status import Status
 from ddb.service.surveys import Surveys
 from ddb.service.watchers import Watchers
 from ddb.service.writing import Writing
+from ddb.state.queue_numbers import EARLIEST_US
 from ddb.tracing.event_monitor import EventMonitor
 from ddb.tracing.events import SHARE_OP, RecentEvents
 from ddb.tracing.faults import Faults
@@ -251,6 +252,10 @@ class NodeService:
                 "address": self._identity.address,
                 "members": len(raft.config.members),
                 "election_timeout": raft.timing.election_timeout_s,
+                # These let a client notice that another cluster answers here (client/transport/known_cluster.py).
+                "cluster": self._identity.cluster_id,
+                "addresses": [member.address for member in raft.config.members],
+                "restored": raft.log.last_index > EARLIEST_US and self._fence.verdict is False,
             }
         responder.reply(wire.encode(reply))
 

@@ -3,13 +3,14 @@
 Invariants:
 - A write is never sent twice, unless the first attempt certainly had no effect, or repeating it is harmless.
 - Every call ends within its `timeout_s`. An interrupt ends it at once and leaves the client usable.
-- Background tasks only renew or revoke leases, follow watches, run callbacks and undo failed calls. `close` ends them.
+- Background tasks only renew or revoke leases, follow watches, run callbacks, undo failed calls and, with `fail_fast`,
+  monitor the cluster. `close` ends them.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from os import PathLike
 from typing import Any, Final, TypeVar
 
@@ -23,7 +24,7 @@ from ddb.client.aio.transactions import Attempt, Attempts, Pipeline
 from ddb.client.aio.view import View
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.replicated.user_class import Migration
-from ddb.client.requests import next_page
+from ddb.client.requests import Consistency, next_page
 from ddb.client.runtime.aio import opening
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.servers import ClusterView, new_cluster_view
@@ -49,6 +50,7 @@ def connect(
     discover: bool = True,
     unreachable_s: float | None = None,
     exactly_once: bool = False,
+    fail_fast: bool = False,
 ) -> Client:
     """Return a `Client` for the cluster at `servers`, given as "HOST:PORT,HOST:PORT" or a list of addresses.
 
@@ -64,6 +66,10 @@ def connect(
     failures are then transparent, provided a majority is available within `timeout_s`. Sessions are managed
     automatically.
 
+    With `fail_fast`, calls don't wait during an outage. Once the cluster has been unavailable for about 4 seconds, they
+    raise `NoLeader` or `Unreachable` immediately, until it is back. Calls still wait through a failover. See
+    docs/applications.md#during-an-outage.
+
     >>> async with connect(servers) as other:
     ...     (await other.put("city", "Oslo")).applied
     True
@@ -78,6 +84,7 @@ def connect(
         discover=discover,
         unreachable_s=unreachable_s,
         exactly_once=exactly_once,
+        fail_fast=fail_fast,
     )
 
 
@@ -101,6 +108,7 @@ class Client(Core):
         discover: bool = True,
         unreachable_s: float = TIMEOUT_S,
         exactly_once: bool = False,
+        fail_fast: bool = False,
     ) -> None:
         """Accepts the same arguments as `connect`."""
         timeout_s = seconds(timeout_s, "timeout_s")
@@ -110,7 +118,7 @@ class Client(Core):
             cluster = new_cluster_view(
                 servers, registry, credentials, discover, seconds(unreachable_s, "unreachable_s")
             )
-        super().__init__(Connections(cluster, timeout_s), exactly_once)
+        super().__init__(Connections(cluster, timeout_s), exactly_once, fail_fast)
 
     # ------------------------------------------------- several at a time
 
@@ -171,18 +179,29 @@ class Client(Core):
     # ------------------------------------------------------ a local copy
 
     @opening
-    async def view(self, prefix: str, *, timeout_s: float | None = None) -> View:
+    async def view(
+        self,
+        prefix: str,
+        *,
+        timeout_s: float | None = None,
+        read: Consistency = "linearizable",
+        fallback: Mapping[str, Any] | None = None,
+    ) -> View:
         """Return a `View`: a read-only local copy of the keys under `prefix`, updated in the background.
 
         Reads never block on the network. Use it in an `async with` statement, or keep it for the client's lifetime.
         Raises `TooLarge` if the prefix exceeds 100,000 keys or 64 MiB.
+
+        Two options let a program start during an outage. With `read="stale"`, the view opens from any node's copy if no
+        majority answers within a second. With a `fallback`, it holds those keys and values until it can load the real
+        ones, instead of raising an error. Check `View.age_s`, which is infinite if the age of the data is unknown.
 
         >>> async with db.view("flags/") as flags:
         ...     written = await db.put("flags/dark", True)
         ...     await flags.wait(written.rev), flags["flags/dark"]
         (True, True)
         """
-        return await View(self, prefix)._open(timeout_s)
+        return await View(self, prefix)._open(timeout_s, read, fallback)
 
     # ----------------------------------------------------------- recipes
 

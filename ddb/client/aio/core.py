@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
@@ -15,6 +16,7 @@ from ddb.client import exiting
 from ddb.client.aio.cleanup import finish_undos, try_undo
 from ddb.client.aio.leases import LeaseOwner
 from ddb.client.aio.numbering import OF_LEASES, Numbering, Request, end, is_write
+from ddb.client.aio.outage_monitor import OutageMonitor
 from ddb.client.aio.session_pool import SessionPool
 from ddb.client.aio.sessions import Session, current
 from ddb.client.aio.watch import Feed, Watch
@@ -54,7 +56,7 @@ class Core(LeaseOwner):
     - to poll a queue: `_was_empty`
     """
 
-    def __init__(self, connections: Connections, exactly_once: bool = False) -> None:
+    def __init__(self, connections: Connections, exactly_once: bool = False, fail_fast: bool = False) -> None:
         super().__init__(connections)
         self._exactly_once = exactly_once
         self._pool = SessionPool(connections)
@@ -64,6 +66,9 @@ class Core(LeaseOwner):
         self._has_lost_callbacks = False  # True in a forked child until it has warned that `on_change` has ended
         self._was_empty: dict[str, bool] = {}  # by a queue's prefix: whether the latest take found nothing
         renewed_after_fork.add(self)
+        if fail_fast:
+            self._monitor = OutageMonitor(self, connections)
+            self.enter(self._monitor)
 
     # ------------------------------------------------ requests and sessions
 
@@ -230,6 +235,7 @@ class Core(LeaseOwner):
         ...     [(event.kind, event.key) for event in (await anext(watch), await anext(watch))]
         [('put', 'city/no'), ('delete', 'city/no')]
         """
+        self._cluster.availability.require(time.monotonic())
         return await self._watch(Watch, key, prefix, from_rev, timeout_s)
 
     async def _watch(
@@ -383,6 +389,7 @@ class Core(LeaseOwner):
         []
         """
         closables = self._begin_closing()
+        self._cluster.availability.resume_monitor = None  # data may be at stake, so the cleanup doesn't fail fast
         try:
             with self._state.lock:
                 await self._state.wait_for(lambda: not self._risky, self.timeout_s)
@@ -397,6 +404,7 @@ class Core(LeaseOwner):
                 undoing = list(self._undoing)
             for background in undoing:
                 await background.stop()
+            await self._late_releases.close()
             await self._starter.close()
             await self._connections.close()
 

@@ -186,7 +186,7 @@ class Holdable(Recipe):
             )
 
     def release(self) -> Coroutine[Any, Any, None]:
-        """Release the lock or barrier. If no node is reachable, it is released when its lease (if any) expires.
+        """Release the lock or barrier. In an outage, the client finishes the release once the cluster is back.
 
         Any task sharing this object may call this. Raises `BadRequest` if another task holds it in an `async with`
         block.

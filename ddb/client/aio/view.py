@@ -24,6 +24,7 @@ from typing import Any, Final
 from ddb.client.aio.core import Core
 from ddb.client.aio.view_follower import Follower
 from ddb.client.keywords import explains_keywords
+from ddb.client.requests import Consistency
 from ddb.client.runtime.aio import Closing, current_request, resume_after_fork, this_task
 from ddb.client.runtime.uwsgi import ADVICE
 from ddb.client.transport.timeouts import Deadline
@@ -70,15 +71,21 @@ class View(Mapping[str, Any]):
         self._reported = 0
         self._reported_to: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
-    async def _open(self, timeout_s: float | None) -> View:
+    async def _open(
+        self, timeout_s: float | None, read: Consistency = "linearizable", fallback: Mapping[str, Any] | None = None
+    ) -> View:
         """Load the keys, and start to follow them."""
         follower = self._follower
         if not isinstance(follower.prefix, str):
             raise BadRequest(f"The prefix must be a string, not {type(follower.prefix).__name__}.")
+        if read not in ("linearizable", "stale"):
+            raise BadRequest('`read` must be "linearizable" or "stale".')
+        if not isinstance(fallback, Mapping | None):
+            raise BadRequest(f"`fallback` must be a dictionary, such as {{}}, not {type(fallback).__name__}.")
+        if outside := [key for key in fallback or () if not (isinstance(key, str) and key.startswith(follower.prefix))]:
+            raise BadRequest(f"The key {outside[0]!r} in `fallback` must begin with the prefix {follower.prefix!r}.")
         self._db.enter(follower)
-        follower.snapshot = await follower.load(timeout_s)
-        follower.resume()
-        await follower.wait_until_started()
+        await follower.open(timeout_s, read == "stale", fallback)
         resume_after_fork(follower)
         return self
 
@@ -159,7 +166,8 @@ class View(Mapping[str, Any]):
     @property
     def age_s(self) -> float:
         """An upper bound on staleness, in seconds. The view includes every write acknowledged longer ago than this. It
-        normally stays below about 2 and grows during an outage."""
+        normally stays below about 2 and grows during an outage. It is infinite while the view holds its `fallback`, or
+        the copy of a node that has had no leader since it started."""
         self._follower.resume()
         return now() - self._follower.snapshot.fresh_at
 

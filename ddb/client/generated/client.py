@@ -6,13 +6,14 @@
 Invariants:
 - A write is never sent twice, unless the first attempt certainly had no effect, or repeating it is harmless.
 - Every call ends within its `timeout_s`. An interrupt ends it at once and leaves the client usable.
-- Background threads only renew or revoke leases, follow watches, run callbacks and undo failed calls. `close` ends them.
+- Background threads only renew or revoke leases, follow watches, run callbacks, undo failed calls and, with `fail_fast`,
+  monitor the cluster. `close` ends them.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from os import PathLike
 from typing import Any, Final, TypeVar
 
@@ -26,7 +27,7 @@ from ddb.client.generated.transactions import Attempt, Attempts, Pipeline
 from ddb.client.generated.view import View
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.replicated.user_class import Migration
-from ddb.client.requests import next_page
+from ddb.client.requests import Consistency, next_page
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.servers import ClusterView, new_cluster_view
 from ddb.client.transport.timeouts import SECONDS_MAX, seconds
@@ -51,6 +52,7 @@ def connect(
     discover: bool = True,
     unreachable_s: float | None = None,
     exactly_once: bool = False,
+    fail_fast: bool = False,
 ) -> Client:
     """Return a `Client` for the cluster at `servers`, given as "HOST:PORT,HOST:PORT" or a list of addresses.
 
@@ -66,6 +68,10 @@ def connect(
     failures are then transparent, provided a majority is available within `timeout_s`. Sessions are managed
     automatically.
 
+    With `fail_fast`, calls don't wait during an outage. Once the cluster has been unavailable for about 4 seconds, they
+    raise `NoLeader` or `Unreachable` immediately, until it is back. Calls still wait through a failover. See
+    docs/applications.md#during-an-outage.
+
     >>> with connect(servers) as other:
     ...     other.put("city", "Oslo").applied
     True
@@ -80,6 +86,7 @@ def connect(
         discover=discover,
         unreachable_s=unreachable_s,
         exactly_once=exactly_once,
+        fail_fast=fail_fast,
     )
 
 
@@ -103,6 +110,7 @@ class Client(Core):
         discover: bool = True,
         unreachable_s: float = TIMEOUT_S,
         exactly_once: bool = False,
+        fail_fast: bool = False,
     ) -> None:
         """Accepts the same arguments as `connect`."""
         timeout_s = seconds(timeout_s, "timeout_s")
@@ -112,7 +120,7 @@ class Client(Core):
             cluster = new_cluster_view(
                 servers, registry, credentials, discover, seconds(unreachable_s, "unreachable_s")
             )
-        super().__init__(Connections(cluster, timeout_s), exactly_once)
+        super().__init__(Connections(cluster, timeout_s), exactly_once, fail_fast)
 
     # ------------------------------------------------- several at a time
 
@@ -172,18 +180,29 @@ class Client(Core):
 
     # ------------------------------------------------------ a local copy
 
-    def view(self, prefix: str, *, timeout_s: float | None = None) -> View:
+    def view(
+        self,
+        prefix: str,
+        *,
+        timeout_s: float | None = None,
+        read: Consistency = "linearizable",
+        fallback: Mapping[str, Any] | None = None,
+    ) -> View:
         """Return a `View`: a read-only local copy of the keys under `prefix`, updated in the background.
 
         Reads never block on the network. Use it in a `with` statement, or keep it for the client's lifetime.
         Raises `TooLarge` if the prefix exceeds 100,000 keys or 64 MiB.
+
+        Two options let a program start during an outage. With `read="stale"`, the view opens from any node's copy if no
+        majority answers within a second. With a `fallback`, it holds those keys and values until it can load the real
+        ones, instead of raising an error. Check `View.age_s`, which is infinite if the age of the data is unknown.
 
         >>> with db.view("flags/") as flags:
         ...     written = db.put("flags/dark", True)
         ...     flags.wait(written.rev), flags["flags/dark"]
         (True, True)
         """
-        return View(self, prefix)._open(timeout_s)
+        return View(self, prefix)._open(timeout_s, read, fallback)
 
     # ----------------------------------------------------------- recipes
 

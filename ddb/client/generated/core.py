@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import itertools
 import logging
+import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
@@ -18,6 +19,7 @@ from ddb.client import exiting
 from ddb.client.generated.cleanup import finish_undos, try_undo
 from ddb.client.generated.leases import LeaseOwner
 from ddb.client.generated.numbering import OF_LEASES, Numbering, Request, end, is_write
+from ddb.client.generated.outage_monitor import OutageMonitor
 from ddb.client.generated.session_pool import SessionPool
 from ddb.client.generated.sessions import Session, current
 from ddb.client.generated.watch import Feed, Watch
@@ -57,7 +59,7 @@ class Core(LeaseOwner):
     - to poll a queue: `_was_empty`
     """
 
-    def __init__(self, connections: Connections, exactly_once: bool = False) -> None:
+    def __init__(self, connections: Connections, exactly_once: bool = False, fail_fast: bool = False) -> None:
         super().__init__(connections)
         self._exactly_once = exactly_once
         self._pool = SessionPool(connections)
@@ -67,6 +69,9 @@ class Core(LeaseOwner):
         self._has_lost_callbacks = False  # True in a forked child until it has warned that `on_change` has ended
         self._was_empty: dict[str, bool] = {}  # by a queue's prefix: whether the latest take found nothing
         renewed_after_fork.add(self)
+        if fail_fast:
+            self._monitor = OutageMonitor(self, connections)
+            self.enter(self._monitor)
 
     # ------------------------------------------------ requests and sessions
 
@@ -232,6 +237,7 @@ class Core(LeaseOwner):
         ...     [(event.kind, event.key) for event in (next(watch), next(watch))]
         [('put', 'city/no'), ('delete', 'city/no')]
         """
+        self._cluster.availability.require(time.monotonic())
         return self._watch(Watch, key, prefix, from_rev, timeout_s)
 
     def _watch(
@@ -384,6 +390,7 @@ class Core(LeaseOwner):
         []
         """
         closables = self._begin_closing()
+        self._cluster.availability.resume_monitor = None  # data may be at stake, so the cleanup doesn't fail fast
         try:
             with self._state.lock:
                 self._state.wait_for(lambda: not self._risky, self.timeout_s)
@@ -398,6 +405,7 @@ class Core(LeaseOwner):
                 undoing = list(self._undoing)
             for background in undoing:
                 background.stop()
+            self._late_releases.close()
             self._starter.close()
             self._connections.close()
 

@@ -189,7 +189,7 @@ class Holdable(Recipe):
             )
 
     def release(self) -> None:
-        """Release the lock or barrier. If no node is reachable, it is released when its lease (if any) expires.
+        """Release the lock or barrier. In an outage, the client finishes the release once the cluster is back.
 
         Any thread sharing this object may call this. Raises `BadRequest` if another thread holds it in a `with`
         block.

@@ -21,6 +21,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from ddb.client.generated.cleanup import send_last
+from ddb.client.generated.late_releases import LateReleases, Release, is_unfinished
 from ddb.client.generated.operations import Operations
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.prefetched_leases import PrefetchedLease, PrefetchedLeases
@@ -67,6 +68,7 @@ class LeaseOwner(Operations):
         self._closables: weakref.WeakSet[Closable] = weakref.WeakSet()
         self._closing = False
         self._prefetched = PrefetchedLeases()
+        self._late_releases = LateReleases(connections)
         self._starter = Starter()
 
     def lease(
@@ -142,6 +144,7 @@ class LeaseOwner(Operations):
         elif extra:
             with contextlib.suppress(DdbError):
                 self._connections.call_many(extra, None, len(extra))
+        self._late_releases.finish()
 
     def enter(self, closable: Closable) -> None:
         """Close `closable` together with the client. Raises BadRequest if the client is closed."""
@@ -181,6 +184,7 @@ class Lease:
         self.until_s = asked_at + ttl_s  #: The earliest possible expiry time, as measured by `ddb.util.clock.now`.
         self._db = db
         self._owner = Owner()
+        self._cluster_id = db._cluster.known.id
         self._due_at = asked_at + ttl_s / KEEPALIVES_PER_TTL
         self._on_lost = on_lost
         self._background: Background | None = None
@@ -247,14 +251,16 @@ class Lease:
 
     def revoke(self, *, timeout_s: float | None = None) -> None:
         """Revoke the lease, if it still exists, and delete its keys. Code that relies on the lease is not
-        interrupted."""
+        interrupted. If this fails in an outage, the client keeps trying in the background."""
         try:
             # Don't wait for the thread of a lost lease. It ends by itself, and it may be the caller, in `on_lost`.
             if not self.lost:
                 self.close()
             self._db.lease_revoke(self.id, timeout_s=timeout_s)
-        except BadRequest as error:
-            if "lease" not in error.fields:
+        except DdbError as error:
+            if is_unfinished(error):
+                self._release_later([])
+            if not (isinstance(error, BadRequest) and "lease" in error.fields):
                 raise
         finally:
             self.until_s = 0.0
@@ -285,7 +291,7 @@ class Lease:
         return close_with(lambda: self._db._kept.discard(self), self._background)
 
     def give_back(self, timeout_s: float | None = None) -> Ending:
-        """Like `revoke`, but never raises. If no node can be reached, the lease is left to expire."""
+        """Like `revoke`, but never raises. In an outage, the client keeps trying until it is closed."""
         return Ending(self._give_back(timeout_s).wait)
 
     def _give_back(self, timeout_s: float | None = None) -> Background:
@@ -300,6 +306,10 @@ class Lease:
     def _before_revocation(self) -> Sequence[dict[str, Any]]:
         """The requests to send just before the revocation. Only the lease of a claim has any (queue_claim.py)."""
         return ()
+
+    def _release_later(self, before: Sequence[dict[str, Any]]) -> None:
+        """Send the requests `before` and then the revocation, once the cluster is back."""
+        self._db._late_releases.add(self.id, Release(self._cluster_id, [*before, _revoke(self.id)]))
 
     def _abandon(self) -> None:
         """Revoke the lease, but wait only briefly for that, because the caller has failed or was interrupted. The
@@ -380,8 +390,8 @@ def end_all(
     extra: Sequence[dict[str, Any]] = (),
     is_last: bool = False,
 ) -> list[Outcome]:
-    """Revoke `leases` in one round trip. If no node can be reached, they are left to expire. A forked child leaves its
-    parent's leases alone.
+    """Revoke `leases` in one round trip. If that fails, late_releases.py takes over. A forked child leaves its parent's
+    leases alone.
 
     The `extra` requests get one attempt in the same round trip. Returns their outcomes, or an empty list if nothing was
     sent. `is_last` says that the client is closing. Then this gives up sooner on a dead cluster, and leaves stopping
@@ -411,10 +421,14 @@ def end_all(
         else:
             lease._had_no_keys = outcome.get("deleted") == 0
         lease.until_s = 0.0
+        is_retried = is_unfinished(outcome) and not is_last
+        if is_retried:
+            lease._release_later(lease._before_revocation())
         if isinstance(outcome, DdbError) and "lease" not in outcome.fields:
             _log.warning(
-                "could not revoke lease %d or release its keys and locks; it ends only when its time is over: %s",
+                "could not revoke lease %d or release its keys and locks; %sit ends only when its time is over: %s",
                 lease.id,
+                "the client keeps trying, but if it is closed first, " if is_retried else "",
                 outcome,
             )
     for lease in () if is_last else kept:

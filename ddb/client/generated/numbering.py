@@ -13,6 +13,7 @@ Invariants (docs/protocol-sessions.md, "Exactly once"):
 
 from __future__ import annotations
 
+import time
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -21,6 +22,7 @@ from typing import Any, Final
 from ddb.client.runtime.threads import Monitor
 from ddb.client.runtime.owner import Owner
 from ddb.client.transport.connections import Connections
+from ddb.client.transport.final_error import cause
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, Overloaded, Unreachable
@@ -156,14 +158,18 @@ class Numbering(ABC):
                 )
             return ready()
 
+        cluster = self._connections.cluster
+        if cluster.availability.resume_monitor is not None:
+            cluster.availability.require(time.monotonic())
         try:
             while not self._state.wait_for(is_ready, self._wait_s(began_at, timeout_s), in_line=True):
                 if self._wait_s(began_at, timeout_s):
                     continue
-                if self._connections.cluster.state != "connected":
+                failures = list(cluster.availability.failures(time.monotonic()).values())
+                if failures or cluster.state != "connected":
                     raise Unreachable(
                         "The write was not sent: it timed out behind earlier requests while the cluster was "
-                        "unavailable."
+                        f"unavailable.{f' {cause(failures).message}' if failures else ''}"
                     )
                 raise Overloaded("The write was not sent because too many earlier writes are still awaiting replies.")
         finally:

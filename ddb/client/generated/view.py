@@ -27,6 +27,7 @@ from typing import Any, Final
 from ddb.client.generated.core import Core
 from ddb.client.generated.view_follower import Follower
 from ddb.client.keywords import explains_keywords
+from ddb.client.requests import Consistency
 from ddb.client.runtime.threads import Closing, current_request, resume_after_fork, this_task
 from ddb.client.runtime.uwsgi import ADVICE
 from ddb.client.transport.timeouts import Deadline
@@ -73,15 +74,21 @@ class View(Mapping[str, Any]):
         self._reported = 0
         self._reported_to: weakref.WeakKeyDictionary[Any, int] = weakref.WeakKeyDictionary()
 
-    def _open(self, timeout_s: float | None) -> View:
+    def _open(
+        self, timeout_s: float | None, read: Consistency = "linearizable", fallback: Mapping[str, Any] | None = None
+    ) -> View:
         """Load the keys, and start to follow them."""
         follower = self._follower
         if not isinstance(follower.prefix, str):
             raise BadRequest(f"The prefix must be a string, not {type(follower.prefix).__name__}.")
+        if read not in ("linearizable", "stale"):
+            raise BadRequest('`read` must be "linearizable" or "stale".')
+        if not isinstance(fallback, Mapping | None):
+            raise BadRequest(f"`fallback` must be a dictionary, such as {{}}, not {type(fallback).__name__}.")
+        if outside := [key for key in fallback or () if not (isinstance(key, str) and key.startswith(follower.prefix))]:
+            raise BadRequest(f"The key {outside[0]!r} in `fallback` must begin with the prefix {follower.prefix!r}.")
         self._db.enter(follower)
-        follower.snapshot = follower.load(timeout_s)
-        follower.resume()
-        follower.wait_until_started()
+        follower.open(timeout_s, read == "stale", fallback)
         resume_after_fork(follower)
         return self
 
@@ -162,7 +169,8 @@ class View(Mapping[str, Any]):
     @property
     def age_s(self) -> float:
         """An upper bound on staleness, in seconds. The view includes every write acknowledged longer ago than this. It
-        normally stays below about 2 and grows during an outage."""
+        normally stays below about 2 and grows during an outage. It is infinite while the view holds its `fallback`, or
+        the copy of a node that has had no leader since it started."""
         self._follower.resume()
         return now() - self._follower.snapshot.fresh_at
 

@@ -6,8 +6,8 @@
 Invariants:
 - Each published `Snapshot` holds the prefix exactly as it was at one revision. It is never changed afterwards (copy on
   write), so readers need no lock, and a forked child can go on from it.
-- A snapshot has every write that was acknowledged before its `fresh_at`. Only a linearizable read moves that moment. A
-  watch proves nothing, because a node that is cut off from its leader still sends progress events.
+- A snapshot has every write that was acknowledged before its `fresh_at`. Only a linearizable read, or the `lag` of a
+  stale one, sets that moment. A watch proves nothing, because a node that is cut off still sends progress events.
 - Changes from one cluster are never applied to the keys of another, as after a restore at the same addresses.
 """
 
@@ -17,8 +17,9 @@ import contextlib
 import logging
 import math
 import random
+import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final, TypeVar
 
@@ -28,7 +29,8 @@ from ddb.client.generated.watch import Feed
 from ddb.client.results import Columns, Event
 from ddb.client.runtime.threads import Background, Closing, Monitor, can_start_background, close_with
 from ddb.client.transport.connections import Connections
-from ddb.client.transport.timeouts import BACKOFF_MAX_S, countdown
+from ddb.client.transport.availability import EMPTY_READ
+from ddb.client.transport.timeouts import BACKOFF_MAX_S, LOOK_S, brief_s, countdown
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge, Unauthorized, Unreachable
 from ddb.state.commands import SCAN_BYTES_MAX, SCAN_LIMIT_MAX
@@ -158,8 +160,11 @@ class Follower:
         self._connections = connections
         self._background: Background | None = None
         self._feed: ViewFeed | None = None
+        self._is_loaded = False  # until then, the snapshot has the program's fallback
+        self._may_be_stale = False  # whether the first load may use a stale read
         self._is_awaited = False  # a caller waits for a revision that the watch has not sent
         self._has_warned = False
+        self._tried_at = -math.inf  # an outage also makes a view old, so note when it last tried to update
 
     @property
     def stands_still(self) -> bool:
@@ -172,7 +177,7 @@ class Follower:
             if not self.stands_still:
                 return True
             age_s = now() - self.snapshot.fresh_at
-            if self._background is not None and age_s > OLD_S and not self._has_warned:
+            if self._background is not None and min(age_s, now() - self._tried_at) > OLD_S and not self._has_warned:
                 self._has_warned = True
                 _log.warning(
                     "The view of %r is %.0f s out of date because its background updater has not run in this "
@@ -219,22 +224,43 @@ class Follower:
 
     # ---------------------------------------------------------------- loading
 
+    def open(self, timeout_s: float | None, may_be_stale: bool, fallback: Mapping[str, Any] | None) -> None:
+        """Load the keys, and start the background thread. If the cluster is unavailable, begin with the `fallback`."""
+        self._may_be_stale = may_be_stale
+        try:
+            self.snapshot = self.load(timeout_s)
+            self._is_loaded = True
+        except DdbError as error:
+            if fallback is None or not error.retry:
+                raise
+            _log.warning("The view of %r holds its fallback until it can be loaded. %s", self.prefix, error)
+            self.snapshot = replace(self.snapshot, values=dict(fallback))
+        self._tried_at = now()
+        self.resume()
+        if self._is_loaded:
+            self.wait_until_started()
+
     def load(self, timeout_s: float | None) -> Snapshot:
         """Read all keys. Raises a DdbError if that fails or they are too many."""
         left_s = countdown(timeout_s)
         cluster_id = self._cluster_id(left_s())
+        consistency = {} if self._is_loaded or not self._may_be_stale else self._consistency(left_s())
         asked_at = now()
-        request = requests.columns(self.prefix, limit=SCAN_LIMIT_MAX)
-        page = self._ask(request, results.columns, left_s())
-        snapshot = Snapshot({}, {}, 0, page.rev, cluster_id, asked_at).with_page(page)
+        request = requests.columns(self.prefix, limit=SCAN_LIMIT_MAX) | consistency
+        page, lag_s = self._ask(request, lambda reply: (results.columns(reply), reply.get("lag", 0)), left_s())
+        fresh_at = -math.inf if lag_s is None else asked_at - lag_s
+        snapshot = Snapshot({}, {}, 0, page.rev, cluster_id, fresh_at).with_page(page)
         if not page.more:
             return snapshot
         # Each page shows another revision. So apply all changes since the first page, at least up to the last one.
         with self._watching(page.rev) as feed:
-            count = requests.ranged("count", self.prefix)
+            count = requests.ranged("count", self.prefix) | consistency
             _check_limits(self._ask(count, lambda reply: int(reply["count"]), left_s()), 0)
             while page.more:
+                earlier = page
                 page = self._ask(requests.next_page(request, page.keys[-1]), results.columns, left_s())
+                if page.rev < earlier.rev:  # the stale reads have moved to a node with older data
+                    return self.load(left_s())
                 snapshot = snapshot.with_page(page)
             feed.expect(page.rev)
             while snapshot.rev < page.rev:
@@ -249,6 +275,16 @@ class Follower:
                 rev = feed.rev
                 snapshot = replace(snapshot.after(feed.take_until(rev)), rev=rev)
         return snapshot
+
+    def _consistency(self, left_s: float | None) -> dict[str, Any]:
+        """The fields for reads that may be stale. Use that only if no majority answers soon, because a node that has
+        just started may have very old data."""
+        wait_s = brief_s(self._connections.cluster.round_trip_s())
+        try:
+            self._connections.call(EMPTY_READ, None, wait_s if left_s is None else min(wait_s, left_s / 2))
+        except DdbError:
+            return {"read": "stale"}
+        return {}
 
     def _ask(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T], timeout_s: float | None) -> T:
         return results.read(request, read, self._connections.call(request, None, timeout_s))
@@ -270,7 +306,8 @@ class Follower:
 
     def _run(self, background: Background) -> None:
         """Keep the snapshot current until the view is closed, whatever fails."""
-        must_load = self.error is not None
+        must_load = self.error is not None or not self._is_loaded
+        availability = self._connections.cluster.availability
         try:
             while not self.closed:
                 began_at = now()
@@ -278,6 +315,7 @@ class Follower:
                 try:
                     if must_load:
                         self._publish(background, self.load(None))
+                        self._is_loaded = True
                         must_load = False
                     with self._watching(self.snapshot.rev) as feed:
                         with self.state.lock:
@@ -294,7 +332,12 @@ class Follower:
                     self._refuse(error)
                 except (DdbError, RuntimeError) as error:  # a RuntimeError says that no thread could start
                     _log.debug("could not update the view of %r; keeping its last state: %s", self.prefix, error)
+                self._tried_at = now()
                 background.sleep(pause_s)
+                # With `fail_fast`, each try would open a watch and fail at once, which would flood the survivors.
+                while self._is_loaded and not self.closed and availability.is_down(time.monotonic()):
+                    self._tried_at = now()
+                    background.sleep(LOOK_S)
         finally:
             self.check_at = -math.inf
 

@@ -36,11 +36,10 @@ from ddb.client.runtime.threads import INTERRUPTS, Background, Closing, Monitor,
 from ddb.client.transport.connections import Connections, Stream
 from ddb.client.transport.routing import servers_for_watch, unverified_timeout_s
 from ddb.client.transport.steps import CLOSED, Failed, decoded, error_of
-from ddb.client.transport.timeouts import BACKOFF_FIRST_S, BACKOFF_MAX_S, PROBE_TIMEOUT_S, SECONDS_MAX, seconds
+from ddb.client.transport.timeouts import BACKOFF_FIRST_S, BACKOFF_MAX_S, FAR_S, PROBE_TIMEOUT_S, SECONDS_MAX, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, Internal, Unreachable
 
 _log = logging.getLogger("ddb.client")
-FAR_S: Final = 0.5  # a watch assumes that a round trip takes this long, until the client has measured one
 # A node gets this long to accept a watch. The time doubles whenever all nodes have failed, up to FIRST_REPLY_MAX_S.
 FIRST_REPLY_S: Final = 1.0
 FIRST_REPLY_MAX_S: Final = 8.0

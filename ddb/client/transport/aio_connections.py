@@ -34,6 +34,7 @@ from typing import Any, Final, TypeVar
 from ddb import wire
 from ddb.client.runtime.owner import Owner
 from ddb.client.transport.abandoned_writes import outwait_interrupted
+from ddb.client.transport.availability import PROBE
 from ddb.client.transport.connecting import FIRST_POLL_SHARE, ChosenServer, ConnectAttempt, reason_of
 from ddb.client.transport.connections import REPLY_BYTES_MAX, ready
 from ddb.client.transport.deadlines import Expiry
@@ -358,6 +359,11 @@ class Stream(Link):
         await stream.connect(cluster, address, patience_s, math.inf)
         questions = stream.handshake.questions(cluster.is_learnt(address), False, time.monotonic())
         await stream.shake_hands(questions, (), patience_s, math.inf)
+        try:
+            stream.handshake.require_own_cluster()
+        except Failed:
+            stream.close()
+            raise
         stream._send(payload)
         return stream
 
@@ -481,12 +487,13 @@ class Connections:
             self._loop = loop
             self._close_all()
         left_s = self.timeout_s if timeout_s is None else seconds(timeout_s, "timeout_s")
-        are_urgent = not requests or any(properties(request.get("op")).urgent for request in requests)
+        are_urgent = not requests or any(one is PROBE or properties(one.get("op")).urgent for one in requests)
         slots = asyncio.Semaphore() if are_urgent else self._slots
         if not slots.locked():
             await slots.acquire()
             return slots, left_s
         began_at = time.monotonic()
+        self.cluster.availability.require(began_at)
         while True:
             served = self._served
             try:
@@ -534,10 +541,14 @@ class Connections:
                 if link.opening.cancelled():
                     raise Failed("this client was closed", sent=False)
                 link.opening.result()
+            piggybacked: list[Answer] = []
             if questions := link.handshake.questions(step.check_cluster, step.expiry is not None, now):
-                if step.piggyback:
-                    return await link.shake_hands(questions, step.payloads, connect_s, step.end_at)
-                await link.shake_hands(questions, (), connect_s, step.end_at)
+                early = step.payloads if step.piggyback else ()
+                piggybacked = await link.shake_hands(questions, early, connect_s, step.end_at)
+            if not step.chosen:
+                link.handshake.require_own_cluster()
+            if piggybacked:
+                return piggybacked
             payloads = link.handshake.with_deadline(step.payloads, step.expiry, time.monotonic())
             expiry = step.expiry if len(payloads) == 1 else None
             answers = [link.request(payload, timeout_s, step.end_at, step.silence_s, expiry) for payload in payloads]

@@ -11,6 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 from ddb.client.transport import timeouts
+from ddb.client.transport.availability import PROBE
 from ddb.client.transport.deadlines import SMALL_BYTES, Expiry
 from ddb.client.transport.servers import ClusterView, is_local
 from ddb.client.transport.steps import (
@@ -23,7 +24,7 @@ from ddb.client.transport.steps import (
 from ddb.errors import (
     DdbError,
 )
-from ddb.protocol.operations import Action, Retry, properties
+from ddb.protocol.operations import Action, Ordering, Retry, properties
 
 # The time that the client reserves for a reply to travel back. A very short timeout reserves less.
 ANSWER_S: Final = 0.1
@@ -32,7 +33,7 @@ ANSWER_S: Final = 0.1
 LAST_ATTEMPT_S: Final = 0.5
 # These aliases save time in every call, because looking up a member of an enum is slow.
 _HARMLESS, _IDEMPOTENT, _IN_SESSION = Retry.HARMLESS, Retry.IDEMPOTENT, Retry.IN_SESSION
-_QUERY, _ADMINISTER = Action.QUERY, Action.ADMINISTER
+_QUERY, _ADMINISTER, _READ = Action.QUERY, Action.ADMINISTER, Ordering.READ
 
 
 class CallState:
@@ -75,6 +76,13 @@ class CallState:
         # no deadline, as at a node of 5.1.0. That is safe only if applying the write late does no harm.
         self.may_linger = self.is_in_session or (self.is_harmless and not self.is_query)
         self.is_node_local = operation.local or self.request.get("read") == "stale"  # True if it needs no leader
+        # True if only a majority can serve the call, so that its outcome shows whether the cluster is available.
+        self.needs_majority = (
+            at is None and not self.is_node_local and (not self.is_query or operation.ordering is _READ)
+        )
+        self.is_probe = request is PROBE
+        # A program's choice of an address overrides what the client knows. `at` may also come from `Client.servers`.
+        self.is_chosen = self.at is not None and (self.at not in cluster.learnt or self.at in cluster.given)
         self.tried: set[str] = set()  # the servers that have failed since the call's last backoff pause
         self.failures: dict[str, DdbError] = {}  # the most telling error of each server, by address
         self.refused_at = 0.0  # when a server last answered with an error
@@ -83,7 +91,8 @@ class CallState:
         self.first_unknown_outcome: DdbError | None = None
         self.served_by: str | None = None  # the address of the server that has served the call
         self.gave_up = False  # True once the call has run out of time
-        self.pause_s = timeouts.BACKOFF_FIRST_S  # the upper limit of the next random pause
+        # The upper limit of the next random pause. Probes continue throughout an outage, so they must be gentle.
+        self.pause_s = timeouts.BACKOFF_MAX_S if self.is_probe else timeouts.BACKOFF_FIRST_S
         self.attempt_s = timeouts.READ_ATTEMPT_S  # the timeout of one attempt, if the request may be resent
         # The least time between sending a write and its deadline. It grows when a node refuses the write as too late. A
         # request that changes the members or the leader gets the call's whole time, because the node waits for such a
@@ -107,8 +116,14 @@ class CallState:
     def must_check_cluster(self, address: str) -> bool:
         """Whether the node at `address` must first show that it belongs to the client's cluster. An address that the
         user has chosen needs no check."""
-        is_chosen = self.at is not None and self.at not in self.cluster.learnt  # `at` may come from `Client.servers`
-        return not is_chosen and self.cluster.is_learnt(address)
+        return not self.is_chosen and self.cluster.is_learnt(address)
+
+    def refusal(self) -> DdbError | None:
+        """The error with which the call fails fast, if any. A keep-alive never does, because its lease could expire
+        before the monitor notices that the cluster is back."""
+        if self.is_probe or not self.sets_state or self.request.get("op") == "lease_keepalive":
+            return None
+        return self.cluster.availability.refusal(self.now(), self.needs_majority)
 
     def exchange(self, step: Exchange) -> Steps[list[Answer]]:
         """Yield `step`, and return its answers. Also record how long writes take. If no answer comes, or the call is
@@ -119,7 +134,7 @@ class CallState:
         try:
             if expiry is not None and expiry.size >= SMALL_BYTES:
                 pace.under_way.add(expiry)
-            answers += yield step
+            answers += yield step._replace(chosen=True) if self.is_chosen else step
             if expiry is not None and expiry.sent_at and is_success(answers[-1]):
                 pace.answered(expiry, self.now())
             return answers

@@ -192,8 +192,12 @@ class Stream(Link):
         stream.shake_hands(questions, (), patience_s, math.inf)
         frame = stream._framed(payload)
         try:
+            stream.handshake.require_own_cluster()
             if stream._send(frame) < len(frame):
                 raise ConnectionError("it is not accepting requests")
+        except Failed:
+            stream.close()
+            raise
         except OSError as error:
             stream.close()
             raise Failed(reason_of(error), sent=False) from None
@@ -353,11 +357,16 @@ class Connections:
         link = None
         try:
             link = self._borrow(step.address, connect_s, step.end_at)
+            piggybacked: list[Answer] = []
             if questions := link.handshake.questions(step.check_cluster, step.expiry is not None, now):
-                if step.piggyback:
-                    return link.shake_hands(questions, step.payloads, connect_s, step.end_at)
-                link.shake_hands(questions, (), connect_s, step.end_at)
+                piggybacked = link.shake_hands(
+                    questions, step.payloads if step.piggyback else (), connect_s, step.end_at
+                )
                 now = time.monotonic()
+            if not step.chosen:
+                link.handshake.require_own_cluster()
+            if piggybacked:
+                return piggybacked
             payloads = link.handshake.with_deadline(step.payloads, step.expiry, now)
             return list(link.exchange(payloads, timeout_s, step.end_at, step.silence_s))
         except (Failed, DdbError) as error:

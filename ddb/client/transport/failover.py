@@ -19,6 +19,7 @@ Invariants:
 - When a call has ended, no node can begin one of its attempts any more (abandoned_writes.py).
 - A write that can't be repeated only goes to a server that has answered before (probes.py).
 - A request to an address that the user did not give has `check_cluster` in its `Exchange` (servers.py says why).
+- With `fail_fast`, no attempt begins during an outage (availability.py).
 - Every call ends by its deadline, if each of its steps does.
 """
 
@@ -30,8 +31,9 @@ from typing import Any
 from ddb.client.transport import timeouts
 from ddb.client.transport.abandoned_writes import leaving_nothing_behind, outwait
 from ddb.client.transport.attempts import next_attempt
+from ddb.client.transport.availability import is_answer
 from ddb.client.transport.call_state import CallState
-from ddb.client.transport.final_error import clearer, final_error, is_answer, trusts_nobody, unreachable
+from ddb.client.transport.final_error import clearer, final_error, trusts_nobody, unreachable
 from ddb.client.transport.probes import ask_registry, greet, learn_members
 from ddb.client.transport.routing import next_server, unverified_timeout_s
 from ddb.client.transport.steps import (
@@ -67,14 +69,21 @@ class Call(CallState):
     def try_servers(self) -> Steps[dict[str, Any]]:
         """The failover loop. Unlike `run`, it may end while an unanswered write can still reach a node."""
         cluster = self.cluster
-        if cluster.registry_due or not (cluster.given or cluster.learnt):
-            yield from ask_registry(self)
+        asks_registry = cluster.registry_due or not (cluster.given or cluster.learnt)
         while True:
             if cluster.closed:
                 raise self.first_unknown_outcome or BadRequest(CLOSED)
+            if cluster.availability.resume_monitor is not None and (refusal := self.refusal()):
+                self.gave_up = True
+                cluster.set_state("lost")
+                raise self.first_unknown_outcome or refusal
+            if asks_registry:
+                yield from ask_registry(self)
+                asks_registry = False
             address = next_server(self)
             if address is None:
                 yield from self._back_off()
+                asks_registry = True
                 continue
             try:
                 if address not in cluster.answering:
@@ -115,7 +124,7 @@ class Call(CallState):
                 advice = " In Python, pass `exactly_once=True` to `connect`, and the client retries safely for you."
                 raise OutcomeUnknown(
                     f"The write was sent to {address} but not acknowledged ({failure.reason}), so it may or may not "
-                    "have happened. Wait a moment, then read the data to check before retrying."
+                    "have happened. Read the data to check before retrying."
                     f"{advice if needs_session else ''}"
                 ) from None
             raise unreachable(address, failure) from None
@@ -134,6 +143,8 @@ class Call(CallState):
         if self.is_in_session:
             # If an earlier attempt still arrives, the session ignores it as a duplicate. So don't wait for those.
             self.unanswered.clear()
+        if self.needs_majority:
+            cluster.availability.served_at = now
         if self.sets_state:
             cluster.set_state("connected")
             cluster.sticky_node = cluster.sticky_node or address
@@ -168,6 +179,8 @@ class Call(CallState):
             return error
         cluster = self.cluster
         self.failures[address] = clearer(self, self.failures.get(address), error)
+        if self.needs_majority:
+            cluster.availability.note_failure(address, error, self.now())
         if is_answer(error):
             self.refused_at = self.now()
         if error.fields.get("resend") and self._widen_window():
@@ -179,8 +192,8 @@ class Call(CallState):
         return None
 
     def _back_off(self) -> Steps[None]:
-        """Sleep after a round in which no server has served the call, and ask the registry for new addresses. Raises
-        the call's final error if there is no time for another round."""
+        """Sleep after a round in which no server has served the call. Raises the call's final error if there is no time
+        for another round."""
         # The pause is random. Otherwise all clients that have lost their leader would retry at the same moment.
         pause_s = self.rng.uniform(0, self.pause_s)
         end_at = self.last_attempt_at()
@@ -192,7 +205,8 @@ class Call(CallState):
             end_at = min(end_at, self.began_at + timeouts.BRIEF_S)
         self.gave_up = self.now() + pause_s >= end_at
         if self.sets_state:
-            self.cluster.set_state("lost" if self.gave_up else "suspended")
+            is_lost = (self.gave_up and not self.is_probe) or self.cluster.availability.is_down(self.now())
+            self.cluster.set_state("lost" if is_lost else "suspended")
             # Make the next call ask the registry first, unless this call had no time left to try any server. In that
             # case a silent registry may have used up the time, and would do so in every call.
             self.cluster.registry_due = bool(self.tried)
@@ -205,7 +219,6 @@ class Call(CallState):
         # then use up the whole call.
         self.attempt_s = min(2 * self.attempt_s, max(timeouts.READ_ATTEMPT_S, 2 * (self.now() - self.began_at)))
         self.tried.clear()
-        yield from ask_registry(self)
 
     # ------------------------------------------------------ special cases
 
@@ -216,10 +229,10 @@ class Call(CallState):
             # The address may lead nowhere, and another one probably works. A short probe wastes less time than a full
             # attempt would.
             yield from greet(self, address, unverified_timeout_s(self.now() - self.began_at))
-        elif not self.may_resend or (not self.is_query and cluster.learn_due and self.at is None):
+        elif self.is_probe or not self.may_resend or (not self.is_query and cluster.learn_due and self.at is None):
             # If the server never answered a write that can't be resent, the call would have to end with OutcomeUnknown.
             # Other writes probe only if the client needs the list of members. They must wait for the handshake anyway,
-            # and the probe gets that list in the same round trip.
+            # and the probe gets that list in the same round trip. The monitor must not spend all its time on one node.
             yield from greet(self, address, max(timeouts.PROBE_TIMEOUT_S, self.attempt_s))
 
     def _widen_window(self) -> bool:

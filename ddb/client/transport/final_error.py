@@ -1,7 +1,8 @@
 """Chooses the error that a call raises when no server has served it in time.
 
 The last failure is usually the least helpful, because the last attempt has almost no time. So a call keeps the most
-telling error of each server, and builds its message from all of them. These keys in an error's `fields` guide that:
+telling error of each server, and builds its message from all of them. If it had no time for a server, it uses what the
+client's other calls have seen there (availability.py). These keys in an error's `fields` guide that:
 
     reached   the server answered, but only to report its own timeout
     silent    the request was sent, and no reply came
@@ -12,7 +13,10 @@ telling error of each server, and builds its message from all of them. These key
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
+
 from ddb.client.transport import timeouts
+from ddb.client.transport.availability import is_answer
 from ddb.client.transport.call_state import CallState
 from ddb.client.transport.steps import (
     Failed,
@@ -26,10 +30,24 @@ from ddb.protocol.phrases import NO_SERVER
 
 
 def final_error(call: CallState) -> DdbError:
-    """Return the error that best explains why no server has served `call`. An error that a server has sent is preferred
-    to a failure to connect."""
+    """Return the error that best explains why no server has served `call`."""
+    by_address = dict(call.failures)
+    for address, error in call.cluster.availability.failures(call.now()).items() if call.needs_majority else ():
+        if address not in by_address or "late" in by_address[address].fields:
+            by_address[address] = error
     candidates = call.tried.union(call.cluster.servers)
-    failures = [error for address, error in call.failures.items() if address in candidates]
+    if failures := [error for address, error in by_address.items() if address in candidates]:
+        return cause(failures, call.registry_failures.values())
+    if call.registry_failures:
+        reasons = "; ".join(error.message for error in call.registry_failures.values())
+        return Unreachable(f"Could not discover any nodes: {reasons}.")
+    if call.at is None and call.cluster.registry and not call.cluster.servers:
+        return Unreachable(f"The registry at {call.cluster.registries[0]} names no nodes. Check that they are running.")
+    return Unreachable("Time ran out before any server was asked. Increase the timeout.")
+
+
+def cause(failures: Sequence[DdbError], of_registry: Iterable[DdbError] = ()) -> DdbError:
+    """Sum up the `failures` of the nodes. An error that a node has sent is preferred to a failure to connect."""
     reached = [error for error in failures if is_answer(error) or "silent" in error.fields]
     # Put "the write missed its deadline" last, because that error says least about the cause.
     reached.sort(key=lambda error: "resend" in error.fields)
@@ -43,17 +61,9 @@ def final_error(call: CallState) -> DdbError:
     for error in reached:
         if not isinstance(error, Unreachable):
             return error
-    if failures:
-        failures += call.registry_failures.values()
-        reasons = "; ".join(error.message for error in failures)
-        has_answer = any(map(is_answer, reached))  # a server that reports a timeout has answered
-        return Unreachable(f"{reasons}." if has_answer else f"{NO_SERVER}{reasons}.")
-    if call.registry_failures:
-        reasons = "; ".join(error.message for error in call.registry_failures.values())
-        return Unreachable(f"Could not discover any nodes: {reasons}.")
-    if call.at is None and call.cluster.registry and not call.cluster.servers:
-        return Unreachable(f"The registry at {call.cluster.registries[0]} names no nodes. Check that they are running.")
-    return Unreachable("Time ran out before any server was asked. Increase the timeout.")
+    reasons = "; ".join(error.message for error in (*failures, *of_registry))
+    has_answer = any(map(is_answer, reached))  # a server that reports a timeout has answered
+    return Unreachable(f"{reasons}." if has_answer else f"{NO_SERVER}{reasons}.")
 
 
 def clearer(call: CallState, earlier: DdbError | None, latest: DdbError) -> DdbError:
@@ -86,8 +96,3 @@ def trusts_nobody(call: CallState) -> bool:
     failures: list[DdbError | None] = [call.failures[address] for address in call.tried]
     failures += map(call.registry_failures.get, call.cluster.registries)
     return all(error is not None and "untrusted" in error.fields for error in failures)
-
-
-def is_answer(error: DdbError) -> bool:
-    """Whether a server has sent `error`, as opposed to not answering at all."""
-    return not isinstance(error, Unreachable) or "reached" in error.fields

@@ -2,8 +2,8 @@
 
 - `auth` says who the client is, if it has a token.
 - `ping` asks for heartbeats, which tell a busy node from a silent one (docs/protocol.md, "Heartbeats"). Its reply shows
-  the node's clock, for the deadlines of writes (deadlines.py), its newest feature level, and how long a round trip
-  takes.
+  the node's clock, for the deadlines of writes (deadlines.py), its newest feature level, its cluster
+  (known_cluster.py), and how long a round trip takes.
 - `status` shows which cluster the node belongs to. It is sent only if the user did not give the address (servers.py).
 
 Each connection has its own handshake, because one address may lead to several nodes. A node of 5.1.0 does not report
@@ -28,6 +28,8 @@ from ddb.protocol.phrases import REFUSED_BY_REGISTRY
 PING: Final = wire.encode({"op": "ping", "heartbeats": True})
 WHICH_CLUSTER: Final = wire.encode({"op": "status"})  # nodes of every version answer this, to every user
 UNKNOWN: Final = object()
+NOT_JOINED: Final = "it has not joined a cluster"
+UNRELATED: Final = "a node of a new cluster answers there; check its data directory, or restart this program to use it"
 READING_FRESH_S: Final = 30.0  # after this long the node's clock is read again, because clocks drift apart
 SLOWEST_MS_PER_S: Final = 999  # the client assumes that a node's clock runs at most 0.1% slower than its own
 FEATURES: Final = {
@@ -53,6 +55,7 @@ class Handshake:
         self._cluster = cluster
         self._address = address
         self._cluster_id: object = UNKNOWN
+        self._pong: dict[str, Any] | None = None  # the reply to `ping`, if that names a cluster
         self._newest_level = 1
         self._is_registry = False
         self._clock_ms: int | None = None
@@ -75,6 +78,8 @@ class Handshake:
             questions = [PING]
         if self._is_registry and self._cluster.may_follow(self._address):  # it was not to be followed at first
             questions = [PING]
+        if self._pong is not None and self._cluster.known.id not in (None, self._pong["cluster"]):
+            questions = [PING]  # the node or its members may have changed since it was refused
         if check_cluster and self._cluster_id not in self._cluster.ids:
             questions = [*questions, WHICH_CLUSTER]
         return questions
@@ -101,11 +106,19 @@ class Handshake:
             self._cluster.round_trips_s[self._address] = now - asked_at
             self._unanswered = []
 
+    def require_own_cluster(self) -> None:
+        """Raise Failed if the node belongs to a cluster that the client must not use."""
+        pong = self._pong
+        if pong is None or pong["cluster"] == self._cluster.known.id or self._cluster.adopts(self._address, pong):
+            return
+        raise unconnected(UNRELATED if pong["cluster"] else NOT_JOINED)
+
     def _read_pong(self, reply: dict[str, Any], now: float) -> None:
         if reply.get("error") in (Unauthorized.code, Overloaded.code):  # the server refuses the whole connection
             raise error_of(self._address, reply)
         if reply.get("heartbeats") is True:
             self.has_heartbeats = True
+            self._pong = reply if "cluster" in reply else None
             self._cluster.introduce(self._address, reply)
         if type(reply.get("clock")) is int:
             self._clock_ms = reply["clock"]
@@ -124,9 +137,7 @@ class Handshake:
         cluster_id = reply.get("cluster")
         id: object = cluster_id or reply.get("id")
         if id not in self._cluster.ids:
-            raise unconnected(
-                "a node of another cluster answers there" if cluster_id else "it has not joined a cluster"
-            )
+            raise unconnected("a node of another cluster answers there" if cluster_id else NOT_JOINED)
         return id
 
     def with_deadline(self, payloads: Sequence[bytes], expiry: Expiry | None, now: float) -> Sequence[bytes]:

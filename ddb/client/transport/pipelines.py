@@ -50,7 +50,8 @@ def _attempts_together(calls: Sequence[Call], optional: int) -> Steps[list[Outco
         cluster = first.cluster
         address = first.at or (cluster.leader if cluster.leader in cluster.answering else served_by)
         attempt = None
-        if address in cluster.answering and not cluster.closed and first.now() < first.deadline_at:
+        is_open = not cluster.closed and not (cluster.availability.resume_monitor and first.refusal())
+        if address in cluster.answering and is_open and first.now() < first.deadline_at:
             # If a request can't be encoded, the calls go one by one until that one has failed on its own.
             with contextlib.suppress(BadRequest):
                 attempt = next_attempt(address, left)
@@ -72,6 +73,8 @@ def _attempts_together(calls: Sequence[Call], optional: int) -> Steps[list[Outco
                 outcomes[first] = error
                 if first.gave_up or isinstance(error, Unauthorized):  # the other calls would fail in the same way
                     reason = error if error.definite else final_error(first)
+                    if error.definite:  # it says more than the errors of their own first attempts
+                        outcomes |= {call: error for call in left if call.first_unknown_outcome is None}
                     return [outcomes.get(call, reason) for call in calls]
                 yield from outwait(first, first.unanswered)
     return [outcomes[call] for call in calls]

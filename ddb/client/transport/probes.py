@@ -59,7 +59,7 @@ def learn_members(call: CallState, address: str, timeout_s: float) -> Steps[Any]
         raise
     status = decoded(answer)
     if isinstance(status, dict):
-        cluster.learn(status.get("cluster"), status.get("members"))
+        cluster.learn(status.get("cluster"), status.get("members"), from_member=True)
         leader = status.get("leader")
         if isinstance(leader, dict):
             cluster.follow(leader.get("address"), address, call.now())
@@ -85,7 +85,9 @@ def ask_registry(call: CallState) -> Steps[None]:
         try:
             reply = decoded((yield from _ask(call, address, "nodes", timeout_s)))
         except Failed as failure:
-            failures[address] = clearer(call, failures.get(address), unreachable(name, failure))
+            # Don't blame a registry that has worked so far, just because the call's time is nearly up.
+            if not (failure.late and cluster.listed_by == address and call.deadline_at - call.now() < timeout_s):
+                failures[address] = clearer(call, failures.get(address), unreachable(name, failure))
             if call.now() >= call.deadline_at:
                 break
             continue
@@ -94,6 +96,9 @@ def ask_registry(call: CallState) -> Steps[None]:
             cluster.listed_by = address
             cluster.failed_at.pop(address, None)
             cluster.learn(reply.get("cluster"), reply.get("nodes"))
+            # The members can't register if the registry's address has changed, but they still work.
+            if cluster.credentials is not None and reply.get("cluster") in (None, cluster.credentials.cluster):
+                cluster.recall_members()
             return
         error = error_of(address, reply)
         if isinstance(error, BadRequest):

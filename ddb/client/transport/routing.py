@@ -6,8 +6,8 @@ import random
 from typing import Final
 
 from ddb.client.transport import timeouts
+from ddb.client.transport.availability import is_answer
 from ddb.client.transport.call_state import CallState
-from ddb.client.transport.final_error import is_answer
 from ddb.client.transport.servers import ClusterView
 
 # Switching to another server takes about this many round trips: TCP, TLS, the handshake, and a commit. A call with less
@@ -39,6 +39,9 @@ def next_server(call: CallState) -> str | None:
         # A server has answered with an error such as "no leader", which usually passes within moments. So for the first
         # second, skip the silent addresses that the user did not give. Waiting for one would only delay the retry.
         left = [one for one in left if not (cluster.is_learnt(one) and cluster.should_back_off(one, call.now()))]
+    if call.is_node_local:  # during an outage, the node that has last failed a call may be the only one alive
+        failures = cluster.availability.failures(call.now())
+        left = [one for one in left if one in failures and is_answer(failures[one])] or left
     return min(left, key=lambda address: cluster.failed_at.get(address, 0.0), default=None)
 
 

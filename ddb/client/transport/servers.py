@@ -5,8 +5,7 @@ client has *learnt* the others from members, from the leader that a reply names,
 
 A learnt address is the one under which a node knows itself. From the client's network it may lead nowhere, or to
 another cluster. So:
-- The given addresses decide which cluster is the client's. If a restore creates a new cluster there, the client follows
-  it.
+- The given addresses decide which cluster is the client's. known_cluster.py says when it moves to another one there.
 - The client sends no request to a learnt address before the node there has said that it belongs to this cluster.
 - An address that has not answered yet is *unverified*, and gets a short timeout as long as another address works. If it
   stays silent, the client backs off from it, even if replies name it as the leader.
@@ -25,7 +24,9 @@ from dataclasses import dataclass, field, replace
 from typing import Any, Final, Literal
 
 from ddb import wire
+from ddb.client.transport.availability import Availability
 from ddb.client.transport.deadlines import Expiry, Pace
+from ddb.client.transport.known_cluster import KnownCluster
 from ddb.errors import BadRequest
 from ddb.security.credentials import Credentials
 from ddb.util.paths import expanded
@@ -70,6 +71,8 @@ class ClusterView:
     listed_by: str | None = None  # the address at which the registry last answered
     follows_registry: bool = False  # whether the only given address may turn out to be the registry's
     ids: Sequence[Any] = field(default=(), repr=False)  # the cluster's id, followed by the ids of its nodes
+    known: KnownCluster = field(default_factory=KnownCluster, repr=False)
+    availability: Availability = field(default_factory=Availability, repr=False)
     leader: str | None = None  # where writes and linearizable reads go
     # The node for requests that need no leader, such as `status` and stale reads. It stays the same until it fails.
     sticky_node: str | None = None
@@ -149,7 +152,7 @@ class ClusterView:
         """Whether the user did not give `address`, so that another cluster may answer there."""
         return address not in self.given and address != self.registry and address not in self.registry_fallbacks
 
-    def learn(self, cluster_id: Any, nodes: Any) -> None:
+    def learn(self, cluster_id: Any, nodes: Any, from_member: bool = False) -> None:
         """Record the cluster's id and its `nodes`, as a member or the registry has listed them. Ignores malformed
         entries."""
         listed = [node for node in nodes if isinstance(node, dict)] if isinstance(nodes, list) else []
@@ -161,11 +164,30 @@ class ClusterView:
                 self.fell_silent_at = {
                     address: s for address, s in list(self.fell_silent_at.items()) if address in self.given
                 }
-            self.ids = [cluster_id, *(node.get("id") for node in listed)]
+            ids = [cluster_id, *(node.get("id") for node in listed)]
+            if from_member:
+                self.known.update(cluster_id, addresses)
+            elif self.known.id not in (None, cluster_id):
+                # The registry may have started in the wrong directory. Try its nodes, but don't forget the members.
+                ids = [*self.ids, *(id for id in ids if id not in self.ids)]
+                addresses = list(dict.fromkeys([*addresses, *self.learnt]))
+            self.ids = ids
             self.learnt = addresses
 
+    def adopts(self, address: str, pong: Mapping[str, Any]) -> bool:
+        """Move to the other cluster that the node at `address` has named in the handshake, if that is safe. Returns
+        whether it is."""
+        id, members = pong["cluster"], _addresses(pong.get("addresses", ()))
+        if id is None or not (pong.get("restored") or self.known.is_replaced_by(id, members, address, self.given)):
+            return False
+        if self.known.id is not None:
+            self.learn_due = self.discover
+        self.known.update(id, members)
+        return True
+
     def recall_members(self) -> None:
-        """The registry has failed. If no node is known yet, use the members that it listed in the credentials file."""
+        """The registry has listed no node. If none is known yet, use the members that it wrote into the credentials
+        file."""
         saved = self.credentials
         if saved is not None and not self.servers and f"{OF_REGISTRY}{self.registry}" in saved.servers:
             self.learn(saved.cluster, [{"id": id, "address": address} for id, address in saved.members.items()])
@@ -174,8 +196,10 @@ class ClusterView:
             self.learnt = sorted(self.learnt, key=lambda address: wire.parse_address(address)[0] in hosts)
 
     def introduce(self, address: str, pong: Mapping[str, Any]) -> None:
-        """Record what the node at `address` has said in the handshake: its own address, the number of members, and its
-        election timeout."""
+        """Record what the node at `address` has said in the handshake: its own address, the members, and its election
+        timeout."""
+        if self.known.id is not None and pong.get("cluster") == self.known.id:
+            self.known.update(self.known.id, _addresses(pong.get("addresses", ())))
         self.own_addresses[address] = next(iter(_addresses([pong.get("address")])), address)
         if isinstance(pong.get("members"), int):
             self.members = pong["members"]

@@ -31,7 +31,8 @@ class Exchange(NamedTuple):
 
     With `check_cluster`, the handshake must show that the node belongs to the client's cluster. The payloads wait for
     the end of the handshake, unless `piggyback` allows them to be sent with it. If there are writes among them,
-    `expiry` is their deadline.
+    `expiry` is their deadline. Unless the program has `chosen` the address, a node that names an unrelated cluster in
+    the handshake is refused, too (known_cluster.py).
     """
 
     address: str
@@ -43,6 +44,7 @@ class Exchange(NamedTuple):
     connect_s: float = math.inf
     piggyback: bool = False
     expiry: Expiry | None = None
+    chosen: bool = False
 
 
 class Sleep(NamedTuple):

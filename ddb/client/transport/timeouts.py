@@ -16,6 +16,7 @@ UNVERIFIED_TIMEOUT_S: Final = 0.2  # the timeout of the first probe of an addres
 # to BACKOFF_MAX_S.
 BACKOFF_FIRST_S: Final = 0.01
 BACKOFF_MAX_S: Final = 0.5
+FAR_S: Final = 0.5  # background work assumes that a round trip takes this long, until the client has measured one
 BRIEF_S: Final = 1.0
 # `brief_s` adds this many round trips to BRIEF_S: about as many as it takes to open a TLS connection and get a reply.
 BRIEF_ROUND_TRIPS: Final = 4

@@ -33,6 +33,15 @@ def test_each_named_workload_violates_no_invariant(workload, seed):
     assert run.violation is None, run.story
 
 
+@pytest.mark.slow
+@pytest.mark.proof
+@pytest.mark.ci_cases(3)
+@pytest.mark.parametrize("seed", range(size(2, 30) * len(WORKLOADS)))
+def test_with_fail_fast_only_an_outage_fails_a_call_early(seed):
+    run = Run(seed, fail_fast=True).play()
+    assert run.violation is None, run.story
+
+
 @pytest.mark.release
 @pytest.mark.parametrize("name", MENDED)
 def test_each_reintroduced_bug_is_detected(name):
@@ -58,7 +67,7 @@ def test_each_reintroduced_bug_is_detected(name):
 def test_packet_loss_excuses_only_affected_calls_that_had_no_time_to_fail_over(
     hit, began_at, timeout_s, is_excused, earlier_requests_s
 ):
-    run = mock.Mock(scenario=Scenario(timeouts_s=(timeout_s,), discovering=0), conditions=Conditions())
+    run = mock.Mock(scenario=Scenario(timeouts_s=(timeout_s,), discovering=0), conditions=Conditions(), fail_fast=False)
     run.faults.troubles = [Trouble("drop packets", hit, began_at=3.0, ends_at=4.0, served_at=4.0, over_at=6.0)]
     run.sim.followers = ["n1"]
     run.sim.now = began_at - earlier_requests_s

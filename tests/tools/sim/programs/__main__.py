@@ -22,19 +22,21 @@ def main() -> int:
     parser.add_argument("--jobs", type=positive, default=1, help="how many processes")
     parser.add_argument("--plant", choices=MENDED, metavar="FAULT", help="put a mended fault back, and stop at a find")
     parser.add_argument("--workload", choices=BY_NAME, help="run this workload, whatever the seed")
+    parser.add_argument("--fail-fast", action="store_true", help="let the programs connect with `fail_fast`")
     options = parser.parse_args()
     workload = MENDED[options.plant].workload if options.plant else options.workload
     if options.seed is None:
         options.seed = MENDED[options.plant].seed if options.plant else 1
     gc.freeze()  # each run begins with a collection
     if options.seeds == 1:
-        run = play(options.plant, workload, options.seed)
+        run = play(options.plant, workload, options.fail_fast, options.seed)
         print(run.story)
         return int(run.violation is not None)
     seeds = range(options.seed, options.seed + options.seeds * options.step, options.step)
     runs = calls = idle = violations = 0
     with multiprocessing.Pool(options.jobs) as pool:
-        for seed, done, violation in pool.imap(functools.partial(verdict, options.plant, workload), seeds):
+        judge = functools.partial(verdict, options.plant, workload, options.fail_fast)
+        for seed, done, violation in pool.imap(judge, seeds):
             runs += 1
             calls += done
             idle += not done
@@ -53,13 +55,13 @@ def positive(text: str) -> int:
     return int(text)
 
 
-def play(fault: str | None, workload: str | None, seed: int) -> Run:
+def play(fault: str | None, workload: str | None, fail_fast: bool, seed: int) -> Run:
     with planted(MENDED[fault].bug) if fault else contextlib.nullcontext():
-        return Run(seed, workload).play()
+        return Run(seed, workload, fail_fast).play()
 
 
-def verdict(fault: str | None, workload: str | None, seed: int) -> tuple[int, int, str]:
-    run = play(fault, workload, seed)
+def verdict(fault: str | None, workload: str | None, fail_fast: bool, seed: int) -> tuple[int, int, str]:
+    run = play(fault, workload, fail_fast, seed)
     return seed, run.done, str(run.violation or "")
 
 

@@ -29,6 +29,8 @@ KEPT = "a lease is lost only if the cluster could not be reached for long (docs/
 CANCELLED = "a cancelled call raises CancelledError (docs/client.md)"
 WAITS = "a call waits for other programs as long as `wait_s` says (docs/recipes.md)"
 SLACK_S = 0.02  # for the turns of the event loop
+FAILOVER_S = 3.2  # with `fail_fast`, calls wait through a shorter fault
+NOTICE_S = 2.0  # and work again this soon after a longer one
 UNUSED_S = 1.0  # of its timeout, which a failing call may leave: a last pause, and the time for an answer
 
 
@@ -53,7 +55,7 @@ class Program:
 
     def connect(self) -> aio.Client:
         options = {"timeout_s": self.timeout_s, "exactly_once": self.exactly_once, "discover": self._discover}
-        return self.run.sim.connect(*self._nodes, **options)
+        return self.run.sim.connect(*self._nodes, **options, fail_fast=self.run.fail_fast)
 
     def require(self, holds: object, invariant: str, evidence: object) -> None:
         if not holds:
@@ -140,6 +142,8 @@ class Program:
                 and self.was_unserved(took_s)
                 and took_s > self.timeout_s - UNUSED_S
             )
+            if run.fail_fast and (took_s < self.timeout_s or not limited):
+                is_excused |= self.had_an_outage()
             if not retried and not error.definite:
                 is_excused |= any(trouble.over_at > began_at for trouble in self._troubles)
             self.require(is_excused, SUCCEEDS, f"{what} raised {error!r} after {took_s:.2f} s")
@@ -190,6 +194,12 @@ class Program:
     def was_unserved(self, within_s: float) -> bool:
         """Whether a fault may have kept the cluster from serving this program during the last `within_s`."""
         return any(trouble.served_at > self.run.sim.now - within_s for trouble in self._troubles)
+
+    def had_an_outage(self) -> bool:
+        """Whether faults have lately kept this program from being served for so long that its calls may fail fast."""
+        since_at = self.run.sim.now - NOTICE_S - FAILOVER_S - 4 * self.run.conditions.round_trip_s
+        lately = [one for one in self._troubles if one.served_at > since_at]
+        return sum(one.served_at - one.began_at for one in lately) > FAILOVER_S
 
     def _met_a_silent_node(self, at: float) -> bool:
         """Whether a node gave this program no answer at that moment, without closing its connections."""

@@ -57,9 +57,10 @@ NO_CRASH = "the client raises only its own errors"
 class Run(logging.Handler):
     """The run of a `seed`. After `play`, `violation` is the first broken invariant, and `story` tells what happened."""
 
-    def __init__(self, seed: int, workload: str | None = None) -> None:
+    def __init__(self, seed: int, workload: str | None = None, fail_fast: bool = False) -> None:
         super().__init__(logging.WARNING)
         self.seed = seed
+        self.fail_fast = fail_fast  # whether the programs connect with that option
         self.rng = rng = random.Random(f"programs {seed}")
         self.workload = (BY_NAME[workload] if workload else WORKLOADS[seed % len(WORKLOADS)])(self)
         self.scenario = rng.choice(self.workload.aims) if rng.random() < 0.5 else Scenario.draw(rng)

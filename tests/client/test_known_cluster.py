@@ -1,0 +1,155 @@
+"""A running client stays with the cluster that it knows, unless that was restored, or wiped at the same addresses."""
+
+import contextlib
+import shutil
+
+import pytest
+
+import ddb
+from ddb.client.transport.known_cluster import KnownCluster
+from tests.support import processes
+from tests.support.harness import Cluster, RegistryServer, wait
+from tests.support.timeouts import HANG_S
+
+VALUE = ['"\\', 10**30, "😀"]
+
+
+@pytest.mark.parametrize(
+    ("members", "given", "listed", "answering", "is_replaced"),
+    [
+        ("abc", "a", "a", "a", False),
+        ("abc", "abc", "axy", "a", False),
+        ("abc", "a", "ab", "a", True),
+        ("abcde", "a", "ab", "a", False),
+        ("ab", "a", "a", "a", False),
+        ("a", "a", "x", "a", True),
+        ("abc", "123", "xyz", "11", False),  # behind a NAT
+        ("abc", "123", "xyz", "12", True),
+        ("abc", "", "xy", "xy", False),  # through a registry
+    ],
+)
+def test_another_cluster_needs_the_addresses_of_most_members(members, given, listed, answering, is_replaced):
+    known = KnownCluster()
+    known.update("old", members)
+    known.update("old", ())
+    assert [known.is_replaced_by("new", listed, address, given) for address in answering][-1] == is_replaced
+
+
+def power_cut(cluster):
+    for server in cluster.servers:
+        server.kill()
+
+
+@contextlib.contextmanager
+def in_the_wrong_directory(cluster, directory):
+    """The first node and the registry start without their data, and create a cluster."""
+    directory.mkdir()
+    stray = Cluster(directory, 1)
+    stray.registry.address, stray.nodes[0].address = cluster.registry.address, cluster.nodes[0].address
+    with stray:
+        yield stray
+
+
+def outcome(do, call):
+    try:
+        return do(call())
+    except ddb.DdbError as error:
+        return error
+
+
+@pytest.mark.slow
+def test_clients_refuse_an_empty_cluster_at_a_members_address(do, tmp_path):
+    with Cluster(tmp_path, 3) as cluster:
+        n1, n2, n3 = cluster.nodes
+        clients = [
+            do.connect(n1.address),
+            do.connect(cluster.addresses, exactly_once=True),
+            do.connect(cluster.addresses, discover=False),
+            do.connect(registry=cluster.registry.address),
+        ]
+        for db in clients:
+            do(db.put("k", VALUE, repeat=True, timeout_s=HANG_S))
+        view, watch = do(clients[0].view("k")), do(clients[0].watch("k"))
+        power_cut(cluster)
+        with in_the_wrong_directory(cluster, tmp_path / "elsewhere") as stray:
+            for db in clients:
+                for call in (
+                    lambda db=db: db.put("k", "lost", timeout_s=0.3),
+                    lambda db=db: db.get("k", read="stale", timeout_s=0.3),
+                ):
+                    assert isinstance(outcome(do, call), ddb.Unreachable)
+                wait(
+                    lambda db=db: "a new cluster answers there" in str(outcome(do, lambda: db.get("k", timeout_s=0.3)))
+                )
+            assert do(clients[0].status(at=n1.address))["keys"] == 0 and view == {"k": VALUE}
+            for node in (n2, n3):
+                node.registry = RegistryServer("nowhere", tmp_path / "nowhere")  # the stray registry would stop them
+                node.registry.address = n1.address
+                node.start()
+            for db in clients:
+                assert do(db.get("k", None, timeout_s=HANG_S)) == VALUE
+            written = do(clients[0].put("k", 1, repeat=True, timeout_s=HANG_S))
+            assert do(view.wait(written.rev)) and view == {"k": 1} and do(watch.wait(HANG_S)).value == 1
+            assert stray.nodes[0].status()["keys"] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["wiped", "restored"])
+def test_clients_follow_a_cluster_that_was_wiped_or_restored(do, tmp_path, how):
+    with Cluster(tmp_path, 3) as cluster:
+        n1 = cluster.nodes[0]
+        clients = [
+            do.connect(n1.address),
+            do.connect(cluster.addresses, discover=False),
+            do.connect(registry=cluster.registry.address),
+        ]
+        for db in clients:
+            do(db.put("k", "saved", repeat=True, timeout_s=HANG_S))
+        assert processes.ddb(n1.address, "backup", str(tmp_path / "b.db")).returncode == 0
+        do(db.put("k", "lost", repeat=True, timeout_s=HANG_S))
+        for server in cluster.servers:
+            server.wipe()
+        cluster.registry.remember_no_cluster()
+        if how == "wiped":
+            cluster.start()
+        else:
+            restored = processes.run("ddb.tools.cli.main", "restore", tmp_path / "b.db", "--data-dir", n1.directory)
+            assert restored.returncode == 0
+            cluster.registry.start()
+            n1.start()
+        for db in clients:
+            assert do(db.get("k", None, timeout_s=HANG_S)) == ("saved" if how == "restored" else None)
+
+
+@pytest.mark.slow
+def test_a_late_release_spares_the_lease_with_the_same_id_in_a_wiped_cluster(tmp_path):
+    with Cluster(tmp_path, 1, registry=False) as cluster:
+        (node,), db = cluster.nodes, cluster.client()
+        lease = db.lease(600)
+        node.wipe()
+        lease.give_back(timeout_s=0.1)
+        own_address, node.address = node.address, "127.0.0.1:0"  # prepare the new cluster where the client can't see it
+        node.start()
+        with ddb.connect(node.address, timeout_s=HANG_S) as other:
+            assert lease.id in [other.lease(600).id for _ in range(lease.id)]
+        node.kill()
+        node.address = own_address
+        node.start()
+        wait(lambda: not db._late_releases._releases)
+        assert lease.id in [one.id for one in db.leases(timeout_s=HANG_S)]
+
+
+@pytest.mark.slow
+def test_the_members_in_admin_ddb_are_used_if_the_registry_lists_no_nodes(tmp_path):
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        registry, admin = cluster.registry, tmp_path / "admin.ddb"
+        wait(lambda: cluster.nodes[0].address in (registry.directory / "admin.ddb").read_text())
+        shutil.copy(registry.directory / "admin.ddb", admin)
+        registry.kill()
+        registry.address = "127.0.0.1:0"  # the node doesn't know the new address
+        registry.start()
+        assert registry.ask(op="nodes")["nodes"] == []
+        done = processes.run("ddb.tools.cli.main", "count", "--credentials", registry.directory / "admin.ddb")
+        assert done.returncode == 0, done.stderr
+        status = processes.run("ddb.tools.cli.main", "status", "--credentials", registry.directory / "admin.ddb")
+        assert status.returncode == 0 and b"leader" in status.stdout

@@ -1,0 +1,406 @@
+"""What an outage does to a program, on simulated time: failing fast, views that open, late releases and errors."""
+
+import asyncio
+import contextlib
+import gc
+import math
+import re
+
+import pytest
+
+from ddb import aio
+from ddb.tracing.observer import hook
+from tests.support.proving import few
+from tests.support.simulated import CALM, SimulatedPrograms
+
+KEY = 'a/"b"\\🌊'
+VALUE = ['"\\', 10**30, "😀"]
+DECLARED_S = 4.3  # by then, calls fail fast
+OUTAGES = few([(fault, count) for fault in ("killed", "paused", "powered off") for count in (2, 3)])
+
+
+@pytest.fixture
+def sim():
+    with SimulatedPrograms(timing=CALM, replace_after_s=600.0) as sim:
+        yield sim
+
+
+def lose(sim, for_s, fault="killed", count=2, one_stays_down=False):
+    """Take the leader and `count` - 1 followers away."""
+    for position, name in enumerate([sim.leader, *sim.followers][:count]):
+        down_s = 1e6 if one_stays_down and not position else for_s
+        sim.pause(name, down_s) if fault == "paused" else sim.kill(name, fault == "powered off", restart_s=down_s)
+
+
+async def recovery(sim):
+    def serves(name):
+        host = sim.cluster.hosts[name]
+        return host.program and not host.paused and sim.raft(name).is_in_touch(sim.now - 0.3)
+
+    await sim.until(lambda: any(serves(name) and sim.raft(name).has_committed_in_term for name in sim.cluster.nodes))
+
+
+async def works(call):
+    with contextlib.suppress(aio.NoLeader, aio.Unreachable):
+        await call()
+        return True
+    return False
+
+
+# Failing fast
+
+
+def calls_of(db):
+    async def pipeline():
+        async with db.pipeline() as pipe:
+            pipe.put(KEY, 1), pipe.get(KEY)
+
+    return [
+        lambda: db.get(KEY),
+        lambda: db.incr("n"),
+        lambda: db.delete_prefix("other/"),
+        pipeline,
+        lambda: db.transact(lambda tx: tx.get(KEY)),
+        lambda: db.lease(10),
+        lambda: db.lock("l").acquire(),
+        lambda: db.queue("q").put(1),
+        lambda: db.queue("q").get(1),
+        lambda: db.once("job", print, every_s=60),
+        lambda: db.watch(KEY),
+        lambda: db.view(KEY),
+    ]
+
+
+@pytest.mark.parametrize("exactly_once", few([True, False]))
+@pytest.mark.parametrize(("fault", "count"), OUTAGES)
+def test_an_idle_client_notices_an_outage_and_its_end(sim, fault, count, exactly_once):
+    async def main():
+        async with sim.connect(fail_fast=True, exactly_once=exactly_once) as db:
+            await db.put(KEY, VALUE)
+            lose(sim, 12, fault, count, one_stays_down=True)
+            await asyncio.sleep(DECLARED_S)
+            assert not await works(db.count) and db.state == "lost"
+            for call in calls_of(db) * 2:
+                began_at = sim.now
+                with pytest.raises(aio.NoLeader if count == 2 else aio.Unreachable, match="fail_fast") as caught:
+                    await call()
+                assert caught.value.definite and sim.now - began_at < 0.05
+                await asyncio.sleep(0.25)
+            await recovery(sim)
+            await asyncio.sleep(2)
+            assert db.state == "connected" and await db.incr("n") == 1
+
+    sim.play(main())
+
+
+@pytest.mark.parametrize("round_trip_s", few([0, 0.5]))
+@pytest.mark.parametrize("fault", few(["paused", "killed", "powered off"]))
+@pytest.mark.parametrize("after_s", few([0, 0.3, 0.6]))
+def test_a_failover_fails_no_call(sim, fault, round_trip_s, after_s):
+    async def main():
+        sim.set_round_trip("main", round_trip_s)
+        async with sim.connect(fail_fast=True, exactly_once=True) as db:
+            await db.incr("n")
+            states = []
+            db.on_state(states.append)
+            await asyncio.sleep(after_s)
+            lose(sim, 60, fault, count=1)
+            calls = []
+            for _ in range(20):
+                calls.append(asyncio.create_task(db.incr("n")))
+                await asyncio.sleep(0.3)
+            assert max(await asyncio.gather(*calls)) == 21 and "lost" not in states
+
+    sim.play(main())
+
+
+def test_without_the_option_a_call_waits_for_its_whole_timeout(sim):
+    async def main():
+        async with sim.connect() as db:
+            lose(sim, 60)
+            for _ in range(2):
+                began_at = sim.now
+                assert not await works(lambda: db.get(KEY)) and sim.now - began_at > 4.4
+
+    sim.play(main())
+
+
+@pytest.mark.parametrize("fault", few(["killed", "paused"]))
+def test_stale_reads_still_work_and_the_survivor_is_not_flooded(sim, fault):
+    async def main():
+        async with sim.connect(fail_fast=True) as db, db.view("flags/"):
+            await db.put(KEY, VALUE)
+            await asyncio.sleep(1)
+            survivor, requests = sim.followers[-1], []
+            lose(sim, 60, fault)
+            await asyncio.sleep(8)
+            hook(sim.node(survivor).service, "request", before=lambda request, _: requests.append(request))
+            for _ in range(500):
+                assert not await works(lambda: db.incr("n"))
+                await asyncio.sleep(0.01)
+            assert 0 < len(requests) <= 4 * 5
+            for _ in range(10):
+                began_at = sim.now
+                assert await db.get(KEY, None, read="stale") == VALUE and sim.now - began_at < 0.05
+                await asyncio.sleep(0.3)
+
+    sim.play(main())
+
+
+def test_a_stale_read_fails_fast_if_no_node_answers(sim):
+    async def main():
+        async with sim.connect(fail_fast=True) as db:
+            await db.count()
+            lose(sim, 60, "paused", count=3)
+            await asyncio.sleep(DECLARED_S)
+            with pytest.raises(aio.Unreachable, match="fail_fast"):
+                await db.get(KEY, read="stale")
+
+    sim.play(main())
+
+
+@pytest.mark.parametrize(("fault", "count"), OUTAGES)
+def test_workers_views_watches_and_locks_outlast_an_outage(sim, fault, count):
+    async def main():
+        async with sim.connect(fail_fast=True) as db, db.view("a/") as view, db.watch(KEY) as watch:
+            done, stop, queue = [], asyncio.Event(), db.queue("q")
+
+            async def work(task):
+                await asyncio.sleep(6)
+                done.append(task.value)
+
+            await queue.put(1)
+            workers = [asyncio.create_task(queue.work(work, stop=stop)) for _ in range(2)]
+            async with db.lock("l", ttl_s=60):
+                await asyncio.sleep(1)
+                lose(sim, 25, fault, count)
+                await asyncio.sleep(25)
+                await recovery(sim)
+                await asyncio.sleep(2)
+            await queue.put(2)
+            written = await db.put(KEY, VALUE)
+            assert (await watch.wait(5)).value == VALUE and await view.wait(written.rev, wait_s=5)
+            await sim.until(lambda: len(done) == 2)
+            stop.set()
+            await asyncio.gather(*workers)
+            assert done == [1, 2] and await db.count(queue.prefix + "item/") == 0
+
+    sim.play(main())
+
+
+def test_a_program_that_was_paused_does_not_trust_an_old_verdict(sim):
+    async def main():
+        async with sim.connect(fail_fast=True) as db:
+            await db.count()
+            lose(sim, 6)
+            await asyncio.sleep(DECLARED_S)
+            assert not await works(db.count)
+            sim.pause("main", 10)
+            await asyncio.sleep(0.001)
+            assert await works(db.count)
+
+    sim.play(main())
+
+
+def test_the_monitor_ends_with_its_client(sim):
+    async def main():
+        closed, dropped = sim.connect(fail_fast=True), sim.connect(fail_fast=True)
+        await closed.count(), await dropped.count()
+        assert len(asyncio.all_tasks()) == 3
+        await closed.close()
+        del dropped
+        gc.collect()
+        await asyncio.sleep(1)
+        assert len(asyncio.all_tasks()) == 1
+
+    sim.play(main())
+
+
+# Views
+
+
+@pytest.mark.parametrize("count", few([1, 2500]))
+@pytest.mark.parametrize("fault", few(["killed", "paused"]))
+def test_a_stale_view_opens_from_a_survivor_and_knows_its_age(sim, fault, count):
+    values = {f"{KEY}{number}": VALUE for number in range(count)}
+
+    async def main():
+        async with sim.connect() as db:
+            await db.update(values)
+        await asyncio.sleep(1)
+        lose(sim, 30, fault)
+        lost_at = sim.now
+        await asyncio.sleep(10)
+        async with sim.connect(fail_fast=True) as db, db.view("a/", read="stale") as view:
+            for _ in range(2):
+                assert view == values and 0 <= view.age_s - (sim.now - lost_at) < 1
+                await asyncio.sleep(5)
+            await sim.until(lambda: view.age_s < 2)
+            assert await view.wait((await db.put(KEY, 1)).rev) and view == {**values, KEY: 1}
+
+    sim.play(main())
+
+
+def test_a_stale_view_avoids_an_isolated_node_while_the_cluster_works(sim):
+    async def main():
+        isolated = sim.followers[0]
+        sim.cut_off(isolated)
+        async with sim.connect(sim.leader) as db:
+            await db.put(KEY, VALUE)
+        await asyncio.sleep(5)
+        async with sim.connect(isolated) as db, db.view("a/", read="stale") as view:
+            assert view == {KEY: VALUE} and view.age_s < 2
+
+    sim.play(main())
+
+
+def test_a_view_holds_its_fallback_until_a_node_answers(sim):
+    async def main():
+        async with sim.connect() as db:
+            await db.put(KEY, VALUE)
+        for name, down_s in zip(sim.cluster.nodes, (15, 25, 25), strict=True):
+            sim.kill(name, restart_s=down_s)
+        async with sim.connect(fail_fast=True) as db:
+            with pytest.raises(aio.Unreachable):
+                await db.view("a/", read="stale")
+            async with db.view("a/", read="stale", fallback={"a/default": 1}) as view:
+                assert view == {"a/default": 1} and view.age_s == math.inf
+                await asyncio.sleep(15)
+                assert view.age_s == math.inf  # the first node has had no leader since it started
+                await sim.until(lambda: view.age_s < 2)
+                assert view == {KEY: VALUE} and await view.wait(wait_s=0)
+
+    sim.play(main())
+
+
+@pytest.mark.parametrize("options", [{"read": True}, {"fallback": True}, {"fallback": {"banner": 1}}])
+def test_a_view_refuses_wrong_options(sim, options):
+    async def main():
+        async with sim.connect() as db:
+            with pytest.raises(aio.BadRequest, match=f"`{next(iter(options))}`"):
+                await db.view("flags/", **options)
+
+    sim.play(main())
+
+
+# Late releases
+
+
+@contextlib.asynccontextmanager
+async def leased_key(db, is_revoked=False):
+    async with contextlib.AsyncExitStack() as stack:
+        lease = await db.lease(60)
+        stack.push_async_callback(lease.revoke) if is_revoked else await stack.enter_async_context(lease)
+        await db.put("ddb/leased", 1, lease=lease)
+        yield
+
+
+@contextlib.asynccontextmanager
+async def failing_task(db):
+    await db.queue("q").put(1)
+    with contextlib.suppress(KeyError):
+        async with db.queue("q").take(ttl_s=60):
+            yield
+            raise KeyError
+
+
+HOLDERS = {
+    "lock": lambda db: db.lock("l", ttl_s=60),
+    "read lock": lambda db: db.read_lock("l", ttl_s=60),
+    "semaphore": lambda db: db.semaphore("l", 2, ttl_s=60),
+    "election": lambda db: db.election("l", ttl_s=60),
+    "party": lambda db: db.party("l", ttl_s=60),
+    "barrier": lambda db: db.barrier("l", ttl_s=60),
+    "barrier without a ttl": lambda db: db.barrier("l"),
+    "double barrier": lambda db: db.double_barrier("l", 1, ttl_s=60),
+    "lease": leased_key,
+    "revoked lease": lambda db: leased_key(db, is_revoked=True),
+    "claim": failing_task,
+}
+
+
+@pytest.mark.parametrize("fail_fast", few([False, True]))
+@pytest.mark.parametrize("holder", few(HOLDERS))
+def test_a_release_that_failed_is_finished_after_the_outage(sim, holder, fail_fast):
+    async def main():
+        async with sim.connect(fail_fast=fail_fast) as db:
+            with contextlib.suppress(aio.DdbError):
+                async with HOLDERS[holder](db):
+                    lose(sim, 20, "paused" if fail_fast else "killed")
+                    await asyncio.sleep(DECLARED_S)
+            await recovery(sim)
+            await asyncio.sleep(2)
+            assert not await db.leases() and await db.count("ddb/barrier/") == 0
+            if holder == "claim":
+                async with db.queue("q").take(wait_s=0) as task:
+                    assert task.attempt == 2
+            assert len(asyncio.all_tasks()) == 1 + fail_fast
+
+    sim.play(main())
+
+
+def test_a_late_release_leaves_the_next_holder_alone(sim):
+    """The first holder is cut off for so long that its lease expires, and another program takes the lock."""
+
+    async def main():
+        async with sim.connect() as db:
+            lock, links = db.lock("l", ttl_s=2), [("main", name) for name in sim.cluster.nodes]
+            await lock.acquire()
+            sim.cluster.network.block(links)
+            await lock.release()
+            other = sim.start(hold(), on="other")
+            await asyncio.sleep(3)
+            sim.cluster.network.unblock(links)
+            await sim.until(lambda: len(asyncio.all_tasks()) == 1)
+            assert not other.done()
+            await sim.result(other)
+
+    async def hold():
+        async with sim.connect() as db, db.lock("l"):
+            await asyncio.sleep(15)
+
+    sim.play(main())
+
+
+def test_a_pending_release_does_not_delay_close(sim):
+    async def main():
+        async with sim.connect() as db:
+            async with db.lock("l", ttl_s=60):
+                lose(sim, 60)
+            released_at = sim.now
+        assert sim.now - released_at < 0.1 and len(asyncio.all_tasks()) == 1
+
+    sim.play(main())
+
+
+# Errors
+
+
+@pytest.mark.parametrize("through_registry", few([True, False]))
+@pytest.mark.parametrize(("fault", "count"), OUTAGES)
+def test_calls_that_wait_for_a_session_report_the_real_cause(sim, fault, count, through_registry):
+    async def main():
+        options = {"exactly_once": True}
+        async with (
+            aio.connect(registry="registry:8080", **options) if through_registry else sim.connect(**options) as db
+        ):
+            await db.incr("n")
+            await asyncio.sleep(31)  # the session is too old to be used now
+            lose(sim, 60, fault, count)
+            await asyncio.sleep(2)
+            messages = []
+
+            async def keep_writing(number):
+                await asyncio.sleep(number % 3 / 100)
+                for _ in range(4):
+                    with pytest.raises(aio.DdbError) as caught:
+                        await db.incr("n")
+                    messages.append(caught.value.message)
+
+            await asyncio.gather(*map(keep_writing, range(8)))
+            if (fault, count) == ("killed", 2):
+                assert [message for message in messages if not re.search("Only 1 of 3|no known leader", message)] == []
+            wrong = ["Increase the timeout", "registry", "too many", *(["No server answered"] if count == 2 else [])]
+            assert [message for message in messages if any(text in message for text in wrong)] == []
+
+    sim.play(main())
