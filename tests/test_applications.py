@@ -2,79 +2,48 @@
 
 import contextlib
 import itertools
-import json
 import os
 import re
 import signal
 import socket
 import subprocess
-import sys
-import urllib.error
 import urllib.request
 
 import pytest
 
+from tests.support.applications import PAGE, running, shop
 from tests.support.harness import Cluster, wait
 from tests.support.manual import blocks
 from tests.support.missing_packages import needs
 from tests.support.parallel import in_parallel
-from tests.support.processes import DDB, REPOSITORY, environment
+from tests.support.processes import DDB, environment
 
-PAGE = (REPOSITORY / "docs/applications.md").read_text(encoding="utf-8")
-SHOP, MAILER, SEND_BY_SUBPROCESS, REPORTS = (program for _, program in blocks(PAGE, "py"))
+_, MAILER, SEND_BY_SUBPROCESS, REPORTS = (program for _, program in blocks(PAGE, "py"))
 UVICORN = ("-m", *re.findall(r"`(uvicorn mailer.*?)`", PAGE)[0].split())
 
 pytestmark = [pytest.mark.slow, needs("apscheduler", "fastapi", "gunicorn", "uvicorn_worker")]
 
 
-@contextlib.contextmanager
-def running(db, directory, *arguments, variables=None, **options):
-    """Run Python in a process group of its own, and kill that group at the end."""
-    env = environment(DDB_SERVER=db.servers[0], **(variables or {}))
-    command = [sys.executable, *arguments]
-    with subprocess.Popen(command, cwd=directory, env=env, start_new_session=True, **options) as process:
-        try:
-            yield process
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
-
-
 def test_the_shop_has_flags_a_rate_limit_and_idempotency_keys(client, tmp_path):
-    (tmp_path / "shop.py").write_text(SHOP, encoding="utf-8")
-    (command,) = re.findall(r"^    (gunicorn .*)", PAGE, re.MULTILINE)
+    with shop(client, tmp_path) as ask:
+        assert ask("/") == {"banner": "Welcome"} and ask("/health") == {"flags_are_current": True}
+        client.update({"flags/banner": 'Sale "🦉"', "flags/calls_a_minute": 5})
+        wait(lambda: ask("/") == {"banner": 'Sale "🦉"'}, 60, "a forked worker sees the new flag")
 
-    def ask(path, user=None, key=""):
-        headers = {"X-User": user, "Idempotency-Key": key} if user else {}
-        request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", b"" if user else None, headers)
-        try:
-            with urllib.request.urlopen(request, timeout=60) as response:
-                return json.load(response)
-        except urllib.error.HTTPError as error:
-            with error:
-                return error.code, error.headers["Retry-After"]
+        answers = []
+        in_parallel(lambda _: answers.append(ask("/orders?item=owl", "ada", "first")), range(4))
+        assert answers == [{"order": 1, "item": "owl"}] * 4
+        assert ask("/orders?item=cat", "ada", "second") == {"order": 2, "item": "cat"}
+        assert client.count("orders/") == 2 and client.get("answers/ada/first").ttl_s > 23 * 3600
 
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        _, port = listener.getsockname()
-        bind = ("--bind", f"fd://{listener.fileno()}")
-        with running(client, tmp_path, "-m", *command.split(), *bind, pass_fds=[listener.fileno()]):
-            assert ask("/") == {"banner": "Welcome"} and ask("/health") is None
-            client.update({"flags/banner": 'Sale "🦉"', "flags/calls_a_minute": 5})
-            wait(lambda: ask("/") == {"banner": 'Sale "🦉"'}, 60, "a forked worker sees the new flag")
+        def refusal():
+            answer = ask("/orders?item=cat", "ada", "second")
+            return answer if isinstance(answer, tuple) else None
 
-            answers = []
-            in_parallel(lambda _: answers.append(ask("/orders?item=owl", "ada", "first")), range(4))
-            assert answers == [{"order": 1, "item": "owl"}] * 4
-            assert ask("/orders?item=cat", "ada", "second") == {"order": 2, "item": "cat"}
-            assert client.count("orders/") == 2 and client.get("answers/ada/first").ttl_s > 23 * 3600
-
-            def refusal():
-                answer = ask("/orders?item=cat", "ada", "second")
-                return answer if isinstance(answer, tuple) else None
-
-            status, retry_after = wait(refusal, 60, "the rate limit")
-            assert status == 429 and 0 < int(retry_after) <= 61
-            assert ask("/orders?item=dog", "bob", "first")["order"] == 3
+        status, retry_after = wait(refusal, 60, "the rate limit")
+        assert status == 429 and 0 < int(retry_after) <= 61
+        assert ask("/orders?item=dog", "bob", "first")["order"] == 3
+        assert ask("/orders?item=dog", "x" * 5000, "first") == (500, None)
 
 
 @contextlib.contextmanager

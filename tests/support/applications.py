@@ -1,0 +1,58 @@
+"""Runs the programs of docs/applications.md."""
+
+import contextlib
+import json
+import os
+import re
+import signal
+import socket
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+
+from tests.support.manual import blocks
+from tests.support.processes import REPOSITORY, environment
+
+PAGE = (REPOSITORY / "docs/applications.md").read_text(encoding="utf-8")
+SHOP, *_ = (program for _, program in blocks(PAGE, "py"))
+
+
+@contextlib.contextmanager
+def running(db, directory, *arguments, variables=None, **options):
+    """Run Python in a process group of its own, and kill that group at the end."""
+    env = environment(**{"DDB_SERVER": db.servers[0], **(variables or {})})
+    command = [sys.executable, *arguments]
+    with subprocess.Popen(command, cwd=directory, env=env, start_new_session=True, **options) as process:
+        try:
+            yield process
+        finally:
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@contextlib.contextmanager
+def shop(db, directory, variables=None, program=SHOP):
+    """Serve shop.py with the manual's command.
+
+    Yields a function that requests a path, or posts to it as a `user`. That returns the response's JSON, or else its
+    status and Retry-After header.
+    """
+    (directory / "shop.py").write_text(program, encoding="utf-8")
+    (command,) = re.findall(r"^    (gunicorn .*)", PAGE, re.MULTILINE)
+
+    def ask(path, user=None, key=""):
+        headers = {"X-User": user, "Idempotency-Key": key} if user else {}
+        request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", b"" if user else None, headers)
+        try:
+            with urllib.request.urlopen(request, timeout=60) as response:
+                return json.load(response)
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code, error.headers["Retry-After"]
+
+    with socket.create_server(("127.0.0.1", 0), backlog=1024) as listener:
+        _, port = listener.getsockname()
+        arguments = ("-m", *command.split(), "--bind", f"fd://{listener.fileno()}")
+        with running(db, directory, *arguments, variables=variables, pass_fds=[listener.fileno()]):
+            yield ask
