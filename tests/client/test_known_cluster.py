@@ -1,14 +1,14 @@
 """A running client stays with the cluster that it knows, unless that was restored, or wiped at the same addresses."""
 
 import contextlib
-import shutil
+import json
 
 import pytest
 
 import ddb
 from ddb.client.transport.known_cluster import KnownCluster
 from tests.support import processes
-from tests.support.harness import Cluster, RegistryServer, wait
+from tests.support.harness import Cluster, wait
 from tests.support.timeouts import HANG_S
 
 VALUE = ['"\\', 10**30, "😀"]
@@ -47,7 +47,7 @@ def in_the_wrong_directory(cluster, directory):
     stray = Cluster(directory, 1)
     stray.registry.address, stray.nodes[0].address = cluster.registry.address, cluster.nodes[0].address
     with stray:
-        yield stray
+        yield
 
 
 def outcome(do, call):
@@ -71,7 +71,7 @@ def test_clients_refuse_an_empty_cluster_at_a_members_address(do, tmp_path):
             do(db.put("k", VALUE, repeat=True, timeout_s=HANG_S))
         view, watch = do(clients[0].view("k")), do(clients[0].watch("k"))
         power_cut(cluster)
-        with in_the_wrong_directory(cluster, tmp_path / "elsewhere") as stray:
+        with in_the_wrong_directory(cluster, tmp_path / "elsewhere"):
             for db in clients:
                 for call in (
                     lambda db=db: db.put("k", "lost", timeout_s=0.3),
@@ -82,15 +82,12 @@ def test_clients_refuse_an_empty_cluster_at_a_members_address(do, tmp_path):
                     lambda db=db: "a new cluster answers there" in str(outcome(do, lambda: db.get("k", timeout_s=0.3)))
                 )
             assert do(clients[0].status(at=n1.address))["keys"] == 0 and view == {"k": VALUE}
-            for node in (n2, n3):
-                node.registry = RegistryServer("nowhere", tmp_path / "nowhere")  # the stray registry would stop them
-                node.registry.address = n1.address
-                node.start()
+            n2.start()
+            n3.start()
             for db in clients:
                 assert do(db.get("k", None, timeout_s=HANG_S)) == VALUE
             written = do(clients[0].put("k", 1, repeat=True, timeout_s=HANG_S))
             assert do(view.wait(written.rev)) and view == {"k": 1} and do(watch.wait(HANG_S)).value == 1
-            assert stray.nodes[0].status()["keys"] == 0
 
 
 @pytest.mark.slow
@@ -122,18 +119,17 @@ def test_clients_follow_a_cluster_that_was_wiped_or_restored(do, tmp_path, how):
 
 
 @pytest.mark.slow
-def test_a_late_release_spares_the_lease_with_the_same_id_in_a_wiped_cluster(tmp_path):
-    with Cluster(tmp_path, 1, registry=False) as cluster:
-        (node,), db = cluster.nodes, cluster.client()
+@pytest.mark.parametrize("route", ["address", "socket"])
+def test_a_late_release_spares_the_lease_with_the_same_id_in_a_wiped_cluster(tmp_path, route):
+    with Cluster(tmp_path, 1, registry=False) as cluster, ddb.connect(getattr(cluster.nodes[0], route)) as db:
+        (node,) = cluster.nodes
         lease = db.lease(600)
         node.wipe()
         lease.give_back(timeout_s=0.1)
-        own_address, node.address = node.address, "127.0.0.1:0"  # prepare the new cluster where the client can't see it
-        node.start()
-        with ddb.connect(node.address, timeout_s=HANG_S) as other:
-            assert lease.id in [other.lease(600).id for _ in range(lease.id)]
-        node.kill()
-        node.address = own_address
+        (tmp_path / "new").mkdir()
+        with Cluster(tmp_path / "new", 1, registry=False) as new:  # prepared where the client can't see it
+            assert lease.id in [new.client().lease(600).id for _ in range(lease.id)]
+        new.nodes[0].directory.rename(node.directory)
         node.start()
         wait(lambda: not db._late_releases._releases)
         assert lease.id in [one.id for one in db.leases(timeout_s=HANG_S)]
@@ -142,14 +138,14 @@ def test_a_late_release_spares_the_lease_with_the_same_id_in_a_wiped_cluster(tmp
 @pytest.mark.slow
 def test_the_members_in_admin_ddb_are_used_if_the_registry_lists_no_nodes(tmp_path):
     with Cluster(tmp_path, 1, secure=True) as cluster:
-        registry, admin = cluster.registry, tmp_path / "admin.ddb"
-        wait(lambda: cluster.nodes[0].address in (registry.directory / "admin.ddb").read_text())
-        shutil.copy(registry.directory / "admin.ddb", admin)
+        registry, admin = cluster.registry, cluster.registry.directory / "admin.ddb"
+        wait(lambda: cluster.nodes[0].address in admin.read_text())
         registry.kill()
         registry.address = "127.0.0.1:0"  # the node doesn't know the new address
         registry.start()
         assert registry.ask(op="nodes")["nodes"] == []
-        done = processes.run("ddb.tools.cli.main", "count", "--credentials", registry.directory / "admin.ddb")
-        assert done.returncode == 0, done.stderr
-        status = processes.run("ddb.tools.cli.main", "status", "--credentials", registry.directory / "admin.ddb")
-        assert status.returncode == 0 and b"leader" in status.stdout
+        moved = json.loads(admin.read_text()) | {"servers": [f"registry={registry.address}"]}
+        admin.write_text(json.dumps(moved))  # as if its host name had stayed the same
+        for command, output in (("count", b"0"), ("status", b"leader")):
+            done = processes.run("ddb.tools.cli.main", command, "--credentials", admin)
+            assert done.returncode == 0 and output in done.stdout, done.stderr

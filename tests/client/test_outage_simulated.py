@@ -266,9 +266,25 @@ def test_a_view_holds_its_fallback_until_a_node_answers(sim):
             async with db.view("a/", read="stale", fallback={"a/default": 1}) as view:
                 assert view == {"a/default": 1} and view.age_s == math.inf
                 await asyncio.sleep(15)
-                assert view.age_s == math.inf  # the first node has had no leader since it started
+                assert view == {"a/default": 1}  # the first node is back, but has no snapshot
+                with pytest.raises(aio.NoLeader, match="just started"):
+                    await db.view("a/", read="stale")
                 await sim.until(lambda: view.age_s < 2)
                 assert view == {KEY: VALUE} and await view.wait(wait_s=0)
+
+    sim.play(main())
+
+
+def test_a_view_from_a_restarted_nodes_snapshot_has_an_unknown_age(sim):
+    async def main():
+        survivor = sim.leader
+        async with sim.connect() as db:
+            await db.put(KEY, VALUE)
+            await db.call({"op": "snapshot"}, at=sim.address(survivor))
+        for name in sim.cluster.nodes:
+            sim.kill(name, restart_s=1 if name == survivor else 60)
+        async with sim.connect() as db, db.view("a/", read="stale") as view:
+            assert view == {KEY: VALUE} and view.age_s == math.inf
 
     sim.play(main())
 

@@ -63,7 +63,7 @@ class OutageMonitor:
 
     async def _run(self, background: Background) -> None:
         availability, cluster = self._availability, self._connections.cluster
-        while self._client() is not None:
+        while self._client() is not None and not cluster.closed:
             began_at = time.monotonic()
             if began_at >= availability.monitored_until:  # the cluster may have worked while nobody looked
                 availability.failing_since = -math.inf

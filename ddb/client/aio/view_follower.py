@@ -26,10 +26,9 @@ from ddb.client.aio.watch import Feed
 from ddb.client.results import Columns, Event
 from ddb.client.runtime.aio import Background, Closing, Monitor, can_start_background, close_with
 from ddb.client.transport.aio_connections import Connections
-from ddb.client.transport.availability import EMPTY_READ
 from ddb.client.transport.timeouts import BACKOFF_MAX_S, LOOK_S, brief_s, countdown
 from ddb.client.values import to_wire
-from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge, Unauthorized, Unreachable
+from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, NoLeader, TooLarge, Unauthorized, Unreachable
 from ddb.state.commands import SCAN_BYTES_MAX, SCAN_LIMIT_MAX
 from ddb.util.clock import now
 
@@ -245,6 +244,8 @@ class Follower:
         asked_at = now()
         request = requests.columns(self.prefix, limit=SCAN_LIMIT_MAX) | consistency
         page, lag_s = await self._ask(request, lambda reply: (results.columns(reply), reply.get("lag", 0)), left_s())
+        if lag_s is None and not page.rev:  # its copy would wrongly say that there are no keys
+            raise NoLeader("The node that answers has just started, and can't load its data without a majority.")
         fresh_at = -math.inf if lag_s is None else asked_at - lag_s
         snapshot = Snapshot({}, {}, 0, page.rev, cluster_id, fresh_at).with_page(page)
         if not page.more:
@@ -274,17 +275,20 @@ class Follower:
         return snapshot
 
     async def _consistency(self, left_s: float | None) -> dict[str, Any]:
-        """The fields for reads that may be stale. Use that only if no majority answers soon, because a node that has
-        just started may have very old data."""
+        """The fields that make the first load stale, or none if a majority answers soon. A stale read is the second
+        choice, because a node that has just started may have very old data."""
         wait_s = brief_s(self._connections.cluster.round_trip_s())
         try:
-            await self._connections.call(EMPTY_READ, None, wait_s if left_s is None else min(wait_s, left_s / 2))
+            await self._latest_rev(wait_s if left_s is None else min(wait_s, left_s / 2))
         except DdbError:
             return {"read": "stale"}
         return {}
 
     async def _ask(self, request: dict[str, Any], read: Callable[[dict[str, Any]], T], timeout_s: float | None) -> T:
         return results.read(request, read, await self._connections.call(request, None, timeout_s))
+
+    async def _latest_rev(self, timeout_s: float) -> int:
+        return await self._ask(requests.ranged("scan", self.prefix, limit=1, keys_only=True), results.rev, timeout_s)
 
     async def _cluster_id(self, timeout_s: float | None) -> object:
         return await self._ask({"op": "status"}, lambda reply: reply.get("cluster"), timeout_s)
@@ -361,8 +365,7 @@ class Follower:
                 snapshot = await self._caught_up(snapshot, timeout_s)
             if (asked_at := now()) >= confirm_at:
                 confirm_at = asked_at + CONFIRM_S
-                request = requests.ranged("scan", self.prefix, limit=1, keys_only=True)
-                rev = await self._ask(request, results.rev, timeout_s)
+                rev = await self._latest_rev(timeout_s)
                 if rev < snapshot.rev:
                     raise Compacted("The cluster was rolled back to an earlier revision.")
                 reported.append((rev, asked_at))

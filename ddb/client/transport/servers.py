@@ -198,8 +198,8 @@ class ClusterView:
     def introduce(self, address: str, pong: Mapping[str, Any]) -> None:
         """Record what the node at `address` has said in the handshake: its own address, the members, and its election
         timeout."""
-        if self.known.id is not None and pong.get("cluster") == self.known.id:
-            self.known.update(self.known.id, _addresses(pong.get("addresses", ())))
+        if (id := pong.get("cluster")) is not None and (id == self.known.id or is_local(address)):
+            self.known.update(id, _addresses(pong.get("addresses", ())))
         self.own_addresses[address] = next(iter(_addresses([pong.get("address")])), address)
         if isinstance(pong.get("members"), int):
             self.members = pong["members"]
