@@ -5,6 +5,8 @@ import threading
 import pytest
 
 import ddb
+from ddb.tools.admin.cluster_status import LAG_MAX_S
+from tests.support import processes
 from tests.support.forks import in_child
 from tests.support.harness import Cluster, wait
 from tests.support.timeouts import HANG_S
@@ -42,6 +44,17 @@ def test_another_clients_read_settles_a_write_that_timed_out(tmp_path):
                     follower.cont()
                 seen = reader.get(key, 0)
                 assert writer.incr(key).value == seen + 1
+
+
+def test_status_reports_no_majority_if_the_leader_and_a_follower_are_frozen(tmp_path):
+    with Cluster(tmp_path, 3) as cluster:
+        leader, (follower, survivor) = cluster.leader(), cluster.followers()
+        wait(lambda: survivor.status()["lag"] is not None)
+        follower.stop_signal()
+        leader.stop_signal()
+        wait(lambda: survivor.status()["lag"] > LAG_MAX_S)
+        done = processes.ddb(survivor.address, "status")
+        assert done.returncode == 5 and "There is no majority" in done.stdout + done.stderr
 
 
 def test_a_forked_child_notices_an_outage_and_its_end(tmp_path):

@@ -19,6 +19,7 @@ from ddb.tools.admin import links
 from ddb.util.plural import plural
 from ddb.util.terminal import aligned, paint
 
+LAG_MAX_S: Final = 5.0  # a follower that lags more than this is no evidence that its leader works
 TIMEOUT_S: Final = 1.0
 ASKED_AT_ONCE_MAX: Final = 32
 _BOLD_GREEN: Final = "\x1b[1;32m"
@@ -153,7 +154,8 @@ def leader_of(views: Sequence[View]) -> View | None:
 def unreached_leader(views: Sequence[View]) -> View | None:
     """The leader, if it gives us no status although the other members report a connection to it. Otherwise None."""
     followers = [view.status for view in views if view.status is not None and view.status.get("leader")]
-    if not followers or leader_of(views) is not None:
+    # A frozen leader stays connected, but confirms no read. Without a majority, no other node replaces it.
+    if leader_of(views) is not None or all((status.get("lag") or 0) > LAG_MAX_S for status in followers):
         return None
     newest = max(followers, key=lambda status: status["term"])
     address = newest["leader"]["address"]
