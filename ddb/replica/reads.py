@@ -345,6 +345,9 @@ class Reads:
         if lag_s > max_lag_s:
             waiter.fail(NoLeader(f"This node's data may be more than {max_lag_s} s out of date; try another node."))
             return 0
+        if not self._machine.applied and self._state.raft.log.last_index:  # it would say that no key exists
+            waiter.fail(NoLeader("This node has just started, and loads its data only once there is a leader."))
+            return 0
         lag = b'"lag":null' if lag_s == float("inf") else b'"lag":%.3f' % lag_s
         return self._answer(command, waiter, lag, is_stale=True)
 
