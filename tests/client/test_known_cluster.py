@@ -104,6 +104,7 @@ def test_clients_follow_a_cluster_that_was_wiped_or_restored(do, tmp_path, how):
             do(db.put("k", "saved", repeat=True, timeout_s=HANG_S))
         assert processes.ddb(n1.address, "backup", str(tmp_path / "b.db")).returncode == 0
         do(db.put("k", "lost", repeat=True, timeout_s=HANG_S))
+        watch = do(clients[0].watch("k"))
         for server in cluster.servers:
             server.wipe()
         cluster.registry.remember_no_cluster()
@@ -116,6 +117,8 @@ def test_clients_follow_a_cluster_that_was_wiped_or_restored(do, tmp_path, how):
             n1.start()
         for db in clients:
             assert do(db.get("k", None, timeout_s=HANG_S)) == ("saved" if how == "restored" else None)
+        with pytest.raises(ddb.Compacted):
+            do(watch.wait(HANG_S))
 
 
 @pytest.mark.slow

@@ -114,6 +114,22 @@ def test_a_failover_fails_no_call(sim, fault, round_trip_s, after_s):
     sim.play(main())
 
 
+@pytest.mark.parametrize(("fault", "count"), OUTAGES)
+def test_calls_that_already_wait_for_other_programs_fail_fast_too(sim, fault, count):
+    async def main():
+        async with sim.connect(fail_fast=True) as db:
+            await db.lock("l", ttl_s=60).acquire()
+            await db.barrier("b", ttl_s=60).hold()
+            calls = [db.lock("l", ttl_s=60).acquire, db.barrier("b").wait, db.queue("q").get]
+            waiters = [asyncio.create_task(works(call)) for call in calls]
+            await asyncio.sleep(1)
+            lose(sim, 60, fault, count)
+            await asyncio.sleep(DECLARED_S + 0.3)
+            assert [waiter.result() for waiter in waiters] == [False] * 3
+
+    sim.play(main())
+
+
 def test_without_the_option_a_call_waits_for_its_whole_timeout(sim):
     async def main():
         async with sim.connect() as db:
@@ -267,8 +283,9 @@ def test_a_view_holds_its_fallback_until_a_node_answers(sim):
                 assert view == {"a/default": 1} and view.age_s == math.inf
                 await asyncio.sleep(15)
                 assert view == {"a/default": 1}  # the first node is back, but has no snapshot
-                with pytest.raises(aio.NoLeader, match="just started"):
-                    await db.view("a/", read="stale")
+                async with sim.connect(sim.cluster.nodes[0], discover=False) as other:
+                    with pytest.raises(aio.NoLeader, match="just started"):
+                        await other.get(KEY, read="stale", timeout_s=1)
                 await sim.until(lambda: view.age_s < 2)
                 assert view == {KEY: VALUE} and await view.wait(wait_s=0)
 

@@ -13,7 +13,7 @@ from ddb.client.aio.core import Core
 from ddb.client.aio.leases import Lease
 from ddb.client.aio.plain_queue import PlainQueue
 from ddb.client.aio.queue_claim import ClaimLease
-from ddb.client.aio.recipe import POLL_S, ExactlyOnceRecipe, outlast_outage
+from ddb.client.aio.recipe import POLL_S, ExactlyOnceRecipe, outlast_outage, waiting_s
 from ddb.client.aio.watch import DirectWatch
 from ddb.client.requests import given
 from ddb.client.results import Item, ScanResult
@@ -145,7 +145,9 @@ class QueueLine(ExactlyOnceRecipe):
         """Wait until a node tells this consumer of a free item (service/idle_workers.py), or until the `deadline`."""
         async with await self._db._open_watch(DirectWatch, self.request("watch"), None, self._db.timeout_s) as watch:
             look_at = now() + POLL_S
-            while deadline.wait_s and not watch.closed and not await watch.wait(min(deadline.wait_s, POLL_S)):
+            while deadline.wait_s and not watch.closed:
+                if await watch.wait(min(deadline.wait_s, waiting_s(self._db))):
+                    return
                 if now() >= look_at:
                     await outlast_outage(self._db, self.prefix, deadline)
                     look_at = now() + POLL_S

@@ -166,8 +166,8 @@ class View(Mapping[str, Any]):
     @property
     def age_s(self) -> float:
         """An upper bound on staleness, in seconds. The view includes every write acknowledged longer ago than this. It
-        normally stays below about 2 and grows during an outage. It is infinite while the view holds its `fallback`, or
-        the copy of a node that has had no leader since it started."""
+        normally stays below about 2 and grows during an outage. It is infinite if the age is unknown, for example
+        while the view holds its `fallback`."""
         self._follower.resume()
         return now() - self._follower.snapshot.fresh_at
 

@@ -16,7 +16,7 @@ from ddb.client.generated.core import Core
 from ddb.client.generated.leases import Lease
 from ddb.client.generated.plain_queue import PlainQueue
 from ddb.client.generated.queue_claim import ClaimLease
-from ddb.client.generated.recipe import POLL_S, ExactlyOnceRecipe, outlast_outage
+from ddb.client.generated.recipe import POLL_S, ExactlyOnceRecipe, outlast_outage, waiting_s
 from ddb.client.generated.watch import DirectWatch
 from ddb.client.requests import given
 from ddb.client.results import Item, ScanResult
@@ -148,7 +148,9 @@ class QueueLine(ExactlyOnceRecipe):
         """Wait until a node tells this consumer of a free item (service/idle_workers.py), or until the `deadline`."""
         with self._db._open_watch(DirectWatch, self.request("watch"), None, self._db.timeout_s) as watch:
             look_at = now() + POLL_S
-            while deadline.wait_s and not watch.closed and not watch.wait(min(deadline.wait_s, POLL_S)):
+            while deadline.wait_s and not watch.closed:
+                if watch.wait(min(deadline.wait_s, waiting_s(self._db))):
+                    return
                 if now() >= look_at:
                     outlast_outage(self._db, self.prefix, deadline)
                     look_at = now() + POLL_S

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import math
+import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, ClassVar, Final, Self, TypeVar
 
@@ -27,7 +28,7 @@ from ddb.client.runtime.threads import (
     Monitor,
     sleep,
 )
-from ddb.client.transport.timeouts import SECONDS_MAX, Deadline
+from ddb.client.transport.timeouts import LOOK_S, SECONDS_MAX, Deadline
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost, Timeout
 from ddb.util.clock import now
 
@@ -53,12 +54,20 @@ def putting(key: str) -> Iterator[None]:
         raise LockLost(f"The lease for {key} has expired or been revoked.") from None
 
 
+def waiting_s(db: Core) -> float:
+    """How long a waiter may sleep before it calls this again. With `fail_fast`, an outage raises an error."""
+    availability = db._cluster.availability
+    availability.require(time.monotonic())
+    return POLL_S if availability.resume_monitor is None else LOOK_S
+
+
 def outlast_outage(db: Core, prefix: str, deadline: Deadline) -> None:
     """Wait until the cluster answers a read of `prefix`. A waiter calls this when its watch has been quiet, because an
     outage may be the reason, and its next request would then fail. Raises the last error after OUTAGE_S, or at the
     `deadline`."""
     end_at = now() + OUTAGE_S
     while deadline.wait_s:
+        db._cluster.availability.require(time.monotonic())
         try:
             db.get(prefix)
             return
@@ -150,7 +159,7 @@ class Recipe:
                     self._waiting[deadline] = watch
                 while not watch.closed:
                     left_s = min(deadline.wait_s, end_at - now(), SECONDS_MAX if lease is None else lease.remaining_s)
-                    event = watch.wait(max(left_s, 0.0))
+                    event = watch.wait(min(max(left_s, 0.0), waiting_s(self._db)))
                     if event is None and left_s <= 0:
                         break
                     if event is not None and wanted(event):

@@ -31,7 +31,7 @@ from ddb.client.runtime.threads import Background, Closing, Monitor, can_start_b
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.timeouts import BACKOFF_MAX_S, LOOK_S, brief_s, countdown
 from ddb.client.values import to_wire
-from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, NoLeader, TooLarge, Unauthorized, Unreachable
+from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge, Unauthorized, Unreachable
 from ddb.state.commands import SCAN_BYTES_MAX, SCAN_LIMIT_MAX
 from ddb.util.clock import now
 
@@ -247,8 +247,6 @@ class Follower:
         asked_at = now()
         request = requests.columns(self.prefix, limit=SCAN_LIMIT_MAX) | consistency
         page, lag_s = self._ask(request, lambda reply: (results.columns(reply), reply.get("lag", 0)), left_s())
-        if lag_s is None and not page.rev:  # its copy would wrongly say that there are no keys
-            raise NoLeader("The node that answers has just started, and can't load its data without a majority.")
         fresh_at = -math.inf if lag_s is None else asked_at - lag_s
         snapshot = Snapshot({}, {}, 0, page.rev, cluster_id, fresh_at).with_page(page)
         if not page.more:

@@ -263,6 +263,7 @@ class Feed:
         self._discovery_error: DdbError | None = None  # why the last request for the nodes' addresses failed
         self._stream: Stream | None = None
         self._waiting_bytes = 0
+        self._cluster_id: object = None  # the cluster to which `next_rev` refers
 
     def start(self) -> None:
         """Start the background thread that receives the changes, or restart it after a fork or in another event loop."""
@@ -416,6 +417,11 @@ class Feed:
         the revision in that reply. A watch that resumes keeps its own position."""
         if not first_reply["ok"]:
             raise error_of(address, first_reply)
+        # A cluster that was wiped counts its revisions from 1 again, so resuming there would skip changes. A queue's
+        # worker only waits for a call, which has no revision to resume from.
+        if self._cluster_id not in (None, self.cluster.known.id) and "queue" not in self._request:
+            raise Compacted("Another cluster has replaced the one that was watched. Read the keys again.", oldest=1)
+        self._cluster_id = self.cluster.known.id
         with self.state.lock:
             if self.next_rev is None:
                 self.next_rev = int(first_reply["rev"]) + 1

@@ -65,8 +65,8 @@ class Availability:
         if not self.is_down(now) or (not needs_majority and any(map(is_answer, self.failures(now).values()))):
             return None
         return type(self.cause)(
-            f"The cluster has been unavailable for {now - self.failing_since:.0f} s, so this call did not wait "
-            f"(`fail_fast`). {self.cause.message}"
+            f"The cluster has been unavailable for {now - self.failing_since:.0f} s, so calls fail without "
+            f"waiting for it (`fail_fast`). {self.cause.message}"
         )
 
     def require(self, now: float) -> None:
