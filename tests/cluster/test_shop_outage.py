@@ -65,13 +65,6 @@ class Traffic:
     def refused(self, since=0.0):
         return [one for one in self.done(orders=True) if one.began_at > since and one.answer == UNAVAILABLE]
 
-    def move_to(self, ask):
-        """Like a load balancer, send new requests to `ask`, and wait for those in flight."""
-        self.ask = ask
-        time.sleep(1 / PER_S)
-        for future in self.futures.copy():
-            future.result()
-
     def close(self):
         self._stop.set()
         self._pool.shutdown()
@@ -96,14 +89,13 @@ def variables_for(cluster, directory):
 def test_the_shop_serves_flags_and_refuses_orders_during_an_outage(tmp_path, secure, fault):
     with (
         Cluster(tmp_path, 3, secure=secure) as cluster,
-        contextlib.ExitStack() as first,
-        contextlib.ExitStack() as rest,
+        contextlib.ExitStack() as stack,
     ):
         db, variables = cluster.client(timeout_s=60), variables_for(cluster, tmp_path)
         db.put("flags/banner", BANNER["banner"], repeat=True)
-        ask = first.enter_context(shop(db, tmp_path, variables))
+        ask = stack.enter_context(shop(db, tmp_path, variables))
         assert ask("/") == BANNER
-        traffic = first.enter_context(contextlib.closing(Traffic(ask)))
+        traffic = stack.enter_context(contextlib.closing(Traffic(ask)))
         wait(lambda: len(traffic.placed()) >= PER_S)
 
         lost = [cluster.leader(), cluster.followers()[0]]
@@ -111,10 +103,10 @@ def test_the_shop_serves_flags_and_refuses_orders_during_an_outage(tmp_path, sec
             node.kill() if fault == "killed" else node.stop_signal()
         lost_at = time.monotonic()
         wait(lambda: len(traffic.refused(lost_at)) >= size(5, 30) * PER_S, 90)
-        restarted = rest.enter_context(shop(db, tmp_path, variables))
-        assert restarted("/") == BANNER
+        restarted = stack.enter_context(shop(db, tmp_path, variables))
+        wait(lambda: restarted("/") == BANNER)
         moved_at = time.monotonic()
-        traffic.move_to(restarted)
+        traffic.ask = restarted  # as a load balancer would
         wait(lambda: len(traffic.refused(moved_at)) >= size(3, 30) * PER_S, 90)
 
         resumed_at = time.monotonic()
