@@ -87,10 +87,7 @@ def variables_for(cluster, directory):
 @pytest.mark.parametrize("fault", ["killed", "silent"])
 @pytest.mark.parametrize("secure", [False, True], ids=["open", "secured"])
 def test_the_shop_serves_flags_and_refuses_orders_during_an_outage(tmp_path, secure, fault):
-    with (
-        Cluster(tmp_path, 3, secure=secure) as cluster,
-        contextlib.ExitStack() as stack,
-    ):
+    with Cluster(tmp_path, 3, secure=secure) as cluster, contextlib.ExitStack() as stack:
         db, variables = cluster.client(timeout_s=60), variables_for(cluster, tmp_path)
         db.put("flags/banner", BANNER["banner"], repeat=True)
         ask = stack.enter_context(shop(db, tmp_path, variables))

@@ -64,6 +64,7 @@ class Writes(Workload):
         Scenario(kinds=("outage",), timeouts_s=(1.0, 5.0)),
         FAR_FAILOVER,
         Scenario(kinds=("slow disks",), timeouts_s=(1.0,)),
+        Scenario(kinds=("outage",), timeouts_s=(1.0,), discovering=0.0),
     )
 
     def begin(self) -> None:
@@ -95,8 +96,8 @@ class Writes(Workload):
         key = _key(me.name)
         kind = me.rng.choice(["put", "put", "repeat", "delete_prefix", "get"])
         size = me.rng.choice(self.sizes)
-        if self._unsettled(me):
-            kind = "get"  # as the manual advises
+        if kind == "put" and self._unsettled(me):
+            kind = "get"  # as the manual advises; other writes go ahead, so that an outage still sees some
         if not self.run.scenario.kinds and me.rng.random() < 0.1:
             await self._burst(me)
         elif kind == "get":

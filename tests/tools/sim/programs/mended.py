@@ -83,18 +83,18 @@ MENDED = dict(
             "ddb.client.aio.session_pool:SessionPool._open", "more = [OPEN] * (", "more = [] * (",
         ),
         _mended(
-            "fixed-limits", 220, program.SUCCEEDS,
+            "fixed-limits", 230, program.SUCCEEDS,
             "the first question to a node has one second, however far that is, so a far client never writes",
             TRANSPORT + "probes:_ask",
             "silence_s, call.deadline_at,", "silence_s, min(call.now() + 1.0, call.deadline_at),",
         ),
         _mended(
-            "shared-line", 0, keys.SENT_ONCE,
+            "shared-line", 60, keys.SENT_ONCE,
             "large writes that share a thin line all come too late, and are sent again",
             "ddb.client.transport.deadlines:Pace.expiry", "BURST * sharing", "0",
         ),
         _mended(
-            "hidden-cause", 720, program.CAUSE,
+            "hidden-cause", 330, program.CAUSE,
             "the refusal of a last attempt that came too late hides that there is no leader",
             TRANSPORT + "final_error:clearer", 'if earlier is not None and "resend" in latest.fields:', "if False:",
         ),
