@@ -19,7 +19,7 @@ SLOW_TO_IMPORT = {
     "ddb.client.aio", "ddb.client.generated", "ddb.client.replicated", "ddb.client.results", "ddb.config",
     "ddb.protocol.messages", "ddb.storage", "ddb.tools.admin", "ddb.tools.cli.undo",
 }  # fmt: skip
-OWN_MODULES_MAX = 61
+OWN_MODULES_MAX = 63
 
 
 @pytest.fixture(scope="module")

@@ -404,7 +404,7 @@ def test_a_confirmed_read_never_sees_an_older_snapshot_that_was_installed_meanwh
 def test_a_queued_stale_read_served_from_a_new_snapshot_reports_an_unknown_lag(member):
     make_busy(member)
     asked = read_stale(member, LARGE_GET)
-    member.replica.restored(StateMachine(MemoryTable()))
+    member.replica.restored(StateMachine(MemoryTable(), 1))
     member.flush()
     assert (asked.body["found"], asked.body["lag"]) == (False, None)
 
