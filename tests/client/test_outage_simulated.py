@@ -1,4 +1,4 @@
-"""What an outage does to a program, on simulated time: failing fast, views that open, late releases and errors."""
+"""Programs during an outage, on simulated time: failing fast, opening views, late releases and errors."""
 
 import asyncio
 import contextlib

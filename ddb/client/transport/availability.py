@@ -28,7 +28,7 @@ ANSWER_KEPT_S: Final = 2.0  # a timeout doesn't replace a failure that is this r
 
 
 class Availability:
-    """What the calls of one client have found out lately."""
+    """The recent successes and failures of one client's calls."""
 
     def __init__(self) -> None:
         self.served_at = -math.inf  # when a majority last served a call
