@@ -137,6 +137,19 @@ def test_the_shop_serves_flags_and_refuses_orders_during_an_outage(tmp_path, sec
     )
 
 
+def test_the_shop_asks_the_caller_to_retry_an_order_that_keeps_conflicting(tmp_path):
+    """After an outage, the orders that were waiting all compete for the next number, and one of them may never win."""
+    write = 'tx.put("last_order", answer["order"])'
+    contended = SHOP.replace(write, f'{write}; "rival" in db and db.incr("last_order")')
+    with Cluster(tmp_path, 1, registry=False) as cluster:
+        db = cluster.client()
+        db.put("rival", True)
+        with shop(db, tmp_path, program=contended) as ask:
+            assert order(ask, "ann") == UNAVAILABLE and db.count("orders/") == 0
+            db.delete("rival")
+            assert order(ask, "ann") == {"order": db["last_order"], "item": "owl"}
+
+
 def test_the_shop_starts_with_its_defaults_and_serves_pages_while_orders_wait(tmp_path):
     """Orders wait for an hour here, so they occupy all threads, as they do in the first seconds of an outage."""
     patient = SHOP.replace("fail_fast=True", "timeout_s=3600").replace("fallback={}", "fallback={}, timeout_s=1")
