@@ -14,6 +14,8 @@ import pytest
 import ddb
 from ddb import aio, errors
 from ddb.client.generated.client import Client
+from ddb.protocol.grammar import QUEUE_LEVEL
+from ddb.replica.writes import NEEDS_UPGRADE
 from tests.support.alone import proc
 from tests.support.either_client import Program, aio_of, client_of
 from tests.support.fake_server import WATCH_HEAD, FakeLeases, FakeServer, failure, frames, watch_stream
@@ -114,6 +116,28 @@ def test_an_item_that_can_not_be_put_back_is_named_in_a_warning(
     do(db.close())
     item = key if removal == "txn" else "an item"  # only the lost reply says which one the cluster has chosen
     assert caplog.text.count(f"{item} of the queue 'q' may be lost") == 1
+
+
+@pytest.mark.parametrize(("refusal", "warnings"), [(NEEDS_UPGRADE, 0), ("Invalid.", 1)], ids=["too new", "other"])
+def test_a_get_that_is_too_new_for_the_cluster_can_not_have_lost_an_item(
+    do: Program, relay: Relay, client: Client, caplog: pytest.LogCaptureFixture, refusal: str, warnings: int
+) -> None:
+    def answer(request: Message) -> Message:
+        if request["op"] != "queue_get":
+            return relay.passed_on(request)
+        is_first = relay.ops.count("queue_get") == 1  # `lose_reply` discards that reply
+        return {"ok": True} if is_first else failure("bad_request", message=refusal)
+
+    client.queue("q").put(VALUE)
+    relay.pong.update(clock=0, newest_level=QUEUE_LEVEL)
+    relay.answer = answer
+    db = do.connect(relay.address, discover=False, exactly_once=True)
+    lose_reply(db, "queue_get")
+    with pytest.raises(errors.Timeout):
+        do(db.queue("q").get(wait_s=0))
+    do(db.close())
+    assert caplog.text.count("may be lost") == warnings
+    assert client.queue("q").get(wait_s=0) == VALUE
 
 
 def test_close_removes_a_persistent_barrier_left_by_a_failed_hold(
