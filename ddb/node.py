@@ -26,8 +26,8 @@ from ddb import web, wire
 from ddb.cluster import advice
 from ddb.cluster.advertising import Advertising
 from ddb.cluster.cluster import Application, Cluster
+from ddb.cluster.data_reuse import Unused, check_reuse
 from ddb.cluster.identity import NodeIdentity, default_name
-from ddb.cluster.leftovers import Unused, check_leftovers
 from ddb.cluster.readiness import Readiness
 from ddb.cluster.repair import member_after_repair, set_data_aside
 from ddb.config import NodeSettings, end_on_signals, node_settings
@@ -98,7 +98,7 @@ class Node:
         engine = Engine(name, data, settings, system, self._send, self._transfer_leadership)
         opened.callback(engine.close)
         raft = engine.replica.raft
-        check_leftovers(settings, data, system.disk, raft, advertising, server.addresses)
+        check_reuse(settings, data, system.disk, raft, advertising, server.addresses)
         identity = advertising.identity(name, server.addresses, port, raft.config, started_at)
         if settings.insecure and identity.requires_tls(raft.config):
             log.warning("--insecure has no effect because %s belongs to a secured cluster.", data.path)

@@ -4,7 +4,7 @@ The other node is admitted only if it:
 - holds the certificate of the machine that it claims to be,
 - wanted to reach this node, and not one that had this address before,
 - belongs to this cluster or to none, and was not removed,
-- would not open a private cluster to the network (mistakes.py),
+- would not open a private cluster to the network (join_problems.py),
 - runs a compatible version (upgrades.py), and does not run on a copy or an old backup of a member's data
   (incarnations.py).
 
@@ -126,7 +126,7 @@ class Admission:
                 f"Node {name!r} is waiting for the registry or a majority of the voters to confirm that "
                 f"{introduction['name']!r} may connect."
             )
-        if self._contacts.discovery is not None and "former" in (self._identity.data.identity.founding or ()):
+        if self._contacts.discovery is not None and self._identity.data.identity.former:
             # This node's data may be older than the removal of a machine, and only the registry knows of that.
             raise ShuttingDown(f"Node {name!r} can't accept peers until the registry switches to its new cluster.")
 

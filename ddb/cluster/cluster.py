@@ -6,7 +6,7 @@
 | advertising.py | With which address does it start? |
 | own_address.py | Does that address work? |
 | renewal.py | Does its certificate cover that address? |
-| leftovers.py | Is its data from an earlier try safe to serve? |
+| data_reuse.py | Is its data from an earlier try safe to serve? |
 | removals.py | Who was removed? |
 | contacts.py | Whom should it connect to? |
 | autopilot.py | How are the members, and who should vote or lead? |
@@ -14,7 +14,7 @@
 | admission.py | May a node that introduces itself be heard? |
 | founding.py | Should this node found a cluster? |
 | fence.py | Was it restored while the old cluster still works? |
-| mistakes.py | Do its options keep it, or others, from joining? |
+| join_problems.py | Do its options keep it, or others, from joining? |
 | waiting.py | What does it wait for, if it can't serve? |
 | departure.py | How does it leave? |
 
@@ -35,13 +35,13 @@ from ddb.cluster import upgrades
 from ddb.cluster.admission import Admission
 from ddb.cluster.autopilot import Autopilot, timeouts_for
 from ddb.cluster.contacts import Contacts
+from ddb.cluster.data_reuse import is_unused
 from ddb.cluster.departure import Departure
 from ddb.cluster.fence import Fence
 from ddb.cluster.founding import Founder
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.incarnations import Incarnations
-from ddb.cluster.leftovers import is_unused
-from ddb.cluster.mistakes import Mistakes
+from ddb.cluster.join_problems import JoinProblems
 from ddb.cluster.own_address import OwnAddress
 from ddb.cluster.removals import Removals
 from ddb.cluster.renewal import Renewal
@@ -144,7 +144,9 @@ class Cluster:
         self._renewal = Renewal(identity, self.peers, discovery, system.this_host, self._own_address.adopt)
         if discovery is not None:
             discovery.on_open = self._own_address.on_open
-        self._mistakes = Mistakes(identity, state.raft, self.contacts, settings, is_private, saved, self._own_address)
+        self._join_problems = JoinProblems(
+            identity, state.raft, self.contacts, settings, is_private, saved, self._own_address
+        )
         self.admission = Admission(
             identity,
             state.raft,
@@ -152,7 +154,7 @@ class Cluster:
             self.contacts,
             self.removals,
             self._incarnations,
-            self._mistakes.check_peer,
+            self._join_problems.check_peer,
             self.disconnected,
             loop.now,
         )
@@ -173,7 +175,7 @@ class Cluster:
             self._incarnations,
             settings.expect,
             application.can_answer,
-            self._mistakes,
+            self._join_problems,
             loop.now,
         )
         self.departure = Departure(
@@ -307,7 +309,7 @@ class Cluster:
             "certified": self._identity.has_certificate,
             "pending": self._renewal.is_pending,
             **self.contacts.describe(),
-            **self._mistakes.introduction(),
+            **self._join_problems.introduction(),
             **self._incarnations.introduction(to),
         }
 
@@ -364,7 +366,7 @@ class Cluster:
         state = self._state
         yield from self.contacts.warnings()
         yield from self.fence.warnings()
-        yield from self._mistakes.warnings()
+        yield from self._join_problems.warnings()
         yield from self._own_address.warnings()
         yield from self._renewal.warnings()
         yield from self._identity.certificate_warnings

@@ -120,9 +120,7 @@ class Contacts:
         }
         if identity.is_automatic:
             fields["automatic"] = True
-        # After `ddb restore` or `ddb recover`, `former` is the id of the cluster that the data came from.
-        former = (identity.data.identity.founding or {}).get("former")
-        if former is not None:
+        if former := identity.data.identity.former:
             fields["former"] = former
         if identity.has_certificate and self._removals.ids:
             fields["removed"] = self._removals.ids

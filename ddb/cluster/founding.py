@@ -79,7 +79,7 @@ class Founder:
         self._adopt_cluster_of_log()
         raft = self._raft
         founding = self._data.identity.founding
-        if founding is not None and "former" in founding:  # the data comes from `ddb restore` or `ddb recover`
+        if founding is not None and self._data.identity.former:
             if raft.config.cluster != self._identity.cluster_id:
                 config = Configuration.from_json(founding).with_member(self._identity.as_voter())
                 # A node with a certificate founds a secured cluster, even if the old cluster was not secured.
@@ -159,8 +159,7 @@ class Founder:
     def _is_established(self) -> bool:
         """Whether the new cluster's configuration is committed. A cluster that replaces another one must also have been
         accepted by the registry."""
-        replaces = "former" in (self._data.identity.founding or ())
-        if replaces and self._discovery is not None and not self._discovery.registered:
+        if self._data.identity.former and self._discovery is not None and not self._discovery.registered:
             return False
         config = self._raft.config_at(self._raft.commit)
         return bool(config.members) and config.cluster == self._identity.cluster_id

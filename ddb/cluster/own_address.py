@@ -77,7 +77,7 @@ class OwnAddress:
 
     def start(self) -> None:
         """Replace a lost address immediately if there are no members on other hosts to wait for."""
-        is_restored = "former" in (self._identity.data.identity.founding or ())  # its log still has the old members
+        is_restored = self._identity.data.identity.former  # its log still has the old members
         if self._identity.is_automatic and self.is_lost and (is_restored or not self._has_other_hosts()):
             self._guess_again(next(iter(self._this_host.ips(self._wildcard, self._registry_host)), ""))
 

@@ -19,6 +19,7 @@ from ddb.net.peers import Peers
 from ddb.net.this_host import ThisHost
 from ddb.protocol.phrases import OP_MUST_BE
 from ddb.security.joining import REGISTRY, install_renewed
+from ddb.util.log_once import LogOnce
 
 log = logging.getLogger("ddb.node")
 
@@ -44,7 +45,7 @@ class Renewal:
         self._may_use_name = identity.is_automatic
         self._ask_at = 0.0
         self._failure = ""  # why the last attempt failed
-        self._logged = ""
+        self._log_once = LogOnce()
 
     @property
     def is_pending(self) -> bool:
@@ -79,7 +80,8 @@ class Renewal:
                 reason = error.message
             else:
                 log.info("The certificate now covers %s.", ip)
-                self._failure = self._logged = ""
+                self._failure = ""
+                self._log_once.new()
                 self._peers.send_notes()
                 return
         if reason.startswith(OP_MUST_BE):
@@ -89,8 +91,7 @@ class Renewal:
             f"Could not renew the certificate of {self._identity.name} for {ip}: {reason.rstrip('.')}. If this "
             f"persists, {WITH_CODE}."
         )
-        if failure == self._failure != self._logged:  # a single refusal is normal just after a start
-            self._logged = failure
+        if failure == self._failure and self._log_once.new(failure):  # a single refusal is normal just after a start
             log.warning("%s", failure)
         self._failure = failure
 

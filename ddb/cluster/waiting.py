@@ -17,7 +17,7 @@ from ddb import wire
 from ddb.cluster.contacts import Contacts
 from ddb.cluster.founding import Founder
 from ddb.cluster.incarnations import Incarnations
-from ddb.cluster.mistakes import Mistakes
+from ddb.cluster.join_problems import JoinProblems
 from ddb.config import REGISTRY_DATA_DIR
 from ddb.net.peers import Peers
 from ddb.protocol.messages import Contact, Member
@@ -50,7 +50,7 @@ class Waiting:
         incarnations: Incarnations,
         expect: int,
         can_answer: Callable[[], bool],
-        mistakes: Mistakes,
+        join_problems: JoinProblems,
         now: Callable[[], float],
     ) -> None:
         self._state = state
@@ -60,7 +60,7 @@ class Waiting:
         self._incarnations = incarnations
         self._expect = expect
         self._can_answer = can_answer
-        self._mistakes = mistakes
+        self._join_problems = join_problems
         self._now = now
         self._check_at = 0.0
         self._what = ""  # the reason at the last check
@@ -118,14 +118,14 @@ class Waiting:
                 "waits for a leader",
                 "If this persists, run `ddb status`: other nodes may be frozen, unreachable, or out of disk space.",
             )
-        if problem := self._mistakes.address_problem():
+        if problem := self._join_problems.address_problem():
             return Wait("waits for the other members to reach it", problem)
         connected = self._peers.introduced()
         if one_way := [m for m in missing if self._peers.is_welcomed_by(m.id) and m.id not in connected]:
             return Wait(
                 "waits for the other members to connect back",
                 f"There is no connection from {self._listed(one_way)}. If an address has just changed, allow 30 s. "
-                f"Otherwise: {self._mistakes.reachability()}",
+                f"Otherwise: {self._join_problems.reachability()}",
             )
         remedy = (
             "Start the missing nodes with their original data directories, or check the network. A node with an empty "
@@ -178,7 +178,7 @@ class Waiting:
             if any(self._state.reaches(node.id) and node.id not in self._peers.refusals() for node in others):
                 remedy = (
                     "No member has connected back; they are either frozen or unable to reach this node. "
-                    f"{self._mistakes.reachability()}"
+                    f"{self._join_problems.reachability()}"
                 )
             else:
                 remedy = f"They may be listening on loopback or blocked by a firewall; check their logs. {remedy}"

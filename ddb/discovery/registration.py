@@ -24,6 +24,7 @@ from ddb.net.this_host import LOOKUP_TIMEOUT_S
 from ddb.protocol.messages import Contact
 from ddb.protocol.phrases import NO_OPERATION
 from ddb.security.joining import REACH_REGISTRY
+from ddb.util.log_once import LogOnce
 from ddb.util.terminal import plainly
 
 log = logging.getLogger(__name__)
@@ -67,7 +68,8 @@ class Discovery:
         self.on_open: Callable[[Ends], None] = lambda ends: None  # called before the first request on a connection
         # If set, the node sends `resolve` before it first registers, and this gets the reply (cluster/advertising.py).
         self.settle_address: Callable[[dict[str, Any]], None] | None = None
-        # These two are set by cluster/mistakes.py, which explains them.
+        # These three are set by cluster/join_problems.py, which explains them.
+        self.on_failure: Callable[[str], None] = lambda cause: None
         self.advise: Callable[[str], str] = lambda cause: ""
         self.on_registered: Callable[[str | None, bool], None] = lambda cluster, has_other_hosts: None
         self._loop = loop
@@ -79,7 +81,7 @@ class Discovery:
         self._waiting: list[Callable[[dict[str, Any]], None]] = []  # the callbacks of unanswered requests, oldest first
         self._channel: Connection | None = None  # `None` between a broken connection and the next attempt
         self._timer: Timer | None = None
-        self._logged = ""  # the last message logged, so that it is not repeated
+        self._log_once = LogOnce()
         self._logged_reasons: set[str] = set()  # why connections have failed since the node was last registered
         self._was_refused = False  # the registry has refused this node on the present connection
         self._closed = False
@@ -154,7 +156,7 @@ class Discovery:
             return
         if not was_refused:  # after a refusal, keep the registry's own explanation as the warning
             self.remedy = UNREACHED
-            advice = self.advise(channel.reason)
+            advice = self._failed(channel.reason)
             if self._logged_reasons and channel.reason not in self._logged_reasons:
                 log.info("The registry at %s still can't be reached (%s).", self.where, channel.reason)
             self._warn(
@@ -188,7 +190,7 @@ class Discovery:
         if reply.get("ok") is not True:
             is_our_registry = reply.get("error") not in (None, BadRequest.code, WrongCluster.code)
             cause = GIVE_WAY if reply.get(GIVE_WAY) is True else str(self.refusal)
-            advice = "" if reply.get("replaced") or self._closed else self.advise(cause)
+            advice = "" if reply.get("replaced") or self._closed else self._failed(cause)
             self._refused(f"{reply.get('message', NOT_A_REGISTRY)}{advice}", is_our_registry)
             if reply.get("replaced") is True and self._on_replaced is not None:
                 self._on_replaced(str(reply["message"]))
@@ -221,14 +223,18 @@ class Discovery:
             self._warn(warning)
         else:
             self.warning = None
-            if self._logged != "registered":
-                self._logged = "registered"
+            if self._log_once.new("registered"):
                 news = f"registered with the registry at {self.where}"
                 log.info("%s", news, extra=plainly(f"This node has {news}"))
         if not self._closed:
             self._schedule(min(max(ttl_s / 3, RETRY_S), REGISTER_EVERY_S_MAX), self.register)
             self._on_nodes(contacts, cluster)
             self.on_registered(cluster, reply.get("other_hosts") is True)
+
+    def _failed(self, cause: str) -> str:
+        """Let the node act on a failure to register, which may end it. Otherwise, return advice."""
+        self.on_failure(cause)
+        return self.advise(cause)
 
     def _refused(self, why: str, is_our_registry: bool = False) -> None:
         """Warn that the registration was refused, and retry soon. `is_our_registry` is false if the server at
@@ -245,8 +251,7 @@ class Discovery:
         """Make `message` the current warning. Log it too if `is_new` is true and it was not the last message logged."""
         self.warning = message
         gist = re.sub(r"[\d,]+ keys|revision \d+", "", message)  # these change with every write
-        if is_new and self._logged != gist:
-            self._logged = gist
+        if is_new and self._log_once.new(gist):
             log.warning("%s", message)
         if not self.was_asked:
             self.was_asked = True

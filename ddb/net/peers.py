@@ -43,6 +43,7 @@ from ddb.protocol.messages import (
     TimeoutNow,
 )
 from ddb.protocol.phrases import CLOSED_BY_PEER
+from ddb.util.log_once import LogOnce
 
 log = logging.getLogger(__name__)
 
@@ -90,7 +91,7 @@ class Peers:
         self.silent = False
         self.isolated = False  # the dashboard simulates a partition: messages are dropped, connections stay open
         self._own_id = own_id
-        self._last_error = ""
+        self._log_once = LogOnce()
         self._outbound: dict[str, Outbound] = {}
         self._inbound: dict[str, _Inbound] = {}
         self._last_append_key: tuple[object, ...] = ()  # the fields of the append that was encoded last
@@ -241,8 +242,7 @@ class Peers:
             if not self.isolated or _passes_isolation(message):
                 self.events.received(message)
         except BadRequest as error:
-            if error.message != self._last_error:  # log it once: the member will reconnect and send the same again
-                self._last_error = error.message
+            if self._log_once.new(error.message):  # the member will reconnect and send the same again
                 log.error("closing the connection from member %s: %s", peer, error.message)
             channel.close()
 

@@ -7,7 +7,7 @@
     ddb.sock        takes the connections of local programs
     ddb.log         the output of a node that a program has started (tools/local/embedded.py)
     ddb.address     where such a node last listened
-    private         marks a node that listened only on loopback (cluster/leftovers.py)
+    private         marks a node that listened only on loopback (cluster/data_reuse.py)
     secured         marks a node that learnt from a peer that its cluster is secured
     restored.json   marks a restored node that still watches its old cluster (cluster/fence.py)
     ballast         space kept for when the disk is full (ballast.py)
@@ -89,6 +89,11 @@ class Identity:
     # The id of a start of this node that another member saw, but `starts` lacks. If set, the data is an old copy.
     missing: str | None = None
     aside: str | None = None  # the folder into which old data is being moved
+
+    @property
+    def former(self) -> str | None:
+        """After `ddb restore` or `ddb recover`, the cluster that the data came from, until the new one is founded."""
+        return (self.founding or {}).get("former")
 
 
 def is_start(word: object) -> TypeGuard[str]:
@@ -335,7 +340,7 @@ def read_identity(path: Path, disk: Disk, new_id: Callable[[], str]) -> Identity
         fields = json.loads(read_file(disk, file))
         checksum = fields.pop("checksum", None)
         is_whole = checksum == _checksum(fields)
-        format = fields.pop("format", None)
+        format = fields.pop("format")
         if format != FORMAT:
             raise StartupError(
                 f"{file} has format {format}, but this version supports only format {FORMAT}. Use the version of ddb "
@@ -355,5 +360,5 @@ def read_identity(path: Path, disk: Disk, new_id: Callable[[], str]) -> Identity
         return Identity(new_id())
     except OSError as error:
         raise StartupError(f"Could not read {file}: {error}.") from error
-    except (AttributeError, TypeError, ValueError) as error:
+    except (AttributeError, KeyError, TypeError, ValueError) as error:
         raise CorruptIdentity(f"{file} is not a valid identity file ({error}). {START_ANEW}") from error

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from ddb.client.transport.servers import ClusterView
-from ddb.cluster.leftovers import Unused
+from ddb.cluster.data_reuse import Unused
 from ddb.cluster.repair import set_data_aside
 from ddb.config import NodeSettings
 from ddb.errors import DdbError

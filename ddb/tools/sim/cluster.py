@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from ddb.client.transport.servers import ClusterView
-from ddb.cluster.leftovers import Unused
+from ddb.cluster.data_reuse import Unused
 from ddb.cluster.repair import set_data_aside
 from ddb.cluster.voters import VOTERS_MIN, failures_survived
 from ddb.config import Bounds, CheckpointPolicy, NodeSettings, Timing

@@ -1,4 +1,6 @@
-"""Data from an earlier try, such as a start without -ra, must neither split a cluster nor open it to the network.
+"""Whether a node may reuse the data from an earlier try, such as a start without -ra.
+
+That data must neither split a cluster nor open it to the network.
 
 Invariants:
 - A node gives up its own cluster only if nobody ever wrote to it or joined it. Even then, its files are kept.
@@ -48,7 +50,7 @@ def is_unused(raft: Raft, data: DataDirectory) -> bool:
     return True
 
 
-def check_leftovers(
+def check_reuse(
     settings: NodeSettings, data: DataDirectory, disk: Disk, raft: Raft, advertising: Advertising, ips: list[str]
 ) -> None:
     """Raise Unused or StartupError if a node that listens at `ips` would serve its data unsecured by mistake."""
@@ -66,7 +68,7 @@ def check_leftovers(
 def _unsecured_config(raft: Raft, data: DataDirectory) -> Configuration | None:
     """The configuration with which this node will start, if that allows plain connections despite a certificate."""
     founding = data.identity.founding or {}
-    if "former" in founding and raft.config.cluster != data.identity.cluster:
+    if data.identity.former and raft.config.cluster != data.identity.cluster:
         return None  # a restored node with a certificate founds a secured cluster
     config = Configuration.from_json(founding) if founding and not raft.log.last_index else raft.config
     return config if config.members and not config.secured and not data.is_marked_secured else None

@@ -1,4 +1,4 @@
-"""Mistakes in a node's setup that only show once it talks to the registry or to other nodes.
+"""Whether a node that the registry or the members can't work with exits, starts over, or keeps running.
 
 A node that has no data to serve and can never join exits with the command that fixes it. Any other node keeps running
 and warns, because a registry must never be able to stop a cluster.
@@ -14,8 +14,8 @@ from typing import Any, Final
 from ddb import wire
 from ddb.cluster import advice
 from ddb.cluster.contacts import Contacts
+from ddb.cluster.data_reuse import Unused, is_unused
 from ddb.cluster.identity import NodeIdentity
-from ddb.cluster.leftovers import Unused, is_unused
 from ddb.cluster.own_address import OwnAddress
 from ddb.cluster.saved_network import SavedNetwork
 from ddb.config import NodeSettings
@@ -25,6 +25,7 @@ from ddb.net.this_host import is_loopback
 from ddb.protocol.messages import Contact
 from ddb.raft import Raft
 from ddb.security.tls import NO_TLS, OTHER_AUTHORITY
+from ddb.util.log_once import LogOnce
 
 log = logging.getLogger("ddb.node")
 
@@ -33,7 +34,7 @@ ORIGINAL_REGISTRY: Final = " If the registry was started with the wrong director
 KEEP_WITH_NEW_CODE: Final = " To use the current registry, restart every node with a new join code to keep the data."
 
 
-class Mistakes:
+class JoinProblems:
     """Follows the registry's replies. `is_private` says that this node listens only on loopback."""
 
     def __init__(
@@ -55,9 +56,10 @@ class Mistakes:
         self._own_address = own_address
         self._has_registered = False
         self._unmet_since: dict[str, float] = {}  # by id: the registered nodes that have not connected to this one
-        self._logged: set[str] = set()
+        self._log_once = LogOnce()
         if contacts.discovery is not None:
-            contacts.discovery.advise = self._on_failure
+            contacts.discovery.on_failure = self._on_failure
+            contacts.discovery.advise = self._advise
             contacts.discovery.on_registered = self._on_registered
 
     def address_problem(self) -> str:
@@ -113,41 +115,45 @@ class Mistakes:
 
     # --- the registry does not accept this node ---------------------------------------------------------------------
 
-    def _on_failure(self, cause: str) -> str:
-        """Return advice for `cause`, which is the registry's error code or the reason why no connection opened. Raises
-        Fatal or Unused instead if this node has nothing to serve."""
+    def _on_failure(self, cause: str) -> None:
+        """Act on `cause`, which is the registry's error code or the reason why no connection opened. Raises Unused if
+        this node should give up its cluster, and Fatal if it has nothing to serve and can never join."""
         identity = self._identity
-        if cause == GIVE_WAY:
-            # Check again, because data may have arrived since this node told the registry.
-            if self._raft.log.last_index == 0:
-                raise Unused("This node was waiting to join a cluster that has since been replaced.")
-            if is_unused(self._raft, identity.data):
-                raise Unused
-            return ""
-        if cause == WrongCluster.code:
-            is_secured = identity.has_certificate
-            what = "The registry serves a different cluster."
-        elif cause == Unauthorized.code and not identity.has_certificate:
-            is_secured = True
-            assert self._contacts.discovery is not None
-            what = (
-                "The registry is secured; start this node with --join and a code from `ddb invite`. Also check that "
-                f"{self._contacts.discovery.where} is the registry and not a secured node. {CHECK_ADDRESS}"
-            )
-        elif NO_TLS in cause or OTHER_AUTHORITY in cause:
-            is_secured = NO_TLS not in cause
-            what = f"{identity.data.path} contains a certificate from another registry."
-        else:
-            return ""
-        is_new = identity.cluster_id is None
+        # The registry's GIVE_WAY is checked again, because data may have arrived since this node reported none.
+        if cause == GIVE_WAY and self._raft.log.last_index == 0:
+            raise Unused("This node was waiting to join a cluster that has since been replaced.")
+        if cause == GIVE_WAY and is_unused(self._raft, identity.data):
+            raise Unused
+        what, is_secured = self._mismatch(cause)
         # A secured node waits for GIVE_WAY, with which the registry confirms that the other cluster is secured too.
-        if is_new or (not (self._has_registered or self._raft.config.secured) and is_unused(self._raft, identity.data)):
+        may_leave = not self._has_registered and not self._raft.config.secured
+        if what and (identity.cluster_id is None or (may_leave and is_unused(self._raft, identity.data))):
             if cause == WrongCluster.code:
                 raise Unused
             command = advice.as_new_node(self._settings, is_secured, moves_data=identity.has_certificate)
             raise Fatal(f"{what} To join:\n  {command}")
+
+    def _mismatch(self, cause: str) -> tuple[str, bool]:
+        """Why this node and the registry don't belong together, or "", and whether the registry is secured."""
+        identity = self._identity
+        if cause == WrongCluster.code:
+            return "The registry serves a different cluster.", identity.has_certificate
+        if cause == Unauthorized.code and not identity.has_certificate:
+            assert self._contacts.discovery is not None
+            return (
+                "The registry is secured; start this node with --join and a code from `ddb invite`. Also check that "
+                f"{self._contacts.discovery.where} is the registry and not a secured node. {CHECK_ADDRESS}"
+            ), True
+        if NO_TLS in cause or OTHER_AUTHORITY in cause:
+            return f"{identity.data.path} contains a certificate from another registry.", NO_TLS not in cause
+        return "", False
+
+    def _advise(self, cause: str) -> str:
+        """Advice for a node that keeps running in spite of `cause`, or ""."""
+        identity = self._identity
         saved = identity.data.identity
-        if cause == WrongCluster.code and (saved.seen or "former" in (saved.founding or ())):
+        what, is_secured = self._mismatch(cause)
+        if not what or (cause == WrongCluster.code and (saved.seen or saved.former)):
             return ""  # the registry's data may be outdated, and its message says how to correct that
         keep = f" This node will keep using its own database in {identity.data.path}."
         if cause != WrongCluster.code and (saved.seen or identity.has_certificate):
@@ -172,10 +178,8 @@ class Mistakes:
             if has_other_hosts and self._is_private and not self._settings.advertise and self._unmet():
                 raise Fatal(f"This node can't join because the cluster is on another host. {self.reachability()}")
             return
-        warnings = set(self.warnings())
-        for warning in sorted(warnings - self._logged):
+        for warning in self._log_once.new(*self.warnings()):
             log.warning("%s", wire.printable(warning))
-        self._logged = warnings
 
     def _unmet(self) -> list[Contact]:
         """The nodes that have kept registering for CONNECT_S, and have not connected to this one."""
