@@ -430,8 +430,9 @@ class Store:
 
     # --- the whole file -----------------------------------------------------------------------------------------
 
-    def install(self, received: str | Path) -> None:
-        """Replace all data with the leader's snapshot in the file `received` (InstallSnapshot, Raft §7).
+    def install(self, received: str | Path | None) -> None:
+        """Replace all data with the leader's snapshot in the file `received` (InstallSnapshot, Raft §7), or go back to
+        the store's own snapshot if that is None.
 
         A member needs this if it lags so far that the leader has dropped the entries that it lacks. The file must have
         passed `IncomingFile.verify`, or a damaged copy could replace good data.
@@ -441,7 +442,8 @@ class Store:
         """
         # A running checkpoint would write its older rows, and its older index, over the new state.
         invariant(self._checkpoint is None, "no checkpoint is running when a snapshot is installed")
-        self._file.replace_with(Path(received), self._is_changed)
+        if received is not None:
+            self._file.replace_with(Path(received), self._is_changed)
         self._load()
 
     def _load(self) -> None:
@@ -480,7 +482,8 @@ class Store:
         self._file.is_scrubbing = value
 
     def scrub(self) -> None:
-        """Like `verify`, but it can be cancelled, and then raises ReadOnly or StartupError (engine/scrub.py)."""
+        """Like `verify`, but it can be cancelled, and then raises ReadOnly or StartupError (engine/scrub.py). Raises
+        OSError if the file can't be read."""
 
         def pause() -> None:
             if not self.is_scrubbing:
@@ -490,6 +493,12 @@ class Store:
         self._file.expect_in_place()
         try:
             sqlite_snapshot.verify(self.disk, self.path, pause, lambda: self.ending or not self.is_scrubbing)
+        except CorruptStore:
+            # SQLite also reports EIO as damage. Read the file directly, which then raises OSError.
+            for offset in range(0, self.disk.size(self.handle), 1 << 20):
+                self.disk.pread(self.handle, 1 << 20, offset)
+                pause()
+            raise
         finally:
             self._file.expect_in_place()  # a verdict on another file says nothing about this one
 

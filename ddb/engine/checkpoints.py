@@ -369,6 +369,11 @@ class Checkpoints:
 
     # --- other uses of the file ---------------------------------------------------------------------------------
 
+    @property
+    def is_file_in_use(self) -> bool:
+        """Whether a worker has the snapshot file open."""
+        return self._jobs_using_file > 0
+
     def use_file(self, work: Callable[[], Any], done: Done, run: Background) -> None:
         """Run `work` on the worker `run`, and then call `done`. The snapshot file is not replaced meanwhile, so `work`
         may open it."""
@@ -380,14 +385,14 @@ class Checkpoints:
 
         run(work, ended)
 
-    def install(self, path: Path, meta: Meta) -> bool:
+    def install(self, path: Path | None, meta: Meta) -> bool:
         """Replace this member's snapshot with the verified one at `path`, and continue the log after it (Raft §7).
-        Returns False if a worker has the file open; then try again later."""
+        With None, keep the snapshot and apply the log again. Returns False if a worker has the file open; then try
+        again later."""
         raft = self._raft
         if self._jobs_using_file:
             self.is_replacement_waiting = True
             return False
-        assert meta.configuration is not None  # SnapshotTransfer refuses a snapshot without one
         if self._begun is not None:
             self._store.abandon_checkpoint(self._begun.checkpoint)
             self._begun = None
@@ -398,7 +403,7 @@ class Checkpoints:
         self._schedule.measure_file()
         self._full_since = 0
         if meta.applied > raft.commit:
-            raft.restore(meta.applied, meta.term, meta.configuration)
+            raft.restore(meta.applied, meta.term, meta.configuration or raft.config)  # a received one has it
         else:
             raft.reapply(meta.applied)
         self._history.reset(self._replica.machine.applied, meta.applied, self._store)

@@ -105,7 +105,8 @@ class Engine:
             return recovered_log(self.log, self.store)
         except CorruptStore as error:
             raise CorruptStore(
-                f"{error.message} Start the node once with --repair to set its data aside and rejoin the cluster."
+                f"{error.message} A temporary read error looks the same, so try again first. If the error persists, "
+                "start the node once with --repair to set its data aside and rejoin the cluster."
             ) from error
 
     def _new_raft(self, name: str, data: DataDirectory, raft_log: RaftLog) -> Raft:

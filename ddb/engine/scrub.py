@@ -5,6 +5,8 @@ A read checks only the rows that it finds. A flipped bit in a key hides rows fro
 Invariants:
 - At most one scrub runs at a time, and scrubs average at most CPU_SHARE of a core, however often clients ask.
 - A scrub is cancelled if other work would have to wait for it. It then has no verdict, and starts over later.
+- A file that can't be read counts as damaged only after UNREADABLE_S.
+- A member that waits in vain for a leader to replace its damaged file verifies it again, and uses it if it is intact.
 """
 
 from __future__ import annotations
@@ -30,6 +32,8 @@ EVERY_S: Final = 600.0
 CPU_SHARE: Final = 0.005
 WAIT_S: Final = 1.0  # requests wait for the verdict until the scrub has run for this long
 WARN_S: Final = 24 * 3600.0  # the warning about damage outlasts the repair, so that a daily `ddb doctor` sees it
+RETRY_S: Final = 3.0  # after a failed read or damage, plus ten times the CPU time of the last scrub
+UNREADABLE_S: Final = 60.0
 WAL_BYTES_MAX: Final = 1 << 30  # checkpoints pile up in SQLite's write-ahead log while a scrub reads the file
 
 
@@ -59,6 +63,8 @@ class Scrubber:
         self._began_at: float | None = None  # None while no scrub is running
         self._cpu_s = 0.0  # the cost of the last scrub
         self._damaged_at = -math.inf
+        self._retry_at = math.inf  # when to repeat a scrub that had no clean verdict
+        self._unreadable_since: float | None = None
         self._waiters: list[Waiter] = []
 
     def answer(self, request: dict[str, Any], responder: Waiter) -> None:
@@ -71,10 +77,12 @@ class Scrubber:
         """Begin a scrub if one is due, or cancel one that is in the way."""
         if self._replica.state.corrupt:
             self._damaged_at = now
+            self._retry_at = min(self._retry_at, now + RETRY_S)
+        is_due = now >= self._retry_at or (now >= self._due_at and now >= self._affordable_at)
         if self._began_at is not None:
             if self._is_in_the_way():
                 self._store.is_scrubbing = False
-        elif now >= self._due_at and now >= self._affordable_at and not self._is_in_the_way():
+        elif is_due and not self._is_in_the_way():
             self._began_at = now
             self._store.is_scrubbing = True
             self._checkpoints.use_file(self._scrub, self._scrubbed, self._worker)
@@ -84,6 +92,8 @@ class Scrubber:
     @property
     def warning(self) -> str | None:
         """What to tell the operator if this member has recently found its data damaged, by any means."""
+        if self._unreadable_since is not None:
+            return f"{self._replica.raft.name} can't read its data file. See its log, and check its disk."
         if self._now() >= self._damaged_at + WARN_S:
             return None
         repair = "is waiting for" if self._replica.state.corrupt else "replaced it with"
@@ -95,7 +105,9 @@ class Scrubber:
     def _is_in_the_way(self) -> bool:
         """Whether a scrub would delay a new snapshot or a backup, or cost a checkpoint too much disk space."""
         store = self._store
-        if self._replica.state.corrupt or self._checkpoints.is_replacement_waiting or self._backup.is_preparing:
+        state = self._replica.state
+        needs_copy = state.corrupt and (state.has_diverged or self._replica.raft.leader is not None)
+        if needs_copy or self._checkpoints.is_replacement_waiting or self._backup.is_preparing:
             return True
         if not store.checkpointing:
             return False
@@ -127,20 +139,37 @@ class Scrubber:
         if was_cancelled:
             return
         self._due_at = now + EVERY_S
+        self._retry_at = now + RETRY_S + 10 * self._cpu_s if isinstance(error, CorruptStore | OSError) else math.inf
+        self._unreadable_since = (self._unreadable_since or now) if isinstance(error, OSError) else None
+        # A bad sector won't heal, so get a new copy if another voter has one.
+        is_lasting = now - (self._unreadable_since or now) >= UNREADABLE_S and len(self._replica.raft.config.voters) > 1
         if error is None:
             self.verified_at = now
-        elif isinstance(error, CorruptStore):
+            self._clear_mark()
+        elif isinstance(error, CorruptStore) or is_lasting:
             self._damaged_at = now
+            self._unreadable_since = None
             try:
-                self._replica.mark_corrupt(error.message)
+                self._replica.mark_corrupt(str(error))
             except CorruptStore as fatal:
                 self._reply(finished=True, damage=f"{self._replica.raft.name} has stopped. {fatal.message}")
                 self._flush()
                 raise
         else:
-            log.warning("%r: the snapshot could not be verified: %s", self._replica, error)
-            return
+            if self._unreadable_since in (None, now):
+                log.warning("%r: the snapshot could not be verified: %s", self._replica, error)
+            if self._unreadable_since is None:
+                return
         self._reply(finished=True)
+
+    def _clear_mark(self) -> None:
+        """The file is intact. If this member took it for damaged, rebuild the state from it and the log."""
+        state = self._replica.state
+        if state.corrupt and not state.has_diverged and not self._checkpoints.is_file_in_use:
+            with suppress(CorruptStore):  # reads have failed again
+                self._checkpoints.install(None, self._store.meta)
+                self._damaged_at = -math.inf
+                log.warning("%r: the snapshot is intact after all, so a read must have failed", self._replica)
 
     def _reply(self, finished: bool, damage: str = "") -> None:
         body = wire.encode({"ok": True, "finished": finished, "damage": wire.printable(damage) or self.warning})

@@ -188,6 +188,7 @@ class Replica:
             self.raft.step(m, now)
             if question is not None and not self.state.is_leader and self.digests.is_wrong(question):
                 index, digest, _ = question
+                self.state.has_diverged = True
                 self.mark_corrupt(f"its digest at revision {index} differs from the majority's, {digest:016x}")
         elif isinstance(m, RaftMessage):
             self.raft.step(m, now)
@@ -380,6 +381,7 @@ class Replica:
         self.reads.tick(now)
         if self.state.is_leader and not self.state.corrupt:
             if self.digests.is_outvoted(self.raft.config.voters, self.raft.id):
+                self.state.has_diverged = True
                 self.mark_corrupt("its digest differs from the majority's")
             self.raft.digest = self.digests.ask(now, self.machine.applied, self.machine.table.digest)
         if now >= self._expire_at:
@@ -494,6 +496,7 @@ class Replica:
         self.machine = machine
         machine.table.on_progress = self.keep_alive
         self.state.set_corrupt(False)
+        self.state.has_diverged = False
         self.digests.forget()
         self.digests.applied(machine.applied, machine.table.digest)
         self.clock.follow(machine.clock)
@@ -504,7 +507,7 @@ class Replica:
         if self.raft.config.voters in ((), (self.raft.id,)):
             raise CorruptStore(
                 f"This node's data can't be trusted ({why}), and there is no other voter to copy it from. Restore a "
-                "backup."
+                "backup. If the disk only had a temporary read error, just restart the node."
             )
 
     def _lead_as_last_resort(self, now: float) -> None:

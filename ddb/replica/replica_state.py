@@ -33,6 +33,7 @@ class ReplicaState:
         self.raft = raft
         self.send = send
         self.corrupt = False  # this member's rows are known to be wrong, so it answers nothing from them
+        self.has_diverged = False  # they differ from the majority's, which no checksum would reveal
         self.free_space = FreeSpace.EVERYTHING  # the kinds of writes that this member's disk has space for
         self.log_waits = False  # the log can't be written until the disk has free space again
         self.stalled = False  # the disk here has not finished a save for a long time
