@@ -121,6 +121,7 @@ class NodeSettings:
     join: str | Path | None = None  # a join code, or a file that contains one; it gets the node its certificate
     arguments: tuple[str, ...] = field(default=(), compare=False, repr=False)  # the command line, for printed commands
     log_level: int = logging.INFO
+    accept_new_address: bool = False
 
 
 def default_data_dir(port: int) -> Path:
@@ -226,6 +227,11 @@ def node_parser() -> ServerParser:
         "--accept-outdated",
         action="store_true",
         help="run with data older than what this node has acknowledged; use only if no newer data exists",
+    )
+    parser.add_argument(
+        "--accept-new-address",
+        action="store_true",
+        help="confirm that this node has moved and is not a copy, if too few members are running to check that",
     )
     parser.add_argument(
         "--repair", action="store_true", help="if the data is corrupt, set it aside and rejoin the cluster"

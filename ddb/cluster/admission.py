@@ -6,7 +6,7 @@ The other node is admitted only if it:
 - belongs to this cluster or to none, and was not removed,
 - would not open a private cluster to the network (join_problems.py),
 - runs a compatible version (upgrades.py), and does not run on a copy or an old backup of a member's data
-  (incarnations.py).
+  (incarnations.py, moves.py).
 
 Invariant: no message of a node is processed before it has passed all these checks. A node sends messages only on
 connections that it opened itself, and each of those begins with its introduction (net/peers.py).
@@ -26,7 +26,6 @@ from ddb.cluster.incarnations import Incarnations
 from ddb.cluster.removals import REMOVED, Removals
 from ddb.errors import BadRequest, DdbError, Forbidden, ShuttingDown, Unauthorized, WrongCluster
 from ddb.net.client_connection import Responder
-from ddb.net.outbound import OK
 from ddb.net.peers import Peers
 from ddb.protocol.messages import Contact
 from ddb.protocol.phrases import OTHER_NODE
@@ -78,8 +77,8 @@ class Admission:
             if self._identity.has_certificate and connection.is_encrypted:
                 _check_certificate(id, connection.machine)
             self._check_cluster(introduction)
-            if introduction.get("probe") is True:  # it only wants to know whether this address works
-                responder.reply(OK)
+            if introduction.get("probe") is True:  # it only wants to know who answers at this address
+                responder.reply(wire.encode({"ok": True, "start": self._identity.data.identity.starts[-1]}))
                 return
             self._check_not_removed(introduction)
             wire.parse_address(introduction["address"])
@@ -119,16 +118,15 @@ class Admission:
         # Keep only the lists of voters. No others are counted, and strangers could fill the memory with theirs.
         if id in self._raft.config.voters:
             self._removed_by_voter[id] = removed
-        if not self._identity.has_certificate:
-            return
-        if not self._is_vouched_for(id):
+        if self._contacts.discovery is not None and self._identity.data.identity.former:
+            # This node's data may be older than the removal of a machine, and only the registry knows of that. And a
+            # new node may be looking for the old cluster, which the registry still lists at this address.
+            raise ShuttingDown(f"Node {name!r} can't accept peers until the registry switches to its new cluster.")
+        if self._identity.has_certificate and not self._is_vouched_for(id):
             raise ShuttingDown(
                 f"Node {name!r} is waiting for the registry or a majority of the voters to confirm that "
                 f"{introduction['name']!r} may connect."
             )
-        if self._contacts.discovery is not None and self._identity.data.identity.former:
-            # This node's data may be older than the removal of a machine, and only the registry knows of that.
-            raise ShuttingDown(f"Node {name!r} can't accept peers until the registry switches to its new cluster.")
 
     def _is_vouched_for(self, id: str) -> bool:
         """Whether the registry, or else a majority of the voters, confirms that the node `id` was not removed.

@@ -78,7 +78,9 @@ def _on_free_port(settings: NodeSettings, is_running: bool) -> str:
         options += ["--data-dir", f"{directory if directory.name else directory.absolute()}-{port}"]
     if (directory / CERTIFICATE).exists() and not settings.join:
         options += ["--join", "CODE"]
-    command = restart(settings, *options, without=("--data-dir", "--name", "--repair", "--accept-outdated"))
+    command = restart(
+        settings, *options, without=("--data-dir", "--name", "--repair", "--accept-outdated", "--accept-new-address")
+    )
     return f" To start {'another node' if settings.registry else 'a separate database'} on this host:{gap}{command}"
 
 
@@ -104,6 +106,30 @@ def as_new_node(settings: NodeSettings, is_secured: bool, moves_data: bool) -> s
         security = ["--insecure"] if host or not is_loopback(settings.host) else []
     command = own_command("node", settings.arguments, *host, *security, without=(*JOIN_OPTIONS, "--insecure"))
     return starting_over(settings.data_dir, command) if moves_data else command
+
+
+def accept_new_address(settings: NodeSettings) -> str:
+    """How to confirm that this node has moved (moves.py)."""
+    return (
+        "They can't tell it from a copy until the other voters are running, so start those. If you can't, make sure "
+        "that no other node will ever run on this node's data, and restart it once with: "
+        f"{own_command('node', settings.arguments, '--accept-new-address')}"
+    )
+
+
+def fenced(settings: NodeSettings, name: str, is_secured: bool, is_old_working: bool) -> str:
+    """Why the restored node `name` refuses clients, and what to do (fence.py)."""
+    what = f"{name} refuses network clients because it runs on restored data at a member's address"
+    if is_old_working:
+        return (
+            f"{what}, and that cluster still has a leader. If you meant to replace it, stop its nodes. But one "
+            "lost member needs no restore: stop this node, move its data aside, "
+            f"and start it empty to fetch the current data: {as_new_node(settings, is_secured, moves_data=True)}"
+        )
+    return (
+        f"{what}. That cluster was still working after the restore, so start its nodes if you can. Otherwise, "
+        "this node will serve clients once the registry accepts it."
+    )
 
 
 def previous_certificate(settings: NodeSettings) -> str:

@@ -11,10 +11,11 @@
 | contacts.py | Whom should it connect to? |
 | autopilot.py | How are the members, and who should vote or lead? |
 | incarnations.py | Does a member still have the data that it acknowledged? |
+| moves.py | Has a member moved, or is this a copy of it? |
 | admission.py | May a node that introduces itself be heard? |
 | founding.py | Should this node found a cluster? |
 | fence.py | Was it restored while the old cluster still works? |
-| join_problems.py | Do its options keep it, or others, from joining? |
+| join_problems.py | If it or others can't join, does it exit, start over, or keep running? |
 | waiting.py | What does it wait for, if it can't serve? |
 | departure.py | How does it leave? |
 
@@ -42,6 +43,7 @@ from ddb.cluster.founding import Founder
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.incarnations import Incarnations
 from ddb.cluster.join_problems import JoinProblems
+from ddb.cluster.moves import Moves
 from ddb.cluster.own_address import OwnAddress
 from ddb.cluster.removals import Removals
 from ddb.cluster.renewal import Renewal
@@ -124,6 +126,10 @@ class Cluster:
             identity, state.raft, settings, system, self.contacts.is_registered, application.disconnect_clients
         )
         self.autopilot = Autopilot(state, timeouts_for(settings), self.peers.send, loop.now, system.wall_ms)
+        saved = SavedNetwork(identity.data.path, system.disk)
+        moves = Moves(
+            identity, state.raft, self.peers, saved, settings.accept_new_address, self.autopilot.has_majority_without
+        )
         self._incarnations = Incarnations(
             identity,
             state,
@@ -131,19 +137,20 @@ class Cluster:
             self.contacts,
             self.removals,
             self.autopilot,
+            moves,
             settings.accept_outdated,
             application.stop_serving,
             loop.now,
         )
         discovery = self.contacts.discovery
         is_private = is_loopback(bind_host or "")
-        saved = SavedNetwork(identity.data.path, system.disk)
         if bind_host is None or (is_numeric(bind_host) and not is_private):
             saved.set_options(settings)
         self._own_address = OwnAddress(identity, state.raft, self.peers, saved, system.this_host, settings)
-        self._renewal = Renewal(identity, self.peers, discovery, system.this_host, self._own_address.adopt)
+        self.renewal = Renewal(identity, self.peers, discovery, system.this_host, self._own_address.adopt)
         if discovery is not None:
             discovery.on_open = self._own_address.on_open
+            discovery.on_accepted = self.fence.on_accepted
         self._join_problems = JoinProblems(
             identity, state.raft, self.contacts, settings, is_private, saved, self._own_address
         )
@@ -220,7 +227,8 @@ class Cluster:
             restored=self.fence.is_active,
             fenced=self.fence.verdict,
         )
-        return {**fields, "holds": asdict(holdings)}
+        voters = {"voter_ids": raft.config.voters} if self._identity.has_certificate else {}
+        return {**fields, "holds": asdict(holdings) | voters}
 
     # --- time passes --------------------------------------------------------------------------------------------
 
@@ -243,7 +251,7 @@ class Cluster:
         self.contacts.expire_newcomers(now)
         self._own_address.tick(now)
         if config.member(self._identity.id) is not None and self._state.raft.hears_leader(now):
-            self._renewal.tick(now)
+            self.renewal.tick(now)
         if self.departure.has_begun:
             self.departure.announce()
         elif self._state.is_leader:
@@ -307,7 +315,7 @@ class Cluster:
             "levels": LEVELS,
             "events": True,  # this node shares recent events (tracing/events.py)
             "certified": self._identity.has_certificate,
-            "pending": self._renewal.is_pending,
+            "pending": self.renewal.is_pending,
             **self.contacts.describe(),
             **self._join_problems.introduction(),
             **self._incarnations.introduction(to),
@@ -368,7 +376,7 @@ class Cluster:
         yield from self.fence.warnings()
         yield from self._join_problems.warnings()
         yield from self._own_address.warnings()
-        yield from self._renewal.warnings()
+        yield from self.renewal.warnings()
         yield from self._identity.certificate_warnings
         for member in state.raft.config.members:
             if member.id in state.stalled_members:

@@ -181,8 +181,10 @@ class Contacts:
         """Record the registry's latest list of nodes, and connect to those that this node needs."""
         self._listed = contacts
         self._listed_cluster = cluster
+        connected = self._peers.introduced()
         for contact in contacts.values():
-            self._peers.heard_of(contact)
+            if contact.id not in connected:  # otherwise, the registry may be listing a copy of it
+                self._peers.heard_of(contact)
         self.connect()
 
     def _end_replaced(self, why: str) -> NoReturn:

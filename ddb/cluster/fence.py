@@ -7,7 +7,8 @@ established, C asks the old members every second whether they have a leader.
 Invariants:
 - Network clients wait until each old member has answered or timed out once. The Unix socket always works.
 - Once the node finds itself at a member's address in a working cluster, it refuses network clients there. That doesn't
-  end with an outage of that cluster or a restart of this node, but only when the registry accepts it.
+  end with an outage of that cluster, a restart or a damaged file, but only when the registry accepts the node although
+  it reports the fence (discovery/switching.py).
 - After CONSENT_AFTER_S beside a working cluster, at any address, the node stops asking the registry to switch.
 - A cluster works only if a majority confirms its leader, so a straggler can't block a recovery.
 """
@@ -15,6 +16,7 @@ Invariants:
 from __future__ import annotations
 
 import contextlib
+import enum
 import json
 import logging
 from collections.abc import Callable, Iterator
@@ -26,13 +28,14 @@ from ddb import wire
 from ddb.cluster import advice
 from ddb.cluster.identity import NodeIdentity
 from ddb.config import NodeSettings
-from ddb.errors import DdbError, ShuttingDown
+from ddb.errors import DdbError, ShuttingDown, StartupError
 from ddb.net.client_connection import Responder, attempt
 from ddb.net.inquiry import inquire
 from ddb.process.operating_system import OperatingSystem
 from ddb.raft import Raft
 from ddb.security.tls import OTHER_AUTHORITY, dial, unverified
 from ddb.storage.disk import read_file, replace_durably
+from ddb.util.log_once import LogOnce
 
 log = logging.getLogger("ddb.node")
 
@@ -54,6 +57,26 @@ class Origin:
     beside_s: float = 0.0  # how long this node has run beside a working cluster, in total
 
 
+class State(enum.Enum):
+    """How a restored node treats network clients."""
+
+    CHECKING = "checking"  # they wait for the old members' first replies
+    OPEN = "open"  # they are served, but the node keeps watching
+    CLOSED = "closed"  # they are refused
+    DONE = "done"  # the new cluster is established, or the node was never restored
+
+
+def decide_fence(is_fenced: bool, has_asked_all: bool, is_accepted: bool, is_alone_in_place: bool) -> State:
+    """Decide on the state of a restored node. It `is_fenced` if it was found at a member's address in a working
+    cluster, and `is_alone_in_place` if it is at an old member's address and no other node has joined it."""
+    if is_fenced:
+        return State.CLOSED
+    if not has_asked_all:
+        return State.CHECKING
+    # The registry may be new, and the other old members may just be slower to boot after a power cut.
+    return State.DONE if is_accepted and not is_alone_in_place else State.OPEN
+
+
 class Fence:
     """Guards a restored node. `is_registered()` says whether the registry accepts it, and `disconnect()` closes the
     connections of its network clients."""
@@ -67,7 +90,8 @@ class Fence:
         is_registered: Callable[[], bool],
         disconnect: Callable[[], None],
     ) -> None:
-        self.is_active = False  # whether requests must pass `admits`
+        self.is_active = False  # whether requests must pass `admits`; an attribute, because every request reads it
+        self._state = State.DONE
         self._identity = identity
         self._raft = raft
         self._settings = settings
@@ -82,23 +106,44 @@ class Fence:
         self._ready: dict[str, bool] = {}  # by address: whether a majority confirmed that node's leader
         self._asking: set[str] = set()
         self._aliases: set[str] = set()  # the addresses at which this node has reached itself
-        self._waiting: list[Callable[[], None]] | None = []  # the requests that wait for the first replies
-        self._logged: list[str] = []
+        self._waiting: list[Callable[[], None]] = []  # the requests that wait for the first replies
+        self._log_once = LogOnce()
 
     def start(self) -> None:
         """Begin to watch, if this node was restored. Call this while the log still has the old configuration."""
         cluster = self._identity.cluster_id
-        if self._disk.exists(self._path):
-            self._origin = Origin(cluster, beside_s=CONSENT_AFTER_S)  # the safe choice if the file is damaged
-            with contextlib.suppress(OSError, TypeError, ValueError):
-                self._origin = Origin(**json.loads(read_file(self._disk, self._path)))
-        former = (self._identity.data.identity.founding or {}).get("former")
-        if former is not None and self._origin.cluster != cluster:
-            config = self._raft.config
-            members = [member.address for member in config.members if config.cluster == former]
-            self._save(Origin(cluster, former, members))
-        self.is_active = bool(self._registry and cluster and self._origin.cluster == cluster)
-        self._tick()
+        former = self._identity.data.identity.former
+        config = self._raft.config
+        origin = self._load()
+        if former and config.cluster != cluster and (origin is None or origin.cluster != cluster):
+            self._save(Origin(cluster, former, [one.address for one in config.members if config.cluster == former]))
+        elif origin is not None:
+            self._origin = origin
+        elif former or self._disk.exists(self._path):  # the file is damaged or gone, so assume the worst
+            self._origin = Origin(cluster, former, fenced=[self._identity.address], beside_s=CONSENT_AFTER_S)
+        if self._registry and cluster and self._origin.cluster == cluster:
+            self.is_active = True
+            self._decide(has_asked_all=False)
+            self._tick()
+
+    def _load(self) -> Origin | None:
+        """The content of restored.json, or None if it is missing or damaged."""
+        try:
+            origin = Origin(**json.loads(read_file(self._disk, self._path)))
+            for address in (*origin.members, *origin.fenced):
+                wire.parse_address(address)
+            return origin if type(origin.cluster) is str and origin.beside_s >= 0 else None
+        except (FileNotFoundError, AttributeError, TypeError, ValueError, DdbError):
+            return None
+        except OSError as error:
+            raise StartupError(f"Could not read {self._path}: {error.strerror}.") from error
+
+    def on_accepted(self, request: Reply) -> None:
+        """The registry has just decided to accept `request`. If that reported the fence, start afresh without it."""
+        if request["holds"]["fenced"]:
+            self._save(replace(self._origin, fenced=[]))
+            self._replies.clear()
+            self._decide(has_asked_all=False)
 
     @property
     def needs_consent(self) -> bool:
@@ -113,9 +158,9 @@ class Fence:
                 raise ShuttingDown(REFUSAL)
         if responder.connection.is_local:
             return True
-        if self._is_closed:
+        if self._state is State.CLOSED:
             raise ShuttingDown(REFUSAL)
-        if self._waiting is None or request["op"] in ("peer", "ping"):
+        if self._state is not State.CHECKING or request["op"] in ("peer", "ping"):
             return True
         responder.connection.await_reply(responder)
 
@@ -128,20 +173,9 @@ class Fence:
 
     def warnings(self) -> Iterator[str]:
         """Say why this node refuses clients, and what to do."""
-        if not self.is_active or not self._is_closed:
-            return
-        what = f"{self._identity.name} refuses network clients because it runs on restored data at a member's address"
-        if self._taken():
-            command = advice.as_new_node(self._settings, self._identity.has_certificate, moves_data=True)
-            yield (
-                f"{what}, and that cluster still has a leader. If you meant to replace it, stop its nodes. But one "
-                "lost member needs no restore: stop this node, move its data aside, "
-                f"and start it empty to fetch the current data: {command}"
-            )
-        else:
-            yield (
-                f"{what}. That cluster was still working after the restore, so start its nodes if you can. Otherwise, "
-                "this node will serve clients once the registry has switched to it."
+        if self._state is State.CLOSED:
+            yield advice.fenced(
+                self._settings, self._identity.name, self._identity.has_certificate, bool(self._taken())
             )
 
     # --- the evidence -----------------------------------------------------------------------------------------------
@@ -149,15 +183,11 @@ class Fence:
     @property
     def verdict(self) -> bool | None:
         """Whether this node refuses network clients. None while it waits for the first replies."""
-        return self.is_active and (None if self._waiting is not None else self._is_closed)
+        return None if self._state is State.CHECKING else self._state is State.CLOSED
 
     @property
     def _own(self) -> set[str]:
         return {self._identity.address, *self._aliases}
-
-    @property
-    def _is_closed(self) -> bool:
-        return not self._own.isdisjoint(self._origin.fenced)
 
     def _listed(self) -> set[str]:
         """The addresses in the registry's list, if it serves another cluster."""
@@ -223,34 +253,38 @@ class Fence:
         self._ask((self._listed() | self._members()).difference(self._replies))
         if taken := self._taken().difference(self._origin.fenced):
             self._save(replace(self._origin, fenced=[*self._origin.fenced, *sorted(taken)]))
-            if self._waiting is None:
-                self._disconnect()
-        has_asked_all = self._asking.issubset(self._replies)
-        if has_asked_all and self._is_registered() and not self._taken():
-            self._on_accepted()
-        if has_asked_all or self._is_closed:
-            waiting, self._waiting = self._waiting or [], None
-            for resume in waiting:
-                resume()
-        if has_asked_all and (warnings := list(self.warnings())) != self._logged:
-            self._logged = warnings
-            for warning in warnings:
+        has_asked_all = self._state is State.OPEN or self._asking.issubset(self._replies)
+        self._decide(has_asked_all)
+        if has_asked_all:
+            for warning in self._log_once.new(*self.warnings()):
                 log.error("%s", warning)
 
-    def _on_accepted(self) -> None:
-        """The registry serves this node's cluster, and no working cluster claims its address."""
+    def _decide(self, has_asked_all: bool) -> None:
+        """Enter the state that the evidence calls for."""
         origin = self._origin
-        if origin.fenced:
-            self._save(replace(origin, fenced=[]))
-        # The registry may be new, and the other old members may just be slower to boot after a power cut. So a node at
-        # a member's address keeps watching until a second node joins it.
-        if len(origin.members) > 1 and self._own.intersection(origin.members) and len(self._raft.config.members) == 1:
-            return
-        if self._working():
-            log.warning("This node's data came from a cluster that is still working. They are now separate databases.")
-        self.is_active = False
-        with contextlib.suppress(OSError):
-            self._disk.remove(self._path)
+        before = self._state
+        is_in_place = len(origin.members) > 1 and not self._own.isdisjoint(origin.members)
+        self._state = state = decide_fence(
+            not self._own.isdisjoint(origin.fenced),
+            has_asked_all,
+            # While identity.json names the former cluster, a missing restored.json would count as damage.
+            self._is_registered() and not self._identity.data.identity.former and self._asking.issubset(self._replies),
+            is_in_place and len(self._raft.config.members) == 1,
+        )
+        if state is State.CLOSED and before is State.OPEN:
+            self._disconnect()
+        elif state is State.DONE:
+            if self._working():
+                log.warning(
+                    "This node's data came from a cluster that is still working. They are now separate databases."
+                )
+            self.is_active = False
+            with contextlib.suppress(OSError):
+                self._disk.remove(self._path)
+        if state is not State.CHECKING:
+            waiting, self._waiting = self._waiting, []
+            for resume in waiting:
+                resume()
 
     def _save(self, origin: Origin) -> None:
         self._origin = origin

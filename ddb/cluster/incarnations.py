@@ -11,11 +11,11 @@ The fifth start is missing from B's list, so A knows that B's data is *outdated*
 Invariants:
 - A member whose data is outdated neither votes nor serves. It gives up its data only when a leader says that it has a
   majority without that member.
-- Once a node has heard a leader or led a majority, it no longer believes a claim that its data is outdated. So copies
-  of a whole cluster can't stop a running one.
+- Once a node has heard a leader or led a majority, it no longer believes a claim that its data is outdated, unless
+  it has lost its leader and a member leads without it. So copies of a whole cluster can't stop a running one.
 - A node believes such a claim from a non-member only after it has had time to find the members that it knows. It must
   believe it in the end, because all of them may have been replaced since its backup was made.
-- A copy that was refused while its original ran stays refused when the original restarts.
+- A copy that was refused while its original ran stays refused while the original restarts.
 - An outdated member may form a majority with members that never saw its later incarnation. It is too late to refuse it
   then, so a member that did see that incarnation accepts it, too. If this member has committed entries that the others
   lack, it sets its data aside and warns (`WritesLost`).
@@ -33,6 +33,7 @@ from typing import Any, Final, NamedTuple
 from ddb.cluster.autopilot import Autopilot
 from ddb.cluster.contacts import Contacts
 from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.moves import Move, Moves
 from ddb.cluster.removals import REFUSED_TIMEOUT_S, Removals
 from ddb.errors import BadRequest, Fatal, IdentityInUse, Outdated, ShuttingDown, Superseded
 from ddb.net.peers import Peers
@@ -46,7 +47,8 @@ ALONE_S: Final = 1.0  # how long a sole voter waits at its start, in case others
 GIVE_IN_S: Final = 3.0
 # The warning about a member with outdated data ends once that member has not tried to connect for this long.
 OUTDATED_S: Final = 1.0
-COPY_REMEMBERED_S: Final = 300.0  # how long a copy of a running member's data stays refused
+# A copy stays refused for this long after it last ran beside its original. No longer, because it may be the member.
+COPY_REMEMBERED_S: Final = 30.0
 COPIES_MAX: Final = 100  # at most this many refused copies are remembered
 
 
@@ -71,6 +73,7 @@ class Incarnations:
         contacts: Contacts,
         removals: Removals,
         autopilot: Autopilot,
+        moves: Moves,
         accept_outdated: bool,
         stop_serving: Callable[[], None],
         now: Callable[[], float],
@@ -82,6 +85,7 @@ class Incarnations:
         self._contacts = contacts
         self._removals = removals
         self._autopilot = autopilot
+        self._moves = moves
         self._accept_outdated = accept_outdated
         self._stop_serving = stop_serving
         self._now = now
@@ -104,12 +108,15 @@ class Incarnations:
         node's latest process starts, and of the last start of `to` that this node has seen."""
         saved = self._data.identity
         seen, _ = saved.seen.get(to, (None, None))
+        leader = self._state.raft.leader or ""
         return {
             "starts": saved.starts,
             "missing": saved.missing,
             "seen": seen,
             "double": self._is_duplicate(but=to),
-            "led_by": self._led_by(),
+            # Hearing a leader is not enough, because that leader may be refusing this node.
+            "led_by": self._led_by() if leader == saved.id or self._peers.is_welcomed_by(leader) else None,
+            **self._moves.introduction(),
         }
 
     def _led_by(self) -> list[Any] | None:
@@ -130,10 +137,12 @@ class Incarnations:
         if type(starts) not in (list, tuple) or not all(map(is_start, starts)):
             raise BadRequest("Invalid peer handshake: `starts` must be a list of run ids.")
         self._check_may_listen()
-        if id in self._data.identity.seen:
-            is_duplicate = self._is_connected_elsewhere(introduction, source)
+        self._check_same_process(introduction, source)
+        move = self._moves.judge(introduction, source)
+        is_duplicate = move is Move.COPY
+        if id in self._data.identity.seen and not (move is Move.ASK and id in self._peers.introduced()):
             self._check_not_outdated(introduction, starts, is_duplicate)
-            self._check_not_copied(introduction, starts, is_duplicate, source)
+        self._check_not_copied(introduction, starts, is_duplicate, source)
         # `double` says that some member has refused the other node because a second node runs with the same id. This
         # node can't always see that for itself: it may have restarted, and not have met the second node yet. The check
         # comes after those above, so that a node that does see both always answers IdentityInUse, from which `double`
@@ -148,25 +157,18 @@ class Incarnations:
                 )
             self._on_outdated(seen, dispensable=False)
             self._check_may_listen()
+        self._moves.enforce(move, introduction)
 
-    def _is_connected_elsewhere(self, introduction: dict[str, Any], source: str) -> bool:
-        """Whether another incarnation of the same member is connected from a different address. Raises ShuttingDown if
-        the same incarnation is."""
+    def _check_same_process(self, introduction: dict[str, Any], source: str) -> None:
+        """Raise ShuttingDown if the same incarnation is still connected from another host. Either it has a new address,
+        and its old connection is about to time out, or a virtual machine was cloned together with its memory. Banning
+        this incarnation would also ban the original."""
         id = introduction["id"]
-        other = self._peers.introduced().get(id)
-        if other is None:
-            return False
-        if not introduction.get("automatic"):
-            return bool(other.address != introduction["address"])
-        # A clone may advertise the same host name or NAT address as its original, but it comes from another host.
-        known_source = self._peers.ends_from(id).remote
-        if introduction.get("starts") != self._peers.introductions()[id].get("starts"):
-            return other.address != introduction["address"] or source != known_source
-        if source != known_source and not introduction.get("urgent"):
-            # Either the host has a new address, and its old connection is about to time out, or a running virtual
-            # machine was cloned. Banning this incarnation would also ban the original.
-            raise ShuttingDown(f"A node with the same id is still connected from {known_source}.")
-        return False
+        connected = self._peers.introductions().get(id)
+        if connected and connected.get("starts") == introduction.get("starts") and not introduction.get("urgent"):
+            known_source = self._peers.ends_from(id).remote
+            if source != known_source and introduction.get("automatic"):
+                raise ShuttingDown(f"A node with the same id is still connected from {known_source}.")
 
     def _check_may_listen(self) -> None:
         """Raise ShuttingDown if this node has to keep out of its cluster."""
@@ -219,20 +221,21 @@ class Incarnations:
         or was when this copy was refused before."""
         id = introduction["id"]
         address = introduction["address"]
-        _, known_address = self._data.identity.seen[id]
+        known_address = self._moves.address_of(id)
         now = self._now()
         self._copies = {key: copy for key, copy in self._copies.items() if now - copy.refused_at < COPY_REMEMBERED_S}
         earlier = [copy.refused_at for incarnation, copy in self._copies.items() if incarnation in starts]
-        if not is_duplicate and not earlier:
+        if known_address is None or not starts or not (is_duplicate or earlier):
             return
         if address == known_address and source:
             address += f" (now connecting from {source})"
         if starts[-1] not in self._copies and len(self._copies) < COPIES_MAX:
-            # A restarted copy keeps the time of its first refusal, so that restarts don't prolong the ban.
-            self._copies[starts[-1]] = _Copy(id, now if is_duplicate else min(earlier))
+            self._copies[starts[-1]] = _Copy(id, max(earlier, default=now))
             log.warning(
                 "Rejected the node at %s: its data directory is a copy of the one used by %s.", address, known_address
             )
+        if is_duplicate and starts[-1] in self._copies:
+            self._copies[starts[-1]] = _Copy(id, now)
         raise IdentityInUse(
             f"Node {introduction['name']!r} at {address} is running on a copy of the data of the node at "
             f"{known_address}; both were connected at the same time."
@@ -250,13 +253,11 @@ class Incarnations:
         if not members:
             return
         seen = {id: known for id, known in self._data.identity.seen.items() if id in members}
-        for id, introduction in self._peers.introductions().items():
-            if id in members and introduction.get("starts"):
-                seen[id] = introduction["starts"][-1], introduction["address"]
-        self._data.note(seen)
+        self._data.note(seen | self._moves.remember(members))
 
     def warnings(self) -> Iterator[str]:
-        """A sentence for each member that this node refuses now because its data is outdated."""
+        """A sentence for each member that this node refuses now because it has moved or its data is outdated."""
+        yield from self._moves.warnings()
         for name, refused_at in self._outdated_members.values():
             if self._now() - refused_at < OUTDATED_S:
                 yield (
@@ -326,6 +327,11 @@ class Incarnations:
         while it waits after a start as the sole voter (`_may_be_alone`). Call this at each tick. Raises Fatal and
         Removed when the node was refused for too long."""
         is_duplicate = self._is_duplicate()
+        if self._has_taken_part and self._state.leaderless_s(now) >= REFUSED_TIMEOUT_S:
+            # The others may have released this member while it was cut off, and a copy was running (moves.py).
+            for id, reply in self._peers.refusals().items():
+                if reply.get("dispensable") is True and self._state.raft.config.member(id):
+                    self._on_outdated(str(reply.get("start")), dispensable=True)
         if not self._has_taken_part and not self._is_outdated and not is_duplicate:
             self._has_taken_part = self._led_by() is not None
         if self._give_up_at is not None and now >= self._give_up_at:

@@ -89,6 +89,10 @@ class JoinProblems:
             fix = f"First secure its cluster with `{advice.secure(self._settings.data_dir)}`. {fix}"
         return f"{self._identity.name} listens only on loopback. {fix}"
 
+    def new_address(self) -> str:
+        """What to do if too few members are running to accept that this node has moved (moves.py)."""
+        return advice.accept_new_address(self._settings)
+
     # --- a new node would expose a private cluster ------------------------------------------------------------------
 
     def introduction(self) -> dict[str, bool]:

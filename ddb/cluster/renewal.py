@@ -108,12 +108,18 @@ class Renewal:
             self._may_use_name = False
             self._discovery.ask({"op": "resolve", "id": self._identity.id, "host": name}, on_reply)
 
+    def pending(self) -> dict[str, tuple[str, str]]:
+        """By id, the name and address of each node with a pending certificate, among this one and its peers."""
+        found = {
+            id: (one["name"], one["address"]) for id, one in self._peers.introductions().items() if one.get("pending")
+        }
+        if self.is_pending:
+            found[self._identity.id] = self._identity.name, self._identity.address
+        return found
+
     def warnings(self) -> Iterator[str]:
         """A sentence for each pending certificate. That includes those of peers, which clients can't ask directly."""
-        pending = [(one["name"], one["address"]) for one in self._peers.introductions().values() if one.get("pending")]
-        if self.is_pending:
-            pending.append((self._identity.name, self._identity.address))
-        for name, address in pending:
+        for name, address in self.pending().values():
             yield (
                 f"The certificate of {name} is pending: it does not cover {address} yet, so clients can't connect "
                 "there. This does not affect replication. Start the registry if it is down; otherwise, the node's log "

@@ -53,6 +53,15 @@ class SavedNetwork:
         """Save `unconfirmed_by`."""
         self._change({"unconfirmed_by": " ".join(sorted(ids))})
 
+    @property
+    def sources(self) -> dict[str, str]:
+        """By member, the IP address from which it last connected (moves.py)."""
+        return {id: ip for id, _, ip in (pair.rpartition("=") for pair in self._fields.get("sources", "").split())}
+
+    def set_sources(self, sources: dict[str, str]) -> None:
+        """Save `sources`."""
+        self._change({"sources": " ".join(f"{id}={ip}" for id, ip in sorted(sources.items()) if ip)})
+
     def option(self, name: str) -> str:
         """The value of --host, --advertise or -ra when the node last listened on the network, or ""."""
         return self._fields.get(name, "")

@@ -118,6 +118,10 @@ class Waiting:
                 "waits for a leader",
                 "If this persists, run `ddb status`: other nodes may be frozen, unreachable, or out of disk space.",
             )
+        if any(reply.get("move") for reply in self._peers.refusals().values()):
+            return Wait("waits for the other members to accept its new address", self._join_problems.new_address())
+        if refused := " ".join(self._incarnations.warnings()):
+            return Wait("waits for a majority, and is rejecting a member", refused)
         if problem := self._join_problems.address_problem():
             return Wait("waits for the other members to reach it", problem)
         connected = self._peers.introduced()

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb import wire
-from ddb.errors import ReadOnly, StartupError, WrongCluster
+from ddb.errors import ReadOnly, StartupError
 from ddb.storage.data_directory import lock_directory
 from ddb.storage.disk import Disk, fsync_directory, read_file, replace_durably
 
@@ -100,24 +100,6 @@ class Bootstrap:
         self.grant = self._saved = saved or Grant()
         self._file = file
         self._may_grant_at = now + LISTEN_S if saved is None else now
-
-    def has_registered(self, cluster: str, replaces: bool = False) -> None:
-        """Note that a member of `cluster` has registered. If `replaces` is true, `cluster` takes the place of the
-        cluster that the registry has served so far. Raises WrongCluster if the registry serves another cluster, and
-        ReadOnly if the change can't be saved."""
-        grant = self.grant
-        if grant.cluster is None or replaces:
-            replaced = tuple(one for one in (*grant.replaced, grant.cluster) if one not in (None, cluster))
-            self.change(cluster=cluster, founder=None, seen=True, replaced=replaced)
-        elif cluster in grant.replaced:
-            raise WrongCluster(
-                f"Cluster {cluster} has been replaced by cluster {grant.cluster} in the registry.",
-                replaced=True,
-            )
-        elif grant.cluster != cluster:
-            raise WrongCluster(f"This registry serves cluster {grant.cluster}, not {cluster}.")
-        elif not grant.seen:
-            self.change(seen=True)
 
     def postpone(self, until: float) -> None:
         """Let no node found a cluster before the time `until`, because one with data may be about to register."""

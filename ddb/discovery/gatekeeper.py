@@ -1,12 +1,7 @@
 """The registry's checks on a node that wants to be listed.
 
-A registry serves one cluster, because clients expect the same data at every node on its list. So it refuses members of
-other clusters, and clones of a listed node (clones.py). Its replies then carry a warning for a while.
-
-Another cluster replaces the current one in three cases:
-- The current one is a lone node that was never written to, and the other has data.
-- The current one has stopped, and the operator has consented (secured_registry.py).
-- The current one has stopped, the registry is open, and the other was just restored (cluster/fence.py).
+It refuses clones of a listed node (clones.py), and members of other clusters (switching.py). Its replies then carry a
+warning for a while.
 """
 
 from __future__ import annotations
@@ -15,11 +10,13 @@ import logging
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
+from ddb.discovery import refusals
 from ddb.discovery.clones import Clones
 from ddb.discovery.founder_grant import Bootstrap
 from ddb.discovery.registered_node import NODES_MAX, Holdings, RegisteredNode, Request
 from ddb.discovery.secured_registry import SecuredRegistry
 from ddb.discovery.strangers import Strangers
+from ddb.discovery.switching import Situation, Switch, decide_switch
 from ddb.errors import Outdated, Overloaded, WrongCluster
 from ddb.net.client_connection import ClientConnection
 
@@ -74,8 +71,8 @@ class Gatekeeper:
         if known is None and len(nodes) >= NODES_MAX:
             raise Overloaded(f"The registry has reached its limit of {NODES_MAX} nodes.")
         if node.cluster is not None:
-            self._give_way(node, connection, nodes)
-            self._serve_cluster(node.cluster, node, request, nodes)
+            self._notice_rival(node, connection)
+            self._serve_cluster(node, nodes)
             if self._member is None or node.holds.members != 0:  # a node that is still joining has no data to report
                 self._member = node
             self._security.has_registered(node, request, was_waiting=known is not None and known.cluster is None)
@@ -128,141 +125,76 @@ class Gatekeeper:
                 # The warning predates this node's restart. A clone that still runs will trigger it again.
                 self._second_cluster_seen_at = float("-inf")
 
-    def _give_way(self, node: RegisteredNode, connection: ClientConnection, nodes: Nodes) -> None:
-        """Make a lone node that was never written to give way to another cluster, whichever of them registered first.
-        Raises WrongCluster if `node` must give way."""
-        if node.holds.members == 0 and node.cluster in self._bootstrap.grant.replaced:
-            # This empty node learnt the old cluster's id from a straggler.
-            raise WrongCluster(f"Cluster {node.cluster} has been replaced.", give_way=True)
-        if not node.holds.unused:
-            is_other = node.cluster not in (self._cluster, *self._bootstrap.grant.replaced) and node.holds.members != 0
-            # An older node can't report that it is unused. But such a node leaves after its first refusal.
-            has_data = node.holds.members is not None or node.id in self._warned_of
-            is_trusted = connection.is_encrypted or not self._security.has_authority
-            if is_other and has_data and is_trusted and not node.holds.is_suspect:
-                self._rival = node
-            return
-        other = self._rival if node.cluster == self._cluster else self._member
-        if other is None or self._now() - other.given_at > max(self._ttl_s, RUNNING_S):
-            return
-        if self._security.has_authority and not other.is_secured:
-            return
-        # Switch only while the lone node registers, because an earlier report may predate its first write.
-        if node.cluster == self._cluster:
-            if any(member.id != node.id for member in self._with_data(nodes)):
-                return  # the node runs on an old copy of the founder's data
-            self._bootstrap.change(cluster=other.cluster, founder=None, seen=True)
-            self._switched(other, is_adoption=True)
-        raise WrongCluster(f"This registry serves cluster {self._cluster}, not {node.cluster}.", give_way=True)
+    def _notice_rival(self, node: RegisteredNode, connection: ClientConnection) -> None:
+        """Remember `node` if it has the data of another cluster, to which an unused one would give way."""
+        holds = node.holds
+        is_other = node.cluster not in (self._cluster, *self._bootstrap.grant.replaced)
+        # An older node can't report that it is unused. But such a node leaves after its first refusal.
+        has_data = not holds.unused and (node.id in self._warned_of if holds.members is None else holds.members > 0)
+        is_trusted = connection.is_encrypted or not self._security.has_authority
+        if is_other and has_data and is_trusted and not holds.is_suspect:
+            self._rival = node
 
-    def _serve_cluster(self, cluster: str, node: RegisteredNode, request: Request, nodes: Nodes) -> None:
-        """Make sure that the registry serves `cluster`, to which `node` belongs. Raises WrongCluster if it may not."""
-        before = self._cluster
-        is_other = before not in (None, cluster)
-        has_consent = self._security.wants_cluster_of(node.id)
-        if before != cluster and node.holds.is_suspect and not has_consent:
-            self._check_restored(node, request, nodes)
-        # A node names a `former` cluster if its data comes from `ddb restore` or `ddb recover`.
-        replaces = is_other and (request.get("former") is not None or has_consent)
-        is_lost = self._security.is_lost
-        if replaces or is_lost:
-            self._security.expect_consent(node)
-        if replaces:
-            self._expect_end_of_cluster(node, nodes)
-        try:
-            self._bootstrap.has_registered(cluster, replaces)
-        except WrongCluster as error:
-            choice = self._choice(node, nodes)
-            # If the error has a field (`replaced`), the node's cluster was replaced on purpose, so don't warn.
-            if not error.fields:
-                self._warn(node, f"Detected a second cluster at {node.address}. {choice}")
-            raise WrongCluster(f"{error.message} {choice}", **error.fields) from None
-        if before != cluster:
-            is_restored = node.holds.restored or request.get("former") is not None
-            is_stranger = self._security.is_newly_certified(node.id) and not is_restored
-            self._switched(node, is_adoption=not is_lost and (before is None or is_stranger))
+    def _situation(self, node: RegisteredNode, nodes: Nodes) -> Situation:
+        security = self._security
+        rival = self._rival if node.cluster == self._cluster else self._member
+        is_running = rival is not None and self._now() - rival.given_at <= max(self._ttl_s, RUNNING_S)
+        has_heard_member = self._member is not None and self._member.holds.members != 0
+        listen_s = RUNNING_S if self._cluster is None else self._ttl_s * (1 if has_heard_member else GONE_AFTER_TTLS)
+        ours = [n for n in {**self._silent, **nodes}.values() if n.cluster == self._cluster and n.holds.members != 0]
+        return Situation(
+            self._bootstrap.grant,
+            security.has_authority,
+            security.is_lost,
+            security.wants_cluster_of(node.id),
+            has_listened=self._now() - self._started_at >= listen_s,
+            rival=rival if rival and is_running and (rival.is_secured or not security.has_authority) else None,
+            listed=[member for member in ours if member.id in nodes],
+            recent=[member for member in ours if member.id != node.id],
+        )
 
-    def _check_restored(self, node: RegisteredNode, request: Request, nodes: Nodes) -> None:
-        """Raise WrongCluster if the restored `node` has found that its old cluster still works. A new registry can't
-        see that for itself, so it waits until the node knows."""
-        if self._cluster is None:
+    def _serve_cluster(self, node: RegisteredNode, nodes: Nodes) -> None:
+        """Make sure that the registry serves the cluster of `node`. Raises WrongCluster if it may not."""
+        situation = self._situation(node, nodes)
+        switch = decide_switch(node, situation)
+        if switch is Switch.KEEP:
+            if not situation.grant.seen:
+                self._bootstrap.change(seen=True)
+            return
+        if switch in (Switch.ADOPT, Switch.REPLACE):
+            is_stranger = self._security.is_newly_certified(node.id) and not (node.holds.restored or node.former)
+            self._switch_to(node, switch, is_adoption=not situation.is_lost and (switch is Switch.ADOPT or is_stranger))
+            return
+        if switch is Switch.YIELD and situation.rival:
+            self._switch_to(situation.rival, switch, is_adoption=True)
+        elif self._cluster is None and switch is not Switch.NEEDS_CONSENT:
             self._bootstrap.postpone(self._now() + RUNNING_S)
-            if node.holds.fenced is None:
-                raise WrongCluster("It is waiting for this node to check whether the old cluster has stopped.")
-        elif not node.holds.fenced or not self._with_data(nodes):
-            return
-        self._warn(
-            node,
-            f"Node {node.name} at {node.address} refuses clients because it was restored while its cluster was still "
-            "working. Its log says what to do.",
-        )
-        if self._cluster and request.get("former") and not self._security.has_authority:
-            how = "That happens if all its nodes stop during this node's first minute beside it."
-        else:
-            consent = self._security.consent_command(node.id)
-            how = f"To do that, stop its nodes and run `{consent}` on the registry's host."
-        raise WrongCluster(
-            f"The old cluster was still working after the restore, so replacing it would discard newer writes. {how}"
-        )
+        consent = self._security.consent_command(node.id)
+        error = refusals.refusal(switch, node, situation, consent, GONE_AFTER_TTLS * self._ttl_s)
+        if switch is Switch.FENCED:
+            self._warn(node, refusals.fenced(node))
+        elif switch in (Switch.OTHER_CLUSTER, Switch.WAS_REPLACED):
+            ours = self._member.holds if self._member else Holdings()
+            will_yield = node is self._rival and ours.unused and (node.is_secured or not situation.is_secured)
+            choice = refusals.choice(node, ours, situation, consent, will_yield)
+            if switch is Switch.OTHER_CLUSTER:
+                self._warn(node, f"Detected a second cluster at {node.address}. {choice}")
+            raise WrongCluster(f"{error.message} {choice}", **error.fields)
+        raise error
 
-    def _with_data(self, nodes: Nodes) -> list[RegisteredNode]:
-        """The members of the registry's cluster among `nodes`, except those that are still waiting to join."""
-        return [node for node in nodes.values() if node.cluster == self._cluster and node.holds.members != 0]
-
-    def _switched(self, member: RegisteredNode, is_adoption: bool) -> None:
-        """The registry now serves the cluster of `member`. In an adoption, that cluster is older than the registry."""
+    def _switch_to(self, member: RegisteredNode, switch: Switch, is_adoption: bool) -> None:
+        """Serve the cluster of `member` from now on. In an adoption, that cluster is older than the registry."""
+        grant = self._bootstrap.grant
+        replaced = (*grant.replaced, grant.cluster) if switch is Switch.REPLACE else grant.replaced
+        replaced = tuple(cluster for cluster in replaced if cluster != member.cluster)
+        self._bootstrap.change(cluster=member.cluster, founder=None, seen=True, replaced=replaced)
         self._member = member
         self._rival = None
         self._second_cluster_seen_at = float("-inf")
         if is_adoption:
             self._security.instructions.adopted(member, self._security.requires_tls)
 
-    def _expect_end_of_cluster(self, successor: RegisteredNode, nodes: Nodes) -> None:
-        """Raise WrongCluster unless the current cluster has stopped, so that the cluster of `successor` may replace it.
-
-        Say A, B and C are running, and somebody tries out a backup on a node that uses the same registry. If the
-        registry switched immediately, it would send clients and new nodes to the backup's old data. So all nodes of
-        the current cluster must have left, or have been silent for a long time. With the operator's consent, it is
-        enough that too few remain for a majority.
-        """
-        known = [node for node in self._with_data({**self._silent, **nodes}) if node.id != successor.id]
-        running = sorted(node.name for node in known)
-        voting = [node for node in known if not node.holds.learner]
-        is_minority = all(2 * len(voting) <= node.holds.voters for node in voting)
-        if running and not (is_minority and self._security.wants_cluster_of(successor.id)):
-            now = f" To switch now, run `{self._security.consent_command(successor.id)}` on the registry's host."
-            wait = f"{GONE_AFTER_TTLS * self._ttl_s:g} s"
-            raise WrongCluster(
-                f"Node {successor.name} belongs to a new cluster, but these nodes of the old cluster {self._cluster} "
-                f"were running within the last {wait}: {', '.join(running)}. The registry will switch to the new "
-                f"cluster once they have been stopped for {wait}. To keep both clusters, use a separate registry for "
-                f"this node.{now if is_minority else ''}"
-            )
-        # Just after a start, an empty list proves nothing: the current cluster's nodes may not have registered yet.
-        if self._now() - self._started_at < self._ttl_s * (1 if self._member else GONE_AFTER_TTLS):
-            raise WrongCluster(
-                f"This registry has just started and is still waiting for nodes of cluster {self._cluster} to register."
-            )
-
     # --- warnings ------------------------------------------------------------------------------------------------
-
-    def _choice(self, node: RegisteredNode, nodes: Nodes) -> str:
-        """Say what the registry's cluster and that of `node` hold, and how to keep either one."""
-        ours = self._member.holds if self._member else Holdings()
-        if node is self._rival and ours.unused and (node.is_secured or not self._security.has_authority):
-            return (
-                f"Keep node {node.name} and its data. The registry's own cluster was never written to, so it gives "
-                "way automatically in a moment. If its only node has stopped, run this on the registry's host: "
-                f"{self._security.consent_command(node.id)}"
-            )
-        names = ", ".join(sorted(member.name for member in self._with_data(nodes))) or "the other cluster's nodes"
-        return (
-            f"The registry's cluster ({ours}) and the cluster of node {node.name} at {node.address} ({node.holds}) "
-            "can't be merged. Choose one, and save any keys that you need from the other with `ddb --server "
-            f"DATA-DIR/ddb.sock export FILE`. To choose {node.name}'s cluster, stop {names} and run "
-            f"`{self._security.consent_command(node.id)}` on the registry's host. The registry's cluster needs no such "
-            "step. Finally, move the unwanted cluster's data directories aside, and restart its nodes empty."
-        )
 
     def _warn(self, node: RegisteredNode, warning: str) -> None:
         """Warn about the refused `node`: once in the log, and for a while in the replies to all nodes."""

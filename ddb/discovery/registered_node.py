@@ -64,6 +64,8 @@ class RegisteredNode(Contact):
     is_secured: bool = False  # whether its cluster requires TLS and credentials
     is_automatic: bool = False  # whether it chose its address by itself
     is_beside_registry: bool = False  # whether it runs on the registry's host
+    former: str | None = None  # the cluster that it asks to replace, after `ddb restore` or `ddb recover`
+    voters: tuple[str, ...] = ()  # the ids of its cluster's voters, if that is secured
 
     @property
     def label(self) -> str:
@@ -86,6 +88,8 @@ def parse_node(request: Request, connection: ClientConnection, now: float) -> Re
     cluster = None if request.get("cluster") is None else short_string(request, "cluster")
     id = short_string(request, "id")
     name = short_string(request, "name")
+    holds = _holdings(request)
+    voters = (request.get("holds") or {}).get("voter_ids")
     return RegisteredNode(
         id,
         name,
@@ -93,10 +97,12 @@ def parse_node(request: Request, connection: ClientConnection, now: float) -> Re
         now,
         cluster,
         source_of(connection),
-        _holdings(request),
+        holds,
         is_secured=request.get("secured") is True,
         is_automatic=request.get("automatic") is True,
         is_beside_registry=connection.ends.is_within_host,
+        former=None if request.get("former") is None else str(request["former"]),
+        voters=tuple(map(str, voters[:NODES_MAX])) if type(voters) is list else (),
     )
 
 

@@ -72,6 +72,9 @@ class Discovery:
         self.on_failure: Callable[[str], None] = lambda cause: None
         self.advise: Callable[[str], str] = lambda cause: ""
         self.on_registered: Callable[[str | None, bool], None] = lambda cluster, has_other_hosts: None
+        # Called when the registry accepts a request after it has refused this node, or on a new connection.
+        self.on_accepted: Callable[[dict[str, Any]], None] = lambda request: None
+        self._request: dict[str, Any] = {}  # the latest registration
         self._loop = loop
         self._address = address
         self._introduce = introduce
@@ -106,7 +109,8 @@ class Discovery:
             return
         timeout_s = REPLY_TIMEOUT_S
         if self.settle_address is None:
-            self.ask({"op": "register", **self._introduce()}, self._registered)
+            self._request = {"op": "register", **self._introduce()}
+            self.ask(self._request, self._registered)
         else:
             timeout_s += LOOKUP_TIMEOUT_S
             self.ask({"op": "resolve", "id": self._introduce()["id"], "host": socket.gethostname()}, self._resolved)
@@ -213,6 +217,8 @@ class Discovery:
         except (KeyError, TypeError, ValueError, DdbError):
             self._refused(NOT_A_REGISTRY)
             return
+        if not self.registered:
+            self.on_accepted(self._request)
         self.was_asked = True
         self.registered = True
         self._was_refused = False
@@ -240,6 +246,7 @@ class Discovery:
         """Warn that the registration was refused, and retry soon. `is_our_registry` is false if the server at
         that address serves another cluster, or is no registry at all."""
         self._was_refused = True
+        self.registered = False
         self.remedy = why[:1].upper() + why[1:]
         if is_our_registry:
             self._warn(f"The registry at {self.where} rejected this node: {why}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +16,7 @@ from ddb.discovery.host_names import HostNames
 from ddb.discovery.registered_node import NODES_MAX, Request, describe, short_string
 from ddb.discovery.secured_registry import SecuredRegistry
 from ddb.errors import BadRequest, ShuttingDown
-from ddb.net.client_connection import ClientConnection, Responder
+from ddb.net.client_connection import ClientConnection, Responder, attempt
 from ddb.protocol.help import Help
 from ddb.protocol.operations import REGISTRY_OPERATIONS, REGISTRY_TOPICS
 from ddb.protocol.phrases import OP_MUST_BE, REFUSED_BY_REGISTRY
@@ -27,6 +28,7 @@ log = logging.getLogger("ddb.registry")
 
 FOUNDER_WARNING_EVERY_S: Final = 10.0
 RENEW_AFTER_S: Final = 3.0
+OLD_CODE_S: Final = 2.0  # after a start, an older join code waits this long for the members to register (records.py)
 
 
 class RegistryRequests:
@@ -72,10 +74,15 @@ class RegistryRequests:
         self._security.check(request, responder.connection)
 
     def answer(self, request: Request, responder: Responder, nodes: Nodes) -> None:
-        """Answer a request that has passed `check`. Only `resolve` replies later, because it waits for DNS."""
+        """Answer a request that has passed `check`. Only `resolve` and `join` may reply later."""
         match request["op"]:
             case "resolve":
                 self._host_names.resolve(short_string(request, "host"), responder)
+            case "join" if (wait_s := self._started_at + OLD_CODE_S - self._now()) > 0 and self._security.is_old_code(
+                request
+            ):
+                answer = partial(self.answer, request, responder, nodes)
+                responder.connection.loop.call_later(wait_s, partial(attempt, answer, responder))
             case "help":
                 responder.reply_with_help(self._help.reply(request))
             case _:

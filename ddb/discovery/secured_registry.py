@@ -4,6 +4,7 @@ Invariants:
 - A machine may register or unregister only its own node, and proves who it is with its certificate.
 - A machine that was removed from the cluster is refused.
 - Only a current member may renew its certificate, for its own key and the IP address from which it connects.
+- Its files may be an old copy, so the members must confirm them (records.py).
 - Once its cluster has data, only the operator of the registry can have it serve another one.
 """
 
@@ -19,11 +20,11 @@ from ddb import wire
 from ddb.discovery.admin_file import AdminFile
 from ddb.discovery.founder_grant import Bootstrap
 from ddb.discovery.instructions import Instructions, say
+from ddb.discovery.records import Records
 from ddb.discovery.registered_node import RegisteredNode
-from ddb.errors import BadRequest, Forbidden, ReadOnly, Unauthorized, WrongCluster
+from ddb.errors import BadRequest, Forbidden, ReadOnly, Unauthorized
 from ddb.net.client_connection import ClientConnection
 from ddb.process.commands import at_terminal
-from ddb.protocol.messages import Contact
 from ddb.security.certificates import Authority
 from ddb.security.credentials import ADMIN, USES_MAX, hash_token, new_token
 from ddb.security.joining import AUTHORITY, Issuer
@@ -51,6 +52,7 @@ class SecuredRegistry:
         self._bootstrap = bootstrap
         self._directory = directory
         self._issuer: Issuer | None = None
+        self._records = Records()
         self._admin_file: AdminFile | None = None
         self._successor = ""  # the node whose cluster the operator lets replace the present one
         self._consent_ends_at = 0.0
@@ -71,6 +73,7 @@ class SecuredRegistry:
                 self._admin_file.create(authority.certificate, token)
                 self._bootstrap.change(admin=hash_token(token))
         self._issuer = issuer = Issuer(directory, hosts, authority)
+        self._records = Records(issuer)
         try:
             self.instructions.show_code(issuer, "Secured.", "a node", self._bootstrap.grant.cluster is None)
         except ReadOnly as error:
@@ -122,6 +125,8 @@ class SecuredRegistry:
                 "with --join CODE."
             )
         if isinstance(connection.sock, TlsSocket):
+            if not self._bootstrap.grant.open:
+                self._issuer.expect_known([id])
             self._issuer.record_key(id, connection.sock.key)
         if self._is_removed(id) and op != "unregister" and not self.wants_cluster_of(id):
             raise Forbidden(
@@ -153,16 +158,6 @@ class SecuredRegistry:
         """The command with which the operator lets the cluster of the node `id` replace the present one."""
         return f"{self.instructions.invite_command} --cluster-of {id}"
 
-    def expect_consent(self, node: Contact) -> None:
-        """Raise WrongCluster unless the operator of a secured registry wants to serve the cluster of `node`."""
-        present = self._bootstrap.grant.cluster
-        if self._issuer is not None and not self.wants_cluster_of(node.id):
-            why = "has lost its data" if present is None else f"serves cluster {present}"
-            raise WrongCluster(
-                f"The registry {why}. To switch it to {node.name}'s cluster, run this on the registry's host: "
-                f"{self.consent_command(node.id)}"
-            )
-
     def is_newly_certified(self, id: str) -> bool:
         """Whether the node `id` has just received its first certificate from this registry."""
         return id in self._newly_certified
@@ -174,6 +169,7 @@ class SecuredRegistry:
         if node.is_secured and grant.open:
             grant = replace(grant, open=False)
             log.info("The cluster is now secured. Unencrypted connections will be rejected.")
+        is_invited = request["id"] == self._successor or self.is_newly_certified(node.id)
         if request["id"] == self._successor:
             self._successor = ""  # the consent is used up, so `check` no longer exempts this node
             own = request["id"], machine_of(request["id"])
@@ -183,7 +179,9 @@ class SecuredRegistry:
             ids = request.get("removed", [])
             if type(ids) is not list or not all(type(id) is str for id in ids):
                 raise BadRequest("`removed` must be a list of ids.")
-            grant = replace(grant, removed=(*grant.removed, *sorted(set(ids).difference(grant.removed))))
+            news = sorted(set(ids).difference(grant.removed))
+            grant = replace(grant, removed=(*grant.removed, *news))
+            self._records.compare(node, news, is_invited)
         self._bootstrap.learn(grant)
         if self._admin_file is not None and not grant.open:
             self._admin_file.add(node, grant.removed)
@@ -201,6 +199,10 @@ class SecuredRegistry:
     def authority(self, request: Request) -> Request:
         """The operation `authority`: return the certificate of the cluster's certificate authority."""
         return {"authority": self._secured().authority.certificate}
+
+    def is_old_code(self, request: Request) -> bool:
+        """Whether the join code in `request` is from before this start, so that members may know it to be used."""
+        return self._issuer is not None and self._bootstrap.grant.seen and self._issuer.is_inherited(request)
 
     def join(self, request: Request) -> Request:
         """The operation `join`: issue a certificate to a node that presents a valid join code."""
@@ -232,6 +234,8 @@ class SecuredRegistry:
         others = issuer.machines() - {machine_of(id), *grant.removed}
         if others and others.isdisjoint(map(machine_of, members)):
             raise Forbidden("Another member must be running to confirm that this node was not removed.")
+        if not self._records.are_confirmed:
+            raise Forbidden("A majority of the voters must register first, to confirm that this node was not removed.")
         if ip != connection.ends.remote:
             raise Forbidden(f"The registry sees this node connect from {connection.ends.remote}, not {ip}.")
         certificate = issuer.renew(id, sock.key, [*sock.hosts, ip])

@@ -13,7 +13,7 @@ from typing import Final
 from ddb.config import node_parser, registry_parser
 from ddb.util.launcher import ROOT, command_of
 
-SWITCHES: Final = ("--insecure", "--secure", "--repair", "--accept-outdated")  # the options that take no value
+SWITCHES: Final = ("--insecure", "--secure", "--repair", "--accept-outdated", "--accept-new-address")  # without a value
 ITS_ADDRESS: Final = "ITS-ADDRESS"
 
 

@@ -13,7 +13,8 @@ Invariants:
 
 The files:
 - authority.pem, at the registry: the authority's key and certificate. Only joining needs it.
-- codes.json, at the registry: the hashes of the secrets, what each was used for, and the machines' public keys.
+- codes.json, at the registry: the hashes of the secrets, what each was used for, the machines' public keys, and the
+  cluster's voters.
 - certificate.pem, at every machine: its key, its certificate, and the authority's certificate.
 - certificate-FINGERPRINT.pem, at a node: that file as it was under an earlier authority. Only the operator puts it
   back, because that authority may have been replaced on purpose.
@@ -31,6 +32,7 @@ import secrets
 import shlex
 import socket
 import ssl
+import sys
 import time
 from base64 import b32decode, b32encode
 from collections.abc import Callable, Iterable, Sequence
@@ -120,6 +122,7 @@ class Issuer:
             self._codes: dict[str, dict[str, Any]] = {}
             if self._codes_path.exists():
                 self._codes = json.loads(text.read(self._codes_path))
+            self._inherited = {hash for hash, code in self._codes.items() if not code.keys() & {"key", "voters"}}
             self._hosts = set(hosts)
             self._issue_own(directory / CERTIFICATE)
         except PermissionError as error:
@@ -213,6 +216,37 @@ class Issuer:
         """The machines whose keys are on record."""
         return {machine_of(use["id"]) for use in self._codes.values() if "key" in use}
 
+    def is_inherited(self, request: dict[str, Any]) -> bool:
+        """Whether the join code in `request` was on record as unused at the start."""
+        return sha256(_bytes(request, "secret")).hexdigest() in self._inherited
+
+    def expect_known(self, names: Iterable[str]) -> None:
+        """Revoke the inherited codes unless these nodes or machines are all on record. One that isn't has joined after
+        codes.json was copied, perhaps with one of those codes."""
+        machines = self.machines() if self._inherited else None
+        if machines is not None and any(machines.isdisjoint([name, machine_of(name)]) for name in names):
+            log.warning("%s is an older copy, so earlier join codes no longer work.", self._codes_path)
+            self._codes = {
+                hash: code for hash, code in self._codes.items() if hash not in self._inherited or "key" in code
+            }
+            self._inherited = set()
+            self._try_to_keep()
+
+    @property
+    def voters(self) -> list[str]:
+        """The ids of the cluster's voters, as last recorded."""
+        return list(self._codes.get("voters", {}).get("voters", ()))
+
+    def record_voters(self, ids: Iterable[str]) -> None:
+        """Save `voters`. To older versions, the record looks like a join code that never expires or matches."""
+        if sorted(ids) != self.voters:
+            self._codes["voters"] = {"voters": sorted(ids), "until": sys.maxsize}
+            self._try_to_keep()
+
+    def _try_to_keep(self) -> None:
+        with contextlib.suppress(ReadOnly):  # if the disk is full, the change is saved with the next join code
+            self._keep(self._codes)
+
     def record_key(self, id: str, public: bytes) -> None:
         """Record that the machine of the node `id` has connected with a certificate for the key `public`.
 
@@ -221,8 +255,7 @@ class Issuer:
         """
         if not self.keys_of(id):
             self._codes[machine_of(id)] = {"id": id, "key": public.hex()}
-            with contextlib.suppress(ReadOnly):  # if the disk is full, the key is saved with the next join code
-                self._keep(self._codes)
+            self._try_to_keep()
 
 
 def _wanted(request: dict[str, Any]) -> tuple[str, bytes, list[str]]:

@@ -48,6 +48,7 @@ class Status:
         self._engine = engine
         self._state = engine.replica.state
         self._autopilot = cluster.autopilot
+        self._pending = cluster.renewal.pending
         self._cluster_warnings = cluster.warnings
         self._watchers = watchers
         self._health = health
@@ -143,14 +144,17 @@ class Status:
         return shown
 
     def survives(self) -> int | None:
-        """How many more voters may fail before writes stop. Only the leader knows."""
+        """How many more voters may fail before clients can no longer write. Only the leader knows."""
         state = self._state
         if not state.is_leader:
             return None
         able = {id: health for id, health in self._autopilot.health().items() if not health.leaving}
         survived = failures_survived(state.raft.config, self._identity.id, able, self._autopilot.timeouts)
         own_failures = 1 if state.stalled or state.read_only else 0
-        return max(0, survived - own_failures)
+        # Clients also need a node whose certificate they accept.
+        timeouts = self._autopilot.timeouts
+        alive = {self._identity.id, *(id for id, health in able.items() if health.silent_s < timeouts.dead_after_s)}
+        return max(0, min(survived - own_failures, len(alive.difference(self._pending())) - 1))
 
     # --- warnings -----------------------------------------------------------------------------------------------
 

@@ -15,9 +15,12 @@ import pytest
 from ddb.cluster.autopilot import Autopilot
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.incarnations import GIVE_IN_S, Incarnations
+from ddb.cluster.moves import Moves
 from ddb.cluster.removals import REFUSED_TIMEOUT_S
+from ddb.cluster.saved_network import SavedNetwork
 from ddb.cluster.voters import MemberHealth, Timeouts
 from ddb.errors import BadRequest, Fatal, IdentityInUse, Outdated, ShuttingDown, Superseded
+from ddb.net.addresses import Ends
 from ddb.protocol.messages import Configuration, Contact, Member
 from ddb.storage.data_directory import STARTS_MAX, DataDirectory
 from ddb.tools.sim.disk import Crash, SimDisk
@@ -56,11 +59,16 @@ class Node:
             introductions=lambda: self.introductions,
             refusals=lambda: self.refusals,
             fall_silent=Mock(),
+            is_welcomed_by=lambda id: True,
+            ends_from=lambda id: Ends(),
+            loop=SimpleNamespace(now=self.now),
         )
         self.contacts = SimpleNamespace(may_have_peers=True)
         autopilot = Autopilot(self.state, Timeouts(), Mock(), self.now, Mock())
         autopilot.health = self.health
         identity = NodeIdentity(self.data, id, f"{id}:1", 0.0)
+        moves = Moves(identity, raft, self.peers, SavedNetwork(HOME, self.disk), False, autopilot.has_majority_without)
+        moves.introduction = dict  # as before 5.8.0; test_moves.py covers the rest
         self.incarnations = Incarnations(
             identity,
             self.state,
@@ -68,6 +76,7 @@ class Node:
             self.contacts,
             Mock(),
             autopilot,
+            moves,
             accept_outdated,
             self.stop_serving,
             self.now,

@@ -10,7 +10,6 @@ import threading
 import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -19,65 +18,11 @@ from ddb.config import registry_settings
 from ddb.discovery.founder_grant import LISTEN_S, Grant, GrantFile
 from ddb.discovery.registered_node import NODES_MAX
 from ddb.errors import BadRequest, Forbidden, Overloaded, ReadOnly, StartupError, WrongCluster
-from ddb.net.addresses import Ends
-from ddb.registry import RegisteredNode, Registry
+from ddb.registry import RegisteredNode
 from ddb.storage.disk import Disk
 from tests.support.harness import RegistryServer, exchange, wait
 from tests.support.processes import environment
-
-ID = "01234567-89ab-cdef-0123-456789abcdef"
-
-
-def node(number: int, cluster: str | None = None, **changes: Any) -> dict[str, Any]:
-    """The fields of a `register` request."""
-    return {
-        "id": f"id{number}",
-        "name": f"n{number}",
-        "address": f"10.0.0.{number}:8050",
-        "cluster": cluster,
-        **changes,
-    }
-
-
-def founding(number: int, **more: Any) -> dict[str, Any]:
-    """The fields of a `bootstrap` request."""
-    return {"id": f"id{number}", "cluster": f"proposal{number}", **more}
-
-
-class FakeResponder:
-    """Keeps the reply."""
-
-    connection = SimpleNamespace(is_local=True, is_encrypted=True, sock=None, ends=Ends())
-
-    def __init__(self) -> None:
-        self.reply_json: dict[str, Any] = {}
-
-    def reply(self, body: bytes) -> None:
-        self.reply_json = json.loads(body)
-
-
-class Service:
-    """A registry without sockets, with a clock that the test moves."""
-
-    def __init__(self, file: GrantFile) -> None:
-        self.now_s = 0.0
-        self.file = file
-        self.registry = Registry(file, now=lambda: self.now_s)
-
-    def ask(self, op: str, **request: Any) -> dict[str, Any]:
-        responder = FakeResponder()
-        self.registry.request({"op": op, **request}, responder)  # type: ignore[arg-type]
-        return responder.reply_json
-
-    def register(self, number: int, cluster: str | None = None, **changes: Any) -> dict[str, Any]:
-        return self.ask("register", **node(number, cluster, **changes))
-
-    def may_found(self, number: int, **more: Any) -> bool:
-        return bool(self.ask("bootstrap", **founding(number, **more))["granted"])
-
-    @property
-    def listed(self) -> list[str]:
-        return [one["id"] for one in self.ask("nodes")["nodes"]]
+from tests.support.registry_service import ID, FakeResponder, Service, founding, node
 
 
 @pytest.fixture
@@ -324,7 +269,18 @@ def test_a_new_registry_waits_for_a_restored_node_to_check_its_old_cluster(fresh
     restored = {**USED, "restored": True}
     refusal(fresh, 1, "new", former="old", holds=restored)
     assert not fresh.may_found(2)
+    refusal(fresh, 1, "new", former="old", holds={**restored, "fenced": False})  # the old members may yet register
+    fresh.now_s = 3.0
     assert fresh.register(1, "new", former="old", holds={**restored, "fenced": False})["cluster"] == "new"
+
+
+def test_an_empty_node_is_no_sign_that_a_restarted_registry_has_heard_its_members(file: GrantFile) -> None:
+    file.save(Grant("old", seen=True))
+    service = Service(file)
+    service.register(2, "old", holds={"members": 0})
+    service.now_s = 10.0
+    with pytest.raises(WrongCluster, match="has just started"):
+        service.register(1, "new", former="old", holds={**USED, "restored": True, "fenced": False})
 
 
 def test_with_expect_the_founder_waits_for_that_many(fresh: Service) -> None:

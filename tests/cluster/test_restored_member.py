@@ -23,6 +23,7 @@ from tests.support.secured import Talk
 from tests.support.simulated import CALM, Simulated
 
 NEVER = 1e9
+RESTORED_JSON = Path("/restored/restored.json")
 
 
 class Accident(Simulated):
@@ -119,7 +120,7 @@ def test_a_restart_during_an_outage_of_the_old_cluster_does_not_lift_the_fence(s
     if is_damaged:
         sim.cluster.hosts["n3"].disk.put(Path("/restored/restored.json"), b"{")
     sim.start()
-    assert sim.node("n3").cluster.fence.needs_consent if is_damaged else not sim.serves()
+    assert sim.node("n3").cluster.fence.needs_consent == is_damaged and not sim.serves()
 
 
 def test_clients_wait_while_the_old_members_are_slow_to_answer(sim):
@@ -255,3 +256,55 @@ def test_a_restored_node_needs_approval_after_running_alongside_the_old_cluster_
     sim.registry.service.security.invite({"cluster_of": sim.node(name).identity.id})
     sim.run(5)
     assert sim.has_switched and sim.serves(name)
+
+
+# The node, the events, whether it then serves, and whether it still watches the old cluster. n3 has a member's address.
+FENCE = [
+    ("n3", "restore", False, True),
+    ("spare", "restore", True, True),
+    ("n3", "outage restore", True, True),
+    ("n3", "outage restore return", False, True),
+    ("n3", "restore outage", False, True),
+    ("n3", "restore outage restart", False, True),
+    ("n3", "restore outage damage restart", False, True),
+    ("n3", "restore outage delete restart", False, True),
+    ("n3", "restore outage damage restart new_registry consent", True, False),
+    ("n3", "restore outage new_registry", False, True),
+    ("n3", "restore outage new_registry consent", True, True),
+    ("n3", "outage new_registry restore", True, True),
+    ("spare", "outage new_registry restore", True, False),
+    ("n3", "outage new_registry restore return", False, True),
+    ("n3", "outage new_registry restore return outage", False, True),
+    ("n3", "outage new_registry restore return outage restart", False, True),
+    ("n3", "outage new_registry restore return outage consent", True, True),
+]
+
+
+def happen(sim, name, event):
+    hosts = sim.cluster.hosts
+    match event:
+        case "restore":
+            sim.restore(name)
+        case "restart":
+            sim.start(name)
+        case "outage" | "return":
+            for old in (hosts["n1"], hosts["n2"]):
+                old.die(power=False) if event == "outage" else old.start()
+        case "new_registry":
+            hosts["registry"].die(power=False)
+            sim.cluster.wipe("registry")
+            hosts["registry"].start()
+        case "damage":
+            hosts[name].disk.put(RESTORED_JSON, b"{")
+        case "delete":
+            hosts[name].disk.remove(RESTORED_JSON)
+        case _:
+            sim.registry.service.security.invite({"cluster_of": sim.node(name).identity.id})
+    sim.run(5)
+
+
+@pytest.mark.parametrize(("name", "events", "serves", "watches"), FENCE)
+def test_the_fence_is_as_the_table_says(sim, name, events, serves, watches):
+    for event in events.split():
+        happen(sim, name, event)
+    assert (sim.serves(name), sim.node(name).cluster.fence.is_active) == (serves, watches)

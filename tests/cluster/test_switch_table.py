@@ -10,7 +10,7 @@ import pytest
 from ddb.discovery.founder_grant import Grant, GrantFile
 from ddb.errors import WrongCluster
 from ddb.tools.sim.disk import SimDisk
-from tests.cluster.test_registry import ID, Service
+from tests.support.registry_service import ID, Service
 
 USED = {"members": 3, "voters": 3}
 UNUSED = {"members": 1, "voters": 1, "unused": True}
@@ -44,9 +44,9 @@ new                             A        A        B        B        B        B  
 new+consent                     A        A        B        B        B        B        B        B        B        B
 new+secured                     A        A        B        B        B        B        check    B        fenced   fenced
 new+secured+consent             A        A        B        B        B        B        B        B        B        B
-new+starting                    A        A        B        B        B        B        check    B        fenced   fenced
+new+starting                    A        A        B        B        B        B        check    check    fenced   fenced
 new+starting+consent            A        A        B        B        B        B        B        B        B        B
-new+starting+secured            A        A        B        B        B        B        check    B        fenced   fenced
+new+starting+secured            A        A        B        B        B        B        check    check    fenced   fenced
 new+starting+secured+consent    A        A        B        B        B        B        B        B        B        B
 majority                        A        A        other    other    leave>A  other    running  running  fenced   fenced
 majority+consent                A        A        running  running  leave>A  running  running  running  running  running
@@ -84,9 +84,9 @@ replacedB                       A        A        replaced replaced replaced lea
 replacedB+consent               A        A        B        B        B        leave>A  B        B        B        B
 replacedB+secured               A        A        replaced replaced replaced leave>A  consent  consent  consent  replaced
 replacedB+secured+consent       A        A        B        B        B        leave>A  B        B        B        B
-servesB                         other    other    B        B        B        B        B        B        B        B
+servesB                         other    other    B        B        B        B        B        B        fenced   fenced
 servesB+consent                 A        A        B        B        B        B        B        B        B        B
-servesB+secured                 other    other    B        B        B        B        B        B        B        B
+servesB+secured                 other    other    B        B        B        B        B        B        fenced   fenced
 servesB+secured+consent         A        A        B        B        B        B        B        B        B        B
 lost+secured                    consent  consent  consent  consent  consent  consent  check    consent  fenced   fenced
 lost+secured+consent            A        A        B        B        B        B        B        B        B        B
@@ -105,7 +105,7 @@ def registry_in(situation):
     file.save(grants.get(words[0], Grant("A", seen=True)))
     service = Service(file)
     if "secured" in words:
-        service.registry.security._issuer = Mock()
+        service.registry.security._issuer = service.registry.security._records = Mock()
     service.now_s = 0.0 if "starting" in words else 100.0
     running = {"majority": 2, "minority": 1, "killed": 2, "stopped": 2, "unusedA": 1}.get(words[0], 0)
     for number in range(running):

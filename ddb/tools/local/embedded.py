@@ -150,6 +150,7 @@ def start_node(
     insecure: bool = False,
     repair: bool = False,
     accept_outdated: bool = False,
+    accept_new_address: bool = False,
     **tuning: Unpack[Tuning],
 ) -> NodeProcess:
     """Start a node as a child process that exits with this program, storing its data in `data_dir`.
@@ -188,6 +189,7 @@ def start_node(
         insecure=insecure,
         repair=repair,
         accept_outdated=accept_outdated,
+        accept_new_address=accept_new_address,
     )
     return _launch(NodeProcess, directory, flags, host, timeout_s, join or "")
 

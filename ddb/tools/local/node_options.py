@@ -18,7 +18,7 @@ FLAGS: Final = {
     "ballast_mib": "--ballast",
 }
 """The keywords whose command-line flag can't be derived from their name."""
-SWITCHES: Final = ("insecure", "repair", "accept_outdated")
+SWITCHES: Final = ("insecure", "repair", "accept_outdated", "accept_new_address")
 
 
 class Tuning(TypedDict, total=False):

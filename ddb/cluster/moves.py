@@ -1,0 +1,219 @@
+"""Moves: whether a new incarnation of a member is that member, or a copy that runs beside it.
+
+A node that was moved and a node that was copied look the same: both bring a member's data to another address. Say C' is
+a copy of C, and a partition leaves A with C, and B with C'. If B accepted C', each side would be a majority.
+
+So the voters first *release* the member: each records C' as the latest incarnation, and refuses C from then on
+(incarnations.py). C' counts only once so many have done that that C can never be part of a majority again.
+
+Invariants:
+- While one incarnation is connected, or answers at the member's address, every other is refused.
+- A voter releases a member only if the member's writes are safe: the others have a leader, or every voter is present.
+- Only the operator can overrule that, with --accept-new-address.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Callable, Collection, Iterator
+from dataclasses import dataclass
+from typing import Any, Final
+
+from ddb import wire
+from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.saved_network import SavedNetwork
+from ddb.errors import ShuttingDown
+from ddb.net.inquiry import TIMEOUT_S, inquire
+from ddb.net.peers import Peers
+from ddb.raft import Raft
+
+ASK_EVERY_S: Final = 1.0
+WAITING_S: Final = 1.0  # a refused node retries five times a second, so it counts as present for this long
+WARN_AFTER_S: Final = 3.0  # an ordinary move takes less
+
+
+class Move(enum.Enum):
+    """A member's decision on an incarnation of another member."""
+
+    ADMIT = "admit"
+    COPY = "copy"  # another incarnation is running
+    ASK = "ask"  # refuse it until it is clear who answers at the member's address
+    WAIT = "wait"  # it has moved, but the previous incarnation may still be needed
+    RELEASE = "release"  # refuse the previous incarnation from now on, and wait for more voters to do so
+
+
+@dataclass(frozen=True, slots=True)
+class Arrival:
+    """The facts about an incarnation that this process has not admitted before."""
+
+    has_same_address: bool  # it advertises the address at which the member was last seen
+    has_same_source: bool  # it also connects from the same IP address
+    is_automatic: bool  # it can be reached at its source, even if its address fails (net/routes.py)
+    is_other_connected: bool
+    answer: str | None  # who answers at the member's address: "itself", "other", "nobody", or None if unknown
+    is_vouched_for: bool  # another voter has admitted it, or the operator has consented
+    is_releasable: bool  # the others have a leader, or every voter is present
+    is_released: bool  # with this node, enough voters have released the member
+
+
+def decide_move(arrival: Arrival) -> Move:
+    """Decide whether to listen to a new incarnation of a member."""
+    if arrival.is_other_connected and not arrival.has_same_address:
+        return Move.COPY
+    if not arrival.is_other_connected and arrival.has_same_address and arrival.has_same_source:
+        return Move.ADMIT  # an ordinary restart
+    if arrival.answer is None:
+        return Move.ASK
+    if arrival.answer == "itself":
+        # Only one process can listen at an address. If a connection is left, its host has lost power.
+        return Move.ADMIT
+    if arrival.answer == "other" or arrival.is_other_connected:
+        return Move.COPY
+    if arrival.has_same_address and not arrival.is_automatic:
+        return Move.ASK  # nobody could send to it: a clone has kept its original's --advertise
+    if arrival.is_vouched_for:
+        return Move.ADMIT
+    if not arrival.is_releasable:
+        return Move.WAIT
+    return Move.ADMIT if arrival.is_released else Move.RELEASE
+
+
+class Moves:
+    """Gathers the facts for `decide_move`. `has_consent` is the option --accept-new-address, and
+    `has_majority_without` is that of the autopilot."""
+
+    def __init__(
+        self,
+        identity: NodeIdentity,
+        raft: Raft,
+        peers: Peers,
+        saved: SavedNetwork,
+        has_consent: bool,
+        has_majority_without: Callable[[str], bool],
+    ) -> None:
+        self._data = identity.data
+        self._raft = raft
+        self._peers = peers
+        self._saved = saved
+        self._has_consent = has_consent
+        self._has_majority_without = has_majority_without
+        self._now = peers.loop.now
+        self._admitted: dict[str, str] = {}  # by member: the incarnation that this process last admitted
+        self._asking: set[str] = set()
+        self._answers: dict[str, tuple[str, float]] = {}  # by member: the incarnation at its address, or "", and when
+        self._waiting: dict[str, tuple[str, float, float]] = {}  # by member: its new address, since and until when
+
+    def introduction(self) -> dict[str, Any]:
+        """The fields of this node's introduction that matter if it has moved."""
+        refusals = self._peers.refusals()
+        return {
+            "admitted_by": [id for id in self._raft.config.voters if self._peers.is_welcomed_by(id)],
+            "released_by": [id for id, reply in refusals.items() if reply.get("move") == Move.RELEASE.value],
+            "consent": self._has_consent,
+        }
+
+    def judge(self, introduction: dict[str, Any], source: str) -> Move:
+        """Decide on the node that introduces itself from the IP address `source`."""
+        id = introduction["id"]
+        address = self.address_of(id)
+        start = _start(introduction)
+        connected = self._peers.introductions().get(id)
+        is_other_connected = connected is not None and _start(connected) != start
+        if address is None or (self._admitted.get(id) == start and not is_other_connected):
+            return Move.ADMIT  # it is no member yet, or the same process has reconnected
+        has_same_address = introduction["address"] == address
+        has_same_source = source in (wire.parse_address(address)[0], self._saved.sources.get(id, ""))
+        if "released_by" not in introduction:  # before 5.8.0, a node can't collect releases
+            return Move.COPY if is_other_connected and not (has_same_address and has_same_source) else Move.ADMIT
+        others = set(self._raft.config.voters) - {id}
+        released = others.intersection([self._raft.id, *_ids(introduction, "released_by")])
+        answer, answered_at = self._answers.get(id, ("", float("-inf")))
+        age_s = self._now() - answered_at
+        arrival = Arrival(
+            has_same_address,
+            has_same_source,
+            introduction.get("automatic") is True,
+            is_other_connected,
+            answer={start: "itself", "": "nobody"}.get(answer, "other") if age_s < 2 * TIMEOUT_S else None,
+            is_vouched_for=introduction.get("consent") is True or bool(others & _ids(introduction, "admitted_by")),
+            is_releasable=not others or (self._raft.id in others and self._can_do_without(id, others)),
+            is_released=released == others or 2 * len(released) > len(self._raft.config.voters),
+        )
+        move = decide_move(arrival)
+        if move is not Move.ADMIT and age_s >= ASK_EVERY_S:
+            self._ask(id, address)
+        return move
+
+    def address_of(self, id: str) -> str | None:
+        """Where the member `id` was last admitted."""
+        if seen := self._data.identity.seen.get(id):
+            return seen[1]
+        member = self._raft.config.member(id)
+        return member.address if member else None
+
+    def _can_do_without(self, id: str, others: Collection[str]) -> bool:
+        raft = self._raft
+        if self._has_majority_without(id) or (raft.leader not in (id, raft.id) and raft.hears_leader(self._now())):
+            return True
+        waiting = (one for one, (_, _, until) in self._waiting.items() if self._now() < until)
+        return {raft.id, *self._peers.introduced(), *waiting}.issuperset(others)
+
+    def _ask(self, id: str, address: str) -> None:
+        def on_reply(_: str, reply: dict[str, Any]) -> None:
+            self._asking.remove(id)
+            self._answers[id] = str(reply.get("start", "older")) if reply else "", self._now()
+
+        if id not in self._asking:
+            self._asking.add(id)
+            events = self._peers.events
+            probe = {**events.introduction(id), "probe": True}
+            inquire(self._peers.loop, address, events.encryption(id, ""), [probe], on_reply, self._peers.bind_host)
+
+    def enforce(self, move: Move, introduction: dict[str, Any]) -> None:
+        """Raise ShuttingDown, so that the other node tries again, unless the decision is to admit it."""
+        id = introduction["id"]
+        if move is Move.ADMIT:
+            return
+        address = self.address_of(id)
+        assert address is not None
+        if move is Move.ASK:
+            raise ShuttingDown(f"It is checking which node answers at {address}.")
+        if move is Move.RELEASE:  # the old address stays on record, so the move is still pending after a restart
+            self._data.note({**self._data.identity.seen, id: (_start(introduction), address)})
+        now = self._now()
+        _, since, until = self._waiting.get(id, ("", now, now))
+        self._waiting[id] = introduction["address"], since if now <= until else now, now + WAITING_S
+        raise ShuttingDown(f"More voters must confirm that this node has left {address}.", move=move.value)
+
+    def remember(self, members: Collection[str]) -> dict[str, tuple[str, str]]:
+        """Record where the connected `members` are. Returns the incarnation and address of each."""
+        connected = {id: one for id, one in self._peers.introductions().items() if id in members and _start(one)}
+        self._admitted = {id: start for id, start in self._admitted.items() if id in members}
+        sources = {id: source for id, source in self._saved.sources.items() if id in members}
+        for id, introduction in connected.items():
+            self._admitted[id] = _start(introduction)
+            self._answers.pop(id, None)
+            self._waiting.pop(id, None)
+            source = self._peers.ends_from(id).remote
+            sources[id] = "" if source == wire.parse_address(introduction["address"])[0] else source
+        self._saved.set_sources(sources)
+        return {id: (_start(one), one["address"]) for id, one in connected.items()}
+
+    def warnings(self) -> Iterator[str]:
+        """A sentence for each member whose move is stuck."""
+        for id, (address, since, until) in self._waiting.items():
+            if since + WARN_AFTER_S < self._now() < until and (member := self._raft.config.member(id)):
+                yield (
+                    f"{member.name} has restarted at a new address ({address}), and may be a copy. To accept it, start "
+                    "the other voters. If you can't, and its original is gone for good, restart it with "
+                    "--accept-new-address."
+                )
+
+
+def _start(introduction: dict[str, Any]) -> str:
+    return str((introduction.get("starts") or [""])[-1])
+
+
+def _ids(introduction: dict[str, Any], field: str) -> set[str]:
+    ids = introduction.get(field)
+    return set(map(str, ids)) if isinstance(ids, list | tuple) else set()
