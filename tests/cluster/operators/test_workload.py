@@ -1,0 +1,38 @@
+"""A few seeds of the operator's workload, and proof that it finds faults."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from ddb.cluster import moves
+from ddb.tools.sim.invariants import Violation
+from tests.cluster.operators.workload import EXCLUDED, run
+
+
+@pytest.mark.parametrize("seed", range(1, 7))
+def test_no_incident_breaks_an_invariant(seed):
+    run(seed)
+
+
+def test_a_seed_replays():
+    first, second = [], []
+    run(2, first.append)
+    run(2, second.append)
+    assert [line[:7] for line in first] == [line[:7] for line in second] != []
+
+
+@pytest.mark.release
+def test_it_finds_a_lost_write_if_members_admit_every_incarnation(monkeypatch):
+    monkeypatch.setattr(moves, "decide_move", lambda arrival: moves.Move.ADMIT)
+    with pytest.raises(Violation):
+        for seed in range(1, 300):
+            run(seed)
+
+
+def test_the_manual_lists_the_same_exclusions():
+    page = (Path(__file__).parents[3] / "docs/guarantees.md").read_text(encoding="utf-8")
+    table = page.partition("| situation | ")[2].partition("\n\n")[0]
+    assert re.findall(r"(?m)^\| (.+?) \|", table) == list(EXCLUDED.values())

@@ -1,0 +1,468 @@
+"""The simulated operator.
+
+A run has a few *incidents*. In each, faults and the operator's actions follow one another at random. Then the operator
+stops the strays and ends the faults, and the cluster must recover. Some runs end with a recovery runbook.
+
+EXCLUDED lists what no protocol can make safe. The code cites an entry wherever it avoids or excuses such a case.
+"""
+
+from __future__ import annotations
+
+import errno
+import random
+import tempfile
+from pathlib import Path
+
+from ddb.errors import DdbError
+from ddb.security.certificates import Key
+from ddb.security.joining import CERTIFICATE, _parts
+from ddb.tools.admin.recovery import Recovery, restore
+from ddb.tools.cli.backups import back_up
+from ddb.tools.sim.disk import SimDisk
+from ddb.tools.sim.invariants import Violation
+from tests.cluster.operators.lan import REGISTRY, Lan, NodeProcess, RegistryProcess, simulated
+from tests.cluster.operators.site import RUNBOOKS, STAYS_OUT, SURVIVES, Site
+
+EXCLUDED = {
+    "majority": "Copies of a majority of the voters run where they can't reach the originals",
+    "rollback": "A member's data is rolled back while another member is down or cut off",
+    "blind": "A restored node runs at a member's address, and has never reached the working cluster",
+    "runbook": "A restored node runs while an open registry hears from no member for a minute",
+    "first": "Another cluster reaches an empty registry before any member does",
+    "foreign": "A node of an unrelated cluster runs at a member's address",
+    "revived": "An older copy of the registry runs where the current members can't reach it",
+}
+BACKUP = Path("/backups/1.db")
+NOTICE_S = 5.0  # a running process must have noticed a reachable one after this long
+SMALL_FILES = ("identity.json", "network.json", "restored.json", "registry.json")
+DAMAGE = (b"", b'{"cluster": "', b"[]", b'{"cluster": 1, "fenced": 1}', b"\0" * 100)
+
+
+def run(seed, trace=lambda line: None):
+    """Run the workload for `seed`. Raises Violation."""
+    with tempfile.TemporaryDirectory() as root:
+        lan = Lan(random.Random(seed), Path(root))
+        lan.trace = lambda line: trace(f"{lan.clock.now:6.1f} {line}")
+        with simulated(lan):
+            Operator(lan).play()
+
+
+class Operator:
+    def __init__(self, lan):
+        self.lan = lan
+        self.rng = rng = lan.rng
+        setup = rng.choice([3, 3, 3, 5]), rng.random() < 0.5, rng.choice(["automatic", "host", "advertise"])
+        lan.trace("{} nodes, secured: {}, address: {}".format(*setup))
+        self.site = site = Site(lan, *setup)
+        site.is_excused = self.is_excused
+        lan.run(2)
+        self.code = site.invite()  # for the next node that is added
+        self.used_code = None
+        self.removed = []
+        self.victims = []  # the members whose data the current incident may destroy
+        self.old_registry = RegistryProcess(lan, site.is_secured).copy_from(site.registry)
+        self.old_members = site.members[:]
+        self.backup, self.backed_up = self.back_up()
+        self.has_seen_cluster = {}  # by restored node: for how long it could reach the working cluster
+        self.unheard = set()  # the empty registries that another cluster may reach first
+        self.heard_at = 0.0  # when the registry last listed a member
+        self.stopped = set()  # by a fault
+        self._watch()
+
+    def play(self):
+        if self.rng.random() < 0.5:
+            self.do(self.add_node if len(self.site.members) == 3 else self.remove_nodes)
+        for _ in range(self.rng.choice([1, 1, 2])):
+            self.incident()
+        if self.rng.random() < 0.15:
+            self.do(self.rng.choice([self.restore_runbook, self.recover_runbook]))
+
+    def do(self, action):
+        self.lan.trace(action.__name__.replace("_", " ").upper())
+        action()
+
+    def incident(self):
+        rng = self.rng
+        members = self.site.members
+        self.victims = rng.sample(members, (len(self.site.leader.raft.config.voters) - 1) // 2)
+        self.repairs = []
+        self.real_registry = self.site.registry
+        mistakes = [
+            self.copy_node,
+            self.restore_node,
+            self.use_wrong_directory,
+            self.damage_file,
+            self.replace_registry,
+        ]
+        chores = [self.move, self.add_node, self.remove_nodes, self.doctor, self.test_status]
+        faults = [self.partition, self.crash, self.power_cut, self.crash_registry, self.fail_reads, self.end_faults]
+        if rng.random() < 0.12:  # these take place in a healthy cluster: see EXCLUDED["majority"] and ["rollback"]
+            self.do(rng.choice([self.copy_all_nodes, self.roll_back]))
+            self.lan.run(rng.choice([2, 20]))
+        else:
+            # Each incident uses only a few kinds of action, so that they meet often (swarm testing).
+            kinds = [*rng.sample(mistakes, rng.randint(0, 2)), *rng.sample(chores, 2), *rng.sample(faults, 2)]
+            for action in rng.sample(kinds, len(kinds)) + rng.choices(kinds, k=rng.randint(0, 3)):
+                self.do(action)
+                if self.site.leader is None and rng.random() < 0.4:  # an outage is when people restore things
+                    for remedy in rng.sample([self.restore_node, self.replace_registry], rng.randint(1, 2)):
+                        self.do(remedy)
+                self.lan.run(rng.choice([0, 0.3, 1, 3, 7, 14]))
+            self.do(rng.choice([self.test_status, self.test_status, self.crash]))
+            self.lan.run(3)
+        self.do(self.clean_up)
+
+    def clean_up(self):
+        site = self.site
+        for stray in site.strays:
+            if self.has_joined(stray) and all(stray.address != member.address for member in site.members):
+                site.members.append(stray)
+            else:
+                stray.disable()
+        site.strays.clear()
+        for repair in reversed(self.repairs):
+            repair()
+        registry = site.registry
+        is_wrong = registry.cluster not in (None, site.cluster) or (site.is_secured and registry in self.unheard)
+        if is_wrong or not registry.is_enabled:
+            self.switch_registry(self.real_registry if registry in self.unheard else registry)
+        self.end_faults()
+        for member in site.members[:]:
+            member.enable()
+            if member.program is None and "identity.json" in str(member.error):
+                self.replace(member)
+            elif site.is_secured and not (member.directory / CERTIFICATE).exists():
+                member.options["join"] = site.invite()
+        self.lan.run(1)
+        if not self.lan.wait(lambda: not site.problem(), 25):
+            self.consent_to_moves()
+        site.expect_recovery()
+        site.expect_one_history()
+
+    def has_joined(self, stray):
+        """Whether a stray has become a new member. Stopping such nodes would be one more failure."""
+        is_new = stray.cluster == self.site.cluster and stray.raft.id != stray.copy_of
+        return is_new and stray.raft.config.member(stray.raft.id)
+
+    def replace(self, member):
+        """Start an empty node in place of `member`."""
+        member.disable()
+        members = self.site.members
+        members[members.index(member)] = self.site.new_node(member.ip, port=member.port).enable()
+
+    def consent_to_moves(self):
+        """Follow the advice of the nodes that have moved, if a voter that they wait for has lost its data."""
+        running = [member for member in self.site.members if member.program]
+        ids = {member.raft.id for member in running if not member.program.identity.data.identity.missing}
+        has_lost_voter = not all(ids.issuperset(member.raft.config.voters) for member in running)
+        for member in running:
+            if has_lost_voter and "accept its new address" in member.program.describe():
+                self.lan.trace(f"consent for {member.name}")
+                member.disable()
+                member.options["accept_new_address"] = True
+                member.enable()
+
+    # --- what may be excused
+
+    def _watch(self):
+        site = self.site
+        leader = site.leader
+        for stray, seen_s in self.has_seen_cluster.items():
+            if seen_s < NOTICE_S:
+                addresses = [member.address for member in leader.raft.config.members] if leader else ()
+                are_up = all(member.program or member.address == stray.address for member in site.members)
+                sees = stray.program and stray.program.identity.address in addresses and are_up and not self.lan.sides
+                self.has_seen_cluster[stray] = seen_s + 0.5 if sees else 0.0
+        listed = site.registry.service.nodes.values() if site.registry.program else ()
+        if any(node.cluster == site.cluster and node.holds.members for node in listed):
+            self.heard_at = self.lan.clock.now
+        elif self.lan.clock.now - self.heard_at > 50:  # EXCLUDED["runbook"]
+            for stray in self.has_seen_cluster:
+                stray.disable()
+        self.lan.clock.after(0.5, None, self._watch)
+
+    def is_excused(self, process, via_registry):
+        if via_registry and self.site.registry in self.unheard and self.site.registry.cluster == process.cluster:
+            return "first"
+        if via_registry and all(process.address != member.address for member in self.site.members):
+            return None
+        if process in self.has_seen_cluster:
+            return "blind" if self.has_seen_cluster[process] < NOTICE_S else None
+        return "foreign"
+
+    # --- mistakes
+
+    def stray(self, name, member, where, **options):
+        """A process that is not started yet. It runs "instead" of `member`, on a "spare" port, or "elsewhere"."""
+        ip = self.lan.new_ip() if where == "elsewhere" else member.ip
+        if where == "elsewhere" and self.lan.sides:
+            self.lan.sides[ip] = self.rng.choice(["left", "right"])
+        port = 9000 + len(self.lan.hosts) if where == "spare" else member.port
+        stray = NodeProcess(self.lan, name, ip, member.listens, port, **options)
+        stray.copy_of = member.program and member.raft.id
+        if where == "instead":
+            for other in (member, *self.site.strays):
+                if other.address == stray.address:
+                    other.disable()
+        self.site.strays.append(stray)
+        self.lan.trace(f"{stray.name} at {ip}:{port} ({where}), from {member.name} {options}")
+        return stray
+
+    def copy(self, member, where, keeps_options):
+        options = {"advertise": f"{member.ip}:{member.port}"} if keeps_options and member.listens == "advertise" else {}
+        self.stray("copy", member, where, **options).copy_from(member).enable()
+
+    def copy_node(self):
+        member = self.rng.choice(self.victims)
+        if member.program is None:
+            return
+        self.copy(member, self.rng.choice(["elsewhere", "elsewhere", "spare"]), self.rng.random() < 0.5)
+        if self.rng.random() < 0.2:  # it was stopped for the copy
+            self.stop(member)
+
+    def copy_all_nodes(self):
+        keeps_options = self.rng.random() < 0.7
+        for member in self.site.members:
+            self.copy(member, "elsewhere", keeps_options)
+
+    def roll_back(self):
+        member = self.victims[0]
+        snapshot = NodeProcess(self.lan, "snapshot", member.ip, member.listens, member.port).copy_from(member)
+        if self.rng.random() < 0.5:
+            member.disable()
+            member.enable()
+        self.lan.run(3)
+        member.disable(power=True)
+        self.site.members[self.site.members.index(member)] = snapshot.enable()
+
+    def restore_node(self):
+        member = self.rng.choice(self.victims)
+        stray = self.stray(
+            "restored", member, self.rng.choice(["instead", "instead", "spare"]), join=self.site.invite()
+        )
+        if self.rng.random() < 0.5:
+            self.restore(stray)
+        else:
+            stray.copy_from(member)
+            try:
+                with Recovery(stray.directory, stray.disk) as recovery:
+                    recovery.begin_cluster()
+            except DdbError:
+                return
+        self.has_seen_cluster[stray] = 0.0
+        stray.enable()
+
+    def use_wrong_directory(self):
+        stray = self.stray("misplaced", self.rng.choice(self.victims), "instead", join=self.site.invite())
+        if not self.site.is_secured and self.rng.random() < 0.5:  # it has the data of an earlier experiment
+            stray.options["registry"] = None
+            stray.enable()
+            self.lan.run(1)
+            stray.disable()
+            del stray.options["registry"]
+        stray.enable()
+
+    def damage_file(self):
+        process = self.rng.choice([*self.victims, *self.site.strays, self.site.registry])
+        paths = [path for name in SMALL_FILES if (path := process.directory / name) in process.disk.names]
+        if not paths or not process.is_enabled:
+            return
+        path = self.rng.choice(paths)
+        self.lan.trace(f"{path.name} of {process.name}")
+        process.disable()
+        if path.name == "registry.json":
+            content = process.disk.content(path)
+            self.repairs.append(lambda: process.disk.put(path, content))
+        process.disk.put(path, self.rng.choice(DAMAGE))
+        process.enable()
+
+    def switch_registry(self, registry):
+        self.site.registry.disable()
+        self.site.registry = registry.enable()
+
+    def replace_registry(self):
+        site = self.site
+        registry = RegistryProcess(self.lan, site.is_secured)
+        if self.rng.random() < 0.5:
+            self.unheard.add(registry)
+            self.switch_registry(registry)
+        else:
+            self.lan.trace("an older copy")
+            self.real_registry = registry.copy_from(self.old_registry)
+            self.switch_registry(registry)
+            if site.is_secured:
+                self.try_old_credentials()
+
+    def try_old_credentials(self):
+        """Reuse a join code, and let the removed machines ask for certificates at new addresses."""
+        site = self.site
+        reaches_all = not self.lan.sides and all(member.program for member in site.members)
+        if self.used_code and reaches_all:  # EXCLUDED["revived"]
+            join = {"op": "join", "id": "stranger", "key": Key.new().public.hex(), "hosts": ["10.0.1.1"]}
+            if site.ask(REGISTRY, {**join, "secret": _parts(self.used_code)[1].hex()}).get("ok"):
+                raise Violation(STAYS_OUT, "the registry", "it accepts a used join code")
+        known = [machine for machine in self.removed if machine in self.old_members]
+        if not known or 2 * len(known) > len(self.old_members):  # EXCLUDED["revived"]
+            return
+        self.lan.run(4)
+        for machine in self.removed:
+            machine.ip = self.lan.new_ip()
+            self.lan.partition(self.lan.sides)
+            register = {"op": "register", "id": machine.id, "name": "n", "address": f"{machine.ip}:1"}
+            renew = {"op": "renew", "id": machine.id, "ip": machine.ip}
+            if site.ask(REGISTRY, {**register, "cluster": site.cluster}, renew, sender=machine).get("ok"):
+                raise Violation(STAYS_OUT, "the registry", "it renews the certificate of a removed machine")
+
+    # --- chores
+
+    def move(self):
+        """Give some members new IP addresses. An automatic address may change while its node runs."""
+        members = [member for member in self.site.members if member.is_enabled]
+        is_live = self.site.listens == "automatic" and self.rng.random() < 0.5
+        for member in self.rng.sample(members, min(len(members), self.rng.choice([1, 2, len(members)]))):
+            if is_live:
+                for end in member.ends.values():
+                    end.lose()
+                    self.lan.clock.after(10, member, end.end, "Connection timed out")
+            else:
+                member.disable()
+            old, member.ip = member.ip, self.lan.new_ip()
+            self.lan.trace(f"{member.name} from {old} to {member.ip}, live: {is_live}")
+            self.lan.partition(self.lan.sides | {member.ip: self.lan.sides.get(old)} if self.lan.sides else {})
+            member.enable()
+
+    def add_node(self):
+        site = self.site
+        if len(site.members) < 5 and site.registry.cluster == site.cluster:
+            node = site.new_node(self.lan.new_ip(), join=self.code or site.invite()).enable()
+            site.members.append(node)
+            if self.code and self.lan.wait(lambda: node.program and node.raft.config.member(node.raft.id), 5):
+                self.used_code = self.code
+            self.code = None
+
+    def remove_nodes(self):
+        site = self.site
+        while len(site.members) > 3 and not site.strays and not self.lan.sides and not site.problem():
+            member = next(one for one in site.members if one is not site.leader)
+            member.id = member.raft.id
+            request = {"op": "member_remove", "name": member.id}
+            if not site.ask(site.leader.address, request, is_local=True).get("ok"):
+                return
+            member.disable()
+            site.members.remove(member)
+            self.removed.append(member)
+            self.victims = [one for one in self.victims if one is not member][:1] or site.members[:1]
+            self.lan.run(2)
+
+    def doctor(self):
+        for member in self.site.members:
+            self.site.send(member.address, [{"op": "scrub"}], lambda reply: None, is_local=True)
+
+    def test_status(self):
+        """If `status` steadily promises to survive a failure, cause one."""
+        site = self.site
+        if self.lan.sides or site.strays or any(member.disk.faults for member in site.members):
+            return
+        self.stopped.clear()
+        self.lan.run(NOTICE_S)
+        leader = site.leader
+        if leader and site.ask(leader.address, {"op": "status"}, is_local=True).get("survives"):
+            usable = [member for member in site.members if site.serves(member)]
+            victim = self.rng.choice(usable or site.members)
+            self.stop(victim)
+            self.stopped.discard(victim)  # it stays down
+            if not self.lan.wait(lambda: any(map(site.serves, site.members)), 30):
+                raise Violation(SURVIVES, leader.name, f"no client is served without {victim.name}")
+
+    # --- faults
+
+    def stop(self, process, power=False):
+        if process.is_enabled:
+            self.lan.trace(f"{process.name} stops")
+            process.disable(power)
+            self.stopped.add(process)
+            self.lan.clock.after(self.rng.choice([1, 5, 5, 15, 1000]), None, self.restart, process)
+
+    def restart(self, process):
+        site = self.site
+        is_wanted = process in (site.registry, *site.members, *site.strays)
+        is_displaced = any(one.is_enabled and one.address == process.address for one in site.strays)
+        if process in self.stopped and is_wanted and not is_displaced:
+            self.lan.trace(f"{process.name} restarts")
+            process.enable()
+        self.stopped.discard(process)
+
+    def crash(self):
+        process = self.rng.choice([*self.site.members, *self.site.strays])
+        self.stop(process, power=self.rng.random() < 0.5)
+
+    def crash_registry(self):
+        self.stop(self.site.registry)
+
+    def power_cut(self):
+        for member in self.site.members:
+            self.stop(member, power=True)
+
+    def partition(self):
+        sides = {ip: self.rng.choice(["left", "right", "left", "right", None]) for ip in self.lan.ips}
+        self.lan.trace(str(sides))
+        self.lan.partition(sides)
+
+    def fail_reads(self):
+        members = self.site.members
+        for member in self.rng.sample(members, self.rng.choice([1, len(members)])):
+            member.disk.fail("pread", errno.EIO, path=self.rng.choice(["*/state.db", "*/state.db", "*"]))
+            self.lan.clock.after(self.rng.uniform(3, 10), None, member.disk.faults.clear)
+
+    def end_faults(self):
+        site = self.site
+        self.lan.partition({})
+        for process in (site.registry, *site.strays, *site.members):
+            process.disk.faults.clear()
+            self.restart(process)
+
+    # --- runbooks
+
+    def back_up(self):
+        keys = self.site.keys[:]
+        disk = SimDisk()
+        disk.make_directory(BACKUP.parent)
+        back_up(self.site.as_client(self.site.leader), BACKUP, 30.0, lambda line: None, disk)
+        return disk.content(BACKUP), keys
+
+    def restore(self, process):
+        path = process.directory.parent / process.name / ".backup"
+        process.disk.put(path, self.backup)
+        restore(path, process.directory, process.disk)
+
+    def restore_runbook(self):
+        for member in self.site.members:
+            member.is_enabled = False
+            member.post(member.program.leave)
+        self.lan.wait(lambda: not any(member.program for member in self.site.members), 30)
+        first = self.site.new_node(self.site.members[0].ip)
+        self.restore(first)
+        self.finish_runbook(first, self.backed_up)
+
+    def recover_runbook(self):
+        keys = self.site.keys[:]
+        self.lan.run(1)
+        for member in self.site.members:
+            member.disable(power=True)
+        first = self.site.members[0]
+        first.down = False
+        with Recovery(first.directory, first.disk) as recovery:
+            recovery.begin_cluster()
+        self.finish_runbook(first, keys)
+
+    def finish_runbook(self, first, keys):
+        site = self.site
+        site.cluster = first.enable().cluster
+        others = site.members[1:3]
+        site.members = [first]
+        self.lan.wait(lambda: site.leader, 10)
+        if site.is_secured:
+            site.registry.service.security.invite({"cluster_of": first.raft.id})
+        site.members += [site.new_node(member.ip, port=member.port).enable() for member in others]
+        site.expect_recovery(RUNBOOKS)
+        site.expect_keys(keys, RUNBOOKS)
