@@ -128,7 +128,13 @@ class Cluster:
         self.autopilot = Autopilot(state, timeouts_for(settings), self.peers.send, loop.now, system.wall_ms)
         saved = SavedNetwork(identity.data.path, system.disk)
         moves = Moves(
-            identity, state.raft, self.peers, saved, settings.accept_new_address, self.autopilot.has_majority_without
+            identity,
+            state.raft,
+            self.peers,
+            saved,
+            settings.accept_new_address,
+            self.autopilot.has_majority_without,
+            lambda: self._own_address.is_lost,
         )
         self._incarnations = Incarnations(
             identity,

@@ -79,8 +79,8 @@ def decide_move(arrival: Arrival) -> Move:
 
 
 class Moves:
-    """Gathers the facts for `decide_move`. `has_consent` is the option --accept-new-address, and
-    `has_majority_without` is that of the autopilot."""
+    """Gathers the facts for `decide_move`. `has_consent` is the option --accept-new-address.
+    `has_majority_without` is that of the autopilot, and `is_address_lost` that of own_address.py."""
 
     def __init__(
         self,
@@ -90,7 +90,10 @@ class Moves:
         saved: SavedNetwork,
         has_consent: bool,
         has_majority_without: Callable[[str], bool],
+        is_address_lost: Callable[[], bool],
     ) -> None:
+        self._identity = identity
+        self._is_address_lost = is_address_lost
         self._data = identity.data
         self._raft = raft
         self._peers = peers
@@ -105,11 +108,16 @@ class Moves:
 
     def introduction(self) -> dict[str, Any]:
         """The fields of this node's introduction that matter if it has moved."""
-        refusals = self._peers.refusals()
+        config = self._raft.config
+        welcomed_by = set(filter(self._peers.is_welcomed_by, self._peers.contacts))
+        released_by = {id for id, reply in self._peers.refusals().items() if reply.get("move") == Move.RELEASE.value}
+        is_admitted = not welcomed_by.isdisjoint(config.voters)
+        member = config.member(self._raft.id)
+        has_moved = member is not None and (member.address != self._identity.address or self._is_address_lost())
         return {
-            "admitted_by": [id for id in self._raft.config.voters if self._peers.is_welcomed_by(id)],
-            "released_by": [id for id, reply in refusals.items() if reply.get("move") == Move.RELEASE.value],
-            "consent": self._has_consent,
+            "vouched": is_admitted or self._has_consent,
+            "released_by": sorted(released_by | welcomed_by),
+            "moved": has_moved and len(config.voters) > 1,
         }
 
     def judge(self, introduction: dict[str, Any], source: str) -> Move:
@@ -119,14 +127,20 @@ class Moves:
         start = _start(introduction)
         connected = self._peers.introductions().get(id)
         is_other_connected = connected is not None and _start(connected) != start
-        if address is None or (self._admitted.get(id) == start and not is_other_connected):
-            return Move.ADMIT  # it is no member yet, or the same process has reconnected
+        is_vouched_for = introduction.get("vouched") is True
+        if address is None:
+            # A node that is still joining knows no addresses. It must not side with a copy, because it may vote later.
+            is_doubtful = introduction.get("moved") is True and not is_vouched_for and not self._raft.config.members
+            return Move.WAIT if is_doubtful else Move.ADMIT
+        if self._admitted.get(id) == start and not is_other_connected:
+            return Move.ADMIT  # the same process has reconnected
         has_same_address = introduction["address"] == address
         has_same_source = source in (wire.parse_address(address)[0], self._saved.sources.get(id, ""))
         if "released_by" not in introduction:  # before 5.8.0, a node can't collect releases
             return Move.COPY if is_other_connected and not (has_same_address and has_same_source) else Move.ADMIT
         others = set(self._raft.config.voters) - {id}
-        released = others.intersection([self._raft.id, *_ids(introduction, "released_by")])
+        released_by = introduction["released_by"] if type(introduction["released_by"]) is list else []
+        released = {voter for voter in others if voter == self._raft.id or voter in released_by}
         answer, answered_at = self._answers.get(id, ("", float("-inf")))
         age_s = self._now() - answered_at
         arrival = Arrival(
@@ -135,7 +149,7 @@ class Moves:
             introduction.get("automatic") is True,
             is_other_connected,
             answer={start: "itself", "": "nobody"}.get(answer, "other") if age_s < 2 * TIMEOUT_S else None,
-            is_vouched_for=introduction.get("consent") is True or bool(others & _ids(introduction, "admitted_by")),
+            is_vouched_for=is_vouched_for,
             is_releasable=not others or (self._raft.id in others and self._can_do_without(id, others)),
             is_released=released == others or 2 * len(released) > len(self._raft.config.voters),
         )
@@ -175,7 +189,8 @@ class Moves:
         if move is Move.ADMIT:
             return
         address = self.address_of(id)
-        assert address is not None
+        if address is None:
+            raise ShuttingDown("A member must accept this node's new address first.")
         if move is Move.ASK:
             raise ShuttingDown(f"It is checking which node answers at {address}.")
         if move is Move.RELEASE:  # the old address stays on record, so the move is still pending after a restart
@@ -212,8 +227,3 @@ class Moves:
 
 def _start(introduction: dict[str, Any]) -> str:
     return str((introduction.get("starts") or [""])[-1])
-
-
-def _ids(introduction: dict[str, Any], field: str) -> set[str]:
-    ids = introduction.get(field)
-    return set(map(str, ids)) if isinstance(ids, list | tuple) else set()

@@ -67,7 +67,7 @@ class Node:
         autopilot = Autopilot(self.state, Timeouts(), Mock(), self.now, Mock())
         autopilot.health = self.health
         identity = NodeIdentity(self.data, id, f"{id}:1", 0.0)
-        moves = Moves(identity, raft, self.peers, SavedNetwork(HOME, self.disk), False, autopilot.has_majority_without)
+        moves = Moves(identity, raft, self.peers, SavedNetwork(HOME, self.disk), False, Mock(), Mock())
         moves.introduction = dict  # as before 5.8.0; test_moves.py covers the rest
         self.incarnations = Incarnations(
             identity,

@@ -113,6 +113,16 @@ def test_an_original_that_was_released_while_cut_off_cannot_form_a_majority_and_
     expect_intact(site)
 
 
+def test_a_joining_node_does_not_side_with_a_copy(lan):
+    site = Site(lan, 3, False, "host")
+    newcomer = site.new_node(lan.new_ip())
+    stray = copy(site, site.members[2])
+    lan.partition({member.ip: "left" for member in site.members} | {newcomer.ip: "right", stray.ip: "right"})
+    newcomer.enable()
+    lan.run(10)
+    assert stray.program.cluster.peers.refusals() and not newcomer.program.cluster.peers.introduced()
+
+
 def test_a_move_during_an_outage_needs_consent(lan):
     site = Site(lan, 3, False, "host")
     n1, n2, n3 = site.members

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from ddb.errors import DdbError
 from ddb.security.certificates import Key
-from ddb.security.joining import CERTIFICATE, _parts
+from ddb.security.joining import _parts
 from ddb.tools.admin.recovery import Recovery, restore
 from ddb.tools.cli.backups import back_up
 from ddb.tools.sim.disk import SimDisk
@@ -86,6 +86,7 @@ class Operator:
         members = self.site.members
         self.victims = rng.sample(members, (len(self.site.leader.raft.config.voters) - 1) // 2)
         self.repairs = []
+        self.joined = [member for member in members if member.program and member.raft.config.member(member.raft.id)]
         self.real_registry = self.site.registry
         mistakes = [
             self.copy_node,
@@ -122,20 +123,22 @@ class Operator:
         site.strays.clear()
         for repair in reversed(self.repairs):
             repair()
-        registry = site.registry
-        is_wrong = registry.cluster not in (None, site.cluster) or (site.is_secured and registry in self.unheard)
-        if is_wrong or not registry.is_enabled:
-            self.switch_registry(self.real_registry if registry in self.unheard else registry)
+        if site.registry.program is None:
+            self.switch_registry(site.registry)
+        if site.registry in self.unheard and (site.is_secured or site.registry.cluster != site.cluster):
+            self.switch_registry(self.real_registry)
+        self.unheard.clear()
         self.end_faults()
         for member in site.members[:]:
             member.enable()
-            if member.program is None and "identity.json" in str(member.error):
-                self.replace(member)
-            elif site.is_secured and not (member.directory / CERTIFICATE).exists():
+            is_damaged = member.program is None and "/identity.json " in str(member.error)
+            if is_damaged or (member.cluster not in (None, site.cluster) and member not in self.joined):
+                self.replace(member)  # a new node may have joined the wrong cluster: see EXCLUDED["first"]
+            elif member not in self.joined:
                 member.options["join"] = site.invite()
         self.lan.run(1)
         if not self.lan.wait(lambda: not site.problem(), 25):
-            self.consent_to_moves()
+            self.follow_advice()
         site.expect_recovery()
         site.expect_one_history()
 
@@ -150,17 +153,26 @@ class Operator:
         members = self.site.members
         members[members.index(member)] = self.site.new_node(member.ip, port=member.port).enable()
 
-    def consent_to_moves(self):
-        """Follow the advice of the nodes that have moved, if a voter that they wait for has lost its data."""
+    def follow_advice(self):
+        """Take the two manual steps that ddb may demand for safety: confirm a move if a voter has lost its data, and
+        use a join code if an old copy of the registry knows too few of the voters to renew a certificate."""
         running = [member for member in self.site.members if member.program]
         ids = {member.raft.id for member in running if not member.program.identity.data.identity.missing}
         has_lost_voter = not all(ids.issuperset(member.raft.config.voters) for member in running)
         for member in running:
             if has_lost_voter and "accept its new address" in member.program.describe():
-                self.lan.trace(f"consent for {member.name}")
-                member.disable()
                 member.options["accept_new_address"] = True
-                member.enable()
+            elif "majority of the voters must register" in self.renewal_failure(member):
+                member.options["join"] = self.site.invite()
+            else:
+                continue
+            self.lan.trace(f"{member.name} restarts as advised")
+            member.disable()
+            member.enable()
+
+    def renewal_failure(self, member):
+        cluster = member.program.cluster
+        return cluster.renewal._failure if hasattr(cluster, "renewal") else ""  # not in 5.7.0
 
     # --- what may be excused
 
