@@ -102,6 +102,7 @@ class Fence:
         self._path = identity.data.path / "restored.json"
         self._registry = wire.format_address(*settings.registry) if settings.registry else ""
         self._origin = Origin(None)
+        self._is_origin_lost = False  # the node may have been fenced at any address
         self._replies: dict[str, Reply] = {}  # by address: the latest reply, which is empty if none came
         self._ready: dict[str, bool] = {}  # by address: whether a majority confirmed that node's leader
         self._asking: set[str] = set()
@@ -120,7 +121,8 @@ class Fence:
         elif origin is not None:
             self._origin = origin
         elif former or self._disk.exists(self._path):  # the file is damaged or gone, so assume the worst
-            self._origin = Origin(cluster, former, fenced=[self._identity.address], beside_s=CONSENT_AFTER_S)
+            self._origin = Origin(cluster, former, beside_s=CONSENT_AFTER_S)
+            self._is_origin_lost = True
         if self._registry and cluster and self._origin.cluster == cluster:
             self.is_active = True
             self._decide(has_asked_all=False)
@@ -142,6 +144,7 @@ class Fence:
         """The registry has just decided to accept `request`. If that reported the fence, start afresh without it."""
         if request["holds"]["fenced"]:
             self._save(replace(self._origin, fenced=[]))
+            self._is_origin_lost = False
             self._replies.clear()
             self._decide(has_asked_all=False)
 
@@ -265,7 +268,7 @@ class Fence:
         before = self._state
         is_in_place = len(origin.members) > 1 and not self._own.isdisjoint(origin.members)
         self._state = state = decide_fence(
-            not self._own.isdisjoint(origin.fenced),
+            self._is_origin_lost or not self._own.isdisjoint(origin.fenced),
             has_asked_all,
             # While identity.json names the former cluster, a missing restored.json would count as damage.
             self._is_registered() and not self._identity.data.identity.former and self._asking.issubset(self._replies),

@@ -136,10 +136,10 @@ class Scrubber:
         self._affordable_at = max(self._affordable_at, now - EVERY_S) + self._cpu_s / CPU_SHARE
         if self._wal_bytes() and not isinstance(error, CorruptStore):
             self._checkpoints.reclaim_space()
+        self._retry_at = now + RETRY_S + 10 * self._cpu_s if isinstance(error, CorruptStore | OSError) else math.inf
         if was_cancelled:
             return
         self._due_at = now + EVERY_S
-        self._retry_at = now + RETRY_S + 10 * self._cpu_s if isinstance(error, CorruptStore | OSError) else math.inf
         self._unreadable_since = (self._unreadable_since or now) if isinstance(error, OSError) else None
         # A bad sector won't heal, so get a new copy if another voter has one.
         is_lasting = now - (self._unreadable_since or now) >= UNREADABLE_S and len(self._replica.raft.config.voters) > 1
