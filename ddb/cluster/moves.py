@@ -134,6 +134,9 @@ class Moves:
             return Move.WAIT if is_doubtful else Move.ADMIT
         if self._admitted.get(id) == start and not is_other_connected:
             return Move.ADMIT  # the same process has reconnected
+        member = self._raft.config.member(id)
+        if connected is None and member is not None and member.address == introduction["address"]:
+            address = member.address  # a leader may have admitted it there while this node was away
         has_same_address = introduction["address"] == address
         has_same_source = source in (wire.parse_address(address)[0], self._saved.sources.get(id, ""))
         if "released_by" not in introduction:  # before 5.8.0, a node can't collect releases

@@ -123,6 +123,21 @@ def test_a_joining_node_does_not_side_with_a_copy(lan):
     assert stray.program.cluster.peers.refusals() and not newcomer.program.cluster.peers.introduced()
 
 
+def test_a_member_that_missed_a_move_learns_of_it_from_the_log(lan):
+    site = Site(lan, 3, False, "automatic")
+    mover, absent = (one for one in site.members if one is not site.leader)
+    mover.ip = lan.new_ip()
+    for end in list(mover.ends.values()):
+        mover.post(end.close)
+    lan.partition({mover.ip: "left", absent.ip: "right"})
+    assert lan.wait(lambda: absent.raft.config.member(mover.raft.id).address.startswith(mover.ip), 30)
+    site.leader.disable()
+    absent.disable()
+    lan.partition({})
+    absent.enable()
+    assert lan.wait(lambda: site.serves(absent), 10)
+
+
 def test_a_move_during_an_outage_needs_consent(lan):
     site = Site(lan, 3, False, "host")
     n1, n2, n3 = site.members
