@@ -140,7 +140,9 @@ class Incarnations:
         self._check_same_process(introduction, source)
         move = self._moves.judge(introduction, source)
         is_duplicate = move is Move.COPY
-        if id in self._data.identity.seen and not (move is Move.ASK and id in self._peers.introduced()):
+        # A node that is told that it is outdated rejoins as a new member, which needs an address of its own.
+        is_address_taken = introduction["address"] == self._moves.address_of(id) and not introduction.get("automatic")
+        if id in self._data.identity.seen and move is not Move.ASK and not (is_duplicate and is_address_taken):
             self._check_not_outdated(introduction, starts, is_duplicate)
         self._check_not_copied(introduction, starts, is_duplicate, source)
         # `double` says that some member has refused the other node because a second node runs with the same id. This

@@ -89,6 +89,18 @@ def test_clones_that_keep_their_advertised_addresses_do_not_disturb_the_original
     assert site.leader.raft.term == term
 
 
+def test_an_older_copy_that_keeps_its_advertised_address_exits_instead_of_rejoining(lan):
+    site = Site(lan, 3, False, "advertise")
+    member = site.members[0]
+    member.disable()
+    stray = copy(site, member, advertise=f"{member.ip}:{member.port}")
+    stray.disable()
+    member.enable()
+    lan.run(3)
+    stray.enable()
+    assert lan.wait(lambda: stray.error, 20) and "can't share one identity" in str(stray.error)
+
+
 @pytest.mark.parametrize("listens", ["automatic", "host"])
 def test_a_copy_does_not_form_a_majority_with_the_one_member_that_it_reaches(lan, listens):
     site = Site(lan, 3, True, listens)
