@@ -111,8 +111,8 @@ def as_new_node(settings: NodeSettings, is_secured: bool, moves_data: bool) -> s
 def accept_new_address(settings: NodeSettings) -> str:
     """How to confirm that this node has moved (moves.py)."""
     return (
-        "They can't tell it from a copy until the other voters are running, so start those. If you can't, make sure "
-        "that no other node will ever run on this node's data, and restart it once with: "
+        "They can't tell it from a copy until they reach the other voters, so start those and the registry. If you "
+        "can't, make sure that no other node will ever run on this node's data, and restart it once with: "
         f"{own_command('node', settings.arguments, '--accept-new-address')}"
     )
 

@@ -123,6 +123,7 @@ class Fence:
         elif former or self._disk.exists(self._path):  # the file is damaged or gone, so assume the worst
             self._origin = Origin(cluster, former, beside_s=CONSENT_AFTER_S)
             self._is_origin_lost = True
+            log.warning("%s is damaged or missing, so this node assumes that its old cluster still works.", self._path)
         if self._registry and cluster and self._origin.cluster == cluster:
             self.is_active = True
             self._decide(has_asked_all=False)

@@ -29,7 +29,7 @@ from ddb.raft import Raft
 
 ASK_EVERY_S: Final = 1.0
 WAITING_S: Final = 1.0  # a refused node retries five times a second, so it counts as present for this long
-WARN_AFTER_S: Final = 3.0  # an ordinary move takes less
+WARN_AFTER_S: Final = 1.5  # an ordinary move takes less
 
 
 class Move(enum.Enum):
@@ -223,8 +223,8 @@ class Moves:
             if since + WARN_AFTER_S < self._now() < until and (member := self._raft.config.member(id)):
                 yield (
                     f"{member.name} has restarted at a new address ({address}), and may be a copy. To accept it, start "
-                    "the other voters. If you can't, and its original is gone for good, restart it with "
-                    "--accept-new-address."
+                    "the other voters and the registry. If you can't, and its original is gone for good, restart it "
+                    "with --accept-new-address."
                 )
 
 

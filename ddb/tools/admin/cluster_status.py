@@ -223,6 +223,8 @@ def _why_no_leader(views: Sequence[View]) -> str:
             f"{_not_joined(views)} Only if all nodes with data are gone, create a new cluster: stop the registry, move "
             "its data directory aside and start it again. A secured node then needs a new join code."
         )
+    if moved := [one for status in answers for one in status.get("warnings") or () if "--accept-new-address" in one]:
+        return f"There is no leader. {moved[0]}"
     answering_ids = {status.get("id") for status in answers}
     missing = [m for m in voters if m["id"] not in answering_ids and m["address"] not in {*hidden, *running}]
     if 2 * len(missing) < len(voters) or not voters:

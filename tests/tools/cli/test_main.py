@@ -663,6 +663,14 @@ def test_during_an_election_status_advises_retrying_instead_of_restarting_nodes(
     )  # fmt: skip
 
 
+def test_status_names_a_pending_move_as_the_reason_that_there_is_no_leader(server: FakeServer, run_here: Run) -> None:
+    members = [voter("n1", server.address), voter("n2", NOBODY_2), voter("n3", NOBODY_3)]
+    warning = "n3 has restarted at a new address. Restart it with --accept-new-address."
+    server.answer = lambda request: {**status_of("n1", "candidate", 3, 3, members), "warnings": [warning]}
+    ran = run_here("status", "--timeout", "1")
+    assert ran.code == 5 and ran.err.endswith(f"ddb: There is no leader. {warning}\n")
+
+
 def test_status_only_warns_if_the_leader_is_unreachable_from_this_host_alone(server: FakeServer, run_here: Run) -> None:
     n2 = {**voter("n2", NOBODY), "reached": True}
     leader = {"name": "n2", "address": n2["address"]}
