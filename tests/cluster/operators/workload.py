@@ -88,29 +88,34 @@ class Operator:
         self.repairs = []
         self.joined = [member for member in members if member.program and member.raft.config.member(member.raft.id)]
         self.real_registry = self.site.registry
-        mistakes = [
-            self.copy_node,
+        mistakes = [self.copy_node] * 3 + [
             self.restore_node,
             self.use_wrong_directory,
             self.damage_file,
             self.replace_registry,
         ]
-        chores = [self.move, self.add_node, self.remove_nodes, self.doctor, self.test_status]
-        faults = [self.partition, self.crash, self.power_cut, self.crash_registry, self.fail_reads, self.end_faults]
-        if rng.random() < 0.12:  # these take place in a healthy cluster: see EXCLUDED["majority"] and ["rollback"]
+        chores = [self.move] * 2 + [self.add_node, self.remove_nodes, self.doctor]
+        faults = [self.partition, self.power_cut, self.crash_registry] * 2 + [
+            self.crash,
+            self.fail_reads,
+            self.end_faults,
+        ]
+        if rng.random() < 0.06:  # these take place in a healthy cluster: see EXCLUDED["majority"] and ["rollback"]
             self.do(rng.choice([self.copy_all_nodes, self.roll_back]))
             self.lan.run(rng.choice([2, 20]))
         else:
             # Each incident uses only a few kinds of action, so that they meet often (swarm testing).
-            kinds = [*rng.sample(mistakes, rng.randint(0, 2)), *rng.sample(chores, 2), *rng.sample(faults, 2)]
-            for action in rng.sample(kinds, len(kinds)) + rng.choices(kinds, k=rng.randint(0, 3)):
+            kinds = [*rng.sample(faults, rng.randint(1, 2)), *rng.sample(mistakes, rng.randint(0, 2))]
+            kinds += rng.sample(chores, rng.randint(0, 2))
+            for action in rng.sample(kinds, len(kinds)) + rng.choices(kinds, k=rng.randint(0, 2)):
                 self.do(action)
-                if self.site.leader is None and rng.random() < 0.4:  # an outage is when people restore things
-                    for remedy in rng.sample([self.restore_node, self.replace_registry], rng.randint(1, 2)):
+                if self.site.leader is None and rng.random() < 0.6:  # an outage is when people restore things
+                    for remedy in rng.sample([self.restore_node, self.replace_registry], rng.choice([1, 2, 2])):
                         self.do(remedy)
-                self.lan.run(rng.choice([0, 0.3, 1, 3, 7, 14]))
-            self.do(rng.choice([self.test_status, self.test_status, self.crash]))
-            self.lan.run(3)
+                self.lan.run(rng.choice([0, 0.3, 1, 3, 7]))
+            self.lan.run(rng.choice([0, 14]))
+            self.do(self.crash if self.site.strays else self.test_status)
+            self.lan.run(4)
         self.do(self.clean_up)
 
     def clean_up(self):
@@ -331,7 +336,7 @@ class Operator:
         """Give some members new IP addresses. An automatic address may change while its node runs."""
         members = [member for member in self.site.members if member.is_enabled]
         is_live = self.site.listens == "automatic" and self.rng.random() < 0.5
-        for member in self.rng.sample(members, min(len(members), self.rng.choice([1, 2, len(members)]))):
+        for member in self.rng.sample(members, min(len(members), self.rng.choice([1, 2, 2, len(members)]))):
             if is_live:
                 for end in member.ends.values():
                     end.lose()
@@ -388,12 +393,12 @@ class Operator:
 
     # --- faults
 
-    def stop(self, process, power=False):
+    def stop(self, process, power=False, for_s=None):
         if process.is_enabled:
             self.lan.trace(f"{process.name} stops")
             process.disable(power)
             self.stopped.add(process)
-            self.lan.clock.after(self.rng.choice([1, 5, 5, 15, 1000]), None, self.restart, process)
+            self.lan.clock.after(for_s or self.rng.choice([1, 5, 15, 1000, 1000]), None, self.restart, process)
 
     def restart(self, process):
         site = self.site
@@ -412,11 +417,12 @@ class Operator:
         self.stop(self.site.registry)
 
     def power_cut(self):
+        for_s = self.rng.choice([None, 5, 5])
         for member in self.site.members:
-            self.stop(member, power=True)
+            self.stop(member, True, for_s)
 
     def partition(self):
-        sides = {ip: self.rng.choice(["left", "right", "left", "right", None]) for ip in self.lan.ips}
+        sides = {ip: self.rng.choice(["left", "right"] * 4 + [None]) for ip in self.lan.ips}
         self.lan.trace(str(sides))
         self.lan.partition(sides)
 
