@@ -142,6 +142,8 @@ class Gatekeeper:
         has_heard_member = self._member is not None and self._member.holds.members != 0
         listen_s = RUNNING_S if self._cluster is None else self._ttl_s * (1 if has_heard_member else GONE_AFTER_TTLS)
         ours = [n for n in {**self._silent, **nodes}.values() if n.cluster == self._cluster and n.holds.members != 0]
+        # A recovered node keeps its id. If that id is listed at another address, the original is still running.
+        has_original = node.id in nodes and nodes[node.id].address != node.address
         return Situation(
             self._bootstrap.grant,
             security.has_authority,
@@ -150,7 +152,7 @@ class Gatekeeper:
             has_listened=self._now() - self._started_at >= listen_s,
             rival=rival if rival and is_running and (rival.is_secured or not security.has_authority) else None,
             listed=[member for member in ours if member.id in nodes],
-            recent=[member for member in ours if member.id != node.id],
+            recent=[member for member in ours if member.id != node.id or has_original],
         )
 
     def _serve_cluster(self, node: RegisteredNode, nodes: Nodes) -> None:

@@ -139,3 +139,11 @@ def test_the_registry_switches_as_the_table_says(row, capsys):
     situation, *expected = row.split()
     assert TABLE.splitlines()[1].split() == list(NODES)
     assert {kind: outcome(situation, kind) for kind in NODES} == dict(zip(NODES, expected, strict=True))
+
+
+def test_a_recovered_copy_does_not_replace_the_cluster_while_its_original_is_listed():
+    service = registry_in("silent")
+    service.register(1, "A", holds=USED, id=ID)
+    with pytest.raises(WrongCluster, match="were running within"):
+        service.register(9, id=ID, **NODES["restored"])
+    assert service.register(1, id=ID, **NODES["restored"])["cluster"] == "B"  # it was recovered in place
