@@ -132,7 +132,7 @@ class Cluster:
             state.raft,
             self.peers,
             saved,
-            settings.accept_new_address,
+            settings,
             self.autopilot.has_majority_without,
             lambda: self._own_address.is_lost,
         )

@@ -22,6 +22,7 @@ from typing import Any, Final
 from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.saved_network import SavedNetwork
+from ddb.config import NodeSettings
 from ddb.errors import ShuttingDown
 from ddb.net.inquiry import TIMEOUT_S, inquire
 from ddb.net.peers import Peers
@@ -47,7 +48,7 @@ class Arrival:
     """The facts about an incarnation that this process has not admitted before."""
 
     has_same_address: bool  # it advertises the address at which the member was last seen
-    has_same_source: bool  # it also connects from the same IP address
+    has_same_source: bool  # it also connects from the same IP address, and listens on the advertised port
     is_automatic: bool  # it can be reached at its source, even if its address fails (net/routes.py)
     is_other_connected: bool
     answer: str | None  # who answers at the member's address: "itself", "other", "nobody", or None if unknown
@@ -79,8 +80,8 @@ def decide_move(arrival: Arrival) -> Move:
 
 
 class Moves:
-    """Gathers the facts for `decide_move`. `has_consent` is the option --accept-new-address.
-    `has_majority_without` is that of the autopilot, and `is_address_lost` that of own_address.py."""
+    """Gathers the facts for `decide_move`. `has_majority_without` comes from autopilot.py, and `is_address_lost`
+    from own_address.py."""
 
     def __init__(
         self,
@@ -88,7 +89,7 @@ class Moves:
         raft: Raft,
         peers: Peers,
         saved: SavedNetwork,
-        has_consent: bool,
+        settings: NodeSettings,
         has_majority_without: Callable[[str], bool],
         is_address_lost: Callable[[], bool],
     ) -> None:
@@ -98,7 +99,7 @@ class Moves:
         self._raft = raft
         self._peers = peers
         self._saved = saved
-        self._has_consent = has_consent
+        self._settings = settings
         self._has_majority_without = has_majority_without
         self._now = peers.loop.now
         self._admitted: dict[str, str] = {}  # by member: the incarnation that this process last admitted
@@ -115,9 +116,10 @@ class Moves:
         member = config.member(self._raft.id)
         has_moved = member is not None and (member.address != self._identity.address or self._is_address_lost())
         return {
-            "vouched": is_admitted or self._has_consent,
+            "vouched": is_admitted or self._settings.accept_new_address,
             "released_by": sorted(released_by | welcomed_by),
             "moved": has_moved and len(config.voters) > 1,
+            "forwarded": self._settings.port not in (0, wire.parse_address(self._identity.address)[1]),
         }
 
     def judge(self, introduction: dict[str, Any], source: str) -> Move:
@@ -148,7 +150,7 @@ class Moves:
         age_s = self._now() - answered_at
         arrival = Arrival(
             has_same_address,
-            has_same_source,
+            has_same_source and not introduction.get("forwarded"),
             introduction.get("automatic") is True,
             is_other_connected,
             answer={start: "itself", "": "nobody"}.get(answer, "other") if age_s < 2 * TIMEOUT_S else None,

@@ -19,6 +19,7 @@ from ddb.cluster.moves import Moves
 from ddb.cluster.removals import REFUSED_TIMEOUT_S
 from ddb.cluster.saved_network import SavedNetwork
 from ddb.cluster.voters import MemberHealth, Timeouts
+from ddb.config import NodeSettings
 from ddb.errors import BadRequest, Fatal, IdentityInUse, Outdated, ShuttingDown, Superseded
 from ddb.net.addresses import Ends
 from ddb.protocol.messages import Configuration, Contact, Member
@@ -67,7 +68,7 @@ class Node:
         autopilot = Autopilot(self.state, Timeouts(), Mock(), self.now, Mock())
         autopilot.health = self.health
         identity = NodeIdentity(self.data, id, f"{id}:1", 0.0)
-        moves = Moves(identity, raft, self.peers, SavedNetwork(HOME, self.disk), False, Mock(), Mock())
+        moves = Moves(identity, raft, self.peers, SavedNetwork(HOME, self.disk), NodeSettings(HOME), Mock(), Mock())
         moves.introduction = dict  # as before 5.8.0; test_moves.py covers the rest
         self.incarnations = Incarnations(
             identity,

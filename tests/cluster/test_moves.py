@@ -89,6 +89,20 @@ def test_clones_that_keep_their_advertised_addresses_do_not_disturb_the_original
     assert site.leader.raft.term == term
 
 
+def test_a_copy_on_a_spare_port_that_keeps_its_advertised_address_does_not_pass_for_a_restart(lan):
+    site = Site(lan, 3, False, "advertise")
+    n1, n2, n3 = site.members
+    site.registry.disable()
+    n2.disable()
+    move(site, n1)  # n3 can't find it there, but the copy asks the registry when it starts
+    n3.program.cluster.contacts.discovery.close()
+    site.registry.enable()
+    lan.run(2)
+    NodeProcess(lan, "copy", n3.ip, n3.listens, 9000, advertise=f"{n3.ip}:{n3.port}").copy_from(n3).enable()
+    lan.run(8)
+    assert n1.program.identity.data.identity.seen[n3.raft.id][0] == n3.program.identity.data.identity.starts[-1]
+
+
 def test_an_older_copy_that_keeps_its_advertised_address_exits_instead_of_rejoining(lan):
     site = Site(lan, 3, False, "advertise")
     member = site.members[0]
