@@ -132,11 +132,15 @@ class Site:
             request = {"op": "get", "key": self.keys[-1], "timeout": TIMEOUT_S}
         called_at = self.lan.clock.now
         cluster = self.cluster
+        theirs = process and process.cluster  # the process may be gone when its reply arrives
 
         def done(reply):
             if cluster != self.cluster or not (reply or {}).get("ok"):
                 return
-            if process.cluster not in (None, cluster):
+            answering = process.cluster or theirs
+            if answering is None:  # a new node may relay a request before it knows whose cluster it is joining
+                return
+            if answering != cluster:
                 if not self.is_excused(process, via_registry):
                     raise Violation(ONE_DATABASE, process.name, f"it serves another cluster at {address[0]}")
                 return

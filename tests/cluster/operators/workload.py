@@ -26,7 +26,7 @@ from tests.cluster.operators.site import RUNBOOKS, STAYS_OUT, SURVIVES, Site
 EXCLUDED = {
     "majority": "Copies of a majority of the voters run where they can't reach the originals",
     "rollback": "A member's data is rolled back while another member is down or cut off",
-    "blind": "A restored node runs at a member's address, and has never reached the working cluster",
+    "blind": "A restored node at a member's address can't reach the working cluster before others join it",
     "runbook": "A restored node runs while an open registry hears from no member for a minute",
     "first": "Another cluster reaches an empty registry before any member does",
     "foreign": "A node of an unrelated cluster runs at a member's address",
@@ -188,7 +188,8 @@ class Operator:
             if seen_s < NOTICE_S:
                 addresses = [member.address for member in leader.raft.config.members] if leader else ()
                 are_up = all(member.program or member.address == stray.address for member in site.members)
-                sees = stray.program and stray.program.identity.address in addresses and are_up and not self.lan.sides
+                is_alone = stray.program and len(stray.raft.config.members) == 1
+                sees = is_alone and stray.program.identity.address in addresses and are_up and not self.lan.sides
                 self.has_seen_cluster[stray] = seen_s + 0.5 if sees else 0.0
         listed = site.registry.service.nodes.values() if site.registry.program else ()
         if any(node.cluster == site.cluster and node.holds.members for node in listed):
