@@ -185,6 +185,9 @@ class Site:
     def expect_one_history(self):
         """The cluster must have every acknowledged write, and the replies must be linearizable."""
         self.expect_keys(self.keys[:], ONE_DATABASE)
+        self.expect_linearizable()
+
+    def expect_linearizable(self):
         if not (verdict := checker.check(self.history)).ok:
             raise Violation(ONE_DATABASE, "the clients", str(verdict))
 

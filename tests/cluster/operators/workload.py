@@ -120,6 +120,7 @@ class Operator:
 
     def clean_up(self):
         site = self.site
+        site.expect_linearizable()  # first, because a split brain may also prevent the recovery
         for stray in site.strays:
             if self.has_joined(stray) and all(stray.address != member.address for member in site.members):
                 site.members.append(stray)
