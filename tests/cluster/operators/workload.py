@@ -113,7 +113,11 @@ class Operator:
                     for remedy in rng.sample([self.restore_node, self.replace_registry], rng.choice([1, 2, 2])):
                         self.do(remedy)
                 self.lan.run(rng.choice([0, 0.3, 1, 3, 7]))
-            self.lan.run(rng.choice([0, 14]))
+            if self.site.leader is None and rng.random() < 0.7:  # the cluster comes back beside the strays
+                self.do(self.end_faults)
+                self.lan.run(10)
+            else:
+                self.lan.run(rng.choice([0, 14]))
             self.do(self.crash if self.site.strays else self.test_status)
             self.lan.run(4)
         self.do(self.clean_up)
@@ -412,8 +416,9 @@ class Operator:
         self.stopped.discard(process)
 
     def crash(self):
-        process = self.rng.choice([*self.site.members, *self.site.strays])
-        self.stop(process, power=self.rng.random() < 0.5)
+        processes = self.site.strays if self.rng.random() < 0.2 else self.site.members
+        if running := [process for process in processes if process.is_enabled]:
+            self.stop(self.rng.choice(running), power=self.rng.random() < 0.5)
 
     def crash_registry(self):
         self.stop(self.site.registry)
