@@ -116,7 +116,7 @@ class Incarnations:
             "double": self._is_duplicate(but=to),
             # Hearing a leader is not enough, because that leader may be refusing this node.
             "led_by": self._led_by() if leader == saved.id or self._peers.is_welcomed_by(leader) else None,
-            **self._moves.introduction(),
+            **self._moves.introduction(self._has_taken_part),
         }
 
     def _led_by(self) -> list[Any] | None:
@@ -272,6 +272,7 @@ class Incarnations:
     def refused(self, id: str, reply: dict[str, Any]) -> None:
         """The member `id` has refused this node's introduction with `reply`. Raises Superseded if this node's data is
         outdated, and a leader has a majority without this node."""
+        self._moves.refused(id, reply)
         code = reply.get("error")
         missing = reply.get("start")
         if code == Outdated.code and is_start(missing) and self._believes(id):

@@ -8,7 +8,9 @@ So the voters first *release* the member: each records C' as the latest incarnat
 
 Invariants:
 - While one incarnation is connected, or answers at the member's address, every other is refused.
-- A voter releases a member only if the member's writes are safe: the others have a leader, or every voter is present.
+- A voter releases a member only if it is not needed for a majority: the others have a leader, or all are present.
+- C' may lack writes that C acknowledged, but a voter that released C has them. So a node admits C' only if one of the
+  two has a log as recent as those voters had. Otherwise, they could elect a leader that lacks those writes.
 - Only the operator can overrule that, with --accept-new-address.
 """
 
@@ -52,9 +54,10 @@ class Arrival:
     is_automatic: bool  # it can be reached at its source, even if its address fails (net/routes.py)
     is_other_connected: bool
     answer: str | None  # who answers at the member's address: "itself", "other", "nobody", or None if unknown
-    is_vouched_for: bool  # another voter has admitted it, or the operator has consented
+    is_vouched_for: bool  # another voter or a leader has admitted it, or the operator has consented
     is_releasable: bool  # the others have a leader, or every voter is present
-    is_released: bool  # with this node, enough voters have released the member
+    is_released: bool  # enough voters have released the member
+    is_up_to_date: bool  # its log or this node's is as recent as the logs of those voters
 
 
 def decide_move(arrival: Arrival) -> Move:
@@ -72,11 +75,11 @@ def decide_move(arrival: Arrival) -> Move:
         return Move.COPY
     if arrival.has_same_address and not arrival.is_automatic:
         return Move.ASK  # nobody could send to it: a clone has kept its original's --advertise
-    if arrival.is_vouched_for:
+    if arrival.is_vouched_for and arrival.is_up_to_date:
         return Move.ADMIT
     if not arrival.is_releasable:
         return Move.WAIT
-    return Move.ADMIT if arrival.is_released else Move.RELEASE
+    return Move.ADMIT if arrival.is_released and arrival.is_up_to_date else Move.RELEASE
 
 
 class Moves:
@@ -106,18 +109,33 @@ class Moves:
         self._asking: set[str] = set()
         self._answers: dict[str, tuple[str, float]] = {}  # by member: the incarnation at its address, or "", and when
         self._waiting: dict[str, tuple[str, float, float]] = {}  # by member: its new address, since and until when
+        self._heard_at: dict[str, float] = {}  # by member: when it last introduced itself, even if it was refused
+        self._releases: dict[str, list[int]] = {}  # by voter that has released this node: the end of its log
 
-    def introduction(self) -> dict[str, Any]:
-        """The fields of this node's introduction that matter if it has moved."""
+    @property
+    def _log_end(self) -> list[int]:
+        return [self._raft.log.last_term, self._raft.log.last_index]
+
+    def refused(self, id: str, reply: dict[str, Any]) -> None:
+        """The member `id` has refused this node's introduction with `reply`."""
+        if reply.get("move") == Move.RELEASE.value:
+            self._releases[id] = _position(reply.get("log_end"))
+        elif reply.get("error") != ShuttingDown.code:
+            self._releases.pop(id, None)
+
+    def introduction(self, has_taken_part: bool) -> dict[str, Any]:
+        """The fields of this node's introduction that matter if it has moved. It `has_taken_part` if it has had a
+        leader since it started."""
         config = self._raft.config
         welcomed_by = set(filter(self._peers.is_welcomed_by, self._peers.contacts))
-        released_by = {id for id, reply in self._peers.refusals().items() if reply.get("move") == Move.RELEASE.value}
-        is_admitted = not welcomed_by.isdisjoint(config.voters)
+        needed = max(self._releases.values(), default=[])
+        is_admitted = has_taken_part or not welcomed_by.isdisjoint(config.voters)
         member = config.member(self._raft.id)
         has_moved = member is not None and (member.address != self._identity.address or self._is_address_lost())
         return {
             "vouched": is_admitted or self._settings.accept_new_address,
-            "released_by": sorted(released_by | welcomed_by),
+            "released_by": sorted(welcomed_by.union(self._releases)),
+            "lacks": needed if needed > self._log_end and not self._settings.accept_new_address else [],
             "moved": has_moved and len(config.voters) > 1,
             "forwarded": self._settings.port not in (0, wire.parse_address(self._identity.address)[1]),
         }
@@ -134,6 +152,7 @@ class Moves:
             # A node that is still joining knows no addresses. It must not side with a copy, because it may vote later.
             is_doubtful = introduction.get("moved") is True and not is_vouched_for and not self._raft.config.members
             return Move.WAIT if is_doubtful else Move.ADMIT
+        self._heard_at[id] = self._now()
         if self._admitted.get(id) == start and not is_other_connected:
             return Move.ADMIT  # the same process has reconnected
         member = self._raft.config.member(id)
@@ -145,7 +164,7 @@ class Moves:
             return Move.COPY if is_other_connected and not (has_same_address and has_same_source) else Move.ADMIT
         others = set(self._raft.config.voters) - {id}
         released_by = introduction["released_by"] if type(introduction["released_by"]) is list else []
-        released = {voter for voter in others if voter == self._raft.id or voter in released_by}
+        released = {voter for voter in others if voter in released_by}
         answer, answered_at = self._answers.get(id, ("", float("-inf")))
         age_s = self._now() - answered_at
         arrival = Arrival(
@@ -157,6 +176,7 @@ class Moves:
             is_vouched_for=is_vouched_for,
             is_releasable=not others or (self._raft.id in others and self._can_do_without(id, others)),
             is_released=released == others or 2 * len(released) > len(self._raft.config.voters),
+            is_up_to_date=self._log_end >= _position(introduction.get("lacks")),
         )
         move = decide_move(arrival)
         if move is not Move.ADMIT and age_s >= ASK_EVERY_S:
@@ -174,7 +194,7 @@ class Moves:
         raft = self._raft
         if self._has_majority_without(id) or (raft.leader not in (id, raft.id) and raft.hears_leader(self._now())):
             return True
-        waiting = (one for one, (_, _, until) in self._waiting.items() if self._now() < until)
+        waiting = (one for one, heard_at in self._heard_at.items() if self._now() - heard_at < WAITING_S)
         return {raft.id, *self._peers.introduced(), *waiting}.issuperset(others)
 
     def _ask(self, id: str, address: str) -> None:
@@ -203,7 +223,8 @@ class Moves:
         now = self._now()
         _, since, until = self._waiting.get(id, ("", now, now))
         self._waiting[id] = introduction["address"], since if now <= until else now, now + WAITING_S
-        raise ShuttingDown(f"More voters must confirm that this node has left {address}.", move=move.value)
+        why = f"More voters must confirm that this node has left {address}."
+        raise ShuttingDown(why, move=move.value, log_end=self._log_end)
 
     def remember(self, members: Collection[str]) -> dict[str, tuple[str, str]]:
         """Record where the connected `members` are. Returns the incarnation and address of each."""
@@ -228,6 +249,11 @@ class Moves:
                     "the other voters and the registry. If you can't, and its original is gone for good, restart it "
                     "with --accept-new-address."
                 )
+
+
+def _position(value: Any) -> list[int]:
+    """`value` if it is the term and index of a log entry. Otherwise [], which precedes them all."""
+    return value if type(value) is list and all(type(part) is int for part in value) else []
 
 
 def _start(introduction: dict[str, Any]) -> str:

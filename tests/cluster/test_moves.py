@@ -5,17 +5,18 @@ from __future__ import annotations
 import errno
 import random
 from dataclasses import replace
+from unittest import mock
 
 import pytest
 
-from ddb.cluster.moves import Arrival, Move, decide_move
+from ddb.cluster.moves import Arrival, Move, Moves, decide_move
 from ddb.engine import scrub
 from ddb.security.certificates import Key
 from ddb.security.joining import _parts
 from tests.cluster.operators.lan import REGISTRY, Lan, NodeProcess, RegistryProcess, simulated
 from tests.cluster.operators.site import Site
 
-MOVED = Arrival(False, False, False, False, "nobody", is_vouched_for=False, is_releasable=False, is_released=False)
+MOVED = Arrival(False, False, False, False, "nobody", False, is_releasable=False, is_released=False, is_up_to_date=True)
 IN_PLACE = {"has_same_address": True, "has_same_source": True}
 
 
@@ -36,6 +37,8 @@ IN_PLACE = {"has_same_address": True, "has_same_source": True}
         ({"is_released": True}, Move.WAIT),
         ({"is_releasable": True}, Move.RELEASE),
         ({"is_releasable": True, "is_released": True}, Move.ADMIT),
+        ({"is_releasable": True, "is_released": True, "is_up_to_date": False}, Move.RELEASE),
+        ({"is_vouched_for": True, "is_up_to_date": False}, Move.WAIT),
     ],
 )
 def test_decide_move(facts, move):
@@ -136,6 +139,26 @@ def test_an_original_that_was_released_while_cut_off_cannot_form_a_majority_and_
     lan.partition({n1.ip: "left", stray.ip: "left", n2.ip: "right", n3.ip: "right"})
     lan.run(30)
     assert site.serves(n1) and not site.serves(n2)
+    expect_intact(site)
+
+
+def test_an_older_copy_does_not_help_a_lagging_member_to_lead(lan):
+    site = Site(lan, 3, False, "host")
+    original = site.leader
+    lagging, current = (one for one in site.members if one is not original)
+    snapshot = NodeProcess(lan, "copy", lan.new_ip(), "host").copy_from(original)
+    lagging.disable()
+    lan.run(5)
+    original.disable()
+    site.members[site.members.index(original)] = snapshot.enable()
+    assert lan.wait(lambda: snapshot.program.cluster.peers.refusals().get(current.raft.id, {}).get("move"), 5)
+    lagging.enable()
+    assert lan.wait(lambda: current.raft.id in snapshot.program.cluster.introduction("")["released_by"], 5)
+    lan.partition({current.ip: "left", lagging.ip: "right", snapshot.ip: "right"})
+    # Only `current` has the latest writes. The other two would be a majority.
+    with mock.patch.object(Moves, "_can_do_without", return_value=True):
+        lan.run(20)
+    assert not site.serves(lagging)
     expect_intact(site)
 
 

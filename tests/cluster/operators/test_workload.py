@@ -12,7 +12,7 @@ from ddb.tools.sim.invariants import Violation
 from tests.cluster.operators.workload import EXCLUDED, run
 
 
-@pytest.mark.parametrize("seed", range(1, 7))
+@pytest.mark.parametrize("seed", [*range(1, 7), 1409, 1491])  # the last two mix a copy with moves of all members
 def test_no_incident_breaks_an_invariant(seed):
     run(seed)
 

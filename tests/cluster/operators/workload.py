@@ -217,6 +217,10 @@ class Operator:
 
     def stray(self, name, member, where, **options):
         """A process that is not started yet. It runs "instead" of `member`, on a "spare" port, or "elsewhere"."""
+        if where == "instead" and any(
+            one.address == member.address and self.has_joined(one) for one in self.site.strays
+        ):
+            where = "spare"  # one victim must not cost the cluster two voters
         ip = self.lan.new_ip() if where == "elsewhere" else member.ip
         if where == "elsewhere" and self.lan.sides:
             self.lan.sides[ip] = self.rng.choice(["left", "right"])
