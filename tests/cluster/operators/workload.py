@@ -26,7 +26,7 @@ from tests.cluster.operators.site import RUNBOOKS, STAYS_OUT, SURVIVES, Site
 EXCLUDED = {
     "majority": "Copies of a majority of the voters run where they can't reach the originals",
     "rollback": "A member's data is rolled back while another member is down or cut off",
-    "blind": "A restored node at a member's address can't reach the working cluster before others join it",
+    "blind": "A restored node at a member's address can't reach the working cluster before it stops looking",
     "runbook": "A restored node runs while an open registry hears from no member for a minute",
     "first": "Another cluster reaches an empty registry before any member does",
     "foreign": "A node of an unrelated cluster runs at a member's address",
@@ -147,8 +147,9 @@ class Operator:
             elif member not in self.joined:
                 member.options["join"] = site.invite()
         self.lan.run(1)
-        if not self.lan.wait(lambda: not site.problem(), 25):
-            self.follow_advice()
+        for _ in range(2):  # a node that was refused as a copy gets its advice later
+            if not self.lan.wait(lambda: not site.problem(), 25):
+                self.follow_advice()
         site.expect_recovery()
         site.expect_one_history()
 
@@ -193,8 +194,8 @@ class Operator:
             if seen_s < NOTICE_S:
                 addresses = [member.address for member in leader.raft.config.members] if leader else ()
                 are_up = all(member.program or member.address == stray.address for member in site.members)
-                is_alone = stray.program and len(stray.raft.config.members) == 1
-                sees = is_alone and stray.program.identity.address in addresses and are_up and not self.lan.sides
+                sees = self.must_look(stray) and stray.program.identity.address in addresses
+                sees = sees and are_up and not self.lan.sides
                 self.has_seen_cluster[stray] = seen_s + 0.5 if sees else 0.0
         listed = site.registry.service.nodes.values() if site.registry.program else ()
         if any(node.cluster == site.cluster and node.holds.members for node in listed):
@@ -203,6 +204,13 @@ class Operator:
             for stray in self.has_seen_cluster:
                 stray.disable()
         self.lan.clock.after(0.5, None, self._watch)
+
+    def must_look(self, stray):
+        """Whether a restored node still has to look for the working cluster."""
+        if stray.program is None or len(stray.raft.config.members) > 1:
+            return False
+        fence = stray.program.cluster.fence
+        return fence.is_active or stray.program.identity.address in fence._origin.members
 
     def is_excused(self, process, via_registry):
         if via_registry and self.site.registry in self.unheard and self.site.registry.cluster == process.cluster:
