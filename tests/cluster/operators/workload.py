@@ -126,6 +126,7 @@ class Operator:
         site = self.site
         site.expect_linearizable()  # first, because a split brain may also prevent the recovery
         for stray in site.strays:
+            self.restart(stray)  # one that has crashed may be a voter, too
             if self.has_joined(stray) and all(stray.address != member.address for member in site.members):
                 site.members.append(stray)
             else:
