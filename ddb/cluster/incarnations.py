@@ -116,7 +116,7 @@ class Incarnations:
             "double": self._is_duplicate(but=to),
             # Hearing a leader is not enough, because that leader may be refusing this node.
             "led_by": self._led_by() if leader == saved.id or self._peers.is_welcomed_by(leader) else None,
-            **self._moves.introduction(self._has_taken_part),
+            **self._moves.introduction(to, self._has_taken_part),
         }
 
     def _led_by(self) -> list[Any] | None:

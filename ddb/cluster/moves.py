@@ -123,9 +123,9 @@ class Moves:
         elif reply.get("error") != ShuttingDown.code:
             self._releases.pop(id, None)
 
-    def introduction(self, has_taken_part: bool) -> dict[str, Any]:
-        """The fields of this node's introduction that matter if it has moved. It `has_taken_part` if it has had a
-        leader since it started."""
+    def introduction(self, to: str, has_taken_part: bool) -> dict[str, Any]:
+        """The fields that tell the node `to` about a move of this one, which `has_taken_part` if it has had a leader
+        since it started."""
         config = self._raft.config
         welcomed_by = set(filter(self._peers.is_welcomed_by, self._peers.contacts))
         needed = max(self._releases.values(), default=[])
@@ -136,7 +136,8 @@ class Moves:
             "vouched": is_admitted or self._settings.accept_new_address,
             "released_by": sorted(welcomed_by.union(self._releases)),
             "lacks": needed if needed > self._log_end and not self._settings.accept_new_address else [],
-            "moved": has_moved and len(config.voters) > 1,
+            # This warns off a node without data. But if that is a voter, it is a founder, and has to be sent the log.
+            "moved": has_moved and len(config.voters) > 1 and to not in config.voters,
             "forwarded": self._settings.port not in (0, wire.parse_address(self._identity.address)[1]),
         }
 

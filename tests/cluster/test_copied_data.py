@@ -69,7 +69,7 @@ class Node:
         autopilot.health = self.health
         identity = NodeIdentity(self.data, id, f"{id}:1", 0.0)
         moves = Moves(identity, raft, self.peers, SavedNetwork(HOME, self.disk), NodeSettings(HOME), Mock(), Mock())
-        moves.introduction = lambda _: {}  # as before 5.8.0; test_moves.py covers the rest
+        moves.introduction = lambda *_: {}  # as before 5.8.0; test_moves.py covers the rest
         self.incarnations = Incarnations(
             identity,
             self.state,

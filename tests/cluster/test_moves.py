@@ -82,6 +82,20 @@ def test_moved_members_keep_their_ids_without_a_manual_step(lan, listens, count)
     assert [member.raft.id for member in site.members] == ids
 
 
+@pytest.mark.parametrize("count", [2, 3, 5])
+def test_founders_that_could_not_reach_each_other_form_a_cluster_at_new_addresses(lan, count):
+    RegistryProcess(lan, False).enable()
+    nodes = [NodeProcess(lan, "node", lan.new_ip(), "host", expect=count).enable() for _ in range(count)]
+    with mock.patch.object(lan, "separates", lambda a, b: REGISTRY[0] not in (a, b)):
+        assert lan.wait(lambda: any(node.cluster for node in nodes), 30)
+        for node in nodes:
+            node.disable()
+            node.ip = lan.new_ip()
+    for node in nodes:
+        node.enable()
+    assert lan.wait(lambda: all(node.program and node.raft.leader for node in nodes), 20)
+
+
 def test_clones_that_keep_their_advertised_addresses_do_not_disturb_the_originals(lan):
     site = Site(lan, 3, False, "advertise")
     term = site.leader.raft.term
