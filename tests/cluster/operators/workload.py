@@ -207,11 +207,14 @@ class Operator:
         self.lan.clock.after(0.5, None, self._watch)
 
     def must_look(self, stray):
-        """Whether a restored node still has to look for the working cluster."""
+        """Whether a restored node still has to look for the working cluster, and knows where to find it."""
         if stray.program is None or len(stray.raft.config.members) > 1:
             return False
         fence = stray.program.cluster.fence
-        return fence.is_active or stray.program.identity.address in fence._origin.members
+        known = fence._origin.members
+        others = [one.program.identity.address for one in self.site.members if one.program]
+        can_find = self.site.registry.cluster == self.site.cluster or any(address in known for address in others)
+        return can_find and (fence.is_active or stray.program.identity.address in known)
 
     def is_excused(self, process, via_registry):
         if via_registry and self.site.registry in self.unheard and self.site.registry.cluster == process.cluster:
