@@ -84,7 +84,9 @@ class Operator:
     def incident(self):
         rng = self.rng
         members = self.site.members
-        self.victims = rng.sample(members, (len(self.site.leader.raft.config.voters) - 1) // 2)
+        voters = self.site.leader.raft.config.voters
+        gone = set(voters).difference(member.raft.id for member in members if member.program)  # earlier strays
+        self.victims = rng.sample(members, max(1, (len(voters) - 1) // 2 - len(gone)))
         self.repairs = []
         self.joined = [member for member in members if member.program and member.raft.config.member(member.raft.id)]
         self.real_registry = self.site.registry
