@@ -247,8 +247,8 @@ class Moves:
             if since + WARN_AFTER_S < self._now() < until and (member := self._raft.config.member(id)):
                 yield (
                     f"{member.name} has restarted at a new address ({address}), and may be a copy. To accept it, start "
-                    "the other voters and the registry. If you can't, and its original is gone for good, restart it "
-                    "with --accept-new-address."
+                    "the other voters and the registry. If you can't, and its original is permanently gone, restart "
+                    "it with --accept-new-address."
                 )
 
 
