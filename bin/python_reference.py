@@ -1,59 +1,53 @@
 """Fills in the Python reference from the signatures and docstrings. Run it with `python3 bin/reference.py`.
 
 A page lists names in `<!-- api: Client.get Item -->`, and their entries replace everything up to `<!-- end -->`.
-Docstrings are already Markdown, so they need only links, and fences around their examples.
+Functions and classes get a heading, whereas attributes, operators and errors get a row in a table. `<!-- api: aio -->`
+is the table of asyncio's differences. Docstrings are already Markdown, so they need only links, and fences around their
+examples.
 """
 
 from __future__ import annotations
 
-import ast
-import dataclasses
-import functools
 import inspect
 import itertools
 import re
 import sys
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pkgutil import resolve_name
-from typing import Any, NamedTuple, get_args, get_overloads
+from typing import Any, NamedTuple
 
 import ddb.aio
-from ddb.client.results import Kind
-from ddb.testing import Fault
-from tests.compatibility.python_surface import members_of
+from bin.python_definitions import definition, members, public, with_asyncio
 
 BLOCK = re.compile(r"^(<!-- api:([^>]*)-->\n)(?:(?!<!--).*\n)*(?=<!-- end -->$)", re.MULTILINE)
+PARAGRAPH = re.compile(r"(?: {4}.*\n*)+|(?:.+\n?)+")
 TEXT_WIDTH = 120
-CODE_WIDTH = 88
-
-CONSTRUCTORS = {"IncrResult", "Cluster"}
-"""The classes whose constructors are shown, besides dataclasses, whose signatures list their fields."""
 
 IMPLIED = {"__enter__", "__exit__", "__aenter__", "__aexit__", "__await__", "__aiter__", "__next__", "__bool__"}
 """The description of a class covers these."""
 
-INTERNAL_TYPES = {
-    r"(?<!\.)\b(Core|Operations)\b": "Client",
-    r"\bHasId\b": "Lease",
-    r"\bStopEvent\b": "threading.Event",
-    r"\b(Closing|Ending)\b": "None",
-    r"\brequests\.Operations\b": "Mapping | Sequence[Mapping]",
-    r"\bKind\b": f"Literal{list(get_args(Kind))}",
-    r"\bFault\b": f"Literal{list(get_args(Fault))}",
-    r" \| Credentials\b": "",
-    r": Unpack\[Tuning\]": "",  # the docstrings list these keywords
-    r": Final\b(?!\[)": "",
+OPERATORS = {
+    "__bool__": "bool({})",
+    "__contains__": "key in {}",
+    "__delitem__": "del {}[key]",
+    "__getitem__": "{}[key]",
+    "__iter__": "iter({})",
+    "__len__": "len({})",
+    "__setitem__": "{}[key] = value",
 }
-"""Types that users can't import, and what to show instead."""
+
+VARIABLES = {"Client": "db", "Attempt": "tx", "ScanResult": "page", "HistoryPage": "page"}
+"""What the examples call an instance, if that isn't the name of its class."""
 
 
 class Entry(NamedTuple):
-    """The attribute `name` of the module or class `parent`, as documented on `page`."""
+    """The attribute `name` of the module or class `parent`, as documented on `page` under the heading `section`."""
 
     page: str
     parent: Any
     name: str
+    section: str = ""
 
     @property
     def title(self) -> str:
@@ -63,123 +57,41 @@ class Entry(NamedTuple):
     def thing(self) -> Any:
         return getattr(self.parent, self.name, None)
 
+    @property
+    def definition(self) -> tuple[str, str]:
+        code, docstring = definition(self.parent, self.name)
+        return public(code).replace("'", '"'), docstring
 
-# ------------------------------------------------------------------ reading the code
+    @property
+    def table(self) -> str:
+        """The title of the table in which the entry has a row, or "" if it has its own heading."""
+        if self.name in OPERATORS:
+            return "operator"
+        if inspect.isclass(self.thing):
+            return "error" if issubclass(self.thing, ddb.DdbError) and self.thing is not ddb.DdbError else ""
+        if inspect.isfunction(self.thing):
+            return ""
+        return "attribute" if inspect.isclass(self.parent) else "name"
 
-members = functools.cache(members_of)
-
-
-@functools.cache
-def variables(scope: Any) -> dict[str, tuple[str, str]]:
-    """The declaration and description of each variable that a module, a class or its constructor assigns.
-
-    Python discards the descriptions: a string below the assignment, or a `#:` comment beside or above it.
-    """
-    source = inspect.getsource(scope)
-    tree, lines = ast.parse(source), source.splitlines()
-    body, types = (tree.body[0] if inspect.isclass(scope) else tree).body, {}
-    for node in body:
-        if isinstance(node, ast.FunctionDef) and node.name == "__init__":
-            types = {one.arg: one.annotation for one in node.args.args + node.args.kwonlyargs}
-            statements = [one for one in ast.walk(node) if isinstance(one, ast.stmt)]
-            body = [*body, *sorted(statements, key=lambda one: one.lineno)]
-    found = {}
-    for node, below in itertools.pairwise([*body, None]):
-        match node:
-            case ast.Assign([target]) | ast.AnnAssign(target):
-                name = declaration = ast.unparse(target).removeprefix("self.")
-                if annotation := getattr(node, "annotation", types.get(name)):
-                    declaration += f": {ast.unparse(annotation)}"
-                if inspect.ismodule(scope) and (not annotation or isinstance(node.value, ast.Constant)):
-                    declaration += f" = {ast.unparse(node.value)}"
-                comment = re.match(r"(?: *|.*\n.*)#: (.*)", "\n".join(lines[node.lineno - 2 : node.lineno]))
-                description = comment[1] if comment else ast.get_docstring(ast.Module([below], [])) or ""
-                if description or name not in found:
-                    found[name] = declaration, description
-    return found
+    @property
+    def anchor(self) -> str:
+        return re.sub(r"[^\w -]", "", (self.section if self.table else self.title).lower()).replace(" ", "-")
 
 
-def definition(entry: Entry) -> tuple[str, str]:
-    """The signature and docstring of an entry."""
-    _, parent, name = entry
-    thing = entry.thing
-    if isinstance(thing, property):
-        return f"{name}: {thing.fget.__annotations__['return']}", inspect.getdoc(thing) or ""
-    if inspect.isfunction(thing):
-        returns = dict.fromkeys(one.__annotations__["return"] for one in get_overloads(thing) or [thing])
-        return signature(f"def {name}", thing, f" -> {' | '.join(returns)}"), inspect.getdoc(thing) or ""
-    if inspect.isclass(thing):
-        has_constructor = dataclasses.is_dataclass(thing) or name in CONSTRUCTORS
-        return signature(f"class {name}", thing) if has_constructor else "", inspect.getdoc(thing) or ""
-    if inspect.isclass(parent):
-        scopes = [base for base in parent.__mro__ if base.__module__.startswith("ddb")]
-    else:  # a constant or a type alias doesn't know its module
-        modules = [module for path, module in sorted(sys.modules.items()) if path.startswith(parent.__name__)]
-        scopes = [module for module in modules if vars(module).get(name) is thing]
-    found = [variables(scope)[name] for scope in scopes if name in variables(scope)]
-    return max(found, key=lambda one: bool(one[1]), default=("", ""))
+def heading_above(block: re.Match[str]) -> tuple[str, str]:
+    """The level and text of the last heading before `block` that isn't generated."""
+    return re.findall(r"^(#+) (.*)", BLOCK.sub("", block.string[: block.start()]), re.MULTILINE)[-1]
 
 
-def signature(head: str, function: Any, tail: str = "") -> str:
-    """A signature with its annotations as written. A long one has one parameter per line."""
-    parts = []
-    for one, following in itertools.pairwise([*inspect.signature(function).parameters.values(), None]):
-        if one.name == "self":
-            continue
-        if one.kind is one.KEYWORD_ONLY and not any(part.startswith("*") for part in parts):
-            parts.append("*")
-        stars = {one.VAR_POSITIONAL: "*", one.VAR_KEYWORD: "**"}.get(one.kind, "")
-        value = "..." if one.default is ... or callable(one.default) else repr(one.default)
-        default = "" if one.default is one.empty else f" = {value}"
-        parts.append(public(f"{stars}{one.name}: {one.annotation}{default}"))
-        if one.kind is one.POSITIONAL_ONLY and (not following or following.kind is not one.kind):
-            parts.append("/")
-    line = f"{head}({', '.join(parts)}){tail}"
-    return line if len(line) <= CODE_WIDTH else "\n".join([f"{head}(", *(f"    {one}," for one in parts), f"){tail}"])
-
-
-def public(code: str) -> str:
-    for internal, shown in INTERNAL_TYPES.items():
-        code = re.sub(internal, shown, code)
-    return code
-
-
-def with_asyncio(entry: Entry) -> Iterator[str]:
-    """The ways in which a method differs in `ddb.aio`."""
-    cls = getattr(ddb.aio, entry.parent.__name__, None)
-    if not cls or not inspect.isfunction(entry.thing):
-        return
-    if entry.name not in members(cls):
-        instead = {"__iter__": "use `async for`", "close": "await `aclose()`"}
-        yield instead.get(entry.name, "not available")
-        return
-    method = getattr(cls, entry.name)
-    returns = method.__annotations__["return"]
-    if inspect.iscoroutinefunction(method) or returns.startswith("Coroutine"):
-        yield "use `await`"
-    elif inspect.iscoroutinefunction(inspect.unwrap(method)):
-        yield "use `await` or `async with` (see `Opening`)"
-    elif returns.startswith(("AsyncIterator", "Attempts")):
-        yield "use `async for`"
-    elif returns in ("Closing", "Ending"):
-        yield "`await` is optional"
-    elif hasattr(getattr(ddb.aio, returns, None), "__aenter__"):
-        yield "don't await this call; use `async with` for a block"
-    for name, annotation in method.__annotations__.items():
-        if "StopEvent" in annotation:
-            yield f"`{name}` can be an `asyncio.Event`"
-        elif name != "return" and annotation != entry.thing.__annotations__[name]:
-            yield f"`{name}` is a `{annotation}`"
-
-
-# ------------------------------------------------------------------ writing the pages
-
-
-def listed(page: str, names: str) -> Iterator[Entry]:
-    for name in names.split():
+def listed(page: str, block: re.Match[str]) -> Iterator[Entry]:
+    """The entries that `block` names. A row belongs to the heading above it, which may be the preceding entry's."""
+    section = heading_above(block)[1]
+    for name in block[2].split():
         resolve_name(f"ddb.{name}")  # fails if the name is misspelled
         parent, _, last = f"ddb.{name}".rpartition(".")
-        yield Entry(page, resolve_name(parent), last)
+        entry = Entry(page, resolve_name(parent), last, section)
+        section = section if entry.table else entry.title
+        yield entry
 
 
 def wrapped(paragraph: str) -> str:
@@ -188,31 +100,39 @@ def wrapped(paragraph: str) -> str:
     return textwrap.fill(text, TEXT_WIDTH, break_long_words=False, break_on_hyphens=False).replace("\0", " ")
 
 
+def table(rows: Iterable[Iterable[str]]) -> str:
+    """A table of two columns, whose first row is its head."""
+    head, *body = ("| " + " | ".join(" ".join(cell.split()).replace("|", r"\|") for cell in row) + " |" for row in rows)
+    return "\n".join([head, "|---|---|", *body])
+
+
 class Reference:
     """The entries of all `pages`, which maps each file's name to its text."""
 
     def __init__(self, pages: dict[str, str]) -> None:
         self.pages = pages
-        entries = [one for page in pages for _, names in BLOCK.findall(pages[page]) for one in listed(page, names)]
+        entries = [one for page in pages for block in BLOCK.finditer(pages[page]) for one in listed(page, block)]
         self.targets = {one.title: one for one in entries}
         self.targets |= {one.name: one for one in entries if inspect.ismodule(one.parent)}
-        self.nested: dict[type, list[Entry]] = {one.thing: [] for one in entries if inspect.isclass(one.thing)}
+        self.nested: dict[type, list[Entry]] = {}
         for entry in entries:
-            if inspect.isclass(entry.thing):
-                self._place_members(entry.page, entry.thing)
+            if inspect.isclass(entry.thing) and not entry.table:
+                self._place_members(entry)
 
-    def _place_members(self, page: str, cls: type) -> None:
-        """Nest each documented member under `cls`, unless a page lists it or a related class already shows it."""
-        bases = self.nested.keys() & cls.__mro__
+    def _place_members(self, home: Entry) -> None:
+        """Nest each documented member under its class, unless a page lists it or a related class already shows it."""
+        cls = home.thing
+        bases = {base for base in cls.__mro__ if base.__module__.startswith("ddb")}
         shown = [one for other in self.nested if bases & {*other.__mro__} for one in self.nested[other]]
-        for name in sorted(members(cls).keys() - IMPLIED, key=lambda name: (name.startswith("_"), name)):
-            entry = Entry(page, cls, name)
-            if entry.title not in self.targets and definition(entry)[1]:
-                same = [one for one in shown if one.name == name and definition(one) == definition(entry)]
+        self.nested[cls] = []
+        for name in sorted(members(cls).keys() - IMPLIED):
+            entry = Entry(home.page, cls, name, home.title)
+            if entry.title not in self.targets and entry.definition[1]:
+                same = [one for one in shown if one.name == name and one.definition == entry.definition]
                 self.targets[entry.title] = same[0] if same else entry
                 if not same:
                     self.nested[cls].append(entry)
-        self.nested[cls].sort(key=lambda one: not callable(one.thing))
+        self.nested[cls].sort(key=lambda one: (not one.table, one.table))
 
     def page(self, page: str) -> str:
         """The text of `page` with current entries, whose headings are one level below their section's."""
@@ -221,45 +141,80 @@ class Reference:
             sys.exit(f"{page}: each <!-- api: … --> needs one <!-- end -->, on a line of its own.")
 
         def fill(block: re.Match[str]) -> str:
-            level = re.findall(r"^(#+) ", BLOCK.sub("", text[: block.start()]), re.MULTILINE)[-1] + "#"
-            parts = [part for entry in listed(page, block[2]) for part in self._entry(entry, level)]
+            parts = self._entries(listed(page, block), heading_above(block)[0] + "#")
             return "\n\n".join([block[1].rstrip(), *parts, ""])
 
         return BLOCK.sub(fill, text)
 
-    def _entry(self, entry: Entry, level: str) -> Iterator[str]:
-        code, docstring = definition(entry)
-        code = public(code).replace("'", '"')
+    def _entries(self, entries: Iterable[Entry], level: str) -> Iterator[str]:
+        for title, group in itertools.groupby(entries, lambda one: one.table):
+            if title and (rows := list(group))[0].thing is ddb.aio:
+                yield self._asyncio(rows[0])
+            elif title:
+                yield table([(title, "meaning"), *map(self._row, rows)])
+            else:
+                yield from (part for entry in group for part in self._section(entry, level))
+
+    def _row(self, entry: Entry) -> tuple[str, str]:
+        code, docstring = entry.definition
+        if entry.table == "operator":
+            code = OPERATORS[entry.name].format(VARIABLES.get(entry.parent.__name__, entry.parent.__name__.lower()))
+        elif entry.table == "error":
+            bases = ", ".join(base.__name__ for base in entry.thing.__bases__ if base is not ddb.DdbError)
+            code = f"{entry.name}({bases})" if bases else entry.name
+        code = re.sub(r"ClassVar\[(.*)\]", r"\1", code)
+        text = " ".join(one for one in PARAGRAPH.findall(docstring) if not one.startswith(">>>"))
+        if entry.table != "error" and (types := self._types(entry, code)):
+            text += f" See {types}."
+        return f"`{code}`", self.prose(entry, text)
+
+    def _section(self, entry: Entry, level: str) -> Iterator[str]:
+        code, docstring = entry.definition
         yield f"{level} `{entry.title}`"
-        if ":" in code or "(" in code or "=" in code:
+        code = code.removeprefix("def ").removesuffix(" -> None")
+        if code not in ("", f"{entry.name}()"):
             yield f"```py\n{code}\n```"  # the tests would run a `python` block
-        for paragraph in re.findall(r"(?: {4}.*\n*)+|(?:.+\n?)+", docstring):
+        paragraphs = PARAGRAPH.findall(docstring)
+        if len(paragraphs) == 2 and paragraphs[1].startswith(">>>"):
+            del paragraphs[1]  # an entry of one paragraph is simple enough, and `help` still shows its example
+        for paragraph in paragraphs:
             if paragraph.startswith((">>>", "    ")):
                 example = textwrap.dedent(paragraph).strip()
                 yield f"```{'pycon' if example.startswith('>>>') else 'py'}\n{example}\n```"
             else:
                 yield self.prose(entry, re.sub(r"::$", ":", paragraph))
-        # A code block can't contain links.
-        types = dict.fromkeys(name for name in re.findall(r"\b[A-Z]\w+", code) if name in self.targets)
-        notes = {
-            "Types": ", ".join(f"`{name}`" for name in types if name != entry.name and f"`{name}`" not in docstring),
-            "With asyncio": "; ".join(with_asyncio(entry)),
-            **(self._relatives(entry.thing) if inspect.isclass(entry.thing) else {}),
-        }
-        yield from (self.prose(entry, f"**{label}:** {note}.") for label, note in notes.items() if note)
+        if types := self._types(entry, code):
+            yield self.prose(entry, f"**Types:** {types}.")
         if inspect.isclass(entry.thing):
-            for member in self.nested[entry.thing]:
-                yield from self._entry(member, level + "#")
+            if elsewhere := self._members_elsewhere(entry.thing):
+                yield self.prose(entry, f"**Also has:** {elsewhere}.")
+            yield from self._entries(self.nested[entry.thing], level + "#")
 
-    def _relatives(self, cls: type) -> dict[str, str]:
-        """The bases of an exception, or all members of another class, wherever their entries are."""
-        if issubclass(cls, BaseException):
-            return {"Subclass of": ", ".join(f"`{base.__name__}`" for base in cls.__bases__)}
-        names = [name for name in sorted(members(cls)) if f"{cls.__name__}.{name}" in self.targets and name[0] != "_"]
-        return {
-            "Methods": ", ".join(f"`{name}`" for name in names if callable(members(cls)[name])),
-            "Attributes": ", ".join(f"`{name}`" for name in names if not callable(members(cls)[name])),
-        }
+    def _types(self, entry: Entry, code: str) -> str:
+        """The types in `code` that the entry and its class don't already mention. A code block can't contain links."""
+        said = entry.definition[1] + (inspect.getdoc(entry.parent) or "" if inspect.isclass(entry.parent) else "")
+        names = dict.fromkeys(name for name in re.findall(r"(?<!threading\.)\b[A-Z]\w+", code) if name in self.targets)
+        own = (entry.name, entry.parent.__name__)
+        return ", ".join(f"`{name}`" for name in names if name not in own and f"`{name}`" not in said)
+
+    def _members_elsewhere(self, cls: type) -> str:
+        """The members of `cls` whose entries aren't nested under it. A class that it has all of stands for them."""
+        found = {name: self.targets.get(f"{cls.__name__}.{name}") for name in sorted(members(cls)) if name[0] != "_"}
+        entries = {name: one for name, one in found.items() if one and one not in self.nested[cls]}
+        homes = dict.fromkeys(one.parent for one in entries.values() if one.parent is not cls)
+        whole = [home for home in homes if members(home).keys() <= members(cls).keys()]
+        names = [f"`{name}`" for name, one in entries.items() if one.parent not in whole]
+        parts = [*(f"all members of `{home.__name__}`" for home in whole[-1:]), *names]
+        return ", ".join(parts)
+
+    def _asyncio(self, entry: Entry) -> str:
+        """The table of the methods that a program doesn't simply await in `ddb.aio`."""
+        ways: dict[str, list[str]] = {}
+        for one in dict.fromkeys(self.targets.values()):
+            if inspect.isclass(one.parent) and not one.table and (way := with_asyncio(one.parent, one.name)):
+                ways.setdefault(way, []).append(f"`{one.title}`")
+        rows = [(self.prose(entry, ", ".join(sorted(titles))), self.prose(entry, way)) for way, titles in ways.items()]
+        return table([("methods", "with asyncio"), *rows])
 
     def prose(self, entry: Entry, paragraph: str) -> str:
         """Link the pages and names in a paragraph of `entry`, but not a parameter such as `lease` to a method."""
@@ -273,10 +228,11 @@ class Reference:
                 return f"\\{found[0]}"  # it could start a formula or an HTML tag
             name = public(found["code"])
             target = self.targets.get(f"{scope.__name__}.{name}") or self.targets.get(name)
-            if not target or target == entry or name in parameters:
+            here = target and (target.page, target.anchor) == (entry.page, entry.anchor)
+            if not target or here or name in parameters:
                 return f"`{name}`"
             page = "" if target.page == entry.page else target.page
-            return f"[`{name}`]({page}#{target.title.lower().replace('.', '')})"
+            return f"[`{name}`]({page}#{target.anchor})"
 
         items = (" ".join(item.split()) for item in re.split(r"\n(?=- )", paragraph))
         pattern = r"(`+)(?P<code>.+?)\1|\bdocs/(?P<page>[\w/-]+\.md(?:#[\w-]+)?)|[$<]"

@@ -11,7 +11,8 @@ from pkgutil import resolve_name
 import pytest
 
 import ddb
-from bin.python_reference import IMPLIED, Entry, Reference, wrapped
+from bin.python_definitions import COMMON_TYPES
+from bin.python_reference import IMPLIED, OPERATORS, Entry, Reference, wrapped
 from tests.compatibility.python_surface import MODULES, exported_by, members_of
 from tests.support.manual import blocks
 from tests.support.processes import REPOSITORY
@@ -30,24 +31,39 @@ def prose(name: str) -> str:
     return " ".join(re.sub(r"```.*?```|<!--.*?-->", "", ENTRIES[name], flags=re.DOTALL).split())
 
 
+def rows(text: str) -> dict[str, str]:
+    """The rows of the tables in `text` that start with code, by that code."""
+    return dict(re.findall(r"^\| `([^`]+)` \| (.*) \|$", text, re.MULTILINE))
+
+
 @pytest.mark.parametrize("module", MODULES)
-def test_every_public_name_has_an_entry(module: str) -> None:
-    for name in exported_by(importlib.import_module(module)).keys() - {"aio", "__version__"}:
+def test_every_public_name_has_an_entry_or_a_row(module: str) -> None:
+    in_rows = {re.split(r"\W", code)[0] for code in rows(TEXT)}
+    of_servers = set(re.findall(r"`(\w+)`", TEXT.partition("the servers' own use:")[2].partition(".")[0]))
+    for name in exported_by(importlib.import_module(module)).keys() - {"aio", "__version__"} - in_rows - of_servers:
         assert any(f"{home}.{name}" in ENTRIES for home in (module, "ddb", "ddb.client")), name
 
 
-def test_every_public_member_has_an_entry_or_appears_in_that_of_its_class() -> None:
+def members_shown(cls: type) -> set[str]:
+    """The names that a reader finds under `cls`: in its text, tables and subsections, or by following "Also has"."""
+    text = ENTRIES[CLASSES[cls]]
+    names = {*re.findall(r"`(\w+)[`:]", text), *re.findall(r"(\w+)[:=,)]", signature(CLASSES[cls]))}
+    names |= {name.split(".")[1] for name in ENTRIES if name.startswith(f"{cls.__name__}.")}
+    operators = rows(TEXT if cls is ddb.Client else text)
+    for name, form in OPERATORS.items():
+        pattern = re.escape(form).replace(r"\{\}", "db" if cls is ddb.Client else r"\w+")
+        names |= {name for code in operators if re.fullmatch(pattern, code)}
+    others = re.findall(r"all members of \[`(\w+)`", text)
+    return names.union(*(members_shown(getattr(ddb, other)) for other in others))
+
+
+def test_every_public_member_appears_under_its_class() -> None:
     for cls, name in CLASSES.items():
-        bases = [base for base in cls.__mro__ if base in CLASSES]
-        for member, value in members_of(cls).items():
-            if member in IMPLIED or any(f"{base.__name__}.{member}" in ENTRIES for base in bases):
-                continue
-            mention = rf"\[`{member}`\]" if callable(value) else rf"`{member}`|\b{member}: "
-            assert any(re.search(mention, ENTRIES[CLASSES[base]]) for base in bases), f"{name}.{member}"
+        assert members_of(cls).keys() - IMPLIED - members_shown(cls) == set(), name
 
 
 def test_an_undocumented_attribute_does_not_inherit_the_docstring_of_its_class() -> None:
-    assert "IncrResult.ttl_s" not in ENTRIES
+    assert rows(ENTRIES["ddb.IncrResult"]) == {}
 
 
 def test_no_internal_member_has_an_entry() -> None:
@@ -71,13 +87,26 @@ def test_every_type_in_a_signature_is_standard_or_has_a_link() -> None:
     standard = {*dir(builtins), *typing.__all__, "Path", "PathLike"} - {"Counter", "Ellipsis", "Unpack"}
     for name in ENTRIES:
         types = set(re.findall(r"(?<!threading\.)\b[A-Z][a-z]\w+", signature(name))) - standard - {*name.split(".")}
-        assert types <= set(re.findall(r"\[`(\w+)`\]", prose(name))), name
+        home = next((CLASSES[cls] for cls in CLASSES if cls.__name__ == name.split(".")[0]), name)
+        assert types <= set(re.findall(r"\[`(\w+)`\]", prose(name) + prose(home))), name
+
+
+def test_a_type_of_the_standard_library_is_not_linked_to_its_namesake() -> None:
+    assert "threading.Event" in signature("Queue.work") and "ddbevent" not in ENTRIES["Queue.work"]
+
+
+def test_the_types_that_signatures_omit_are_stated_once() -> None:
+    table = TEXT.partition("| optional parameter | type |\n|---|---|\n")[2].partition("\n\n")[0]
+    stated = {}
+    for _, names, types, _ in (row.split("|") for row in table.splitlines()):
+        stated[" | ".join(re.findall("`(.+?)`", types))] = tuple(re.findall("`(.+?)`", names))
+    assert stated == {type.removesuffix(" | None"): names for type, names in COMMON_TYPES.items()}
 
 
 def test_every_signature_takes_the_same_arguments_as_its_function() -> None:
     homes = {cls.__name__: name for cls, name in CLASSES.items()}
     for name in ENTRIES:
-        if found := re.match(r"(?:def|class) (.*)\n", signature(name), re.DOTALL):
+        if found := re.match(r"(?:class )?(.*)\n", signature(name), re.DOTALL):
             home, _, last = name.rpartition(".")
             real = inspect.signature(resolve_name(f"{homes.get(home, home)}.{last}")).parameters.values()
             shown = ast.parse(f"def {found[1]}: pass").body[0].args
@@ -89,45 +118,50 @@ def test_every_signature_takes_the_same_arguments_as_its_function() -> None:
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
-        ("Client.lock", "    wait_s: float | None = None,\n"),
-        ("Client.lock", "[`NotInTime`](python.md#ddbnotintime)"),
+        ("Client.lock", "lock(name: str, ttl_s=10.0, *, wait_s=None, value=None, on_lost=None) -> Lock"),
+        ("Client.lock", "[`NotInTime`](python.md#errors)"),
         ("Client.lock", "](recipes.md)"),
         ("Client.put", '```pycon\n>>> db.put("city", "Oslo")'),
         ("Client.get", "-> Item | None"),
         ("ddb.start_node", 'Example:\n\n```py\nwith ddb.start_node("data")'),
-        ("ddb.testing.Cluster", "nodes: int = 1"),
-        ("ddb.OutcomeUnknown", "**Subclass of:** [`Timeout`](#ddbtimeout)"),
-        ("ddb.Election", "[`acquire`](#lockacquire)"),
-        ("ddb.Queue", "[`close`](#queueclose)"),
-        ("Session.db", "db: Client\n"),
-        ("Cluster.data_dir", "data_dir: Path\n"),
-        ("Lock.ttl_s", "ttl_s: float\n```\n\nThe TTL"),
+        ("ddb.testing.Cluster", "data_dir: str | os.PathLike[str] | None = None"),
+        ("ddb.Election", "all members of [`Lock`](#ddblock)"),
+        ("ddb.Queue", "[`close`](#counterclose)"),
+        ("ddb.Session", "| `db: Client` |"),
+        ("ddb.testing.Cluster", "| `data_dir: Path` |"),
+        ("ddb.Lock", "| `ttl_s: float` | The TTL"),
+        ("ddb.Attempt", r"| `committed: TxnResult \| None` |"),
+        ("ddb.Attempt", "| `tx[key] = value` | Equivalent to [`put`](#attemptput)"),
     ],
 )
 def test_entries_show_types_examples_and_inherited_members(name: str, expected: str) -> None:
     assert expected in ENTRIES[name]
 
 
+def test_an_error_shows_its_other_base_classes() -> None:
+    assert {"LockLost", "OutcomeUnknown(Timeout)", "Unreachable(ConnectionError)"} <= rows(TEXT).keys()
+
+
 @pytest.mark.parametrize(
     ("name", "expected"),
     [
-        ("Client.put", "use `await`."),
-        ("Lock.acquire", "use `await`."),
-        ("Client.watch", "use `await` or `async with` (see [`Opening`](#ddbaioopening))."),
-        ("Client.keys", "use `async for`."),
-        ("Client.lock", "don't await this call; use `async with` for a block."),
-        ("Client.transact", "use `await`; `function` is a `Callable[[Attempt], Awaitable[T]]`."),
-        ("Client.__setitem__", "not available."),
-        ("Watch.close", "`await` is optional."),
-        ("Attempt.put", ""),
+        ("Client.put", None),
+        ("Lock.acquire", None),
+        ("Client.watch", "use `await` or `async with` (see [`Opening`](#ddbaioopening))"),
+        ("Client.keys", "use `async for`"),
+        ("Client.lock", "don't await the call, but use `async with` for a block"),
+        ("Watch.close", "they take effect immediately, so `await` is optional"),
+        ("Attempt.put", "don't await the call"),
     ],
 )
-def test_entries_say_how_asyncio_differs(name: str, expected: str) -> None:
-    assert prose(name).partition("**With asyncio:** ")[2] == expected
+def test_one_table_lists_the_methods_that_are_not_simply_awaited(name: str, expected: str | None) -> None:
+    table = TEXT.partition("| methods | with asyncio |")[2].partition("\n\n")[0]
+    ways = [row.split(" | ")[1].removesuffix(" |") for row in table.splitlines() if f"`{name}`" in row]
+    assert ways == ([expected] if expected else [])
 
 
 def test_parameter_names_are_not_linked_and_code_spans_are_not_escaped() -> None:
-    reference = Reference({"a.md": "<!-- api: Client.lease Client.get -->\n<!-- end -->"})
+    reference = Reference({"a.md": "# A\n<!-- api: Client.lease Client.get -->\n<!-- end -->"})
     text = reference.prose(Entry("a.md", ddb.Client, "put"), "`lease` `get` ``a <\n$b`` <b> $A")
     assert text == r"`lease` [`get`](#clientget) `a < $b` \<b> \$A"
 

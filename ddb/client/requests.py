@@ -51,6 +51,7 @@ class Condition(TypedDict, total=False):
 
 
 Conditions = Condition | Sequence[Condition]
+"""A condition, or a sequence of conditions that must all hold."""
 
 Operations = Mapping[str, Any] | Sequence[Mapping[str, Any]]
 """The operations of a transaction: `{"op": "put", "key": "a", "value": 1}`, or a list of such objects."""

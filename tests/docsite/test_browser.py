@@ -53,6 +53,7 @@ METHODS = {
     "db.semaph": "Client.semaphore",
     "db.transacton": "Client.transaction",
     "LockLost": "ddb.LockLost",
+    "view.age_s": "View.age_s",
 }
 
 

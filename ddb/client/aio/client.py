@@ -36,7 +36,7 @@ __all__ = ["TIMEOUT_S", "Client", "connect", "next_page"]
 
 T = TypeVar("T")
 
-TIMEOUT_S: Final = 5.0
+TIMEOUT_S: Final = 5.0  #: The default `timeout_s` of `connect`.
 MEMBERS_MAX: Final = 1 << 62  # a party is a semaphore whose limit is so high that no member ever waits
 
 
@@ -54,21 +54,17 @@ def connect(
 ) -> Client:
     """Return a `Client` for the cluster at `servers`, given as "HOST:PORT,HOST:PORT" or a list of addresses.
 
-    One address is enough: unless `discover` is False, the client discovers the other nodes and verifies that they
-    belong to the same cluster. You can pass a `registry` instead of `servers`. A secured cluster requires
+    One address is enough, unless `discover` is False. You can pass a `registry` instead. A secured cluster requires
     `credentials`, a file created by `ddb user add` that also lists servers. The defaults come from $DDB_SERVER and
     $DDB_CREDENTIALS. If you omit the port, it is 8050 for a node and 8080 for the registry.
 
     `timeout_s` is the default timeout for each call. Set a shorter `unreachable_s` to fail sooner when no node is
     reachable. The client connects on first use. Raises `BadRequest` if an address is invalid or missing.
 
-    With `exactly_once`, the client retries each write until it gets a reply, and the cluster applies it only once. Node
-    failures are then transparent, provided a majority is available within `timeout_s`. Sessions are managed
-    automatically.
+    With `exactly_once`, the client retries each write until it gets a reply, and the cluster applies it only once.
 
-    With `fail_fast`, calls don't wait during an outage. Once the cluster has been unavailable for about 4 seconds, they
-    raise `NoLeader` or `Unreachable` immediately, until it is back. Calls still wait through a failover. See
-    docs/applications.md#during-an-outage.
+    With `fail_fast`, calls wait through a failover, but raise `NoLeader` or `Unreachable` immediately once an outage
+    has lasted about 4 seconds. See docs/applications.md#during-an-outage.
 
     >>> async with connect(servers) as other:
     ...     (await other.put("city", "Oslo")).applied
@@ -123,7 +119,7 @@ class Client(Core):
     # ------------------------------------------------- several at a time
 
     def pipeline(self, *, timeout_s: float | None = None) -> Pipeline:
-        """Return a `Pipeline`, which buffers calls and sends them together when its block exits.
+        """Return a `Pipeline`, which sends many calls together.
 
         Calls are applied in order but not atomically: one may fail while others succeed. `timeout_s` covers the whole
         pipeline, so send about 1,000 calls at a time.
@@ -138,10 +134,9 @@ class Client(Core):
         return Pipeline(self, timeout_s)
 
     def transaction(self, *, timeout_s: float | None = None) -> Attempts:
-        """Run an optimistic transaction, yielding one `Attempt` per try.
+        """The loop form of `transact`, which yields one `Attempt` per try.
 
-        The block's writes are applied only if nothing it read has changed. Otherwise it is retried after a short random
-        delay. Don't exit the loop with `break` or `return`. Raises `Conflict` if no attempt commits within `timeout_s`.
+        Don't exit the loop with `break` or `return`.
 
         >>> _ = await db.put("left", 3)
         >>> async for attempt in db.transaction():
@@ -189,12 +184,12 @@ class Client(Core):
     ) -> View:
         """Return a `View`: a read-only local copy of the keys under `prefix`, updated in the background.
 
-        Reads never block on the network. Use it in an `async with` statement, or keep it for the client's lifetime.
-        Raises `TooLarge` if the prefix exceeds 100,000 keys or 64 MiB.
+        Use it in an `async with` statement, or keep it for the client's lifetime. Raises `TooLarge` if the prefix
+        exceeds 100,000 keys or 64 MiB.
 
         Two options let a program start during an outage. With `read="stale"`, the view opens from any node's copy if no
         majority answers within a second. With a `fallback`, it holds those keys and values until it can load the real
-        ones, instead of raising an error. Check `View.age_s`, which is infinite if the age of the data is unknown.
+        ones, instead of raising an error. Check `View.age_s`.
 
         >>> async with db.view("flags/") as flags:
         ...     written = await db.put("flags/dark", True)
@@ -214,7 +209,7 @@ class Client(Core):
         value: Any = None,
         on_lost: Callable[[], object] | None = None,
     ) -> Lock:
-        """Return a `Lock`. Waiters acquire it in order of arrival.
+        """Return a `Lock`, which waiters acquire in order of arrival.
 
         An `async with` block waits up to `wait_s` seconds (no limit by default), then raises `NotInTime`. A long
         outage also ends the wait; see docs/python-recipes.md#outages. If the holder dies, the lock is released after
@@ -236,8 +231,7 @@ class Client(Core):
         value: Any = None,
         on_lost: Callable[[], object] | None = None,
     ) -> ReadLock:
-        """Return a shared lock, which excludes only the `write_lock` of the same name. Arguments are the same as for
-        `lock`.
+        """Return a shared lock. Arguments work as in `lock`.
 
         >>> async with db.read_lock("ledger"), db.read_lock("ledger"):
         ...     await db.write_lock("ledger").acquire(wait_s=0)
@@ -254,8 +248,7 @@ class Client(Core):
         value: Any = None,
         on_lost: Callable[[], object] | None = None,
     ) -> WriteLock:
-        """Return an exclusive lock, which also excludes the `read_lock` of the same name. Arguments are the same as for
-        `lock`.
+        """Return the exclusive counterpart of `read_lock`. Arguments work as in `lock`.
 
         >>> async with db.write_lock("ledger"):
         ...     await db.read_lock("ledger").acquire(wait_s=0)
@@ -274,7 +267,7 @@ class Client(Core):
         on_lost: Callable[[], object] | None = None,
     ) -> Semaphore:
         """Return a `Semaphore` that allows up to `limit` concurrent holders. All clients must pass the same limit.
-        Other arguments are the same as for `lock`.
+        Other arguments work as in `lock`.
 
         >>> async with db.semaphore("licences", 2), db.semaphore("licences", 2):
         ...     await db.semaphore("licences", 2).acquire(wait_s=0)
@@ -291,7 +284,7 @@ class Client(Core):
         value: Any = None,
         on_lost: Callable[[], object] | None = None,
     ) -> Election:
-        """Return an `Election`, which elects one leader among its candidates. Arguments are the same as for `lock`.
+        """Return an `Election`, which elects one leader among its candidates. Arguments work as in `lock`.
 
         >>> async with db.election("mayor", value="Ada") as election:
         ...     (await election.leader()).value
@@ -311,7 +304,7 @@ class Client(Core):
         return Party(self, name, MEMBERS_MAX, ttl_s, value=value, on_lost=on_lost)
 
     def barrier(self, name: str, ttl_s: float | None = None) -> Barrier:
-        """Return a `Barrier`, which blocks waiters while any client holds it.
+        """Return a `Barrier`, which blocks waiters while it is held.
 
         If a holder dies, the barrier is released after `ttl_s` seconds. Without `ttl_s`, it remains held until
         `Barrier.clear` is called.
@@ -325,7 +318,7 @@ class Client(Core):
         return Barrier(self, name, ttl_s)
 
     def double_barrier(self, name: str, count: int, ttl_s: float = 10.0) -> DoubleBarrier:
-        """Return a barrier that `count` participants enter together and leave together.
+        """Return a barrier that `count` participants enter and leave together.
 
         >>> async with db.double_barrier("round", 1):
         ...     "everyone has arrived"
@@ -341,7 +334,7 @@ class Client(Core):
         backoff_s: float | None = None,
         time_limit_s: float | None = None,
     ) -> Queue:
-        """Return a FIFO `Queue` that delivers each item to one consumer.
+        """Return a FIFO work `Queue`.
 
         The options apply to `Queue.take` and `Queue.work` on this object. An attempt fails if it exceeds
         `time_limit_s`. The item is retried after `backoff_s`, which doubles with each failure, up to an hour; other
@@ -356,7 +349,7 @@ class Client(Core):
         return Queue(self, name, attempts_max=attempts_max, backoff_s=backoff_s, time_limit_s=time_limit_s)
 
     def counter(self, name: str) -> Counter:
-        """Return a counter that applies each increment exactly once.
+        """Return an exactly-once counter.
 
         >>> async with db.counter("visits") as counter:
         ...     await counter.incr(), await counter.incr(5)
@@ -381,9 +374,8 @@ class Client(Core):
         `every_s` is the shortest interval in your schedule. `ddb once` reports the job as overdue after `overdue_s`
         without a successful run (default: 1.5 periods).
 
-        Call this from the scheduler on every host. If the process running the job dies, that run is missed. With
-        `retry`, the other callers wait instead, and one takes over if it dies. The job runs under a lock; see `lock`
-        for `ttl_s` and `on_lost`.
+        If the process running the job dies, that run is missed, unless other callers are waiting with `retry`. The job
+        runs under a lock; see `lock` for `ttl_s` and `on_lost`.
 
         >>> async def report():
         ...     print("sent")

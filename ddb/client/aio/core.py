@@ -203,10 +203,7 @@ class Core(LeaseOwner):
         return outcomes[:first]
 
     def session(self, *, timeout_s: float | None = None) -> Session:
-        """Return a `Session`. Writes in its `async with` block are applied exactly once, even if retried.
-
-        It covers the task that enters the block, and the tasks that it starts, until the block ends. Writes raise
-        `SessionExpired` after an hour of inactivity.
+        """Return a `Session` for exactly-once writes, which raise `SessionExpired` after an hour of inactivity.
 
         >>> async with db.session():
         ...     (await db.incr("visits")).value
@@ -378,8 +375,8 @@ class Core(LeaseOwner):
     async def close(self) -> None:
         """Close the client's watches, tasks and connections, and revoke its leases, releasing its locks immediately.
 
-        The normal timeout applies to a slow cluster. If no node responds, it gives up after about two seconds, or later
-        if a failed call must still be undone. Safe to call more than once.
+        Each step can take `timeout_s`. If no node responds, it gives up after about two seconds, or later if a failed
+        call must still be undone. Safe to call more than once.
 
         >>> other = connect(servers)
         >>> await other.lock("printer").acquire()

@@ -186,10 +186,8 @@ class Holdable(Recipe):
             )
 
     def release(self) -> Coroutine[Any, Any, None]:
-        """Release the lock or barrier. In an outage, the client finishes the release once the cluster is back.
-
-        Any task sharing this object may call this. Raises `BadRequest` if another task holds it in an `async with`
-        block.
+        """Release the lock or barrier. If that fails, the client finishes it in the background. Raises `BadRequest` if
+        another task holds it in an `async with` block.
         """
         return self._release(self._holder())
 

@@ -84,8 +84,8 @@ class Operations(Dictionary):
         or with its `lease`. If you pass neither, any previous expiry is removed. With `keep_ttl`, an existing key keeps
         its TTL or lease, and `ttl_s` applies only to a new key.
 
-        If the write is safe to apply twice, pass `repeat=True` to retry it until a reply arrives. To retry a
-        conditional put, use a `session` instead.
+        If the write is safe to apply twice, pass `repeat=True` to retry it until a reply arrives. A conditional put
+        needs a `session` instead, because its retry would fail the condition.
 
         >>> (await db.put("city", "Oslo")).version
         1
@@ -271,7 +271,9 @@ class Operations(Dictionary):
         return await self._ask(requests.incr(key, by, ttl_s), results.incr_result, timeout_s)
 
     async def batch(self, ops: requests.Operations, *, timeout_s: float | None = None) -> int:
-        """Atomically apply a list of puts and deletes, and return the resulting revision.
+        """Atomically apply a list of puts and deletes.
+
+        Returns the resulting revision.
 
         >>> rev = await db.batch([{"op": "put", "key": "a", "value": 1}, {"op": "delete", "key": "b"}])
         >>> (await db.get("a")).rev == rev
@@ -287,8 +289,9 @@ class Operations(Dictionary):
         *,
         timeout_s: float | None = None,
     ) -> TxnResult:
-        """Atomically run the operations in `then` if all conditions in `if_` hold, or those in `else_` otherwise. The
-        result is truthy if the conditions held.
+        """Atomically run the operations in `then` if all conditions in `if_` hold, or those in `else_` otherwise.
+
+        The result is truthy if the conditions held.
 
         >>> done = await db.txn({"key": "a", "exists": False}, [{"op": "put", "key": "a", "value": 1}])
         >>> done.succeeded, done.results[0]["version"]
@@ -348,7 +351,7 @@ class Operations(Dictionary):
     # ------------------------------------------------------ as in a mapping
 
     async def keys(self, prefix: str | None = None) -> AsyncIterator[str]:
-        """Iterate over all keys, optionally filtered by `prefix`. It reads page by page, like `scan_all`.
+        """Iterate over the keys under `prefix`, page by page.
 
         >>> await db.update({"a": 1, "b": 2})
         >>> [key async for key in db.keys()]
@@ -359,7 +362,7 @@ class Operations(Dictionary):
                 yield key
 
     async def values(self, prefix: str | None = None) -> AsyncIterator[Any]:
-        """Iterate over all values, optionally filtered by key `prefix`. It reads page by page, like `scan_all`.
+        """Iterate over the values under `prefix`, page by page.
 
         >>> await db.update({"a": 1, "b": 2})
         >>> [value async for value in db.values()]
@@ -370,7 +373,7 @@ class Operations(Dictionary):
                 yield value
 
     async def items(self, prefix: str | None = None) -> AsyncIterator[tuple[str, Any]]:
-        """Iterate over all (key, value) pairs, optionally filtered by `prefix`. It reads page by page, like `scan_all`.
+        """Iterate over the (key, value) pairs under `prefix`, page by page.
 
         >>> await db.update({"a": 1, "b": 2})
         >>> [item async for item in db.items()]
@@ -467,11 +470,11 @@ class Operations(Dictionary):
     # ---------------------------------------------------------- cluster
 
     async def ping(self, *, at: str | None = None, timeout_s: float | None = None) -> dict[str, Any]:
-        """Ping a server and return its `node` and `time` fields. Pass an address as `at` to choose the server."""
+        """Ping a server and return its `node` and `time` fields. `at` selects the server."""
         return await self.call({"op": "ping"}, at=at, timeout_s=timeout_s)
 
     async def status(self, *, at: str | None = None, timeout_s: float | None = None) -> dict[str, Any]:
-        """Return a server's status (see docs/protocol-cluster.md). Pass an address as `at` to choose the server.
+        """Return a server's status (see docs/protocol-cluster.md). `at` selects the server.
 
         >>> (await db.status())["role"]
         'leader'
@@ -509,8 +512,7 @@ class Operations(Dictionary):
         return await self._ask(given(op="transfer", to=to), lambda reply: str(reply["name"]), timeout_s)
 
     async def snapshot(self, *, at: str | None = None, timeout_s: float | None = None) -> int:
-        """Make a server write a snapshot to disk, and return its revision. Pass an address as `at` to choose the
-        server.
+        """Make a server write a snapshot to disk, and return its revision. `at` selects the server.
 
         >>> (await db.put("city", "Oslo")).rev <= await db.snapshot()
         True
@@ -525,8 +527,7 @@ class Operations(Dictionary):
         at: str | None = None,
         timeout_s: float | None = None,
     ) -> list[dict[str, Any]]:
-        """Return up to `limit` entries of the replicated log, starting at index `from_`. Pass an address as `at` to
-        choose the server.
+        """Return up to `limit` entries of the replicated log, starting at index `from_`. `at` selects the server.
 
         >>> rev = (await db.put("city", "Oslo")).rev
         >>> (await db.log(rev, 1))[0]["command"]

@@ -136,9 +136,8 @@ class Queue(ExactlyOnceRecipe):
         available within `wait_s`.
 
         The item is removed when the block exits normally. If the block raises or the process dies (detected within
-        `ttl_s`), the attempt fails and the queue's retry options apply. An item may therefore be started more than
-        once, but is completed only once. Attempts interrupted by Ctrl-C or a SIGTERM handler's exception are not
-        counted. During an outage, completion is retried for `ttl_s`.
+        `ttl_s`), the attempt fails and the queue's retry options apply. Attempts interrupted by Ctrl-C or a SIGTERM
+        handler's exception are not counted. During an outage, completion is retried for `ttl_s`.
 
         >>> async with db.queue("letters") as queue:
         ...     _ = await queue.put("to Ada")
@@ -154,9 +153,8 @@ class Queue(ExactlyOnceRecipe):
         completed. If it raises, the attempt fails and the traceback is logged. The worker keeps running through
         failures and cluster outages.
 
-        Set the `stop` event to return after the current item. Without `stop`, SIGTERM and Ctrl-C have the same effect
-        in the main thread, and a second signal interrupts the function. Exceptions after a signal don't count as failed
-        attempts. With asyncio, your own signal handler runs after the last worker finishes.
+        Set the `stop` event to return after the current item. Without `stop`, SIGTERM and Ctrl-C have that effect in
+        the main thread; see docs/queues.md#deploy-a-worker.
 
         >>> from asyncio import Event
         >>> done = Event()
@@ -231,8 +229,8 @@ class Queue(ExactlyOnceRecipe):
     async def drop(self, number: int) -> bool:
         """Remove an item, regardless of its state. Returns False if there is no such item.
 
-        Python code processing the item keeps running unless it checks `Task.lost`. When it finishes, `take` raises
-        `LockLost` and `work` logs a warning. `ddb queue work` kills its command within `--ttl` seconds.
+        Its worker keeps running unless it checks `Task.lost`. When it finishes, `take` raises `LockLost` and `work`
+        logs a warning.
         """
         return await self._once(self._request("queue_drop", number=number), lambda reply: bool(reply["found"]))
 

@@ -244,8 +244,7 @@ class Attempt(Subscripts):
 
     async def items(self, prefix: str) -> AsyncIterator[tuple[str, Any]]:
         """Iterate over the (key, value) pairs under `prefix`. The transaction is retried if another client adds,
-        changes or deletes any of them. A transaction can read up to 20 prefixes, with a total of 20,000 keys and 16 MiB
-        of values.
+        changes or deletes any of them. A transaction can read up to 20 prefixes.
 
         >>> await db.update({"seat/1": "Ada", "seat/2": "Bob"})
         >>> async for attempt in db.transaction():
@@ -335,8 +334,8 @@ class Attempt(Subscripts):
 
     @property
     def commit_rev(self) -> int:
-        """The revision at which the reads were validated and the writes applied, or 0 for an empty transaction. Raises
-        `BadRequest` unless the attempt committed.
+        """The revision of the commit, usable as a fencing token, or 0 for an empty transaction. Raises `BadRequest`
+        unless the attempt committed.
 
         >>> async def move(tx):
         ...     tx.put("city", "Rome")

@@ -53,8 +53,8 @@ class Pin:
 
 @explains_keywords
 class View(Mapping[str, Any]):
-    """A read-only mapping of the keys under a prefix, updated in the background. Returned by `Client.view`. Any task
-    can read it. Values are shared between readers, so don't modify them.
+    """The read-only mapping that `Client.view` returns. Any task can read it, without waiting for the network. Values
+    are shared between readers, so don't modify them.
 
     Reads raise `TooLarge` while the prefix exceeds the size limit, `Forbidden` or `Unauthorized` while access is
     denied, and `BadRequest` once the view is closed.
@@ -92,7 +92,7 @@ class View(Mapping[str, Any]):
     # The three lookups repeat the test for the usual case, because a call would cost as much as the whole lookup.
 
     def __getitem__(self, key: str) -> Any:
-        """`view[key]` returns the value, or raises `KeyError`."""
+        """Return the value, or raise `KeyError`."""
         follower = self._follower
         if time.monotonic() < follower.check_at and not (self._loops or self._listings):
             return follower.snapshot.values[key]
@@ -106,18 +106,18 @@ class View(Mapping[str, Any]):
         return self._values_for(key).get(key, default)
 
     def __contains__(self, key: object) -> bool:
-        """`key in view` tests whether the key exists."""
+        """Whether the key exists."""
         follower = self._follower
         if time.monotonic() < follower.check_at:
             return key in follower.snapshot.values
         return key in self._values()
 
     def __len__(self) -> int:
-        """`len(view)` returns the number of keys."""
+        """The number of keys."""
         return len(self._values())
 
     def __iter__(self) -> Iterator[str]:
-        """`for key in view` iterates over a snapshot of the keys."""
+        """Iterate over a snapshot of the keys."""
         values = self._values()
         caller = _caller()
         self._listings.pop(caller, None)
@@ -175,8 +175,7 @@ class View(Mapping[str, Any]):
         """Wait until the view reaches revision `rev`, for example to read your own write. Returns False if `wait_s`
         elapses or the view is closed.
 
-        Without `rev`, wait for any change since the previous `wait()` (or since the view was opened), so calling it in
-        a loop never misses a change.
+        Without `rev`, wait for any change since the previous `wait()` or since the view was opened.
 
         >>> async with db.view("flags/") as flags:
         ...     _ = await db.put("flags/dark", True)

@@ -206,10 +206,7 @@ class Core(LeaseOwner):
         return outcomes[:first]
 
     def session(self, *, timeout_s: float | None = None) -> Session:
-        """Return a `Session`. Writes in its `with` block are applied exactly once, even if retried.
-
-        It covers the thread that enters the block. Writes raise
-        `SessionExpired` after an hour of inactivity.
+        """Return a `Session` for exactly-once writes, which raise `SessionExpired` after an hour of inactivity.
 
         >>> with db.session():
         ...     db.incr("visits").value
@@ -379,8 +376,8 @@ class Core(LeaseOwner):
     def close(self) -> None:
         """Close the client's watches, threads and connections, and revoke its leases, releasing its locks immediately.
 
-        The normal timeout applies to a slow cluster. If no node responds, it gives up after about two seconds, or later
-        if a failed call must still be undone. Safe to call more than once.
+        Each step can take `timeout_s`. If no node responds, it gives up after about two seconds, or later if a failed
+        call must still be undone. Safe to call more than once.
 
         >>> other = connect(servers)
         >>> other.lock("printer").acquire()

@@ -189,10 +189,8 @@ class Holdable(Recipe):
             )
 
     def release(self) -> None:
-        """Release the lock or barrier. In an outage, the client finishes the release once the cluster is back.
-
-        Any thread sharing this object may call this. Raises `BadRequest` if another thread holds it in a `with`
-        block.
+        """Release the lock or barrier. If that fails, the client finishes it in the background. Raises `BadRequest` if
+        another thread holds it in a `with` block.
         """
         return self._release(self._holder())
 

@@ -457,23 +457,23 @@ class Subscripts:
     """Makes `x["a"]` work for a class with the methods `get`, `put` and `pop`."""
 
     def __getitem__(self, key: str) -> Any:
-        """`db[key]` returns the value, or raises `KeyError`."""
+        """Return the value, or raise `KeyError`."""
         value = self.get(key, MISSING)  # type: ignore[attr-defined]
         if value is MISSING:
             raise KeyError(key)
         return value
 
     def __setitem__(self, key: str, value: Any) -> None:
-        """`db[key] = value` is equivalent to `put`."""
+        """Equivalent to `put`."""
         self.put(key, value)  # type: ignore[attr-defined]
 
     def __delitem__(self, key: str) -> None:
-        """`del db[key]` deletes the key, or raises `KeyError`."""
+        """Delete the key, or raise `KeyError`."""
         if self.pop(key, MISSING) is MISSING:  # type: ignore[attr-defined]
             raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
-        """`key in db` tests whether the key exists."""
+        """Whether the key exists."""
         return isinstance(key, str) and self.get(key, MISSING) is not MISSING  # type: ignore[attr-defined]
 
 
@@ -481,15 +481,15 @@ class Dictionary(Subscripts):
     """Adds iteration and `len` to `Subscripts`, for a class that also has the methods `keys` and `count`."""
 
     def __iter__(self) -> Iterator[str]:
-        """`for key in db` iterates over all keys in order."""
+        """Iterate over all keys in order."""
         keys: Iterator[str] = self.keys()  # type: ignore[attr-defined]
         return keys
 
     def __len__(self) -> int:
-        """`len(db)` returns the number of keys."""
+        """The number of keys."""
         count: int = self.count()  # type: ignore[attr-defined]
         return count
 
     def __bool__(self) -> bool:
-        """A client is always truthy, even if the database is empty."""
+        """Always True, even if the database is empty."""
         return True  # otherwise `if db:` would call `__len__`, send a request, and be false for an empty database

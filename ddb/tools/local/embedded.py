@@ -158,10 +158,10 @@ def start_node(
     Without a `registry` (HOST:PORT), the node runs standalone. Without a `port`, it reuses its previous port or picks a
     free one. Other keywords match the options of `ddb node`; None selects the default. `tuning` accepts `election`,
     `election_timeout_s`, `replace_after_s`, `checkpoint_every`, `retain`, `retain_bytes`, `max_frame_bytes`,
-    `cache_mib` and `ballast_mib`. `DDB_*` environment variables are ignored.
+    `cache_mib` and `ballast_mib`. `DDB_*` environment variables are ignored, and `join` doesn't appear in the process
+    list.
 
-    Returns once the node is ready or is waiting for other nodes (because fewer than `expect` have registered, or a
-    majority is down). This lets one thread start several nodes in turn.
+    Returns once the node is ready or is waiting for other nodes, so one thread can start several nodes in turn.
 
     Raises `StartupError` with the node's error message if it fails to start within `timeout_s`.
 
