@@ -7,7 +7,7 @@ extensions = ["myst_parser", "docsite.navigation", "docsite.pages", "docsite.sou
 
 root_doc = "README"
 source_suffix = {".md": "markdown", ".html": "markdown"}  # pages.py handles the introduction, which is HTML
-include_patterns = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "bench/README.md", "docs/**"]
+include_patterns = ["README.md", "CHANGELOG.md", "CONTRIBUTING.md", "bench/README.md", "tests/README.md", "docs/**"]
 exclude_patterns = [".*", "build"]
 
 # Read the Markdown as GitHub does.

@@ -304,7 +304,8 @@ def test_modules_and_what_they_offer_are_documented() -> None:
 
 
 def test_the_files_that_the_documentation_names_exist() -> None:
-    for document in [REPOSITORY / "README.md", REPOSITORY / "CONTRIBUTING.md", *(REPOSITORY / "docs").glob("*.md")]:
+    others = (REPOSITORY / name for name in ("README.md", "CONTRIBUTING.md", "tests/README.md"))
+    for document in [*others, *(REPOSITORY / "docs").glob("*.md")]:
         for name in re.findall(r"`([\w./*-]+\.py)`", document.read_text(encoding="utf-8")):
             assert [*REPOSITORY.glob(name), *PACKAGE.glob(name)], f"{document.name} names {name}"
 

@@ -22,5 +22,5 @@ package replaces all four, so that a run depends only on the program and a seed.
     worker.py        installs all these parts, and gives each run a fresh copy of them
     simulator.py     the entry point, which starts a worker and sends it jobs
 
-docs/course/checker.md explains the idea.
+docs/course/internals.md explains the idea.
 """

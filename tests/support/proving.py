@@ -1,4 +1,4 @@
-"""Controls which tests run in each tier, and at what size. docs/testing.md explains how to choose a tier.
+"""Controls which tests run in each tier, and at what size. tests/README.md explains how to choose a tier.
 
 An unmarked test runs in `bin/test`. `.ci/run` adds the tests marked `slow`, and `bin/test -e release` runs the rest.
 
