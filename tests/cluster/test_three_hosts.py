@@ -41,8 +41,10 @@ def test_one_pasted_line_forms_a_cluster(hosts, kind, options, addresses):
         uses = re.findall(r"works (once|\d (?:more )?times?)", registry.output)
         assert uses == ["3 times", "2 more times", "1 more time", "once"]
         line = registry.advice("To add a node").rpartition(" ")[0]
-        for command in (REGISTRY, f"{line} CODE", check):
-            assert f"    {command}\n" in (REPOSITORY / "README.md").read_text(encoding="utf-8")
+        start = [REGISTRY, f"{line} CODE"]
+        for page, commands in (("README.md", start), ("docs/install.md", [*start, check])):
+            text = (REPOSITORY / page).read_text(encoding="utf-8")
+            assert [command for command in commands if f"    {command}\n" not in text] == []
 
 
 def test_hosts_with_the_same_hostname_and_a_second_network_form_a_cluster(hosts):
