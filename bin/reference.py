@@ -13,6 +13,7 @@ import io
 import json
 import re
 import sys
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
@@ -55,34 +56,49 @@ def table(head: Iterable[str], rows: Iterable[Iterable[str]]) -> Lines:
 OPERATIONS_HEAD = """\
 # Requests and their fields
 
-Each operation has an example in [words](protocol.md#words), and the same in JSON. A question mark means that a field is
-optional. A server tells you the same if you send it `help`. [The protocol](protocol.md) describes the replies.
+Each operation that has fields has an example in [words](protocol.md#words), and the same in JSON. A question mark means
+that a field is optional. A server tells you the same if you send it `help`. [The protocol](protocol.md) describes the
+replies.
 """
+SHARED_FROM = 3  # a field is explained only once if this many operations have it
 
 
 def operations() -> Lines:
     """The page that says what `help` says."""
     node = Help(TOPICS).reply({})
+    registry = Help(REGISTRY_TOPICS).entries.values()
+    uses = Counter((one["name"], one["meaning"]) for entry in node["operations"] for one in entry["fields"])
+    shared = {name: meaning for (name, meaning), count in reversed(uses.most_common()) if count >= SHARED_FROM}
     yield from (OPERATIONS_HEAD, "## Common fields", "", *_fields(node["common"]))
+    yield from ("Operations that name the following fields use them in the same way:", "")
+    yield from table(("field", "meaning"), ((f"`{name}`", meaning) for name, meaning in sorted(shared.items())))
     topic = ""
     for entry in node["operations"]:
         if entry["topic"] != topic:
             topic = entry["topic"]
             yield from (f"## {topic}", "")
-        yield from _operation(entry)
+        yield from _operation(entry, shared)
     yield from ("## The registry", "")
-    for entry in Help(REGISTRY_TOPICS).entries.values():
-        yield from _operation(entry)
+    for entry in registry:
+        yield from _operation(entry, {})
 
 
-def _operation(entry: dict[str, Any]) -> Lines:
-    yield from (f"### `{entry['usage']}`", "", entry["summary"], "", *_fields(entry["fields"]))
-    yield from (f"    {entry['words']}", f"    {json.dumps(entry['example'], separators=(',', ':'))}", "")
+def _operation(entry: dict[str, Any], shared: dict[str, str]) -> Lines:
+    own = [one for one in entry["fields"] if shared.get(one["name"]) != one["meaning"]]
+    yield from (f"### `{entry['usage']}`", "", entry["summary"], "", *_fields(own))
+    unnamed = [one for one in entry["fields"] if one not in own and one["name"].upper() not in entry["usage"]]
+    if unnamed:
+        yield from (f"[Also](#common-fields) {', '.join(map(_name, unnamed))}.", "")
+    if entry["fields"]:
+        yield from (f"    {entry['words']}", f"    {json.dumps(entry['example'], separators=(',', ':'))}", "")
 
 
 def _fields(fields: list[dict[str, Any]]) -> Lines:
-    rows = [(f"`{one['name']}`{'' if one['required'] else '?'}", one["meaning"]) for one in fields]
-    return table(("field", "meaning"), rows)
+    return table(("field", "meaning"), ((_name(one), one["meaning"]) for one in fields))
+
+
+def _name(field: dict[str, Any]) -> str:
+    return f"`{field['name']}`{'' if field['required'] else '?'}"
 
 
 # --- the commands and the servers -----------------------------------------------------------------------------------

@@ -221,7 +221,7 @@ def node_parser() -> ServerParser:
         metavar="MIB",
         help="disk space to reserve, so that deletes and restarts still work on a full disk (default: 32)",
     )
-    add("--join", metavar="CODE", help="join a secured cluster, or get a certificate for a new name or address")
+    add("--join", metavar="CODE", help="join a secured cluster, or get a certificate for a new host name")
     add("--join-file", type=Path, metavar="FILE", help="like --join, but read the code from FILE")
     parser.add_argument(
         "--accept-outdated",

@@ -29,6 +29,7 @@ LINKED = [
     *sorted(REPOSITORY.glob("*.md")),
     *sorted((REPOSITORY / "docs").rglob("*.md")),
     REPOSITORY / "bench/README.md",
+    REPOSITORY / "tests/README.md",
 ]
 
 
@@ -93,13 +94,16 @@ def test_every_link_leads_to_a_file_and_a_heading_that_exist(document: Path) -> 
         assert not anchor or anchor in anchors(target), f"{document.name} links to {link}"
 
 
-def test_every_page_that_the_code_names_exists() -> None:
+def test_every_page_and_heading_that_the_code_names_exists() -> None:
     for file in [*(REPOSITORY / "ddb").rglob("*.py"), *(REPOSITORY / "systemd").iterdir()]:
-        for page in re.findall(r"\bdocs/[\w/]+\.md", file.read_text(encoding="utf-8")):
+        for page, anchor in re.findall(r"\b(docs/[\w/-]+\.md)(?:#([\w-]+))?", file.read_text(encoding="utf-8")):
             assert (REPOSITORY / page).exists(), f"{file.name} names {page}"
+            assert not anchor or anchor in anchors(REPOSITORY / page), f"{file.name} names {page}#{anchor}"
 
 
-@pytest.mark.parametrize("document", [*DOCUMENTS, REPOSITORY / "CONTRIBUTING.md"], ids=lambda path: path.name)
+@pytest.mark.parametrize(
+    "document", [*DOCUMENTS, REPOSITORY / "CONTRIBUTING.md", REPOSITORY / "tests/README.md"], ids=lambda path: path.name
+)
 def test_every_script_shown_in_the_docs_exists_and_is_executable(document: Path) -> None:
     for program in re.findall(r"^ {4}\./(\S+)", document.read_text(encoding="utf-8"), re.MULTILINE):
         assert os.access(REPOSITORY / program, os.X_OK), program
@@ -137,6 +141,17 @@ def test_only_the_upgrade_notes_speak_of_earlier_releases() -> None:
     for document in DOCUMENTS:
         if document.name != "upgrade-notes.md":
             assert not re.search(r"\b(4\.0|5\.[0-3])\.0\b", prose(document)), document.name
+
+
+def test_only_the_pages_on_compatibility_link_to_the_upgrade_notes() -> None:
+    linking = {document.name for document in DOCUMENTS if "upgrade-notes.md" in prose(document)}
+    assert linking == {"README.md", "upgrade.md", "guarantees.md"}
+
+
+def test_the_first_screen_of_the_readme_shows_how_to_run_test_and_learn() -> None:
+    screen = "\n".join((REPOSITORY / "README.md").read_text(encoding="utf-8").splitlines()[:40])
+    for command in ("ddb up", "$ nc ", "./bin/test", "-m course", "-m ddb.registry", "-m ddb.node -ra"):
+        assert command in screen
 
 
 def test_the_tutorial_does_not_use_the_address_of_a_node_after_killing_it() -> None:

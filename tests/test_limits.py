@@ -116,7 +116,7 @@ LIMITS: dict[str, list[float]] = {
     "Nodes per registry": [registered_node.NODES_MAX],
     "Nodes per `ddb.testing.Cluster`": [local_cluster.NODES_MAX],
     "Join code": [joining.VALID_S, 1, credentials.USES_MAX],
-    "Names and addresses per certificate": [joining.HOSTS_MAX],
+    "Names and addresses per certificate": [joining.HOSTS_MAX, joining.RENEWED_HOSTS_MAX],
     "Cache": [NODE.cache_bytes_max],
     "Changes between checkpoints": [
         NODE.policy.entries,

@@ -160,8 +160,8 @@ def test_a_signal_handler_that_exits_still_lets_the_code_after_the_worker_run(ru
     few([("task.cancel()", "CancelledError"), ("loop.stop()", "loop stopped"), ("file.close()", "closed file")]),
 )
 @pytest.mark.parametrize("has_remedy", [True, False])
-def test_the_upgrade_guides_workaround_shields_shutdown_code_from_a_signal_handler(run, has_remedy, action, error):
-    page = (REPOSITORY / "docs/upgrade-notes.md").read_text(encoding="utf-8")
+def test_the_guides_stop_event_shields_shutdown_code_from_a_signal_handler(run, has_remedy, action, error):
+    page = (REPOSITORY / "docs/queues.md").read_text(encoding="utf-8")
     (remedy,) = (block for _, block in blocks(page, "py") if "queue.work" in block)
     work = textwrap.indent(remedy, " " * 12).strip() if has_remedy else "await queue.work(send)"
     source = f"""

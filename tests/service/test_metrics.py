@@ -71,7 +71,8 @@ def test_requests_are_counted_where_they_arrive_by_operation_and_error(three: Cl
 
 
 def test_the_metrics_in_the_documentation_exist(three: Cluster) -> None:
-    text = (REPOSITORY / "docs" / "monitoring.md").read_text(encoding="utf-8")
+    pages = ("docs/monitoring.md", "prometheus/ddb-rules.yml")
+    text = "".join((REPOSITORY / page).read_text(encoding="utf-8") for page in pages)
     assert three.registry is not None
     servers = three.leader(), three.registry
     shown = {name.partition("{")[0] for server in servers for name in samples(scrape(server))}

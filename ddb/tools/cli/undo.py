@@ -115,11 +115,8 @@ def undo(client: Client, args: argparse.Namespace) -> int:
     Find the revisions with `ddb history`. ddb previews the undo and asks for confirmation. If a key has been modified
     since, nothing is changed. An undo can itself be undone.
 
-    Locks and leased keys are skipped. Keys whose old value would have expired are deleted. For queues, counters, jobs
-    and replicated objects, only deletions are reverted. Completed items stay completed and keep their results.
-
-    An undo larger than 10,000 keys or 8 MiB runs in steps, and first saves the old values to a temporary file for `ddb
-    import`. If interrupted, rerun the command.
+    Locks and leased keys are skipped, and for queues and other recipes, only deletions are reverted. An undo larger
+    than 10,000 keys or 8 MiB runs in steps; if interrupted, rerun the command. See docs/undo.md.
     """
     reversals = _read_plan(client, args.revisions, args.prefix)
     if not args.json:

@@ -1,4 +1,4 @@
-"""The alerts of docs/monitoring.md fire when they should. Prometheus's own promtool judges, if it is installed."""
+"""The alerts in prometheus/ddb-rules.yml fire when they should. Prometheus's own promtool judges, if it is installed."""
 
 from __future__ import annotations
 
@@ -19,6 +19,7 @@ from tests.support.manual import blocks
 from tests.support.processes import REPOSITORY
 
 GUIDE = (REPOSITORY / "docs" / "monitoring.md").read_text(encoding="utf-8")
+RULES = (REPOSITORY / "prometheus/ddb-rules.yml").read_text(encoding="utf-8")
 MINUTES = 90
 
 
@@ -41,8 +42,8 @@ def expect(tmp_path, series, firing, *summaries):
     """Have promtool check that just the alerts `firing` do so, after the `series`."""
     if shutil.which("promtool") is None:
         pytest.skip("there is no promtool here")
-    config, rules = (block for _, block in blocks(GUIDE, "yaml"))
-    for name, content in (("prometheus.yml", config), ("ddb-rules.yml", rules), ("ddb-token", "")):
+    ((_, config),) = blocks(GUIDE, "yaml")
+    for name, content in (("prometheus.yml", config), ("ddb-rules.yml", RULES), ("ddb-token", "")):
         (tmp_path / name).write_text(content)
     expected = [{"labels": f'ALERTS{{alertstate="firing",{labels}}}', "value": 1} for labels in firing]
     case = {"expr": "ALERTS", "eval_time": f"{MINUTES}m", "exp_samples": expected}

@@ -157,10 +157,10 @@ def test_an_unrunnable_script_stops_the_worker_before_it_fails_the_whole_backlog
 
 @pytest.mark.slow
 def test_the_item_value_is_passed_in_an_environment_variable_if_it_fits(client, start, tmp_path):
-    last = client.queue(NAME).put_all([f"$(x) {NAME}\n", "", [10**30], "a\0b", "x" * 200_000])
-    assert start(*work('printf %s "${DDB_VALUE-unset}" > $DDB_ITEM', "--limit=5"), DDB_VALUE="outer").wait(HANG_S) == 0
-    got = [(tmp_path / str(number)).read_text() for number in range(last - 4, last + 1)]
-    assert got == [f"$(x) {NAME}\n", "", f"[{10**30}]", "unset", "unset"]
+    last = client.queue(NAME).put_all([f"$(x) {NAME}\n", "", [10**30], "a\0b", "x" * 200_000, b"\0\xff"])
+    assert start(*work('printf %s "${DDB_VALUE-unset}" > $DDB_ITEM', "--limit=6"), DDB_VALUE="outer").wait(HANG_S) == 0
+    got = [(tmp_path / str(number)).read_text() for number in range(last - 5, last + 1)]
+    assert got == [f"$(x) {NAME}\n", "", f"[{10**30}]", "unset", "unset", '{"$b64":"AP8="}']
 
 
 @pytest.mark.slow
