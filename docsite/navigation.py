@@ -17,11 +17,11 @@ def blocks(app: Sphinx, index: str) -> list[SyntaxTreeNode]:
     return SyntaxTreeNode(MarkdownIt().enable("table").parse(text)).children
 
 
-def linked(index: str, parts: Iterable[SyntaxTreeNode]) -> Iterator[str]:
-    """The names of the pages that these parts of an index link to."""
+def linked(index: str, parts: Iterable[SyntaxTreeNode], *, sections: bool = True) -> Iterator[str]:
+    """The names of the pages that these parts of an index link to. Links to a heading count only with `sections`."""
     for part in parts:
         for node in part.walk():
-            if node.type == "link":
+            if node.type == "link" and (sections or "#" not in str(node.attrs["href"])):
                 path = posixpath.splitext(str(node.attrs["href"]).partition("#")[0])[0]
                 yield posixpath.normpath(posixpath.join(posixpath.dirname(index), path))
 
@@ -34,7 +34,7 @@ def manual(app: Sphinx) -> dict[str, list[str]]:
         if block.type == "heading":
             heading = block.children[0].content
         elif block.type == "table":
-            for page in linked(MANUAL, [block]):
+            for page in linked(MANUAL, [block], sections=False):
                 if page in unlisted:
                     unlisted.remove(page)
                     groups.setdefault(heading, []).append(page)

@@ -56,12 +56,14 @@
   }
 
   function show(query) {
-    const matches = search(query);
+    const seen = new Set(); // the rows of a table in the Python reference share their section's link
+    const link = ({ id }) => `${SECTIONS[id].page}#${SECTIONS[id].anchor}`;
+    const matches = search(query).filter((match) => !seen.has(link(match)) && seen.add(link(match)));
     const items = matches.slice(0, RESULTS_MAX).map((match) => {
-      const { page, anchor, title, heading, text } = SECTIONS[match.id];
+      const { title, heading, text } = SECTIONS[match.id];
       const item = element("li");
       const textContent = heading === title ? title : `${title} › ${heading}`;
-      item.append(element("a", { href: `${page}#${anchor}`, textContent }), excerpt(text, match.terms));
+      item.append(element("a", { href: link(match), textContent }), excerpt(text, match.terms));
       return item;
     });
     let status = ["No results.", "1 result."][items.length] ?? `${items.length} results.`;

@@ -18,7 +18,7 @@ FILES = {
     "code/x.py": "\nprint('<b>')\n",
     "code/deep/a b.bin": "\udcff",
     "code/.hidden": "",
-    "docs/README.md": f"# Manual\n\n[a](a.md)\n\n## Use: it{TABLE}| [z](z.md) | [a](a.md) |\n| [c](course/README.md) | [z](z.md) |",
+    "docs/README.md": f"# Manual\n\n[a](a.md)\n\n## Use: it{TABLE}| [s](a.md#ttl_s) | |\n| [z](z.md) | [a](a.md) |\n| [c](course/README.md) | [z](z.md) |",
     "docs/a.md": "# A\n\n## Version 3.1\n\n## `ttl_s`\n\n## `ttl_s`\n\n% of {x}`y` --flag",
     "docs/z.md": "# Z",
     "docs/course/README.md": f"# Course\n\n[p](play.md) [b](beyond.md){TABLE}| [1](one.md) | [p](play.md) |\n| [2](a.md) | |\n\n[b](beyond.md)",
