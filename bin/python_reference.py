@@ -120,10 +120,10 @@ class Reference:
                 self._place_members(entry)
 
     def _place_members(self, home: Entry) -> None:
-        """Nest each documented member under its class, unless a page lists it or a related class already shows it."""
+        """Nest each documented member under its class, unless a page lists it or a class that it extends shows it."""
         cls = home.thing
-        bases = {base for base in cls.__mro__ if base.__module__.startswith("ddb")}
-        shown = [one for other in self.nested if bases & {*other.__mro__} for one in self.nested[other]]
+        extended = [other for other in self.nested if members(other).keys() <= members(cls).keys()]
+        shown = [one for other in extended for one in self.nested[other]]
         self.nested[cls] = []
         for name in sorted(members(cls).keys() - IMPLIED):
             entry = Entry(home.page, cls, name, home.title)
@@ -198,14 +198,12 @@ class Reference:
         return ", ".join(f"`{name}`" for name in names if name not in own and f"`{name}`" not in said)
 
     def _members_elsewhere(self, cls: type) -> str:
-        """The members of `cls` whose entries aren't nested under it. A class that it has all of stands for them."""
-        found = {name: self.targets.get(f"{cls.__name__}.{name}") for name in sorted(members(cls)) if name[0] != "_"}
-        entries = {name: one for name, one in found.items() if one and one not in self.nested[cls]}
-        homes = dict.fromkeys(one.parent for one in entries.values() if one.parent is not cls)
-        whole = [home for home in homes if members(home).keys() <= members(cls).keys()]
-        names = [f"`{name}`" for name, one in entries.items() if one.parent not in whole]
-        parts = [*(f"all members of `{home.__name__}`" for home in whole[-1:]), *names]
-        return ", ".join(parts)
+        """The members of `cls` whose entries aren't nested under it: those of a class that it extends, or its own."""
+        found = (self.targets.get(f"{cls.__name__}.{name}") for name in sorted(members(cls)) if name[0] != "_")
+        entries = [one for one in found if one and one not in self.nested[cls]]
+        if extended := [other for other in self.nested if other is not cls and other in {e.parent for e in entries}]:
+            return f"all members of `{extended[-1].__name__}`"
+        return ", ".join(f"`{one.name}`" for one in entries)
 
     def _asyncio(self, entry: Entry) -> str:
         """The table of the methods that a program doesn't simply await in `ddb.aio`."""
@@ -223,7 +221,7 @@ class Reference:
 
         def convert(found: re.Match[str]) -> str:
             if found["page"]:
-                return f"[{found['page']}]({found['page']})"
+                return f"[{found['page'].partition('#')[0]}]({found['page']})"
             if not found["code"]:
                 return f"\\{found[0]}"  # it could start a formula or an HTML tag
             name = public(found["code"])

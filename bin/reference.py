@@ -88,7 +88,7 @@ def _operation(entry: dict[str, Any], shared: dict[str, str]) -> Lines:
     yield from (f"### `{entry['usage']}`", "", entry["summary"], "", *_fields(own))
     unnamed = [one for one in entry["fields"] if one not in own and one["name"].upper() not in entry["usage"]]
     if unnamed:
-        yield from (f"[Also](#common-fields) {', '.join(map(_name, unnamed))}.", "")
+        yield from (f"[Common fields](#common-fields): {', '.join(map(_name, unnamed))}", "")
     if entry["fields"]:
         yield from (f"    {entry['words']}", f"    {json.dumps(entry['example'], separators=(',', ':'))}", "")
 

@@ -30,7 +30,7 @@ class BadFrame(DdbError):
 
 
 class BadRequest(DdbError):
-    """The request is not a JSON object, has an unknown `op`, or has a missing or invalid field."""
+    """A request or call is invalid, for example because of a bad argument or a value of the wrong type."""
 
     code = "bad_request"
     exit_code = 2

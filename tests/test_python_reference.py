@@ -126,7 +126,7 @@ def test_every_signature_takes_the_same_arguments_as_its_function() -> None:
         ("ddb.start_node", 'Example:\n\n```py\nwith ddb.start_node("data")'),
         ("ddb.testing.Cluster", "data_dir: str | os.PathLike[str] | None = None"),
         ("ddb.Election", "all members of [`Lock`](#ddblock)"),
-        ("ddb.Queue", "[`close`](#counterclose)"),
+        ("ddb.Queue", "| `name: str` |"),
         ("ddb.Session", "| `db: Client` |"),
         ("ddb.testing.Cluster", "| `data_dir: Path` |"),
         ("ddb.Lock", "| `ttl_s: float` | The TTL"),

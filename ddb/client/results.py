@@ -72,7 +72,7 @@ class DeleteResult:
 
 
 class IncrResult(int):
-    """The result of `Client.incr`, usable as an integer. `value` is the new value and `rev` is its revision. `ttl_s` is
+    """The result of `Client.incr`, which is an `int`. `value` is the new value and `rev` is its revision. `ttl_s` is
     the remaining TTL in seconds, or None."""
 
     # It is not a dataclass, or `asdict` would turn it into a dictionary in a program's own records.

@@ -1,6 +1,6 @@
 """The record of a job's runs. Clients write it (client/periods.py), and nodes read it to tell how the job fares.
 
-All moments are seconds since 1970 by the leader's clock. The record is plain JSON (docs/python-recipes.md).
+All moments are seconds since 1970 by the leader's clock. The record is plain JSON (docs/protocol-data.md).
 """
 
 from __future__ import annotations

@@ -339,8 +339,8 @@ class Client(Core):
 
         The options apply to `Queue.take` and `Queue.work` on this object. An attempt fails if it exceeds
         `time_limit_s`. The item is retried after `backoff_s`, which doubles with each failure, up to an hour; other
-        items are not blocked. After `attempts_max` attempts, the item moves to `Queue.failed`. If neither of these two
-        options is set, items are retried forever: immediately with `take`, or with a one-second backoff with `work`.
+        items are not blocked. After `attempts_max` attempts, the item moves to `Queue.failed`. Without `backoff_s` and
+        `attempts_max`, items are retried forever: immediately with `take`, or with a one-second backoff with `work`.
 
         >>> with db.queue("letters") as queue:
         ...     _ = queue.put("to Ada")

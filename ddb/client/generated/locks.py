@@ -248,7 +248,8 @@ class Semaphore(Holdable):
 
     @property
     def guard(self) -> Condition:
-        """A condition for `if_` that allows a write only while you still hold the lock."""
+        """A condition for `if_` that allows a write only while you hold the lock. Raises `BadRequest` after a
+        release."""
         return {"key": self.key, "exists": True}
 
     def check(self) -> None:

@@ -29,7 +29,7 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
     connections between members. Outages in the last 24 hours, failed or long-running queue items, queues without
     workers, and overdue jobs are also reported, but don't affect the exit code.
 
-    Each member also checks its snapshot for damage, which `ddb status` may report later.
+    Each member also checks its snapshot for damage. If that takes over a second, `ddb status` reports any damage later.
     """
     from ddb.tools.admin.doctor import examine, recent_outages, scrub  # only this command needs them
 

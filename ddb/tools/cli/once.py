@@ -70,8 +70,8 @@ def once(client: Client, args: argparse.Namespace) -> int:
     they never overlap. If the host dies, the run is missed unless the others use --retry. A failing COMMAND is not
     retried.
 
-    Set --every to the shortest gap in the schedule, or runs will be skipped, and --overdue slightly above the longest.
-    docs/jobs.md has values for common schedules.
+    Set --every to the shortest gap in the schedule, or runs will be skipped. Set --overdue slightly above the longest
+    gap. docs/jobs.md has values for common schedules.
 
     Without COMMAND, show the last 20 runs and the last skipped call (ignoring calls within 30 s of a run's start). `ddb
     del --prefix ddb/once/NAME/` deletes a job and releases its lock.

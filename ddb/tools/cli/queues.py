@@ -103,9 +103,8 @@ _ACTIONS: Final = (
         """Run COMMAND for each item, one at a time, until interrupted.
 
         COMMAND receives DDB_VALUE, DDB_QUEUE, DDB_ITEM (the item number), DDB_ATTEMPT and DDB_TOKEN in its environment.
-        DDB_VALUE holds binary data as {"$b64":"…"}, and is unset if the value exceeds 100,000 bytes or is text with
-        NUL. The exact value is also on standard input, but without a trailing newline, so prefer "${DDB_VALUE?}" to
-        `while read`.
+        DDB_VALUE holds binary data as {"$b64":"…"}, and is unset if it would exceed 100,000 bytes or contain NUL. The
+        value is also on standard input, but without a trailing newline, so prefer "${DDB_VALUE?}" to `while read`.
 
         Exit code 0 completes the item. Otherwise the attempt fails, and ddb saves the tail of standard error. COMMAND
         is killed if ddb dies or may have lost its claim on the item. The worker survives cluster outages, but exits if
