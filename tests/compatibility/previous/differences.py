@@ -7,7 +7,12 @@ or if docs/upgrade-notes.md names it. Empty the list after a release.
 import pytest
 
 # A name without brackets stands for all cases of its test.
-EXPECTED = {}
+EXPECTED = {
+    "tests/client/test_worker_programs.py"
+    "::test_the_upgrade_guides_workaround_shields_shutdown_code_from_a_signal_handler": (
+        "It reads its example from the upgrade notes. The example is in docs/queues.md, where today's test finds it."
+    ),
+}
 
 
 def pytest_addoption(parser):
