@@ -66,11 +66,10 @@ SHARED_FROM = 3  # a field is explained only once if this many operations have i
 def operations() -> Lines:
     """The page that says what `help` says."""
     node = Help(TOPICS).reply({})
-    registry = Help(REGISTRY_TOPICS).entries.values()
     uses = Counter((one["name"], one["meaning"]) for entry in node["operations"] for one in entry["fields"])
     shared = {name: meaning for (name, meaning), count in reversed(uses.most_common()) if count >= SHARED_FROM}
     yield from (OPERATIONS_HEAD, "## Common fields", "", *_fields(node["common"]))
-    yield from ("Operations that name the following fields use them in the same way:", "")
+    yield from ("These fields have the following meanings, unless an operation's own table says otherwise:", "")
     yield from table(("field", "meaning"), ((f"`{name}`", meaning) for name, meaning in sorted(shared.items())))
     topic = ""
     for entry in node["operations"]:
@@ -79,7 +78,7 @@ def operations() -> Lines:
             yield from (f"## {topic}", "")
         yield from _operation(entry, shared)
     yield from ("## The registry", "")
-    for entry in registry:
+    for entry in Help(REGISTRY_TOPICS).entries.values():
         yield from _operation(entry, {})
 
 

@@ -203,7 +203,7 @@ class Core(LeaseOwner):
         return outcomes[:first]
 
     def session(self, *, timeout_s: float | None = None) -> Session:
-        """Return a `Session` for exactly-once writes, which raise `SessionExpired` after an hour of inactivity.
+        """Return a `Session` for exactly-once writes. After an hour of inactivity, they raise `SessionExpired`.
 
         >>> async with db.session():
         ...     (await db.incr("visits")).value
