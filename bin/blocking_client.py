@@ -48,7 +48,6 @@ SENTENCES = {
     "An `async with`": "A `with`",
     "`ddb.aio`": "`ddb`",
     ", and those that it starts, until the block ends": "",
-    ", and the tasks that it starts, until the block ends": "",
 }
 """Phrases that a word-by-word translation would get wrong."""
 
