@@ -38,7 +38,7 @@ OPERATORS = {
 }
 
 VARIABLES = {"Client": "db", "Attempt": "tx", "ScanResult": "page", "HistoryPage": "page"}
-"""What the examples call an instance, if that isn't the name of its class."""
+"""The variable in each class's table of operators. The default is the class's name in lowercase."""
 
 
 class Entry(NamedTuple):

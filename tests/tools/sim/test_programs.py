@@ -10,7 +10,7 @@ from ddb.errors import Unreachable
 from tests.mutants.planting import planted
 from tests.support.proving import few, size
 from tests.tools.sim.programs.faults import Conditions, Scenario, Trouble
-from tests.tools.sim.programs.mended import MENDED, SEEDS
+from tests.tools.sim.programs.fixed_bugs import FIXED_BUGS, SEEDS
 from tests.tools.sim.programs.program import Program
 from tests.tools.sim.programs.run import BY_NAME, WORKLOADS, Run
 
@@ -43,20 +43,20 @@ def test_with_fail_fast_only_an_outage_fails_a_call_early(seed):
 
 
 @pytest.mark.release
-@pytest.mark.parametrize("name", MENDED)
+@pytest.mark.parametrize("name", FIXED_BUGS)
 def test_each_reintroduced_bug_is_detected(name):
-    mended = MENDED[name]
+    fixed = FIXED_BUGS[name]
 
     def finds(seed):
-        violation = Run(seed, mended.workload).play().violation
-        return violation and violation.invariant == mended.invariant
+        violation = Run(seed, fixed.workload).play().violation
+        return violation and violation.invariant == fixed.invariant
 
-    others = range(SEEDS // 10) if mended.workload else range(mended.seed % len(WORKLOADS), SEEDS, len(WORKLOADS))
-    with planted(mended.bug):
-        seed = next(filter(finds, [mended.seed, *others]), None)
+    others = range(SEEDS // 10) if fixed.workload else range(fixed.seed % len(WORKLOADS), SEEDS, len(WORKLOADS))
+    with planted(fixed.bug):
+        seed = next(filter(finds, [fixed.seed, *others]), None)
     assert seed is not None, "no seed finds this bug any more"
     if sys.version_info[:2] == (3, 11):  # the seeds were recorded with this version of asyncio
-        assert seed == mended.seed, f"The seed of {name!r} is stale. Replace {mended.seed} with {seed}."
+        assert seed == fixed.seed, f"The seed of {name!r} is stale. Replace {fixed.seed} with {seed}."
 
 
 @pytest.mark.parametrize(
@@ -78,9 +78,9 @@ def test_packet_loss_excuses_only_affected_calls_that_had_no_time_to_fail_over(
 
 
 def test_every_reintroduced_bug_still_applies_to_the_current_code():
-    for mended in MENDED.values():
-        with planted(mended.bug):
-            assert mended.seed < SEEDS
+    for fixed in FIXED_BUGS.values():
+        with planted(fixed.bug):
+            assert fixed.seed < SEEDS
 
 
 @pytest.mark.slow

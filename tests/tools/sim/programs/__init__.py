@@ -15,5 +15,5 @@ docs/client.md and docs/recipes.md promise. Read in this order:
 - jobs.py        the workload of jobs that run once in each period
 - queues/        the workload of queues whose work fails
 - mixed/         the workload of several features at once, beside an operator
-- mended.py      faults that the client once had, and a seed that finds each
+- fixed_bugs.py  bugs that the client once had, and a seed that finds each
 """

@@ -10,7 +10,7 @@ import multiprocessing
 import sys
 
 from tests.mutants.planting import planted
-from tests.tools.sim.programs.mended import MENDED
+from tests.tools.sim.programs.fixed_bugs import FIXED_BUGS
 from tests.tools.sim.programs.run import BY_NAME, Run
 
 
@@ -20,13 +20,15 @@ def main() -> int:
     parser.add_argument("--seeds", type=positive, default=1, help="how many")
     parser.add_argument("--step", type=positive, default=1, help="from one seed to the next; 10 keeps to one workload")
     parser.add_argument("--jobs", type=positive, default=1, help="how many processes")
-    parser.add_argument("--plant", choices=MENDED, metavar="FAULT", help="put a mended fault back, and stop at a find")
+    parser.add_argument(
+        "--plant", choices=FIXED_BUGS, metavar="FAULT", help="plant a fixed bug, and stop once it is found"
+    )
     parser.add_argument("--workload", choices=BY_NAME, help="run this workload, whatever the seed")
     parser.add_argument("--fail-fast", action="store_true", help="let the programs connect with `fail_fast`")
     options = parser.parse_args()
-    workload = MENDED[options.plant].workload if options.plant else options.workload
+    workload = FIXED_BUGS[options.plant].workload if options.plant else options.workload
     if options.seed is None:
-        options.seed = MENDED[options.plant].seed if options.plant else 1
+        options.seed = FIXED_BUGS[options.plant].seed if options.plant else 1
     gc.freeze()  # each run begins with a collection
     if options.seeds == 1:
         run = play(options.plant, workload, options.fail_fast, options.seed)
@@ -56,7 +58,7 @@ def positive(text: str) -> int:
 
 
 def play(fault: str | None, workload: str | None, fail_fast: bool, seed: int) -> Run:
-    with planted(MENDED[fault].bug) if fault else contextlib.nullcontext():
+    with planted(FIXED_BUGS[fault].bug) if fault else contextlib.nullcontext():
         return Run(seed, workload, fail_fast).play()
 
 
