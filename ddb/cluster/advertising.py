@@ -120,7 +120,7 @@ class Advertising:
             host = self._this_host.name()
         # Behind NAT or a tunnel, the registry sees an address that is not ours. Before 5.6.0, it reports none.
         elif can_advertise(source, self._settings.host) and self._this_host.has(source) and not is_named_here:
-            host = source
+            host = self._this_host.stable(source)
         identity.address = wire.format_address(host, port)
         _log_choice(host)
 

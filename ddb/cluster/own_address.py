@@ -110,7 +110,7 @@ class OwnAddress:
         if can_advertise(ip, self._wildcard) and self._this_host.has(ip):
             self._reached_at.clear()
             lost = [*self._saved.lost_ips, self._identity.host]
-            self.adopt(ip, "this host no longer has that address", lost[-LOST_IPS_MAX:])
+            self.adopt(self._this_host.stable(ip), "this host no longer has that address", lost[-LOST_IPS_MAX:])
 
     def _has_other_hosts(self) -> bool:
         hosts = {wire.parse_address(member.address)[0] for member in self._raft.config.members}
@@ -132,6 +132,9 @@ class OwnAddress:
         witnesses = members & self._reached_at.keys()
         self._saved.set_unconfirmed_by((witnesses | self._saved.unconfirmed_by) - self._confirmed_by)
         ips = {self._reached_at[id] for id in witnesses}
+        # Members may have reached a temporary address. It is the last resort, if the stable one fails.
+        if (stable := set(map(self._this_host.stable, ips))) != {self._identity.host}:
+            ips = stable
         if len(ips) != 1 or 2 * len(self._failing & witnesses) < len(witnesses):
             self._failing_s = 0.0
         elif peer in self._failing and can_advertise(ip := ips.pop(), self._wildcard):

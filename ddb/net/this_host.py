@@ -1,4 +1,11 @@
-"""The name and the IP addresses under which other hosts may reach this one."""
+"""The name and the IP addresses under which other hosts may reach this one.
+
+An address may leave the host while its network card stays. A *temporary* one (IPv6 privacy, RFC 8981) is gone after a
+reboot, and a *floating* one (keepalived) moves to another host. ddb uses the card's *stable* address instead of a
+temporary one. A floating one is listed last, but a route may choose it, because a routed address looks just the same.
+
+Only Linux is asked for its addresses, and never through netlink (`if_nameindex`), which ddb's systemd units forbid.
+"""
 
 from __future__ import annotations
 
@@ -8,18 +15,42 @@ import socket
 import struct
 import sys
 import threading
-from ipaddress import ip_address
+from ipaddress import IPv4Interface, IPv6Interface, ip_address
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 LOOKUP_TIMEOUT_S: Final = 3.0
 IPS_MAX: Final = 8
 # Addresses reserved for documentation (RFC 5737, RFC 3849). The way to them is the default route.
 FAR_AWAY: Final = ("203.0.113.1", "2001:db8::1")
-# From Linux's netdevice(7).
+# From Linux's netdevice(7) and if_addr.h.
+SIOCGIFCONF: Final = 0x8912
 SIOCGIFFLAGS: Final = 0x8913
-SIOCGIFADDR: Final = 0x8915
+SIOCGIFNETMASK: Final = 0x891B
+IFREQ: Final = "16s24s" if sys.maxsize > 2**32 else "16s16s"  # a card's name, and a value such as an address
 IFF_RUNNING: Final = 0x40
+IFA_F_TEMPORARY: Final = 0x01
+IFA_F_NODAD: Final = 0x02
+IFA_F_DEPRECATED: Final = 0x20
+IFA_F_TENTATIVE: Final = 0x40
+IFA_F_PERMANENT: Final = 0x80
+
+
+class _Address(NamedTuple):
+    """An address of a network card. The first three fields rank it, and lower is better."""
+
+    is_unfit: bool  # temporary, deprecated or tentative
+    is_single: bool  # added without a network (/32 or /128), as keepalived does by default
+    order: int  # higher if it was probably added later
+    card: bytes
+    interface: IPv4Interface | IPv6Interface
+
+    def yields_to(self, other: _Address) -> bool:
+        """Whether `other` is a more stable way to the same card. An address in a second network yields to none."""
+        if (self.card, self.interface.version) != (other.card, other.interface.version) or self[:3] <= other[:3]:
+            return False
+        is_same_network = self.interface.ip in other.interface.network
+        return is_same_network or ((self.is_unfit or self.is_single) and not other.interface.is_link_local)
 
 
 def is_loopback(host: str) -> bool:
@@ -62,32 +93,66 @@ def own_ips(wildcard: str, toward: str | None = None) -> list[str]:
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as sock:
             sock.connect((target, 9))  # with UDP, this only chooses a route, and sends nothing
             found.append(sock.getsockname()[0])
-    unique = dict.fromkeys([*found, *_interface_ips(), *_interface_ipv6s()])
+    stable, listed = _card_ips()
+    unique = dict.fromkeys([*(stable.get(ip, ip) for ip in found), *listed])
     return [ip for ip in unique if can_advertise(ip, wildcard)][:IPS_MAX]
 
 
-def _interface_ips() -> list[str]:
-    """The IPv4 address of each network interface that is up. Only Linux is asked."""
-    found: list[str] = []
+def stable_ip(ip: str) -> str:
+    """The stable address of the card that has the temporary address `ip`. Otherwise, `ip` itself."""
+    return _card_ips()[0].get(ip, ip)
+
+
+def _card_ips() -> tuple[dict[str, str], list[str]]:
+    """The stable address to use in place of each unfit one, and a list of the stable ones, then the floating ones."""
+    own: list[_Address] = []
+    floating: list[_Address] = []
+    stable = {}
+    addresses = [one for one in (*_ipv4_addresses(), *_ipv6_addresses()) if can_advertise(str(one.interface.ip), "::")]
+    for one in sorted(addresses, key=lambda one: one[:3]):
+        better = [other.interface for other in own if one.yields_to(other)]
+        if not one.is_unfit:
+            (floating if better else own).append(one)
+        elif better:
+            nearest = next((other for other in better if one.interface.ip in other.network), better[0])
+            stable[str(one.interface.ip)] = str(nearest.ip)
+    own.sort(key=lambda one: (one.card == b"lo", addresses.index(one)))  # a load balancer's address may be on lo
+    return stable, [str(one.interface.ip) for one in (*own, *floating)]
+
+
+def _ipv4_addresses() -> list[_Address]:
+    """The IPv4 addresses of the cards that are up."""
+    found: list[_Address] = []
     if sys.platform == "linux":
+        from array import array
         from fcntl import ioctl
 
         with contextlib.suppress(OSError), socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
-            for _, name in socket.if_nameindex():
-                request = struct.pack("40s", name.encode(errors="replace"))
-                with contextlib.suppress(OSError):  # it has no address
-                    if struct.unpack_from("H", ioctl(sock, SIOCGIFFLAGS, request), 16)[0] & IFF_RUNNING:
-                        found.append(socket.inet_ntoa(ioctl(sock, SIOCGIFADDR, request)[20:24]))
+            size, _ = struct.unpack("iP", ioctl(sock, SIOCGIFCONF, struct.pack("iP", 0, 0)))
+            table = array("B", bytes(size))
+            size, _ = struct.unpack("iP", ioctl(sock, SIOCGIFCONF, struct.pack("iP", size, table.buffer_info()[0])))
+            for label, value in struct.iter_unpack(IFREQ, table[:size]):
+                with contextlib.suppress(OSError):  # it has just been removed
+                    if struct.unpack_from("H", ioctl(sock, SIOCGIFFLAGS, label + value), 16)[0] & IFF_RUNNING:
+                        mask = socket.inet_ntoa(ioctl(sock, SIOCGIFNETMASK, label + value)[20:24])
+                        card = label.rstrip(b"\0").partition(b":")[0]  # eth0:1 is on eth0
+                        interface = IPv4Interface((value[4:8], mask))
+                        found.append(_Address(False, mask == "255.255.255.255", len(found), card, interface))
     return found
 
 
-def _interface_ipv6s() -> list[str]:
-    """The IPv6 addresses of all network interfaces. Only Linux lists them."""
-    try:
-        lines = Path("/proc/net/if_inet6").read_bytes().splitlines()
-    except OSError:
-        return []
-    return [str(ip_address(bytes.fromhex(line[:32].decode()))) for line in lines]
+def _ipv6_addresses() -> list[_Address]:
+    """The IPv6 addresses of all cards."""
+    found = []
+    with contextlib.suppress(OSError):
+        for *numbers, card in map(bytes.split, Path("/proc/net/if_inet6").read_bytes().splitlines()):
+            ip, _, prefix, _, flags = (int(number, 16) for number in numbers)
+            is_single = prefix == 128 and bool(flags & IFA_F_PERMANENT)  # DHCPv6 uses /128 too, but with a lifetime
+            # keepalived deprecates its /128 to keep it from being a source, and skips duplicate address detection.
+            unfit = IFA_F_TEMPORARY | IFA_F_TENTATIVE | (0 if is_single else IFA_F_DEPRECATED)
+            interface = IPv6Interface((ip, prefix))
+            found.append(_Address(bool(flags & unfit), is_single, flags & IFA_F_NODAD, card, interface))
+    return found
 
 
 def best_wildcard() -> str:
@@ -122,4 +187,5 @@ class ThisHost:
     name = staticmethod(socket.gethostname)
     ips = staticmethod(own_ips)
     has = staticmethod(has_ip)
+    stable = staticmethod(stable_ip)
     name_or_ip = staticmethod(name_or_ip)

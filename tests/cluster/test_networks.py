@@ -10,11 +10,13 @@ import pytest
 from tests.support import releases
 from tests.support.harness import wait
 from tests.support.hosts import bridged
+from tests.support.systemd import without_netlink
 from tests.support.three_hosts import ADMIN, IPS, NAMES, REGISTRY, expect_cluster, form, name, restart
 
 pytestmark = pytest.mark.slow
 
 MOVED = ["10.0.0.1", "10.0.0.2", "10.0.0.9"]
+IPV6S = ["[fd00::1]", "[fd00::2]", "[fd00::3]"]
 OPEN_AND_SECURED = pytest.mark.parametrize("options", ["--insecure", ""], ids=["open", "secured"])
 
 
@@ -234,4 +236,59 @@ def test_a_registry_on_an_ipv6_host_suggests_listening_on_the_ipv6_wildcard_addr
     for host in hosts:
         host.start(f"python3 -m ddb.node -ra '[fd00::1]:8080' --host :: --join {code}")
     check = f"python3 -m ddb --credentials {ADMIN} status"
-    expect_cluster(hosts[0], check, ["[fd00::1]", "[fd00::2]", "[fd00::3]"])
+    expect_cluster(hosts[0], check, IPV6S)
+
+
+def test_the_certificate_of_a_registry_under_systemd_covers_a_second_card_and_a_floating_address(hosts):
+    hosts[0].add_card("eth1", "10.1.0.1/24")
+    hosts[0].start(without_netlink(REGISTRY)).says("-ra 10.0.0.1:8080").says("listening on")
+    hosts[0].run("ip addr add 10.0.0.100/24 dev eth0")
+    ask = "curl -sS --noproxy '*' --cacert ddb-data-registry/authority.pem https://{}:8080/nodes"
+    wait(lambda: all('"nodes"' in hosts[0].run(ask.format(ip), check=False) for ip in ("10.1.0.1", "10.0.0.100")))
+
+
+def test_a_node_serves_at_a_floating_address_but_does_not_advertise_it(hosts):
+    hosts[0].run("ip addr add 10.0.0.100/32 dev eth0")
+    _, check = form(hosts)
+    expect_cluster(hosts[0], check, IPS)
+    hosts[1].run(f"python3 -m ddb --credentials {ADMIN} --server 10.0.0.100:8050 put a b")
+
+
+def form_with_privacy(hosts, options):
+    for number, host in enumerate(hosts, 1):
+        host.boot_with_privacy(f"fd00::{number}")
+    registry = hosts[0].start(f"python3 -m ddb.registry --host :: {options}")
+    line = registry.advice("To add a node")
+    assert "[fd00::1]:8080" in line
+    nodes = [host.start(line) for host in hosts]
+    return [registry, *nodes], registry.says("has joined", 3).advice("To check the cluster")
+
+
+@OPEN_AND_SECURED
+def test_a_cluster_with_ipv6_privacy_addresses_survives_a_reboot(hosts, options):
+    servers, check = form_with_privacy(hosts, options)
+    expect_cluster(hosts[0], check, IPV6S)
+    servers += restart(servers, lambda: [host.boot_with_privacy(host.ip) for host in hosts])
+    expect_cluster(hosts[0], check, IPV6S)
+    assert not any("now advertises" in server.output for server in servers)
+
+
+def test_a_node_that_loses_its_address_does_not_adopt_a_temporary_one(hosts):
+    (*_, node), check = form_with_privacy(hosts, "")
+    expect_cluster(hosts[0], check, IPV6S)
+    [node] = restart([node], lambda: hosts[2].boot_with_privacy("fd00::9"))
+    expect_cluster(hosts[0], check, [*IPV6S[:2], "[fd00::9]"])
+    assert node.output.count("now advertises") == 1
+
+
+def test_a_node_whose_name_fails_does_not_adopt_the_temporary_address_that_members_see(hosts):
+    hosts[0].knows(h2="fd00::2", h3="fd00::3")
+    _, check = form_with_privacy(hosts, "")
+    expect_cluster(hosts[0], check, IPV6S)
+
+
+def test_a_node_advertises_the_second_address_that_its_route_names(hosts):
+    hosts[2].move_to("192.168.0.3")
+    hosts[2].run("ip addr add 10.0.0.3/32 dev eth0 && ip route add 10.0.0.0/24 dev eth0 src 10.0.0.3")
+    _, check = form(hosts)
+    expect_cluster(hosts[0], check, IPS)

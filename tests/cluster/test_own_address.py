@@ -55,6 +55,7 @@ class Lan(Simulated):
             name_or_ip=lambda ips: settings.name,
             ips=lambda *_: [self._own_ip(host)],
             has=lambda ip: ip == self._own_ip(host),
+            stable=lambda ip: ip,
         )
         return replace(settings, **{"host": "0.0.0.0", **self._settings.get(host, {})}), system
 

@@ -122,6 +122,22 @@ class Host:
         self.ip = ip
         self.run(f"ip addr flush dev eth0 && ip addr add {ip}/24 dev eth0 && ip link set eth0 up")
 
+    def add_card(self, name, address):
+        """Add a network card that leads to no other host."""
+        self.run(f"ip link add name {name} up type veth peer name {name}-out && ip link set {name}-out up")
+        self.run(f"ip addr add {address} dev {name}")
+        wait(lambda: "state UP" in self.run(f"ip link show {name}"), what=f"{name} is up")
+
+    def boot_with_privacy(self, *ips):
+        """Replace eth0's addresses with the IPv6 addresses `ips`, and a new temporary address for each of them."""
+        self.ip = ips[0]
+        self.run("sysctl -w net.ipv6.conf.eth0.use_tempaddr=2 net.ipv6.conf.eth0.accept_dad=0")
+        self.run("ip addr flush dev eth0 scope global")
+        for ip in ips:
+            self.run(f"ip addr add {ip}/64 dev eth0 mngtmpaddr")
+        settled = "ip -6 addr show dev eth0 scope global -tentative"
+        wait(lambda: self.run(settled).count("inet6") == 2 * len(ips), what="temporary addresses")
+
     def knows(self, **ips):
         """Replace the entries in /etc/hosts with the given names and addresses."""
         (self.home / "hosts").write_text("127.0.0.1 localhost\n" + "".join(f"{ips[name]} {name}\n" for name in ips))

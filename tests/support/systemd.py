@@ -1,13 +1,16 @@
-"""Emulates systemd's side of a service: the notification socket, and the command that a unit file runs."""
+"""Emulates systemd's side of a service: the notification socket, a unit file's command, and its ban on netlink."""
 
 from __future__ import annotations
 
 import contextlib
+import ctypes.util
 import re
 import shlex
 import socket
 import tempfile
 from pathlib import Path
+
+import pytest
 
 from tests.support.harness import wait
 from tests.support.processes import REPOSITORY
@@ -60,3 +63,25 @@ def command_of(text):
     for word in shlex.split(line.replace("%%", "%")):
         command += shlex.split(variables[word[1:]]) if word.startswith("$") else [word.replace("$$", "$")]
     return command, variables
+
+
+# Loads a seccomp filter that fails socket(AF_NETLINK, ...) with EAFNOSUPPORT, as systemd does, then runs its arguments.
+_WITHOUT_NETLINK = """
+import ctypes, errno, os, socket, struct, sys
+ALLOW, ERRNO, EQUALS = 0x7FFF0000, 0x50000, 4
+seccomp = ctypes.CDLL("libseccomp.so.2")
+seccomp.seccomp_init.restype = ctypes.c_void_p
+rules = ctypes.c_void_p(seccomp.seccomp_init(ALLOW))
+call = seccomp.seccomp_syscall_resolve_name(b"socket")
+family = struct.pack("IIQQ", 0, EQUALS, socket.AF_NETLINK, 0)
+assert seccomp.seccomp_rule_add_array(rules, ERRNO | errno.EAFNOSUPPORT, call, 1, family) == 0
+assert seccomp.seccomp_load(rules) == 0
+os.execvp(sys.argv[1], sys.argv[1:])
+"""
+
+
+def without_netlink(command):
+    """Return the shell command `command`, restricted as by the units' RestrictAddressFamilies."""
+    if not ctypes.util.find_library("seccomp"):
+        pytest.skip("libseccomp is not installed")
+    return f"python3 -c {shlex.quote(_WITHOUT_NETLINK)} {command}"

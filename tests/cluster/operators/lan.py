@@ -164,6 +164,7 @@ class _System(SimOperatingSystem):
             name_or_ip=lambda ips: ips[0],
             ips=lambda *_: [host.ip],
             has=lambda ip: ip == host.ip,
+            stable=lambda ip: ip,
         )
 
     def new_id(self):
