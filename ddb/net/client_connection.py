@@ -229,7 +229,8 @@ class ClientConnection(Connection):
                 self.send(redirect)
                 self.close_when_flushed()
             else:
-                self._refuse(Unauthorized(PLAIN_REFUSED + (INSTEAD_OF_NC if dialect is Dialect.LINES else "")))
+                advice = {Dialect.LINES: INSTEAD_OF_NC, Dialect.HTTP: http.BEHIND_PROXY}.get(dialect, "")
+                self._refuse(Unauthorized(PLAIN_REFUSED + advice))
             return b""
         is_member = dialect is Dialect.FRAMES and MEMBER in data[:32]
         if not is_member and not self.limiter.admit(self, self.is_local):

@@ -25,6 +25,8 @@ from typing import ClassVar, Final, TypeVar
 from urllib.parse import parse_qsl, quote_from_bytes
 
 from ddb.errors import DdbError, Forbidden
+from ddb.net.addresses import ALL_ADDRESSES
+from ddb.net.this_host import is_loopback
 from ddb.wire import too_large
 
 HEAD_BYTES_MAX: Final = 64 << 10
@@ -38,6 +40,10 @@ METRICS_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8"
 # The parser returns this in place of a request if a client waits for permission to send its body (`Expect:
 # 100-continue`).
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+BEHIND_PROXY: Final = (
+    " A reverse proxy must use https:// on both sides (in nginx, `listen … ssl` and `proxy_pass https://…`), and this "
+    "server needs `--allow-host NAME,…` with the name under which browsers reach the proxy, and any `upstream` name."
+)
 
 _NO_REQUEST_LINE: Final = "Invalid request line: expected METHOD TARGET HTTP/1.1."
 _REQUEST_LINE = re.compile(rb"([!#$%&'*+\-.^_`|~0-9A-Za-z]+) ([\x21-\x7e\x80-\xff]+) HTTP/([0-9])\.([0-9])")
@@ -356,7 +362,7 @@ def redirect_to_https(start: bytes, host_names: Collection[str]) -> bytes | None
     """The response that sends a browser to the same URL with https://, if `start` begins its request for a page.
 
     Programs get None. One that followed a redirect would keep sending its token unencrypted, and a health check would
-    count it as success.
+    count it as success. A browser behind a proxy gets advice instead, here or in the caller's refusal.
     """
     head, blank_line, _ = start.partition(b"\r\n\r\n")
     try:
@@ -368,13 +374,33 @@ def redirect_to_https(start: bytes, host_names: Collection[str]) -> bytes | None
     is_page = "upgrade-insecure-requests" in headers or (
         request.path == "/" and "text/html" in headers.get("accept", "")
     )
-    # Behind a proxy, https:// would lead to another port, or in a circle.
-    is_direct = re.fullmatch(r"[\w.:\[\]-]+:\d+", host) and "x-forwarded-proto" not in headers
-    if request.method != "GET" or request.token or not (is_page and is_direct and _is_own(host, host_names)):
+    # If `host` is a proxy's own name, https:// would lead to another port, or in a circle.
+    may_redirect = re.fullmatch(r"[\w.:\[\]-]+:\d+", host) and "x-forwarded-proto" not in headers
+    if request.method != "GET" or request.token or not (is_page and may_redirect and _is_own(host, host_names)):
         return None
-    # The redirect is temporary, because an unsecured node may use this port later.
     location = f"https://{host}/{request.target.removeprefix('/')}"
-    return render(Response(307, b"", TEXT_TYPE, (("Location", location),)), None)
+    if not _is_proxied(request):
+        # The redirect is temporary, because an unsecured node may use this port later.
+        return render(Response(307, b"", TEXT_TYPE, (("Location", location),)), None)
+    # `host` is the proxy's address for this server. The browser may reach it too, unless it means "my own machine".
+    name = host.rpartition(":")[0].strip("[]")
+    onward = () if is_loopback(name) or name in ALL_ADDRESSES else (("Refresh", f"5; url={location}"),)
+    return render(Response(400, f"This server requires HTTPS.{BEHIND_PROXY}\n".encode(), TEXT_TYPE, onward), None)
+
+
+def _is_proxied(request: Request) -> bool:
+    """Whether a proxy has passed on this request for a page.
+
+    By default, nginx adds no header that says so. But every browser sends `Connection: keep-alive`, and nginx removes
+    that, or replaces it with `close` and speaks HTTP/1.0.
+    """
+    headers = request.headers
+    connection = headers.get("connection", "").lower()
+    return (
+        "x-forwarded-host" in headers
+        or (request.minor == 0 and connection == "close")
+        or (headers.get("user-agent", "").startswith("Mozilla/") and "keep-alive" not in connection)
+    )
 
 
 def render(response: Response, request: Request | None) -> bytes:

@@ -9,6 +9,8 @@ Invariants:
 - Some TLS records, like KeyUpdate, carry no data, and OpenSSL handles any number of them in one call. An
   unauthenticated client could keep the loop busy with them. So `recv` gives OpenSSL one record at a time, and closes a
   connection that sends too many without data.
+- A server asks every client for a certificate, except a browser. A browser would make its user pick one, which the
+  server would then refuse. A client that poses as a browser gains nothing, because it has shown no certificate.
 """
 
 from __future__ import annotations
@@ -34,6 +36,10 @@ ENCRYPTED_BYTES_MAX: Final = RECORD_BYTES + 2048  # the largest record, without 
 SEND_BYTES: Final = 1 << 16  # how much data is encrypted for one `send` system call
 # A connection is closed once it has sent more than this many TLS records without data. The handshake needs a few.
 EMPTY_RECORDS_MAX: Final = 100
+ALPN: Final = 16  # the TLS extension in which a client offers HTTP (RFC 7301); ddb's own processes never send it
+# curl offers HTTP too, and may have a node's certificate. But Chromium and Safari add a GREASE extension (RFC 8701),
+# and Firefox adds `delegated_credential` (RFC 9345).
+BROWSER_EXTENSIONS: Final = frozenset({*range(0x0A0A, 0x10000, 0x1010), 34})
 NO_TLS: Final = "it does not speak TLS"
 OTHER_AUTHORITY: Final = "its certificate is not from the authority that this cluster trusts"
 CLOSED_EARLY: Final = "it closed the connection during the TLS handshake"
@@ -56,14 +62,18 @@ class TlsSocket(socket.socket):
     """A non-blocking socket that encrypts with TLS. It takes over the file descriptor of `sock`.
 
     On a server, the handshake happens within the first calls of `recv`. A client calls `shake_hands` first.
+    If the client turns out to be a browser, a server uses the context `for_browsers` instead of `context`.
     """
 
-    def __init__(self, sock: socket.socket, context: ssl.SSLContext, is_server: bool) -> None:
+    def __init__(
+        self, sock: socket.socket, context: ssl.SSLContext, is_server: bool, for_browsers: ssl.SSLContext | None = None
+    ) -> None:
         super().__init__(fileno=sock.detach())
         self.setblocking(False)
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls: ssl.SSLObject | None = context.wrap_bio(self._incoming, self._outgoing, is_server)
+        self._for_browsers = for_browsers  # None after the first record
         self._received = b""  # the start of a record whose end has not arrived yet
         self._encrypted = b""  # encrypted bytes that the kernel has not taken yet
         self._unsent_bytes = 0  # how many bytes of the caller's data are encrypted, but not yet reported as sent
@@ -109,6 +119,10 @@ class TlsSocket(socket.socket):
             end = start + RECORD_HEAD_BYTES + length
             if end > size:
                 break
+            if self._for_browsers is not None:
+                if _is_from_browser(received[start:end]):
+                    self._tls = self._for_browsers.wrap_bio(self._incoming, self._outgoing, server_side=True)
+                self._for_browsers = None
             self._incoming.write(received[start:end])
             try:
                 records.append(self._tls.read(end - start))
@@ -196,6 +210,19 @@ class TlsSocket(socket.socket):
         return [host for _, host in (certificate or {}).get("subjectAltName", ())]
 
 
+def _is_from_browser(hello: bytes) -> bool:
+    """Whether the record `hello` holds a browser's ClientHello (RFC 8446 §4.1.2). OpenSSL checks that it is valid."""
+    at = RECORD_HEAD_BYTES + 38  # after the message's type and length, the version, and the random bytes
+    for length_bytes in (1, 2, 1):  # skip the session id, the cipher suites, and the compression methods
+        at += length_bytes + int.from_bytes(hello[at : at + length_bytes])
+    at += 2  # the length of all extensions
+    extensions: list[int] = []
+    while at < len(hello) and len(extensions) < 50:  # browsers send about 20; a stranger must not keep the loop busy
+        extensions.append(int.from_bytes(hello[at : at + 2]))
+        at += 4 + int.from_bytes(hello[at + 2 : at + 4])
+    return ALPN in extensions and not BROWSER_EXTENSIONS.isdisjoint(extensions)
+
+
 def first_certificate(pem: str) -> str:
     """The machine's own certificate in the text of its file. The authority's comes after it."""
     return BEGIN + pem.split(BEGIN)[1].partition(END)[0] + END
@@ -233,8 +260,9 @@ class Certificate:
             self.pem = pem = text.read(path, "replace")
             self.authority = BEGIN + pem.rpartition(BEGIN)[2].rstrip() + "\n"
             with _for_openssl(path, pem) as plain:
-                self._server = self._context(ssl.PROTOCOL_TLS_SERVER, plain)
-                self.client = self._context(ssl.PROTOCOL_TLS_CLIENT, plain)
+                self._server = self._context(ssl.PROTOCOL_TLS_SERVER, plain, ssl.CERT_OPTIONAL)
+                self._for_browsers = self._context(ssl.PROTOCOL_TLS_SERVER, plain, ssl.CERT_NONE)
+                self.client = self._context(ssl.PROTOCOL_TLS_CLIENT, plain, ssl.CERT_REQUIRED)
         except (OSError, TypeError, ValueError) as error:
             raise StartupError(
                 f"Could not load the certificate in {path} ({error}). Restore that file, or start the node with "
@@ -246,12 +274,12 @@ class Certificate:
         """Whether clients accept this certificate at the name or IP address `host`."""
         return is_for(first_certificate(self.pem), host)
 
-    def _context(self, protocol: int, path: Path) -> ssl.SSLContext:
+    def _context(self, protocol: int, path: Path, verify_mode: ssl.VerifyMode) -> ssl.SSLContext:
         context = ssl.SSLContext(protocol)
         context.minimum_version = ssl.TLSVersion.TLSv1_2
         context.set_ecdh_curve(CURVE)
         context.check_hostname = False  # `dial` checks the machine name in the certificate instead
-        context.verify_mode = ssl.CERT_OPTIONAL if protocol == ssl.PROTOCOL_TLS_SERVER else ssl.CERT_REQUIRED
+        context.verify_mode = verify_mode
         context.options |= ssl.OP_NO_RENEGOTIATION | ssl.OP_NO_COMPRESSION
         # Accept a connection that closes without TLS's closing message. That is safe, because each ddb message has a
         # length, so a truncated one is noticed anyway.
@@ -264,7 +292,7 @@ class Certificate:
 
     def accept(self, sock: socket.socket) -> socket.socket:
         """Wrap the accepted socket `sock` in TLS, as the server. Raises OSError."""
-        return TlsSocket(sock, self._server, is_server=True)
+        return TlsSocket(sock, self._server, is_server=True, for_browsers=self._for_browsers)
 
     def dial(self, sock: socket.socket, machine: str) -> TlsSocket:
         """Do the TLS handshake as the client, and check that the server's certificate names `machine`. Blocks for up to

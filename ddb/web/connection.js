@@ -49,8 +49,13 @@ export async function ask(request, isRead = false, decode = parse, host = "") {
 /** Get a token from the visitor, because a request with the headers `refused` got 401. */
 async function signIn(refused) {
   if (refused.Authorization !== headers().Authorization) return token; // the visitor has signed in meanwhile
-  // Never send a token unencrypted: reload the page over HTTPS. The promise never resolves.
-  if (location.protocol === "http:") await new Promise(() => (location.protocol = "https:"));
+  if (location.protocol === "http:") {
+    // Never send a token unencrypted: reload the page over HTTPS. But if the cluster has never answered without a
+    // token, a proxy has served this page, and the proxy's port doesn't speak both protocols.
+    if (names.length || !location.port) location.protocol = "https:";
+    else say($("#headline"), "Signing in requires HTTPS. Turn it on in your proxy.");
+    await new Promise(() => {}); // never resolves
+  }
   const dialog = $("#sign-in");
   say($("#sign-in p"), token ? "This token is not valid." : "This cluster requires you to sign in.");
   if (!isAsking) dialog.showModal();

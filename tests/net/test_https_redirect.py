@@ -15,6 +15,9 @@ PAGE = "GET / HTTP/1.1\r\nHost: db:8050\r\nAccept: text/html,*/*\r\n\r\n"
         ("GET /", "GET /?tab=kø", "db:8050/?tab=k%C3%B8"),
         ("db:", "[::1]:", "[::1]:8050/"),
         ("\r\n\r\n", "\r\nCook", "db:8050/"),
+        ("HTTP/1.1", "HTTP/1.0", "db:8050/"),
+        ("Accept", "Connection: close\r\nAccept", "db:8050/"),
+        ("Accept", "User-Agent: Mozilla/5.0\r\nConnection: Keep-Alive\r\nVia: 1.1 squid\r\nAccept", "db:8050/"),
         ("/ HTTP/1.1", "/kv/city HTTP/1.1\r\nUpgrade-Insecure-Requests: 1", "db:8050/kv/city"),
     ],
 )
@@ -39,6 +42,18 @@ def test_a_browser_keeps_its_host_port_and_path(old, new, location):
 )
 def test_programs_proxies_and_foreign_hosts_are_not_redirected(old, new):
     assert redirect_to_https(PAGE.replace(old, new).encode(), ["db"]) is None
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "[::1]", "localhost", "0.0.0.0", "db"])
+@pytest.mark.parametrize(
+    "sign",
+    ["HTTP/1.0\r\nConnection: close", "HTTP/1.1\r\nUser-Agent: Mozilla/5.0", "HTTP/1.1\r\nX-Forwarded-Host: example"],
+)
+def test_a_browser_behind_a_proxy_gets_advice_and_is_never_sent_to_its_own_machine(host, sign):
+    request = PAGE.replace("HTTP/1.1", sign).replace("db:", f"{host}:")
+    response = redirect_to_https(request.encode(), ["db", "localhost"]).decode()
+    assert response.startswith("HTTP/1.1 400 ") and "proxy_pass https://" in response
+    assert (f"https://{host}:8050/" in response) is (host == "db")
 
 
 @pytest.mark.slow
