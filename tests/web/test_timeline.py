@@ -62,6 +62,7 @@ def test_a_lost_majority_is_explained_afterwards(tmp_path, monkeypatch, release)
         assert "No leader" not in str(after["findings"])
         said = processes.ddb(n1.address, "doctor").stdout
         assert re.search(r"^Past outage at \d{4}-.*: No leader for .* n3 got no response from n1 and n2", said, re.M)
+        assert not said.splitlines()[-1].startswith("Past outage")  # scripts take the verdict with `tail -1`
         monkeypatch.setattr(doctor, "RECENT_S", 0.001)
         assert doctor.recent_outages(cluster_status.ask_all([n1.address])) == []
         assert not any("Traceback" in node.log or "ERROR" in node.log for node in cluster.nodes)

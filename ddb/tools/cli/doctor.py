@@ -50,6 +50,13 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
         report |= {"outages": outages} if outages else {}
         say_json(report | partial(warning) | ({"scrubbing": scrubbing} if scrubbing else {}))
     else:
+        _mention(outages)
+        if scrubbing:
+            later = runnable(sys.stdout, "`ddb status` will warn of any.")
+            say(f"The check for damaged data continues on {', '.join(scrubbing)}. {later}")
+        if warning:
+            say(warning)
+        # The verdict, or else a finding, comes last, where scripts look for it with `tail -1`.
         for check, message in [*found, *stuck]:
             say(f"{check}: {safe_command(sys.stdout, runnable(sys.stdout, message))}")
         if not found and any(view.is_hidden for view in views):
@@ -58,12 +65,6 @@ def doctor(client: Client, args: argparse.Namespace) -> int:
         elif not found:
             verdict = "The nodes are well" if stuck else "Nothing is wrong"
             say(f"{verdict}. All {len(views)} members are responding, and the cluster can survive losing {survives}.")
-        if scrubbing:
-            later = runnable(sys.stdout, "`ddb status` will warn of any.")
-            say(f"The check for damaged data continues on {', '.join(scrubbing)}. {later}")
-        if warning:
-            say(warning)
-        _mention(outages)
     return ERROR if found else OK
 
 

@@ -119,7 +119,8 @@ def test_past_outages_change_neither_the_verdict_nor_the_exit_code(three, monkey
     monkeypatch.setattr(doctor, "recent_outages", lambda views: [outage] * 5)
     assert main.main(["doctor", "--server", three.addresses]) == 0
     said = capsys.readouterr().out
-    assert said.startswith("Nothing is wrong.") and said.count("No leader for 36 s") == 3 and "5 outages" in said
+    assert said.splitlines()[-1].startswith("Nothing is wrong.")
+    assert said.count("No leader for 36 s") == 3 and "5 outages" in said
     assert main.main(["doctor", "--server", three.addresses, "--json"]) == 0
     report = json.loads(capsys.readouterr().out)
     assert (report["ok"], report["findings"], report["outages"]) == (True, [], [outage] * 5)
