@@ -248,6 +248,17 @@ def test_doctor_runs_only_the_checks_that_the_user_has_permission_for(
     command(cluster, "remove", "low")
 
 
+def test_adding_a_user_twice_never_advises_deleting_the_only_token(cluster: Cluster, tmp_path: Path) -> None:
+    file, admin = tmp_path / "app.ddb", str(cluster.registry.directory / "admin.ddb")
+    command(cluster, "add", "twice", "--file", str(file), "--metrics")
+    saved = file.read_bytes()
+    for name, advice in (("twice", "So does the user twice. Keep the file"), ("other", "choose another file")):
+        words = ("user", "add", name, "--metrics", "--file", str(file))
+        again = processes.ddb(cluster.nodes[0].address, *words, DDB_CREDENTIALS=admin)
+        assert again.returncode == 2 and advice in again.stderr and file.read_bytes() == saved
+    command(cluster, "remove", "twice")
+
+
 # ------------------------------------------------------------------ clients
 
 

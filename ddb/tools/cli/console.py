@@ -320,8 +320,11 @@ def _content(argument: str, is_parsed: bool = False) -> bytes:
         return os.fsencode(argument.removeprefix("@") if argument.startswith("@@") else argument)
     if argument == "@":
         raise UsageError("Missing file name after @. Use @@ for a literal @.")
-    with open(expanded(argument[1:]), "rb") as file:
-        return _all_of(file, argument[1:], is_parsed)
+    try:
+        with open(expanded(argument[1:]), "rb") as file:
+            return _all_of(file, argument[1:], is_parsed)
+    except (FileNotFoundError, NotADirectoryError, IsADirectoryError) as error:
+        raise UsageError(f"{error.strerror}: {error.filename}. @NAME reads a file; use @@ for a literal @.") from None
 
 
 def is_utf8(argument: str) -> bool:

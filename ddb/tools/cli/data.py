@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import sys
 from collections.abc import Iterator
@@ -40,6 +41,7 @@ from ddb.tools.cli.console import (
     say_who_stops,
 )
 from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row, time_left
+from ddb.util.paths import expanded
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
 
@@ -442,6 +444,8 @@ def txn(client: Sender, args: argparse.Namespace) -> int:
     if args.txn == "-" and sys.stdin.isatty():
         complain("Type the transaction as a JSON object, then press Ctrl-D. See `ddb txn --help` for an example.")
     is_name = args.txn != "-" and not args.txn.startswith("@") and not args.txn.lstrip().startswith("{")
+    if is_name:
+        os.stat(expanded(args.txn))  # a missing file is reported without the advice for @NAME
     text = console.text_to_parse(f"@{args.txn}" if is_name else args.txn)
     reply = client.call(txn_fields.request_in(text))
     if args.json:

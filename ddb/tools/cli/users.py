@@ -142,7 +142,10 @@ def _add(client: Client, args: argparse.Namespace, allow: dict[str, str]) -> int
     try:
         credentials.save(path)
     except FileExistsError:
-        raise UsageError(f"{path} already exists. Remove it, or choose another file with --file.") from None
+        reason = "It may hold the only copy of a token, so choose another file with --file."
+        if any(user["name"] == args.name for user in client.call({"op": "user_list"})["users"]):
+            reason = f"So does the user {args.name}. Keep the file. To change rights, see `ddb user allow --help`."
+        raise UsageError(f"{path} already exists. {reason}") from None
     request = {"op": "user_add", "name": args.name, "hash": hash_token(credentials.token), "allow": allow}
     try:
         reply = client.call(request)

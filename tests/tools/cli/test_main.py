@@ -352,6 +352,12 @@ def test_bad_usage_exits_2_with_a_one_line_error(run_here: Run, argv: list[str])
     assert re.fullmatch(r"ddb[^\n]*: [^\n]+\n", ran.err)
 
 
+@pytest.mark.parametrize("words", [("put", "k", "@channel"), ("get", "@scope/package"), ("put", "k", "@/")])
+def test_a_word_that_begins_with_an_at_sign_but_names_no_file_mentions_the_escape(run_here: Run, words) -> None:
+    ran = run_here(*words)
+    assert ran.code == 2 and "use @@ for a literal @" in ran.err
+
+
 def test_a_missing_file_prints_a_one_line_error(run_here: Run) -> None:
     assert run_here("txn", "/nonexistent/txn.json") == Ran(
         2, "", "ddb: No such file or directory: /nonexistent/txn.json.\n"
