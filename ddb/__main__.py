@@ -27,7 +27,9 @@ def main() -> int:
 
         gc.freeze()
         gc.enable()
-        return ddb.tools.cli.main.main()
+        code = ddb.tools.cli.main.main()
+        gc.freeze()  # the modules of the command itself
+        return code
     except KeyboardInterrupt:
         return 130
 

@@ -21,7 +21,6 @@ import os
 import shutil
 import tempfile
 import threading
-import time
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final, Literal, Unpack
@@ -37,6 +36,7 @@ from ddb.tools.admin.cluster_status import TIMEOUT_S as STATUS_TIMEOUT_S
 from ddb.tools.local import local_cluster
 from ddb.tools.local.child import Child
 from ddb.tools.local.node_options import Tuning, flags_of
+from ddb.util import real_time as time
 from ddb.util.paths import expanded
 
 __all__ = ["Cluster", "Node"]

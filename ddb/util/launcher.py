@@ -14,8 +14,7 @@ import shutil
 import sys
 from typing import Final
 
-ROOT: Final = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-"""ddb.pyz, or the directory that holds the package. Links are not resolved, because an upgrade may change them."""
+from ddb.util.paths import ROOT
 
 SCRIPTS: Final = {"": "ddb", "node": "ddb-node", "registry": "ddb-registry"}
 

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import copy
+import pickle
 import threading
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -87,6 +89,74 @@ def test_a_task_may_release_what_another_one_holds(alone: Cluster, client: Clien
             assert not await db.count("ddb/")
 
     asyncio.run(work())
+
+
+@pytest.mark.parametrize("kind", ["lock", "write_lock", "election"])
+def test_a_holder_loses_its_lock_if_a_thread_that_failed_to_acquire_it_releases_it(client: Client, kind: str) -> None:
+    told = threading.Event()
+    lock = getattr(client, kind)("l", on_lost=told.set)
+    assert lock.acquire()
+    with ThreadPoolExecutor(1) as other:
+        assert other.submit(lambda: (lock.acquire(0), lock.held, lock.release())).result() == (False, True, None)
+        assert told.wait(HANG_S)
+        for _ in range(2):  # before and after the other thread gets the lock
+            assert lock.lost and not lock.held
+            with pytest.raises(errors.LockLost, match="Another thread"):
+                lock.check()
+            with pytest.raises(errors.BadRequest, match="not held"):
+                lock.guard
+            assert other.submit(lambda: lock.held or lock.acquire()).result()
+        lock.release()  # this is the same mistake, in the other direction
+        assert other.submit(lambda: lock.lost).result() and not lock.lost
+    with lock:
+        lock.check()
+
+
+def test_a_task_loses_its_lock_in_the_same_way(client: Client) -> None:
+    async def work() -> None:
+        async with aio.connect(client.servers) as db:
+            told = asyncio.Event()
+            lock = db.lock("l", on_lost=told.set)
+
+            async def careless() -> None:
+                assert not await lock.acquire(0)
+                if lock.held:
+                    await lock.release()
+
+            assert await lock.acquire()
+            await asyncio.create_task(careless())
+            assert lock.lost and await asyncio.wait_for(told.wait(), HANG_S)
+
+    asyncio.run(work())
+
+
+def test_a_lock_that_is_handed_over_is_not_lost_and_its_former_holder_may_help_the_next(client: Client) -> None:
+    told = threading.Event()
+    lock = client.lock("l", on_lost=told.set)
+    assert lock.acquire()
+    with ThreadPoolExecutor(1) as other:
+        assert not other.submit(lock.acquire, 0).result()  # a pool's thread may have served an unrelated contender
+        other.submit(lock.release).result()
+        assert not lock.lost and not lock.held
+        with pytest.raises(errors.LockLost):
+            lock.check()
+        assert other.submit(lock.acquire).result()
+        lock.check()
+        assert lock.held and client.put("k", 1, if_=lock.guard)
+        lock.release()
+    lock.check()
+    assert not told.is_set() and not client.count("ddb/")
+
+
+def test_pickling_a_client_or_a_recipe_says_what_to_pass_instead(client: Client) -> None:
+    others = (client.put, client.queue("q"), client.counter("c"), client.pipeline(), client.lease(60))
+    asynchronous = aio.connect(client.servers)
+    for thing in (client, *others, *(make(client) for make, _, _ in HOLDS.values()), asynchronous.lock("l")):
+        with pytest.raises(TypeError, match="call `connect` in that process"):
+            pickle.dumps(thing)
+    with ProcessPoolExecutor(1) as pool, pytest.raises(TypeError, match="its address"):
+        pool.submit(print, client).result()
+    assert copy.copy(client).servers == client.servers and copy.deepcopy(asynchronous).servers == asynchronous.servers
 
 
 def test_tasks_acquiring_a_blocking_lock_on_the_same_pool_thread_exclude_each_other(client: Client) -> None:

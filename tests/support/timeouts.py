@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 
 from ddb.client.transport import connections, failover, timeouts
 from ddb.client.transport.steps import Answer, Exchange, Steps
+from ddb.util import real_time
 from tests.support.fake_server import FakeServer
 
 if TYPE_CHECKING:
@@ -39,7 +40,7 @@ def each_request_takes(seconds: float, server: FakeServer, monkeypatch: pytest.M
     monkeypatch.setattr(failover.Call, "exchange", counting)
     monkeypatch.setattr(timeouts, "READ_ATTEMPT_S", HOUR_S)
     monkeypatch.setattr(timeouts, "PROBE_TIMEOUT_S", HOUR_S)
-    monkeypatch.setattr(time, "monotonic", lambda: began_at + seconds * answered)
+    monkeypatch.setattr(real_time, "monotonic", lambda: began_at + seconds * answered)
 
 
 def bytes_take(byte_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -53,4 +54,4 @@ def bytes_take(byte_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
 
     monkeypatch.setattr(connections, "RECEIVE_BYTES", 10)
     monkeypatch.setattr(connections.Link, "_receive", slowly)
-    monkeypatch.setattr(time, "monotonic", lambda: monotonic() + ahead_s)
+    monkeypatch.setattr(real_time, "monotonic", lambda: monotonic() + ahead_s)

@@ -4,6 +4,7 @@ Invariants:
 - Each acquisition has a `Hold` of its own, even if tasks share the object.
 - `release` ends the caller's own hold. If the caller has none, it ends another task's, unless that task is still inside
   its `async with` block.
+- A task whose hold another has released can find that out (`Holdable._deprived`).
 """
 
 from __future__ import annotations
@@ -43,6 +44,8 @@ class Hold:
     token: int
     lease: Lease | None
     owner: Owner = field(default_factory=Owner)
+    # The tasks that it has kept out, and whether each has since seen that `held` is true, and may take it for its own.
+    is_misled: weakref.WeakKeyDictionary[object, bool] = field(default_factory=weakref.WeakKeyDictionary)
 
     @property
     def lost(self) -> bool:
@@ -56,6 +59,10 @@ class Hold:
         return not self.lost and (self.lease is None or self.lease in self.lease._db._kept)
 
 
+def _is_true_of(holder: object, facts: weakref.WeakKeyDictionary[object, bool]) -> bool:
+    return holder is not None and facts.get(holder, False)  # None can't be weakly referenced
+
+
 class Holdable(Recipe):
     """The base of locks and barriers. Several tasks may share one such object, and each gets a `Hold` of its own."""
 
@@ -66,6 +73,9 @@ class Holdable(Recipe):
         # Maps a task that is running `on_lost` to the task that lost its hold. If the callback acquires the lock again,
         # it does so on that task's behalf.
         self._acts_for: dict[object, object] = {}
+        # The tasks whose hold another task has released, and whether that was a mistake. It was if that task was
+        # misled. Otherwise the hold was handed over, and the former holder may still help under a later one.
+        self._deprived: weakref.WeakKeyDictionary[object, bool] = weakref.WeakKeyDictionary()
 
     def _holder(self) -> object:
         """Return the task on whose behalf the current task acts, which is usually itself.
@@ -89,9 +99,14 @@ class Holdable(Recipe):
         """Return the current task's hold. If it has none, return another task's, because a helper task may be working
         under that one's lock."""
         holder = self._holder()
+        if self._is_released_by_mistake(holder):
+            return None
         return self._hold_of(holder) or min(
             self._holds, key=lambda hold: not share_thread(hold.holder, holder), default=None
         )
+
+    def _is_released_by_mistake(self, holder: object) -> bool:
+        return _is_true_of(holder, self._deprived)
 
     @property
     def _required_hold(self) -> Hold:
@@ -140,6 +155,7 @@ class Holdable(Recipe):
             if hold.lease is not None:
                 hold.lease._stands_for = {hold.key: hold.token}
             _all_holds[self.prefix, hold.token] = hold
+            self._start_afresh(hold.holder)
             self._holds = (*(other for other in self._holds if other is not lost), hold)
         return True
 
@@ -161,10 +177,19 @@ class Holdable(Recipe):
         if not holds:
             return None
         hold = min(holds, key=lambda hold: (not share_thread(hold.holder, holder), not has_ended(hold.holder)))
-        hold.holder = holder
+        former, hold.holder = hold.holder, holder
+        if not has_ended(former) and not share_thread(former, holder):
+            self._deprive(former, _is_true_of(holder, hold.is_misled) or self._is_released_by_mistake(holder))
         # Move it to the end, so that a concurrent `release` picks a different hold.
         self._holds = (*(other for other in self._holds if other is not hold), hold)
         return hold
+
+    def _deprive(self, holder: object, by_mistake: bool) -> None:
+        self._deprived[holder] = by_mistake
+
+    def _start_afresh(self, holder: object) -> None:
+        if holder in self._deprived:
+            del self._deprived[holder]
 
     def _begin_block(self) -> None:
         """Record that the current task has entered an `async with` block, so that no other task releases its hold."""
@@ -197,6 +222,7 @@ class Holdable(Recipe):
             # One atomic step. Otherwise `on_lost` could acquire the lock again in between, and nobody would release it.
             with self._state.lock:
                 hold = self._releasable(holder)
+                self._start_afresh(holder)
                 if hold is not None and (lease := hold.lease) is not None:
                     lease._stop_renewing()
                     self._forget(hold)

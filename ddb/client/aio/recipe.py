@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import time
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from typing import Any, ClassVar, Final, Self, TypeVar
 
@@ -27,6 +26,7 @@ from ddb.client.runtime.aio import (
 )
 from ddb.client.transport.timeouts import LOOK_S, SECONDS_MAX, Deadline
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost, Timeout
+from ddb.util import real_time as time
 from ddb.util.clock import now
 
 T = TypeVar("T")

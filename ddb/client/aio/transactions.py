@@ -17,7 +17,6 @@ import contextlib
 import logging
 import marshal
 import random
-import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
 
@@ -34,6 +33,7 @@ from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, Conflict, DdbError, OutcomeUnknown, TooLarge
 from ddb.protocol.phrases import TRY_AGAIN
 from ddb.state.queue_keys import PRIORITY
+from ddb.util import real_time as time
 from ddb.util.clock import now
 from ddb.util.plural import plural
 

@@ -15,7 +15,6 @@ from __future__ import annotations
 import copy
 import math
 import threading
-import time
 import weakref
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from dataclasses import dataclass
@@ -29,6 +28,7 @@ from ddb.client.runtime.aio import Closing, current_request, resume_after_fork, 
 from ddb.client.runtime.uwsgi import ADVICE
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest
+from ddb.util import real_time as time
 from ddb.util.clock import now
 
 PIN_S: Final = 1.0

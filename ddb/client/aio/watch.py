@@ -20,7 +20,6 @@ import contextlib
 import logging
 import random
 import sys
-import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, Final
@@ -35,6 +34,7 @@ from ddb.client.transport.routing import servers_for_watch, unverified_timeout_s
 from ddb.client.transport.steps import CLOSED, Failed, decoded, error_of
 from ddb.client.transport.timeouts import BACKOFF_FIRST_S, BACKOFF_MAX_S, FAR_S, PROBE_TIMEOUT_S, SECONDS_MAX, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, Internal, Unreachable
+from ddb.util import real_time as time
 
 _log = logging.getLogger("ddb.client")
 # A node gets this long to accept a watch. The time doubles whenever all nodes have failed, up to FIRST_REPLY_MAX_S.

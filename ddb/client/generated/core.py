@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import itertools
 import logging
-import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
@@ -35,6 +34,7 @@ from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.client.transport.timeouts import countdown, seconds
 from ddb.client.undo import GoesOn, Undo, pending
 from ddb.errors import BadRequest, DdbError
+from ddb.util import real_time as time
 from ddb.util.clock import now
 
 T = TypeVar("T")

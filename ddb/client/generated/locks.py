@@ -27,6 +27,7 @@ from __future__ import annotations
 
 import hashlib
 import itertools
+import logging
 from collections.abc import Iterator, Callable, Iterable
 from typing import Any, ClassVar, Final, Self, TypedDict, TypeVar, Unpack
 
@@ -49,6 +50,7 @@ from ddb.client.recipe_keys import (
 from ddb.client.requests import Condition
 from ddb.client.results import Item
 from ddb.client.runtime.threads import (
+    Background,
     interrupt_safe_exit,
     run_callback,
     this_task,
@@ -57,6 +59,7 @@ from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost, NotInTime
 
 T = TypeVar("T")
+_log = logging.getLogger("ddb.client")
 # The transaction that puts a contender's key also reads up to this many keys of the lock's holders and waiters. If
 # there are more, a separate scan reads them. The limit is small, because every node executes that transaction.
 SHORT_LINE: Final = 100
@@ -119,6 +122,9 @@ class Semaphore(Holdable):
             ) from None
         finally:
             self._waiting.pop(deadline, None)
+            if holder is not None and self._hold_of(holder) is None:
+                for hold in self._holds:
+                    hold.is_misled[holder] = False
 
     def _join(self, lease: Lease, deadline: Deadline, holder: object, lost: Hold | None) -> bool:
         """Put this contender's key with `lease`, and wait until it holds the lock. Returns False if the `deadline`
@@ -226,13 +232,15 @@ class Semaphore(Holdable):
     def held(self) -> bool:
         """Whether this object holds the lock and has not `lost` it."""
         hold = self._current_hold()
+        if hold is not None and hold.is_misled and (holder := self._holder()) in hold.is_misled:
+            hold.is_misled[holder] = True
         return hold is not None and not hold.lost
 
     @property
     def lost(self) -> bool:
         """Whether this object acquired the lock but may no longer hold it."""
         hold = self._current_hold()
-        return hold is not None and hold.lost
+        return self._is_released_by_mistake(self._holder()) if hold is None else hold.lost
 
     @property
     def lease(self) -> Lease:
@@ -253,7 +261,9 @@ class Semaphore(Holdable):
         return {"key": self.key, "exists": True}
 
     def check(self) -> None:
-        """Raise `LockLost` if the lock has been `lost`."""
+        """Raise `LockLost` if the lock has been `lost`, or if another thread has released the caller's hold."""
+        if self._holder() in self._deprived and self._current_hold() is None:
+            raise LockLost(f"Another thread or task has released the {self.kind} {self.name!r}.")
         if self.lost:
             raise LockLost(f"The {self.kind} {self.name!r} was lost; another client may now hold it.")
 
@@ -291,10 +301,20 @@ class Semaphore(Holdable):
         """Call the program's `on_lost` if the lock was held with `lease`. A waiter that loses its lease just gets a
         new one. The callback may acquire the lock again, on behalf of the thread that lost it."""
         hold = next((hold for hold in self._holds if hold.lease is lease), None)
-        if hold is not None and self._on_lost is not None:
-            self._acts_for[this_task()] = hold.holder
+        if hold is not None:
+            self._call_on_lost(hold.holder)
+
+    def _call_on_lost(self, holder: object) -> None:
+        if self._on_lost is not None:
+            self._acts_for[this_task()] = holder
             run_callback("on_lost", self._on_lost)
             del self._acts_for[this_task()]
+
+    def _deprive(self, holder: object, by_mistake: bool) -> None:
+        super()._deprive(holder, by_mistake)
+        if by_mistake:
+            _log.warning("A thread or task that did not hold %r has released it, so its holder has lost it.", self.name)
+            Background(lambda _: self._call_on_lost(holder), "ddb on_lost", cleans_up=True)
 
     def __repr__(self) -> str:
         state = self.token if self.held else "lost" if self.lost else "not held"

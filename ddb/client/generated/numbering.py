@@ -13,7 +13,6 @@ Invariants (docs/protocol-sessions.md, "Exactly once"):
 
 from __future__ import annotations
 
-import time
 import weakref
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -27,6 +26,7 @@ from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
 from ddb.errors import BadRequest, Overloaded, Unreachable
 from ddb.protocol.operations import OPERATIONS, Retry
+from ddb.util import real_time as time
 from ddb.util.clock import now
 
 # The cluster keeps this many of a session's latest replies. So a write waits if its sequence number would be this far

@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import logging
 import math
-import time
 import weakref
 from typing import Final
 
@@ -23,6 +22,7 @@ from ddb.client.transport.availability import PROBE, is_outage
 from ddb.client.transport.routing import SWITCH_ROUND_TRIPS
 from ddb.client.transport.timeouts import FAR_S, brief_s
 from ddb.errors import DdbError
+from ddb.util import real_time as time
 
 _log = logging.getLogger("ddb.client")
 LOOK_EVERY_S: Final = 0.5

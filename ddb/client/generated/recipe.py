@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import time
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, ClassVar, Final, Self, TypeVar
 
@@ -30,6 +29,7 @@ from ddb.client.runtime.threads import (
 )
 from ddb.client.transport.timeouts import LOOK_S, SECONDS_MAX, Deadline
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost, Timeout
+from ddb.util import real_time as time
 from ddb.util.clock import now
 
 T = TypeVar("T")

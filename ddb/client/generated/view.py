@@ -18,7 +18,6 @@ from __future__ import annotations
 import copy
 import math
 import threading
-import time
 import weakref
 from collections.abc import Callable, ItemsView, Iterator, Mapping, ValuesView
 from dataclasses import dataclass
@@ -32,6 +31,7 @@ from ddb.client.runtime.threads import Closing, current_request, resume_after_fo
 from ddb.client.runtime.uwsgi import ADVICE
 from ddb.client.transport.timeouts import Deadline
 from ddb.errors import BadRequest
+from ddb.util import real_time as time
 from ddb.util.clock import now
 
 PIN_S: Final = 1.0

@@ -17,7 +17,6 @@ import contextlib
 import logging
 import math
 import random
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -33,6 +32,7 @@ from ddb.client.transport.timeouts import BACKOFF_MAX_S, LOOK_S, brief_s, countd
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge, Unauthorized, Unreachable
 from ddb.state.commands import SCAN_BYTES_MAX, SCAN_LIMIT_MAX
+from ddb.util import real_time as time
 from ddb.util.clock import now
 
 _log = logging.getLogger("ddb.client")

@@ -145,6 +145,8 @@ class _Writer:
         kind: Any = type(value)
         if kind in _SCALARS:
             return value
+        if kind is not dict and kind is not list:
+            kind = _real(kind)
         if self._mutables is not None and (kind is dict or kind is list or _is_mutable(kind)):
             if id(value) in self._mutables:
                 raise NotStorable(
@@ -231,6 +233,11 @@ class _Writer:
 DEFINED_AGAIN: Final = "for example when a notebook cell runs again, call `db.replicated` again with the new class."
 
 
+def _real(kind: type) -> type:
+    """`kind`, or the class for which it stands while a test has frozen the time with freezegun."""
+    return kind.__bases__[0] if kind.__module__ == "freezegun.api" else kind
+
+
 def _write_datetime(value: datetime) -> list[Any]:
     zone: Any = value.tzinfo
     if type(zone).__name__ == "TzInfo" and type(zone).__module__.startswith("pydantic_core"):
@@ -249,8 +256,8 @@ def _write_datetime(value: datetime) -> list[Any]:
 
 _WRITERS: Final[dict[type, Callable[[Any], Any]]] = {
     bytes: lambda value: base64.b64encode(value).decode(),
-    datetime: _write_datetime,
-    date: date.isoformat,
+    _real(datetime): _write_datetime,
+    _real(date): date.isoformat,
     timedelta: lambda value: [value.days, value.seconds, value.microseconds],
     Decimal: str,
     UUID: str,

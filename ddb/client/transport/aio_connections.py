@@ -22,10 +22,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import math
 import random
 import socket
-import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -36,7 +36,7 @@ from ddb.client.runtime.owner import Owner
 from ddb.client.transport.abandoned_writes import outwait_interrupted
 from ddb.client.transport.availability import PROBE
 from ddb.client.transport.connecting import FIRST_POLL_SHARE, ChosenServer, ConnectAttempt, reason_of
-from ddb.client.transport.connections import REPLY_BYTES_MAX, ready
+from ddb.client.transport.connections import NOT_PICKLED, REPLY_BYTES_MAX, ready
 from ddb.client.transport.deadlines import Expiry
 from ddb.client.transport.dns import LOOK_UP_LATE, Target, looking_up, numeric
 from ddb.client.transport.failover import Call
@@ -50,6 +50,7 @@ from ddb.net.aio_reads import SharedBufferProtocol
 from ddb.net.unix_socket import short_name
 from ddb.protocol.operations import HEARTBEAT, properties
 from ddb.security.credentials import Credentials
+from ddb.util import real_time as time
 
 T = TypeVar("T")
 # The most connections that a client uses to one server. Further calls share them.
@@ -417,6 +418,12 @@ class Connections:
         self._owner = Owner()
         self._slots = asyncio.Semaphore(UNDER_WAY_MAX)
         self._served = 0
+
+    def __reduce__(self) -> str:
+        raise TypeError(NOT_PICKLED)
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> Connections:  # the default would call `__reduce__`
+        return Connections(copy.deepcopy(self.cluster, memo), self.timeout_s)
 
     async def call(
         self, request: Mapping[str, Any], at: str | None, timeout_s: float | None, repeat: bool = False

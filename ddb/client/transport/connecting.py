@@ -5,13 +5,13 @@ from __future__ import annotations
 
 import os
 import sys
-import time
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from ddb.client.transport.dns import Target
 from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import LATE, Failed, unconnected
+from ddb.util import real_time as time
 
 FIRST_POLL_SHARE: Final = 0.75
 """A client waits for input in two parts: this share of the timeout, and then the rest. The client's own process may be

@@ -22,7 +22,6 @@ import math
 import random
 import select
 import socket
-import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -40,6 +39,7 @@ from ddb.client.transport.timeouts import seconds
 from ddb.errors import DdbError
 from ddb.net.unix_socket import short_name
 from ddb.protocol.operations import HEARTBEAT
+from ddb.util import real_time as time
 
 if TYPE_CHECKING:
     from ddb.client.transport.tls import Encryption
@@ -49,6 +49,10 @@ REPLY_BYTES_MAX: Final = 1 << 30
 # The most idle connections that are kept open to one server. Any further one is closed after its call.
 IDLE_MAX: Final = 16
 RECEIVE_BYTES: Final = 1 << 16
+NOT_PICKLED: Final = (
+    "A ddb client, or a lock, queue or other object made from one, can't be pickled or sent to another process. Pass "
+    "its address (`db.servers`) and the object's name instead, and call `connect` in that process."
+)
 
 
 class Link:
@@ -302,6 +306,9 @@ class Connections:
         self.idle: dict[str, list[Link]] = {}
         self._rng = random.Random()
         renewed_after_fork.add(self)
+
+    def __reduce__(self) -> str:
+        raise TypeError(NOT_PICKLED)  # a recipe, a lease or a pipeline reaches this through its client
 
     def call(
         self, request: Mapping[str, Any], at: str | None, timeout_s: float | None, repeat: bool = False

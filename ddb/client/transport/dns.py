@@ -17,12 +17,12 @@ import os
 import socket
 import sys
 import threading
-import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from ddb import wire
 from ddb.client.runtime import uwsgi
+from ddb.util import real_time as time
 
 if TYPE_CHECKING:
     from concurrent.futures import Future

@@ -9,8 +9,9 @@ from __future__ import annotations
 import contextlib
 import socket
 import ssl
-import time
 from typing import Final
+
+from ddb.util import real_time as time
 
 RECORD_BYTES: Final = 1 << 14  # the largest TLS record (RFC 8446 §5.1)
 

@@ -19,7 +19,6 @@ import signal
 import subprocess
 import sys
 import sysconfig
-import time
 import weakref
 from dataclasses import dataclass, field
 from importlib.machinery import PathFinder
@@ -30,6 +29,7 @@ from ddb.errors import StartupError
 from ddb.process import own_code, parent
 from ddb.protocol.phrases import LISTENING_ON
 from ddb.tracing.faults import FILE as FAULTS_VARIABLE
+from ddb.util import real_time as time
 
 FAULTS: Final = "faults"
 """The name of the file, next to the logs, to which nodes append the faults that a user requests on the dashboard."""

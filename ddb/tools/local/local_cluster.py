@@ -12,7 +12,6 @@ import contextlib
 import fcntl
 import os
 import re
-import time
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +26,7 @@ from ddb.security.joining import AUTHORITY, hosts_of, is_exposed
 from ddb.tools.admin import cluster_status
 from ddb.tools.local.child import FAULTS, STOP_TIMEOUT_S, Child, server_command
 from ddb.tools.local.ports import choose_ports, hold_port
+from ddb.util import real_time as time
 from ddb.util.plural import plural
 
 NODES: Final = 3

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import json
 import socket
-import time
 from collections.abc import Callable, Sequence
 from typing import Any
 from unittest import mock
@@ -23,6 +22,7 @@ from ddb.client.transport.steps import Answer, Exchange, Failed
 from ddb.protocol.operations import HEARTBEAT
 from ddb.tools.sim.host import Host, SimLoop
 from ddb.tools.sim.server import Listener
+from ddb.util import real_time
 from tests.support.scripted_servers import GET, LOST, PUT, A, B, C, World, knowing, no, ok
 from tests.support.simulated_tests import play_alone
 
@@ -63,7 +63,7 @@ def with_threads(script: Script) -> tuple[Answer, float, bytes]:
     with (
         near,
         far,
-        mock.patch.object(time, "monotonic", lambda: now),
+        mock.patch.object(real_time, "monotonic", lambda: now),
         mock.patch.object(connections, "_dial", lambda *_: (near, None)),
         mock.patch.object(connections.Link, "_readable", readable),
     ):
@@ -209,7 +209,7 @@ def test_an_unreachable_advertised_address_does_not_penalize_a_tunnel_to_the_sam
 def test_a_timeout_invalidates_older_connections_to_the_same_address() -> None:
     """Behind a balancer, each of them may lead to the frozen node."""
     cluster = knowing(A)
-    with mock.patch.object(time, "monotonic", side_effect=[99.0, 101.0]):
+    with mock.patch.object(real_time, "monotonic", side_effect=[99.0, 101.0]):
         older, newer = ChosenServer(cluster, A), ChosenServer(cluster, A)
     cluster.missed(A, 100.0, late=True)
     assert older.has_failed and not newer.has_failed

@@ -16,6 +16,7 @@ import ddb.testing
 from ddb.security.credentials import Credentials, new_token
 from ddb.tools.cli import main
 from ddb.tools.cli.arguments import COMMANDS, TIMEOUT_S, find
+from ddb.util import real_time
 from tests.support.harness import wait
 from tests.support.names.sitecustomize import resolver
 from tests.support.processes import Forked
@@ -124,7 +125,8 @@ def pauses(monkeypatch):
     """A clock that moves only in `time.sleep`, which takes no real time. Returns the list of the pauses."""
     slept, began_at = [], time.monotonic()
     monkeypatch.setattr(time, "sleep", slept.append)
-    monkeypatch.setattr(time, "monotonic", lambda: began_at + sum(slept))
+    for module in (time, real_time):
+        monkeypatch.setattr(module, "monotonic", lambda: began_at + sum(slept))
     return slept
 
 

@@ -2,12 +2,12 @@
 
 import asyncio
 import socket
-import time
 
 import pytest
 
 from ddb import aio
 from ddb.client.transport import aio_connections
+from ddb.util import real_time
 from tests.support.simulated import SimulatedPrograms
 
 
@@ -105,5 +105,5 @@ def test_an_error_that_asyncio_would_log_fails_the_test():
 
 def test_the_real_time_and_socket_modules_are_restored_after_a_simulation():
     with SimulatedPrograms(1):
-        assert aio_connections.time is not time
-    assert (aio_connections.time, aio_connections.socket) == (time, socket)
+        assert aio_connections.time is not real_time
+    assert (aio_connections.time, aio_connections.socket) == (real_time, socket)
