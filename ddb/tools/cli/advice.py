@@ -15,12 +15,12 @@ def command_line(args: argparse.Namespace, command: str, words: Sequence[str], o
     """The shell's line for `ddb COMMAND`, in a message of the command that had `args`."""
     flags = [*options, *_connection(args)]
     rest = [*flags, "--", *words] if any(word.startswith("-") for word in words) else [*words, *flags]
-    return safe_command(sys.stderr, " ".join(["ddb", command, *map(_quoted, rest)]))
+    return safe_command(sys.stderr, " ".join(["ddb", command, *map(quoted, rest)]))
 
 
 def program(args: argparse.Namespace) -> str:
     """The start of such a line, up to COMMAND."""
-    return " ".join(["ddb", *map(_quoted, _connection(args))])
+    return " ".join(["ddb", *map(quoted, _connection(args))])
 
 
 def _connection(args: argparse.Namespace) -> list[str]:
@@ -36,6 +36,7 @@ def option(flag: str, value: str | None) -> list[str]:
     return [f"{flag}={value}"] if value[0] in "-=" else [flag, value]  # ddb would take a word like -h for an option
 
 
-def _quoted(word: str) -> str:
-    quoted = shlex.quote(word)
-    return f"'{word}'" if quoted.startswith("=") else quoted  # zsh expands a word that begins with =
+def quoted(word: str) -> str:
+    """`word`, quoted for a shell if necessary."""
+    text = shlex.quote(word)
+    return f"'{word}'" if text.startswith("=") else text  # zsh expands a word that begins with =

@@ -32,6 +32,7 @@ TIMEOUT_S: Final = 5.0
 UNREACHABLE_S: Final = 1.0  # without --timeout, a command gives up after this long if it reaches no node
 DEFAULT_SERVER: Final = f"127.0.0.1:{NODE_PORT}"
 NO_DISCOVER_VARIABLE: Final = "DDB_NO_DISCOVER"
+OPTION: Final = r"--?[A-Za-z]"  # how an option begins
 
 
 class Argument:
@@ -395,12 +396,12 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
         pasted = re.match(r"-?[‐-―−]-?([a-z][a-z-]*)", word)
         if pasted and command.option(f"--{pasted[1]}"):
             raise UsageError(f"Write --{pasted[1]} with two plain dashes. {_dashes(command, word)}")
-        if not re.match(r"--?[A-Za-z]", word):
+        if not re.match(OPTION, word):
             if not given:
                 _refuse_foreign_subcommand(command, word)
             given.append(word)
             continue
-        flag, equals, text = _parts(command, word)
+        flag, equals, text = option_parts(command, word)
         option = command.option(flag)
         if option is None and " " in word:  # a word with a space is no option, but a value that begins with a dash
             given.append(word)
@@ -432,7 +433,7 @@ def parse(command: Command, words: Iterable[str]) -> argparse.Namespace:
     return args
 
 
-def _parts(command: Command, word: str) -> tuple[str, str, str]:
+def option_parts(command: Command, word: str) -> tuple[str, str, str]:
     """Split an option into its flag, "=" and its value: `--limit=5` gives ("--limit", "=", "5"), and `-ojson` gives
     ("-o", "=", "json"). If no value is attached, the last two are empty."""
     short = command.option(word[:2])
@@ -463,10 +464,8 @@ def _hint(command: Command, word: str, *more: str) -> str:
     """The advice for a `word` that `command` can't take, if it is a habit from another tool."""
     from ddb.protocol import hints  # imported here because it is needed only after a mistake
 
-    # A single letter may be short for one of the command's own options, as in `del -a`. It may also belong to
-    # the program that the command runs, as in `lock a mkdir -p b`.
+    # A single letter may be short for one of the command's own options, as in `del -a`.
     is_own = any(one.flags[-1].startswith(f"-{word}") for one in command.options)
-    is_own |= len(word) == 2 and any(" -- " in example for example in command.examples)
     is_common = command.online and word.startswith("-") and not is_own
     if hints.for_arguments("cli", command.name, [word]):
         return hints.for_arguments("cli", command.name, [word, *more])

@@ -24,7 +24,7 @@ from ddb.client.requests import given
 from ddb.client.results import Event
 from ddb.client.values import to_wire
 from ddb.errors import Compacted, DdbError
-from ddb.tools.cli import calls
+from ddb.tools.cli import calls, wrapping
 from ddb.tools.cli.arguments import PREFIX, Argument, command, positive, revision, utf8
 from ddb.tools.cli.console import (
     ERROR,
@@ -116,9 +116,14 @@ def _run(program: Sequence[str], message: dict[str, Any]) -> bool:
     line = wire.encode(message) + b"\n"
     sys.stdout.flush()
     try:
-        done = subprocess.run(program, input=line, env={**os.environ, **variables(message)}, check=False)
+        done = wrapping.start(program, stdin=subprocess.PIPE, env={**os.environ, **variables(message)})
     except OSError as error:
         raise UsageError(f"{program[0]} can't be run: {error.strerror}.") from None
+    with done:
+        try:
+            done.communicate(line)
+        finally:
+            done.kill()  # after Ctrl-C
     if done.returncode:
         complain(f"{program[0]} failed with exit code {done.returncode} at revision {message['rev']}.")
     return done.returncode == 0

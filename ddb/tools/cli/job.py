@@ -22,16 +22,19 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from ddb.client.generated.locks import Lock
-from ddb.client.generated.queues import Task
 from ddb.client.job_endings import ENDING
 from ddb.errors import DdbError
 from ddb.process import own_code
+from ddb.tools.cli import wrapping
 from ddb.tools.cli.console import ERROR, complain
 from ddb.tools.cli.job_guard import MARK, READY, kill_job, living, own_group
 from ddb.util.clock import now
+
+if TYPE_CHECKING:
+    from ddb.client.generated.queues import Task
 
 NOT_EXECUTABLE, NOT_THERE, OF_SIGNAL = 126, 127, 128  # the exit codes that POSIX shells use
 KILLED: Final = OF_SIGNAL + signal.SIGKILL
@@ -109,10 +112,10 @@ class Job:
         self, env: Mapping[str, str], stdin: int | None, stderr: int | None, pipe: int
     ) -> subprocess.Popen[bytes]:
         def tell_guard() -> None:  # runs in the child between fork and exec, so COMMAND never runs unguarded
-            os.write(pipe, b"%d %d %d" % (os.getpid(), os.getsid(0), self._group))
+            os.write(pipe, b"%d %d %d " % (os.getpid(), os.getsid(0), self._group))
 
         try:
-            return subprocess.Popen(
+            return wrapping.start(
                 self._words,
                 stdin=stdin,
                 stderr=stderr,

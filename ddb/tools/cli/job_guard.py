@@ -9,16 +9,13 @@ same session that have the variable MARK in their environment. macOS hides the e
 /bin/sh. So without /proc, the orphans in ddb's process group count as well, if ddb has that group to itself. A daemon
 has left both its parent and its session, so it is not part of the job.
 
-ddb sends the guard this file's source, so it must import nothing else of ddb.
+ddb sends the guard this file's source, so it must import nothing else of ddb. Every job waits for the guard to
+start, so it also avoids `signal` and `contextlib`, which would add half to that time.
 """
 
-from __future__ import annotations
-
-import contextlib
+import _signal as signal  # type: ignore[import-not-found]
 import os
-import signal
 import sys
-from collections.abc import Iterator
 
 READY = b"ready"
 MARK = "DDB_GUARD"
@@ -32,9 +29,11 @@ def main() -> None:
         signal.signal(number, signal.SIG_IGN)
     os.write(sys.stdout.fileno(), READY)
     if ids := sys.stdin.buffer.read():
-        pid, session, group = map(int, ids.split())
-        with contextlib.suppress(OSError):
+        pid, session, group = map(int, ids.split()[-3:])  # a script without `#!` starts at the second attempt
+        try:
             kill_job(pid, session, os.getpid(), group)
+        except OSError:
+            return
 
 
 def own_group() -> int:
@@ -78,7 +77,7 @@ def living(known: set[int], session: int, guard: int, group: int) -> set[int]:
 
 
 def _relatives(found: set[int], session: int, guard: int, group: int) -> set[int]:
-    listed = list(_processes())
+    listed = _processes()
     members = {one for one, _, leader in listed if group and leader == group}
     orphans = {one for one, parent, _ in listed if one in members and one != group and parent not in members}
     related = {one for one, parent, leader in listed if parent in found or leader in found}
@@ -95,14 +94,12 @@ def _send(pid: int, number: int) -> bool:
     return True
 
 
-def _processes() -> Iterator[tuple[int, ...]]:
-    """Yield the process id, the parent's id and the process group of every process."""
+def _processes() -> list[tuple[int, ...]]:
+    """The process id, the parent's id and the process group of every process."""
     if not _has_proc():
-        yield from (tuple(map(int, words)) for words in _ps("-o", "ppid=", "-o", "pgid="))
-        return
-    for name in filter(str.isdigit, os.listdir("/proc")):
-        if fields := _stat(int(name)):
-            yield int(name), int(fields[1]), int(fields[2])
+        return [tuple(map(int, words)) for words in _ps("-o", "ppid=", "-o", "pgid=")]
+    pids = map(int, filter(str.isdigit, os.listdir("/proc")))
+    return [(pid, int(fields[1]), int(fields[2])) for pid in pids if (fields := _stat(pid))]
 
 
 def _has_proc() -> bool:
@@ -142,9 +139,10 @@ def _marked(pids: set[int], guard: int) -> set[int]:
 
 
 def _is_in(pid: int, session: int) -> bool:
-    with contextlib.suppress(OSError):  # the process may have ended meanwhile
+    try:
         return os.getsid(pid) == session
-    return False
+    except OSError:  # the process may have ended meanwhile
+        return False
 
 
 def _read(path: str) -> bytes:

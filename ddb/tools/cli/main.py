@@ -72,6 +72,8 @@ _PIPELINE_ADVICE: Final = r"`timeout_s` \([^)]*\) covers the whole pipeline[^.]*
 SHORT: Final = ("status", "members", "ping", "history", "diff", "user", "invite", "completion")
 """These commands and the `bare` ones end soon, so they save the time that it takes to keep a copy of ddb's code."""
 
+WRAPPERS: Final = ("lock", "elect", "once", "queue")  # the commands that take another program's command line
+
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run the command line `argv` (the process's own when None) and return the exit code."""
@@ -118,7 +120,7 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
     `timeout_s` is its --timeout. It catches no error of the command: `guarded` turns them into messages.
     """
     name, words = split(argv)
-    if name == "help":
+    if is_help_command := name == "help":
         name, words = split([*words, "--help"])
     own = words[: words.index("--")] if "--" in words else words
     wants_help = "--help" in own or "-h" in own
@@ -130,25 +132,47 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
         return USAGE
     if name not in COMMANDS:
         raise UsageError(f"There is no command {name!r}. {_instead_of(name, argv)}")
+    if name in WRAPPERS:
+        _keep_code()  # before the client is imported, which would make a copy of its own
     one = find(name)
     if not runs_here(name):  # the placeholder reports that the command needs Unix, before any parsing
         return one.run(None, argparse.Namespace())
+    warning: Sequence[str] = ()
+    if name in WRAPPERS and not is_help_command:
+        from ddb.tools.cli.wrapping import ambiguity
+
+        warning, is_refused = ambiguity(one, words)
+        if is_refused:
+            complain(*warning)
+            return USAGE
     if wants_help:
         from ddb.tools.cli import help_text
 
         say_verbatim(help_text.explain(one, own))
         return OK
-    args = parse(one, words)
+    try:
+        args = parse(one, words)
+    except UsageError as error:
+        complain(error.message, *warning)
+        return USAGE
+    if name == "once":  # it prints nothing unless it runs the job, because cron mails all output
+        args.warning = warning
+    elif warning:
+        complain(*warning)
     if not one.bare and name not in SHORT:
-        from ddb.process import own_code
-
-        own_code.keep()
+        _keep_code()
     if not one.online:
         return one.run(None, args)
     # The credentials and --no-discover are put into the environment. So they also apply to the commands within `ddb
     # shell`, and to a script that `ddb lock` runs.
     with using(args.credentials), contextlib.nullcontext() if args.discover else switched_on(NO_DISCOVER_VARIABLE):
         return _run_online(one, args, client, timeout_s)
+
+
+def _keep_code() -> None:
+    from ddb.process import own_code
+
+    own_code.keep()
 
 
 def _instead_of(name: str, argv: Sequence[str]) -> str:
