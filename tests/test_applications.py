@@ -18,7 +18,7 @@ from tests.support.missing_packages import needs
 from tests.support.parallel import in_parallel
 from tests.support.processes import DDB, environment
 
-_, MAILER, SEND_BY_SUBPROCESS, REPORTS = (program for _, program in blocks(PAGE, "py"))
+_, MAILER, SEND_BY_SUBPROCESS, _, REPORTS = (program for _, program in blocks(PAGE, "py"))
 UVICORN = ("-m", *re.findall(r"`(uvicorn mailer.*?)`", PAGE)[0].split())
 
 pytestmark = [pytest.mark.slow, needs("apscheduler", "fastapi", "gunicorn", "uvicorn_worker")]

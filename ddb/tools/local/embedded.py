@@ -14,7 +14,6 @@ import contextlib
 import os
 import socket
 import sys
-import time
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Final, Self, TypeVar, Unpack
@@ -26,10 +25,16 @@ from ddb.net.addresses import addresses_at
 from ddb.process import parent
 from ddb.tools.local.child import POLL_S, STOP_TIMEOUT_S, Child, server_command
 from ddb.tools.local.node_options import Tuning, flags_of
+from ddb.util import real_time as time
 from ddb.util.system import IS_UNIX, NEEDS_UNIX
 
 LOG: Final = "ddb.log"
 LAST_ADDRESS: Final = "ddb.address"  # the file that says where the node last listened
+IN_USE: Final = (
+    "The data directory {} is in use by another process. Connect to that server at {}, or choose another directory. "
+    "If a reloader or several workers run this code, start the node only if $DDB_SERVER is unset, and store its "
+    "`address` there. `ddb.connect()` then finds it."
+)
 NOTICE_S: Final = 1.0  # the longest that a node takes to notice that its parent program has ended
 
 P = TypeVar("P", bound="_ServerProcess")
@@ -294,6 +299,8 @@ def _wait_for_directory(directory: Path, main_file: str, deadline: float) -> Non
             waited_s = time.monotonic() - began_at
             may_wait = "in_use" in error.fields and time.monotonic() < deadline and waited_s < NOTICE_S + parent.LEAVE_S
             if not may_wait or (waited_s > NOTICE_S and _accepts_clients(directory)):
+                if "in_use" in error.fields and (address := _last_address(directory)) and _accepts_clients(directory):
+                    raise StartupError(IN_USE.format(directory, wire.format_address(*address)), in_use=True) from None
                 raise
             time.sleep(POLL_S)
         else:
