@@ -1,4 +1,4 @@
-"""The part `command` of the comparison: the time of one `ddb put`, from the start of its process to its end.
+"""The part `command` of the comparison: the time of a short program, from the start of its process to its end.
 
 Python runs with -S, because the time that `site` takes depends on the packages that are installed.
 """
@@ -23,6 +23,7 @@ RUNS_PER_S = 4  # of each command, for each second of each round
 PYTHON = (sys.executable, "-S")
 BARE = '`python -S -c "import socket, json"`'
 PUT = ("put", "k0000000", "value")
+GET = "import ddb; ddb.connect({!r}).get('k0000000')"
 
 
 def names() -> list[str]:
@@ -58,15 +59,19 @@ def table_of(times_s: Mapping[str, float]) -> str:
 
 
 def _timers(programs: Programs, cluster: Cluster) -> dict[str, Callable[[], float]]:
-    """By its title, a function that times a command that puts a key at the leader of `cluster`."""
+    """By its title, a function that times a command at the leader of `cluster`."""
     leader = cluster.await_leader()
     if not isinstance(cluster, ddb.Cluster):
         return {"`etcdctl put`": partial(programs.time_s, ["etcdctl", "--endpoints", leader.address, *PUT])}
     programs.run([sys.executable, cluster.checkout / "bin" / "build"])
     archive = (programs.directory / "ddb.pyz").rename(programs.directory / f"{cluster.directory.name}.pyz")
     put = (*PUT, "--server", leader.address)
+    get = [*PYTHON, "-c", GET.format(leader.address)]
+    lock = [*PYTHON, "-m", "ddb", "lock", "a", "--server", leader.address, "--", "true"]
     whose = "" if cluster.title == ddb.Cluster.title else f", {cluster.title}"
     return {
         f"`python -S -m ddb put`{whose}": partial(programs.time_s, [*PYTHON, "-m", "ddb", *put], cluster.checkout),
         f"`python -S ddb.pyz put`{whose}": partial(programs.time_s, [*PYTHON, archive, *put]),
+        f"`ddb.connect().get(…)`{whose}": partial(programs.time_s, get, cluster.checkout),
+        f"`python -S -m ddb lock a -- true`{whose}": partial(programs.time_s, lock, cluster.checkout),
     }

@@ -114,7 +114,8 @@ def test_bulk_writes_are_compared_by_speed() -> None:
 def test_the_command_benchmark_times_each_installed_cli(tmp_path: Path) -> None:
     has_etcd = bool(shutil.which("etcd") and shutil.which("etcdctl"))
     rows = measured(tmp_path, "command", "ddb,etcd" if has_etcd else "ddb")
-    titles = ["`python -S -m ddb put`", "`python -S ddb.pyz put`", *["`etcdctl put`"] * has_etcd, command.BARE]
+    titles = ["`python -S -m ddb put`", "`python -S ddb.pyz put`", "`ddb.connect().get(…)`"]
+    titles += ["`python -S -m ddb lock a -- true`", *["`etcdctl put`"] * has_etcd, command.BARE]
     assert list(rows)[1:] == titles and all(number(rows[title][0]) > 0 for title in titles)
 
 
