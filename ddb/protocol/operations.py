@@ -272,10 +272,10 @@ _CLUSTER: Final = {
     "upgrade": _administer().described("Enable this version's features and lock out older versions."),
 }
 _LIVE_PAGE: Final = {
-    "trace": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True, takes_user=True).described(
-        "Stream all members' messages and actions until you disconnect.", "rev? after? revs?"
-    ),
-    "health": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True).described(
+    "trace": _query(
+        Who.ADMINISTRATORS, Retry.NEVER, between_members=True, takes_user=True, without_leader=True
+    ).described("Stream all members' messages and actions until you disconnect.", "rev? after? revs?"),
+    "health": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True, without_leader=True).described(
         "Show a member's latencies, disk and memory over the last hour.", "NAME? timeline?"
     ),
     "fault": _query(Who.ADMINISTRATORS, Retry.NEVER, between_members=True).described(

@@ -6,6 +6,8 @@ Rights are checked against the state from which a request is answered, or to whi
 - A read is checked when it is answered (replica/reads.py). A node that lags may not know yet that a right was revoked,
   but then its data is also from before the revocation. A watch is checked again whenever the rights of any user change.
 - An administrator's request is checked once this node has applied all writes that were acknowledged before it.
+- Monitoring (`status`, `metrics`, `health` and `trace`) must work during an outage, so it is checked against the local
+  state. It reveals no keys or values.
 
 A node that has restarted applies its log only when there is a leader. Until then, it can't authenticate users whom the
 unapplied entries add, change or remove. It tells such clients only that it runs and has no leader, which anybody can

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import http.client
 import json
+from contextlib import closing
 from pathlib import Path
 from subprocess import CompletedProcess
+from typing import Any
 
 import pytest
 
@@ -30,6 +32,11 @@ def test_a_leaderless_secured_node_tells_unverified_users_only_that_it_is_runnin
                 return response.status, response.read().decode()
             finally:
                 connection.close()
+
+        def health(token: str) -> dict[str, Any]:
+            with closing(http.client.HTTPSConnection(node.address, context=context, timeout=30)) as connection:
+                connection.request("POST", "/rpc", '{"op":"health"}', {"Authorization": f"Bearer {token}"})
+                return json.load(connection.getresponse())
 
         def add(name: str) -> None:
             db.call({"op": "user_add", "name": name, "hash": hash_token(name), "allow": {"": "admin"}})
@@ -56,6 +63,7 @@ def test_a_leaderless_secured_node_tells_unverified_users_only_that_it_is_runnin
         cluster.wait_ready(30)
         for name in ("saved", "removed", "limited"):
             add(name)
+        db.call({"op": "user_add", "name": "app", "hash": hash_token("app"), "allow": {"": "rw"}})
         cluster.wait_equal()
         assert node.ask(30, op="snapshot", timeout=30)["ok"]
         add("new")
@@ -67,8 +75,10 @@ def test_a_leaderless_secured_node_tells_unverified_users_only_that_it_is_runnin
         assert status == 200 and LEADERLESS_METRICS in metrics and "ddb_keys" in metrics
         assert get("/kv/secret?read=stale", "saved") == (200, "hidden")
         assert get("/metrics")[0] == 401
+        assert health("saved")["samples"] and health("app")["error"] == "forbidden"
         for token in ("new", "removed", "limited", "nobody"):
             assert get("/metrics", token) == (200, LEADERLESS_METRICS)
+            assert health(token)["unchecked"] and json.loads(get("/trace", token)[1])["unchecked"]
             status, body = get("/status", token)
             assert status == 503 and f"{node.address} is running but has no leader" in json.loads(body)["message"]
             assert json.loads(get("/kv/secret?read=stale&timeout=0.05", token)[1])["error"] == "no_leader"

@@ -34,7 +34,8 @@ def test_the_declared_properties_of_each_operation_are_consistent(op: str) -> No
     assert is_write or operation.retry is not Retry.IN_SESSION
     assert not (is_write and operation.between_members), "writes go to the leader in batches"
     assert operation.takes_user or operation.who not in (Who.BY_KEYS, Who.OWNER), "only its handler can check that"
-    assert not (operation.without_leader and operation.who is Who.ADMINISTRATORS), "the right may have been taken away"
+    if operation.without_leader and operation.who is Who.ADMINISTRATORS:
+        assert op in ("health", "trace"), "the right may have been taken away, so only monitoring may skip the leader"
 
 
 @pytest.mark.parametrize("op", OPERATIONS)
