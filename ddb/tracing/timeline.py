@@ -50,11 +50,13 @@ class Entry:
     text: str
     details: list[str] = field(default_factory=list)
     is_start_known: bool = True
+    is_leaderless: bool = False  # the cluster, or the member that the text names, had no leader throughout
 
     def encoded(self, offset_ms: float) -> dict[str, Any]:
         until = None if self.until == inf else round(1000 * self.until + offset_ms)
         at = round(1000 * self.at + offset_ms)
-        return {"at": at, "until": until, "kind": self.kind, "text": self.text, "details": self.details}
+        words = {"text": self.text, "details": self.details}
+        return {"at": at, "until": until, "kind": self.kind, "leaderless": self.is_leaderless, **words}
 
 
 @dataclass
@@ -98,6 +100,7 @@ def timeline(
     gaps = []
     for old, new in pairwise([[], *_terms(events)]):
         if gap := _gap_between(old, new) if old else _first_gap(new, events, offset_ms):
+            gap.is_leaderless = True
             absences = _absorb(gap, absences, members)
             if gap.kind == "outage":
                 gap.details += _missing_voters(gap, events)
@@ -260,7 +263,8 @@ def _ongoing(absence: Absence, own_id: str, members: Collection[str], now: float
     details = []
     if clue := _first(reversed(absence.events), "no_majority"):
         details = [f"It gets no response from {clue.detail}. Either the cluster is down, or {name} is cut off."]
-    return Entry(absence.at, inf, "absence", f"{name} has had no leader for {duration(now - absence.at)}", details)
+    text = f"{name} has had no leader for {duration(now - absence.at)}"
+    return Entry(absence.at, inf, "absence", text, details, is_leaderless=True)
 
 
 def _finished(absence: Absence) -> Entry | None:
@@ -270,7 +274,8 @@ def _finished(absence: Absence) -> Entry | None:
     length = ("" if absence.is_start_known else "at least ") + duration(absence.until - absence.at)
     details = [f"It {how}."] if how else []
     if how == _PAUSED and first.voters == 1:  # the only voter keeps its term, so there is no gap
-        return Entry(absence.at, absence.until, "outage", f"The only voter, {name}, {how} for {length}")
+        text = f"The only voter, {name}, {how} for {length}"
+        return Entry(absence.at, absence.until, "outage", text, is_leaderless=True)
     if first.kind == "started":
         text, details = f"{name} restarted", details if absence.was_recording else []
     elif absence.has("stopping"):

@@ -156,9 +156,11 @@ def test_an_isolated_follower_is_not_reported_as_an_outage(watch, old):
     sim.run(12)
     sim.expect("absence: n1 has had no leader for 12 s.* Either the cluster is down, or n1 is cut off")
     assert not sim.timeline()["has_leader"]
+    assert sim.timeline()["entries"][0]["leaderless"]
     sim.cluster.network.unblock(links)
     sim.run(9)
     sim.expect(r"absence: n1 was (unreachable|out of contact with the leader) for 1\d s")
+    assert not sim.timeline()["entries"][0]["leaderless"]
 
 
 def test_an_isolated_leader_is_not_reported_as_an_outage(watch):
