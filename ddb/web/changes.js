@@ -1,8 +1,8 @@
 // The history of the key in the editor: its changes as diffs, newest first, and a button to put an old value back.
 
 import { comparison, listing } from "./comparison.js";
-import { ask } from "./connection.js";
 import { $, element, say, sleep } from "./page.js";
+import { read } from "./stale.js";
 import { plainText, typeOf } from "./values.js";
 import { number } from "./words.js";
 
@@ -32,7 +32,7 @@ async function loadOlder(mine) {
   mine.isLoading = true;
   const to = mine.last ? mine.last.rev - 1 : undefined;
   const request = { op: "history", key: mine.key, to, limit: mine.limit, reverse: true, previous: true };
-  const reply = await ask(request, true);
+  const reply = await read(request);
   await sleep(0); // parsing a large reply took a while
   const items = [];
   for (const [at, change] of (reply.changes ?? []).entries()) {

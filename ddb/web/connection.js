@@ -2,6 +2,7 @@
 
 import { format, parse } from "./json.js";
 import { $, element, say } from "./page.js";
+import { askForToken, headers } from "./token.js";
 
 const SILENT_MS = 2500; // a trace sends four events a second, so this much silence means a frozen or lost node
 const TIMEOUT_MS = 7000; // the timeout of a request; a live node answers within 5 s, at least with an error
@@ -14,15 +15,12 @@ export const isProxied = prefix !== "";
 export let servers = [pageHost];
 export let server = pageHost; // the node that gets the page's requests: the last one that sent a trace event
 export let serving = ""; // the name of the member that gets the requests
-export let names = []; // the names of all members
 export let cluster; // the cluster's id, to notice when another cluster takes over the same addresses
+let hasAnswered = false; // whether the cluster has told the page its members
 let detour = ""; // the address that gets the requests instead of `server`, while that one is isolated
-let token = ""; // the visitor's token; it is never saved in the browser's storage
-let isAsking = false; // unlike the sign-in dialog's `open`, this stays true until its token has been read
 let [send, admitted] = [fetch, ""];
 
 const url = (host, path) => `${location.protocol}//${host}${prefix}${path}`;
-const headers = () => (token ? { Authorization: `Bearer ${token}` } : {});
 
 /**
  * Send a request to the cluster, or to the member at `host`, and return the reply. A failure is a reply whose `ok` is
@@ -48,26 +46,20 @@ export async function ask(request, isRead = false, decode = parse, host = "") {
 
 /** Get a token from the visitor, because a request with the headers `refused` got 401. */
 async function signIn(refused) {
-  if (refused.Authorization !== headers().Authorization) return token; // the visitor has signed in meanwhile
+  const { Authorization: current } = headers();
+  if (refused.Authorization !== current) return current; // the visitor has signed in meanwhile
   if (location.protocol === "http:") {
     // Never send a token unencrypted: reload the page over HTTPS. But if the cluster has never answered without a
     // token, a proxy has served this page, and the proxy's port doesn't speak both protocols.
-    if (names.length || !location.port) location.protocol = "https:";
+    if (hasAnswered || !location.port) location.protocol = "https:";
     else say($("#headline"), "Signing in requires HTTPS. Turn it on in your proxy.");
     await new Promise(() => {}); // never resolves
   }
-  const dialog = $("#sign-in");
-  say($("#sign-in p"), token ? "This token is not valid." : "This cluster requires you to sign in.");
-  if (!isAsking) dialog.showModal();
-  isAsking = true;
-  await new Promise((done) => dialog.addEventListener("close", done, { once: true }));
-  isAsking = false;
-  const pasted = dialog.querySelector("input").value;
-  return (token = pasted.match(/"token": *"([^"]+)"/)?.[1] ?? pasted.replace(/[^!-~]/g, ""));
+  return askForToken();
 }
 
 function setMembers(members) {
-  names = members.map((member) => member.name);
+  hasAnswered = true;
   cluster = members.find((member) => member.answers)?.status.cluster ?? cluster;
   if (isProxied) return;
   servers = [...new Set([...members.map((member) => member.address), pageHost])];
@@ -89,11 +81,12 @@ const after = (host) => servers[(servers.indexOf(host) + 1) % servers.length];
 
 /**
  * Read the trace forever, and switch to another member if one fails. `take` gets each event, with its time converted to
- * this browser's clock. `lost` is called if no member answers, or if one refuses the user.
+ * this browser's clock. `lost` is called if no member answers, or with the error reply of one that refuses the user or
+ * can't check the token.
  */
 export async function follow(take, lost) {
-  // `asked` is when the page last left a node because that node saw no majority. `why` is the text of a refusal.
-  let [failures, asked, why] = [0, 0, ""];
+  // `asked` is when the page last left a node because that node saw no majority. `why` is a refusal.
+  let [failures, asked, why, unchecked] = [0, 0, null, null];
   for (let host = server; ; host = (why || document.hidden) && host === server ? host : after(host)) {
     const stop = new AbortController();
     // A hidden tab closes its stream, because all tabs share the browser's limit of six connections to one server.
@@ -105,7 +98,7 @@ export async function follow(take, lost) {
     failures += 1;
     try {
       for await (const event of stream("/trace", JSON.parse, stop.signal, host)) {
-        [server, failures, why] = [host, 0, ""];
+        [server, failures, why, unchecked] = [host, 0, null, null];
         clearTimeout(timer);
         timer = setTimeout(() => stop.abort(), SILENT_MS);
         if (event.trace) ahead = event.at - Date.now();
@@ -124,7 +117,7 @@ export async function follow(take, lost) {
         }
       }
     } catch (error) {
-      why = error.refusal ?? why;
+      [why, unchecked] = [error.refusal ?? why, error.unchecked || unchecked];
       if ("asked" in error) failures = 0;
       if (error.refusal) {
         server = host;
@@ -133,7 +126,10 @@ export async function follow(take, lost) {
     }
     clearTimeout(timer);
     stop.abort();
-    if ((why || failures >= servers.length) && !document.hidden) lost(why);
+    if ((why || failures >= servers.length) && !document.hidden) {
+      lost(why ?? unchecked);
+      [failures, unchecked] = [0, null];
+    }
     await new Promise((done) => setTimeout(done, why ? 2000 : 150));
   }
 }
@@ -146,7 +142,8 @@ export async function* stream(path, decode, signal, host = server) {
   const options = { headers: headers(), signal };
   const response = await send(url(host, path), options);
   if (response.status === 401) throw { asked: await signIn(options.headers) };
-  if (response.status === 403) throw { refusal: (await response.json()).message };
+  if (response.status === 403) throw { refusal: await response.json() };
+  if (response.status === 503) throw { unchecked: await response.json().then((reply) => reply.unchecked && reply) };
   if (response.status === 410) yield decode(await response.text());
   if (!response.ok) return;
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();

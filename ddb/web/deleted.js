@@ -4,20 +4,20 @@
 // too, so the search runs only when the visitor asks for it.
 
 import { title } from "./changes.js";
-import { ask } from "./connection.js";
 import { $, element, passFocus, say } from "./page.js";
+import { read } from "./stale.js";
 import { count } from "./words.js";
 
 const PAGE_KEYS = 100;
 const KEYS_MAX = 5000; // keys that others delete can grow the list up to this many
 const HISTORY_CHANGES = 1000;
 
-let offer = null; // the `prefix` to search, and `button(key)`, which makes the button that opens a key
+let offer = null; // the `prefix` to search, and `link(key)`, which makes the link that opens a key
 let search = null; // the state of the search, while its list is open
 
 /** Close the list. When the visitor opens it again, it shows the deleted keys that begin with `prefix`. */
-export function offerDeleted(prefix, button) {
-  offer = { prefix, button };
+export function offerDeleted(prefix, link) {
+  offer = { prefix, link };
   $("#deleted").open = false;
   reset();
 }
@@ -36,8 +36,8 @@ export function noteDeleted(change) {
   if (!search.isLoading) showSummary();
 }
 
-/** The button of `key`, if that is in the list. */
-export const deletedButton = (key) => search?.items.get(key)?.firstChild;
+/** The link to `key`, if that is in the list. */
+export const deletedLink = (key) => search?.items.get(key)?.firstChild;
 
 function reset() {
   search = null;
@@ -64,7 +64,7 @@ async function loadMore(mine) {
   say($("#gone-note"), "Searching …");
   let failure = null;
   for (let wanted = PAGE_KEYS; wanted && !failure && (mine.changes.length || mine.hasMore); ) {
-    if (!mine.changes.length) failure = await read(mine);
+    if (!mine.changes.length) failure = await readPage(mine);
     if (search !== mine) return;
     const change = mine.changes.pop();
     if (!change || mine.seen.has(change.key)) continue;
@@ -79,9 +79,9 @@ async function loadMore(mine) {
 }
 
 /** Read the next page of the history. Returns the message of a failure, or null. */
-async function read(mine) {
+async function readPage(mine) {
   const request = { op: "history", prefix: offer.prefix, to: mine.to, limit: HISTORY_CHANGES, reverse: true };
-  const reply = await ask(request, true, JSON.parse);
+  const reply = await read(request, JSON.parse);
   if (!reply.ok) return reply.message;
   mine.changes = reply.changes.reverse();
   mine.hasMore = reply.more;
@@ -90,7 +90,7 @@ async function read(mine) {
 }
 
 function newItem(change) {
-  const item = element("li", {}, offer.button(change.key), element("small", {}, title(change)));
+  const item = element("li", {}, offer.link(change.key), element("small", {}, title(change)));
   search.items.set(change.key, item);
   return item;
 }

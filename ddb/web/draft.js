@@ -4,6 +4,7 @@
 // The switch only decides how the text is stored. It never changes the text, and typing never moves the switch.
 
 import { normalized, withEndingsOf } from "./endings.js";
+import { showLineNumbers } from "./gutter.js";
 import { isText, parse } from "./json.js";
 import { $, say } from "./page.js";
 import { mistakeIn } from "./syntax.js";
@@ -44,14 +45,14 @@ export function showDraft(next) {
 
 function fill(text, isPartial) {
   withheld = isPartial ? text : null;
-  field.readOnly = isPartial;
   $("#large").hidden = !isPartial;
   field.value = isPartial ? shortened(text, START_CHARACTERS) : text;
   field.setSelectionRange(0, 0);
 }
 
 /** Say how the draft will be stored. Returns its type if that differs from `stored`, the type that it would replace. */
-export function describeDraft(stored) {
+export function describeDraft(stored, isLocked) {
+  field.readOnly = isLocked || withheld !== null;
   const { text, asJson } = draft();
   const mistake = mistakeIn(text);
   const jsonType = !mistake && typeOf(JSON.parse(text));
@@ -69,6 +70,7 @@ export function describeDraft(stored) {
   $("#type").classList.toggle("warning", !type || !!newType || !!broken);
   field.setAttribute("aria-invalid", !type);
   field.rows = withheld ? ROWS_MIN : Math.max(ROWS_MIN, Math.min(rowsOf(text), ROWS_MAX));
+  showLineNumbers(!withheld && ((asJson && mistake) || broken)?.line);
   return newType;
 }
 
@@ -85,6 +87,6 @@ export function showMistake() {
 
 $("#large button").addEventListener("click", () => {
   fill(withheld, false);
-  field.rows = ROWS_MAX;
+  field.dispatchEvent(new Event("input"));
   field.focus();
 });

@@ -8,6 +8,7 @@ import { ask } from "./connection.js";
 import { describeDraft, draft, draftOf, isShown, showDraft, showMistake, valueOf } from "./draft.js";
 import { format } from "./json.js";
 import { $, say } from "./page.js";
+import { isStale, read } from "./stale.js";
 import { keyIn, keyText, plainText, shortened, typeOf } from "./values.js";
 import { number, WHO_STOPS } from "./words.js";
 
@@ -16,8 +17,10 @@ const THEIRS_CHARACTERS = 20000;
 const INVALID = "This is not valid JSON, so nothing was saved.";
 const DONE = { put: "saved", delete: "deleted" };
 
-// The key in the editor, as last read or saved; `rev` is 0 if it doesn't exist.
+// The key in the editor, as last read or saved; `rev` is 0 if it doesn't exist. If it couldn't be read, or only from a
+// stale copy, its `doubt` is "unread" or "stale".
 let open = { key: "", rev: 0, value: "", draft: draftOf("") };
+export let chosen = ""; // the key that is open or being opened, if any; the form gets the event "chosen"
 let conflict = null; // if a write's condition failed: its `op`, and the `rev` and `type` that the key really had
 let choice = 0; // incremented whenever a key is opened, so that a late reply for the previous key is ignored
 let [isWriting, isRefreshing] = [false, false];
@@ -29,19 +32,35 @@ const isInHistory = () => document.activeElement.closest("#history"); // loading
 const isInUse = () => isInHistory() || document.activeElement === $("#value"); // reloading would move the cursor
 const isGone = () => (open.reported ?? open.rev) === 0;
 const mayLeave = () => !isEdited() || confirm("Discard your unsaved changes?");
+const isLocked = () => isStale || open.doubt === "unread";
 const tell = (text) => say($("#told"), text);
 
 /** Open `key`. Returns false if the visitor prefers to keep unsaved changes. */
 export function choose(key) {
   if (!mayLeave()) return false;
-  read(key).then((isLatest) => isLatest && enter($("#doing")));
+  readKey(key).then((isLatest) => isLatest && enter($("#doing")));
+  return true;
+}
+
+function setChosen(key) {
+  if (key === chosen) return;
+  chosen = key;
+  $("#editor").dispatchEvent(new Event("chosen"));
+}
+
+/** Close the editor. Returns false if the visitor prefers to keep unsaved changes. */
+export function close() {
+  if (!mayLeave()) return false;
+  choice += 1;
+  load({ key: "", rev: 0, value: "" }, "");
+  $("#editor").hidden = true;
+  setChosen("");
   return true;
 }
 
 /** Start editing a new key in `folder`. Returns false if the visitor prefers to keep unsaved changes. */
 export function create(folder) {
-  if (!mayLeave()) return false;
-  choice += 1;
+  if (!close()) return false;
   load({ key: folder, rev: 0, value: "" }, "");
   enter($("#key"));
   // If the key is shown in quotes, put the cursor before the closing quote.
@@ -60,14 +79,21 @@ export function forget(why) {
 
 /** Find out whether somebody else has changed the open key. This reads the value only if it has changed. */
 export async function refresh() {
-  if (isNew() || conflict || isWriting || isRefreshing) return;
+  if (isWriting || isRefreshing || open.key !== chosen) return;
+  if ((open.doubt === "unread" || (open.doubt && !isStale)) && !isEdited()) {
+    isRefreshing = true;
+    await readKey(chosen);
+    isRefreshing = false;
+    return;
+  }
+  if (isNew() || conflict || isStale) return;
   const mine = open;
   isRefreshing = true;
   const { items } = await ask({ op: "scan", start: mine.key, end: `${mine.key}\0`, keys_only: true }, true);
   const isNews = items && (items[0]?.rev ?? 0) !== (mine.reported ?? mine.rev);
   const now = isNews && (await ask({ op: "get", key: mine.key }, true));
   isRefreshing = false;
-  if (!now?.ok || open !== mine || isNew() || conflict || isWriting) return;
+  if (!now?.ok || open !== mine || open.key !== chosen || isNew() || conflict || isWriting) return;
   mine.reported = now.found ? now.rev : 0;
   if (!now.found && mine.ttl) tell("This key has expired or been deleted.");
   else if (!now.found && mine.lease) tell("This key was deleted, or its lease expired or was revoked.");
@@ -86,40 +112,47 @@ function enter(field) {
 }
 
 /** Read `key`, and show it in the editor. Returns false if the visitor has opened another key in the meantime. */
-async function read(key) {
+async function readKey(key) {
   const mine = ++choice;
-  const reply = await ask({ op: "get", key }, true);
+  setChosen(key);
+  const reply = await read({ op: "get", key });
   if (mine !== choice) return false;
-  if (!reply.ok) tell(reply.message);
-  else load(reply.found ? reply : { key, rev: 0, value: "" }, "This key no longer exists.");
+  const doubt = !reply.ok ? "unread" : "lag" in reply && "stale";
+  const absent = reply.message ?? (doubt ? "This copy doesn't have this key." : "This key doesn't exist.");
+  load({ key, rev: 0, value: "", ...(reply.found && reply), doubt }, absent);
   return true;
 }
 
 /** Show a key. `absent` is the message for one that does not exist. */
-function load({ key, rev, value, ttl }, absent) {
+function load({ key, rev, value, ttl, doubt }, absent) {
   $("#key").value = keyText(key);
   if (key !== open.key) $("#value").scrollTop = 0;
-  open = { key, rev, ttl, value, draft: draftOf(value) };
+  open = { key, rev, ttl, value, doubt, draft: draftOf(value) };
   showDraft(open.draft);
   conflict = null;
   showState();
   const expiry = ttl ? `. The key expires at ${new Date(Date.now() + 1000 * ttl).toLocaleString()}.` : "";
   tell(rev ? `Revision ${number(rev)}${expiry}` : absent);
-  if (rev || absent) loadDetails(open);
+  if ((rev || absent) && doubt !== "unread") loadDetails(open);
   else clearChanges(); // a key that is being created has no history to load
 }
 
 async function loadDetails(mine) {
   const { key, rev } = mine;
   showChanges(mine, putBack);
+  if (isStale) return; // only a leader knows the leases
   mine.lease = (await ask({ op: "lease_list", key }, true)).leases?.[0]?.lease;
   if (open === mine && mine.lease) tell(`Revision ${number(rev)}. The key expires with its lease.`);
 }
 
 function showState() {
   if ($("#told").textContent.startsWith(INVALID)) tell(""); // the draft has changed since
-  say($("#doing"), isNew() ? "New key" : "Edit key");
-  const newType = describeDraft(conflict ? conflict.type : !isNew() && typeOf(open.value));
+  const unread = open.doubt === "unread" && "This key can't be read";
+  say($("#doing"), unread || (isStale ? "View key (read-only)" : isNew() ? "New key" : "Edit key"));
+  $("#editor").classList.toggle("unread", !!unread);
+  $("#key").readOnly = isLocked();
+  $("#editor").querySelectorAll(".writes").forEach((control) => (control.disabled = isLocked()));
+  const newType = describeDraft(conflict ? conflict.type : !isNew() && typeOf(open.value), isLocked());
   const as = newType ? ` as ${newType}` : "";
   say($("#editor .main"), isNew() ? "Create" : `Save${as}`);
   say($("#editor [value=anyway]"), conflict?.op === "delete" ? "Delete anyway" : `Save mine${as} anyway`);
@@ -146,7 +179,7 @@ const mayBePermanent = () => confirm("This key was set to expire. Restore it as 
 
 /** Put or delete the key in the editor, if its revision is `rev`. */
 async function write(op, rev) {
-  const [key, sent] = [typedKey(), draft()];
+  const [key, sent, mine] = [typedKey(), draft(), choice];
   const request = { op, key, if: { rev } };
   if (op === "put") {
     request.value = valueOf(sent);
@@ -159,8 +192,10 @@ async function write(op, rev) {
   // Read the value back to show what was stored, because ddb may round a number.
   const stored = op === "put" && reply.applied && (await ask({ op: "get", key }, true));
   // If the visitor has opened another key in the meantime, only report the result.
-  if (typedKey() !== key) return tell(`${keyText(key)} was ${reply.applied ? "" : "not "}${DONE[op]}.`);
+  const hasLeft = typedKey() !== key || choice !== mine;
+  if (hasLeft) return tell(`${keyText(key)} was ${reply.applied ? "" : "not "}${DONE[op]}.`);
   if (!reply.applied) return showConflict(op, rev, reply);
+  setChosen(key);
   if (op === "delete") return load({ key, rev: 0, value: "" }, `Deleted at revision ${number(reply.rev)}.`);
   if (isShown(sent)) return load(stored.rev === reply.rev ? stored : { ...request, rev: reply.rev });
   const { value, ttl, lease } = request;
@@ -172,7 +207,7 @@ async function write(op, rev) {
 
 /** Write an old value of the open key, as if the visitor had typed and saved it. */
 async function putBack({ value, ttl, leased }) {
-  if (isWriting || !mayLeave()) return;
+  if (isWriting || isLocked() || !mayLeave()) return;
   if (isGone() && (ttl || leased) && !mayBePermanent()) return;
   $("#key").value = keyText(open.key);
   const [mine, before, restored] = [open, draft(), draftOf(value)];
@@ -201,7 +236,7 @@ function showConflict(op, expected, { found, value, rev }) {
 }
 
 function act(action) {
-  if (action === "theirs") return read(typedKey());
+  if (action === "theirs") return readKey(typedKey());
   if (action === "anyway" && conflict.op === "delete") return write("delete", conflict.rev);
   if (action === "delete") {
     const consequence = typedKey().startsWith("ddb/") ? `\n\n${WHO_STOPS}` : "";
@@ -226,6 +261,7 @@ $("#editor").addEventListener("submit", async (event) => {
   if (event.submitter?.closest("[hidden]")) $("#doing").focus({ preventScroll: true });
 });
 addEventListener("beforeunload", (event) => isEdited() && event.preventDefault());
+addEventListener("stale", showState);
 $("#value").addEventListener("input", showState);
 $("#switch").addEventListener("input", showState);
 $("#key").addEventListener("input", () => {

@@ -1,77 +1,82 @@
-// The headline, which shows at a glance whether anything is wrong with the cluster.
+// The status bar: the cluster's condition in a few words, and then what to do about it.
 
 import { servers } from "./connection.js";
+import { shortNames } from "./names.js";
 import { $, element, say } from "./page.js";
-import { isThere, leaderOf, margin } from "./states.js";
-import { clock, count, moment } from "./words.js";
+import { isThere, lagOf, leaderOf, margin, voterWord } from "./states.js";
+import { clock, count, listed, moment } from "./words.js";
 
-const listed = (members) => new Intl.ListFormat("en-GB").format(members.map((member) => member.name));
-
-/** "n1 is …" or "n1 and n2 are …", or nothing if there are no such members. */
-const about = (members, one, several) => members.length && `${listed(members)} ${members.length > 1 ? several : one}`;
+const phone = matchMedia("(max-width: 52rem)"); // as in style.css
+const PHONE_CHARACTERS = 80; // facts of this length fit two lines, even if a long name moves to the second one
 
 /**
- * Sum up the health of `members` as { mood, headline, facts }. The newest `state` event, if given, has the leader's own
- * estimate, which also counts failures such as stalled disks.
+ * Sum up the health of `members` as [mood, headline, ...facts]. The newest `state` event, if given, adds the members'
+ * warnings and the leader's own estimate, which also counts failures such as stalled disks. `short` maps names
+ * to the forms to use.
  */
-function judge(members, state) {
+function judge(members, state, short = new Map()) {
   const voters = members.filter((member) => member.voter);
-  if (!voters.length) return { mood: "bad", headline: "No cluster yet.", facts: "This node is waiting to join one." };
+  if (!voters.length) return ["bad", "No cluster yet.", "This node is waiting to join one."];
+  const names = (...some) => listed(some.map(({ name }) => short.get(name) ?? name));
+  const about = (some, one, several) => some.length && `${names(...some)} ${some.length > 1 ? several : one}`;
   const silent = members.filter((member) => !member.answers);
   const isolated = members.filter((member) => member.answers && member.isolated);
+  const cutOff = about(isolated, "is cut off.", "are cut off.");
   if (margin(members) < 0) {
-    const there = voters.filter(isThere).length;
-    const condition = isolated.length ? "reachable" : "responding";
-    const facts = `Writes have stopped. Restart ${listed(members.filter((member) => !isThere(member)))}.`;
-    return { mood: "bad", headline: `No majority: ${there} of ${voters.length} ${condition}.`, facts };
+    const there = `${voters.filter(isThere).length} of ${count(voters.length, voterWord(members))}`;
+    const remedy = silent.length && `Restart ${names(...silent)}.`;
+    return ["bad", `Outage: only ${there} up.`, "Writes have stopped.", remedy, cutOff];
   }
+  const absent = [about(silent, "is unreachable. Restart it.", "are unreachable. Restart them."), cutOff];
   const leader = leaderOf(members);
-  const cutOff = isolated.find((member) => member.role === "leader");
-  if (!leader && cutOff) {
-    return { mood: "warn", headline: `Leader ${cutOff.name} is cut off.`, facts: "It can't commit writes." };
+  if (!leader) return ["warn", "No leader: writes are waiting.", "An election is in progress.", ...absent];
+
+  const statusOf = ({ name }) => state?.members.find((one) => one.name === name && one.answers)?.status ?? {};
+  const writable = members.map((member) => (statusOf(member).read_only ? { ...member, answers: false } : member));
+  if (statusOf(leader).read_only || margin(writable) < 0) {
+    return ["bad", "Disk full: writes are rejected.", "Free some space, or delete keys.", ...absent];
   }
-  if (!leader) return { mood: "warn", headline: "No leader.", facts: "An election is in progress." };
-  const lagOf = ({ answers, log, lag }) => (answers && log ? (lag ?? leader.log?.applied - log.applied) : 0);
-  const last = members.reduce((a, b) => (lagOf(b) > lagOf(a) ? b : a));
-  const lag = lagOf(last);
-  const absent = [about(silent, "is unreachable", "are unreachable"), about(isolated, "is cut off", "are cut off")];
-  const health = absent.some(Boolean) ? absent : ["all members responding", lag > 0 ? "" : "no replication lag"];
-  const behind = lag > 0 && `${last.name} is ${count(lag, "revision")} behind`;
-  const facts = [`Leader since ${moment(leader.since, Date.now())}`, ...health, behind].filter(Boolean).join(", ");
-  const reported = state?.members.find((member) => member.name === leader.name)?.status?.survives;
-  const survives = Math.min(margin(members), reported ?? Infinity);
-  const more = survives && count(survives, "more failure");
-  const safety = survives ? `The cluster can survive ${more}` : "One more failure will stop writes";
-  return { mood: survives ? "good" : "warn", headline: `Leader: ${leader.name}. ${safety}.`, facts: `${facts}.` };
+  const warnings = new Set(members.flatMap((member) => statusOf(member).warnings ?? [])).size;
+  const troubles = [...absent, warnings && `${count(warnings, "warning")}: see Health.`].filter(Boolean);
+  const last = members.reduce((a, b) => (lagOf(b, leader) > lagOf(a, leader) ? b : a));
+  const behind = lagOf(last, leader) && `${names(last)} is ${count(lagOf(last, leader), "revision")} behind.`;
+  const facts = troubles.length
+    ? [...troubles, `Leader: ${names(leader)}.`, behind]
+    : [`Leader: ${names(leader)}, since ${moment(leader.since, Date.now())}.`, behind || "No replication lag."];
+  const survives = Math.min(margin(members), statusOf(leader).survives ?? Infinity);
+  if (!survives) return ["warn", "At risk: one more failure stops writes.", ...facts];
+  const condition = absent.some(Boolean) ? "Degraded" : warnings ? "Warning" : "Healthy";
+  return [troubles.length ? "warn" : "good", `${condition}: can survive ${count(survives, "more failure")}.`, ...facts];
 }
 
-function show({ mood, headline, facts }) {
+/** Show a `headline`, whose words up to the colon are bold. */
+function show(mood, headline, ...facts) {
   if ($("#top").dataset.mood !== mood) $("#top").dataset.mood = mood;
-  say($("#headline"), headline);
-  say($("#facts"), facts);
+  const [condition, ...rest] = headline.split(/(?<=:)/);
+  if ($("#headline").textContent !== headline) $("#headline").replaceChildren(element("b", {}, condition), ...rest);
+  say($("#facts"), facts.filter(Boolean).join(" "));
 }
 
 /**
- * Show the headline for `members`. For the present, pass the newest `state` event. For an earlier moment, pass null and
+ * Show the condition of `members`. For the present, pass the newest `state` event. For an earlier moment, pass null and
  * the time `at`.
  */
 export function showHeadline(members, state, at) {
-  const { facts, ...rest } = judge(members, state);
-  show({ ...rest, facts: state || !at ? facts : `As of ${clock(at)}. ${facts}` });
+  const when = !state && at && `As of ${clock(at)}.`;
+  const [mood, headline, ...facts] = judge(members, state);
+  const isLong = phone.matches && [when, ...facts].filter(Boolean).join(" ").length > PHONE_CHARACTERS;
+  const shown = isLong ? judge(members, state, shortNames(members.map(({ name }) => name))).slice(2) : facts;
+  show(mood, headline, when, ...shown);
 }
 
-/** Show the warnings of the members in a `state` event. */
-export function showWarnings({ members }) {
-  const warnings = members.flatMap((member) => (member.answers && member.status.warnings) || []);
-  say($("#warnings"), [...new Set(warnings)].join("\n"));
-}
-
-/** Show why the page gets no trace: a node has refused it with the message `refusal`, or else no node answers. */
-export function showTrouble(refusal) {
-  say($("#warnings"), "");
-  if (refusal) return show({ mood: "warn", headline: "Only the Keys and Work tabs are available.", facts: refusal });
+/** Show why the page gets no trace: a node has sent the error reply `failure`, or else no node answers. */
+export function showTrouble(failure) {
+  if (failure?.unchecked) {
+    return show("bad", "No leader: can't check your token.", failure.message, "To try another token, sign out.");
+  }
+  if (failure) return show("neutral", "Only the Keys and Work tabs are available.", failure.message);
   if ($("#facts a")) return; // the message is shown already; rebuilding its links would disturb a click
-  show({ mood: "bad", headline: "The dashboard can't reach any member.", facts: "Retrying." });
+  show("bad", "Offline: can't reach any member.", "Retrying.");
   if (servers.length > 1) {
     // Link to the other members' pages. If the node that served this page was removed, they refuse its requests.
     const open = location.protocol === "https:" ? " To accept a node's certificate, open " : " You can also try ";

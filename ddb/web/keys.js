@@ -1,14 +1,15 @@
 // The view of the keys: a search by prefix, a breadcrumb, and a table of folders and keys.
 //
-// The view's only state is the prefix, which is kept in the URL as `#keys/PREFIX`. So a folder is a plain link, and the
-// browser's history and bookmarks work.
+// The prefix and the open key are kept in the URL, as `#keys/PREFIX?key=KEY`. So folders and keys are plain links, and
+// reloading, bookmarks and the browser's history work.
 
 import { cluster } from "./connection.js";
-import { deletedButton, noteDeleted, offerDeleted } from "./deleted.js";
-import { choose, create, forget, refresh } from "./editor.js";
+import { deletedLink, noteDeleted, offerDeleted } from "./deleted.js";
+import { choose, chosen, close, create, forget, refresh } from "./editor.js";
 import { Listing } from "./listing.js";
 import { $, element, passFocus, say } from "./page.js";
 import { dropPreview, forgetPreviews, showPreview } from "./previews.js";
+import { isStale } from "./stale.js";
 import { keyIn, keyText } from "./values.js";
 import { count, number } from "./words.js";
 
@@ -16,16 +17,19 @@ const CHECK_MS = 1000;
 
 let listing = null;
 let lines = new Map(); // the table's <tr> elements, by the name of their key or folder
-let chosen = ""; // the key that was clicked last
 let listed = cluster;
 
 const isSeen = () => !document.hidden && !$("#keys").hidden;
 const folder = () => listing.prefix.slice(0, listing.prefix.lastIndexOf("/") + 1);
 const shortName = (name) => keyText(name.slice(folder().length) || name);
-const addressOf = (prefix) => `#keys/${encodeURIComponent(prefix).replaceAll("%2F", "/")}`;
+const linkTo = (key) => lines.get(key)?.querySelector("a") ?? deletedLink(key) ?? $("#list");
 
-function prefixInAddress() {
-  const text = location.hash.slice("#keys/".length);
+// --- the URL
+
+const encoded = (text) => encodeURIComponent(text).replaceAll("%2F", "/");
+const addressOf = (prefix, key) => `#keys/${encoded(prefix)}${key ? `?key=${encoded(key)}` : ""}`;
+
+function decoded(text) {
   try {
     return decodeURIComponent(text);
   } catch {
@@ -33,18 +37,32 @@ function prefixInAddress() {
   }
 }
 
-/** List the keys with the prefix that is in the URL. */
+/** List the prefix and open the key that are in the URL. */
 export function find() {
-  const prefix = prefixInAddress();
+  const [prefix, key = ""] = location.hash.slice("#keys/".length).split(/\?key=(.*)/s, 2).map(decoded);
   $("#find").value = keyText(prefix);
-  list(prefix);
+  if (prefix !== listing?.prefix) list(prefix);
+  if (key !== chosen) key ? choose(key) : close();
+  showAddress(); // the visitor may have kept the open key, because it has unsaved changes
 }
+
+/** Bring the URL up to date, and the link to this tab, so that the visitor returns to the same place. */
+function showAddress() {
+  const address = addressOf(listing.prefix, chosen);
+  $("#to-keys").href = address;
+  if (!$("#keys").hidden) history.replaceState(null, "", address);
+}
+
+/** Add an entry to the browser's history, so that Back returns to the open key. */
+const rememberKey = () => chosen && history.pushState(null, "");
+
+// --- the list
 
 function list(prefix) {
   const hadFocus = document.activeElement.closest("#list, #breadcrumb");
   listing?.close();
   listing = new Listing(prefix, show, noteDeleted, isSeen);
-  offerDeleted(prefix, keyButton);
+  offerDeleted(prefix, keyLink);
   showBreadcrumb();
   show();
   if (hadFocus) $("#list").focus({ preventScroll: true }); // the link that had the focus was just removed
@@ -86,22 +104,18 @@ function show() {
 }
 
 function newLine({ name, isFolder }) {
-  const text = shortName(name);
-  const control = isFolder ? element("a", { href: addressOf(name), title: text }, text) : keyButton(name);
+  const title = shortName(name);
+  const control = isFolder ? element("a", { class: "folder", href: addressOf(name), title }, title) : keyLink(name);
   const value = element("td", { click: () => getSelection().isCollapsed && control.click() });
   return element("tr", {}, element("td", {}, control), value, element("td"), element("td"));
 }
 
-/** The button that opens `key` in the editor. */
-function keyButton(key) {
+/** The link that opens `key` in the editor. If the key is open already, a click reads it again. */
+function keyLink(key) {
   const text = shortName(key);
   const remark = key === folder() ? element("small", {}, " key with the same name as this folder") : null;
-  return element("button", { click: () => choose(key) && mark(key), title: text }, text, remark);
-}
-
-function mark(key) {
-  chosen = key;
-  show();
+  const click = () => key === chosen && choose(key);
+  return element("a", { href: addressOf(listing.prefix, key), click, title: text }, text, remark);
 }
 
 function summary({ prefix, rows, total, failure, isLoading, hasMore }) {
@@ -123,7 +137,7 @@ setInterval(() => {
     forget("A different cluster is now running at this address.");
     forgetPreviews();
   }
-  if (listing && (isReplaced || listing.isOutdated)) list(listing.prefix);
+  if (listing && (isReplaced || (listing.isOutdated && !isStale))) list(listing.prefix);
   if (isSeen()) refresh();
 }, CHECK_MS);
 
@@ -133,20 +147,32 @@ $("#find").addEventListener("input", ({ target }) => {
   // Replace lone surrogates, for which `encodeURIComponent` would throw.
   const prefix = keyIn(target.value).replace(/\p{Cs}/gu, "\ufffd");
   list(prefix);
-  history.replaceState(null, "", addressOf(prefix));
+  showAddress();
 });
 $("#more").addEventListener("click", () => listing.loadMore());
-$("#new").addEventListener("click", () => create(folder()) && mark(""));
+$("#new").addEventListener("click", () => {
+  rememberKey();
+  create(folder());
+});
+$("#close").addEventListener("click", () => {
+  const link = linkTo(chosen);
+  rememberKey();
+  if (close()) link.focus();
+});
+$("#editor").addEventListener("chosen", () => {
+  showAddress();
+  show();
+});
+addEventListener("stale", () => ($("#new").disabled = isStale));
 
 // The arrow keys move through the search field, the table and the deleted keys. Escape leaves the editor.
 $("#editor").addEventListener("keydown", ({ key, isComposing }) => {
-  if (key !== "Escape" || isComposing) return;
-  (lines.get(chosen)?.querySelector("button") ?? deletedButton(chosen) ?? $("#list")).focus();
+  if (key === "Escape" && !isComposing) linkTo(chosen).focus();
 });
 $("#browse").addEventListener("keydown", (event) => {
   const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
   if (!step || event.isComposing || event.altKey || event.ctrlKey || event.metaKey) return;
   event.preventDefault();
-  const stops = [$("#find"), ...$("#browse").querySelectorAll("#list a, #list button, summary, #gone button")];
+  const stops = [$("#find"), ...$("#browse").querySelectorAll("#list a, summary, #gone a")];
   stops[Math.max(0, stops.indexOf(event.target)) + step]?.focus();
 });

@@ -8,8 +8,9 @@
 // - Only the loop in `#run` changes the rows, one step at a time. The watch just queues changes. So a change that
 //   happens during a read is applied after that read, and is never overwritten by it.
 
-import { ask, server, stream } from "./connection.js";
+import { server, stream } from "./connection.js";
 import { sleep } from "./page.js";
+import { isStale, read } from "./stale.js";
 
 const SCAN_KEYS = 100;
 const PEEK_KEYS = 10; // the smaller scan after one folder has filled a whole scan; the next is probably large too
@@ -32,7 +33,7 @@ export class Listing {
   rows = []; // { name, isFolder, rev, version }; `name` includes the prefix, and a folder has no `rev` or `version`
   total = null; // the number of keys with the prefix, including those in folders
   failure = null; // the reply to the last read, if it failed
-  isOutdated = false; // the watch has ended for good, so the caller must create a new listing
+  isOutdated = false; // the watch has ended, or a read was stale, so the caller must create a new listing
   #next = ""; // the key at which the next scan starts; null once all keys are read
   #limit = SCAN_KEYS;
   #wanted = PAGE_ROWS;
@@ -86,9 +87,10 @@ export class Listing {
 
   /** Send a read for this prefix, and return the reply. Throws the reply if it failed or the listing is closed. */
   async #read(request) {
-    const reply = await ask({ ...request, prefix: this.prefix }, true, JSON.parse);
+    const reply = await read({ ...request, prefix: this.prefix }, JSON.parse);
     if (!reply.ok || this.#isClosed) throw reply;
     this.failure = null;
+    this.isOutdated ||= "lag" in reply;
     return reply;
   }
 
@@ -177,7 +179,7 @@ export class Listing {
       const timer = setInterval(() => (this.isSeen() && host === server) || watching.abort(), UPDATE_MS);
       const path = `/watch?prefix=${encodeURIComponent(this.prefix)}&from=${from}&keys_only`;
       try {
-        for await (const event of this.isSeen() ? stream(path, JSON.parse, watching.signal) : []) {
+        for await (const event of this.isSeen() && !isStale ? stream(path, JSON.parse, watching.signal) : []) {
           if (event.error === "compacted") return (this.isOutdated = true);
           if (event.rev && !event.more) from = event.rev + 1;
           if (event.key !== undefined) this.#queue(event);

@@ -3,8 +3,8 @@
 import { ask, follow, server, serving } from "./connection.js";
 import { draw } from "./diagram.js";
 import { expiryOf } from "./editor.js";
-import { showHeadline, showTrouble, showWarnings } from "./headline.js";
-import { showHealth } from "./health.js";
+import { showHeadline, showTrouble } from "./headline.js";
+import { noteMembers, noteTrouble, showHealth } from "./health.js";
 import { isText } from "./json.js";
 import { find } from "./keys.js";
 import { showLogs } from "./logs.js";
@@ -117,11 +117,11 @@ $("#write").addEventListener("input", (event) => say($("#write output"), hint(ev
 $("#save").addEventListener("click", () => save(recording, loaded));
 
 function turnTo() {
-  const [part] = location.hash.split("/"); // in "#keys/PREFIX", the part after the slash is for keys.js
-  const name = !old && ["#keys", "#work", "#health"].includes(part) ? part : "#live";
+  const tabOf = ({ hash }) => hash.split("/")[0]; // in "#keys/PREFIX", the part after the slash is for keys.js
+  const name = !old && ["#keys", "#work", "#health"].includes(tabOf(location)) ? tabOf(location) : "#live";
   drawn = "";
   document.querySelectorAll("main").forEach((one) => (one.hidden = `#${one.id}` !== name));
-  document.querySelectorAll("nav a").forEach((one) => one.setAttribute("aria-current", one.hash === name && "page"));
+  document.querySelectorAll("nav a").forEach((one) => one.setAttribute("aria-current", tabOf(one) === name && "page"));
   if (name === "#keys") find();
   if (name === "#work") showWork();
   if (name === "#health") showHealth();
@@ -155,14 +155,15 @@ function take(event) {
   recording.take(event);
   if (event.event !== "state") return;
   state = event;
-  showWarnings(event);
+  noteMembers(event.members.map((member, at) => ({ ...member, ...recording.present[at] })));
   tellMember(event);
   update();
 }
 
-function lose(refusal) {
+function lose(failure) {
   state = null;
-  showTrouble(refusal);
+  showTrouble(failure);
+  noteTrouble(failure);
   const members = recording.present.map((member) => ({ ...member, answers: false }));
   if (members.length) recording.take({ event: "state", at: Date.now(), members });
 }

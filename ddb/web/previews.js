@@ -3,8 +3,8 @@
 // A value may have 16 MiB, so the list is scanned without values. This module reads only the start of a value, only
 // when its line scrolls into view, and only once for each revision. A key that keeps changing is read once a second.
 
-import { ask } from "./connection.js";
 import { $, say, sleep } from "./page.js";
+import { read } from "./stale.js";
 import { previewIn } from "./values.js";
 
 const KNOWN_MAX = 10000;
@@ -54,13 +54,13 @@ function updateCell(cell) {
   const found = known.get(name);
   if (found) say(cell, found.text);
   const mayRead = !document.hidden && !reading.has(name) && !resting.has(name) && reading.size < READERS_MAX;
-  if (mayRead && !(found?.rev >= rev)) read(name, rev);
+  if (mayRead && !(found?.rev >= rev)) load(name, rev);
 }
 
-async function read(key, rev) {
+async function load(key, rev) {
   const into = known;
   reading.add(key);
-  const reply = await ask({ op: "get", key, brief: true }, true);
+  const reply = await read({ op: "get", key, brief: true });
   if (reply.ok) remember(into, key, reply.found ? reply.rev : rev, previewIn(reply));
   else await sleep(REST_MS); // the reads of other keys would fail too
   reading.delete(key);

@@ -6,6 +6,7 @@
 
 import { ask } from "./connection.js";
 import { format, parse } from "./json.js";
+import { isStale, read } from "./stale.js";
 import { previewIn } from "./values.js";
 
 export const FOLDERS = { waiting: "item/", running: "claim/", delayed: "later/", failed: "dead/" };
@@ -20,7 +21,7 @@ let writable = [];
 let aheadMs = 0; // how far the cluster's clock is ahead of the browser's
 
 export const now = () => Date.now() + aheadMs;
-export const mayWrite = (prefix) => writable.some((one) => prefix.startsWith(one));
+export const mayWrite = (prefix) => !isStale && writable.some((one) => prefix.startsWith(one));
 const escaped = (name) => name.replaceAll("%", "%25").replaceAll("/", "%2F");
 /** Whether the user may read every recipe of this `kind` whose name begins with `search`. */
 export const mayReadAll = (kind, search) => readable.some((one) => `ddb/${kind}/${escaped(search)}`.startsWith(one));
@@ -31,8 +32,8 @@ const utf8 = (text) => String.fromCharCode(...new TextEncoder().encode(text));
 const byBytes = (a, b) => (utf8(a) > utf8(b)) - (utf8(a) < utf8(b));
 
 /** Send a read. Throws the reply if it fails. */
-async function call(request, decode = JSON.parse) {
-  const reply = await ask(request, true, decode);
+const call = async (request, decode = JSON.parse) => checked(await read(request, decode));
+function checked(reply) {
   if (!reply.ok) throw reply;
   return reply;
 }
@@ -42,12 +43,12 @@ const scan = (prefix, start) => call({ op: "scan", prefix, start, keys_only: tru
 
 /** Read the user's rights and the cluster's clock, which all lists need. */
 export async function prepare() {
-  const { allow = { "": "rw" } } = await call({ op: "status" });
+  const { allow = { "": "rw" } } = checked(await ask({ op: "status" }, true, JSON.parse));
   const having = (...rights) => Object.keys(allow).filter((prefix) => rights.includes(allow[prefix]));
   const all = having("r", "rw").sort(byBytes);
   readable = all.filter((one) => !all.some((other) => other !== one && one.startsWith(other)));
   writable = having("rw");
-  aheadMs = (await call({ op: "ping" })).time * 1000 - Date.now() || 0;
+  aheadMs = checked(await ask({ op: "ping" }, true, JSON.parse)).time * 1000 - Date.now() || 0;
 }
 
 /** Yield the keys with `prefix` from `start` on. After a page that ends with `key`, go on at `next(key)`. */
@@ -115,8 +116,8 @@ export async function* holds(search, start) {
       const writer = line.findIndex((item) => !isReader(item));
       const holders = writer < 0 ? [...line] : line.slice(0, writer || limit);
       for (const item of holders.sort((a, b) => byBytes(a.key, b.key))) {
-        const read = () => readHold(recipe, item, line.slice(holders.length));
-        if (byBytes(item.key, start) >= 0) yield { key: item.key, read };
+        const waiters = line.slice(holders.length);
+        if (byBytes(item.key, start) >= 0) yield { key: item.key, read: () => readHold(recipe, item, waiters) };
       }
     }
   }
@@ -130,7 +131,7 @@ export async function* queues(search, start) {
 }
 
 async function readQueue(queue) {
-  const counts = await ask({ op: "work_status", queue: queue.name }, true, JSON.parse);
+  const counts = await read({ op: "work_status", queue: queue.name }, JSON.parse);
   // A node that has just started has no counts yet, and one of 5.3.0 never has any. Both can still list the items.
   if (!counts.ok && !["overloaded", "bad_request"].includes(counts.error)) throw counts;
   return { ...queue, counts, oldest: ageIn(counts, "oldest"), longest: ageIn(counts, "longest_running") };

@@ -77,6 +77,13 @@ export const isThere = (member) => member.answers && !member.isolated;
 export const leaderOf = (members) =>
   members.filter((member) => isThere(member) && member.role === "leader").sort((a, b) => b.term - a.term)[0];
 
+/** How many revisions a member that answers is behind the `leader`. */
+export const lagOf = ({ answers, log, lag }, leader) =>
+  (answers && log && Math.max(0, lag ?? leader.log?.applied - log.applied)) || 0;
+
+/** The word for a member that votes. Usually they all do. */
+export const voterWord = (members) => (members.every((member) => member.voter) ? "member" : "voter");
+
 /** How many more voters may fail before the majority is lost. Negative if it is lost already. */
 export function margin(members) {
   const voters = members.filter((member) => member.voter);

@@ -6,7 +6,7 @@ const STRING_PART = /[^"\\\0-\x1f]+|\\["\\/bfnrt]|\\u[\da-fA-F]{4}/y;
 const DEPTH_MAX = 128; // as in strict_json.py
 
 /**
- * The index `at` of the first mistake in `text` and a `message` about it, or null if there is none. A repeated name
+ * The index `at` of the first mistake in `text`, its `line` and a `message`, or null if there is none. A repeated name
  * counts as a mistake, because the cluster would silently drop one of its values.
  */
 export function mistakeIn(text) {
@@ -74,6 +74,7 @@ export function mistakeIn(text) {
     if (/[^\S \t\n\r\ufeff]/.test(text.charAt(at))) message += ", but found a special kind of space";
     else if (/^(\/[/*]|#)/.test(text.slice(at))) message += "; JSON has no comments";
     else if (/[\]}]/.test(text.charAt(at)) && text.slice(0, at).trimEnd().endsWith(",")) message += " after the comma";
-    return { at, message: `line ${lines.length}, column ${[...lines.at(-1)].length + 1}: ${message}` };
+    const line = lines.length;
+    return { at, line, message: `line ${line}, column ${[...lines.at(-1)].length + 1}: ${message}` };
   }
 }

@@ -1,7 +1,7 @@
 // The recent events on the Health tab. The nodes merge and explain them (tracing/timeline.py).
 
 import { $, element, say } from "./page.js";
-import { clock, date, moment } from "./words.js";
+import { clock, date, listed, moment } from "./words.js";
 
 const SHOWN = 8; // older entries are folded away, except for outages
 let timeline;
@@ -9,7 +9,7 @@ let isUnfolded = false;
 
 const zone = (at) => new Date(at).toLocaleString("en-GB", { timeZoneName: "short" }).split(" ").at(-1);
 
-/** Show the timeline from the members' replies to `health`. A member without a leader may have missed events. */
+/** Show and return the best timeline in the members' replies to `health`. One without a leader may have gaps. */
 export function showTimeline(members) {
   const timelines = members.flatMap((member) => member.timeline ?? []);
   timeline = timelines.find((one) => one.has_leader) ?? timelines[0];
@@ -22,10 +22,11 @@ export function showTimeline(members) {
     `This record goes back to ${moment(since, now)}${date(since) === date(now) ? " today" : ""}.`,
     outages > 0 && `It includes ${outages === 1 ? "one outage" : `${outages} outages`}.`,
     `Times are in ${zone(now)}.`,
-    older.length > 0 && `It may be incomplete until you upgrade ddb on ${new Intl.ListFormat("en").format(older)}.`,
+    older.length > 0 && `It may be incomplete until you upgrade ddb on ${listed(older)}.`,
   ];
   say($("#timeline > p"), sentences.filter(Boolean).join(" "));
   showEntries();
+  return timeline;
 }
 
 function showEntries() {
@@ -41,13 +42,13 @@ function showEntries() {
   say($("#timeline button"), isUnfolded ? "Show fewer events" : `Show all ${entries.length} events`);
 }
 
-function row({ at, until, kind, text, details }, now) {
+function row({ at, until, kind, leaderless, text, details }, now) {
   const end = until === null || until - at < 3000 ? "" : ` – ${moment(until, at)}`;
   const day = date(at) === date(now) ? null : `${date(at)} `;
   const title = element("b", {}, kind === "outage" ? "Outage: " : "", text);
   return element(
     "li",
-    { class: kind },
+    { class: leaderless && until === null ? "ongoing" : kind },
     element("div", { class: "when" }, day, element("span", {}, clock(at) + end)),
     element("div", {}, title, ...details.map((sentence) => element("p", {}, sentence))),
   );

@@ -33,12 +33,16 @@ export function previewIn({ found, value, preview }) {
   const start = shortened(preview === undefined ? format(value) : `${preview}…`, PREVIEW_CHARACTERS);
   const bytes = start.match(/^\{"\$b64":"((?:[A-Za-z\d+/]{4})*)(?:([A-Za-z\d+/]{2}[A-Za-z\d+/=]=)?"\}$|.{0,5}…$)/);
   if (bytes) return `b"${bytesText(atob(bytes[1] + (bytes[2] ?? "")))}${start.endsWith("…") ? "…" : '"'}`;
-  const text = start.replace(INVISIBLE, (one) => `\\u${hex(one, 4)}`);
-  // A string loses its quotes, unless it has escapes or a space at either end, or looks like another type.
-  const bare = text.match(/^"([^"\\[{][^"\\]*)"?$/)?.[1];
-  return bare && bare === bare.trim() && !isJson(bare) ? bare : text;
+  if (start[0] !== '"') return escaped(start);
+  // `start` may end in the middle of an escape.
+  const [, inside, quote] = start.match(/^"((?:[^"\\]|\\u[\da-f]{4}|\\["\\/bfnrt])*)("?)/i);
+  const text = JSON.parse(`"${inside}"`).replace(/\p{Cs}?…?$/u, (end) => (quote ? end : "…"));
+  const line = escaped(text.replace(/(\r\n?|\n)[ \t]*/g, "↵ ").replaceAll("\t", "→").replace(/↵ $/, "↵"));
+  // A string gets quotes only if it is empty, has a space at either end, or looks like another type.
+  return /^$|^[ "]| $/.test(text) || (quote ? isJson(text) : /^[[{]/.test(text)) ? `"${line}${quote}` : line;
 }
 
+const escaped = (text) => text.replace(INVISIBLE, (one) => `\\u${hex(one, 4)}`);
 const hex = (character, digits) => character.charCodeAt(0).toString(16).padStart(digits, "0");
 const bytesText = (bytes) => bytes.replace(/[^ -~]|["\\]/g, (one) => `\\x${hex(one, 2)}`); // as in Python
 

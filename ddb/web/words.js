@@ -111,6 +111,28 @@ export const date = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" }).fo
 export const moment = (at, other) => (date(at) === date(other) ? clock(at) : `${date(at)}, ${clock(at)}`);
 export const number = new Intl.NumberFormat("en").format;
 export const count = (n, one) => `${number(n)} ${one}${n === 1 ? "" : "s"}`;
+export const listed = (words) => new Intl.ListFormat("en-GB").format(words);
+
+export const BYTES = [["TiB", 2 ** 40], ["GiB", 2 ** 30], ["MiB", 2 ** 20]];
+const rounded = new Intl.NumberFormat("en", { maximumSignificantDigits: 3 }).format;
+/** The [name, size] of the unit for `value`. `units` lists them, the largest first. */
+export const unitOf = (value, units) => units.find(([, size]) => value >= size) ?? units.at(-1);
+export function quantity(value, units) {
+  const [unit, size] = unitOf(value, units);
+  return `${rounded(value / size)} ${unit}`;
+}
+
+export const UNITS_S = Object.entries({ d: 86400, h: 3600, min: 60 });
+const ONE_UNIT_FROM = 50;
+/** Like `Age` in util/age.py, this adds a second unit where one would be too coarse. */
+export function duration(seconds) {
+  const [units, wholeS] = [[...UNITS_S, ["s", 1]], Math.round(Math.max(0, seconds))];
+  const first = UNITS_S.findIndex(([, unitS]) => wholeS >= 2 * unitS);
+  if (first < 0) return `${wholeS} s`;
+  const [[unit, unitS], [small, smallS]] = units.slice(first);
+  const [amount, rest] = [Math.floor(wholeS / unitS), Math.floor((wholeS % unitS) / smallS)];
+  return `${amount} ${unit}${rest && amount < ONE_UNIT_FROM ? ` ${rest} ${small}` : ""}`;
+}
 
 // As in tools/cli/console.py.
 export const WHO_STOPS =

@@ -8,17 +8,16 @@ import { $, element, passFocus, say } from "./page.js";
 import {
   FOLDERS, holds, items, jobs, LOCKS, mayReadAll, mayWrite, now, prepare, queues, readWholeItem,
 } from "./recipes.js";
+import { isStale } from "./stale.js";
 import { showStuck } from "./stuck.js";
 import { keyIn, keyText, previewIn, shortened, valueText } from "./values.js";
-import { clock, count, number, WHO_STOPS } from "./words.js";
+import { clock, count, duration, number, UNITS_S, WHO_STOPS } from "./words.js";
 
 const ROWS_MAX = 20;
 const REST_FACTOR = 20;
 const REST_MS_MIN = 1000;
 const CHECK_MS = 250;
 const TEXT_CHARACTERS = 1000;
-const ONE_UNIT_FROM = 50;
-const UNITS_S = Object.entries({ d: 86400, h: 3600, min: 60 });
 
 let opened = null; // the `queue` and the `state` whose items are shown
 let actedIn = null; // the heading of the table in which the visitor last pressed a button
@@ -35,16 +34,6 @@ const age = ({ seconds, isExact }) => (seconds === null ? "?" : `${isExact ? "" 
 const stateText = (item) => (item.dueS ? `due in ${duration(item.dueS)}` : `${item.state} for ${age(item.age)}`);
 const bad = (words) => element("b", { class: "bad" }, words);
 const button = (label, click) => element("button", { value: label.toLowerCase(), click }, label);
-
-/** Like `Age` in util/age.py, this adds a second unit where one would be too coarse. */
-function duration(seconds) {
-  const [units, wholeS] = [[...UNITS_S, ["s", 1]], Math.round(Math.max(0, seconds))];
-  const first = UNITS_S.findIndex(([, unitS]) => wholeS >= 2 * unitS);
-  if (first < 0) return `${wholeS} s`;
-  const [[unit, unitS], [small, smallS]] = units.slice(first);
-  const [amount, rest] = [Math.floor(wholeS / unitS), Math.floor((wholeS % unitS) / smallS)];
-  return `${amount} ${unit}${rest && amount < ONE_UNIT_FROM ? ` ${rest} ${small}` : ""}`;
-}
 
 function period(seconds) {
   const [unit, unitS] = UNITS_S.find(([, unitS]) => seconds % unitS === 0) ?? ["s", 1];
@@ -208,8 +197,9 @@ async function refresh() {
     await prepare();
     startedAt = performance.now(); // the first request may have waited for the visitor to sign in
     for (const table of [itemTable, ...lists]) if (isWanted()) await table.refresh(isWanted);
-    if (isWanted()) say($("#work-read"), `As of ${clock(Date.now())}`);
+    if (isWanted()) say($("#work-read"), isStale ? "Possibly stale" : `As of ${clock(Date.now())}`);
   } catch (failure) {
+    if (failure.error === "no_leader" || !failure.error) startedAt = performance.now(); // waiting cost the node nothing
     $("#work-read").replaceChildren(bad(`Refresh failed. ${failure.error ? failure.message : "Unexpected error."}`));
   }
   isReading = false;
@@ -218,6 +208,7 @@ async function refresh() {
 }
 
 setInterval(refresh, CHECK_MS);
+addEventListener("stale", showWork);
 
 // --- what the visitor does
 

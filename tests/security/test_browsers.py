@@ -150,4 +150,4 @@ def test_chromium_with_a_company_certificate_signs_in_with_a_token(cluster, tmp_
         page.wait("document.querySelector('#sign-in').open")
         page.type("#sign-in input", (cluster.registry.directory / "admin.ddb").read_text())
         page.click("#sign-in button")
-        page.wait_text("#headline", "Leader: n1")
+        page.wait_text("#facts", "Leader: n1")

@@ -168,6 +168,16 @@ class Page:
         """Wait until `script` evaluates to a truthy value, and return that value."""
         return wait(lambda: self.run(script), timeout_s, script)
 
+    def reload(self, button: str = "") -> None:
+        """Reload the page, or click a `button` that does so, and wait until it has loaded again."""
+        self._browser.events = [event for event in self._browser.events if event["method"] != "Page.frameNavigated"]
+        path = self.run("location.pathname")
+        if button:
+            self.click(button)
+        else:
+            self.call("Page.reload")
+        self.wait_navigated(path)
+
     def wait_navigated(self, path: str) -> None:
         """Wait until the page has loaded `path`. A script can't wait for this, because navigation would abort it."""
 

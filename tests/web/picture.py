@@ -64,8 +64,24 @@ def logs(page: Page) -> dict[str, dict[int, str]]:
 
 def assert_headline_fits_columns(page: Page) -> None:
     """A leader in the headline is one in the columns, and "No leader" means that none is there."""
-    headline, columns = page.text("#headline"), page.text("#members")
-    if named := re.match(r"Leader:? (n\d)", headline):
+    headline, columns = page.run("headline.textContent + facts.textContent"), page.text("#members")
+    if named := re.search(r"Leader: (n\d)", headline):
         assert re.search(rf"{named[1]}\W+leader", columns), (headline, columns)
-    elif headline == "No leader.":
+    elif headline.startswith("No leader"):
         assert not re.search(r"leader\s+term \d+\b(?!,)", columns), columns
+
+
+def sign_in(page: Page, credentials: str) -> None:
+    """Wait for the sign-in dialog, and submit it."""
+    page.wait("document.querySelector('#sign-in').open")
+    page.type("#sign-in input", credentials)
+    page.click("#sign-in button")
+
+
+def members(page: Page) -> list[dict[str, str]]:
+    """The rows of the Health tab's table, as texts by column."""
+    rows = page.run(
+        """[...document.querySelectorAll("#overview tbody tr")]
+            .map((row) => [...row.cells].map((cell) => [cell.dataset.label, cell.textContent]))"""
+    )
+    return [dict(row) for row in rows]

@@ -186,6 +186,42 @@ def test_invalid_json_is_refused_with_its_position_and_the_draft_is_kept(editor,
     assert editor.save("surrogate") == 1
 
 
+@pytest.mark.parametrize("width", [1440, 390])
+def test_line_numbers_stay_beside_their_lines_through_edits_wrapping_and_scrolling(editor, page, width):
+    page.resize(width, 860)
+    dice = random.Random(width)
+    words = ["word ", "\t", "x" * 70, "🦉", " " * 9, "a-b/"]
+    editor.open("\n".join(f"({n})" + "".join(dice.choices(words, k=dice.randrange(20))) for n in range(60)))
+    for old, new in (("(3)", "one\n\n\nmore"), ("\n(30)", ""), ("(59)", "end\n")):
+        editor.replace(old, new)
+        page.wait_drawn()
+        field, copy = page.run("""{
+            const [field, copy] = [editor.value, lines.firstChild];
+            const shift = lines.getBoundingClientRect().top - copy.getBoundingClientRect().top;
+            [[field.value.split("\\n"), field.scrollHeight, field.scrollTop],
+             [[...copy.children].map((line) => line.textContent), copy.offsetHeight, Math.round(shift)]] }""")
+        assert copy == field
+    assert field[2] > 0 and page.run("editor.value.offsetWidth") > 0.65 * width
+    page.resize(1200, 860)
+
+
+def test_a_text_with_many_lines_numbers_only_those_in_view(editor, page):
+    editor.open("".join(f"{n} {'x' * 300}\n" for n in range(1, 701)))
+    page.run("editor.value.scrollTop = 600 * parseFloat(getComputedStyle(editor.value).lineHeight)")
+    page.wait("lines.firstChild.firstChild.dataset.line === '601'")
+    assert page.run("lines.firstChild.children.length") < 50
+    assert page.run("Math.floor(editor.value.scrollHeight / lines.firstChild.firstChild.offsetHeight)") == 701
+
+
+def test_the_line_of_a_json_error_is_highlighted_until_it_is_fixed(editor, page):
+    marked = "[...lines.firstChild.children].findIndex((line) => line.matches('.marked')) + 1"
+    editor.open({"a": 1, "b": 2})
+    editor.replace('"b"', "b")
+    assert "line 3," in page.text("#type") and page.run(marked) == 3
+    editor.replace("b", '"b"')
+    assert page.run(marked) == 0
+
+
 def test_the_json_validator_agrees_with_the_browser_parser(page):
     dice, valid = random.Random(1), '{"a": [-1.5e+3, 0, true, null, {}], "bcd": "\\u00e9\\n"}'
     marks = ["", *'{}[]",:\\0.e- \t\n\xa0']
@@ -266,8 +302,8 @@ def test_applying_a_diff_to_the_old_lines_produces_the_new_lines(page):
 def test_the_selected_row_has_enough_contrast(editor, page, scheme):
     page.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
     editor.put(1)
-    page.wait("!!list.querySelector('button')")
-    page.click("#list button")
+    page.wait("!!list.querySelector('a')")
+    page.click("#list a")
     back, *texts = page.run("""{
         const [canvas, style] = [new OffscreenCanvas(1, 1).getContext("2d"), getComputedStyle];
         const row = list.querySelector(".chosen");

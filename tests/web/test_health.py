@@ -1,14 +1,17 @@
-"""The view *Health* of the dashboard: its plots, their axes and their legends."""
+"""The view *Health* of the dashboard: the table of members, and the plots."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 
+from ddb import __version__
 from tests.support.browser import Browser, Page, needs_chromium
-from tests.support.harness import Cluster
+from tests.support.harness import Cluster, wait
+from tests.web.picture import members
 
 pytestmark = needs_chromium
 
@@ -27,7 +30,15 @@ window.fetch = async (address, options) => {
     memory_bytes: 90 * 2 ** 20,
     disk_free_bytes: 700 * 2 ** 30,
   }));
-  return Response.json({ ok: true, samples });
+  const now = samples.at(-1).at;
+  const entry = (ago, until, fields) => ({ at: now - 60000 * ago, until, text: "", details: [], ...fields });
+  const entries = [
+    entry(6, null, { kind: "absence", leaderless: true }),
+    entry(20, null, { kind: "absence", leaderless: false }),
+    entry(30, now - 60000 * 15, { kind: "outage" }), // as 5.7.0 reports it
+    entry(90, now - 60000 * 80, { kind: "outage", leaderless: true }),
+  ];
+  return Response.json({ ok: true, samples, timeline: { now, since: 0, has_leader: true, entries } });
 };
 """
 
@@ -61,30 +72,54 @@ def test_each_plot_has_round_tick_values_and_shows_its_unit_time_axis_and_legend
     assert each(page, ".unit") == [["req/s"], ["s"], ["ms"], ["ms"], ["changes"], ["MiB"], ["GiB"]]
     ticks = [" ".join(labels) for labels in each(page, ".value")]
     assert ticks[0] == "0 50 100 150"
-    assert each(page, "li")[0] == [*(f"n{n}: 120 req/s" for n in range(1, 5)), "n5: requires a newer ddb version"]
+    legend = ["n1", "n2", "n3", "n4", "n5 (some plots require a newer ddb version)", "No leader"]
+    assert page.text("#legend").splitlines() == legend
     assert "NaN" not in page.run("document.querySelector('#health').outerHTML")
     assert ticks[1:] == ["0 1 2 3", "0 0.1 0.2 0.3", "0 10 20 30", "0 1", "0 50 100", "0 200 400 600 800"]
     assert each(page, ".time") == [["16:45", "17:00", "17:15", "17:30"]] * 7
-    assert each(page, "li")[5] == [f"n{n}: 90 MiB" for n in range(1, 6)]
-    for looks in ("stroke", "strokeDasharray"):
-        legend = each(page, ".swatch path", f"getComputedStyle(one).{looks}")[5]
-        assert len(set(legend)) == 5
-        assert legend == each(page, ".plot .series:not(.dots)", f"getComputedStyle(one).{looks}")[5]
+    assert each(page, "title")[5][:5] == [f"n{n}, last sample: 90 MiB" for n in range(1, 6)]
+    for looks in ("getComputedStyle(one).fill", "one.getAttribute('d')"):
+        keys = page.run(f"[...legend.querySelectorAll('.marker')].map((one) => {looks})")
+        assert len(set(keys)) == 5
+        assert keys == list(dict.fromkeys(each(page, ".marker", looks)[5]))
+    places = each(page, ".marker", "one.parentNode.getAttribute('x')")
+    assert len(set(places[5])) == len(places[5])  # the lines coincide, but no marker hides another
+    assert len(places[1]) == 5  # a single sample is a marker
 
     pieces = "one.getAttribute('d').split('M').length - 1"
-    assert each(page, ".dots", pieces)[1] == [1] * 5  # a single sample is a dot
-    assert each(page, ".plot .series:not(.dots)", pieces)[2] == [2] * 5  # no line crosses a time without samples
-    boxes = [box for plot in each(page, "text, li", "one.getBoundingClientRect().toJSON()") for box in plot]
+    assert each(page, ".series", pieces)[2] == [2] * 5  # no line crosses a time without samples
+    percents = "['x', 'width'].map((name) => Math.round(parseFloat(one.getAttribute(name))))"
+    assert each(page, ".shade", percents) == [[[90, 10], [50, 25]]] * 7
+    boxes = [box for plot in each(page, "text", "one.getBoundingClientRect().toJSON()") for box in plot]
     assert all(box["left"] >= 0 and box["right"] <= 390 for box in boxes)
 
 
 @pytest.mark.slow
-def test_all_members_are_plotted_and_a_dead_member_is_labeled_no_data(five: tuple[Cluster, Page]) -> None:
+def test_a_dead_member_keeps_its_row_and_its_lines(five: tuple[Cluster, Page]) -> None:
     cluster, page = five
-    dead = next(node for node in cluster.nodes if node.address != page.run("location.host"))
+    page.run("location.hash = 'health'")
+    page.reload()
+    page.wait("document.querySelectorAll('#plots section:last-child .series:not([d=\"\"])').length === 5", 60)
+    leader, dead = cluster.leader(), cluster.followers()[0]
+    for node, row in zip(cluster.nodes, members(page), strict=True):
+        assert re.fullmatch(r"[\d.]+ [MGT]iB", row.pop("Free disk"))
+        role = "leader" if node is leader else "follower"
+        assert list(row.values()) == [node.name, role, node.address, __version__, "0 revisions", "now", "none"]
+
     dead.kill()
-    page.run("window.made = false, location.hash = 'live', location.hash = 'health'")
-    for said in [f"{dead.name}: no data", *(f"{node.name}: " for node in cluster.running)]:
-        page.wait(f"[...document.querySelectorAll('#health section')].at(-1)?.innerText.includes('{said}')", 60)
-    assert len(each(page, "h2")) == 7
+    for _ in range(3):
+        cluster.client().put("k", 1)
+    page.wait_text("#headline", "Degraded: can survive 1 more failure.")
+    row = wait(lambda: next((row for row in members(page) if row["Role"] == "unreachable"), None))
+    assert (row["Name"], row["Address"], row["Version"]) == (dead.name, dead.address, __version__)
+    assert row["Free disk"].endswith("iB") and re.search(r"\d+ s ago", row["Last contact"])
+    page.wait("/^[3-9] revisions/.test(document.querySelector('.down [data-label=Lag]').textContent)")
+    page.wait_text("#overview", "The cluster still accepts writes")
+    assert "no data" not in page.text("#legend")
+
+    page.reload()
+    page.wait_text("#legend", f"{dead.name} (no data)")
+    page.wait_text("#overview .down", " ago")
+    assert len(each(page, "h3")) == 7
     assert "NaN" not in page.run("document.querySelector('#health').outerHTML")
+    assert page.run("document.documentElement.scrollWidth") <= 390

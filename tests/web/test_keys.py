@@ -73,7 +73,7 @@ def db(cluster: Cluster) -> Client:
 def page(cluster: Cluster, browser: Browser, db: Client) -> Iterator[Page]:
     """The keys, at a follower."""
     page = browser.open(f"http://{cluster.followers()[0].address}/#keys", first=NETWORK)
-    page.wait_text("#headline", "Leader: ", 60)  # so it knows the other members
+    page.wait_text("#facts", "Leader: ", 60)  # so it knows the other members
     page.wait_text("#found", "There are no keys yet.")
     yield page
     assert not page.complaints
@@ -165,11 +165,63 @@ def test_keys_with_unusual_names_are_reachable_through_folders_and_the_back_butt
             else:
                 page.wait(f"[{json.dumps(key)}, JSON.stringify({json.dumps(key)})].includes(editor.key.value)")
                 opened.append(key)
+                page.run("history.back()")
+                page.wait("editor.hidden")
 
     visit("")
     assert opened == sorted(ODD)
     assert page.text("#list thead").split() == ["Name", "Value", "Version", "Revision"]
     assert not page.run("!!document.querySelector('#keys img, #list b')")
+
+
+@pytest.mark.slow
+def test_a_link_opens_any_key(db: Client, page: Page) -> None:
+    keys = [*ODD, "?key=?key=", "a#b", "a%2Fb", "a%", "a@b,$", "\xa0", "..", "a+b c"]
+    put(db, keys)
+    for key in keys:
+        page.run(f"import('./web/editor.js').then(({{ choose }}) => choose({json.dumps(key)}))")
+        link = page.run("location.href")
+        page.click("#close")
+        assert page.run("location.hash") == "#keys/"
+        page.call("Page.navigate", url=link)
+        page.wait_text("#doing", "Edit key")
+        assert page.run("import('./web/values.js').then(({ keyIn }) => keyIn(editor.key.value))") == key
+        assert page.run("location.href") == link
+
+
+@pytest.mark.slow
+def test_back_reload_and_other_tabs_keep_the_prefix_and_the_open_key(db: Client, page: Page) -> None:
+    db.put("app/a?", "first")
+    db.put("app/b", "second")
+    for name in ("app/", "a?", "b"):
+        click(page, name)
+    holds(page, "#value", "second")
+    page.run("history.back()")
+    holds(page, "#value", "first")
+    assert page.run("location.hash") == "#keys/app/?key=app/a%3F"
+    page.reload()
+    holds(page, "#value", "first")
+    lists(page, ["a?", "b"])
+
+    page.type("#value", "unsaved")
+    for tab in ("nav [href='#health']", "#to-keys"):
+        page.click(tab)
+        page.wait(f'document.querySelector("{tab}").ariaCurrent === "page"')
+    assert page.run("[window.asked, editor.value.value]") == [None, "unsaved"]
+    page.click("#breadcrumb a")  # the visitor refuses to discard the edit
+    lists(page, ["app/"])
+    assert page.run("[location.hash, editor.value.value]") == ["#keys/?key=app/a%3F", "unsaved"]
+
+    page.type("#value", "first")
+    page.click("#new")
+    page.call("Input.insertText", text="made")
+    page.click("#editor .main")
+    page.wait("location.hash === '#keys/?key=made'")
+    page.run("history.back()")
+    holds(page, "#key", "app/a?")
+    page.run("location.hash = 'keys/?key=100%'")
+    page.wait_text("#told", "This key doesn't exist.")
+    holds(page, "#key", "100%")
 
 
 @pytest.mark.release
@@ -309,7 +361,7 @@ def test_a_key_is_edited_without_overwriting_what_others_wrote(db: Client, page:
     click(page, HOSTILE)
     holds(page, "#value", "9007199254740993")
     page.type("#value", "not saved")
-    for button in ("#list button", "#new"):
+    for button in ("#list a", "#new", "#close"):
         page.click(button)
         assert page.run("[asked, (asked = '')][0]") == "Discard your unsaved changes?"
     page.type("#value", "9007199254740993")
@@ -391,7 +443,12 @@ PREVIEWS = [
     ("", '""'),
     ("1.0", '"1.0"'),
     (" a", '" a"'),
-    ('a,"value":\\\n\0\x85\u202e', r'"a,\"value\":\\\n\u0000\u0085\u202e"'),
+    ('a,"value":\\\n\0\x85\u202e', r'a,"value":\↵ \u0000\u0085\u202e'),
+    ("a:\r\n  b\tc\n", "a:↵ b→c↵"),
+    ('{"a": 1}', '"{"a": 1}"'),
+    ("x" + "\n" * 1000, "x" + "↵ " * 59 + "…"),
+    ("xx" + "\n" * 1000, "xx" + "↵ " * 58 + "…"),  # the cut splits an escape
+    ("wait…", "wait…"),
     (None, "null"),
     ([10**30, 1.0, {"a": -0.0}], f'[{10**30},1.0,{{"a":-0.0}}]'),
     ({"$b64": "aGkA/w=="}, r'b"hi\x00\xff"'),
@@ -542,7 +599,7 @@ def test_a_deleted_value_older_than_the_history_can_be_restored_by_keyboard(tmp_
         page.press("ArrowDown")
         press_enter(page)
         page.wait_text("#past", f"Revision {rev}, earlier value")
-        for _ in ("key", "switch", "value", "Create", "Restore"):
+        for _ in ("Close", "key", "switch", "value", "Create", "Restore"):
             page.call("Input.dispatchKeyEvent", type="keyDown", key="Tab", windowsVirtualKeyCode=9)
         press_enter(page)
         page.wait_text("#doing", "Edit key")
@@ -612,7 +669,9 @@ def test_a_user_limited_to_one_prefix_can_browse_and_edit_only_that_prefix(tmp_p
         holds(page, "#value", "later")
         assert db.get(f"{folder}c").value == "later"
 
-        page.click("#breadcrumb a")
+        page.run("location.hash = 'keys/?key=secret'")
+        page.wait_text("#doing", "This key can't be read")
+        page.wait_text("#told", "You may not read")
         page.wait_text("#found", "enter a prefix that you have access to.")
         page.type("#find", folder)
         lists(page, ["b", "c"])

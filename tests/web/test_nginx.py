@@ -94,7 +94,7 @@ def test_signing_in_and_writing_work_after_following_the_advice(cluster, visit):
     page.wait("document.querySelector('#sign-in').open")
     page.type("#sign-in input", (cluster.registry.directory / "admin.ddb").read_text())
     page.click("#sign-in button")
-    page.wait_text("#headline", "Leader: n1")
+    page.wait_text("#facts", "Leader: n1")
     page.type("#write [name=key]", "k")
     page.type("#write [name=value]", "v")
     page.click("#write button")

@@ -6,16 +6,18 @@ import json
 import re
 import threading
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from ddb.security.credentials import hash_token
 from tests.support.browser import Browser, Page, needs_chromium
 from tests.support.harness import Cluster, wait
 from tests.support.processes import REPOSITORY
 from tests.support.raw_connection import Talk
 from tests.support.releases import install
-from tests.web.picture import logs
+from tests.web.picture import logs, sign_in
 
 pytestmark = needs_chromium
 
@@ -156,16 +158,16 @@ def test_a_failover_is_shown_even_on_the_page_served_by_the_dead_leader(
     new = cluster.leader()
     other = next(node for node in cluster.running if node is not new)
     for one in (page, its_own):
-        one.wait_text("#headline", f"Leader: {new.name}. One more failure will stop writes.")
-        one.wait_text("#facts", f"{old.name} is unreachable")
+        one.wait_text("#headline", "At risk: one more failure stops writes.")
+        one.wait_text("#facts", f"{old.name} is unreachable. Restart it. Leader: {new.name}.")
         one.wait_text("#story tbody", f"{other.name}\tvotes for {new.name}")
         one.wait_text("#members", "✕ silent")
     new.kill()
     for one in (page, its_own):
-        one.wait_text("#headline", "No majority: 1 of 3 responding.")
+        one.wait_text("#headline", "Outage: only 1 of 3 members up.")
         one.wait_text("#facts", f"Restart {' and '.join(sorted([old.name, new.name]))}.")
     other.kill()
-    page.wait_text("#headline", "The dashboard can't reach any member.")
+    page.wait_text("#headline", "Offline: can't reach any member.")
     page.wait_text("#moment", "waiting")
     # The headline and the player react immediately, but the picture follows only after SETTLE_MS (recording.js).
     wait(lambda: page.text("#members").count("✕ silent") == 3, what="all three members are shown as silent")
@@ -201,7 +203,7 @@ def test_a_write_from_the_dashboard_is_highlighted_under_heavy_load(cluster: Clu
         row = page.run("Number(document.querySelector('#scrub').max)")
         write(page, "during", "load")
         wait(is_in_the_next_rows, 30, "the story tells of my write")
-        assert "Leader: " in page.text("#headline")
+        assert "Leader: " in page.text("#facts")
     finally:
         stop.set()
         for thread in threads:
@@ -268,7 +270,43 @@ def test_a_secured_cluster_wants_a_token(tmp_path: Path, browser: Browser) -> No
         rev = write(page, "city", "Oslo")
         page.wait_text("#story tbody", f"applies revision {rev}")
         cluster.nodes[0].kill()
-        page.wait_text("#headline", "One more failure will stop writes.")
+        page.wait_text("#headline", "one more failure stops writes")
         assert write(page, "city", "Rome") > rev
         assert not page.complaints
         page.close()
+
+
+@pytest.mark.slow
+def test_a_sign_in_survives_reloads_until_the_user_signs_out_or_is_removed(tmp_path: Path, browser: Browser) -> None:
+    token = "t" * 43
+    with Cluster(tmp_path, 1, secure=True) as cluster:
+        db, url = cluster.client(), f"https://{cluster.nodes[0].address}/"
+        db.call({"op": "user_add", "name": "ops", "hash": hash_token(token), "allow": {"": "admin"}})
+        page = browser.open(url)
+        sign_in(page, token)
+        page.wait_text("#facts", "Leader: n1")
+        page.reload()
+        page.wait_text("#facts", "Leader: n1")
+        assert token not in page.run("location.href + document.cookie + JSON.stringify(localStorage)")
+        with closing(browser.open(url)) as other:
+            other.wait("document.querySelector('#sign-in').open")
+
+        page.reload("#sign-out")
+        page.wait("document.querySelector('#sign-in').open")
+        assert page.run("sessionStorage.length") == 0 and "n1" not in page.text()
+        sign_in(page, token)  # signing out doesn't revoke the token
+        page.wait_text("#facts", "Leader: n1")
+
+        db.call({"op": "user_remove", "name": "ops"})
+        page.reload()
+        page.wait_text("#sign-in", "This token is not valid.")
+        assert cluster.registry
+        sign_in(page, (cluster.registry.directory / "admin.ddb").read_text())
+        page.wait_text("#facts", "Leader: n1")
+        assert not page.complaints
+        page.close()
+
+        blocked = "Object.defineProperty(window, 'sessionStorage', { get() { throw new Error() }, configurable: true })"
+        page = browser.open(url, first=blocked)
+        sign_in(page, (cluster.registry.directory / "admin.ddb").read_text())
+        page.wait_text("#facts", "Leader: n1")

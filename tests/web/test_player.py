@@ -179,7 +179,7 @@ def test_a_busy_cluster_shows_replication_lag_only_when_a_follower_is_really_beh
             simulated.run(0.3)
             return page.text("#facts")
 
-        assert all("no replication lag" in facts for facts in [facts_under_load() for _ in range(10)][2:])
+        assert all("No replication lag" in facts for facts in [facts_under_load() for _ in range(10)][2:])
         slow = sim.followers[0]
         sim.node(slow).engine.replica._apply = lambda batch, now: None
         assert re.search(rf"{slow} is [\d,]+ revisions? behind", [facts_under_load() for _ in range(5)][-1])
