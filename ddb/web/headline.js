@@ -2,7 +2,7 @@
 
 import { servers } from "./connection.js";
 import { shortNames } from "./names.js";
-import { $, element, say } from "./page.js";
+import { $, element } from "./page.js";
 import { isThere, lagOf, leaderOf, margin, voterWord } from "./states.js";
 import { clock, count, listed, moment } from "./words.js";
 
@@ -11,20 +11,22 @@ const PHONE_CHARACTERS = 80; // facts of this length fit two lines, even if a lo
 
 /**
  * Sum up the health of `members` as [mood, headline, ...facts]. The newest `state` event, if given, adds the members'
- * warnings and the leader's own estimate, which also counts failures such as stalled disks. `short` maps names
- * to the forms to use.
+ * warnings and the leader's own estimate, which also counts failures such as stalled disks. If `isBrief`, it shortens
+ * names and leaves out what is least important.
  */
-function judge(members, state, short = new Map()) {
+function judge(members, state, isBrief) {
   const voters = members.filter((member) => member.voter);
   if (!voters.length) return ["bad", "No cluster yet.", "This node is waiting to join one."];
-  const names = (...some) => listed(some.map(({ name }) => short.get(name) ?? name));
+  const short = isBrief && shortNames(members.map(({ name }) => name));
+  const cut = (name) => (name.startsWith(short.get(name)) ? "" : "…") + short.get(name);
+  const names = (...some) => listed(some.map(({ name }) => (isBrief ? cut(name) : name)));
   const about = (some, one, several) => some.length && `${names(...some)} ${some.length > 1 ? several : one}`;
   const silent = members.filter((member) => !member.answers);
   const isolated = members.filter((member) => member.answers && member.isolated);
   const cutOff = about(isolated, "is cut off.", "are cut off.");
   if (margin(members) < 0) {
     const there = `${voters.filter(isThere).length} of ${count(voters.length, voterWord(members))}`;
-    const remedy = silent.length && `Restart ${names(...silent)}.`;
+    const remedy = silent.length && `Restart ${names(...silent)}${isBrief ? "" : ", or check the network"}.`;
     return ["bad", `Outage: only ${there} up.`, "Writes have stopped.", remedy, cutOff];
   }
   const absent = [about(silent, "is unreachable. Restart it.", "are unreachable. Restart them."), cutOff];
@@ -41,7 +43,7 @@ function judge(members, state, short = new Map()) {
   const last = members.reduce((a, b) => (lagOf(b, leader) > lagOf(a, leader) ? b : a));
   const behind = lagOf(last, leader) && `${names(last)} is ${count(lagOf(last, leader), "revision")} behind.`;
   const facts = troubles.length
-    ? [...troubles, `Leader: ${names(leader)}.`, behind]
+    ? ["Writes still work.", ...troubles, !isBrief && `Leader: ${names(leader)}.`, behind]
     : [`Leader: ${names(leader)}, since ${moment(leader.since, Date.now())}.`, behind || "No replication lag."];
   const survives = Math.min(margin(members), statusOf(leader).survives ?? Infinity);
   if (!survives) return ["warn", "At risk: one more failure stops writes.", ...facts];
@@ -54,7 +56,10 @@ function show(mood, headline, ...facts) {
   if ($("#top").dataset.mood !== mood) $("#top").dataset.mood = mood;
   const [condition, ...rest] = headline.split(/(?<=:)/);
   if ($("#headline").textContent !== headline) $("#headline").replaceChildren(element("b", {}, condition), ...rest);
-  say($("#facts"), facts.filter(Boolean).join(" "));
+  const text = facts.filter(Boolean).join(" ");
+  // A name such as "host-8050-3fa9" gets its own element, so that no line breaks at its hyphens.
+  const parts = text.split(/(\S+-\S+)/).map((part, at) => (at % 2 ? element("span", {}, part) : part));
+  if ($("#facts").textContent !== text) $("#facts").replaceChildren(...parts);
 }
 
 /**
@@ -62,11 +67,10 @@ function show(mood, headline, ...facts) {
  * the time `at`.
  */
 export function showHeadline(members, state, at) {
-  const when = !state && at && `As of ${clock(at)}.`;
+  const when = !state && at && `Playback at ${clock(at)}.`;
   const [mood, headline, ...facts] = judge(members, state);
   const isLong = phone.matches && [when, ...facts].filter(Boolean).join(" ").length > PHONE_CHARACTERS;
-  const shown = isLong ? judge(members, state, shortNames(members.map(({ name }) => name))).slice(2) : facts;
-  show(mood, headline, when, ...shown);
+  show(mood, headline, when, ...(isLong ? judge(members, state, true).slice(2) : facts));
 }
 
 /** Show why the page gets no trace: a node has sent the error reply `failure`, or else no node answers. */

@@ -103,7 +103,8 @@ export const shown = (role) => `${shapes[role] ?? "?"} ${role}`;
 /** The label for a period without events, in which the log has grown by `skipped` entries. */
 export function pause(seconds, members, skipped) {
   if (skipped) return `${count(skipped, "revision")} not shown`;
-  return `${seconds} s ${members.some((one) => one.answers && one.leader) ? "of heartbeats" : "without a leader"}`;
+  const isLed = members.some((one) => one.answers && one.role === "leader"); // a follower still names a frozen one
+  return `${seconds} s ${isLed ? "of heartbeats" : "without a leader"}`;
 }
 export const clock = (at) => new Date(at).toTimeString().slice(0, 8);
 export const date = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" }).format;

@@ -48,7 +48,7 @@ def test_faults_injected_from_the_dashboard_are_healed_when_the_user_leaves_the_
     do(page, "kill", "n1")
     page.wait_text("#facts", "n1 is unreachable")
     do(page, "isolate", "n3")
-    page.wait_text("#facts", "Restart n1. n3 is cut off.")
+    page.wait_text("#facts", "Restart n1, or check the network. n3 is cut off.")
     assert page.text("#members").count("cut off") == 1
     page.click("#leave")
     page.wait_text("#headline", "Healthy: can survive 1 more failure.", 60)

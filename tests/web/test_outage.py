@@ -67,7 +67,7 @@ def test_every_tab_works_without_a_leader_and_recovers_by_itself(tmp_path, brows
             signed_in(browser, cluster, survivor, LINK, "app") as keys,
         ):
             health.wait_text("#headline", "Outage: only 1 of 3 members up.")
-            health.wait_text("#facts", "Restart n2 and n3.")
+            health.wait_text("#facts", "Restart n2 and n3")
             health.wait_text("#overview", "The cluster needs 1 more member")
             health.wait("!!document.querySelector('#plots .shade')")
             assert [row["Role"] == "unreachable" for row in members(health)] == [False, True, True]

@@ -165,7 +165,7 @@ def test_a_failover_is_shown_even_on_the_page_served_by_the_dead_leader(
     new.kill()
     for one in (page, its_own):
         one.wait_text("#headline", "Outage: only 1 of 3 members up.")
-        one.wait_text("#facts", f"Restart {' and '.join(sorted([old.name, new.name]))}.")
+        one.wait_text("#facts", f"Restart {' and '.join(sorted([old.name, new.name]))}, or check the network.")
     other.kill()
     page.wait_text("#headline", "Offline: can't reach any member.")
     page.wait_text("#moment", "waiting")

@@ -85,7 +85,7 @@ def test_the_arrow_keys_step_and_the_space_bar_replays(recorded: SimulatedPage) 
         page.wait_drawn()
         page.press(key)
         page.wait(f"document.querySelector('#scrub').value === '{row}'")
-    assert page.text("#facts").startswith("As of ")
+    assert page.text("#facts").startswith("Playback at ")
     page.press(" ")
     page.wait("document.querySelector('#scrub').value > 6")
 
