@@ -4,7 +4,7 @@ import { comparison, listing } from "./comparison.js";
 import { $, element, say, sleep } from "./page.js";
 import { read } from "./stale.js";
 import { plainText, typeOf } from "./values.js";
-import { number } from "./words.js";
+import { dateAndTime, number } from "./words.js";
 
 const PAGE_CHANGES = 20;
 const LARGE_CHARACTERS = 20000;
@@ -89,7 +89,7 @@ function remark(old, now) {
 /** When a change was made, by whom, and whether it was a delete. */
 export function title({ event, at, reason, user }) {
   const deed = [event === "delete" && (reason ?? "deleted"), user && `by ${user}`].filter(Boolean).join(" ");
-  return [at && new Date(at).toLocaleString(), deed].filter(Boolean).join(", "); // a watch event has no `at`
+  return [at && dateAndTime(at), deed].filter(Boolean).join(", "); // a watch event has no `at`
 }
 
 function item({ rev }, details, putBack, ...content) {

@@ -38,6 +38,7 @@ export async function ask(request, isRead = false, decode = parse, host = "") {
     } catch {
       if (!host) [server, detour] = [after(server), ""];
       if (isRead && attempt < servers.length) continue;
+      if (isRead) return { ok: false, message: "No member is responding." };
       return { ok: false, message: "Lost the connection. A write may or may not have been applied; check the key." };
     }
     if (response.status !== 401 || !(await signIn(options.headers))) return reply;
@@ -117,7 +118,7 @@ export async function follow(take, lost) {
         }
       }
     } catch (error) {
-      [why, unchecked] = [error.refusal ?? why, error.unchecked || unchecked];
+      [why, unchecked] = [error.refusal, error.unchecked || unchecked];
       if ("asked" in error) failures = 0;
       if (error.refusal) {
         server = host;

@@ -10,7 +10,7 @@ import { format } from "./json.js";
 import { $, say } from "./page.js";
 import { isStale, read } from "./stale.js";
 import { keyIn, keyText, plainText, shortened, typeOf } from "./values.js";
-import { number, WHO_STOPS } from "./words.js";
+import { dateAndTime, number, WHO_STOPS } from "./words.js";
 
 const KEEP_TTL_LEVEL = 4; // as in protocol/grammar.py
 const THEIRS_CHARACTERS = 20000;
@@ -80,9 +80,10 @@ export function forget(why) {
 /** Find out whether somebody else has changed the open key. This reads the value only if it has changed. */
 export async function refresh() {
   if (isWriting || isRefreshing || open.key !== chosen) return;
+  // Try again after a failed read, and replace a stale copy when the outage is over.
   if ((open.doubt === "unread" || (open.doubt && !isStale)) && !isEdited()) {
     isRefreshing = true;
-    await readKey(chosen);
+    await readKey(chosen, isEdited);
     isRefreshing = false;
     return;
   }
@@ -111,12 +112,12 @@ function enter(field) {
   $("#fields").scrollIntoView({ block: "nearest" });
 }
 
-/** Read `key`, and show it in the editor. Returns false if the visitor has opened another key in the meantime. */
-async function readKey(key) {
+/** Read `key`, and show it in the editor. Returns false if by then another key was opened, or `isTooLate()`. */
+async function readKey(key, isTooLate = () => false) {
   const mine = ++choice;
   setChosen(key);
   const reply = await read({ op: "get", key });
-  if (mine !== choice) return false;
+  if (mine !== choice || isTooLate()) return false;
   const doubt = !reply.ok ? "unread" : "lag" in reply && "stale";
   const absent = reply.message ?? (doubt ? "This copy doesn't have this key." : "This key doesn't exist.");
   load({ key, rev: 0, value: "", ...(reply.found && reply), doubt }, absent);
@@ -131,7 +132,7 @@ function load({ key, rev, value, ttl, doubt }, absent) {
   showDraft(open.draft);
   conflict = null;
   showState();
-  const expiry = ttl ? `. The key expires at ${new Date(Date.now() + 1000 * ttl).toLocaleString()}.` : "";
+  const expiry = ttl ? `. The key expires at ${dateAndTime(Date.now() + 1000 * ttl)}.` : "";
   tell(rev ? `Revision ${number(rev)}${expiry}` : absent);
   if ((rev || absent) && doubt !== "unread") loadDetails(open);
   else clearChanges(); // a key that is being created has no history to load
@@ -150,6 +151,7 @@ function showState() {
   const unread = open.doubt === "unread" && "This key can't be read";
   say($("#doing"), unread || (isStale ? "View key (read-only)" : isNew() ? "New key" : "Edit key"));
   $("#editor").classList.toggle("unread", !!unread);
+  $("#unsaved").hidden = !isEdited();
   $("#key").readOnly = isLocked();
   $("#editor").querySelectorAll(".writes").forEach((control) => (control.disabled = isLocked()));
   const newType = describeDraft(conflict ? conflict.type : !isNew() && typeOf(open.value), isLocked());
@@ -181,14 +183,19 @@ const mayBePermanent = () => confirm("This key was set to expire. Restore it as 
 async function write(op, rev) {
   const [key, sent, mine] = [typedKey(), draft(), choice];
   const request = { op, key, if: { rev } };
+  const fail = (reply, isCertain) => {
+    const why = reply.error === "no_leader" ? "The cluster has no leader." : reply.message;
+    tell(isCertain ? `Not ${DONE[op]}. ${why}` : why);
+  };
+  tell(op === "put" ? "Saving …" : "Deleting …");
   if (op === "put") {
     request.value = valueOf(sent);
     const expiry = await expiryOf(key);
-    if (!expiry.ok) return tell(expiry.message);
+    if (!expiry.ok) return fail(expiry, true);
     Object.assign(request, expiry.fields);
   }
   const reply = await ask(request);
-  if (!reply.ok) return tell(reply.message);
+  if (!reply.ok) return fail(reply, reply.error === "no_leader");
   // Read the value back to show what was stored, because ddb may round a number.
   const stored = op === "put" && reply.applied && (await ask({ op: "get", key }, true));
   // If the visitor has opened another key in the meantime, only report the result.
@@ -197,7 +204,10 @@ async function write(op, rev) {
   if (!reply.applied) return showConflict(op, rev, reply);
   setChosen(key);
   if (op === "delete") return load({ key, rev: 0, value: "" }, `Deleted at revision ${number(reply.rev)}.`);
-  if (isShown(sent)) return load(stored.rev === reply.rev ? stored : { ...request, rev: reply.rev });
+  if (isShown(sent)) {
+    load(stored.rev === reply.rev ? stored : { ...request, rev: reply.rev });
+    return tell(`Saved. ${$("#told").textContent}`);
+  }
   const { value, ttl, lease } = request;
   [open, conflict] = [{ key, rev: reply.rev, value, ttl, lease, draft: sent }, null];
   showChanges(open, putBack);

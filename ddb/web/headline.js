@@ -11,15 +11,14 @@ const PHONE_CHARACTERS = 80; // facts of this length fit two lines, even if a lo
 
 /**
  * Sum up the health of `members` as [mood, headline, ...facts]. The newest `state` event, if given, adds the members'
- * warnings and the leader's own estimate, which also counts failures such as stalled disks. If `isBrief`, it shortens
- * names and leaves out what is least important.
+ * warnings and the leader's own estimate, which also counts failures such as stalled disks. To save space, `isBrief`
+ * leaves out what is least important, and `short` maps names to shorter forms.
  */
-function judge(members, state, isBrief) {
+function judge(members, state, isBrief = false, short = new Map()) {
   const voters = members.filter((member) => member.voter);
   if (!voters.length) return ["bad", "No cluster yet.", "This node is waiting to join one."];
-  const short = isBrief && shortNames(members.map(({ name }) => name));
-  const cut = (name) => (name.startsWith(short.get(name)) ? "" : "…") + short.get(name);
-  const names = (...some) => listed(some.map(({ name }) => (isBrief ? cut(name) : name)));
+  const marked = (name, part = name) => (name.startsWith(part) ? part : `…${part}`);
+  const names = (...some) => listed(some.map(({ name }) => marked(name, short.get(name))));
   const about = (some, one, several) => some.length && `${names(...some)} ${some.length > 1 ? several : one}`;
   const silent = members.filter((member) => !member.answers);
   const isolated = members.filter((member) => member.answers && member.isolated);
@@ -68,9 +67,13 @@ function show(mood, headline, ...facts) {
  */
 export function showHeadline(members, state, at) {
   const when = !state && at && `Playback at ${clock(at)}.`;
-  const [mood, headline, ...facts] = judge(members, state);
-  const isLong = phone.matches && [when, ...facts].filter(Boolean).join(" ").length > PHONE_CHARACTERS;
-  show(mood, headline, when, ...(isLong ? judge(members, state, true).slice(2) : facts));
+  const isLong = ([, , ...facts]) =>
+    phone.matches && [when, ...facts].filter(Boolean).join(" ").length > PHONE_CHARACTERS;
+  let verdict = judge(members, state);
+  if (isLong(verdict)) verdict = judge(members, state, true);
+  if (isLong(verdict)) verdict = judge(members, state, true, shortNames(members.map(({ name }) => name)));
+  const [mood, headline, ...facts] = verdict;
+  show(mood, headline, when, ...facts);
 }
 
 /** Show why the page gets no trace: a node has sent the error reply `failure`, or else no node answers. */
@@ -78,9 +81,9 @@ export function showTrouble(failure) {
   if (failure?.unchecked) {
     return show("bad", "No leader: can't check your token.", failure.message, "To try another token, sign out.");
   }
-  if (failure) return show("neutral", "Only the Keys and Work tabs are available.", failure.message);
+  if (failure) return show("neutral", "Only the Keys and Work tabs are available.", "The others are for administrators.");
   if ($("#facts a")) return; // the message is shown already; rebuilding its links would disturb a click
-  show("bad", "Offline: can't reach any member.", "Retrying.");
+  show("bad", "Offline: can't reach any member.", "Check that the nodes are running.");
   if (servers.length > 1) {
     // Link to the other members' pages. If the node that served this page was removed, they refuse its requests.
     const open = location.protocol === "https:" ? " To accept a node's certificate, open " : " You can also try ";

@@ -54,8 +54,8 @@ export function noteMembers(latest, excuse = "This node hasn't joined a cluster 
 
 /** Say why the page gets no trace, if a node has sent the error reply `failure`. */
 export function noteTrouble(failure) {
-  if (failure && !failure.unchecked) members = []; // the user is no administrator, or no longer
-  noteMembers(members.map((member) => ({ ...member, answers: false })), failure?.message ?? "No member is responding.");
+  if (failure) noteMembers([], failure.message);
+  else noteMembers(members.map((member) => ({ ...member, answers: false })), "No member is responding.");
 }
 
 function showMembers() {

@@ -42,8 +42,9 @@ export function find() {
   const [prefix, key = ""] = location.hash.slice("#keys/".length).split(/\?key=(.*)/s, 2).map(decoded);
   $("#find").value = keyText(prefix);
   if (prefix !== listing?.prefix) list(prefix);
-  if (key !== chosen) key ? choose(key) : close();
-  showAddress(); // the visitor may have kept the open key, because it has unsaved changes
+  const isKept = key !== chosen && !(key ? choose(key) : close()); // because it has unsaved changes
+  if (isKept) history.pushState(null, ""); // don't overwrite the entry that the visitor went back to
+  showAddress();
 }
 
 /** Bring the URL up to date, and the link to this tab, so that the visitor returns to the same place. */

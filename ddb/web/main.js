@@ -2,7 +2,7 @@
 
 import { ask, follow, server, serving } from "./connection.js";
 import { draw } from "./diagram.js";
-import { expiryOf } from "./editor.js";
+import { close, expiryOf } from "./editor.js";
 import { showHeadline, showTrouble } from "./headline.js";
 import { noteMembers, noteTrouble, showHealth } from "./health.js";
 import { isText } from "./json.js";
@@ -15,6 +15,7 @@ import { Recording } from "./recording.js";
 import { parts, save, saved } from "./save.js";
 import { showStory } from "./story.js";
 import { showStuck } from "./stuck.js";
+import { signOut } from "./token.js";
 import { Tour } from "./tour.js";
 import { typeOf, valueIn } from "./values.js";
 import { pause } from "./words.js";
@@ -115,6 +116,7 @@ $("#write").addEventListener("submit", async (submitted) => {
 });
 $("#write").addEventListener("input", (event) => say($("#write output"), hint(event.currentTarget.value.value)));
 $("#save").addEventListener("click", () => save(recording, loaded));
+$("#sign-out").addEventListener("click", () => close() && signOut());
 
 function turnTo() {
   const tabOf = ({ hash }) => hash.split("/")[0]; // in "#keys/PREFIX", the part after the slash is for keys.js
@@ -155,6 +157,7 @@ function take(event) {
   recording.take(event);
   if (event.event !== "state") return;
   state = event;
+  document.body.classList.remove("limited");
   noteMembers(event.members.map((member, at) => ({ ...member, ...recording.present[at] })));
   tellMember(event);
   update();
@@ -164,6 +167,10 @@ function lose(failure) {
   state = null;
   showTrouble(failure);
   noteTrouble(failure);
+  if (failure && !failure.unchecked) {
+    document.body.classList.add("limited"); // the user is no administrator
+    if (!location.hash) location.replace("#keys");
+  }
   const members = recording.present.map((member) => ({ ...member, answers: false }));
   if (members.length) recording.take({ event: "state", at: Date.now(), members });
 }

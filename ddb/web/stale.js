@@ -39,8 +39,8 @@ function show(notice) {
 
 /** The reason why the data may be stale, or "". */
 async function findNotice() {
-  const { ok, error, leader, lag = 0 } = await ask({ op: "status" }, true, JSON.parse);
-  if (!ok && !error) return "No member is responding.";
+  const { ok, error, message, leader, lag = 0 } = await ask({ op: "status" }, true, JSON.parse);
+  if (!ok && !error) return message;
   if (error === "no_leader") return "There is no leader, and this node can't check your token without one.";
   if (lag !== null && lag < LAG_S_MAX) return "";
   const syncedAt = lag === null ? 0 : Date.now() - 1000 * lag;

@@ -1,4 +1,4 @@
-// The visitor's token: the sign-in dialog, and the button to sign out.
+// The visitor's token: signing in and out.
 //
 // The token is kept in `sessionStorage`, which survives a reload but ends with the browser's tab.
 
@@ -36,8 +36,10 @@ export function askForToken() {
   }));
 }
 
-keep(storage[NAME]);
-$("#sign-out").addEventListener("click", () => {
+export function signOut() {
   keep("");
-  location.reload(); // so that nothing stays on the screen or in memory
-});
+  document.body.hidden = true; // the reload may hang, if the node that served the page is frozen
+  location.reload();
+}
+
+keep(storage[NAME]);

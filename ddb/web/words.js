@@ -108,8 +108,9 @@ export function pause(seconds, members, skipped) {
 }
 export const clock = (at) => new Date(at).toTimeString().slice(0, 8);
 export const date = new Intl.DateTimeFormat("en-GB", { dateStyle: "medium" }).format;
+export const dateAndTime = (at) => `${date(at)}, ${clock(at)}`;
 /** The time `at`, with its date unless `other` is on the same day. */
-export const moment = (at, other) => (date(at) === date(other) ? clock(at) : `${date(at)}, ${clock(at)}`);
+export const moment = (at, other) => (date(at) === date(other) ? clock(at) : dateAndTime(at));
 export const number = new Intl.NumberFormat("en").format;
 export const count = (n, one) => `${number(n)} ${one}${n === 1 ? "" : "s"}`;
 export const listed = (words) => new Intl.ListFormat("en-GB").format(words);

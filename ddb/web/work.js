@@ -200,7 +200,8 @@ async function refresh() {
     if (isWanted()) say($("#work-read"), isStale ? "Possibly stale" : `As of ${clock(Date.now())}`);
   } catch (failure) {
     if (failure.error === "no_leader" || !failure.error) startedAt = performance.now(); // waiting cost the node nothing
-    $("#work-read").replaceChildren(bad(`Refresh failed. ${failure.error ? failure.message : "Unexpected error."}`));
+    const why = failure instanceof Error ? "Unexpected error." : failure.message;
+    $("#work-read").replaceChildren(bad(`Refresh failed. ${why}`));
   }
   isReading = false;
   const endedAt = performance.now();

@@ -196,6 +196,10 @@ def test_back_reload_and_other_tabs_keep_the_prefix_and_the_open_key(db: Client,
     for name in ("app/", "a?", "b"):
         click(page, name)
     holds(page, "#value", "second")
+    page.type("#value", "unsaved")
+    page.run("history.back()")  # the visitor refuses to discard the edit, and then undoes it
+    page.wait("window.asked && location.hash.endsWith('app/b')")
+    page.type("#value", "second")
     page.run("history.back()")
     holds(page, "#value", "first")
     assert page.run("location.hash") == "#keys/app/?key=app/a%3F"
@@ -208,6 +212,7 @@ def test_back_reload_and_other_tabs_keep_the_prefix_and_the_open_key(db: Client,
         page.click(tab)
         page.wait(f'document.querySelector("{tab}").ariaCurrent === "page"')
     assert page.run("[window.asked, editor.value.value]") == [None, "unsaved"]
+    assert not page.run("unsaved.hidden")
     page.click("#breadcrumb a")  # the visitor refuses to discard the edit
     lists(page, ["app/"])
     assert page.run("[location.hash, editor.value.value]") == ["#keys/?key=app/a%3F", "unsaved"]
@@ -652,6 +657,8 @@ def test_a_user_limited_to_one_prefix_can_browse_and_edit_only_that_prefix(tmp_p
         click_now = "() => window.clicked ??= !document.querySelector('#sign-in button').click()"
         page.run(f"void import('./web/connection.js').then(({{ ask }}) => ask({{ op: 'status' }}, true, {click_now}))")
         page.wait_text("#headline", "Only the Keys and Work tabs")
+        page.wait_text("nav [aria-current=page]", "Keys")
+        assert page.text("nav").splitlines() == ["Keys", "Work", "Sign out"]
         page.run(f"location.hash = 'keys/{quote(folder)}'")
         lists(page, ["a/", "b"])
         db.delete(f"{folder}a/1")
@@ -678,5 +685,7 @@ def test_a_user_limited_to_one_prefix_can_browse_and_edit_only_that_prefix(tmp_p
         db.call({"op": "user_allow", "name": "app", "allow": {folder: ""}})
         page.wait_text("#found", "You may not read")
         lists(page, [])
+        cluster.nodes[0].kill()
+        page.wait_text("#headline", "Offline")
         assert not page.complaints
         page.close()

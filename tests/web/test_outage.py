@@ -111,11 +111,27 @@ def test_an_unsaved_edit_outlasts_an_outage(tmp_path, browser):
             for node in frozen:
                 node.stop_signal()
             page.wait_text("#doing", "read-only", 30)
+            page.wait_text("#fields", "Unsaved changes")
             for node in frozen:
                 node.cont()
             page.wait_text("#doing", "Edit key", 30)
             page.click("#editor .main")
-            wait(lambda: db.get(KEY).value == "unsaved")
+            page.wait_text("#told", "Saved. Revision")
+            assert db.get(KEY).value == "unsaved"
+
+
+def test_signing_out_asks_about_an_edit_and_then_hides_the_data_even_if_the_node_is_frozen(tmp_path, browser):
+    with Cluster(tmp_path, 3, secure=True) as cluster:
+        filled(cluster)
+        with signed_in(browser, cluster, cluster.nodes[0], LINK) as page:
+            page.wait_text("#past", "- old")
+            page.type("#value", "unsaved")
+            click = "document.querySelector('#sign-out').click(), [sessionStorage.length, keys.offsetHeight > 0]"
+            assert page.run(f"confirm = () => false, {click}") == [1, True]
+            cluster.nodes[0].stop_signal()
+            assert page.run(f"confirm = () => true, {click}") == [0, False]
+            cluster.nodes[0].cont()
+            page.wait_navigated("/")
 
 
 def test_a_token_that_cannot_be_checked_waits_for_a_leader(tmp_path, browser):
