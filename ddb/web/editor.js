@@ -20,7 +20,7 @@ const DONE = { put: "saved", delete: "deleted" };
 // The key in the editor, as last read or saved; `rev` is 0 if it doesn't exist. If it couldn't be read, or only from a
 // stale copy, its `doubt` is "unread" or "stale".
 let open = { key: "", rev: 0, value: "", draft: draftOf("") };
-export let chosen = ""; // the key that is open or being opened, if any; the form gets the event "chosen"
+export let chosen = ""; // the key that is open or being opened; a change sends #editor the event "chosen"
 let conflict = null; // if a write's condition failed: its `op`, and the `rev` and `type` that the key really had
 let choice = 0; // incremented whenever a key is opened, so that a late reply for the previous key is ignored
 let [isWriting, isRefreshing] = [false, false];

@@ -81,7 +81,7 @@ export function showTrouble(failure) {
   if (failure?.unchecked) {
     return show("bad", "No leader: can't check your token.", failure.message, "To try another token, sign out.");
   }
-  if (failure) return show("neutral", "Only the Keys and Work tabs are available.", "The others are for administrators.");
+  if (failure) return show("neutral", "Only the Keys and Work tabs are available.", "You are not an administrator.");
   if ($("#facts a")) return; // the message is shown already; rebuilding its links would disturb a click
   show("bad", "Offline: can't reach any member.", "Check that the nodes are running.");
   if (servers.length > 1) {

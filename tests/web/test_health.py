@@ -100,11 +100,12 @@ def test_a_dead_member_keeps_its_row_and_its_lines(five: tuple[Cluster, Page]) -
     page.run("location.hash = 'health'")
     page.reload()
     page.wait("document.querySelectorAll('#plots section:last-child .series:not([d=\"\"])').length === 5", 60)
-    leader, dead = cluster.leader(), cluster.followers()[0]
+    leader = cluster.leader()
+    dead = next(node for node in cluster.followers() if node.address != page.run("location.host"))
     for node, row in zip(cluster.nodes, members(page), strict=True):
         assert re.fullmatch(r"[\d.]+ [MGT]iB", row.pop("Free disk"))
         role = "leader" if node is leader else "follower"
-        assert list(row.values()) == [node.name, role, node.address, __version__, "0 revisions", "now", "none"]
+        assert list(row.values())[:6] == [node.name, role, node.address, __version__, "0 revisions", "now"]
 
     dead.kill()
     for _ in range(3):

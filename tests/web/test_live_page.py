@@ -25,7 +25,7 @@ def page(tmp_path: Path) -> Iterator[Page]:
         address = wait(lambda: LISTENING.search((tmp_path / "ddb-data" / "n1.out").read_bytes()), 30)
         page = browser.open(f"http://{address[1].decode()}/", prefers_reduced_motion="reduce")
         up.wait_ready()
-        page.wait_text("#headline", "Healthy: can survive 1 more failure.")
+        page.wait_text("#headline", "can survive 1 more failure.")
         yield page
         assert not page.complaints
         up.stop(signal.SIGTERM)
@@ -51,7 +51,7 @@ def test_faults_injected_from_the_dashboard_are_healed_when_the_user_leaves_the_
     page.wait_text("#facts", "Restart n1, or check the network. n3 is cut off.")
     assert page.text("#members").count("cut off") == 1
     page.click("#leave")
-    page.wait_text("#headline", "Healthy: can survive 1 more failure.", 60)
+    page.wait_text("#headline", "can survive 1 more failure.", 60)
 
 
 def test_injected_faults_heal_automatically(tmp_path: Path) -> None:

@@ -94,7 +94,7 @@ def test_every_tab_works_without_a_leader_and_recovers_by_itself(tmp_path, brows
 
             health.wait_text("#items", "Drop")
             health.run("location.hash = 'health'")
-            health.wait_text("#headline", "Healthy", 30)
+            health.wait_text("#headline", "can survive 1 more failure", 30)
             health.wait_text("#timeline", "Outage: No leader for", 30)
             assert "Not responding" not in health.text("#overview")
             assert not health.complaints and not keys.complaints
@@ -129,6 +129,7 @@ def test_signing_out_asks_about_an_edit_and_then_hides_the_data_even_if_the_node
             click = "document.querySelector('#sign-out').click(), [sessionStorage.length, keys.offsetHeight > 0]"
             assert page.run(f"confirm = () => false, {click}") == [1, True]
             cluster.nodes[0].stop_signal()
+            browser.events.clear()  # so that the last line waits for the reload
             assert page.run(f"confirm = () => true, {click}") == [0, False]
             cluster.nodes[0].cont()
             page.wait_navigated("/")

@@ -159,7 +159,8 @@ def test_a_failover_is_shown_even_on_the_page_served_by_the_dead_leader(
     other = next(node for node in cluster.running if node is not new)
     for one in (page, its_own):
         one.wait_text("#headline", "At risk: one more failure stops writes.")
-        one.wait_text("#facts", f"{old.name} is unreachable. Restart it. Leader: {new.name}.")
+        one.wait_text("#facts", f"{old.name} is unreachable. Restart it.")
+        one.wait_text("#facts", f"Leader: {new.name}.")
         one.wait_text("#story tbody", f"{other.name}\tvotes for {new.name}")
         one.wait_text("#members", "✕ silent")
     new.kill()

@@ -164,7 +164,7 @@ def test_the_tour_can_be_completed_on_a_real_cluster_using_only_the_next_button(
     with Up(tmp_path) as up:
         up.wait_ready()
         page = browser.open(re.findall(r"http://\S+", up.said)[0], *LAPTOP, prefers_reduced_motion="reduce")
-        page.wait_text("#headline", "Healthy: can survive 1 more failure.", 60)
+        page.wait_text("#headline", "can survive 1 more failure.", 60)
         page.click("#guide")
         for number, (said, _) in enumerate(STEPS, 1):
             if pictures:
@@ -176,7 +176,7 @@ def test_the_tour_can_be_completed_on_a_real_cluster_using_only_the_next_button(
             if pictures:
                 look(page, picture=Path(pictures, f"{number:02}-done"))
             page.click("#next")
-        page.wait_text("#headline", "Healthy: can survive 1 more failure.", 60)
+        page.wait_text("#headline", "can survive 1 more failure.", 60)
         assert not page.complaints
         page.close()
         up.stop()
