@@ -33,9 +33,15 @@ function judge(members, state, isBrief = false, short = new Map()) {
   if (!leader) return ["warn", "No leader: writes are waiting.", "An election is in progress.", ...absent];
 
   const statusOf = ({ name }) => state?.members.find((one) => one.name === name && one.answers)?.status ?? {};
-  const writable = members.map((member) => (statusOf(member).read_only ? { ...member, answers: false } : member));
-  if (statusOf(leader).read_only || margin(writable) < 0) {
+  const marginWithout = (some) => margin(members.map((one) => (some.includes(one) ? { ...one, answers: false } : one)));
+  const full = members.filter((member) => statusOf(member).read_only);
+  if (full.includes(leader) || marginWithout(full) < 0) {
     return ["bad", "Disk full: writes are rejected.", "Free some space, or delete keys.", ...absent];
+  }
+  const reports = statusOf(leader).members ?? [];
+  const stalled = members.filter(({ name }) => reports.some((one) => one.name === name && one.stalled));
+  if (marginWithout([...full, ...stalled]) < 0) {
+    return ["bad", "Disk stalled: writes are waiting.", `Check the disk on ${names(...stalled)}.`, ...absent];
   }
   const warnings = new Set(members.flatMap((member) => statusOf(member).warnings ?? [])).size;
   const troubles = [...absent, warnings && `${count(warnings, "warning")}: see Health.`].filter(Boolean);

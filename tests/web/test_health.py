@@ -115,7 +115,7 @@ def test_a_dead_member_keeps_its_row_and_its_lines(five: tuple[Cluster, Page]) -
     assert (row["Name"], row["Address"], row["Version"]) == (dead.name, dead.address, __version__)
     assert row["Free disk"].endswith("iB") and re.search(r"\d+ s ago", row["Last contact"])
     page.wait("/^[3-9] revisions/.test(document.querySelector('.down [data-label=Lag]').textContent)")
-    page.wait_text("#overview", "The cluster still accepts writes")
+    page.wait_text("#overview", "catches up by itself")
     assert "no data" not in page.text("#legend")
 
     page.reload()

@@ -18,7 +18,7 @@ DEFAULT_NAMES = [
     [f"{word}-{'x' * 30}-8050-3fa9" for word in ("stockholm", "frankfurt", "amsterdam", "marseille", "barcelona")],
     [f"vm-805{n}-{n}fa9" for n in range(1, 6)],
 ]
-DOWN, FULL = {"answers": False}, {"read_only": True}
+DOWN, FULL, STALLED = {"answers": False}, {"read_only": True}, {"warnings": ["A disk has stalled."]}
 CONDITIONS = {
     "Healthy: can survive 2 more failures.": [],
     "Warning: can survive 2 more failures.": [{"warnings": ["Slow disk."]}],
@@ -27,6 +27,7 @@ CONDITIONS = {
     "Outage: only 2 of 5 members up.": [DOWN] * 3,
     "Outage: only 1 of 5 members up.": [DOWN] * 4,
     "Disk full: writes are rejected.": [FULL, FULL, DOWN],
+    "Disk stalled: writes are waiting.": [STALLED, STALLED, DOWN],
     "No leader: writes are waiting.": [{}, {}, {}, {}, DOWN],
 }
 
@@ -41,10 +42,12 @@ def page(browser, tmp_path_factory):
 def feed(page, names, changes):
     """Show a cluster whose last member leads, with `changes` to the first members."""
     log = {"last": 9, "persisted": 9, "commit": 9, "applied": 9}
+    stalled = [{"name": name, "stalled": one is STALLED} for name, one in zip(names, changes, strict=False)]
     listed = []
     for name, change in zip(names, [*changes, *[{}] * len(names)], strict=False):
         role = "leader" if name == names[-1] else "follower"
-        status = {"role": role, "term": 1, "leader": {"name": names[-1]}, "leader_age": 1e6, "log": log, "members": []}
+        status = {"role": role, "term": 1, "leader": {"name": names[-1]}, "leader_age": 1e6, "log": log}
+        status["members"] = stalled
         member = {"name": name, "id": name, "address": "10.0.0.1:8050", "voter": True, "answers": change is not DOWN}
         listed.append({**member, "status": status | change})
     page.run(f"feed([{{ event: 'state', node: '', at: Date.now() + 1000, members: {json.dumps(listed)} }}])")
@@ -63,6 +66,17 @@ def test_the_bar_fits_a_phone_and_keeps_its_height_with_five_default_names(page,
         assert page.run("document.documentElement.scrollWidth") == width
         heights[page.text("#top")] = round(bar.bottom - bar.top)
     assert len(set(heights.values())) == 1 and max(heights.values()) < 70, heights
+
+
+@pytest.mark.parametrize("disk", [FULL, STALLED])
+def test_the_page_says_that_writes_work_only_while_a_majority_can_save_them(page, disk):
+    feed(page, list("abcde"), [])  # the page must know a member before it can miss it
+    page.wait_text("#facts", "Leader: e, since")
+    feed(page, list("abcde"), [disk, DOWN])
+    page.wait_text("#facts", "Writes still work.")
+    feed(page, list("abcde"), [disk, DOWN, disk])
+    page.wait_text("#headline", "Disk ")
+    assert "still" not in page.text()
 
 
 def test_a_warning_stands_in_its_members_row_unless_several_report_it(page):
