@@ -103,7 +103,7 @@ class Authentication:
             return begin  # the rights depend on the command, so they are checked when it is applied or answered
         # These operations must work without a leader: a trace, for example, has to show an election. So check the
         # rights against the local state, without asking the leader whether that is current.
-        if operation.without_leader or operation.takes_user:
+        if operation.without_leader:
             self.check(user, [op])
             return begin
         return partial(self._begin_checked, begin, user)
