@@ -37,6 +37,7 @@ FLAGS = (
     "--disable-sync", "--no-proxy-server", "--force-color-profile=srgb", "--hide-scrollbars", "--ignore-certificate-errors", "--disable-backgrounding-occluded-windows", "--mute-audio",
     # These flags halve the browser's work by avoiding processes and rendering that no test needs.
     "--disable-gpu-compositing", "--disable-software-rasterizer", "--disable-site-isolation-trials", "--disable-breakpad",
+    "--disable-ipc-flooding-protection",  # on a fast machine, a test navigates more than 200 times in 10 s
     ("--disable-features=WebUIOmniboxPopup,WebUIOmniboxAimPopup,InitialWebUI,PreloadTopChromeWebUI,Translate,MediaRouter,"
     "OptimizationHints,SpareRendererForSitePerProcess,BackForwardCache,RenderDocument,ProactivelySwapBrowsingInstance"),
 )  # fmt: skip
