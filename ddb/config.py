@@ -27,7 +27,7 @@ from ddb.util.terminal import escaped, runnable
 ELECTIONS: Final = ("bully", "raft")
 NODE_PORT: Final = 8050
 REGISTRY_DATA_DIR: Final = "ddb-data-registry"
-POLICY_OPTIONS: Final = ("entries", "retain_entries", "retain_bytes")
+POLICY_OPTIONS: Final = ("entries", "retain_entries", "retain_bytes", "versions_s")
 USAGE: Final = 2
 MIB: Final = 1 << 20
 _SERVICE_LINK: Final = re.compile(r"(tcp|udp|sctp)://\S+:\d+")
@@ -81,7 +81,7 @@ class CheckpointPolicy:
 
     A checkpoint is due once the log has grown by `entries` or by `bytes`. Afterwards the log still keeps the
     `retain_entries` entries before the checkpoint, for followers that lag a little. The history for watches keeps as
-    many entries, but at most `retain_bytes`.
+    many entries, but at most `retain_bytes`. The versions of keys stay for `versions_s`, in half as many bytes.
 
     The checkpoint of a large file may wait for up to `stretch_max` times as much log (engine/checkpoint_schedule.py).
     """
@@ -91,6 +91,7 @@ class CheckpointPolicy:
     retain_entries: int = 20_000
     retain_bytes: int = 64 * MIB
     stretch_max: int = 4
+    versions_s: float = 30 * 86400.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,6 +209,14 @@ def node_parser() -> ServerParser:
         help="the maximum size of the history, in memory and in the snapshot (default: 64 MiB)",
     )
     add(
+        "--keep-versions-for",
+        dest="versions_s",
+        type=seconds(0, 1e9),
+        metavar="TIME",
+        help="keep the last 10 versions of each key for this long, in up to half of --retain-bytes; 0 turns versions "
+        "off (default: 30d)",
+    )
+    add(
         "--cache",
         dest="cache_bytes_max",
         type=_mebibytes,
@@ -242,7 +251,7 @@ def node_parser() -> ServerParser:
 def node_settings(arguments: list[str] | None) -> NodeSettings:
     """The settings of `ddb-node`. Ends the process with exit code 2 if they can't be used."""
     found = vars(node_parser().read(arguments))
-    policy: dict[str, int] = {name: found.pop(name) for name in POLICY_OPTIONS if name in found}
+    policy: dict[str, Any] = {name: found.pop(name) for name in POLICY_OPTIONS if name in found}
     if "entries" in policy:  # the user has chosen the interval, so don't stretch it for a large snapshot file
         policy["stretch_max"] = 1
     if (file := found.pop("join_file", None)) and found.get("join") in (None, os.environ.get("DDB_JOIN")):

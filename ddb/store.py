@@ -45,6 +45,7 @@ from ddb.storage.memtable import UNKNOWN, Memtable, RowCache
 from ddb.storage.snapshot_file import SnapshotFile
 from ddb.storage.sqlite_rows import ENDS_FORMAT
 from ddb.storage.sqlite_snapshot import Meta
+from ddb.storage.versions import Versions
 
 PREFETCHED_AT_ONCE: Final = 512
 HEADERS_PART: Final = 4  # the header cache may take 1/4 of the store's memory budget
@@ -78,6 +79,7 @@ class Store:
         # Each checkpoint saves what this function returns, for `saved_times` (activity/activity.py).
         self.times_to_save: Callable[[], dict[str, Any]] = dict
         self._file = SnapshotFile(path, disk)
+        self.versions = Versions(self._file)
         self._file_has_rows = False
         self._rows_read = 0  # from the file, one by one
         self._gaps: Gaps = Gaps()  # ranges of deleted keys, which scans skip
@@ -159,6 +161,7 @@ class Store:
             self.flushing.rows,
             self.system_records.take_changes(),
             extract or Extract([], applied, 0),
+            versions=self.versions.update(),
             times=self.times_to_save(),
             headers=self._headers,
             pause_or_cancel=self.pause_or_cancel,
@@ -172,6 +175,7 @@ class Store:
         if checkpoint.new is not None:
             self._file.replace_with(checkpoint.new, self._is_changed)
         self._file.meta = checkpoint.meta
+        self.versions.drop_written()
         self._gaps.prune(self._has_many_changes)
         self._expiry_index = ExpiryIndex(self._file.ends_after)
         # If x=1 was prefetched or cached before x=2 was put, only `flushing` has hidden the old row from reads. So drop
@@ -386,7 +390,7 @@ class Store:
             store._file.open(store._is_changed)
             store._load()
             if store.disk.size(store.handle) <= verified_at_open_bytes_max:
-                sqlite_snapshot.verify(store.disk, store.path)
+                store.versions.note(sqlite_snapshot.verify(store.disk, store.path))
                 store.verified = True
         except BaseException:
             store.close()
@@ -456,6 +460,7 @@ class Store:
         self._file_has_rows = self.meta.count > 0
         self.flushing = None
         self.changed = Memtable()
+        self.versions.clear()
         self._expiry_index = ExpiryIndex(self._file.ends_after)
         self._gaps = Gaps()
         self._cache = RowCache(self.memory_bytes)
@@ -469,6 +474,7 @@ class Store:
         key.
         """
         meta = sqlite_snapshot.verify(self.disk, self.path, self.pause_or_cancel)
+        self.versions.note(meta)
         self.verified = True
         return meta
 
@@ -492,7 +498,7 @@ class Store:
 
         self._file.expect_in_place()
         try:
-            sqlite_snapshot.verify(self.disk, self.path, pause, lambda: self.ending or not self.is_scrubbing)
+            meta = sqlite_snapshot.verify(self.disk, self.path, pause, lambda: self.ending or not self.is_scrubbing)
         except CorruptStore:
             # SQLite also reports EIO as damage. Read the file directly, which then raises OSError.
             for offset in range(0, self.disk.size(self.handle), 1 << 20):
@@ -501,6 +507,7 @@ class Store:
             raise
         finally:
             self._file.expect_in_place()  # a verdict on another file says nothing about this one
+        self.versions.note(meta)
 
     def shrink(self) -> bool:
         """Return some unused pages of the file to the operating system; for a worker thread. Returns whether to call

@@ -155,7 +155,7 @@ for _class in (Item, Event, Change, FailedItem):
 @dataclass(frozen=True, slots=True)
 class HistoryPage:
     """An iterable page of past `changes`, as of revision `rev`. `more` is true if more changes remain. `oldest` is the
-    oldest revision still available."""
+    revision from which the history is complete."""
 
     changes: tuple[Change, ...]
     more: bool

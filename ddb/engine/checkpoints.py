@@ -45,6 +45,7 @@ log = logging.getLogger(__name__)
 COUNTS_MAX: Final = 50
 RETRY_S: Final = 5.0  # the wait before a failed checkpoint is tried again
 FREE_EVERY_S: Final = 1.0  # how often a node with a full disk tries to free space
+CHECK_VERSIONS_EVERY_S: Final = 60.0  # a quiet node, too, must drop expired or damaged versions of keys
 # To slow writes down, the leader holds them back for a part of each period of this length (`holds_writes`).
 HOLD_PERIOD_S: Final = 0.05
 # Keys that are deleted while a checkpoint runs, or after one has failed, wait in memory for the next checkpoint. If
@@ -101,6 +102,7 @@ class Checkpoints:
         self.failure = ""  # why the last checkpoint failed, if not because the disk is full
         self.retry_at = 0.0
         self._now = 0.0
+        self._check_versions_at = 0.0
         self._changed_bytes_max = math.inf  # as of the last tick, which spares each write a system call
         self._full_since = 0  # on a full disk, the log may be dropped up to this index
         self._begun: _Begun | None = None
@@ -212,6 +214,10 @@ class Checkpoints:
             self.checkpoint(None, now)
         elif self._waiters or (now >= self.retry_at and self._schedule.is_due(self._replica.machine.applied)):
             self.checkpoint(None, now)  # a waiter remains if another checkpoint was running when it asked
+        elif now >= self._check_versions_at and not (self._store.checkpointing or self._state.corrupt):
+            self._check_versions_at = now + CHECK_VERSIONS_EVERY_S
+            if self._store.versions.need_checkpoint():
+                self._begin(self._replica.machine.applied)
 
     def close(self) -> None:
         """Ask the workers to stop their work on the file, without waiting for them. May be called twice."""
@@ -230,7 +236,11 @@ class Checkpoints:
             return
         if applied == store.meta.applied:
             self._answer_waiters(None)
-            return
+        else:
+            self._begin(applied)
+
+    def _begin(self, applied: int) -> None:
+        store = self._store
         term = self._raft.log.term_at(applied)
         invariant(term is not None, "the log still has the last applied entry")
         self._schedule.start_over()
@@ -397,6 +407,7 @@ class Checkpoints:
             self._store.abandon_checkpoint(self._begun.checkpoint)
             self._begun = None
         self._store.install(path)
+        self._store.versions.note(meta)
         self.lacks_space = False
         self.failure = ""
         self._schedule.start_over()

@@ -141,6 +141,9 @@ class Engine:
         self.log_writer.free_up_space = data.ballast.give
 
         self.history = History(self.store.meta.applied, self._settings.policy, self.store)
+        self.history.versions = self.store.versions.records
+        self.store.versions.policy = self._settings.policy
+        self.store.versions.wall_ms = system.wall_ms
         machine = self._load_machine()
 
         # Other parts need the replica, so they are built after it. The lambdas look them up late,
@@ -174,7 +177,8 @@ class Engine:
         return machine
 
     def _take_changes(self, batch: Batch, changes: list[Change]) -> None:
-        self.history.take(batch, changes)
+        page = self.history.take(batch, changes)
+        self.store.versions.take(page, self.replica.machine.leases.of)
         self.activity.take(batch, changes)
 
     def _start_upkeep(self, data: DataDirectory, opened: ExitStack) -> None:

@@ -62,6 +62,7 @@ _JSON: Final = {
     "from": "the first revision",
     "to": "the last revision",
     "previous": "true: also show what each change replaced",
+    "versions": "true: also list the versions kept from before `oldest`",
     "ops": "a list of puts and deletes",
     "then": "the operations to run if all conditions hold",
     "else": "the operations to run otherwise",

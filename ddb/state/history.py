@@ -24,7 +24,7 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from heapq import merge
-from itertools import islice
+from itertools import chain, islice
 from operator import attrgetter, itemgetter
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -53,6 +53,8 @@ NOT_KEPT: Final[Row] = (b"", 0, 0, 0, 0, 0)
 RECORD_REV: Final = 0
 RECORD_KEY: Final = 1
 RECORD_SESSION: Final = 3
+RECORD_AT: Final = 5
+RECORD_OLD_END: Final = 8
 
 CHANGE_BYTES: Final = 300  # the estimated memory of one change, besides the bytes of its key and value
 HISTORY_LIMIT: Final = 100  # changes in one reply, if the request gives no limit
@@ -111,7 +113,7 @@ class StoredHistory(Protocol):
         """The row that the put of `key` at `rev` has replaced, if that put has seen only its header."""
 
 
-def _within(records: Iterator[Record], start: str, end: str | None) -> Iterator[Record]:
+def within(records: Iterator[Record], start: str, end: str | None) -> Iterator[Record]:
     """The `records` whose keys are in the range."""
     if start == "" and end is None:
         return records
@@ -125,7 +127,8 @@ class History:
     `on_page(page)` is called after each batch that changed something. `on_reset(old_applied)` is called before a
     snapshot or a restore replaces the history; `old_applied` is the last revision that watchers could get from the old
     history. `clock_ms` reads the expiry clock, for the `ttl` in replies. `wall_ms` reads the time of day, and
-    `leads_in(term)` says whether this member is still the leader of that term.
+    `leads_in(term)` says whether this member is still the leader of that term. `versions` reads like
+    `StoredHistory.history`, but finds only some changes (storage/versions.py).
     """
 
     def __init__(
@@ -139,14 +142,15 @@ class History:
         self.clock_ms: ReadClock = lambda: 0
         self.wall_ms: Callable[[], int] = lambda: 0
         self.leads_in: Callable[[int], bool] = lambda term: True
+        self.versions: Callable[[int, int, str, str | None, bool], Iterator[Record]] = lambda *bounds: iter(())
         self._pages: deque[Page] = deque()
         self._bytes = 0
         self._entries = 0  # how many entries the batches of `_pages` have
 
     # --- record -------------------------------------------------------------------------------------------------
 
-    def take(self, batch: Batch, changes: list[Change]) -> None:
-        """Record the `changes` that applying `batch` has made. The state machine calls this."""
+    def take(self, batch: Batch, changes: list[Change]) -> Page:
+        """Record the `changes` that applying `batch` has made, and return their page. The state machine calls this."""
         size = len(batch.data) + CHANGE_BYTES * len(changes)
         if len(changes) > batch.last - batch.first + 1:  # one short entry may delete thousands of long keys
             size += sum([len(key) for _, key, *_ in changes])
@@ -183,6 +187,7 @@ class History:
                 break
         if self.on_page is not None:
             self.on_page(page)
+        return page
 
     def reset(self, old_applied: int, base: int, stored: StoredHistory | None = None) -> None:
         """Start over, because the state at the revision `base` has replaced the state at `old_applied`. `stored` is the
@@ -235,13 +240,13 @@ class History:
         for page in islice(self._pages, bisect_right(self._pages, after, key=_last), None):
             if page.first > upto:
                 return
-            yield from _within((record for record in page.records if record[RECORD_REV] > after), start, end)
+            yield from within((record for record in page.records if record[RECORD_REV] > after), start, end)
 
     def backwards(self, before: int, start: str = "", end: str | None = None) -> Iterator[Record]:
         """Like `records`, but newest first: the changes before the revision `before`, down to `floor`."""
         for i in range(bisect_left(self._pages, before, key=_first) - 1, -1, -1):
             older = (record for record in reversed(self._pages[i].records) if record[RECORD_REV] < before)
-            yield from _within(older, start, end)
+            yield from within(older, start, end)
         floor = self.floor
         upto = min(self.base, before - 1)
         if floor < upto and self.stored is not None:
@@ -304,8 +309,8 @@ class History:
 
     def _history(self, asked: dict[str, Any], applied: int) -> bytes:
         floor = self.floor
-        first = floor + 1 if asked["from"] is None else asked["from"]
-        if first <= floor:
+        first = asked["from"] or (1 if asked["versions"] else floor + 1)
+        if first <= floor and not asked["versions"]:
             raise self.compacted()
         last = applied if asked["to"] is None else min(asked["to"], applied)
         start = asked["start"]
@@ -316,10 +321,11 @@ class History:
         rev = 0
         is_partial = False
         more = b"false"
+        older = self.versions(first - 1, min(last, floor), start, end, asked["reverse"]) if first <= floor else ()
         if asked["reverse"]:
-            records = self.backwards(last + 1, start, end)
+            records = chain(self.backwards(last + 1, start, end), older)
         else:
-            records = self.records(first - 1, start, end, last)
+            records = chain(older, self.records(max(first - 1, floor), start, end, last))
         for record in records:
             if not first <= record[RECORD_REV] <= last:
                 break
@@ -328,7 +334,8 @@ class History:
                     more = b"true"
                     break
                 rev = record[RECORD_REV]
-                is_partial = asked["previous"] and record[RECORD_SESSION] > 0 and self._reaches_beyond(rev, start, end)
+                may_be_partial = asked["previous"] and record[RECORD_SESSION] > 0 and rev > floor
+                is_partial = may_be_partial and self._reaches_beyond(rev, start, end)
             change = _change_json(record, self.clock_ms)
             if is_partial:
                 change = splice(change, b'"partial":true')
@@ -350,7 +357,7 @@ class History:
         if rev <= self.base:
             return self._read(rev - 1, rev, start, end, reverse=False)
         page = self._pages[bisect_left(self._pages, rev, key=_last)].records
-        return _within(iter(page[bisect_left(page, rev, key=_rev) : bisect_right(page, rev, key=_rev)]), start, end)
+        return within(iter(page[bisect_left(page, rev, key=_rev) : bisect_right(page, rev, key=_rev)]), start, end)
 
     def _with_previous(self, change: bytes, record: Record) -> bytes:
         """Add the field `previous` to the encoded `change`, if the history knows the row that it replaced."""
@@ -477,7 +484,7 @@ def prepare_history(request: dict[str, Any]) -> Command:
     if request.get("op") != "history":
         return ["at", whole(request, "rev", 0), prepare_read(request)]
     limit = whole(request, "limit", 1, HISTORY_LIMIT_MAX, HISTORY_LIMIT)
-    flags = {name: optional(request, name, False) for name in ("reverse", "previous")}
+    flags = {name: optional(request, name, False) for name in ("reverse", "previous", "versions")}
     for name, value in flags.items():
         if type(value) is not bool:
             raise BadRequest(f"`{name}` must be true or false.")

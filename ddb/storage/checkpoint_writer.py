@@ -19,16 +19,16 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from ddb.errors import ReadOnly
+from ddb.errors import CorruptStore, ReadOnly
 from ddb.state.history import Extract
 from ddb.state.system_records import Records
 from ddb.state.table import Rows
-from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times
+from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times, sqlite_versions
 from ddb.storage.disk import pause, remove_database
 from ddb.storage.header_cache import HeaderCache
 from ddb.storage.snapshot_file import SnapshotFile
 from ddb.storage.sqlite_rows import RowWriter
-from ddb.storage.sqlite_snapshot import Meta, errors, translated
+from ddb.storage.sqlite_snapshot import FREE_SPACE_FACTOR, Meta, errors, translated
 from ddb.util.terminal import DETAIL
 
 logger = logging.getLogger(__name__)
@@ -46,9 +46,13 @@ UNUSED_PAGES_MIN: Final = 256
 SHRINK_PAGES: Final = 512  # how many pages one call of `shrink` returns to the operating system
 
 
+class _VersionsDamaged(Exception):
+    """A checkpoint found damage while it wrote the versions of keys, and must start over without them."""
+
+
 class Checkpoint:
-    """A running checkpoint. It writes the changed `rows`, the system `records`, an `extract` of the history and the
-    `times` to `file`, as the state `meta`. It also updates these rows in the header cache `headers`.
+    """A running checkpoint. It writes the changed `rows`, the system `records`, an `extract` of the history, the
+    `versions` and the `times` to `file`, as the state `meta`. It also updates these rows in the header cache `headers`.
 
     It calls `pause_or_cancel()` every few hundred rows, which may raise to cancel it. On a full disk it calls
     `lend_space(keeps_half)`, which returns whether it has freed some of the ballast (ballast.py).
@@ -62,6 +66,7 @@ class Checkpoint:
         records: Records,
         extract: Extract,
         *,
+        versions: sqlite_versions.Update,
         times: dict[str, Any],
         headers: HeaderCache,
         pause_or_cancel: Callable[[], None],
@@ -73,6 +78,7 @@ class Checkpoint:
         self._file = file
         self._rows = rows
         self._extract = extract
+        self._versions = versions
         self._times = times
         self._headers = headers
         self._pause_or_cancel = pause_or_cancel
@@ -99,12 +105,20 @@ class Checkpoint:
                 if not sqlite_snapshot.is_full(error):
                     raise
                 failure = error
+            except _VersionsDamaged:
+                return self.write()
         raise failure
 
     def _attempts(self) -> Iterator[tuple[Callable[[], None], bool]]:
         """The ways to write, in the order in which to try them, and whether each may keep the space that it takes."""
-        adds_keys = self.meta.count > self._file.meta.count
-        grows = adds_keys or self._has_history
+        file = self._file
+        adds_keys = self.meta.count > file.meta.count
+        grows = adds_keys or self._has_history or bool(self._versions.records)
+        if file.has_damaged_versions:  # SQLite can't drop a damaged table
+            file.expect_in_place()
+            if file.disk.free_bytes(file.path.parent) > FREE_SPACE_FACTOR * file.disk.size(file.handle):
+                logger.warning("The older versions of keys in %s are damaged, and will be dropped.", file.path)
+                yield partial(self._write_new, may_grow=True), True
         yield self._write, grows
         # More keys may well take less space, for example if small results replace the large items of a queue.
         if not adds_keys or None in self._rows.values():
@@ -142,6 +156,8 @@ class Checkpoint:
                 sqlite_snapshot.raise_format(connection, file.path, self.meta.format)
                 if self._times and may_grow:  # on a full disk, a later checkpoint makes up for them
                     sqlite_times.write(connection, self.meta.applied, self._times)
+                if may_grow and not file.has_damaged_versions:
+                    self._write_versions(connection)
                 self._write_changes(connection, RowWriter(connection, self.meta.format), self._extract)
             finally:  # a commit that ran out of space must not keep the space that it took
                 if connection.in_transaction:
@@ -149,8 +165,17 @@ class Checkpoint:
                 _empty_wal(connection, file)
         logger.info("%r written in %.3f s", self, time.monotonic() - started, extra=DETAIL)
 
-    def _write_new(self) -> None:
-        """Write all rows to a new file, without history. Raises ReadOnly if it would be larger than the old one."""
+    def _write_versions(self, connection: sqlite3.Connection) -> None:
+        try:
+            with errors(self._file.path):
+                sqlite_versions.write(connection, self._versions)
+        except CorruptStore as error:
+            self._file.has_damaged_versions = True
+            raise _VersionsDamaged from error
+
+    def _write_new(self, may_grow: bool = False) -> None:
+        """Write all rows to a new file, without history and versions. Unless it `may_grow`, this raises ReadOnly if
+        the file would be larger than the old one."""
         file = self._file
         new = sqlite_snapshot.make_new(file.disk, file.path)
         with (
@@ -160,7 +185,8 @@ class Checkpoint:
         ):
             (old_pages,) = old.execute("PRAGMA page_count").fetchone()
             connection.execute("BEGIN")
-            connection.execute(f"PRAGMA max_page_count={old_pages}")  # beyond that, SQLite says that the disk is full
+            if not may_grow:  # beyond this size, SQLite says that the disk is full
+                connection.execute(f"PRAGMA max_page_count={old_pages}")
             sqlite_snapshot.raise_format(connection, new, self.meta.format)
             writer = RowWriter(connection, self.meta.format)
             old_rows = sqlite_snapshot.select_rows(old, file.path, file.meta.format)
@@ -171,7 +197,7 @@ class Checkpoint:
             sqlite_snapshot.write_records(connection, dict(sqlite_snapshot.select_records(old, file.path)))
             self._write_changes(connection, writer, Extract([], self.meta.applied, 0))
         self.new = new
-        logger.info("%r written to a new file of at most %d pages", self, old_pages, extra=DETAIL)
+        logger.info("%r written to a new file", self, extra=DETAIL)
 
     def _write_changes(self, connection: sqlite3.Connection, writer: RowWriter, extract: Extract) -> None:
         """Write the changed rows and system records, the history and `meta` in the open transaction, and commit it."""

@@ -23,7 +23,7 @@ from typing import Any, Final
 from ddb.errors import Compacted, StartupError, invariant
 from ddb.state.history import Record
 from ddb.state.table import VALUE, Row, Rows
-from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times
+from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times, sqlite_versions
 from ddb.storage.disk import Disk, remove_database
 from ddb.storage.expiry_index import End
 from ddb.storage.sqlite_rows import ENDS_FORMAT, ends_column, select_in
@@ -71,6 +71,7 @@ class SnapshotFile:
         self.open_files: dict[Path, int] = {}  # the handles of the file and of SQLite's side files, by their paths
         self.meta = Meta()
         self.is_scrubbing = False  # see Store.is_scrubbing
+        self.has_damaged_versions = False  # if so, nothing writes to their table, and a checkpoint replaces the file
         self._reader: sqlite3.Connection | None = None
 
     # --- opening and closing ------------------------------------------------------------------------------------
@@ -123,6 +124,7 @@ class SnapshotFile:
         """Replace the file with the database at `new`, durably, and open that. The caller updates `meta`."""
         self.close()
         sqlite_snapshot.put_in_place(self.disk, new, self.path)
+        self.has_damaged_versions = False
         self.open(is_changed)
 
     @property
@@ -339,6 +341,18 @@ class SnapshotFile:
                 return sqlite_history.read(connection, self.meta.format, kept.origin, low, high, start, end, reverse)
             finally:
                 connection.execute("ROLLBACK")
+
+    # --- the versions of keys -----------------------------------------------------------------------------------
+
+    def versions(self, after: int, upto: int, start: str, end: str | None, reverse: bool) -> Iterator[Record]:
+        """See `sqlite_versions.read`."""
+        with errors(self.path):
+            yield from sqlite_versions.read(self._connection, after, upto, start, end, reverse)
+
+    def has_versions_from(self, at_ms: int) -> bool:
+        """See `sqlite_versions.has_any_from`."""
+        with errors(self.path):
+            return sqlite_versions.has_any_from(self._connection, at_ms)
 
 
 def _in_range(start: str, end: str | None) -> tuple[str, list[str]]:

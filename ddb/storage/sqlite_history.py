@@ -134,7 +134,7 @@ def write(connection: sqlite3.Connection, format: int, extract: Extract, before:
             before = Kept(origin=floor)
     records = (record for page in extract.pages for record in page.records if record[RECORD_REV] > floor)
     id = 0
-    for some in _in_statements(records):
+    for some in in_statements(records):
         fields: list[Any] = []
         replaced: list[Any] = []
         for record, size in some:
@@ -163,7 +163,7 @@ def write(connection: sqlite3.Connection, format: int, extract: Extract, before:
     return Kept(floor, totals.count, totals.sum, before.origin)
 
 
-def _in_statements(records: Iterable[Record]) -> Iterator[list[tuple[Record, int]]]:
+def in_statements(records: Iterable[Record]) -> Iterator[list[tuple[Record, int]]]:
     """Divide `records` into lists for one statement each. Each record comes with its size in the file."""
     some = []
     total = 0

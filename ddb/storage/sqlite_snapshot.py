@@ -3,6 +3,7 @@
     kv, parts, data   each key with its row; long values are in `parts`, and `data` shows all (sqlite_rows.py)
     ledger            the records of sessions, leases and users (state/system_records.py)
     history           the latest changes (sqlite_history.py)
+    versions          the latest changes of each key, which outlast the history (sqlite_versions.py)
     times             when the revisions were made, roughly (sqlite_times.py)
     meta              the last log entry in the file, the members then, how many keys there are, and sums of checksums
 
@@ -24,7 +25,7 @@ import os
 import sqlite3
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final
@@ -89,6 +90,7 @@ class Meta:
     count: int = 0
     kept: Kept = field(default=Kept(), compare=False)  # the stored history; equal states may differ in it
     format: int = field(default=FORMAT, compare=False)
+    has_damaged_versions: bool = field(default=False, compare=False)  # a finding of `verify`; it is not stored
 
 
 @dataclass(frozen=True, slots=True)
@@ -418,9 +420,12 @@ def verify(
         connection.execute("BEGIN")
         check_schema(connection, path)
         meta = read_meta(connection, path)
-        (verdict,) = connection.execute("PRAGMA quick_check(1)").fetchone()
-        if verdict != "ok":
-            raise corrupt(path, str(verdict))
+        if damage := _damage(connection, path):
+            # Damaged versions are no reason to give up the keys, if all other tables are intact.
+            tables = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
+            if [name for (name,) in tables if _damage(connection, path, name)] != ["versions"]:
+                raise corrupt(path, damage)
+            meta = replace(meta, has_damaged_versions=True)
         digest = 0
         count = 0
         for name, value in select_records(connection, path):
@@ -449,6 +454,19 @@ def verify(
         if ends_sum and connection.execute(INDEXED_ENDS_SUM).fetchone() != (ends_sum,):
             raise corrupt(path, "the expiry index does not match the rows")
         return meta
+
+
+def _damage(connection: sqlite3.Connection, path: Path, table: str = "") -> str:
+    """What is wrong with the pages of the database, or of one `table`; "" if nothing is. SQLite before 3.33 always
+    checks the whole database."""
+    scope = "'{}'".format(str(table).replace("'", "''")) if table else 1
+    try:
+        (verdict,) = connection.execute(f"PRAGMA quick_check({scope})").fetchone()
+    except sqlite3.DatabaseError as error:
+        if not isinstance(translated(error, path), CorruptStore):
+            raise
+        verdict = error
+    return "" if verdict == "ok" else str(verdict)
 
 
 # ------------------------------------------------------------------ copies

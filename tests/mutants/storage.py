@@ -156,7 +156,7 @@ STORAGE: list[Mutant] = [
     mutant(
         "the log is cut before the snapshot is written",
         "a crash in between leaves neither",
-        "ddb.engine.checkpoints:Checkpoints.checkpoint",
+        "ddb.engine.checkpoints:Checkpoints._begin",
         "self._write()",
         "self._raft.compact(applied)\n    self._drop_log_below(self._raft.log.base_index)\n    self._write()",
         claim="engine/test_checkpoints.py::test_compaction_drops_log_entries_evicted_from_memory_despite_the_retention_limit",

@@ -332,13 +332,15 @@ class Operations(Dictionary):
         to_rev: int | None = None,
         limit: int | None = None,
         reverse: bool = False,
+        versions: bool = False,
         read: Consistency = "linearizable",
         timeout_s: float | None = None,
     ) -> HistoryPage:
         """Return one page of past changes to `key`, to keys under `prefix`, or to all keys.
 
         `from_rev` and `to_rev` are inclusive. With `reverse`, the newest change comes first. If `HistoryPage.more` is
-        true, continue after the last change. Raises `Compacted` if `from_rev` is no longer available.
+        true, continue after the last change. Raises `Compacted` if `from_rev` is no longer available. With
+        `versions`, the page also has each key's last versions from before `HistoryPage.oldest`, which may have gaps.
 
         >>> _ = await db.put("city", "Oslo"), await db.put("city", "Rome"), await db.delete("city")
         >>> [(change.kind, change.value) for change in await db.history(key="city")][-3:]
@@ -346,6 +348,7 @@ class Operations(Dictionary):
         """
         request = given(op="history", key=key, prefix=prefix, to=to_rev, limit=limit, reverse=reverse or None)
         request |= given(**{"from": from_rev, "read": None if read == "linearizable" else read})
+        request |= given(versions=versions or None)
         return await self._ask(request, results.history_page, timeout_s)
 
     # ------------------------------------------------------ as in a mapping

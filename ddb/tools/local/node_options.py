@@ -13,6 +13,7 @@ FLAGS: Final = {
     "allow_hosts": "--allow-host",
     "election_timeout_s": "--election-timeout",
     "replace_after_s": "--replace-after",
+    "keep_versions_for_s": "--keep-versions-for",
     "max_frame_bytes": "--max-frame",
     "cache_mib": "--cache",
     "ballast_mib": "--ballast",
@@ -31,6 +32,7 @@ class Tuning(TypedDict, total=False):
     checkpoint_every: int | None
     retain: int | None
     retain_bytes: int | None
+    keep_versions_for_s: float | None
     max_frame_bytes: int | None
     cache_mib: int | None
     ballast_mib: int | None

@@ -1,0 +1,158 @@
+"""Versions: the latest changes of each key, kept for people after the history has moved on.
+
+A version is a record of the history (state/history.py). New ones wait in memory until a checkpoint adds them to the
+snapshot file (sqlite_versions.py). After a crash, replaying the log brings them back.
+
+Unlike the history, the versions have gaps, and may differ between members. So only `history` requests that ask for
+them get them; watches and reads at a past revision never do.
+
+Invariant: memory has only versions after the last checkpoint, so a read that cuts the file there sees none twice.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections import Counter
+from collections.abc import Callable, Container, Iterator, Sequence
+from contextlib import suppress
+from itertools import chain, compress, repeat
+from operator import itemgetter, ne, not_
+from typing import Final
+
+from ddb.config import CheckpointPolicy
+from ddb.errors import CorruptStore
+from ddb.state.history import RECORD_AT, RECORD_KEY, RECORD_OLD_END, RECORD_REV, Page, Record, within
+from ddb.state.recipe_lines import ROOT
+from ddb.state.table import ENDS
+from ddb.storage.fair_shares import fitting
+from ddb.storage.snapshot_file import SnapshotFile
+from ddb.storage.sqlite_snapshot import Meta
+from ddb.storage.sqlite_versions import VERSION_BYTES, VERSIONS_MAX, Update, sizes_of
+
+log = logging.getLogger(__name__)
+
+# One checkpoint adds at most this much. Memory is thinned to that size whenever twice as much has arrived.
+ADDED_BYTES_MAX: Final = 8 << 20
+FREE_SPACE_PART: Final = 16  # versions take at most 1/16 of the disk's free space, but may always take BYTES_MIN
+BYTES_MIN: Final = 64 << 10
+OVERDUE_MS: Final = 3600_000  # a version that expired this long ago makes a checkpoint due
+# A *flood* is a set of keys that differ only in their digits, if thinning drops FLOOD_KEYS of them from a sample.
+SAMPLED_EVERY: Final = 100
+FLOOD_KEYS: Final = 20
+FLOOD_MS: Final = 30_000
+
+_key = itemgetter(RECORD_KEY)
+_rev = itemgetter(RECORD_REV)
+
+
+class Versions:
+    """The versions in `file`, and the newer ones in memory. `wall_ms` reads the time of day."""
+
+    def __init__(self, file: SnapshotFile) -> None:
+        self.policy = CheckpointPolicy()
+        self.wall_ms: Callable[[], int] = lambda: 0
+        self._file = file
+        self._new: list[Record] = []  # each key's versions are in order
+        self._added_bytes = 0  # since `_new` was last thinned
+        self._is_flood: Callable[[str], object] | None = None
+        self._flood_at_ms = 0
+
+    def take(self, page: Page, leased: Container[str]) -> None:
+        """Keep the changes in `page` that create or replace a permanent key. `leased` has the keys with a lease."""
+        records = page.records
+        if self._is_flood is not None:
+            if abs(records[0][RECORD_AT] - self._flood_at_ms) > FLOOD_MS:
+                self._is_flood = None
+            else:
+                records = tuple(compress(records, map(not_, map(self._is_flood, map(_key, records)))))
+        if records and self.policy.versions_s and (taken := _permanent(records, leased)):
+            self._new += taken
+            self._added_bytes += max(page.size_bytes * len(taken) // len(page.records), VERSION_BYTES * len(taken))
+            if self._added_bytes > 2 * ADDED_BYTES_MAX:
+                self._thin(taken[0][RECORD_AT])
+
+    def _thin(self, now_ms: int) -> None:
+        kept = _thinned(self._new, ADDED_BYTES_MAX)
+        # Thinning costs up to a tenth of a put. So look for a flood, and for a while drop its keys on arrival.
+        sample = set(map(_key, self._new[::SAMPLED_EVERY])).difference(map(_key, kept))
+        shapes = Counter(re.sub("[0-9]+", "[0-9]+", re.escape(key)) for key in sample)
+        if floods := [shape for shape, count in shapes.items() if count >= FLOOD_KEYS]:
+            self._is_flood = re.compile("|".join(floods)).fullmatch
+            self._flood_at_ms = now_ms
+        self._new = kept
+        self._added_bytes = 0
+
+    def update(self) -> Update:
+        """The versions to write with a checkpoint that begins now."""
+        bytes_max = self.policy.retain_bytes // 2
+        with suppress(OSError):  # the directory may be gone, which engine/missing_files.py deals with
+            free_bytes = self._file.disk.free_bytes(self._file.path.parent)
+            bytes_max = min(bytes_max, max(free_bytes // FREE_SPACE_PART, BYTES_MIN))
+        return Update(_thinned(self._new, min(bytes_max, ADDED_BYTES_MAX)), self._expired_ms, bytes_max)
+
+    def drop_written(self) -> None:
+        """Drop from memory what the file's last checkpoint covers."""
+        applied = self._file.meta.applied
+        self._new = [record for record in self._new if record[RECORD_REV] > applied]
+
+    def clear(self) -> None:
+        """Drop all versions in memory, because the state goes back to that of the file."""
+        self._new = []
+
+    @property
+    def _expired_ms(self) -> int:
+        """The time up to which versions are too old."""
+        return self.wall_ms() - round(1000 * self.policy.versions_s) if self.policy.versions_s else 1 << 62
+
+    def note(self, verified: Meta) -> None:
+        """Note whether the file's verification has found the versions damaged."""
+        self._file.has_damaged_versions |= verified.has_damaged_versions
+
+    def need_checkpoint(self) -> bool:
+        """Whether the file has versions that must go, even if no key has changed."""
+        try:
+            return self._file.has_damaged_versions or self._file.has_versions_from(self._expired_ms - OVERDUE_MS)
+        except CorruptStore:
+            return True
+
+    def records(self, after: int, upto: int, start: str, end: str | None, reverse: bool) -> Iterator[Record]:
+        """The versions with `after < revision <= upto` of the keys in the range, in order or backwards."""
+        new = sorted([one for one in within(iter(self._new), start, end) if after < _rev(one) <= upto], key=_rev)
+        # A damaged index could lead to other keys, which the user may not be allowed to read.
+        stored = within(self._stored(after, min(upto, self._file.meta.applied), start, end, reverse), start, end)
+        expired_ms = self._expired_ms
+        both = chain(reversed(new), stored) if reverse else chain(stored, new)
+        return (record for record in both if record[RECORD_AT] > expired_ms)
+
+    def _stored(self, after: int, upto: int, start: str, end: str | None, reverse: bool) -> Iterator[Record]:
+        try:
+            yield from self._file.versions(after, upto, start, end, reverse)
+        except CorruptStore as error:
+            log.warning("%s Some older versions of keys can't be read.", error.message)
+
+
+def _permanent(records: Sequence[Record], leased: Container[str]) -> list[Record]:
+    """Those of a batch's `records` that create or replace a key without a TTL or lease, unless a recipe owns it."""
+    # If the batch has also deleted a key or ended its lease, `leased` no longer has that key.
+    ended = {record[RECORD_KEY] for record in records if record[RECORD_OLD_END]}
+    found = []
+    for record in records:
+        _, key, row, _, _, _, _, old, old_end = record
+        is_temporary = old_end if old or not row else row[ENDS] or key in leased or key in ended
+        if not is_temporary and not key.startswith(ROOT):
+            found.append(record)
+    return found
+
+
+def _thinned(records: list[Record], bytes_max: int) -> list[Record]:
+    """The latest VERSIONS_MAX `records` of each key, without those of prefixes that exceed their share of `bytes_max`.
+
+    Such a prefix loses all its versions, and not only the surplus, so that checkpoints need not write any of them.
+    """
+    records = sorted(records, key=_key)
+    keys = list(map(_key, records))
+    is_latest = list(map(ne, keys, chain(keys[VERSIONS_MAX:], repeat(None))))
+    records = list(compress(records, is_latest))
+    keys = list(compress(keys, is_latest))
+    return [records[position] for position in fitting(keys, sizes_of(records), int, bytes_max, drops_crowds=True)]
