@@ -43,7 +43,7 @@ HINTS: Final = (
     Hint("info, stats, endpoint", RENAMED, "status", "status", "await db.status()"),
     Hint("member, cluster", RENAMED, "members", "members", "await db.members()"),
     Hint("move-leader, failover", RENAMED, "transfer", "transfer", "await db.transfer()"),
-    Hint("revert, rollback", RENAMED, "undo"),
+    Hint("rollback", RENAMED, "undo"),
     Hint("start", RENAMED, "up"),
     Hint("make-mirror", RENAMED, "mirror"),
     Hint("alarm", RENAMED, "doctor"),

@@ -16,7 +16,7 @@ Request = dict[str, Any]
 UNKNOWN = ("There is no operation", "is not available in this version", "`op` must be one of")
 PARAMETERS = (
     "key", "prefix", "start", "end", "limit", "reverse", "keys_only", "rev", "from", "to",
-    "read", "max_lag", "timeout", "forward", "client", "seq", "lease", "ttl", "keep_ttl", "previous",
+    "read", "max_lag", "timeout", "forward", "client", "seq", "lease", "ttl", "keep_ttl", "previous", "versions",
 )  # fmt: skip
 COMMON_ROUTES = ("GET /", "GET /status", "GET /healthz", "GET /readyz", "GET /metrics", "POST /rpc", "OPTIONS /rpc")
 NODE_ROUTES = (

@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator, Sequence
+from operator import itemgetter
 from typing import Any, Final
 
 from ddb import wire
@@ -148,42 +149,69 @@ def variables(message: dict[str, Any]) -> dict[str, str]:
     Argument("--to R", "stop after revision R (default: the latest)", revision),
     Argument("--limit N", "stop after about N changes (default: 100)", positive),
     Argument("--reverse", "show the newest change first"),
+    Argument("--versions", "include each key's older versions"),
     examples=("ddb history city", "ddb history --prefix user/ --reverse --limit 10"),
     formats=ALL_FORMATS,
 )
 def history(client: Client, args: argparse.Namespace) -> int:
     """Show past changes.
 
-    The nodes' --retain option sets how much history is kept. In a secured cluster, the default and JSON output include
-    who made each change.
+    The history has all of the last 20,000 writes (see the nodes' --retain option). Beyond that, nodes keep up to 10
+    versions of each key for 30 days. `ddb history KEY` includes them, and `ddb revert` restores one. Without KEY, or
+    with --from, --json or --output, add --versions to see them.
+
+    In a secured cluster, the default and JSON output include who made each change.
     """
     if args.key is not None and args.prefix is not None:
         raise UsageError("Specify either KEY or --prefix, not both.")
     fields = {"key": args.key, "prefix": args.prefix, "from": args.from_, "to": args.to, "reverse": args.reverse}
+    sheet = sheet_for(args, ("rev", "at", "term", "client", "event", "key", "value", "version"), "value")
+    # Scripts may rely on a list without gaps, so they get versions only if they ask.
+    has_versions = args.versions or (args.key is not None and args.from_ is None and not (args.json or sheet))
+    if has_versions:
+        fields |= {"versions": True, "previous": True}
     pages = history_pages(client, given(**fields), args.limit or 100)
     if args.json:
         say_pages(args, pages, "changes")
         return OK
-    if sheet := sheet_for(args, ("rev", "at", "term", "client", "event", "key", "value", "version"), "value"):
-        time_shown = _clock if args.output == "table" else int
-        for page in pages:
-            sheet.show([{**change, "at": time_shown(change["at"])} for change in page["changes"]])
-        return OK
-    rows: list[list[Any]] = []
+    changes: list[dict[str, Any]] = []
     for page in pages:
-        for change in page["changes"]:
-            value = one_line(change["value"]) if "value" in change else ""
-            value += f"({change['reason']})" if "reason" in change else ""
-            cells = [change["rev"], _clock(change["at"]), change["event"], one_key(change["key"]), value]
-            rows.append([*cells, change.get("user", "")])
-    if rows:
-        heading = ["REVISION", "TIME", "EVENT", "KEY", "VALUE", *(["USER"] if any(row[-1] for row in rows) else [])]
-        show_table(heading, [row[: len(heading)] for row in rows])
+        if sheet:
+            time_shown = _clock if args.output == "table" else int
+            sheet.show([{**change, "at": time_shown(change["at"])} for change in page["changes"]])
+        else:
+            changes += page["changes"]
+    oldest = page["oldest"]
+    if changes:
+        last = changes[-1]["rev"] if args.reverse and page["more"] else args.from_ or 0
+        changes = sorted(changes + _replaced(changes, range(last, oldest)), key=itemgetter("rev"), reverse=args.reverse)
+        _show_changes(changes)
         if page["more"] and args.limit is None:
             complain("More changes are available. Increase --limit, or use --reverse to see the newest first.")
-    else:
-        complain(f"No matching changes since revision {page['oldest']}, the oldest one kept.")
+    elif not sheet:
+        older = " This node has no older versions either." if has_versions else " Add --versions to see older ones."
+        complain(f"No matching changes since revision {oldest}, the oldest one kept.{older if oldest > 1 else ''}")
+    if has_versions and oldest > 1 and (sheet or any(change["rev"] < oldest for change in changes)):
+        complain(f"Before revision {oldest}, only some versions of each key are kept, so changes may be missing.")
     return OK
+
+
+def _replaced(changes: Sequence[dict[str, Any]], revisions: range) -> list[dict[str, Any]]:
+    """The puts in `revisions` that are missing from `changes`, but whose values one of them has replaced."""
+    listed = {(change["key"], change["rev"]) for change in changes}
+    puts = [{**one["previous"], "event": "put", "key": one["key"]} for one in changes if one.get("previous")]
+    return [put for put in puts if put["rev"] in revisions and (put["key"], put["rev"]) not in listed]
+
+
+def _show_changes(changes: Sequence[dict[str, Any]]) -> None:
+    rows = []
+    for change in changes:
+        value = one_line(change["value"]) if "value" in change else ""
+        value += f"({change['reason']})" if "reason" in change else ""
+        at = _clock(change["at"]) if "at" in change else "(not kept)"
+        rows.append([change["rev"], at, change["event"], one_key(change["key"]), value, change.get("user", "")])
+    heading = ["REVISION", "TIME", "EVENT", "KEY", "VALUE", *(["USER"] if any(row[-1] for row in rows) else [])]
+    show_table(heading, [row[: len(heading)] for row in rows])
 
 
 def _clock(at_ms: int) -> str:

@@ -73,6 +73,7 @@ LATE_S: Final = 1.0  # if a step takes longer, its keys that expire get their ti
 SHOWN_MAX: Final = 20  # a person sees this many keys; --dry-run and --json show all
 SYNTAX: Final = "Specify a revision like 12, a range like 12-40, or a list like 12,15-17."
 FROM_BACKUP: Final = "`ddb import BACKUP --prefix PREFIX --dry-run` shows what you could restore from a backup."
+FROM_VERSIONS: Final = "For a single key, try `ddb history KEY` and `ddb revert`."
 
 
 def _revisions(text: str) -> list[range]:
@@ -147,7 +148,8 @@ def _read_plan(client: Client, revisions: Sequence[range], prefix: str) -> list[
             itertools.chain(chosen, later), revisions, _staying(client, chosen, first, last), runs_queues(client)
         )
     except Compacted:
-        raise Compacted(f"The history no longer has revision {first}, so it can't be undone. {FROM_BACKUP}") from None
+        gone = f"The history no longer has revision {first}, so it can't be undone."
+        raise Compacted(f"{gone} {FROM_BACKUP} {FROM_VERSIONS}") from None
     except Forbidden as error:
         raise Forbidden(f"{error.message} To undo changes to your own keys, name them with --prefix.") from None
     if not reversals:

@@ -36,6 +36,7 @@ LINES = {
     "history": 0,
     "diff REV REV": 0,
     "undo REV --dry-run": 0,
+    "revert nothing --to REV": 3,
     "lock l -- true": 0,
     "elect e -- true": 0,
     "elect e --observe --limit 1": 0,

@@ -1,0 +1,165 @@
+"""The versions of keys outlast heavy traffic, restarts, new members, backups and a rollback."""
+
+import json
+import sqlite3
+from contextlib import closing
+
+import pytest
+
+from ddb import Forbidden
+from tests.support import processes, releases, upgrading
+from tests.support.harness import Cluster, wait
+from tests.support.processes import ddb
+from tests.support.timeouts import HANG_S
+
+pytestmark = pytest.mark.slow
+
+EDITS = ["3.9", 'a "\\ 🦉', "3.11", "3.12"]
+
+
+def versions(node, key):
+    reply = node.ask(op="history", key=key, versions=True)
+    return [change.get("value") for change in reply["changes"]]
+
+
+def stored(node):
+    with closing(sqlite3.connect(node.directory / "state.db")) as connection:
+        return connection.execute("SELECT count(*) FROM versions").fetchone()[0]
+
+
+def traffic(db, writes):
+    """Counters, queue items, locks, new keys and a hot key, each write a revision of its own."""
+    queue = db.queue("jobs")
+    for step in range(writes // 1000):
+        with db.lock(f"lock-{step}"), db.pipeline(timeout_s=HANG_S) as pipeline:
+            for number in range(330):
+                pipeline.incr(f"count/{number}")
+                pipeline.put(f"new/{step}/{number}", "x" * 100)
+                pipeline.put("config/hot", number)
+        for _ in range(3):
+            queue.put("job")
+            with queue.take():
+                pass
+
+
+@pytest.mark.parametrize("writes", [3000, pytest.param(200_000, marks=pytest.mark.release)])
+def test_yesterdays_settings_can_be_seen_and_restored(tmp_path, writes):
+    with Cluster(tmp_path, 3, secure=True, retain=writes // 10) as cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        admin = cluster.registry.directory / "admin.ddb"
+
+        def run(*words, credentials=admin):
+            done = ddb(cluster.addresses, "--credentials", str(credentials), "--timeout", str(HANG_S), *map(str, words))
+            assert done.returncode == 0, done.stderr
+            return done.stdout
+
+        ada = tmp_path / "ada.ddb"
+        run("user", "add", "ada", "--allow", "config/:rw", "--file", ada)
+        revs = [int(run("put", "config/python", value, "-o", "raw", credentials=ada)) for value in EDITS]
+        city = db.put("config/city", "Oslo").rev
+        run("del", "config/city", credentials=ada)
+        before = {key: run("history", key) for key in ("config/python", "config/city")}
+        assert before["config/python"].count("ada") == 4
+
+        traffic(db, writes)
+        for node in cluster.nodes:
+            node.kill()
+        cluster.start_nodes()
+        cluster.wait_ready()
+        for node in cluster.nodes:
+            assert not json.loads(run("history", "config/python", "--json", "--server", node.address))["changes"]
+            for key, listing in before.items():
+                assert run("history", key, "--server", node.address, credentials=ada) == listing
+        with pytest.raises(Forbidden):
+            cluster.client(credentials=ada).history(key="count/1", versions=True)
+
+        run("revert", "config/python", "--to", revs[1], credentials=ada)
+        run("revert", "config/city", "--to", city, credentials=ada)
+        assert (db.get("config/python").value, db.get("config/city").value) == (EDITS[1], "Oslo")
+
+
+def test_a_new_member_and_a_backup_get_the_versions(tmp_path):
+    with Cluster(tmp_path / "old", 1, retain=0) as cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        for value in EDITS:
+            db.put("k", value)
+        assert ddb(cluster.addresses, "backup", str(tmp_path / "backup.db")).returncode == 0
+        new = cluster.new_node()
+        new.start()
+        cluster.wait_equal()
+        assert "installed the snapshot" in new.log and versions(new, "k") == EDITS
+
+    cluster = Cluster(tmp_path / "new", 1, registry=False, retain=0)
+    (node,) = cluster.nodes
+    assert processes.run("ddb", "restore", tmp_path / "backup.db", "--data-dir", node.directory).returncode == 0
+    with cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        db.put("k", "later")
+        db.snapshot()
+        assert versions(node, "k") == [*EDITS, "later"]
+
+        node.flags += ["--keep-versions-for", "0"]
+        node.restart()
+        wait(lambda: stored(node) == 0, what="the node has deleted its versions, without any write")
+
+
+def test_a_lone_node_keeps_its_data_if_its_versions_are_destroyed(tmp_path):
+    with Cluster(tmp_path, 1, registry=False, retain=0) as cluster:
+        (node,) = cluster.nodes
+        db = cluster.client(timeout_s=HANG_S)
+        db.put("k", 1)
+        db.snapshot()
+        assert node.term() == 0
+        with closing(sqlite3.connect(node.directory / "state.db")) as connection:
+            ((page,),) = connection.execute("SELECT rootpage FROM sqlite_master WHERE name = 'versions'")
+        with (node.directory / "state.db").open("r+b") as file:
+            file.seek((page - 1) * 4096)
+            file.write(bytes(4096))
+        node.start()
+        assert db.get("k").value == 1
+        wait(lambda: "are damaged, and will be dropped" in node.log)
+        db.snapshot()
+        upgrading.replace("5.7.0", node)  # which would refuse a damaged file
+        assert db.get("k").value == 1
+
+
+def test_an_upgrade_a_rollback_and_a_second_upgrade(tmp_path):
+    cluster = Cluster(tmp_path, 3, retain=0)
+    releases.install("5.7.0", *cluster.nodes)
+    with cluster:
+        db = cluster.client(timeout_s=HANG_S)
+
+        def edit(value):
+            rev = db.put("k", value).rev
+            upgrading.agreed(cluster)
+            for node in cluster.nodes:
+                db.snapshot(at=node.address)
+            return rev
+
+        def roll(release):
+            for node in cluster.nodes:
+                upgrading.replace(release, node)
+                cluster.wait_ready()
+
+        old = edit("before")
+        roll(None)
+        edit("upgraded")
+
+        mixed = cluster.new_node()
+        releases.install("5.7.0", mixed)
+        mixed.start()
+        upgrading.agreed(cluster)
+        assert "installed the snapshot" in mixed.log and stored(mixed) == 1
+        assert "no older versions" in ddb(mixed.address, "history", "k", "--no-discover").stderr
+
+        roll("5.7.0")
+        edit("missed")
+        edit("rolled back")
+        roll(None)
+        edit("upgraded again")
+        assert [versions(node, "k") for node in cluster.nodes] == [["upgraded", "upgraded again"]] * 4
+        listed = ddb(cluster.addresses, "history", "k")
+        assert listed.stdout.count("(not kept)") == 2 and "changes may be missing" in listed.stderr
+        assert ddb(cluster.addresses, "revert", "k", "--to", str(old)).returncode == 0
+        assert db.get("k").value == "before"
+        upgrading.agreed(cluster)
