@@ -9,14 +9,14 @@ import { dateAndTime, number } from "./words.js";
 const PAGE_CHANGES = 20;
 const LARGE_CHARACTERS = 20000;
 
-// The history on the page: its `key`, the `limit` of one read, the callback `putBack`, and its `last` change.
+// The history on the page: its `key` and that key's `rev`, the `limit` of one read, `putBack`, and its `last` change.
 let shown = null;
 
 /** Show the newest changes of `key`, which holds `draft`. `putBack` gets the change that the visitor wants back. */
-export function showChanges({ key, draft }, putBack) {
+export function showChanges({ key, rev, draft }, putBack) {
   clearChanges();
   const limit = Math.ceil(PAGE_CHANGES / (1 + draft.text.length / 100000)); // fewer changes if the values are large
-  shown = { key, limit, putBack, last: null, isLoading: false };
+  shown = { key, rev, limit, putBack, last: null, isLoading: false };
   loadOlder(shown);
 }
 
@@ -31,23 +31,24 @@ async function loadOlder(mine) {
   if (mine.isLoading) return;
   mine.isLoading = true;
   const to = mine.last ? mine.last.rev - 1 : undefined;
-  const request = { op: "history", key: mine.key, to, limit: mine.limit, reverse: true, previous: true };
-  const reply = await read(request);
+  const request = { op: "history", key: mine.key, to, limit: mine.limit, reverse: true };
+  const reply = await read({ ...request, previous: true, versions: true });
   await sleep(0); // parsing a large reply took a while
   const items = [];
   for (const [at, change] of (reply.changes ?? []).entries()) {
-    // A node of an earlier release sends no `previous`.
-    const before = change.previous === undefined ? reply.changes[at + 1] : change.previous;
+    // A node of an earlier release sends no `previous`. The next change stands in, unless there may be a gap before it.
+    const next = reply.changes[at + 1];
+    const before = change.previous === undefined ? next?.rev >= reply.oldest && next : change.previous;
     const [old, now] = [await versionOf(before), await versionOf(change)];
     if (shown !== mine) return;
-    items.push(append(mine, change, old, now));
+    items.push(append(mine, change, old, now, reply.oldest));
   }
   mine.isLoading = false;
   if (shown !== mine) return;
   if (!reply.ok) return say($("#past-note"), reply.message);
   const hadFocus = document.activeElement === $("#older");
   $("#older").hidden = !reply.more;
-  say($("#past-note"), mine.last ? "" : "No recent changes to this key. Older history is not kept.");
+  say($("#past-note"), mine.last ? "" : "No changes to this key are kept.");
   if (hadFocus) (items[0] ?? $("#past").lastChild).focus();
 }
 
@@ -59,13 +60,21 @@ async function versionOf(change) {
   return { text, type: typeOf(change.value) };
 }
 
-/** Add `change`, which is older than those in the list, and turned the version `old` into `now`. Returns its item. */
-function append(mine, change, old, now) {
-  $("#past .replaced")?.remove(); // `change` is the one that wrote this value
+/**
+ * Add `change`, which is older than those in the list, and turned the version `old` into `now`. Returns its item.
+ * The history is complete from the revision `oldest` on.
+ */
+function append(mine, change, old, now, oldest) {
   const newer = mine.last;
+  if (newer?.previous?.rev === change.rev) $("#past .replaced:last-child").remove(); // `change` wrote this value
+  if (change.rev < oldest && !$("#past .gaps")) {
+    const note = `Before revision ${number(oldest)}, only some versions are kept, so changes may be missing.`;
+    $("#past").append(element("li", { class: "gaps" }, element("p", {}, note)));
+  }
   mine.last = change;
   // Only the `previous` of the next change tells whether a value had a lease.
-  const putBack = newer && now.type && (() => mine.putBack({ ...change, leased: newer.previous?.leased }));
+  const isCurrent = !newer && (change.rev >= oldest || change.rev === mine.rev);
+  const putBack = !isCurrent && now.type && (() => mine.putBack({ ...change, leased: newer?.previous?.leased }));
   const added = item(change, title(change), putBack, remark(old, now), comparison(old.text, now.text));
   $("#past").append(added);
   // The list ends with the value that its last change replaced. The history may have dropped the put that wrote it.

@@ -53,6 +53,7 @@ function start() {
     changes: [], // the changes that were read but not looked at yet; the newest is last
     to: undefined, // the revision at which the next read starts
     hasMore: true, // whether the history has older changes
+    oldest: 1, // the history is complete from this revision on
   };
   loadMore(search);
 }
@@ -69,7 +70,9 @@ async function loadMore(mine) {
     const change = mine.changes.pop();
     if (!change || mine.seen.has(change.key)) continue;
     mine.seen.add(change.key);
-    if (change.event !== "delete" || mine.items.has(change.key)) continue;
+    const isGone = change.event === "delete" && (change.rev >= mine.oldest || !(await exists(change.key)));
+    if (search !== mine) return;
+    if (!isGone || mine.items.has(change.key)) continue;
     $("#gone").append(newItem(change));
     wanted -= 1;
   }
@@ -81,13 +84,16 @@ async function loadMore(mine) {
 /** Read the next page of the history. Returns the message of a failure, or null. */
 async function readPage(mine) {
   const request = { op: "history", prefix: offer.prefix, to: mine.to, limit: HISTORY_CHANGES, reverse: true };
-  const reply = await read(request, JSON.parse);
+  const reply = await read({ ...request, versions: true }, JSON.parse);
   if (!reply.ok) return reply.message;
   mine.changes = reply.changes.reverse();
-  mine.hasMore = reply.more;
+  [mine.hasMore, mine.oldest] = [reply.more, reply.oldest];
   if (reply.more) mine.to = mine.changes[0].rev - 1;
   return null;
 }
+
+/** Whether `key` exists. Older versions have gaps, so they may lack the put that created it again. */
+const exists = async (key) => (await read({ op: "get", key, brief: true }, JSON.parse)).found;
 
 function newItem(change) {
   const item = element("li", {}, offer.link(change.key), element("small", {}, title(change)));
@@ -98,7 +104,8 @@ function newItem(change) {
 function showSummary() {
   const hasMore = search.hasMore || search.changes.length > 0;
   const found = search.items.size ? count(search.items.size, "deleted key") : "No deleted keys";
-  say($("#gone-note"), `${found} ${hasMore ? "so far" : "in the recent history"}.`);
+  const gaps = search.oldest > 1 ? " Older deletions may be missing." : "";
+  say($("#gone-note"), hasMore ? `${found} so far.` : `${found} in the history.${gaps}`);
   if (!hasMore && document.activeElement === $("#gone-more")) $("#deleted summary").focus();
   $("#gone-more").hidden = !hasMore;
 }

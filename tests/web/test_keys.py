@@ -570,7 +570,7 @@ def test_deleted_keys_are_listed_and_restoring_a_leased_key_needs_confirmation(d
     page.click("#deleted summary")
     page.wait_text("#gone-note", "100 deleted keys so far.")
     page.click("#gone-more")
-    page.wait_text("#gone-note", "151 deleted keys in the recent history.")
+    page.wait_text("#gone-note", "151 deleted keys in the history.")
     db.delete("gone/back")
     page.wait_text("#gone li", "back")
 
@@ -586,7 +586,7 @@ def test_deleted_keys_are_listed_and_restoring_a_leased_key_needs_confirmation(d
 
 @pytest.mark.slow
 def test_a_deleted_value_older_than_the_history_can_be_restored_by_keyboard(tmp_path: Path, browser: Browser) -> None:
-    with Cluster(tmp_path, 1, retain=10) as cluster:
+    with Cluster(tmp_path, 1, retain=10, keep_versions_for=0) as cluster:
         db = cluster.client()
         rev = write(db, HOSTILE, [10**30, 1.0])
 
@@ -610,6 +610,32 @@ def test_a_deleted_value_older_than_the_history_can_be_restored_by_keyboard(tmp_
         page.wait_text("#doing", "Edit key")
         assert repr(db.get(HOSTILE).value) == repr([10**30, 1.0])
         assert page.run("!!document.activeElement.closest('#editor')") and not page.complaints
+        page.close()
+
+
+@pytest.mark.slow
+def test_versions_older_than_the_history_are_marked_and_can_be_restored(tmp_path: Path, browser: Browser) -> None:
+    with Cluster(tmp_path, 1, retain=0) as cluster:
+        db = cluster.client()
+        first = write(db, HOSTILE, [10**30, 1.0])
+        write(db, HOSTILE, "temporary", ttl=3600)
+        missing = write(db, HOSTILE, "replaced a temporary value")
+        write(db, HOSTILE, "last")
+        put(db, ["gone", "back"])
+        db.delete("gone"), db.delete("back")
+        db.put("back", "without a version", ttl_s=3600)
+        db.snapshot()
+        page = browser.open(f"http://{cluster.nodes[0].address}/#keys/?key={quote(HOSTILE)}")
+        page.wait_text("#past", "changes may be missing")
+        page.wait_text("#past", f"Revision {missing}, earlier value")
+        assert page.run("document.querySelectorAll('#past button').length") == 3
+        put_back(page, first)
+        wait(lambda: repr(db.get(HOSTILE).value) == repr([10**30, 1.0]))
+
+        page.click("#deleted summary")
+        page.wait_text("#gone-note", "1 deleted key in the history. Older deletions may be missing.")
+        page.wait_text("#gone", "gone")
+        assert not page.complaints
         page.close()
 
 
