@@ -65,6 +65,7 @@ PARTS: dict[str, Callable[[Comparison], Iterator[str]]] = {
     "join": join.part,
     "quiet": join.quiet,
     "large": throughput.large,
+    "writes": throughput.writes,
     "batches": batches.part,
     "overload": overload.part,
     "failover": failover.part,
@@ -151,7 +152,7 @@ def has_work(name: str, comparison: Comparison) -> bool:
         "listings": comparison.makers(listings.NAMES),
         "reads": comparison.makers(reads.names()),
         "failover": options.failovers,
-        **dict.fromkeys(("client", "lone", "checkpoint", "join", "quiet", "batches", "memory"), ours),
+        **dict.fromkeys(("writes", "client", "lone", "checkpoint", "join", "quiet", "batches", "memory"), ours),
         **dict.fromkeys(("features", "queues", "lists", "costs"), "ddb" in options.databases),
     }
     return bool(needed.get(name, True))

@@ -54,6 +54,20 @@ def small(comparison: Comparison) -> Iterator[str]:
         yield rounds.tls_costs(plain_of)
 
 
+def writes(comparison: Comparison) -> Iterator[str]:
+    """Only writes to few small keys, for comparing two checkouts of ddb."""
+    options, workload = comparison.options, comparison.workload
+    most = max(options.clients)
+    works = [
+        Work(f"put, {clients(most)}", replace(workload, clients=most)),
+        Work(f"batch of {workload.batch_keys} puts, 4 clients", replace(workload, op="batch", clients=4)),
+    ]
+    makers = comparison.makers(["ddb"])
+    rounds = Rounds.of(comparison.clusters(makers, workload, options.rehearsal), works, options.rounds)
+    yield f"Writes to {workload.keys:,} keys of {workload.value_bytes:,} bytes"
+    yield rounds.table(list(makers), with_costs=True)
+
+
 def many(comparison: Comparison) -> Iterator[str]:
     """Many small keys. The gets follow a rest, in which ddb writes the checkpoints that the puts have made due."""
     options = comparison.options

@@ -56,6 +56,12 @@ def test_the_single_client_benchmark_measures_the_load_generator_and_both_python
 
 
 @pytest.mark.release
+def test_the_writes_benchmark_measures_puts_and_batches(tmp_path: Path) -> None:
+    rows = measured(tmp_path, "writes")
+    assert all(number(rows[title][0].split()[0]) > 0 for title in ("put, 64 clients", "batch of 30 puts, 4 clients"))
+
+
+@pytest.mark.release
 def test_the_batches_benchmark_writes_with_and_without_a_ttl(tmp_path: Path) -> None:
     rows = measured(tmp_path, "batches")
     assert all(number(rows[f"ddb, ttl {ttl}"][0]) > 0 for ttl in ("none", 5, 3600))
