@@ -27,7 +27,7 @@ from ddb.security import credentials, joining
 from ddb.service import deadlines, handlers
 from ddb.state import commands, conditions, history, kv, leases, queue_keys, queues, sessions, users
 from ddb.state.commands import SCAN_BYTES_MAX
-from ddb.storage import group_commit, sqlite_snapshot
+from ddb.storage import group_commit, sqlite_snapshot, sqlite_versions, versions
 from ddb.tools.cli import formats, undo
 from ddb.tools.cli.import_export import export_data, import_source
 from ddb.tools.consul import api, layout, queries, server, verbs
@@ -89,6 +89,15 @@ LIMITS: dict[str, list[float]] = {
     "Keys read with `tx.get` or `tx.item`": [commands.OPERATIONS_MAX],
     "Ranges read with `tx.items`": [commands.RANGES_MAX, conditions.TXN_ROWS_MAX, conditions.COMPARED_BYTES_MAX],
     "History kept": [NODE.policy.retain_entries, NODE.policy.retain_bytes],
+    "Versions of a key": [sqlite_versions.VERSIONS_MAX, NODE.policy.versions_s],
+    "Versions of all keys": [
+        NODE.policy.retain_bytes // 2,
+        0.5,
+        1,
+        versions.FREE_SPACE_PART,
+        sqlite_versions.VERSION_BYTES,
+    ],
+    "New versions per checkpoint": [versions.ADDED_BYTES_MAX],
     "`scan` or `count` at a past revision": [history.LOOKED_AT_MAX],
     "Trace events": [traces.EVENTS_A_SECOND],
     "Sessions": [sessions.SESSIONS_MAX],
