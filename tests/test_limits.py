@@ -97,7 +97,7 @@ LIMITS: dict[str, list[float]] = {
         versions.FREE_SPACE_PART,
         sqlite_versions.VERSION_BYTES,
     ],
-    "New versions per checkpoint": [versions.ADDED_BYTES_MAX],
+    "New versions between two snapshot updates (usually every 100,000 writes)": [versions.ADDED_BYTES_MAX],
     "`scan` or `count` at a past revision": [history.LOOKED_AT_MAX],
     "Trace events": [traces.EVENTS_A_SECOND],
     "Sessions": [sessions.SESSIONS_MAX],

@@ -54,7 +54,6 @@ RECORD_REV: Final = 0
 RECORD_KEY: Final = 1
 RECORD_SESSION: Final = 3
 RECORD_AT: Final = 5
-RECORD_OLD_END: Final = 8
 
 CHANGE_BYTES: Final = 300  # the estimated memory of one change, besides the bytes of its key and value
 HISTORY_LIMIT: Final = 100  # changes in one reply, if the request gives no limit

@@ -93,9 +93,9 @@ def write(connection: sqlite3.Connection, update: Update) -> None:
 def _shrink(connection: sqlite3.Connection, bytes_max: int) -> None:
     (listing,) = connection.execute(SIZES).fetchone()
     lines = (line.split(" ") for line in listing.split(","))
-    rows = sorted((key, int(rev), int(id), int(size)) for key, rev, id, size in lines)
-    keys, revs, ids, sizes = zip(*rows, strict=True)
-    kept = fitting(keys, sizes, lambda position: (revs[position], position), bytes_max, drops_crowds=False)
+    rows = sorted((int(rev), int(id), int(size), bytes.fromhex(key).decode("latin-1")) for key, rev, id, size in lines)
+    _, ids, sizes, keys = zip(*rows, strict=True)
+    kept = fitting(keys, sizes, bytes_max, drops_crowds=False)
     execute_in(connection, "DELETE FROM versions WHERE id IN", sorted(set(ids) - {ids[position] for position in kept}))
 
 

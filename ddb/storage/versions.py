@@ -22,7 +22,7 @@ from typing import Final
 
 from ddb.config import CheckpointPolicy
 from ddb.errors import CorruptStore
-from ddb.state.history import RECORD_AT, RECORD_KEY, RECORD_OLD_END, RECORD_REV, Page, Record, within
+from ddb.state.history import NOT_KEPT, RECORD_AT, RECORD_KEY, RECORD_REV, Page, Record, within
 from ddb.state.recipe_lines import ROOT
 from ddb.state.table import ENDS
 from ddb.storage.fair_shares import fitting
@@ -37,7 +37,8 @@ ADDED_BYTES_MAX: Final = 8 << 20
 FREE_SPACE_PART: Final = 16  # versions take at most 1/16 of the disk's free space, but may always take BYTES_MIN
 BYTES_MIN: Final = 64 << 10
 OVERDUE_MS: Final = 3600_000  # a version that expired this long ago makes a checkpoint due
-# A *flood* is a set of keys that differ only in their digits, if thinning drops FLOOD_KEYS of them from a sample.
+# A *flood* is a set of keys that differ only in their ids, if thinning drops FLOOD_KEYS of them from a sample.
+ID: Final = "(?>[0-9a-f-]{16,}|[0-9]+)"
 SAMPLED_EVERY: Final = 100
 FLOOD_KEYS: Final = 20
 FLOOD_MS: Final = 30_000
@@ -59,7 +60,7 @@ class Versions:
         self._flood_at_ms = 0
 
     def take(self, page: Page, leased: Container[str]) -> None:
-        """Keep the changes in `page` that create or replace a permanent key. `leased` has the keys with a lease."""
+        """Keep the changes in `page` to permanent values. `leased` has the keys with a lease."""
         records = page.records
         if self._is_flood is not None:
             if abs(records[0][RECORD_AT] - self._flood_at_ms) > FLOOD_MS:
@@ -74,9 +75,9 @@ class Versions:
 
     def _thin(self, now_ms: int) -> None:
         kept = _thinned(self._new, ADDED_BYTES_MAX)
-        # Thinning costs up to a tenth of a put. So look for a flood, and for a while drop its keys on arrival.
+        # Thinning costs about a tenth as much as a put. So look for a flood, and for a while drop its keys on arrival.
         sample = set(map(_key, self._new[::SAMPLED_EVERY])).difference(map(_key, kept))
-        shapes = Counter(re.sub("[0-9]+", "[0-9]+", re.escape(key)) for key in sample)
+        shapes = Counter(ID.join(map(re.escape, re.split(ID, key))) for key in sample)
         if floods := [shape for shape, count in shapes.items() if count >= FLOOD_KEYS]:
             self._is_flood = re.compile("|".join(floods)).fullmatch
             self._flood_at_ms = now_ms
@@ -133,16 +134,16 @@ class Versions:
 
 
 def _permanent(records: Sequence[Record], leased: Container[str]) -> list[Record]:
-    """Those of a batch's `records` that create or replace a key without a TTL or lease, unless a recipe owns it."""
-    # If the batch has also deleted a key or ended its lease, `leased` no longer has that key.
-    ended = {record[RECORD_KEY] for record in records if record[RECORD_OLD_END]}
+    """Those of a batch's `records` that write or delete a value without a TTL or lease, unless a recipe owns it."""
     found = []
-    for record in records:
-        _, key, row, _, _, _, _, old, old_end = record
-        is_temporary = old_end if old or not row else row[ENDS] or key in leased or key in ended
+    ends: dict[str, int] = {}  # `leased` is as of the batch's end, so each key's next change comes first
+    for record in reversed(records):
+        _, key, row, _, _, _, _, _, old_end = record
+        is_temporary = (row[ENDS] or ends.get(key, key in leased)) if row else old_end
         if not is_temporary and not key.startswith(ROOT):
-            found.append(record)
-    return found
+            found.append((*record[:-2], NOT_KEPT, 0) if old_end else record)
+        ends[key] = old_end
+    return found[::-1]
 
 
 def _thinned(records: list[Record], bytes_max: int) -> list[Record]:
@@ -155,4 +156,4 @@ def _thinned(records: list[Record], bytes_max: int) -> list[Record]:
     is_latest = list(map(ne, keys, chain(keys[VERSIONS_MAX:], repeat(None))))
     records = list(compress(records, is_latest))
     keys = list(compress(keys, is_latest))
-    return [records[position] for position in fitting(keys, sizes_of(records), int, bytes_max, drops_crowds=True)]
+    return [records[position] for position in fitting(keys, sizes_of(records), bytes_max, drops_crowds=True)]

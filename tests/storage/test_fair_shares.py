@@ -1,5 +1,6 @@
 """Which versions stay when there is too little space for all."""
 
+import base64
 import random
 import uuid
 
@@ -14,16 +15,20 @@ FLOODS = {
     "in the same folder": lambda rng, n: f"app/v2/cache/{rng.getrandbits(64):x}",
     "a folder each": lambda rng, n: f"app/{n}/name",
     "uuids without a folder": lambda rng, n: str(uuid.UUID(int=rng.getrandbits(128))),
+    "base64 without a folder": lambda rng, n: base64.urlsafe_b64encode(rng.randbytes(12)).decode(),
+    "uuids as folders": lambda rng, n: f"{uuid.UUID(int=rng.getrandbits(128))}/state",
+    "uuids beside the settings": lambda rng, n: f"app/v2/{uuid.UUID(int=rng.getrandbits(128))}",
+    "addresses": lambda rng, n: f"{rng.getrandbits(24):x}{n}@example.com",
+    "urls": lambda rng, n: "pages/" + "".join(rng.choices("abcdefghijk/", k=rng.randrange(80))),
     "words": lambda rng, n: "user:" + "".join(rng.choices("abcdefghijklmnopqrstuvwxyz", k=8)),
 }
-SETTINGS = ["app/v2/config/python", "city", "config/python", 'é"\\🦉']
+FLAGS = [f"{folder}config/flags/f{n:03}" for folder in ("", "app/v2/") for n in range(150)]
+SETTINGS = ["city", "config/python", 'é"\\🦉', *FLAGS]
 
 
 def kept(versions, bytes_max, drops_crowds=False):
     """`versions` are pairs of a key and a size, oldest first. Returns the numbers of those that stay."""
-    numbers = sorted(range(len(versions)), key=lambda number: versions[number][0])
-    keys, sizes = ([versions[number][field] for number in numbers] for field in (0, 1))
-    return sorted(numbers[at] for at in fitting(keys, sizes, numbers.__getitem__, bytes_max, drops_crowds=drops_crowds))
+    return fitting([key for key, _ in versions], [size for _, size in versions], bytes_max, drops_crowds=drops_crowds)
 
 
 @pytest.mark.parametrize("drops_crowds", [False, True])
@@ -32,7 +37,7 @@ def test_a_flood_does_not_displace_older_settings(flood, drops_crowds):
     rng = random.Random(1)
     keys = [*SETTINGS * 2, *(FLOODS[flood](rng, n) for n in range(25_000))]
     stay = kept([(key, 600) for key in keys], 8 << 20, drops_crowds)
-    assert stay[:8] == [*range(8)]
+    assert stay[: 2 * len(SETTINGS)] == [*range(2 * len(SETTINGS))]
     assert drops_crowds or len(stay) * 600 > 0.9 * (8 << 20)
 
 
@@ -46,7 +51,7 @@ def test_values_that_exceed_every_share_still_fill_the_space():
 
 
 def test_keys_may_branch_more_often_than_python_can_recurse():
-    assert kept([("a" * length, 1) for length in range(1, 3000)], 2990)
+    assert kept([("a/" * length, 1) for length in range(1, 1500)], 1490)
 
 
 @given(st.lists(st.tuples(st.text("ab/\0🦉", max_size=4), st.integers(1, 50))), st.integers(0, 500), st.booleans())

@@ -617,9 +617,10 @@ def test_a_deleted_value_older_than_the_history_can_be_restored_by_keyboard(tmp_
 def test_versions_older_than_the_history_are_marked_and_can_be_restored(tmp_path: Path, browser: Browser) -> None:
     with Cluster(tmp_path, 1, retain=0) as cluster:
         db = cluster.client()
+        missing = write(db, HOSTILE, "the eleventh newest")
         first = write(db, HOSTILE, [10**30, 1.0])
-        write(db, HOSTILE, "temporary", ttl=3600)
-        missing = write(db, HOSTILE, "replaced a temporary value")
+        for number in range(8):
+            write(db, HOSTILE, number)
         write(db, HOSTILE, "last")
         put(db, ["gone", "back"])
         db.delete("gone"), db.delete("back")
@@ -628,7 +629,7 @@ def test_versions_older_than_the_history_are_marked_and_can_be_restored(tmp_path
         page = browser.open(f"http://{cluster.nodes[0].address}/#keys/?key={quote(HOSTILE)}")
         page.wait_text("#past", "changes may be missing")
         page.wait_text("#past", f"Revision {missing}, earlier value")
-        assert page.run("document.querySelectorAll('#past button').length") == 3
+        assert page.run("document.querySelectorAll('#past button').length") == 10
         put_back(page, first)
         wait(lambda: repr(db.get(HOSTILE).value) == repr([10**30, 1.0]))
 
