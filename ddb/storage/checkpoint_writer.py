@@ -117,7 +117,7 @@ class Checkpoint:
         if file.has_damaged_versions:  # SQLite can't drop a damaged table
             file.expect_in_place()
             if file.disk.free_bytes(file.path.parent) > FREE_SPACE_FACTOR * file.disk.size(file.handle):
-                logger.warning("The older versions of keys in %s are damaged, and will be dropped.", file.path)
+                logger.warning("The versions of keys in %s are damaged. Dropping them, and the history.", file.path)
                 yield partial(self._write_new, may_grow=True), True
         yield self._write, grows
         # More keys may well take less space, for example if small results replace the large items of a queue.
@@ -166,8 +166,13 @@ class Checkpoint:
         logger.info("%r written in %.3f s", self, time.monotonic() - started, extra=DETAIL)
 
     def _write_versions(self, connection: sqlite3.Connection) -> None:
+        path = self._file.path
         try:
-            with errors(self._file.path):
+            with errors(path):
+                # If a damaged pointer led to another table's page, deleting a version would free that page.
+                may_check = sqlite3.sqlite_version_info >= (3, 33) and sqlite_versions.exists(connection)
+                if may_check and (damage := sqlite_snapshot.page_damage(connection, path, "versions")):
+                    raise sqlite_snapshot.corrupt(path, damage)
                 sqlite_versions.write(connection, self._versions)
         except CorruptStore as error:
             self._file.has_damaged_versions = True

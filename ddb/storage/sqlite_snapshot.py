@@ -420,10 +420,10 @@ def verify(
         connection.execute("BEGIN")
         check_schema(connection, path)
         meta = read_meta(connection, path)
-        if damage := _damage(connection, path):
+        if damage := page_damage(connection, path):
             # Damaged versions are no reason to give up the keys, if all other tables are intact.
             tables = connection.execute("SELECT name FROM sqlite_master WHERE type = 'table'").fetchall()
-            if [name for (name,) in tables if _damage(connection, path, name)] != ["versions"]:
+            if [name for (name,) in tables if page_damage(connection, path, name)] != ["versions"]:
                 raise corrupt(path, damage)
             meta = replace(meta, has_damaged_versions=True)
         digest = 0
@@ -456,7 +456,7 @@ def verify(
         return meta
 
 
-def _damage(connection: sqlite3.Connection, path: Path, table: str = "") -> str:
+def page_damage(connection: sqlite3.Connection, path: Path, table: str = "") -> str:
     """What is wrong with the pages of the database, or of one `table`; "" if nothing is. SQLite before 3.33 always
     checks the whole database."""
     scope = "'{}'".format(str(table).replace("'", "''")) if table else 1

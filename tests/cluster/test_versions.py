@@ -117,7 +117,7 @@ def test_a_lone_node_keeps_its_data_if_its_versions_are_destroyed(tmp_path):
             file.write(bytes(4096))
         node.start()
         assert db.get("k").value == 1
-        wait(lambda: "are damaged, and will be dropped" in node.log)
+        wait(lambda: "are damaged. Dropping them" in node.log)
         db.snapshot()
         upgrading.replace("5.7.0", node)  # which would refuse a damaged file
         assert db.get("k").value == 1

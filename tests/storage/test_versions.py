@@ -113,8 +113,10 @@ def test_temporary_keys_and_those_of_recipes_have_no_versions(db):
         db.write(put("ddb/counter/c/value"))
     db.write({"op": "txn", "then": [{**put("briefly held"), "lease": lease}, delete("briefly held")]})
     db.write({"op": "lease_revoke", "lease": lease})
-    db.write(delete("rate"))
-    assert [change["value"] for change in db.versions()] == ["right", "wrong"]
+    db.write(put("rate", "made permanent"))
+    db.restart()
+    assert [change["value"] for change in db.versions()] == ["right", "made permanent"]
+    assert "previous" not in db.versions(key="rate")[0]
 
 
 @pytest.mark.parametrize("versions_s", [30 * 86400, 0])
@@ -149,9 +151,10 @@ def test_constant_overwrites_stay_within_the_limits_and_displace_no_setting(tmp_
         assert db.values("user/100")[-1] >= 19
 
 
-def test_a_flood_is_dropped_on_arrival_but_only_for_a_while(db, monkeypatch):
+@pytest.mark.parametrize("id", ["{}", "{:032x}"])
+def test_a_flood_is_dropped_on_arrival_but_only_for_a_while(db, monkeypatch, id):
     monkeypatch.setattr(versions, "ADDED_BYTES_MAX", 1_000_000)
-    db.write(both(*(put(f"(a.{n}\\") for n in range(9000))))
+    db.write(both(*(put(f"(a.{id.format(n)}\\") for n in range(9000))))
     others = ["(a.7\\/", "(a.b\\", "(ax7\\"]
     db.write(both(*map(put, ["(a.7\\", *others])))
     assert [change["key"] for change in db.versions(**{"from": 2})] == others
@@ -232,6 +235,24 @@ def test_a_destroyed_page_of_the_versions_costs_no_key(db, seed, is_verified, mo
     db.write(put("later"))
     db.restart()
     assert db.values("later") == [1]
+
+
+def test_a_pointer_into_another_table_frees_none_of_its_pages(db):
+    db.write(put("setting", "s" * 9000))
+    db.checkpoint()
+    db.write(put("ddb/without versions", "d" * 9000))
+    db.checkpoint()
+    db.store.close()
+    content = bytearray(db.path.read_bytes())
+    ((root,),) = db.sql("SELECT rootpage FROM sqlite_master WHERE name = 'versions'")
+    page = content.index(b"d" * 4000) // 4096 + 1  # the first overflow page of that value
+    content[root * 4096 - 4 : root * 4096] = page.to_bytes(4, "big")  # the only version's overflow pointer
+    db.open()
+    with db.path.open("r+b") as file:
+        file.write(content)
+    db.store.versions.policy = replace(db.policy, versions_s=0)
+    db.restart()
+    assert db.store.row("ddb/without versions")[0] == b'"%b"' % (b"d" * 9000)
 
 
 def test_damaged_versions_hide_no_other_damage(db):
