@@ -189,10 +189,17 @@ def history(client: Client, args: argparse.Namespace) -> int:
         if page["more"] and args.limit is None:
             complain("More changes are available. Increase --limit, or use --reverse to see the newest first.")
     elif not sheet:
-        older = " This node has no older versions either." if has_versions else " Add --versions to see older ones."
-        complain(f"No matching changes since revision {oldest}, the oldest one kept.{older if oldest > 1 else ''}")
-    if has_versions and oldest > 1 and (sheet or any(change["rev"] < oldest for change in changes)):
+        complain(f"No matching changes since revision {oldest}, the oldest one kept.")
+    if oldest == 1:
+        return OK
+    if not has_versions:
+        if args.from_ is None and not page["more"] and (sys.stderr.isatty() or not (changes or sheet)):
+            complain(f"To see versions from before revision {oldest}, add --versions.")
+    elif sheet or any(change["rev"] < oldest for change in changes):
         complain(f"Before revision {oldest}, only some versions of each key are kept, so changes may be missing.")
+    elif not changes:
+        folder = " For the keys in a folder, use --prefix." if (args.key or "").endswith("/") else ""
+        complain(f"This node has no older versions either.{folder}")
     return OK
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from ddb.client.bare import Sender
 from ddb.client.requests import given
 from ddb.client.values import from_wire
-from ddb.errors import BadRequest, DdbError, TooLarge
+from ddb.errors import BadRequest, Compacted, DdbError, TooLarge
 from ddb.protocol.phrases import NOT_AN_INTEGER
 from ddb.tools.cli import calls, console
 from ddb.tools.cli.arguments import (
@@ -185,7 +185,10 @@ def get(client: Sender, args: argparse.Namespace) -> int:
     sheet = sheet_for(args, _ITEM, "value")
     code, items = OK, []
     for key in keys:
-        reply = client.call({"op": "get", "key": key, **_reading(args), **past})
+        try:
+            reply = client.call({"op": "get", "key": key, **_reading(args), **past})
+        except Compacted as error:
+            raise Compacted(f"{error.message} `ddb history KEY` may still have that version.") from None
         code = code if reply["found"] else NOT_FOUND
         if args.json:
             say_json(reply)

@@ -23,12 +23,13 @@ from ddb.tools.cli.leased_keys import leased_among
     examples=("ddb revert config/python --to 12",),
     formats=ALL_FORMATS,
     exit_codes="3 if that value is not kept",
+    too_many="Specify the revision with --to.",
 )
 def revert(client: Client, args: argparse.Namespace) -> int:
     """Restore an earlier value of a key.
 
     Find the revision with `ddb history KEY`. The value is written as a new revision, without a TTL or lease, even if
-    the key was changed or deleted since. Values that had a TTL or a lease and the keys of recipes need `ddb undo`.
+    the key was changed or deleted since. It can't restore a value that had a TTL or a lease, or the key of a recipe.
     """
     key = args.key
     listing = f"`{command_line(args, 'history', [key])}` lists the key's revisions."
@@ -38,7 +39,7 @@ def revert(client: Client, args: argparse.Namespace) -> int:
         raise UsageError(f"Keys under {ROOT} belong to recipes, and can't be restored one by one. Use `ddb undo`.")
     old = _written_at(client, key, args.to, listing)
     if "ttl" in old or "leased" in old:
-        raise UsageError("That value had a TTL or a lease, and would now stay forever. Use `ddb undo` or `ddb put`.")
+        raise UsageError("That value had a TTL or a lease, so it would have ended. To write it again, use `ddb put`.")
     reply = client.call_once({"op": "put", "key": key, "value": old["value"]})
     plain = f"restored the value from revision {args.to} as revision {reply['rev']}"
     return show_row(args, reply, plain, "rev", key=key, rev=reply["rev"], version=reply["version"])

@@ -41,7 +41,8 @@ def test_the_listing_admits_its_gaps_and_scripts_get_versions_only_on_request(db
     assert listed.count("(not kept)") == 1 and "changes may be missing" in note
     assert "(not kept)" not in run("history", "edited", "--reverse", "--limit", 2)[1]
     assert run("history", "--prefix", "edit", "--versions")[1] == listed
-    assert "Add --versions" in run("history", "--prefix", "edit")[2]
+    assert "use --prefix" in run("history", "edit/")[2]
+    assert "add --versions" in run("history", "--prefix", "edit")[2]
     assert "compacted" in run("history", "edited", "--from", revs[5])[2]
     assert json.loads(run("history", "edited", "--json")[1])["changes"] == []
     assert len(json.loads(run("history", "edited", "--json", "--versions")[1])["changes"]) == 10
@@ -50,20 +51,22 @@ def test_the_listing_admits_its_gaps_and_scripts_get_versions_only_on_request(db
     assert [change.value for change in db.history(key="edited", versions=True)] == [*range(2, 12)]
 
     assert "ddb revert" in run("undo", revs[-1])[2]
+    assert "ddb history KEY" in run("get", "edited", "--rev", revs[5])[2]
     assert run("revert", "edited", "--to", revs[0])[0] == 3
     assert run("revert", "edited", "--to", revs[1])[0] == 0 and db.get("edited").value == 1
 
 
-def test_a_revert_ends_a_mistaken_ttl_but_makes_nothing_temporary_permanent(db, run):
+def test_a_revert_ends_a_mistaken_ttl_but_makes_nothing_temporary_permanent(run, db, client):
     right = db.put("setting", "right").rev
-    wrong = db.put("setting", "wrong", ttl_s=3600).rev
-    assert "had a TTL or a lease" in run("revert", "setting", "--to", wrong)[2]
+    db.put("setting", "wrong", ttl_s=3600)
     assert run("revert", "setting", "--to", right)[0] == 0
     assert (db.get("setting").value, db.get("setting").ttl_s) == ("right", None)
 
-    lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]
-    held = db.call({"op": "put", "key": "setting", "value": "held", "lease": lease})["rev"]
-    assert "had a TTL or a lease" in run("revert", "setting", "--to", held)[2]
+    lease = client.call({"op": "lease_grant", "ttl": 3600})["lease"]  # this node has a history
+    for fields in ({"ttl": 3600}, {"lease": lease}):
+        revs = [client.call({"op": "put", "key": "held", "value": 1, **fields})["rev"] for _ in range(2)]
+        for rev in revs:
+            assert "had a TTL or a lease" in run("revert", "held", "--to", rev, "--server", client.servers[0])[2]
 
 
 def test_a_mistaken_revert_changes_nothing(db, run):
@@ -73,6 +76,7 @@ def test_a_mistaken_revert_changes_nothing(db, run):
     for words, code, message in [
         (["mine", "--to", other], 3, "didn't change 'mine'"),
         (["mine", "--to", 10**15], 3, "ddb history mine"),
+        (["mine", other], 2, "with --to"),
         ([other], 2, "use `ddb undo`"),
         (["ddb/counter/c/value", "--to", other], 2, "belong to recipes"),
     ]:
