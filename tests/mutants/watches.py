@@ -109,7 +109,7 @@ WATCHES: list[Mutant] = [
     mutant(
         "history is not in the snapshot",
         "a checkpoint writes no history, so a restart forgets it",
-        "ddb.engine.checkpoints:Checkpoints.checkpoint",
+        "ddb.engine.checkpoints:Checkpoints._begin",
         "extract = self._history.extract(applied)",
         "extract = None",
         claim="engine/test_snapshot_transfer.py::test_history_is_saved_by_a_checkpoint_and_transferred_with_the_snapshot",

@@ -10,14 +10,14 @@ import pytest
 from ddb.errors import Compacted, CorruptStore
 from ddb.storage import sqlite_snapshot, versions
 from ddb.storage.disk import Disk
-from tests.state import test_history_replaced
+from tests.support import stored_state
 from tests.support.changes import KEYS, both, delete, put
 from tests.support.proving import few
 
 DAY_MS = 86_400_000
 
 
-class Db(test_history_replaced.Db):
+class Db(stored_state.Db):
     """Every write is made at the time 0."""
 
     now_ms = 0
