@@ -457,8 +457,10 @@ def verify(
 
 
 def page_damage(connection: sqlite3.Connection, path: Path, table: str = "") -> str:
-    """What is wrong with the pages of the database, or of one `table`; "" if nothing is. SQLite before 3.33 always
-    checks the whole database."""
+    """Describe any damage to the pages of the database, or of one `table`. Return "" if there is none.
+
+    SQLite before 3.33 always checks the whole database.
+    """
     scope = "'{}'".format(str(table).replace("'", "''")) if table else 1
     try:
         (verdict,) = connection.execute(f"PRAGMA quick_check({scope})").fetchone()
