@@ -71,3 +71,15 @@ def test_the_simulator_finds_and_reproduces_the_bug_each_exercise_introduces(
     violation = re.search(rf"VIOLATION: it must be true that {rule} .*\nnoticed on .*", found)
     assert violation, found
     assert violation[0] in ddb(*shlex.split(re.search(r"-m ddb (sim .*)", found)[1]))
+
+
+@pytest.mark.slow
+def test_exercise_3_shows_a_committed_write_that_is_then_overwritten(tmp_path: Path) -> None:
+    _, file, old, new = EXERCISES[2]
+    shutil.copytree(REPOSITORY / "ddb", tmp_path / "ddb")
+    (tmp_path / "tests").symlink_to(REPOSITORY / "tests")
+    (tmp_path / file).write_text((tmp_path / file).read_text(encoding="utf-8").replace(old, new), encoding="utf-8")
+    command = [sys.executable, *re.search(r"python3 (-m tests.*)", TOUR)[1].split()]
+    output = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=60, check=True).stdout
+    lines = re.findall(r"^ +(n\d@\d leader .*)", TOUR, re.MULTILINE)
+    assert len(lines) == 2 and re.findall(r"n\d@\d leader .*", output) == lines

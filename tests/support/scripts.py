@@ -8,6 +8,9 @@ A script (tests/scripts/*.txt) consists of:
 
 Each script illustrates one rule. It opens with two sentences on what would go wrong without the rule, then states it.
 
+`python3 -m tests.support.scripts FILE` prints a script's trace. It doesn't check Raft's invariants, so that you can
+remove a rule from ddb and watch the consequences.
+
 Nothing happens unless a command causes it. The commands are:
 
     cluster NAME… [leader=NAME] [election=bully|raft] [learners=NAME,…] [down] [one-by-one]
@@ -40,9 +43,11 @@ Nothing happens unless a command causes it. The commands are:
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from itertools import groupby
 from pathlib import Path
+from unittest.mock import patch
 
 from ddb.config import Bounds
 from ddb.errors import DdbError
@@ -62,7 +67,7 @@ from ddb.protocol.messages import (
     VoteReply,
     VoteRequest,
 )
-from tests.support.raft_net import Net, RaftPeer, terms, with_log
+from tests.support.raft_net import Checker, Net, RaftPeer, terms, with_log
 
 SCRIPTS = sorted((Path(__file__).parent.parent / "scripts").glob("*.txt"))
 INDENT = "    "
@@ -320,3 +325,8 @@ def perform(text: str, election: str = "bully") -> str:
         if line.strip() and not line.startswith("#"):
             lines += [INDENT + said for said in script.do(line)]
     return "\n".join(lines) + "\n"
+
+
+if __name__ == "__main__":
+    with patch.object(Checker, "fail"):
+        print(perform(Path(sys.argv[1]).read_text(encoding="utf-8")), end="")
