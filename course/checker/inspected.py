@@ -5,6 +5,7 @@ import json
 from course.checker.differences import flaw_in_reply
 from course.checker.processes import Processes
 from course.checker.raft_messages import NO_PRE_VOTE, is_pre_vote
+from course.checker.source import Source
 from course.checker.story import Message, show
 
 
@@ -43,10 +44,13 @@ class Inspected(Processes):
                 self.note_reply(name, request, line.decode(errors="replace"), "It is not a single line of JSON.")
             return None
         self.note_reply(name, request, reply, flaw_in_reply(request, reply))
-        if not isinstance(reply, dict):
-            return None
-        if "`op` must be one of" in str(reply.get("message")):  # the error text of `refuse` in the course's programs
-            self.note_obstacle(
-                f"{name} did not recognize the request `{request['op']}`. Is it listed in `self.fields`?"
-            )
-        return reply
+        return reply if isinstance(reply, dict) else None
+
+    def unlisted_request(self) -> str:
+        """Return a line of advice if the story ends with a request that the program has never heard of, or else ""."""
+        exchange = next((step.exchange for step in reversed(self.story.steps) if step.exchange), None)
+        if not (exchange and exchange.request and "`op` must be one of" in show(exchange.reply)):  # from `refuse`
+            return ""
+        op, source = exchange.request["op"], Source(self.program)
+        is_listed = "__init__" not in source.methods or op in source.words_in("__init__", source.methods)
+        return "" if is_listed else f"\nThe request `{op}` isn't listed in `self.fields` yet."

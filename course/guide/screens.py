@@ -115,7 +115,7 @@ def _unfinished(verdict: Verdict) -> str:
     before = TASKS[TASKS.index(verdict.task) - 1]
     if (before.stage, before.method) in PASS_AFTER:
         return ""
-    return f"Did you finish all of the previous step? {BRIEFS[before.stage, before.method]}"
+    return f"The previous step, which no scenario has tested yet: {BRIEFS[before.stage, before.method]}"
 
 
 def _pages(lesson: Lesson, task: Task | None) -> tuple[str, ...]:

@@ -38,6 +38,8 @@ def attempt(scenario: Scenario, processes: Processes) -> Outcome:
         obstacle = processes.obstacle if wrong and isinstance(processes, Inspected) else ""
         is_blocked = bool(obstacle or isinstance(wrong, Blocked) or (wrong and wrong.is_in_setup) or not has_started)
         found = Failure(scenario, steps, obstacle or str(wrong or ""), is_blocked=is_blocked)
+        if wrong and isinstance(processes, Inspected):
+            found.wrong += processes.unlisted_request()
         if isinstance(wrong, Stalled) and not obstacle:
             found.repetitions = processes.story.traffic.repetitions(time.monotonic())
         found.is_absence = isinstance(wrong, Stalled | Interrupted)

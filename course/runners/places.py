@@ -96,14 +96,16 @@ DECIDED_BY: dict[str, list[Scenario]] = {
     "commit replicate lead": [
         committing.commits_what_it_inherits,
         committing.commits_nothing_alone,
+        committing.counts_only_its_own_term,
+        committing.counts_only_its_own_term_in_a_long_log,
+    ],
+    "replicate lead commit": [  # `commit` has passed the simpler scenarios, so `match` is more likely to be wrong
         committing.counts_only_what_is_confirmed,
         committing.counts_no_refusal,
         committing.does_not_count_the_length,
-        committing.counts_only_its_own_term,
-        committing.counts_only_its_own_term_in_a_long_log,
         committing.ignores_late_replies,
-        committing.forgets_what_it_knew_as_leader,
     ],
+    "lead replicate commit": [committing.forgets_what_it_knew_as_leader],
     "commit majority replicate": [
         committing.commits_with_three_of_five,
         members.commits_with_most_members,

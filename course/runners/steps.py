@@ -47,7 +47,9 @@ def acknowledgement(failure: Failure) -> str:
     count = len(PASS_AFTER.get((before.stage, before.method), ()))
     if count and last_task_for(failure.scenario) > TASKS.index(before):  # otherwise, they have not all run
         return f"`{before.method}` passes its {f'{count} scenarios' if count > 1 else 'scenario'}."
-    if (last := _tested_after(failure, task)) not in failure.open_tasks:
+    following = TASKS[TASKS.index(task) : TASKS.index(_tested_after(failure, task)) + 1]
+    last = next((one for one in following if one[:2] in PASS_AFTER), following[-1])
+    if last not in failure.open_tasks:
         last = task
     done, do = "updated" if before.word else "written", "update" if last.word else "write"
     tested = "fully tested" if task.stage in LATER_STAGES else "tested"  # the earlier stages may run the new code

@@ -26,6 +26,12 @@ CASES = {
         appending.keeps_what_does_not_conflict,
         ["append"],
     ),
+    "the method that records `match`, not the one that counts it": (
+        "committing",
+        ('start + len(request["entries"])', "len(self.log)"),
+        committing.counts_only_what_is_confirmed,
+        ["replicate", "lead", "commit"],
+    ),
     "a traceback": ("voting", ("self.term = term\n", "self.term = trem\n"), voting.gives_its_vote, ["enter_term", "give_vote"]),
     "a slip": ("committing", ("self.committed = length", "self.committed == length"), committing.commits_with_a_majority, ["commit"]),
     "a thread without its lock": (
