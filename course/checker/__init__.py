@@ -41,6 +41,7 @@ Testing a whole cluster:
 
     cluster.py           the cluster as its clients see it
     clients.py           concurrent clients
+    trials.py            random steps, compared with a model
     history.py           checks that the clients' history is linearizable
     load.py              clients that keep the leader busy
 """

@@ -5,7 +5,7 @@ import signal
 import socket
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from functools import cached_property
 from pathlib import Path
@@ -37,6 +37,9 @@ class Processes:
 
     names: tuple[str, ...]
     disk: Disk | None = None
+    remark = ""  # advice for a program that passes
+    skipped: Collection[int] = ()  # the numbers of the steps to leave out; see trials.py
+    step_count = 0  # the number of the last step that was reached
 
     def __init__(self, program: str, directory: Path, version: str) -> None:
         self.program = program

@@ -3,7 +3,7 @@
 import inspect
 import re
 import textwrap
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from types import ModuleType
 from typing import Any
@@ -47,6 +47,9 @@ class Record:
     is_skipped: bool = False
     seed: int | None = None  # reproduces the run in the simulation; None if it ran in real time
     actions: list[Any] = field(default_factory=list)  # a random schedule's actions; opaque outside course/schedules
+    skipped: Collection[int] = ()  # these three are as in `Processes`
+    step_count: int = 0
+    remark: str = ""
     # The program's files, by relative path. These may differ between identical runs, because SQLite adds random bytes.
     files: dict[str, bytes] = field(default_factory=dict, compare=False)
     figures: dict[str, int] = field(default_factory=dict)  # the results of a measured run, by metric

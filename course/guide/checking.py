@@ -168,6 +168,7 @@ def _passed_steps(lesson: Lesson, passed: set[Scenario], failure: Failure | None
 def _finish(lesson: Lesson, file: Path, results: list[Result]) -> Verdict:
     skipped = [one for one in results if one.record.is_skipped]
     notes = list(dict.fromkeys(text.why_skipped(one.scenario, one.record, one.unsimulated) for one in skipped))
+    notes += text.remarks(results)
     if lesson.is_stage:
         notes.append(ending(lesson.name, str(file), results))
     subject = f"The {lesson.name} stage" if lesson.is_stage else "This exercise"

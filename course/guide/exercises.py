@@ -67,7 +67,8 @@ BUILDS = {
     "2.0": Exercise(
         "build members",
         'A client that knows one node should be able to find the others. Make each node answer {"op":"members"} with '
-        '{"ok":true,"members":[…]}, using the same list format as the registry.',
+        '{"ok":true,"members":[…]}, using the same list format as the registry. If that is down, reply with an '
+        "error.",
         "answer",
         (
             "Add `members` to `self.fields`. The node doesn't know the list, so whom can it ask?",
@@ -77,7 +78,7 @@ BUILDS = {
     "2.1": Exercise(
         "build transfer",
         'Let a leader hand over its role. Sending it {"op":"transfer","to":"n1"} should put n1 in charge, despite its '
-        'lower name. Reply with {"ok":true}.',
+        'lower name. Reply with {"ok":true}, or with an error if that node doesn\'t answer.',
         "answer",
         (
             "You need a second new request, with which the old leader tells its successor to take over.",
@@ -87,7 +88,7 @@ BUILDS = {
     "2.2": Exercise(
         "build batch",
         'Make {"op":"batch","ops":[…]} apply several puts together on every node. If any put is invalid, apply none '
-        "and reply with `bad_request`.",
+        "and reply with `bad_request`. An empty batch is valid.",
         "write",
         (
             "Add `batch` to `self.fields`. Validate every put before you apply the first; `refuse` can do that.",
@@ -97,7 +98,7 @@ BUILDS = {
     "3.0": Exercise(
         "build a conditional put",
         'A `put` with "if":{"value":"free"} should write only if the current value is "free". Reply with '
-        '"applied":true or false, or with `bad_request` if the condition is malformed.',
+        '"applied":true or false, or with `bad_request` if the condition is malformed. A missing key counts as null.',
         "apply",
         (
             "Two clients may compete for the key. At which point is the order of their writes final?",

@@ -1,7 +1,7 @@
 """Recordings of the check's runs. A simulated run is repeated with a recorder. One on real time has only its story."""
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, suppress
 from dataclasses import dataclass
@@ -93,7 +93,7 @@ def _repeat(program: str, version: str, scenario: Scenario, record: Record, is_t
     elif isinstance(scenario, Budget):
         work = partial(_repeat_situation, scenario.situation)
     else:
-        work = _Staged(scenario, version)
+        work = _Staged(scenario, version, record.skipped)
     with suppress(Died, Unsimulated), closing(Simulator(program, ["course.check"], environment())) as simulator:
         return simulator.run(partial(_record, work, is_traced), record.seed)
     return None  # the recorder may take a very slow program over the simulation's limits
@@ -139,8 +139,9 @@ class _Staged:
 
     _recorder: Recorder
 
-    def __init__(self, scenario: Scenario, version: str) -> None:
+    def __init__(self, scenario: Scenario, version: str, skipped: Collection[int]) -> None:
         self._scenario = scenario
+        self._skipped = skipped
         self._version = version
         self._steps_told = 0
         self._threads: list[Json] = []
@@ -154,7 +155,7 @@ class _Staged:
                 self._flush(processes)
                 scheduler.after_instant = None
 
-        attempt_in_simulation(scenario, self._version, directory, partial(self._attach, tracer))
+        attempt_in_simulation(scenario, self._version, directory, partial(self._attach, tracer), self._skipped)
         _mark_vain_retries(self._recorder.recording)
         return _Replay(self._recorder.recording, [])
 

@@ -121,6 +121,11 @@ def _next_step(failure: Failure, task: Task) -> str:
     return "\n\n".join(filter(None, parts))
 
 
+def remarks(results: Sequence[Result]) -> list[str]:
+    """Advice about the scenarios that have passed."""
+    return [one.record.remark for one in results if one.record.remark and not one.failure]
+
+
 def _filled(text: str) -> str:
     """Wrap each line, except an indented one, which may be a command."""
     lines = text.splitlines()
@@ -139,6 +144,8 @@ def advise(options: Namespace, program: str, tally: Tally) -> None:
     is_complete = not any(one.record.is_skipped for one in tally.results)
     if options.version == "raft" and not options.only and grading.exit_code(tally.results, options.strict) == 0:
         _congratulate(options, program, tally)
+    for remark in () if failure else remarks(tally.results):
+        print(f"{_filled(remark)}\n")
     if not failure and is_complete:
         print("All of this holds.")
     if not failure and options.only and isinstance(result.scenario, Budget):

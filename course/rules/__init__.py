@@ -14,6 +14,7 @@ The stage `speed` has group_commit.py, and the table of budgets in speed.py.
     promises.py     what each version promises its clients
     threads.py      the exercises on threads, and the lock of version 1.0
     extensions.py   the exercise at the end of each chapter
+    builds.py       a random run of each of those exercises
     schedules.py    the random schedules
     probes.py       questions that decide how a program is checked
 """

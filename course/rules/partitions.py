@@ -1,7 +1,11 @@
 """Rules for three real nodes on an unreliable network."""
 
+import time
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
 from course.checker.clients import history_under_faults
-from course.checker.cluster import SETTLE_S, NetworkedCluster, get, leader_in, put
+from course.checker.cluster import SETTLE_S, CourseCluster, NetworkedCluster, get, leader_in, put
 from course.checker.history import judge
 from course.checker.load import BusyCluster
 from course.checker.peers import TIMEOUT_S_MAX
@@ -9,6 +13,8 @@ from course.checker.story import Interrupted, Stalled, Wrong, show, the_point
 from course.checker.virtual_machine import VirtualMachine
 from course.simulation.scheduler import scheduler
 
+WRITES = 10
+SLOW_S = 0.04  # for one write; less than a heartbeat, and far more than a round trip
 TRAVEL_S = 0.015  # a hop and an fsync on the network of the stage `speed`
 
 
@@ -52,6 +58,40 @@ def commits_under_steady_load(cluster: BusyCluster) -> None:
     cluster.begin_load()
     cluster.expect_writes(TIMEOUT_S_MAX, limit_s=3 * TIMEOUT_S_MAX)
     cluster.expect_all_to_catch_up()
+
+
+def is_not_slowed_by_a_dead_follower(cluster: CourseCluster) -> None:
+    """Writes are as fast with one dead follower as with none (§5.3).
+
+    A thread that sleeps or calls another node while it holds the lock makes all other threads wait.
+    """
+    if not isinstance(cluster.machine, VirtualMachine):  # on real time, a busy machine would decide the verdict
+        return
+    leader, others = cluster.leader()
+
+    def write_s(clients: int = 1) -> float:
+        began_at = time.monotonic()
+        with cluster.story.skipping(), ThreadPoolExecutor(clients) as pool:
+            for number in range(WRITES):
+                list(pool.map(partial(cluster.do, leader), [put("town", number)] * clients))
+        taken_s = (time.monotonic() - began_at) / WRITES
+        who = f"{clients} clients each" if clients > 1 else "A client"
+        cluster.story.tell(f"{who} wrote to {leader} {WRITES} times. Each write took {taken_s * 1000:.0f} ms.")
+        return taken_s
+
+    cluster.do(leader, put("town", "Oslo"))
+    busy_s, healthy_s = write_s(clients=3), write_s()
+    cluster.kill(others[0])
+    if (degraded_s := write_s()) > 1.5 * healthy_s + SLOW_S:
+        raise Wrong(
+            f"Without {others[0]}, a write took {degraded_s * 1000:.0f} ms instead of {healthy_s * 1000:.0f} ms, "
+            f"although {others[1]} was still running."
+        )
+    if (slowest_s := max(busy_s, healthy_s)) > SLOW_S:
+        cluster.remark = (
+            f"Your program is slow: a write took {slowest_s * 1000:.0f} ms, where a few would do. That passes. The "
+            "usual cause is a thread that waits for a timeout, because nothing wakes it with `notify_all`."
+        )
 
 
 def recovers_under_steady_load(cluster: BusyCluster) -> None:

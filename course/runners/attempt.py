@@ -1,7 +1,7 @@
 """One attempt at a staged scenario, on either machine."""
 
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -45,6 +45,7 @@ def attempt(scenario: Scenario, processes: Processes) -> Outcome:
         found.is_absence = isinstance(wrong, Stalled | Interrupted)
         failure = _examine(found, processes)
         record = Record(steps, processes.story.logs.now(), processes.output.texts())
+        record.skipped, record.step_count, record.remark = processes.skipped, processes.step_count, processes.remark
         files.flush_all()
         record.files = files_to_keep(processes.directory, processes.disk)
     is_interrupted = isinstance(wrong, Interrupted) and not (failure and (failure.crash or failure.is_stuck))
@@ -54,12 +55,17 @@ def attempt(scenario: Scenario, processes: Processes) -> Outcome:
 
 
 def attempt_in_simulation(
-    scenario: Scenario, version: str, directory: Path, on_start: Callable[[Processes], object] = bool
+    scenario: Scenario,
+    version: str,
+    directory: Path,
+    on_start: Callable[[Processes], object] = bool,
+    skipped: Collection[int] = (),
 ) -> Outcome:
     """The same, as a job for a `Simulator`. `on_start` gets the processes before they start."""
     processes: Processes = needs(scenario)(program.path, directory, version)
     processes.machine = VirtualMachine(lambda name, data: processes.output.file_of(name).write(data))
     processes.machine.watch_statements()
+    processes.skipped = skipped
     on_start(processes)
     return attempt(scenario, processes)
 

@@ -7,6 +7,7 @@ its shrunk form, which is the one that the story tells.
 import importlib
 import sys
 import textwrap
+from collections.abc import Collection
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -42,7 +43,7 @@ def debug(program: str, version: str, scenario: Scenario, record: Record) -> Non
         Simulator(program, [__name__, "course.runners.stages", "course.simulation.debugger"], environment())
     ) as simulator:
         try:
-            prompt = simulator.run(partial(_repeat, job), seed)
+            prompt = simulator.run(partial(_repeat, job, record.skipped), seed)
             if prompt:
                 print(WELCOME)
             while prompt:
@@ -57,7 +58,7 @@ def debug(program: str, version: str, scenario: Scenario, record: Record) -> Non
             print(f"The debugger exited because the checker can't simulate {thing}.")
 
 
-def _repeat(job: Job, directory: Path) -> str | None:
+def _repeat(job: Job, skipped: Collection[int], directory: Path) -> str | None:
     """Each prompt leaves as a result of this job, and the last result is None."""
     from course.simulation import debugger  # only the worker needs pdb
 
@@ -71,5 +72,5 @@ def _repeat(job: Job, directory: Path) -> str | None:
     elif isinstance(job.scenario, Budget):
         measure(job.scenario.situation, directory)
     else:
-        attempt_in_simulation(job.scenario, job.version, directory, show_steps)
+        attempt_in_simulation(job.scenario, job.version, directory, show_steps, skipped)
     return None

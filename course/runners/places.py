@@ -15,7 +15,7 @@ from course.checker.scenario import Failure, Scenario
 from course.checker.source import Source
 from course.checker.tasks import is_unwritten
 from course.checker.threads import CARRIERS
-from course.rules import appending, committing, members, saving, sessions, snapshots, voting
+from course.rules import appending, committing, members, partitions, saving, sessions, snapshots, voting
 
 PLACES_MAX = 3
 
@@ -106,6 +106,7 @@ DECIDED_BY: dict[str, list[Scenario]] = {
         committing.ignores_late_replies,
     ],
     "lead replicate commit": [committing.forgets_what_it_knew_as_leader],
+    "replicate": [partitions.is_not_slowed_by_a_dead_follower],
     "commit majority replicate": [
         committing.commits_with_three_of_five,
         members.commits_with_most_members,

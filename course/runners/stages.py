@@ -6,6 +6,7 @@ from course.checker.scenario import Scenario, scenarios_in
 from course.checker.tasks import number_of
 from course.rules import (
     appending,
+    builds,
     committing,
     extensions,
     group_commit,
@@ -69,16 +70,21 @@ SCHEDULES: Groups = {
 """By version: its random schedules. They come last, because a staged scenario tells a clearer story."""
 
 EXTENSIONS: Groups = {
-    "1.0": [extensions.deletes],
-    "2.0": [extensions.knows_the_members, extensions.knows_where_a_member_moved, extensions.works_without_the_registry],
-    "2.1": [extensions.transfers, extensions.stays_transferred],
-    "2.2": [extensions.does_batches, extensions.shows_no_half_batch],
-    "3.0": [extensions.compares_and_sets, extensions.gives_the_lock_to_one_client],
+    "1.0": [extensions.deletes, builds.deletes_at_random],
+    "2.0": [
+        extensions.knows_the_members,
+        extensions.knows_where_a_member_moved,
+        extensions.works_without_the_registry,
+        builds.lists_members_at_random,
+    ],
+    "2.1": [extensions.transfers, extensions.stays_transferred, builds.transfers_at_random],
+    "2.2": [extensions.does_batches, extensions.shows_no_half_batch, builds.does_batches_at_random],
+    "3.0": [extensions.compares_and_sets, extensions.gives_the_lock_to_one_client, builds.compares_and_sets_at_random],
     "3.1": [*scenarios_in(reading), schedules.reads_under_random_schedules],
-    "3.2": [extensions.notices_damage, extensions.notices_a_damaged_vote],
-    "3.3": [extensions.closes_sessions, extensions.closes_sessions_on_every_node],
-    "3.4": [extensions.takes_snapshots_by_size],
-    "3.5": [extensions.shrinks_to_one_member],
+    "3.2": [extensions.notices_damage, extensions.notices_a_damaged_vote, builds.notices_damage_at_random],
+    "3.3": [extensions.closes_sessions, extensions.closes_sessions_on_every_node, builds.closes_sessions_at_random],
+    "3.4": [extensions.takes_snapshots_by_size, builds.takes_snapshots_at_random],
+    "3.5": [extensions.shrinks_to_one_member, builds.changes_members_at_random],
 }
 
 THREADS: Groups = {

@@ -1,13 +1,14 @@
 """Scenarios in the simulation, where the same program and seed always have the same outcome."""
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from functools import partial
 
 from course.checker.interleaving import INTERLEAVINGS, Script
 from course.checker.machine import environment
 from course.checker.scenario import Outcome, Scenario, needs
+from course.checker.trials import Trial, shortened
 from course.measuring.budget import Budget
 from course.measuring.lab import SEED, Measurement, Situation, measure
 from course.rules.probes import starts
@@ -60,10 +61,12 @@ class VirtualTime:
             outcome = self._attempt(scenario, simulator, seed)
             if not outcome.is_interrupted:
                 break
+        if outcome.failure and needs(scenario) is Trial:
+            return shortened(outcome, partial(self._attempt, scenario, simulator, seed))
         return outcome
 
-    def _attempt(self, scenario: Scenario, simulator: Simulator, seed: int) -> Outcome:
-        outcome = simulator.run(partial(attempt_in_simulation, scenario, self._version), seed)
+    def _attempt(self, scenario: Scenario, simulator: Simulator, seed: int, skipped: Collection[int] = ()) -> Outcome:
+        outcome = simulator.run(partial(attempt_in_simulation, scenario, self._version, skipped=skipped), seed)
         outcome.record.seed = seed
         return outcome
 

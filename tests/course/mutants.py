@@ -458,6 +458,7 @@ add(RAFT, "a reply is dropped if the log has grown", partitions.commits_under_st
 add(RAFT, "a client waits for the whole log", partitions.commits_under_steady_load, "len(self.replies) >= index,", "len(self.replies) >= max(index, len(self.log)),")
 add(RAFT, "only empty heartbeats restart the timer", partitions.commits_under_steady_load, 'self.leader = request["leader"]\n            self.heard_at = time.monotonic()', 'self.leader = request["leader"]\n            self.heard_at = self.heard_at if entries else time.monotonic()')
 add(RAFT, "only the first follower counts", partitions.recovers_under_steady_load, "sorted([len(self.log), *self.match.values()])[len(NAMES) // 2]", "self.match[self.others[0]]")
+add(RAFT, "a failed call is followed by a sleep under the lock", partitions.is_not_slowed_by_a_dead_follower, "time.sleep(HEARTBEAT_S)\n                continue", "with self.lock:\n                    time.sleep(HEARTBEAT_S)\n                continue")
 add(RAFT, "a refusal is dropped if the log has grown", partitions.recovers_under_steady_load, "else:  # the logs differ", 'elif len(request["entries"]) == min(ENTRIES_MAX, len(self.log) - start):  # the logs differ')
 add("3.3", "only the leader keeps sessions", sessions.hands_sessions_to_the_next_leader, "self.sessions[client] = (seq, last_reply)", "if self.leader == self.name:\n                self.sessions[client] = (seq, last_reply)")
 add("3.3", "a new term forgets the sessions", sessions.hands_sessions_to_the_next_leader, "self.vote_for(None)", "self.vote_for(None)\n            self.sessions = {}")
