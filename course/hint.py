@@ -3,12 +3,14 @@
     python3 -m course.hint voting      the first hint, which is only a nudge
     python3 -m course.hint voting 2    the next one
 
-Each hint reveals a little more. The last one shows a solution, except in a handout.
+Each hint reveals a little more. The last one shows a solution, except in a handout. A planned failure has hints of its
+own, and the checker prints their command.
 """
 
 import sys
 import textwrap
 
+from course.discoveries import DISCOVERIES
 from course.interpreter import python, with_python
 from course.skeleton import PROGRAM, STAGES, methods
 
@@ -410,25 +412,28 @@ def solution(stage: str) -> str:
 
 def hints(stage: str) -> list[str]:
     """All hints for a stage, from the nudge to the solution. No program has the stage `reading`."""
+    if stage in DISCOVERIES:
+        return [textwrap.fill(hint, 116) for hint in DISCOVERIES[stage].hints]
     written = [textwrap.dedent(hint).strip() for hint in HINTS[stage]]
     return [*written, solution(stage)] if stage != "reading" and HAS_SOLUTIONS else written
 
 
 def main(arguments: list[str]) -> int:
     """Print the hint that the command line asks for. Returns the exit code."""
-    if len(arguments) not in (1, 2) or arguments[0] not in HINTS:
+    if len(arguments) not in (1, 2) or arguments[0] not in (*HINTS, *DISCOVERIES):
         print(with_python(__doc__))
         return 2
     stage = arguments[0]
     known = {str(number): hint for number, hint in enumerate(hints(stage), 1)}
     asked = arguments[1] if len(arguments) == 2 else "1"
     if asked not in known:
-        print(f"The {stage} stage has hints 1 to {len(known)}.")
+        print(f"{stage if stage in DISCOVERIES else f'The {stage} stage'} has hints 1 to {len(known)}.")
         return 2
     print(f"Hint {asked} of {len(known)} for {stage}:\n\n{known[asked]}")
     following = int(asked) + 1
     if following <= len(known):
-        words = "The last hint shows a solution" if following == len(known) and HAS_SOLUTIONS else "The next hint"
+        is_solution = following == len(known) and (HAS_SOLUTIONS or stage in DISCOVERIES)
+        words = "The last hint shows a solution" if is_solution else "The next hint"
         print(f"\n{words}: {python()} -m course.hint {stage} {following}")
     return 0
 

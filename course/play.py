@@ -4,6 +4,7 @@ python3 -m course.play                Raft in five minutes, with a link to the p
 python3 -m course.play mine.py        your own program
 python3 -m course.play 2.2            a chapter's program (2.1 or later)
 python3 -m course.play two-leaders    a puzzle
+python3 -m course.play two-winners    the obvious version of a rule, and the harm that it does
 
 --seed N                        seed for the program's random numbers (default: 1)
 --port N                        port to listen on at 127.0.0.1 (default: any free port)
@@ -21,6 +22,8 @@ from typing import NoReturn
 
 from course import check
 from course.checker.machine import DDB
+from course.discoveries import DISCOVERIES
+from course.hint import HAS_SOLUTIONS
 from course.interpreter import with_python
 from course.player.puzzles import PUZZLES
 from course.player.server import Server
@@ -60,6 +63,12 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
 
 def _choose(options: argparse.Namespace, directory: Path) -> tuple[dict[str, Source], str]:
     """All sources, and the key of the one that the command line names. Raises Misuse."""
+    if options.program in DISCOVERIES and HAS_SOLUTIONS:
+        from course.solutions.obvious import obvious  # not at the top, because a handout lacks this package
+
+        (directory / "obvious.py").write_text(obvious(options.program), encoding="utf-8")
+        options.check, options.only = "raft", [DISCOVERIES[options.program].scenario]
+        options.program = str(directory / "obvious.py")
     own = str(Path(options.program).resolve()) if Path(options.program).is_file() else None
     sources = sources_for(own, options.seed, directory)
     if options.check:

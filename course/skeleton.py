@@ -10,12 +10,12 @@ from collections.abc import Collection
 from pathlib import Path
 
 from course.checker.source import parse
-from course.checker.tasks import PLACEHOLDERS
+from course.checker.tasks import OWN_RAFT, PLACEHOLDERS
 from course.interpreter import python, with_python
 
 PROGRAM = Path(__file__).with_name("v3_2.py")
 BLANK = Path(__file__).with_name("skeleton.txt")  # a handout has the skeleton itself in the place of the program
-TITLE = '"""ddb with your own Raft. See docs/course/write.md.\n'
+TITLE = f'"""{OWN_RAFT} See docs/course/write.md.\n'
 
 STAGES = {
     "voting": {
@@ -41,13 +41,23 @@ STAGES = {
         "lead_write": "Wait until the entry is applied, then answer the client.",
     },
     "saving": {
-        "save": "Write the record to disk.",
+        "save": "Write the record to the file.",
         "vote_for": "Save the term and the vote. The line below only keeps the vote in memory.",
         "load": "Restore the term, the vote and the log.",
         "store": "Save the entries. The line below only keeps them in memory.",
     },
 }
 """By stage: the methods of `Node` that it is about, and the task in each. Some methods grow over several stages."""
+
+DOCSTRINGS = {
+    "give_vote": "Handle RequestVote: decide whether this node votes for the candidate.",
+    "enter_term": "Become a follower on seeing a higher term.",
+    "commit": "Commit the entries that no later leader can replace.",
+    "lead": "Become the leader.",
+    "save": "Append a record to the file.",
+    "vote_for": "Set the vote, and save it along with the term.",
+}
+"""For the methods whose own docstrings would give away a rule of course/discoveries.py."""
 
 LEFT_OUT = frozenset(name for tasks in STAGES.values() for name in tasks)
 
@@ -72,6 +82,8 @@ def skeleton(left_out: Collection[str] = LEFT_OUT) -> str:
         if name in left_out:
             docstring = method.body[0]
             lines[docstring.end_lineno : method.end_lineno] = stub(name)
+            if name in DOCSTRINGS:
+                lines[docstring.lineno - 1 : docstring.end_lineno] = [f'        """{DOCSTRINGS[name]}"""\n']
     return "".join([TITLE, *lines[1:]])
 
 

@@ -238,7 +238,7 @@ class Disk:
                     torn = tear(content[len(after[path]) :])
                     after[path] += torn
                     losses += [f"The last write to {name} was torn: {torn[:4]!r} … {torn[-20:]!r}"] if torn else []
-                losses.append(f"{name} lost the changes that were not fsynced; {len(after[path])} bytes were left.")
+                losses.append(f"{name} lost what hadn't reached the disk; {len(after[path])} bytes were left.")
         self.before_cuts.append({path: content for path, content in before.items() if after.get(path) != content})
         self._forget_all()
         for path in before:

@@ -13,6 +13,7 @@ from course.checker.output import Crash
 from course.checker.raft_messages import is_install
 from course.checker.story import Step
 from course.checker.tasks import Task
+from course.discoveries import PLANNED, QUESTION, Discovery
 
 STEPS_SHOWN = 18
 WIDTH = 116
@@ -81,6 +82,8 @@ class Failure:
     # Maps each unfinished task to the sentence that describes it. `next_task` is one of these sentences.
     open_tasks: dict[Task, str] = field(default_factory=dict)
     places: list[str] = field(default_factory=list)  # methods that the failing run implicates, most likely first
+    planned: Discovery | None = None  # set if the student wrote the obvious version. The report then hides the rule
+    harm: str = ""  # the consequence of a planned failure
 
     def blames_its_rule(self) -> bool:
         """Return whether the program broke the scenario's rule, as opposed to failing for some other reason."""
@@ -95,6 +98,9 @@ class Failure:
         """Return the sections of the report that follow the story, keyed by title."""
         if not self.is_judged:
             return {"The checker could not judge this rule:": rule_of(self.scenario), "The reason:": self.wrong}
+        if self.planned:
+            advice = f"Change `{self.planned.method}`, and check again."
+            return {PLANNED: _wrap(self.harm, width), QUESTION: advice}
         crash = self.crash
         rule, _, harm = (self.rule or inspect.getdoc(self.scenario) or "").partition("\n\n")
         is_other_fault = not self.blames_its_rule()

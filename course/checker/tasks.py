@@ -11,6 +11,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from course.checker.source import Source, parse
+from course.discoveries import Discovery
 
 
 class Task(NamedTuple):
@@ -32,7 +33,7 @@ TASKS = [
     Task("appending", "lead", "next"),
     Task("appending", "replicate"),
     Task("appending", "lead_write"),
-    Task("appending", "give_vote", "last_term"),
+    Task("appending", "give_vote", "length"),
     Task("committing", "apply_committed"),
     Task("committing", "append", "committed"),
     Task("committing", "commit"),
@@ -92,6 +93,7 @@ SECOND_PARTS = {
 """Maps a task's method to a second method that belongs to the same task, because neither can be tested alone."""
 
 LATER_STAGES = ("sessions", "snapshots", "members")  # the stages in finish.md, which have no TODO comments
+OWN_RAFT = "ddb with your own Raft."  # begins the skeleton
 STILL_A_TODO = "is still a TODO"
 
 PLACEHOLDERS = {
@@ -144,6 +146,16 @@ def next_task(source: Source, last_needed: int, blames_a_rule: bool) -> str:
         if lack and (number == reached or is_left_for_later or _is_marked(source, task)):
             return lack
     return ""
+
+
+def is_obvious(source: Source, discovery: Discovery) -> bool:
+    """Return whether the program is a skeleton in the stage of `discovery`, and shows no attempt at its rule."""
+    if not (ast.get_docstring(source.tree) or "").startswith(OWN_RAFT) or discovery.method not in source.methods:
+        return False
+    following = TASKS[number_of("saving" if discovery.stage == "reading" else discovery.stage) + 1]
+    has_moved_on = discovery.stage != "reading" and not _lack(source, following)
+    words = source.words_in(discovery.method, {task.method for task in TASKS})
+    return not has_moved_on and not (discovery.word and discovery.word in words)
 
 
 def task_before(source: Source, faulty: Collection[str]) -> str:

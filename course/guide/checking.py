@@ -22,6 +22,7 @@ from course import check
 from course.checker.scenario import Failure, Scenario
 from course.checker.story import Step
 from course.checker.tasks import STILL_A_TODO, TASKS, Task
+from course.discoveries import PLANNED, QUESTION, Discovery
 from course.guide.background import Send
 from course.guide.lessons import Lesson
 from course.interpreter import python
@@ -31,7 +32,7 @@ from course.runners.order import PASS_AFTER
 from course.runners.results import Result, all_results, name_of, up_to_a_failure
 from course.runners.runner import Runner, needs_simulation
 from course.runners.stages import EXTENSIONS, STAGES, in_running_order, last_task_for
-from course.runners.steps import acknowledgement, awaited_task, may_be_done
+from course.runners.steps import acknowledgement, awaited_task, discovered_before, discovered_in, may_be_done
 from course.schedules.search import SEEDS, is_random
 
 PROGRESS_EVERY = 5  # scenarios or seeds
@@ -64,6 +65,8 @@ class Verdict:
     passed: list[Task] = field(default_factory=list)  # the steps of this stage that the full check has confirmed
     line: int | None = None  # of a crash or a syntax error
     rerun: Rerun | None = None
+    planned: Discovery | None = None  # whose obvious version has caused the problem
+    discovered: list[Discovery] = field(default_factory=list)  # the rules that have just passed
     is_final: bool = False
     is_finished: bool = False
 
@@ -172,7 +175,9 @@ def _finish(lesson: Lesson, file: Path, results: list[Result]) -> Verdict:
     if lesson.is_stage:
         notes.append(ending(lesson.name, str(file), results))
     subject = f"The {lesson.name} stage" if lesson.is_stage else "This exercise"
-    return Verdict(praise=f"{subject} is finished.", notes=notes, is_finished=True)
+    return Verdict(
+        praise=f"{subject} is finished.", notes=notes, discovered=discovered_in(lesson.name), is_finished=True
+    )
 
 
 def _explain(lesson: Lesson, file: Path, result: Result, failure: Failure) -> Verdict:
@@ -189,9 +194,10 @@ def _explain(lesson: Lesson, file: Path, result: Result, failure: Failure) -> Ve
         elif may_be_done(failure):
             sign = failure.next_task.partition(" See ")[0]
             verdict.notes.insert(0, f"{sign} If you've done this another way, press d for the first failing scenario.")
+        verdict.discovered = discovered_before(failure)
         return replace(verdict, praise=acknowledgement(failure), stage=task.stage, task=task)
     verdict.problem, verdict.diagnosis, evidence = _in_short(failure)
-    verdict.steps = failure.steps
+    verdict.steps, verdict.planned = failure.steps, failure.planned
     verdict.notes.append(evidence)
     if failure.crash and (place := re.search(rf"line (\d+) of {re.escape(file.name)}", failure.crash.place)):
         verdict.line = int(place[1])
@@ -207,6 +213,8 @@ def _in_short(failure: Failure) -> tuple[str, str, str]:
     """Split a failure into the problem, the diagnosis, and the longer evidence, which may not fit on the screen."""
     if failure.crash:
         return f"Your program crashed ({failure.crash.place}):\n{failure.crash.traceback.splitlines()[-1]}", "", ""
+    if failure.planned:
+        return f"{PLANNED}\n{failure.harm}\n{QUESTION} Press h for a hint.", "", ""
     problem, diagnosis, evidence = [], [], []
     for title, part in failure.verdict(width=sys.maxsize).items():  # the screen does the wrapping
         if title == "This went wrong:":

@@ -95,15 +95,15 @@ _PATH = [
     *_chapter("3.0"),
     _stage("voting", "3.1", "v3_1.md#the-idea", "write.md#get-started", "write.md#stage-1-voting"),
     _stage("appending", "3.1", "write.md#stage-2-appending"),
-    _stage("committing", "3.1", "v3_1.md#figure-8", "write.md#stage-3-committing"),
+    _stage("committing", "3.1", "write.md#stage-3-committing"),
     _stage("saving", "3.2", "v3_2.md#the-idea", "write.md#stage-4-saving"),
     _stage(
         "reading",
         "3.1",
-        "partitions.md",
         "write.md#an-optional-fifth-stage-reading",
-        task="This stage is optional. A leader that is cut off still answers `get` from memory, so it can return a "
-        "stale value. Make a node hear from a majority before it answers a read.",
+        task="This stage is optional. A read must see every acknowledged write, but a follower can lag. Start with the "
+        "obvious version: only the leader calls `read`. A follower passes `get` on with `self.ask`, and fails with "
+        "`no_leader` if there is no reply.",
         function="answer",
     ),
     *_chapter("3.1"),

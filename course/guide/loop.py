@@ -34,7 +34,7 @@ class Guide:
         self._verdict = Verdict()
         self._last_failure: Rerun | None = None
         self._percent: int | None = None  # of the full check, once the first pass is over
-        self._hint_counts: dict[str, int] = {}  # by lesson
+        self._hint_counts: dict[str, int] = {}  # by lesson or planned failure
         self._files: Fingerprint = {}
         self._is_check_due = False
         self._jobs: dict[str, Background] = {}  # the "check" and the "page"
@@ -170,9 +170,11 @@ class Guide:
             case _, "enter":
                 self._check_again()
             case _, "h":  # coming back to the hints after a save doesn't reveal another one
-                name = self._topic().name
+                name = (self._verdict.planned or self._topic()).name
                 self._hint_counts[name] = self._hint_counts.get(name, 1) + (self._view == "hints")
                 self._show("hints")
+            case _, "w" if self._verdict.discovered and hint.HAS_SOLUTIONS:
+                self._serve([self._verdict.discovered[-1].name])
             case _, "d":
                 self._show("details")
             case _, "n":
@@ -239,9 +241,12 @@ class Guide:
         else:
             workspace.notice = "No scenario has failed so far."
             return
+        self._serve(arguments)
+
+    def _serve(self, arguments: list[str]) -> None:
         if "page" in self._jobs:
             self._jobs["page"].cancel()
-        workspace.notice, self._due_page = "Preparing the page…", arguments
+        self._workspace.notice, self._due_page = "Preparing the page…", arguments
 
     def _start_page(self) -> None:
         if self._due_page is not None and ("page" not in self._jobs or self._jobs["page"].has_ended()):
@@ -259,7 +264,8 @@ class Guide:
                 question = f"Predict: {workspace.lesson.exercise.question}"
                 verdict = Verdict(notes=[question, "Answer out loud, then press Enter."])
             case "hints":
-                return screens.hints(self._topic(), self._hint_counts.get(self._topic().name, 1))
+                count = self._hint_counts.get((verdict.planned or self._topic()).name, 1)
+                return screens.hints(self._topic(), count, verdict.planned)
             case "details":
                 return verdict.details or verdict.problem or "The check is still running."
             case "solutions" if solutions.is_available(verdict):  # the next verdict may withdraw them

@@ -7,6 +7,7 @@ import sys
 from course import hint
 from course.checker.source import Source
 from course.checker.tasks import TASKS, Task
+from course.discoveries import Discovery
 from course.guide.checking import Verdict
 from course.guide.excerpt import excerpt
 from course.guide.lessons import LESSONS, Lesson
@@ -41,7 +42,7 @@ def title(lesson: Lesson, verdict: Verdict) -> str:
 def task(workspace: Workspace, verdict: Verdict, width: int = sys.maxsize, rows: int = sys.maxsize) -> str:
     """The last step's result or what is wrong, then what to do and where. The story adapts to the visible `rows`."""
     gap = "\n\n" if rows >= ROOMY_ROWS else "\n"
-    praise = verdict.praise and f"✓ {verdict.praise}"
+    praise = "\n".join(filter(None, [verdict.praise and f"✓ {verdict.praise}", _rules(verdict)]))
     if verdict.is_finished:
         return gap.join(filter(None, [praise, *verdict.notes]))
     source, lesson = Source(str(workspace.file)), LESSONS.get(verdict.stage, workspace.lesson)
@@ -58,7 +59,7 @@ def task(workspace: Workspace, verdict: Verdict, width: int = sys.maxsize, rows:
         parts = [praise, earlier, _brief(lesson, verdict), f"{read}\n{edit}", *verdict.notes, _unfinished(verdict)]
         return gap.join(filter(None, parts))
     # An exercise fails from the start, and its failure makes no sense without its task.
-    above = [lesson.exercise.task, "✗ " + verdict.problem.replace("\n", "\n  ")]
+    above = ["" if verdict.planned else lesson.exercise.task, "✗ " + verdict.problem.replace("\n", "\n  ")]
     where = f"{edit}\n{read}"
     essential = [*above, verdict.diagnosis, earlier, *([edit] if gap == "\n" else [where, *verdict.notes[:1]])]
     spare = rows - len(wrap(gap.join(filter(None, essential)), width)) - (len(gap) - 1)
@@ -66,6 +67,12 @@ def task(workspace: Workspace, verdict: Verdict, width: int = sys.maxsize, rows:
     return gap.join(
         filter(None, [*above, story, verdict.diagnosis, earlier, where, *verdict.notes, _reminder(verdict)])
     )
+
+
+def _rules(verdict: Verdict) -> str:
+    """Name the rules that the program now follows."""
+    watch = " Press w to watch the obvious version fail." * hint.HAS_SOLUTIONS
+    return "\n".join(one.rule for one in verdict.discovered) + watch * bool(verdict.discovered)
 
 
 def _brief(lesson: Lesson, verdict: Verdict) -> str:
@@ -97,15 +104,20 @@ def _line_of(source: Source, function: str) -> int | None:
 
 def _reminder(verdict: Verdict) -> str:
     """Repeat a task after a failure, because it may be only half done."""
-    if not verdict.task:
+    if not verdict.task or verdict.planned:
         return ""
     reached = [one for one in TASKS[: TASKS.index(verdict.task) + 1] if one.stage == verdict.task.stage]
     if implicated := [one for one in reached if one.method in verdict.places[:1]]:
-        return f"The task in `{implicated[-1].method}`: {BRIEFS[implicated[-1].stage, implicated[-1].method]}"
-    stage, method, word, _ = verdict.task
-    step = f"Step {len(reached)} is to {'update' if word else 'write'} `{method}`. {BRIEFS[stage, method]}"
+        return f"The task in `{implicated[-1].method}`: {_repeated(implicated[-1])}"
+    _, method, word, _ = verdict.task
+    step = f"Step {len(reached)} is to {'update' if word else 'write'} `{method}`. {_repeated(verdict.task)}"
     is_located = verdict.line or verdict.places or not verdict.rerun
     return step if is_located else f"The cause may be in any method that you've written. {step}"
+
+
+def _repeated(task: Task) -> str:
+    """A task's brief, reworded so that it doesn't tell the student to undo a fix."""
+    return BRIEFS[task.stage, task.method].replace("tart with the obvious version", "tart here, and then improve it")
 
 
 def _unfinished(verdict: Verdict) -> str:
@@ -135,12 +147,12 @@ def onward(workspace: Workspace) -> str:
     return words
 
 
-def hints(lesson: Lesson, count: int) -> str:
-    """The first `count` hints, with the newest on top."""
-    known = hint.hints(lesson.name) if lesson.is_stage else lesson.exercise.hints
+def hints(lesson: Lesson, count: int, planned: Discovery | None = None) -> str:
+    """The first `count` hints for the lesson or for its `planned` failure, with the newest on top."""
+    known = planned.hints if planned else hint.hints(lesson.name) if lesson.is_stage else lesson.exercise.hints
     if count >= len(known):
         more = "There are no more hints."
-    elif count + 1 == len(known) and lesson.is_stage and hint.HAS_SOLUTIONS:
+    elif count + 1 == len(known) and (planned or (lesson.is_stage and hint.HAS_SOLUTIONS)):
         more = "Press h again only if you want to see the solution."
     else:
         more = "Press h for the next hint."

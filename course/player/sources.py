@@ -11,13 +11,13 @@ from contextlib import closing, suppress
 from dataclasses import asdict, replace
 from pathlib import Path
 
-from course.checker.scenario import Record, Scenario, rule_of
+from course.checker.scenario import Record, Scenario
 from course.player.game import TRAVEL_S, Setup, spots_by_place
 from course.player.games import Games, simulator_for
 from course.player.moves import Order
 from course.player.puzzles import OPENS_AT, PUZZLES, Puzzle, chapter
 from course.recording.events import Json
-from course.recording.stories import record_story, record_values
+from course.recording.stories import about, record_story, record_values
 from course.recording.tracer import TOO_SLOW
 from course.runners.runner import Runner
 from course.runners.stages import PROMISES
@@ -120,7 +120,7 @@ def _stamp(file: str) -> object:
 def source_of_check(program: str, version: str, scenario: Scenario, seed: int) -> Source:
     """A scenario of the check. A random schedule is shrunk once, and keeps its actions when the file changes."""
     title = f"{Path(program).name}: {scenario.__name__}"
-    offer: Json = {"group": "Your program", "title": title, "about": rule_of(scenario), "travel_s": LATENCY_S}
+    offer: Json = {"group": "Your program", "title": title, "about": about(program, scenario), "travel_s": LATENCY_S}
     if is_random(scenario):
         runner = Runner(program, version, [seed])
         runner.run(scenario)

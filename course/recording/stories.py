@@ -15,8 +15,11 @@ from course.checker.output import STEP
 from course.checker.peers import Peers
 from course.checker.processes import NAMES, Processes
 from course.checker.scenario import Failure, Record, Scenario, needs, rule_of
+from course.checker.source import Source
 from course.checker.story import CLIENT, Exchange
+from course.checker.tasks import is_obvious
 from course.checker.virtual_machine import VirtualMachine
+from course.discoveries import DISCOVERIES
 from course.measuring.budget import Budget
 from course.measuring.lab import Situation, measure
 from course.recording.events import Json, Recording
@@ -59,13 +62,20 @@ def record_story(
         recording.end("passed", f"This rule holds: {rule_of(scenario)}")
     return {
         "title": f"{Path(program).name}: {scenario.__name__}",
-        "about": rule_of(scenario),
+        "about": about(program, scenario),
         "events": recording.events,
         "until": recording.now,
         "travel_s": LATENCY_S,
         "has_clock": replay is not None,
         "values": [_values_in(traced.result())] if replay and traced else [],
     }
+
+
+def about(program: str, scenario: Scenario) -> str:
+    """The rule that the page shows above a run, unless the student has yet to discover it."""
+    source = Source(program)
+    is_hidden = any(one.scenario == scenario.__name__ and is_obvious(source, one) for one in DISCOVERIES.values())
+    return "You can work it out from this run." if is_hidden else rule_of(scenario)
 
 
 @dataclass

@@ -6,8 +6,8 @@ BRIEFS: dict[tuple[str, str], str] = {
         "Otherwise, do nothing. The caller already holds the lock."
     ),
     ("voting", "give_vote"): (
-        "With the lock held, call `enter_term`. Grant the vote unless the request's term is stale or you voted for "
-        "someone else. If you grant it, record the vote and reset the timer."
+        "The goal is one leader per term. Start with the obvious version: with the lock held, call `enter_term`, and "
+        "grant the vote unless the request's term is stale. If you grant it, record the vote and reset the timer."
     ),
     ("voting", "hold_election"): (
         "With the lock held, enter the next term, vote for yourself, and count only that vote. Reset the timer and "
@@ -21,7 +21,7 @@ BRIEFS: dict[tuple[str, str], str] = {
     ("voting", "lead"): "Record that this node is the leader. The caller already holds the lock.",
     ("appending", "append"): (
         "With the lock held, call `enter_term` and reject a stale request. Record the leader, reset the timer, and run "
-        "the consistency check. If it passes, store the entries from the first one that is missing or conflicts."
+        "the consistency check. If it passes, start with the obvious version: `store` the entries after `start`."
     ),
     ("appending", "lead"): (
         "Give `self.next` and `self.match` a fresh value for each follower. `next` starts at the length of your log, "
@@ -36,8 +36,8 @@ BRIEFS: dict[tuple[str, str], str] = {
         "term, and wake the threads. For now, reply with a `timeout` error."
     ),
     ("appending", "give_vote"): (
-        "Also deny the vote if the candidate's log is less up to date than yours. Compare the terms of the last "
-        "entries first, and use the lengths to break a tie."
+        "The winner's log overwrites the others, so it must have every committed entry. Start with the obvious "
+        "version: also deny the vote if the candidate's `length` is less than that of your log."
     ),
     ("committing", "apply_committed"): (
         "Apply each committed entry that hasn't been applied yet, in order. Add every reply to `self.replies`, then "
@@ -48,35 +48,35 @@ BRIEFS: dict[tuple[str, str], str] = {
         "`self.committed`. Then apply the committed entries."
     ),
     ("committing", "commit"): (
-        "Work out how many entries a majority has, counting your own log. If that's more than `self.committed` and the "
-        "last of them is from the current term, commit and apply them."
+        "Commit entries once no later leader can replace them. Start with the obvious version: work out how many a "
+        "majority has, counting your own log. If that's more than `self.committed`, commit and apply them."
     ),
     ("committing", "replicate"): (
         "A follower that accepts entries may complete a majority. Call `commit` whenever you set `match`."
     ),
     ("committing", "lead"): (
-        "Store a `noop` entry in the new term, then wake the threads. Committing it also commits the entries from "
-        "earlier terms."
+        "Entries from earlier terms shouldn't have to wait for the next write. Store a `noop` entry in the new term, "
+        "then wake the threads."
     ),
     ("committing", "lead_write"): (
         "Wait up to `WRITE_TIMEOUT_S` for your entry's index to be applied. If the entry there still has the term that "
         "you gave it, return its reply. In every other case, fail with `timeout`."
     ),
     ("saving", "save"): (
-        "Write the record to `self.file` as one line of JSON, in bytes, then flush and fsync. If any step raises an "
-        "`OSError`, call `stop`."
+        "The goal is that a record survives any crash. Start with the obvious version: write it to `self.file` as one "
+        "line of JSON, in bytes, and flush the file. If a step raises an `OSError`, call `stop`."
     ),
     ("saving", "vote_for"): (
         "Also save a record with the term and the vote. Make sure that `enter_term` sets the new term before it calls "
         "this method."
     ),
     ("saving", "load"): (
-        "Fsync and rewind the file, then replay both kinds of record in memory without saving them again. Cut off a "
+        "Rewind the file, then replay both kinds of record in memory without saving them again. Cut off a "
         "torn last line. If an earlier line is corrupt, call `stop`."
     ),
     ("saving", "store"): (
         "Also save a record with `start` and the entries. Every change to the log must go through this method, except "
-        "in `load`."
+        "in `load`. Repeat your fix for power failures at the start of `load`."
     ),
     ("sessions", "apply_once"): (
         "In `__init__`, add `self.sessions`, and list `session_open` in `self.fields`. Write `apply_once`, which opens "

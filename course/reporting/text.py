@@ -8,6 +8,8 @@ from collections.abc import Callable, Sequence
 from course.checker.machine import DDB
 from course.checker.scenario import WIDTH, Failure, Record, Scenario, rule_of
 from course.checker.tasks import Task
+from course.discoveries import Discovery
+from course.hint import HAS_SOLUTIONS
 from course.interpreter import python
 from course.measuring.budget import Budget
 from course.reporting import grading, outputs
@@ -17,7 +19,7 @@ from course.reporting.table import table
 from course.runners.results import Result, is_stage, name_of
 from course.runners.runner import needs_simulation
 from course.runners.stages import Groups
-from course.runners.steps import acknowledgement, awaited_task, may_be_done
+from course.runners.steps import acknowledgement, awaited_task, discovered_before, discovered_in, may_be_done
 from course.schedules.search import SEEDS, is_random
 
 UNSIMULATED = (
@@ -108,7 +110,8 @@ def _next_step(failure: Failure, task: Task) -> str:
     def indented(*texts: str) -> str:
         return textwrap.indent(_filled("\n".join(filter(None, texts))), "  ")
 
-    parts = [acknowledgement(failure), "Your next task:", indented(failure.next_task, BRIEFS[task.stage, task.method])]
+    parts = [acknowledgement(failure), _rules(discovered_before(failure))]
+    parts += ["Your next task:", indented(failure.next_task, BRIEFS[task.stage, task.method])]
     if may_be_done(failure):
         crash = failure.crash
         end = (
@@ -119,6 +122,12 @@ def _next_step(failure: Failure, task: Task) -> str:
             indented(end, failure.wrong),
         ]
     return "\n\n".join(filter(None, parts))
+
+
+def _rules(discoveries: Sequence[Discovery]) -> str:
+    """Name the rules that the program now follows."""
+    watch = "\n  To watch the obvious version fail: {} -m course.play {}" * HAS_SOLUTIONS
+    return "\n".join(_filled(one.rule) + watch.format(python(), one.name) for one in discoveries)
 
 
 def remarks(results: Sequence[Result]) -> list[str]:
@@ -143,6 +152,8 @@ def advise(options: Namespace, program: str, tally: Tally) -> None:
         _point_to_output(options, program, tally.results)
     is_complete = not any(one.record.is_skipped for one in tally.results)
     if options.version == "raft" and not options.only and grading.exit_code(tally.results, options.strict) == 0:
+        if rules := _rules(discovered_in(name_of(tally.passed()[-1]))):
+            print(f"{rules}\n")
         _congratulate(options, program, tally)
     for remark in () if failure else remarks(tally.results):
         print(f"{_filled(remark)}\n")
@@ -233,7 +244,8 @@ def _suggest_next_steps(options: Namespace, tally: Tally, failure: Failure) -> N
             print(f"Check the earlier stages in full: {_command(options)} {name_of(unfinished[-1])}")
         passed = ", ".join(map(name_of, tally.passed())) or "no stage"
         print("" if options.only else f"Passed so far: {passed}. ", end="")
-        print(f"For a hint: {python()} -m course.hint {task.stage if task else name_of(result.heading)}")
+        topic = failure.planned.name if failure.planned else task.stage if task else name_of(result.heading)
+        print(f"For a hint: {python()} -m course.hint {topic}")
 
 
 def _command(options: Namespace) -> str:

@@ -1,12 +1,13 @@
 """Rules for log replication: how a leader sends entries, and which ones a follower accepts."""
 
 import time
+from contextlib import suppress
 
 from course.checker.cluster import NOTHING_DONE, put
 from course.checker.gaps import PausingPeers
 from course.checker.peers import KEY, carries, everything
 from course.checker.raft_peers import LONG_LOG, RaftPeers, heartbeat, is_append, terms_of, value_of, vote
-from course.checker.story import Interrupted, Wrong, setup, show, show_log, the_point
+from course.checker.story import Harm, Interrupted, Wrong, setup, show, show_log, the_point
 
 MESSAGES_PER_S_MAX = 40  # to a follower, while the leader has nothing new for it
 HEARTBEATS_S = 0.25  # long enough for a write and two heartbeats
@@ -129,10 +130,20 @@ def keeps_what_does_not_conflict(peers: RaftPeers) -> None:
     """
     log = [10, 10, 10]
     peers.replicate("n1", 10, log)
+    peers.tell("n1 and n3 formed a majority, so n1 acknowledged all three writes.")
     for end in (1, 2):  # a heartbeat, and with entries
         peers.tell("An older message from n1 arrived after a delay in the network.")
         peers.append("n1", 10, log, start=1, end=end)
-        peers.expect_log("n1", 10, log, "Nothing in the late message conflicted with the log.")
+        try:
+            peers.expect_log("n1", 10, log, "Nothing in the late message conflicted with the log.")
+        except Wrong as wrong:
+            if type(wrong) is not Wrong or peers.status()["last"] != end:
+                raise
+            peers.tell(f"n3's log was now {show_log(log[:end])}, like n2's. Then n1 crashed.")
+            with suppress(Wrong):
+                peers.vote("n2", 20, log[:end])
+            harm = "A late message shortened n3's log. Then n1 crashed, and an acknowledged write was lost with it."
+            raise Harm(str(wrong), "late-message", harm) from None
     peers.tell("n1 missed a reply, so it resent some entries along with a new one.")
     peers.replicate("n1", 10, [*log, 10], start=1)
     peers.expect_log("n1", 10, [*log, 10], "Only the last entry in that message was new.")
@@ -275,15 +286,24 @@ def votes_only_for_complete_logs(peers: RaftPeers) -> None:
 
     This is the election restriction. For example, [10 20] is more up to date than [10 10 10], but less up to date than
     [10 20 20]. The winner's log overwrites all the others, so electing a node that is missing a committed entry would
-    erase an acknowledged write.
+    erase an acknowledged write. But voters that are stricter than this may never elect anyone.
     This can break Leader Completeness (every later leader has every committed entry).
     """
     own = [10, 20, 20]
     peers.replicate("n1", 20, own)
     peers.tell("n1 and n3 formed a majority, so these entries were committed. Then n1 crashed.")
-    for term, log in ((30, [10, 10, 10, 10, 10]), (40, [10, 20])):
+    for term, log in ((30, [10, 20]), (40, [10, 10, 10, 10, 10])):
         if peers.vote("n2", term, log)["granted"]:
-            raise Wrong(f"n3 had the log {show_log(own)}, but voted for a candidate with {show_log(log)}.")
+            wrong = f"n3 had the log {show_log(own)}, but voted for a candidate with {show_log(log)}."
+            if len(log) < len(own):
+                raise Wrong(wrong)
+            with suppress(Wrong):
+                peers.append("n2", term, [*log, term], start=1)
+            harm = (
+                f"Committed writes were lost. n2 won with the log {show_log(log)}, and overwrote n3's {show_log(own)}, "
+                "which a majority had stored."
+            )
+            raise Harm(wrong, "wrong-winner", harm)
     for term, log in ((50, own), (60, [10, 55])):
         if not peers.vote("n2", term, log)["granted"]:
             raise Wrong(

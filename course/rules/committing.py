@@ -15,7 +15,7 @@ from course.checker.raft_peers import (
     value_of,
     vote,
 )
-from course.checker.story import Interrupted, Message, Wrong, setup, show, the_point
+from course.checker.story import Harm, Interrupted, Message, Wrong, setup, show, the_point
 
 REPLY_S_MAX = 1.8  # a node of the course stops waiting for a commit after two seconds
 STEPS_BACK_MAX = 10  # a leader may go back by one entry at a time, and the check can't wait for that in a long log
@@ -140,6 +140,7 @@ def commits_what_it_inherits(peers: RaftPeers) -> None:
     """A new leader appends a `noop` to commit entries from earlier terms without waiting for a write (§8).
 
     The previous leader may have acknowledged those entries, but clients can't read them until they are applied.
+    A majority must be enough to commit the `noop`, because the other nodes may be down.
     """
     peers.replicate("n2", 10, [10, 10], committed=1)
     peers.tell("n2 committed entry 2, acknowledged it to the client, and crashed before telling the other nodes.")
@@ -236,9 +237,7 @@ def counts_only_its_own_term(peers: RaftPeers) -> None:
     This can break Leader Completeness (every later leader has every committed entry).
     It can also break State Machine Safety (no two nodes apply different entries at the same index).
     """
-    term = _figure_8(peers, [10, 10])
-    peers.let_it_react("n1")
-    peers.expect_committed_at_most(0, f"no follower had an entry from the current term, {term}")
+    _commits_no_old_entry(peers, [10, 10])
 
 
 def counts_only_its_own_term_in_a_long_log(peers: RaftPeers) -> None:
@@ -249,9 +248,27 @@ def counts_only_its_own_term_in_a_long_log(peers: RaftPeers) -> None:
     This can break Leader Completeness (every later leader has every committed entry).
     It can also break State Machine Safety (no two nodes apply different entries at the same index).
     """
-    term = _figure_8(peers, LONG_LOG)
+    _commits_no_old_entry(peers, LONG_LOG)
+
+
+def _commits_no_old_entry(peers: RaftPeers, log: list[int]) -> None:
+    term = _figure_8(peers, log)
     peers.let_it_react("n1")
-    peers.expect_committed_at_most(0, f"no follower had an entry from the current term, {term}")
+    if count := peers.status()["commit"]:
+        wrong = f"n3 counted {count} of its entries as committed, even though no follower had an entry from the "
+        wrong += f"current term, {term}."
+        if count > len(peers["n1"].log):
+            raise Wrong(wrong)
+        peers.tell(f"n3 committed {count} entries. Then it was cut off again.")
+        peers.hear(nothing)
+        peers.give_log("n1", [11, term + 10])
+        peers.give_log("n2", [11, term + 10])
+        peers.tell("n2 came back. n1 voted for it, because [11] ends in a later term, and n2 overwrote n1's log.")
+        harm = (
+            f"Committed writes were lost. n3 committed {count} entries from term 10, because n1 had them too. But "
+            "n2, with the log [11], still won n1's vote and overwrote them."
+        )
+        raise Harm(wrong, "undone-commit", harm)
 
 
 @setup()

@@ -6,7 +6,7 @@ from course.checker.history import judge
 from course.checker.load import BusyCluster
 from course.checker.peers import KEY, everything, nothing
 from course.checker.raft_peers import RaftPeers, continues, is_append, terms_of, value_of
-from course.checker.story import Message, Wrong, setup, show
+from course.checker.story import Harm, Message, Wrong, setup, show
 
 READS = 50
 READ_ARRIVES_S = 0.2  # by then, the node has begun the read
@@ -49,7 +49,9 @@ def leader_asks_a_majority(peers: RaftPeers) -> None:
         reply = peers.begin(get(KEY))
         peers.poll(reply.done, READ_ARRIVES_S)
     if reply.result().get("ok"):
-        raise Wrong(f"n3 replied {show(reply.result())}. That was a stale read.")
+        peers.reply_to(reply)
+        harm = "A client read an old value from n3, after the new leader had acknowledged a newer one."
+        raise Harm(f"n3 replied {show(reply.result())}. That was a stale read.", "old-answer", harm)
 
 
 def a_refusal_confirms_nothing(peers: RaftPeers) -> None:

@@ -57,6 +57,7 @@ PASS_AFTER: dict[tuple[str, str], list[Scenario]] = {
         committing.commits_only_what_it_has_compared,
         committing.never_takes_a_commit_back,
     ],
+    ("committing", "replicate"): [committing.counts_only_its_own_term],
     ("committing", "lead"): [
         committing.commits_what_it_inherits,
         committing.commits_nothing_alone,
@@ -64,7 +65,6 @@ PASS_AFTER: dict[tuple[str, str], list[Scenario]] = {
         committing.counts_no_refusal,
         committing.commits_with_three_of_five,
         committing.does_not_count_the_length,
-        committing.counts_only_its_own_term,
         committing.counts_only_its_own_term_in_a_long_log,
         committing.ignores_late_replies,
         committing.forgets_what_it_knew_as_leader,

@@ -4,6 +4,7 @@ import re
 
 from course.checker.scenario import Failure
 from course.checker.tasks import LATER_STAGES, STILL_A_TODO, TASKS, Task, parts_of
+from course.discoveries import DISCOVERIES, Discovery
 from course.runners.order import PASS_AFTER
 from course.runners.stages import last_task_for
 
@@ -54,6 +55,20 @@ def acknowledgement(failure: Failure) -> str:
     done, do = "updated" if before.word else "written", "update" if last.word else "write"
     tested = "fully tested" if task.stage in LATER_STAGES else "tested"  # the earlier stages may run the new code
     return f"`{before.method}` is {done}, but can't be {tested} until you {do} `{last.method}`."
+
+
+def discovered_before(failure: Failure) -> list[Discovery]:
+    """The rule that the step before the awaited one has passed, if it is one to discover."""
+    task = awaited_task(failure)
+    before = task and TASKS[TASKS.index(task) - 1]
+    if not before or before in failure.open_tasks or last_task_for(failure.scenario) <= TASKS.index(before):
+        return []
+    return [one for one in DISCOVERIES.values() if (one.stage, one.named_after or one.tested_after) == before[:2]]
+
+
+def discovered_in(stage: str) -> list[Discovery]:
+    """The rules that a finished stage has passed."""
+    return [one for one in DISCOVERIES.values() if one.stage == stage]
 
 
 def _tested_after(failure: Failure, task: Task) -> Task:

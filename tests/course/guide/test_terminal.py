@@ -16,6 +16,7 @@ import pytest
 from course import handout
 from course.interpreter import python
 from course.solutions.exercises import SOLUTIONS
+from course.solutions.obvious import obvious
 from tests.course.student import edits, file_before
 from tests.support.harness import wait
 from tests.support.processes import HAS_PROC, environment
@@ -184,6 +185,18 @@ def test_the_failure_and_its_messages_fit_on_the_first_screen_of_a_small_termina
     student.save(file_before("voting", "hold_election").replace(' and self.vote in (None, request["candidate"])', ""))
     screen = student.sees("Raft, stage 1", "✗ n3 voted for both n1 and n2", "at most one candidate", "Edit", IDLE)
     assert re.search(r'n1, as candidate.*n2, as candidate.*"candidate":"n2".*"granted":true', screen)
+
+
+def test_a_student_who_discovers_a_rule_can_watch_the_obvious_version_again(student):
+    student.start("raft")
+    student.sees("step 1 of 5", IDLE)
+    student.save(obvious("two-winners"))
+    student.sees("This failure was planned", "two leaders", IDLE)
+    student.type("h")
+    student.sees("Hint 1 of 3", "two majorities")
+    student.save(file_before("voting", "hold_election"))
+    student.sees("one vote per term", "Press w", IDLE)
+    assert b"obvious.py: votes_once" in fetch(student.open_page("w"))
 
 
 def test_the_solutions_of_passed_steps_survive_a_typo_and_a_restart(student):
