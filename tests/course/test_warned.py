@@ -61,6 +61,10 @@ OTHER_SOLUTIONS = {
         (CHECK_CONDITION, "if False:"),
         (CONDITION, f'if not isinstance(command["if"], dict) or "value" not in command["if"]:\n                return failure("bad_request", "")\n            {CONDITION}'),
     ],
+    "3.4-build: the size excludes the entries after the snapshot": [
+        ("            self.snapshot_bytes = self.file.tell()\n", ""),
+        ('self.save({"start": self.base,', 'self.snapshot_bytes = self.file.tell()\n            self.save({"start": self.base,'),
+    ],
     "3.0-build: a missing `value` means null": [(' and "value" in request["if"]', ""), ('["if"]["value"]', '["if"].get("value")')],
 }
 # fmt: on
