@@ -15,6 +15,7 @@ from typing import Final
 
 from ddb.cluster.cluster import Cluster
 from ddb.cluster.identity import NodeIdentity
+from ddb.cluster.moves import Move
 from ddb.cluster.welcome import welcome
 from ddb.net.loop import Loop
 from ddb.process import parent
@@ -93,12 +94,14 @@ class Readiness:
         return self._identity.cluster_id is None and 0 < registered < self._expect
 
     def _lacks_majority(self) -> bool:
-        """Whether this node waits because too many voters are down. False if the node is refused or has outdated data,
-        because starting more nodes is then not the whole remedy."""
-        if self._cluster.peers.refusals() or self._identity.data.identity.missing is not None:
+        """Whether this node waits because too many voters are down. False if the node is refused for another reason or
+        has outdated data, because starting more nodes is then not the whole remedy."""
+        refusals = self._cluster.peers.refusals()
+        is_refused = any(reply.get("move") != Move.WAIT.value for reply in refusals.values())
+        if is_refused or self._identity.data.identity.missing is not None:
             return False
         voters = self._state.raft.config.voters
         # Count introductions and not open connections, because the kernel accepts connections even for a frozen node.
-        running = {self._identity.id, *self._cluster.peers.introduced()}
-        reached = running.intersection(voters)
-        return bool(voters) and 2 * len(reached) <= len(voters) and self._now() - self._began_at >= SEARCH_S
+        running = {self._identity.id, *self._cluster.peers.introduced(), *refusals}
+        needed = len(voters) if refusals else len(voters) // 2 + 1  # without a leader, a move needs every voter
+        return bool(voters) and len(running.intersection(voters)) < needed and self._now() - self._began_at >= SEARCH_S

@@ -285,7 +285,7 @@ def test_start_node_fails_in_a_frozen_executable_instead_of_relaunching_it(
 # --- several nodes ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.release
+@pytest.mark.slow
 def test_one_thread_can_start_three_nodes_sequentially_and_restart_them_on_new_ports(
     start: Start, cluster: Callable[..., Cluster]
 ) -> None:
