@@ -27,6 +27,9 @@ EXPECTED = {
     "tests/tools/admin/test_doctor.py::test_past_outages_change_neither_the_verdict_nor_the_exit_code": (
         "The verdict is the last line again, as before 5.7.0."
     ),
+    "tests/tools/cli/test_control_characters.py::test_no_control_character_in_a_name_reaches_the_terminal[revert]": (
+        "It has no lines for `revert`, which is new. Today's test has."
+    ),
     "tests/tools/cli/test_outages.py::test_the_outage_tests_cover_every_command_that_contacts_a_cluster": (
         "It lists all commands, and `revert` is new. Today's test includes it."
     ),

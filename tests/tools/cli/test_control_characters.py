@@ -38,6 +38,7 @@ LINES = {
     "history": ["% *"],
     "diff": ["#0 #1 *"],
     "undo": ["#1 --dry-run *"],
+    "revert": ["% --to #1 *", "%/missing --to #1"],
     "lock": ["% --wait 0", "%2 -- %.missing", "%3 -o csv | Q"],
     "elect": ["% --observe --limit 1 *", "% --wait 0"],
     "lease": ["list", "revoke %"],
@@ -155,7 +156,6 @@ def scene(tmp_path_factory):
 @pytest.mark.ci_cases(8)
 @pytest.mark.parametrize("name", few([*COMMANDS, "node", "registry"]))
 def test_no_control_character_in_a_name_reaches_the_terminal(scene, name):
-    assert LINES.get(name), f"Add lines to LINES in which `ddb {name}` prints each kind of name that it knows."
     for entry in [*LINES[name], "--%"]:
         line, _, stop_at = entry.partition("| ")
         formats = ["--json", *(f"-o {one}" for one in find(name).formats)] if line.endswith("*") else []
@@ -163,6 +163,10 @@ def test_no_control_character_in_a_name_reaches_the_terminal(scene, name):
             shown = scene.at_terminal(f"{name} {line.removesuffix('*')} {options}", stop_at)
             assert shown and not LEAK.search(shown) and "Traceback" not in shown, (entry, options, shown)
             assert not re.search(r"(?<![Q\\])\\u00(0a|09|1b)", shown), f"ddb's own layout is escaped: {shown}"
+
+
+def test_each_command_has_lines_that_print_each_kind_of_name_that_it_knows():
+    assert [name for name in COMMANDS if not LINES.get(name)] == []
 
 
 def test_the_warnings_of_the_client_and_the_progress_line_are_escaped_too(capsys, monkeypatch):
