@@ -1,11 +1,11 @@
 """Inspects the messages of the processes, so that a malformed message isn't reported as a broken rule."""
 
 import json
+import re
 
 from course.checker.differences import flaw_in_reply
 from course.checker.processes import Processes
 from course.checker.raft_messages import NO_PRE_VOTE, is_pre_vote
-from course.checker.source import Source
 from course.checker.story import Message, show
 
 
@@ -49,8 +49,8 @@ class Inspected(Processes):
     def unlisted_request(self) -> str:
         """Return a line of advice if the story ends with a request that the program has never heard of, or else ""."""
         exchange = next((step.exchange for step in reversed(self.story.steps) if step.exchange), None)
-        if not (exchange and exchange.request and "`op` must be one of" in show(exchange.reply)):  # from `refuse`
+        if not (exchange and exchange.request and (op := exchange.request.get("op"))):
             return ""
-        op, source = exchange.request["op"], Source(self.program)
-        is_listed = "__init__" not in source.methods or op in source.words_in("__init__", source.methods)
-        return "" if is_listed else f"\nThe request `{op}` isn't listed in `self.fields` yet."
+        # This is the error text of `refuse`. If `get` is missing too, it is about a nested request, as in a batch.
+        known = re.findall(r"\w+", str(exchange.reply).partition("`op` must be one of")[2])
+        return f"\nThe request `{op}` isn't listed in `self.fields` yet." if "get" in known and op not in known else ""
