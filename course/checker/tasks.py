@@ -148,9 +148,14 @@ def next_task(source: Source, last_needed: int, blames_a_rule: bool) -> str:
     return ""
 
 
+def is_skeleton(source: Source) -> bool:
+    """Return whether the program began as the skeleton."""
+    return (ast.get_docstring(source.tree) or "").startswith(OWN_RAFT)
+
+
 def is_obvious(source: Source, discovery: Discovery) -> bool:
     """Return whether the program is a skeleton in the stage of `discovery`, and shows no attempt at its rule."""
-    if not (ast.get_docstring(source.tree) or "").startswith(OWN_RAFT) or discovery.method not in source.methods:
+    if not is_skeleton(source) or discovery.method not in source.methods:
         return False
     following = TASKS[number_of("saving" if discovery.stage == "reading" else discovery.stage) + 1]
     has_moved_on = discovery.stage != "reading" and not _lack(source, following)

@@ -7,7 +7,8 @@ from collections.abc import Callable, Sequence
 
 from course.checker.machine import DDB
 from course.checker.scenario import WIDTH, Failure, Record, Scenario, rule_of
-from course.checker.tasks import Task
+from course.checker.source import Source
+from course.checker.tasks import Task, is_skeleton
 from course.discoveries import Discovery
 from course.hint import HAS_SOLUTIONS
 from course.interpreter import python
@@ -152,7 +153,7 @@ def advise(options: Namespace, program: str, tally: Tally) -> None:
         _point_to_output(options, program, tally.results)
     is_complete = not any(one.record.is_skipped for one in tally.results)
     if options.version == "raft" and not options.only and grading.exit_code(tally.results, options.strict) == 0:
-        if rules := _rules(discovered_in(name_of(tally.passed()[-1]))):
+        if is_skeleton(Source(program)) and (rules := _rules(discovered_in(name_of(tally.passed()[-1])))):
             print(f"{rules}\n")
         _congratulate(options, program, tally)
     for remark in () if failure else remarks(tally.results):

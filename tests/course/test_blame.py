@@ -61,7 +61,9 @@ def test_each_failure_points_to_the_method_that_comes_next(tmp_path: Path, stage
         said = acknowledgement(failure)
         assert bool(said) == bool(failed)
         if failed and stage in skeleton.STAGES:
-            assert ("can't be tested" if failure.scenario is failed else "passes its") in said
+            # Figure 8 also passes before `replicate` calls `commit`, because nothing is committed yet.
+            is_tested = failure.scenario is not failed or (stage, method) == ("committing", "lead")
+            assert ("passes its" if is_tested else "can't be tested") in said
         failed = failure.scenario
         scenarios = size(scenarios[scenarios.index(failure.scenario) :], scenarios)
     assert first_failure(file_before(stage), size(scenarios[:1], scenarios), tmp_path) is None

@@ -97,3 +97,9 @@ def test_the_player_shows_the_failure_of_an_obvious_version_without_its_rule(nam
         run = post(f"{url}run", {"source": "check", "moves": [], "until": 60})
     assert QUESTION in str(run["events"][-1]) and "The rule that" not in str(run)
     assert '"You can work it out from this run."' in page
+
+
+@pytest.mark.slow
+def test_a_finished_stage_names_its_rules(capsys):
+    said = report(skeleton.TITLE + file_before("appending").partition("\n")[2], capsys, "voting")
+    assert DISCOVERIES["two-winners"].rule in said and said.endswith("All of this holds.")
