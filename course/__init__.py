@@ -9,6 +9,7 @@ The programs are v1_0.py to v3_5.py. Each stands alone. The other files here are
     nc.py         stands in for `nc`          __main__.py   guides you through the course with these tools
 
 speedup.py is no command. It has the solution of the stage `speed`, for the last hint.
+discoveries.py lists the rules that students discover, with their hints.
 interpreter.py names Python in the commands that the course prints.
 threads/ has the three broken programs of the chapter on threads.
 
