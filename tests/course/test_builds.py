@@ -6,7 +6,7 @@ from course.guide.lessons import LESSONS
 from course.rules import builds, partitions
 from course.runners.runner import Runner
 from course.runners.stages import EXTENSIONS
-from tests.course.test_warned import runner
+from tests.course.mutation.mistakes import runner
 from tests.course.warned import APPLY_BATCH, CONDITION, VALIDATE
 
 pytestmark = pytest.mark.slow

@@ -13,7 +13,7 @@ from course.guide import screens
 from course.reporting.briefs import BRIEFS
 from course.solutions.obvious import obvious
 from course.solutions.steps import STEPS, file_before, file_with
-from tests.course.guide.test_screens import assert_visible, first_verdict, workspace_with
+from tests.course.guide.screens import assert_visible, first_verdict, workspace_with
 from tests.course.play.playing import post, serving
 from tests.support.processes import REPOSITORY
 

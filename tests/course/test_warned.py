@@ -6,16 +6,10 @@ import pytest
 
 from course.guide.exercises import BUILDS, THREADS
 from course.guide.lessons import LESSONS
-from course.runners.runner import Runner
 from course.runners.stages import EXTENSIONS
-from tests.course.mutation.mistakes import before_and_after, with_changes
+from tests.course.mutation.mistakes import runner
 from tests.course.warned import ASK_REGISTRY, CHECK_CONDITION, CONDITION, WAIT, WARNED
 from tests.support.processes import REPOSITORY
-
-
-def runner(lesson, changes, directory):
-    (directory / "mine.py").write_text(with_changes(before_and_after(lesson)[1], changes), encoding="utf-8")
-    return Runner(str(directory / "mine.py"), "3.2" if LESSONS[lesson].is_stage else LESSONS[lesson].version)
 
 
 def test_each_tested_pitfall_appears_in_the_course_text_and_each_exercise_has_one():

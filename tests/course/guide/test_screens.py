@@ -8,42 +8,16 @@ import pytest
 from course.checker.story import show
 from course.checker.tasks import Task
 from course.guide import screens
-from course.guide.checking import Rerun, Verdict, judge
+from course.guide.checking import Rerun, Verdict
 from course.guide.lessons import LESSONS
-from course.guide.terminal import wrap
-from course.guide.workspace import Workspace
+from tests.course.guide.screens import assert_visible, first_verdict, workspace_with
 from tests.course.mutants import MUTANTS
 from tests.course.student import file_before
-
-TEXT_AREAS = [(140, 9), (80, 19)]  # of terminals with 12 and 24 rows
 
 
 @pytest.fixture(autouse=True)
 def _in_an_empty_directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-
-
-def workspace_with(lesson, text):
-    workspace = Workspace()
-    workspace.enter(LESSONS[lesson])
-    workspace.file.write_text(text, encoding="utf-8")
-    return workspace
-
-
-def first_verdict(workspace, last=None):
-    def stop(message):
-        if isinstance(message, Verdict) and message.problem:
-            raise StopIteration(message)
-
-    with pytest.raises(StopIteration) as stopped:
-        judge(workspace.lesson, workspace.file, last, stop)
-    return stopped.value.value
-
-
-def assert_visible(workspace, verdict, *texts):
-    for width, rows in TEXT_AREAS:
-        screen = "\n".join(wrap(screens.task(workspace, verdict, width, rows), width)[:rows])
-        assert [text for text in texts if "".join(text.split()) not in "".join(screen.split())] == [], screen
 
 
 @pytest.mark.slow

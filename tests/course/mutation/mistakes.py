@@ -11,6 +11,7 @@ from pathlib import Path
 
 from course import bug, skeleton
 from course.guide.lessons import LESSONS
+from course.runners.runner import Runner
 from course.runners.stages import stages_before
 from course.solutions.exercises import SOLUTIONS
 from course.speedup import fast_program
@@ -96,3 +97,9 @@ def shuffled(seed):
 def known_survivors():
     """The names of the mutants that the check is known to accept."""
     return {line for line in SURVIVORS.read_text("utf-8").splitlines() if line and not line.startswith("#")}
+
+
+def runner(lesson, changes, directory):
+    """Return a checker for the lesson's sample solution with these changes."""
+    (directory / "mine.py").write_text(with_changes(before_and_after(lesson)[1], changes), encoding="utf-8")
+    return Runner(str(directory / "mine.py"), "3.2" if LESSONS[lesson].is_stage else LESSONS[lesson].version)
