@@ -304,10 +304,10 @@ def takes_snapshots_at_random(trial: Trial) -> None:
         trial.pause(SPREAD_S)
         for name, (old_base, old_size) in before.items():
             (base, size), (least, most) = look(name), last_sizes[name]
-            if base != old_base and old_size + length < 0.9 * max(SNAPSHOT_BYTES, 4 * least):
-                raise Wrong(f"{name} took a snapshot at about {old_size + length} bytes. Its last had left {most}.")
-            if base == old_base and old_size > 1.1 * max(SNAPSHOT_BYTES, 4 * most):
-                raise Wrong(f"{name}'s file had {size} bytes, but it took no snapshot. Its last had left {most}.")
+            if base != old_base and old_size + length < 0.9 * (due := max(SNAPSHOT_BYTES, 4 * least)):
+                raise Wrong(f"{name} took a snapshot at about {old_size + length} bytes. None was due before {due}.")
+            if base == old_base and old_size > 1.1 * (due := max(SNAPSHOT_BYTES, 4 * most)):
+                raise Wrong(f"{name}'s file had {size} bytes, but it took no snapshot. One was due by {due}.")
             if base != old_base:
                 last_sizes[name] = (size - length, size)  # the node may not count an entry that follows the snapshot
 
