@@ -1,3 +1,3 @@
 """The version of ddb."""
 
-__version__ = "5.8.0"
+__version__ = "5.9.0"

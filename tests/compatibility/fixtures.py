@@ -10,7 +10,8 @@ From 5.1.0 on, the cluster also holds entries of feature level 2, the keys of re
 (recipe_data.py), and those of the Consul gateway. From 5.2.0 on, it holds entries of level 3, keys that expire, replaced
 values in the history, jobs, and an object with more than JSON's types (typed_data.py). From 5.3.0 on, it holds entries
 of level 4, and a queue with items in every state (queue_data.py). From 5.4.0 on, it holds entries of level 5,
-tracebacks, a repair after a plain write, and the saved counts of its queues.
+tracebacks, a repair after a plain write, and the saved counts of its queues. From 5.8.0 on, the snapshots hold the
+keys' versions.
 
 The snapshots of the nodes end at different revisions, and n3 has never written one. So each node has to get another
 part of the data from its log. The keys and certificates in these files protect nothing.

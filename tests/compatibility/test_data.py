@@ -23,6 +23,7 @@ WITH_RECIPES = since("5.1.0")
 WITH_TYPES = since("5.2.0")
 WITH_ATTEMPTS = since("5.3.0")
 WITH_REPAIRS = since("5.4.0")
+WITH_VERSIONS = since("5.8.0")
 
 
 def cluster_on(directory: Path) -> Cluster:
@@ -159,6 +160,21 @@ def test_replaying_old_log_entries_of_higher_feature_levels_gives_the_original_d
             before = answers["statuses"][node.name]
             wait(lambda node=node, before=before: node.status(10)["log"]["applied"] > before["log"]["last"], 30)
             assert node.status(10)["digest"] == before["digest"], node.name
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", WITH_VERSIONS)
+def test_the_versions_in_an_old_snapshot_outlast_its_history(release: str, tmp_path: Path) -> None:
+    unpack(release, tmp_path)
+    with Cluster(tmp_path, 3, secure=True, expect=None, retain=10, keep_versions_for=10**9) as cluster:
+        db = cluster.client(timeout_s=30)
+        n1 = cluster.nodes[0]  # its snapshot covers "a/", so it can't take these versions from the log
+
+        def values(**options: Any) -> list[Any]:
+            return [change["value"] for change in n1.ask(10.0, op="history", key="a/changed", **options)["changes"]]
+
+        wait(lambda: db.incr("traffic") and not values(), 30, "the history moves on")
+        assert values(versions=True) == ["first", "C:\\temp\\new"]
 
 
 @pytest.mark.parametrize("release", few(RELEASES))
