@@ -29,7 +29,7 @@ NAMES = {
     r"\basync (?=def|with|for)": "",
     r"\baio_(connections|runner)\b": r"\1",
     r"\bruntime([./])aio\b": r"runtime\1threads",
-    r"\bddb\.client\.aio\b": "ddb.client.generated",
+    r"\bddb\.client\.aio\.": "ddb.client.generated.",
     r"\b__a(?=enter__|exit__|iter__|next__)": "__",
     r"\bAsync(?=Iterator|Generator)": "",
     r"\bStopAsyncIteration\b": "StopIteration",

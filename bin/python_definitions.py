@@ -126,7 +126,6 @@ def parameter(one: inspect.Parameter) -> str:
 
 
 def public(code: str) -> str:
-    code = code.replace("lazy.", "")  # programs find these classes in `ddb`
     for internal, shown in INTERNAL_TYPES.items():
         code = re.sub(internal, shown, code)
     return code
@@ -137,7 +136,7 @@ def with_asyncio(cls: type, name: str) -> str:
     method = getattr(getattr(ddb.aio, cls.__name__, None), name, None)
     if not inspect.isfunction(method):
         return ""
-    returns = method.__annotations__["return"].removeprefix("lazy.")
+    returns = method.__annotations__["return"]
     if inspect.iscoroutinefunction(method) or returns.startswith("Coroutine"):
         return ""
     if inspect.iscoroutinefunction(inspect.unwrap(method)):

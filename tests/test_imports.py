@@ -1,4 +1,4 @@
-"""A short command imports little, because imports take most of its time."""
+"""A short command imports little, because imports take most of its time. A program's client imports all at once."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 import pytest
 
 import ddb
-from tests.support.processes import environment
+from tests.support.processes import REPOSITORY, environment
 from tests.support.proving import few
 
 SLOW_TO_IMPORT = {
@@ -54,6 +54,23 @@ def test_a_data_command_imports_only_the_modules_needed_to_send_a_request(addres
 def test_the_garbage_collector_is_on_again_after_the_imports() -> None:
     code = "import gc; from ddb.__main__ import main; main(); print(gc.isenabled())"
     assert output_of(code, "--version") == ["True"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("statement", "folder"),
+    [
+        ("import ddb; ddb.connect", "generated"),
+        ("from ddb.client import connect", "generated"),
+        ("from ddb.client.client import Client", "generated"),
+        ("import ddb.aio", "aio"),
+    ],
+)
+def test_importing_the_client_also_imports_all_recipe_modules(statement: str, folder: str) -> None:
+    """A program may first use a recipe in a signal handler, after a fork or at exit, where an import can hang or fail."""
+    loaded = output_of(f"import sys; {statement}; print(*sys.modules)")
+    parts = {path.stem for path in (REPOSITORY / "ddb" / "client" / folder).glob("[a-z]*.py")} - {"api"}
+    assert parts and {f"ddb.client.{folder}.{part}" for part in parts} <= set(loaded)
 
 
 @pytest.mark.slow

@@ -5,7 +5,6 @@
 - transport/: failover and connections.
 - runtime/: background work, with threads for the blocking client and tasks for asyncio.
 - replicated/: a program's own class as a state machine.
-- first_use.py: imports a recipe when it is first used.
 - bare.py: a client for raw requests alone, which lets short commands start fast.
 
 Both clients share the files in this folder. For example, `db.lock("printer").acquire()` takes this path:

@@ -11,8 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from ddb.config import node_parser, registry_parser
-from ddb.util.launcher import command_of
-from ddb.util.paths import ROOT
+from ddb.util.launcher import ROOT, command_of
 
 SWITCHES: Final = ("--insecure", "--secure", "--repair", "--accept-outdated", "--accept-new-address")  # without a value
 ITS_ADDRESS: Final = "ITS-ADDRESS"

@@ -13,13 +13,13 @@ import contextlib
 import io
 import os
 import sys
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import cache, cached_property
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 from zipimport import zipimporter
 
-from ddb.util.paths import ROOT as ROOT
+from ddb.util.launcher import ROOT as ROOT
 
 
 @cache
@@ -30,26 +30,15 @@ def keep() -> OwnCode:
     return code
 
 
-@cache
-def keep_folders(*folders: str) -> bool:
-    """Keep at least these `folders` of ddb, which is quicker. Returns False if that is not possible, as when ddb is
-    part of a program's own archive, which may be huge."""
-    if keep.cache_info().currsize:
-        return True
-    if has_files := os.path.isfile(os.path.join(ROOT, "ddb", "__init__.py")):
-        sys.meta_path.insert(0, OwnCode([os.path.join("ddb", folder) for folder in folders]))
-    return has_files
-
-
 class OwnCode:
     """The files of ddb in memory, and the finder and loader of their modules (PEP 451)."""
 
-    def __init__(self, folders: Sequence[str] = ("ddb",)) -> None:
+    def __init__(self) -> None:
         self._is_zip = os.path.isfile(ROOT)
         self._written = ""  # the temporary file for child processes, once there is one
         self._stamps: dict[str, object] = {}
         self._contents: dict[str, bytes] = {}
-        for path in [ROOT] if self._is_zip else _files_in(os.path.join(ROOT, folder) for folder in folders):
+        for path in [ROOT] if self._is_zip else _files_in(os.path.join(ROOT, "ddb")):
             with contextlib.suppress(OSError), open(path, "rb", buffering=0) as file:  # an editor may leave a dead link
                 self._stamps[path] = _stamp(file.fileno())
                 self._contents[path] = file.read()
@@ -118,7 +107,7 @@ class OwnCode:
 
     def _is_unchanged(self, path: str) -> bool:
         try:
-            with io.FileIO(path) as file:  # a file that can't be opened is no use; `open` may be gone at exit
+            with open(path, "rb", buffering=0) as file:  # a file that can't be opened any more is no use either
                 return _stamp(file.fileno()) == self._stamps.get(path)
         except OSError:
             return False
@@ -135,11 +124,10 @@ class OwnCode:
             return {name: archive.read(name) for name in archive.namelist() if not name.endswith(".pyc")}
 
 
-def _files_in(directories: Iterable[str]) -> Iterator[str]:
-    for directory in directories:
-        for parent, folders, names in os.walk(directory):
-            folders[:] = [folder for folder in folders if folder != "__pycache__"]
-            yield from (parent + os.sep + name for name in names)
+def _files_in(directory: str) -> Iterator[str]:
+    for parent, folders, names in os.walk(directory):
+        folders[:] = [folder for folder in folders if folder != "__pycache__"]
+        yield from (parent + os.sep + name for name in names)
 
 
 def _stamp(file: int) -> object:

@@ -14,7 +14,8 @@ import shutil
 import sys
 from typing import Final
 
-from ddb.util.paths import ROOT
+ROOT: Final = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
+"""ddb.pyz, or the directory that holds the package. Links are not resolved, because an upgrade may change them."""
 
 SCRIPTS: Final = {"": "ddb", "node": "ddb-node", "registry": "ddb-registry"}
 

@@ -1,12 +1,8 @@
-"""ddb's own path, and paths that people write where no shell expands them: in Python, a variable or `ddb shell`."""
+"""Paths that people write where no shell expands them: in Python, in a variable, or in `ddb shell`."""
 
 from __future__ import annotations
 
 import os
-from typing import Final
-
-ROOT: Final = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
-"""ddb.pyz, or the directory that holds the package. Links are not resolved, because an upgrade may change them."""
 
 
 def expanded(path: str | os.PathLike[str]) -> str:

@@ -1,14 +1,17 @@
 """Everything that a program can import from `ddb.aio`."""
 
-# ruff: noqa: F405
-
-from typing import TYPE_CHECKING
-
-from ddb.client.aio import lazy
+from ddb.client.aio.barriers import Barrier, DoubleBarrier
 from ddb.client.aio.client import Client, connect
 from ddb.client.aio.leases import Lease
+from ddb.client.aio.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.aio.queues import Counter, Queue, Task
+from ddb.client.aio.replicated import Replicated
 from ddb.client.aio.sessions import Session
+from ddb.client.aio.transactions import Attempt, Attempts, Later, Pipeline
+from ddb.client.aio.view import View
 from ddb.client.aio.watch import Watch
+from ddb.client.recipe_keys import Leader
+from ddb.client.replicated.user_class import Migration, command
 from ddb.client.requests import Condition
 from ddb.client.results import (
     Change,
@@ -46,16 +49,6 @@ from ddb.errors import (
     Unreachable,
     WrongVersion,
 )
-
-if TYPE_CHECKING:
-    from ddb.client.aio.lazy import *  # noqa: F403
-else:
-
-    def __getattr__(name: str) -> object:
-        if name not in __all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(lazy, name)
-
 
 __all__ = [
     "Attempt",

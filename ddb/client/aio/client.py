@@ -14,9 +14,16 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from os import PathLike
 from typing import Any, Final, TypeVar
 
-from ddb.client.aio import lazy
+from ddb.client.aio.barriers import Barrier, DoubleBarrier
 from ddb.client.aio.core import Core
+from ddb.client.aio.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.aio.once import Once
+from ddb.client.aio.queues import Counter, Queue
+from ddb.client.aio.replicated import Replicated
+from ddb.client.aio.transactions import Attempt, Attempts, Pipeline
+from ddb.client.aio.view import View
 from ddb.client.keywords import explains_attributes, explains_keywords
+from ddb.client.replicated.user_class import Migration
 from ddb.client.requests import Consistency, next_page
 from ddb.client.runtime.aio import opening
 from ddb.client.transport.aio_connections import Connections
@@ -111,7 +118,7 @@ class Client(Core):
 
     # ------------------------------------------------- several at a time
 
-    def pipeline(self, *, timeout_s: float | None = None) -> lazy.Pipeline:
+    def pipeline(self, *, timeout_s: float | None = None) -> Pipeline:
         """Return a `Pipeline`, which sends many calls together.
 
         Calls are applied in order but not atomically: one may fail while others succeed. `timeout_s` covers the whole
@@ -124,9 +131,9 @@ class Client(Core):
         >>> last.result.value
         99
         """
-        return lazy.Pipeline(self, timeout_s)
+        return Pipeline(self, timeout_s)
 
-    def transaction(self, *, timeout_s: float | None = None) -> lazy.Attempts:
+    def transaction(self, *, timeout_s: float | None = None) -> Attempts:
         """The loop form of `transact`, which yields one `Attempt` per try.
 
         Don't exit the loop with `break` or `return`.
@@ -138,9 +145,9 @@ class Client(Core):
         >>> (await db.get("left")).value
         2
         """
-        return lazy.Attempts(self, self.timeout_s if timeout_s is None else timeout_s)
+        return Attempts(self, self.timeout_s if timeout_s is None else timeout_s)
 
-    async def transact(self, function: Callable[[lazy.Attempt], Awaitable[T]], *, timeout_s: float | None = None) -> T:
+    async def transact(self, function: Callable[[Attempt], Awaitable[T]], *, timeout_s: float | None = None) -> T:
         """Run `function` as a transaction and return its result.
 
         The function receives an `Attempt` and is retried if another client changes the data it read. Raises `Conflict`
@@ -174,7 +181,7 @@ class Client(Core):
         timeout_s: float | None = None,
         read: Consistency = "linearizable",
         fallback: Mapping[str, Any] | None = None,
-    ) -> lazy.View:
+    ) -> View:
         """Return a `View`: a read-only local copy of the keys under `prefix`, updated in the background.
 
         Use it in an `async with` statement, or keep it for the client's lifetime. Raises `TooLarge` if the prefix
@@ -189,7 +196,7 @@ class Client(Core):
         ...     await flags.wait(written.rev), flags["flags/dark"]
         (True, True)
         """
-        return await lazy.View(self, prefix)._open(timeout_s, read, fallback)
+        return await View(self, prefix)._open(timeout_s, read, fallback)
 
     # ----------------------------------------------------------- recipes
 
@@ -201,7 +208,7 @@ class Client(Core):
         wait_s: float | None = None,
         value: Any = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> lazy.Lock:
+    ) -> Lock:
         """Return a `Lock`, which waiters acquire in order of arrival.
 
         An `async with` block waits up to `wait_s` seconds (no limit by default), then raises `NotInTime`. A long
@@ -213,7 +220,7 @@ class Client(Core):
         ...     (await db.put("page", 1, if_=lock.guard)).applied
         True
         """
-        return lazy.Lock(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
+        return Lock(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
     def read_lock(
         self,
@@ -223,14 +230,14 @@ class Client(Core):
         wait_s: float | None = None,
         value: Any = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> lazy.ReadLock:
+    ) -> ReadLock:
         """Return a shared lock. Arguments work as in `lock`.
 
         >>> async with db.read_lock("ledger"), db.read_lock("ledger"):
         ...     await db.write_lock("ledger").acquire(wait_s=0)
         False
         """
-        return lazy.ReadLock(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
+        return ReadLock(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
     def write_lock(
         self,
@@ -240,14 +247,14 @@ class Client(Core):
         wait_s: float | None = None,
         value: Any = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> lazy.WriteLock:
+    ) -> WriteLock:
         """Return the exclusive counterpart of `read_lock`. Arguments work as in `lock`.
 
         >>> async with db.write_lock("ledger"):
         ...     await db.read_lock("ledger").acquire(wait_s=0)
         False
         """
-        return lazy.WriteLock(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
+        return WriteLock(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
     def semaphore(
         self,
@@ -258,7 +265,7 @@ class Client(Core):
         wait_s: float | None = None,
         value: Any = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> lazy.Semaphore:
+    ) -> Semaphore:
         """Return a `Semaphore` that allows up to `limit` concurrent holders. All clients must pass the same limit.
         Other arguments work as in `lock`.
 
@@ -266,7 +273,7 @@ class Client(Core):
         ...     await db.semaphore("licences", 2).acquire(wait_s=0)
         False
         """
-        return lazy.Semaphore(self, name, limit, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
+        return Semaphore(self, name, limit, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
     def election(
         self,
@@ -276,27 +283,27 @@ class Client(Core):
         wait_s: float | None = None,
         value: Any = None,
         on_lost: Callable[[], object] | None = None,
-    ) -> lazy.Election:
+    ) -> Election:
         """Return an `Election`, which elects one leader among its candidates. Arguments work as in `lock`.
 
         >>> async with db.election("mayor", value="Ada") as election:
         ...     (await election.leader()).value
         'Ada'
         """
-        return lazy.Election(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
+        return Election(self, name, 1, ttl_s, wait_s=wait_s, value=value, on_lost=on_lost)
 
     def party(
         self, name: str, ttl_s: float = 10.0, *, value: Any = None, on_lost: Callable[[], object] | None = None
-    ) -> lazy.Party:
+    ) -> Party:
         """Return a `Party`: a group whose members can list each other and divide up work. Arguments work as in `lock`.
 
         >>> async with db.party("workers", value="Ada") as party:
         ...     await party.members(), await party.share(["a", "b"])
         (['Ada'], ['a', 'b'])
         """
-        return lazy.Party(self, name, MEMBERS_MAX, ttl_s, value=value, on_lost=on_lost)
+        return Party(self, name, MEMBERS_MAX, ttl_s, value=value, on_lost=on_lost)
 
-    def barrier(self, name: str, ttl_s: float | None = None) -> lazy.Barrier:
+    def barrier(self, name: str, ttl_s: float | None = None) -> Barrier:
         """Return a `Barrier`, which blocks waiters while it is held.
 
         If a holder dies, the barrier is released after `ttl_s` seconds. Without `ttl_s`, it remains held until
@@ -308,16 +315,16 @@ class Client(Core):
         >>> await db.barrier("release").wait()
         True
         """
-        return lazy.Barrier(self, name, ttl_s)
+        return Barrier(self, name, ttl_s)
 
-    def double_barrier(self, name: str, count: int, ttl_s: float = 10.0) -> lazy.DoubleBarrier:
+    def double_barrier(self, name: str, count: int, ttl_s: float = 10.0) -> DoubleBarrier:
         """Return a barrier that `count` participants enter and leave together.
 
         >>> async with db.double_barrier("round", 1):
         ...     "everyone has arrived"
         'everyone has arrived'
         """
-        return lazy.DoubleBarrier(self, name, count, ttl_s)
+        return DoubleBarrier(self, name, count, ttl_s)
 
     def queue(
         self,
@@ -326,7 +333,7 @@ class Client(Core):
         attempts_max: int | None = None,
         backoff_s: float | None = None,
         time_limit_s: float | None = None,
-    ) -> lazy.Queue:
+    ) -> Queue:
         """Return a FIFO work `Queue`.
 
         The options apply to `Queue.take` and `Queue.work` on this object. An attempt fails if it exceeds
@@ -339,16 +346,16 @@ class Client(Core):
         ...     await queue.get(wait_s=1)
         'to Ada'
         """
-        return lazy.Queue(self, name, attempts_max=attempts_max, backoff_s=backoff_s, time_limit_s=time_limit_s)
+        return Queue(self, name, attempts_max=attempts_max, backoff_s=backoff_s, time_limit_s=time_limit_s)
 
-    def counter(self, name: str) -> lazy.Counter:
+    def counter(self, name: str) -> Counter:
         """Return an exactly-once counter.
 
         >>> async with db.counter("visits") as counter:
         ...     await counter.incr(), await counter.incr(5)
         (1, 6)
         """
-        return lazy.Counter(self, name)
+        return Counter(self, name)
 
     async def once(
         self,
@@ -376,7 +383,7 @@ class Client(Core):
         sent
         (True, False)
         """
-        return await lazy.Once(self, name, every_s, retry, ttl_s, on_lost, overdue_s).run(job)
+        return await Once(self, name, every_s, retry, ttl_s, on_lost, overdue_s).run(job)
 
     def replicated(
         self,
@@ -384,9 +391,9 @@ class Client(Core):
         cls: type[T],
         *,
         version: int = 1,
-        migrations: Sequence[lazy.Migration] = (),
+        migrations: Sequence[Migration] = (),
         timeout_s: float | None = None,
-    ) -> lazy.Replicated[T]:
+    ) -> Replicated[T]:
         """Return a `Replicated` instance of your class `cls`, shared by all clients that use the same `name`.
 
         The first call initializes it with `cls()`. Increment `version` whenever the class's commands or attributes
@@ -405,7 +412,7 @@ class Client(Core):
         >>> await seats.read(lambda state: state.taken)
         {'1A': 'Ada'}
         """
-        return lazy.Replicated(self, name, cls, version, migrations, self.timeout_s if timeout_s is None else timeout_s)
+        return Replicated(self, name, cls, version, migrations, self.timeout_s if timeout_s is None else timeout_s)
 
     async def __aenter__(self) -> Client:
         return self

@@ -3,15 +3,18 @@
 # fmt: off
 """Everything that a program can import from `ddb`."""
 
-# ruff: noqa: F405
-
-from typing import TYPE_CHECKING
-
-from ddb.client.generated import lazy
+from ddb.client.generated.barriers import Barrier, DoubleBarrier
 from ddb.client.generated.client import Client, connect
 from ddb.client.generated.leases import Lease
+from ddb.client.generated.locks import Election, Lock, Party, ReadLock, Semaphore, WriteLock
+from ddb.client.generated.queues import Counter, Queue, Task
+from ddb.client.generated.replicated import Replicated
 from ddb.client.generated.sessions import Session
+from ddb.client.generated.transactions import Attempt, Attempts, Later, Pipeline
+from ddb.client.generated.view import View
 from ddb.client.generated.watch import Watch
+from ddb.client.recipe_keys import Leader
+from ddb.client.replicated.user_class import Migration, command
 from ddb.client.requests import Condition
 from ddb.client.results import (
     Change,
@@ -49,16 +52,6 @@ from ddb.errors import (
     Unreachable,
     WrongVersion,
 )
-
-if TYPE_CHECKING:
-    from ddb.client.generated.lazy import *  # noqa: F403
-else:
-
-    def __getattr__(name: str) -> object:
-        if name not in __all__:
-            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        return getattr(lazy, name)
-
 
 __all__ = [
     "Attempt",

@@ -22,9 +22,10 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from ddb.client.generated.locks import Lock
+from ddb.client.generated.queues import Task
 from ddb.client.job_endings import ENDING
 from ddb.errors import DdbError
 from ddb.process import own_code
@@ -32,9 +33,6 @@ from ddb.tools.cli import wrapping
 from ddb.tools.cli.console import ERROR, complain
 from ddb.tools.cli.job_guard import MARK, READY, kill_job, living, own_group
 from ddb.util.clock import now
-
-if TYPE_CHECKING:
-    from ddb.client.generated.queues import Task
 
 NOT_EXECUTABLE, NOT_THERE, OF_SIGNAL = 126, 127, 128  # the exit codes that POSIX shells use
 KILLED: Final = OF_SIGNAL + signal.SIGKILL

@@ -132,8 +132,6 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
         return USAGE
     if name not in COMMANDS:
         raise UsageError(f"There is no command {name!r}. {_instead_of(name, argv)}")
-    if name in WRAPPERS:
-        _keep_code()  # before the client is imported, which would make a copy of its own
     one = find(name)
     if not runs_here(name):  # the placeholder reports that the command needs Unix, before any parsing
         return one.run(None, argparse.Namespace())
@@ -160,19 +158,15 @@ def run(argv: Sequence[str], client: Client | None = None, timeout_s: float | No
     elif warning:
         complain(*warning)
     if not one.bare and name not in SHORT:
-        _keep_code()
+        from ddb.process import own_code
+
+        own_code.keep()
     if not one.online:
         return one.run(None, args)
     # The credentials and --no-discover are put into the environment. So they also apply to the commands within `ddb
     # shell`, and to a script that `ddb lock` runs.
     with using(args.credentials), contextlib.nullcontext() if args.discover else switched_on(NO_DISCOVER_VARIABLE):
         return _run_online(one, args, client, timeout_s)
-
-
-def _keep_code() -> None:
-    from ddb.process import own_code
-
-    own_code.keep()
 
 
 def _instead_of(name: str, argv: Sequence[str]) -> str:
