@@ -106,3 +106,23 @@ with freezegun.freeze_time("2200-01-01"):
     print(monotonic() > began_at and freezegun.api.real_date in _WRITERS)
 """
     assert subprocess.check_output([sys.executable, "-c", program], env=environment(), timeout=TIMEOUT_S) == b"True\n"
+
+
+@pytest.mark.parametrize("first", ["", "ddb.connect"], ids=["imported during a freeze", "imported before"])
+def test_a_freeze_leaves_no_fake_dates_behind(client, first):
+    program = f"""
+import datetime, freezegun, ddb
+{first}
+with freezegun.freeze_time("2200-01-01"):
+    class Diary:
+        days = ()
+        @ddb.command
+        def add(self, *days):
+            self.days += days
+    diary = ddb.connect({client.servers[0]!r}, timeout_s={HANG_S}).replicated("d", Diary)
+    diary.call(Diary.add, datetime.date.today(), datetime.datetime.now())
+diary.call(Diary.add, datetime.date.today(), datetime.datetime.now())
+print(*(type(day).__name__ for day in diary.read().days))
+"""
+    output = subprocess.check_output([sys.executable, "-c", program], env=environment(), timeout=TIMEOUT_S)
+    assert output == b"date datetime date datetime\n"
