@@ -21,6 +21,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from typing import Final, Protocol
 
+from ddb.client.runtime.imported import imported
 from ddb.client.runtime.owner import Owner
 from ddb.client.transport import dns
 from ddb.client.transport.availability import Availability
@@ -76,13 +77,13 @@ _registered: Final[set[int]] = set()  # the processes in which `multiprocessing`
 
 def register() -> None:
     """Let `multiprocessing` call `_at_exit`, because its children end with `os._exit`, which skips `atexit`."""
-    util = sys.modules.get("multiprocessing.util")
+    util = imported("multiprocessing.util")
     if util is None or os.getpid() in _registered:
         return
     _registered.add(os.getpid())
 
     def finalize(function: object) -> None:
-        if sys.modules["multiprocessing"].parent_process() is not None:
+        if util.process.parent_process() is not None:
             util.Finalize(None, function, exitpriority=-sys.maxsize)  # last, because other finalizers may write
 
     finalize(_at_exit)

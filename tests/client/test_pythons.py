@@ -1,4 +1,5 @@
-"""The client in Pythons that differ from that of the tests: with green threads, and without what Windows lacks."""
+"""The client in Pythons that differ from that of the tests: with green threads, in the middle of an import, and
+without what Windows lacks."""
 
 from __future__ import annotations
 
@@ -32,6 +33,13 @@ def test_green_threads_use_locks_watches_and_leases_over_tls(secured: Cluster, l
     if importlib.util.find_spec(library) is None:
         pytest.skip(f"not installed: {library}")
     run_program("green.py", secured, library, when)
+
+
+@pytest.mark.parametrize("module", few(["asyncio", "multiprocessing.util", "gevent"]))
+def test_the_client_works_while_another_thread_is_importing(secured: Cluster, module: str) -> None:
+    if importlib.util.find_spec(module) is None:
+        pytest.skip(f"not installed: {module}")
+    run_program("during_an_import.py", secured, module)
 
 
 def test_the_client_needs_nothing_that_windows_lacks(secured: Cluster) -> None:

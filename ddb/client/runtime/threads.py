@@ -26,6 +26,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final, TypeAlias
 
 from ddb.client.runtime import uwsgi
+from ddb.client.runtime.imported import imported
 from ddb.client.runtime.owner import Owner, renewed_after_fork
 from ddb.errors import BadRequest
 from ddb.util.clock import now
@@ -76,7 +77,7 @@ def this_task() -> object:
     """The `Caller` that stands for the running thread or call. A lock records it as its holder."""
     of_thread = vars(threading.current_thread())
     first: Caller = of_thread.get("ddb_caller") or of_thread.setdefault("ddb_caller", Caller())
-    asyncio = sys.modules.get("asyncio")
+    asyncio = imported("asyncio")
     if asyncio is not None and asyncio._get_running_loop() is not None:
         # All tasks of an event loop count as one caller. If one made a blocking wait for another's lock, the loop would
         # deadlock.
@@ -249,7 +250,7 @@ class _Resumption:
 
     def __init__(self) -> None:
         self._starter: object = None  # the function that has started the thread which may resume the work
-        if "gevent" in sys.modules:
+        if imported("gevent"):
             importlib.import_module("gevent.events").subscribers.append(self._on_gevent)
 
     def start(self) -> None:
