@@ -148,6 +148,16 @@ def test_a_lock_that_is_handed_over_is_not_lost_and_its_former_holder_may_help_t
     assert not told.is_set() and not client.count("ddb/")
 
 
+@pytest.mark.parametrize("kind", ["lock", "write_lock", "election"])
+def test_printing_a_lock_does_not_turn_a_handover_into_a_loss(client: Client, kind: str) -> None:
+    lock = getattr(client, kind)("l")
+    assert lock.acquire()
+    held = f"<{type(lock).__name__} 'l' {lock.token}>"
+    with ThreadPoolExecutor(1) as other:
+        assert other.submit(lambda: (lock.acquire(0), repr(lock), lock.release())).result() == (False, held, None)
+    assert not lock.lost and repr(lock).endswith(" not held>")
+
+
 def test_pickling_a_client_or_a_recipe_says_what_to_pass_instead(client: Client) -> None:
     others = (client.put, client.queue("q"), client.counter("c"), client.pipeline(), client.lease(60))
     asynchronous = aio.connect(client.servers)

@@ -314,7 +314,8 @@ class Semaphore(Holdable):
             Background(lambda _: self._call_on_lost(holder), "ddb on_lost", cleans_up=True)
 
     def __repr__(self) -> str:
-        state = self.token if self.held else "lost" if self.lost else "not held"
+        hold = self._current_hold()  # not `held`, which records that the caller has asked
+        state = "lost" if self.lost else "not held" if hold is None else hold.token
         return f"<{type(self).__name__} {self.name!r} {state}>"
 
 
