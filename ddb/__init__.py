@@ -28,6 +28,7 @@ from ddb.util.version import __version__ as __version__
 
 if TYPE_CHECKING:
     from ddb import aio as aio
+    from ddb import client as client
     from ddb import errors as errors
     from ddb import testing as testing
     from ddb.client.generated.api import *  # noqa: F403
@@ -43,7 +44,7 @@ else:
     _SERVER_EXPORTS["StartupError"] = "ddb.errors"
 
     def __getattr__(name: str) -> Any:
-        if name in ("aio", "errors", "testing"):
+        if name in ("aio", "client", "errors", "testing"):
             return importlib.import_module(f"ddb.{name}")
         if name in _SERVER_EXPORTS:
             return getattr(importlib.import_module(_SERVER_EXPORTS[name]), name)
@@ -61,4 +62,4 @@ else:
         raise AttributeError(f"module 'ddb' has no attribute {name!r}")
 
     def __dir__() -> set[str]:
-        return {*globals(), "aio", "errors", *__getattr__("__all__")}
+        return {*globals(), "aio", "client", "errors", *__getattr__("__all__")}

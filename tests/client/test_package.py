@@ -46,6 +46,12 @@ def test_importing_the_package_loads_nothing(package: str, loaded: list[str]) ->
     assert shown == f"{loaded}\n"
 
 
+@pytest.mark.parametrize("name", ["client.next_page", "aio.connect", "errors.NoLeader", "testing.Cluster"])
+def test_a_bare_import_reaches_every_public_module(name: str) -> None:
+    code = f"import ddb; print(ddb.{name}.__name__)"
+    assert name.endswith(subprocess.check_output([sys.executable, "-c", code], env=environment(), text=True).strip())
+
+
 def test_only_unknown_outcome_errors_use_exit_code_6_and_not_in_time_does_not() -> None:
     every = [error for error in vars(errors).values() if isinstance(error, type) and issubclass(error, errors.DdbError)]
     assert errors.NotInTime("").exit_code == console.CONDITION_NOT_MET
