@@ -13,6 +13,9 @@ def main() -> int:
     try:
         # A background job of a shell script inherits SIGINT as ignored. Make it raise KeyboardInterrupt again.
         signal.signal(signal.SIGINT, signal.default_int_handler)
+        # A daemon may pass SIGCHLD on as ignored. The system would then discard the exit codes of ddb's children.
+        if hasattr(signal, "SIGCHLD"):  # Windows lacks it
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         if sys.argv[1:2] == ["node"]:
             import ddb.node
 
