@@ -29,7 +29,7 @@ def main() -> None:
         signal.signal(number, signal.SIG_IGN)
     os.write(sys.stdout.fileno(), READY)
     if ids := sys.stdin.buffer.read():
-        pid, session, group = map(int, ids.split()[-3:])  # a script without `#!` starts at the second attempt
+        pid, session, group = map(int, ids.split()[-3:])  # failed attempts to start the job wrote the earlier ids
         try:
             kill_job(pid, session, os.getpid(), group)
         except OSError:

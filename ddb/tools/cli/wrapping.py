@@ -8,6 +8,7 @@ would skip or repeat the job.
 from __future__ import annotations
 
 import errno
+import os
 import re
 import sys
 from collections.abc import Collection, Sequence
@@ -77,19 +78,30 @@ def ambiguity(command: Command, words: Sequence[str]) -> Ambiguity:
 
 
 def start(words: Sequence[str], **options: Any) -> Popen[bytes]:
-    """Start a program as a shell would: it gets the file descriptors that ddb has inherited, and /bin/sh runs a script
-    without `#!`. ddb's own descriptors are closed on exec (PEP 446). Raises OSError."""
-    from subprocess import Popen  # slow to load, like shutil
+    """Find and start a program as execvp(3) does, so /bin/sh runs a script without `#!`. The program gets the file
+    descriptors that ddb has inherited. ddb's own descriptors are closed on exec (PEP 446). Raises OSError."""
+    from subprocess import Popen  # slow to load
 
-    try:
-        return Popen(words, close_fds=False, **options)
-    except OSError as error:
-        if error.errno != errno.ENOEXEC or not IS_UNIX:
-            raise
-        import shutil
-
-        path = shutil.which(words[0]) or words[0]
-        with open(path, "rb") as file:
-            if b"\0" in file.read(80):  # a binary, perhaps for another processor
+    # Don't leave the search to Popen: it skips a script without `#!`, and runs a later program of the same name.
+    for path in _candidates(words[0]) if IS_UNIX else ():
+        try:
+            return Popen(words, executable=path, close_fds=False, **options)
+        except (FileNotFoundError, NotADirectoryError, PermissionError):
+            continue  # the file isn't executable, or its interpreter is missing
+        except OSError as error:
+            if error.errno != errno.ENOEXEC or _is_binary(path):
                 raise
-        return Popen(["/bin/sh", "--", path, *words[1:]], close_fds=False, **options)
+            return Popen(["/bin/sh", "--", path, *words[1:]], close_fds=False, **options)
+    return Popen(words, close_fds=False, **options)  # on Unix, this raises the error that explains the failure
+
+
+def _candidates(program: str) -> list[str]:
+    """The files that the name `program` may stand for, in the order of PATH."""
+    if "/" in program:
+        return [program]
+    return list(filter(os.path.isfile, (os.path.join(folder or ".", program) for folder in os.get_exec_path())))
+
+
+def _is_binary(path: str) -> bool:
+    with open(path, "rb") as file:
+        return b"\0" in file.read(80)

@@ -23,6 +23,9 @@ FILES = {
     "job": b'#!/bin/sh\nprintf "[%s]" "$@"\n',
     "plain": b'printf "[%s]" "$@"; exit 7\n',
     "foreign": b"\x7fELF\0\0\0\0",
+    "later/plain": b"#!/bin/sh\necho later\n",
+    "later/foreign": b"#!/bin/sh\necho later\n",
+    "broken/job": b"#!/no/such/interpreter\n",
 }
 # A line for bash, in which WRAP stands for the wrapper, and then its output and exit code under flock.
 CASES = [
@@ -37,6 +40,13 @@ CASES = [
     ("WRAP sh -c 'kill -PIPE $$'", "", 141),
     ("WRAP ./plain 'a b'", "[a b]", 7),
     ("PATH=$PWD:$PATH WRAP plain", "[]", 7),
+    ("PATH=$PWD:$PWD/later:$PATH WRAP plain", "[]", 7),
+    ("PATH=:later:$PATH WRAP plain", "[]", 7),
+    ("PATH=later:$PATH WRAP plain", "later\n", 0),
+    ("PATH=broken:missing:plain:$PATH WRAP job x", "[x]", 0),
+    ("mkdir -p a/plain b; touch b/plain; PATH=a:b:$PATH WRAP plain", "[]", 7),
+    ("WRAP sh -c 'echo $0'", "sh\n", 0),
+    ("trap '' CHLD; exec WRAP sh -c 'exit 3'", "", 3),
 ]  # fmt: skip
 
 
@@ -45,6 +55,7 @@ def shell(client, tmp_path):
     """A function that runs a line in bash, where `ddb` talks to a cluster whose queue `a` has one item."""
     ddb = f'#!/bin/sh\nexec {shlex.quote(sys.executable)} -m ddb "$@"\n'.encode()
     for name, content in {**FILES, "ddb": ddb}.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_bytes(content)
         (tmp_path / name).chmod(0o755)
     variables = environment(DDB_SERVER=",".join(client.given))
@@ -66,10 +77,10 @@ def test_arguments_descriptors_and_exit_codes_are_those_of_flock(shell, client, 
 
 
 @pytest.mark.parametrize("wrapper", WRAPPERS.values())
-@pytest.mark.parametrize(("program", "code"), [("./foreign", 126), ("/", 126), ("./missing", 127)])
+@pytest.mark.parametrize(("program", "code"), [("./foreign", 126), ("foreign", 126), ("/", 126), ("./missing", 127)])
 def test_a_program_that_cannot_run_gives_the_exit_code_of_a_shell(shell, wrapper, program, code):
-    assert shell(program).returncode == code
-    done = shell(f"{wrapper} -- {program}")
+    assert shell(f"PATH=$PATH:later {program}").returncode == code
+    done = shell(f"PATH=$PATH:later {wrapper} -- {program}")
     assert done.returncode == code and f"{program} can't be run" in done.stderr
 
 
