@@ -23,6 +23,8 @@ LOOKUP_TIMEOUT_S: Final = 3.0
 IPS_MAX: Final = 8
 # Addresses reserved for documentation (RFC 5737, RFC 3849). The way to them is the default route.
 FAR_AWAY: Final = ("203.0.113.1", "2001:db8::1")
+NO_NETWORK: Final = "255.255.255.255"  # the mask of a /32
+UNKNOWN_CARD: Final = b""
 # From Linux's netdevice(7) and if_addr.h.
 SIOCGIFCONF: Final = 0x8912
 SIOCGIFFLAGS: Final = 0x8913
@@ -116,12 +118,13 @@ def _card_ips() -> tuple[dict[str, str], list[str]]:
         elif better:
             nearest = next((other for other in better if one.interface.ip in other.network), better[0])
             stable[str(one.interface.ip)] = str(nearest.ip)
-    own.sort(key=lambda one: (one.card == b"lo", addresses.index(one)))  # a load balancer's address may be on lo
+    # A load balancer's address may be on lo, and an address on an unknown card may be floating.
+    own.sort(key=lambda one: (one.card == b"lo", one.card == UNKNOWN_CARD, addresses.index(one)))
     return stable, [str(one.interface.ip) for one in (*own, *floating)]
 
 
 def _ipv4_addresses() -> list[_Address]:
-    """The IPv4 addresses of the cards that are up."""
+    """The IPv4 addresses of the cards that are up, and those whose card is unknown."""
     found: list[_Address] = []
     if sys.platform == "linux":
         from array import array
@@ -132,12 +135,16 @@ def _ipv4_addresses() -> list[_Address]:
             table = array("B", bytes(size))
             size, _ = struct.unpack("iP", ioctl(sock, SIOCGIFCONF, struct.pack("iP", size, table.buffer_info()[0])))
             for label, value in struct.iter_unpack(IFREQ, table[:size]):
-                with contextlib.suppress(OSError):  # it has just been removed
-                    if struct.unpack_from("H", ioctl(sock, SIOCGIFFLAGS, label + value), 16)[0] & IFF_RUNNING:
-                        mask = socket.inet_ntoa(ioctl(sock, SIOCGIFNETMASK, label + value)[20:24])
-                        card = label.rstrip(b"\0").partition(b":")[0]  # eth0:1 is on eth0
-                        interface = IPv4Interface((value[4:8], mask))
-                        found.append(_Address(False, mask == "255.255.255.255", len(found), card, interface))
+                try:
+                    mask = socket.inet_ntoa(ioctl(sock, SIOCGIFNETMASK, label + value)[20:24])
+                    (flags,) = struct.unpack_from("H", ioctl(sock, SIOCGIFFLAGS, label + value), 16)
+                    card = label.rstrip(b"\0").partition(b":")[0]  # eth0:1 is on eth0
+                except OSError:  # a free-form label, such as "maas", doesn't lead to the card
+                    mask, flags, card = NO_NETWORK, IFF_RUNNING, UNKNOWN_CARD
+                if flags & IFF_RUNNING:
+                    found.append(
+                        _Address(False, mask == NO_NETWORK, len(found), card, IPv4Interface((value[4:8], mask)))
+                    )
     return found
 
 

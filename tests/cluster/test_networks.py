@@ -239,12 +239,14 @@ def test_a_registry_on_an_ipv6_host_suggests_listening_on_the_ipv6_wildcard_addr
     expect_cluster(hosts[0], check, IPV6S)
 
 
-def test_the_certificate_of_a_registry_under_systemd_covers_a_second_card_and_a_floating_address(hosts):
+def test_the_certificate_of_a_registry_under_systemd_covers_a_second_card_and_floating_and_labelled_addresses(hosts):
     hosts[0].add_card("eth1", "10.1.0.1/24")
+    hosts[0].run("ip addr add 10.2.0.1/24 dev eth0 label maas")
     hosts[0].start(without_netlink(REGISTRY)).says("-ra 10.0.0.1:8080").says("listening on")
     hosts[0].run("ip addr add 10.0.0.100/24 dev eth0")
     ask = "curl -sS --noproxy '*' --cacert ddb-data-registry/authority.pem https://{}:8080/nodes"
-    wait(lambda: all('"nodes"' in hosts[0].run(ask.format(ip), check=False) for ip in ("10.1.0.1", "10.0.0.100")))
+    ips = ("10.1.0.1", "10.2.0.1", "10.0.0.100")
+    wait(lambda: all('"nodes"' in hosts[0].run(ask.format(ip), check=False) for ip in ips))
 
 
 def test_a_node_serves_at_a_floating_address_but_does_not_advertise_it(hosts):

@@ -49,6 +49,16 @@ def test_a_floating_address_comes_last_unless_a_route_names_it(host, floating):
     assert ask(host, "own_ips('0.0.0.0')") == [ip, "10.0.0.1", "10.1.0.1"]
 
 
+@pytest.mark.parametrize("label", ["maas", "eth0maas", "unplugged:1"])
+def test_an_address_is_listed_whatever_its_label(host, label):
+    host.add_card("eth1", "10.2.0.1/24")
+    host.add_card("unplugged", "10.3.0.1/24")
+    host.run("ip link set unplugged down")
+    add(host, f"10.1.0.1/24 label {label}", f"10.4.0.1/24 label {label}")
+    assert ask(host, "own_ips('0.0.0.0')") == ["10.0.0.1", "10.2.0.1", "10.1.0.1", "10.4.0.1"]
+    assert ask(host, "own_ips('0.0.0.0', '10.1.0.2')")[0] == "10.1.0.1"
+
+
 def test_a_floating_address_is_not_preferred_for_being_older(host):
     host.run("ip addr flush dev eth0")
     add(host, "10.0.0.100/32", "10.0.0.1/24")
