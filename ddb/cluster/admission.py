@@ -27,6 +27,7 @@ from ddb.cluster.removals import REMOVED, Removals
 from ddb.errors import BadRequest, DdbError, Forbidden, ShuttingDown, Unauthorized, WrongCluster
 from ddb.net.client_connection import Responder
 from ddb.net.peers import Peers
+from ddb.net.responders import FrameResponder
 from ddb.protocol.messages import Contact
 from ddb.protocol.phrases import OTHER_NODE
 from ddb.raft import Raft
@@ -68,7 +69,7 @@ class Admission:
     def admit(self, introduction: Introduction, responder: Responder) -> None:
         """Handle the operation `peer`. If the other node is admitted, its connection carries its messages from now
         on."""
-        if type(responder) is not Responder:
+        if not isinstance(responder, FrameResponder):
             raise BadRequest("Peer connections must use the framed protocol.")
         _check_fields(introduction)
         id = introduction["id"]

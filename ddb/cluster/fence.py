@@ -29,8 +29,9 @@ from ddb.cluster import advice
 from ddb.cluster.identity import NodeIdentity
 from ddb.config import NodeSettings
 from ddb.errors import DdbError, ShuttingDown, StartupError
-from ddb.net.client_connection import Responder, attempt
+from ddb.net.client_connection import Responder
 from ddb.net.inquiry import inquire
+from ddb.net.responders import attempt
 from ddb.process.operating_system import OperatingSystem
 from ddb.raft import Raft
 from ddb.security.tls import OTHER_AUTHORITY, dial, unverified

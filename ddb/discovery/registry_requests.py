@@ -16,7 +16,8 @@ from ddb.discovery.host_names import HostNames
 from ddb.discovery.registered_node import NODES_MAX, Request, describe, short_string
 from ddb.discovery.secured_registry import SecuredRegistry
 from ddb.errors import BadRequest, ShuttingDown
-from ddb.net.client_connection import ClientConnection, Responder, attempt
+from ddb.net.client_connection import ClientConnection, Responder
+from ddb.net.responders import attempt
 from ddb.protocol.help import Help
 from ddb.protocol.operations import REGISTRY_OPERATIONS, REGISTRY_TOPICS
 from ddb.protocol.phrases import OP_MUST_BE, REFUSED_BY_REGISTRY

@@ -1,15 +1,15 @@
 """A client's connection: requests come in as frames, lines or HTTP, and replies leave in the order of the requests.
 
 The first bytes choose the dialect (dialects.py). A dialect has a parser, which cuts the input into messages, and a
-kind of *responder*, which turns a reply into bytes. If the first byte starts a TLS handshake, the socket is wrapped in
-TLS and the first decrypted bytes choose.
+kind of *responder*, which turns a reply into bytes (responders.py). If the first byte starts a TLS handshake, the
+socket is wrapped in TLS and the first decrypted bytes choose.
 
 Each request gets a responder in the queue `pending`, and the service gives it the reply, now or later. The finished
 replies at the head of the queue are sent together at the end of the loop's iteration. Instead of replying, the service
 may turn the connection into a stream (`Responder.open`), or take it over because a member has connected (`hand_over`).
 
 Invariants:
-- Only the first reply to a request counts. If the client has gone, the reply takes no memory.
+- If the client has gone, a reply takes no memory.
 - A connection that has ended schedules no more work.
 - A connection is paused while its queue is full or its client doesn't read. TCP then slows the client (backpressure).
 - A request that waits for its reply, for example while there is no leader, counts towards the server's memory limit.
@@ -20,36 +20,27 @@ Invariants:
 
 from __future__ import annotations
 
-import math
 import socket
-from collections import Counter, deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from collections import deque
+from collections.abc import Iterator
 from itertools import chain
-from typing import Any, Final, Protocol
+from typing import Any, Final, Protocol, TypeAlias
 from weakref import WeakSet
 
-from ddb.errors import BadFrame, BadRequest, DdbError, Fatal, Internal, InvariantError, Overloaded, Unauthorized
-from ddb.net import dialects, http, http_api
+from ddb.errors import BadFrame, BadRequest, DdbError, Fatal, InvariantError, Overloaded, Unauthorized
+from ddb.net import dialects, http
 from ddb.net.access import Access, HttpHosts
-from ddb.net.connection import (
-    LARGE_BYTES,
-    PEER_FRAME_BYTES_MAX,
-    Connection,
-    log_exception,
-    prepare_for_peer,
-)
+from ddb.net.connection import LARGE_BYTES, PEER_FRAME_BYTES_MAX, Connection, prepare_for_peer
 from ddb.net.dialects import Dialect
 from ddb.net.http import HttpParser
 from ddb.net.limits import Limiter
 from ddb.net.loop import Loop
-from ddb.net.streams import LAST_CHUNK, Event, Stream, as_frame, as_line, as_sse, as_sse_chunk
-from ddb.protocol import unknown_fields, words
-from ddb.protocol.help import as_text
-from ddb.protocol.operations import Action, Operation, Ordering, properties
+from ddb.net.responders import Api, BaseResponder, FrameResponder, HttpResponder, LineResponder, internal
+from ddb.net.streams import Stream
+from ddb.protocol.operations import Ordering
 from ddb.protocol.phrases import CLOSED_BY_PEER, ONLY_ENCRYPTED, UNKNOWN_AUTHORITY
 from ddb.protocol.request_size import LONG_BYTES, values_in
-from ddb.wire import FrameBuffer, LineBuffer, decode, decode_trusted, encode, failure, splice
+from ddb.wire import FrameBuffer, LineBuffer, decode, encode
 
 PLAIN_REFUSED: Final = (
     f"This server {ONLY_ENCRYPTED} and requires credentials. With ddb, pass `--credentials FILE`. With curl, use an "
@@ -62,8 +53,6 @@ INSTEAD_OF_NC: Final = (
 # Another member's first request starts with these bytes. A server admits members even when it is full.
 MEMBER: Final = b'{"op":"peer",'
 REGISTRATION: Final = b'{"op":"register",'
-TRUE: Final = ord("t")  # every successful reply starts with `{"ok":true`, so its seventh byte tells it from an error
-BRACE: Final = ord("{")
 
 TLS_HANDSHAKE: Final = 0x16  # the first byte that a TLS client sends
 HELLO_HEAD_BYTES: Final = 9  # the TLS record header (5 bytes), and the ClientHello's type and length (4)
@@ -83,23 +72,12 @@ UNCOUNTED_BYTES: Final = 16 << 10
 
 Parser = FrameBuffer | LineBuffer | HttpParser
 
-Tally = Counter[str]
-"""Counts the replies to one operation: failures by error code, and successes under ""."""
-
-_IGNORED: Final = Tally()
-"""A dummy tally for replies to requests that name no known operation. Nobody reads it."""
+Responder: TypeAlias = BaseResponder["ClientConnection"]
+"""The responder that a service gets, in any dialect."""
 
 
-class Service(Protocol):
+class Service(Api, Protocol):
     """The application behind a server."""
-
-    @property
-    def routes(self) -> http_api.Routes:
-        """The HTTP paths of this service."""
-
-    @property
-    def operations(self) -> Mapping[str, Operation]:
-        """The operations of this service, which a client may also ask for in words."""
 
     def request(self, request: dict[str, Any], responder: Responder) -> None:
         """Handle `request`, and give `responder` the reply, now or later. A DdbError raised here becomes the reply."""
@@ -187,7 +165,7 @@ class ClientConnection(Connection):
         self._finishing = False  # the connection takes no more requests, and closes after the last reply
 
         # Output
-        self._make_responder: type[Responder] = Responder
+        self._make_responder: type[Responder] = FrameResponder
         self.pending: deque[Responder] = deque()
         self.stream: Stream | None = None  # set by `Responder.open`
         self.has_heartbeats = False
@@ -278,7 +256,7 @@ class ClientConnection(Connection):
         limit = self.limits.frame_bytes_max
         if dialect is Dialect.FRAMES:
             self.parser = FrameBuffer(limit)
-            self._make_responder = Responder
+            self._make_responder = FrameResponder
         elif dialect is Dialect.LINES:
             self.parser = LineBuffer(limit)
             self._make_responder = LineResponder
@@ -360,7 +338,7 @@ class ClientConnection(Connection):
                 responder = make_responder(self)
                 pending.append(responder)
                 try:
-                    content = decode(message) if make_responder is Responder else responder.translate(message)
+                    content = decode(message) if make_responder is FrameResponder else responder.translate(message)
                     if content is not None:
                         if "id" in content:
                             id = encode(content["id"])
@@ -457,7 +435,7 @@ class ClientConnection(Connection):
         """Send `data`, which is not a reply, after the replies to all earlier requests."""
         self._collect()
         if self.pending:
-            placeholder = Responder(self)
+            placeholder = FrameResponder(self)
             placeholder.out = data
             self.pending.append(placeholder)
             self.replied(len(data))
@@ -679,220 +657,3 @@ def _piecewise(parser: Parser, data: bytes, size: int) -> Iterator[Any]:
             start = stop
 
     return chain.from_iterable(parser.feed(piece) or [None] for piece in pieces())
-
-
-# --- responders ---------------------------------------------------------------------------------------------------
-
-
-class Responder:
-    """Answers one request with a frame."""
-
-    __slots__ = ("added", "begin_by", "connection", "out", "reply_by", "reply_by_max", "request_bytes", "tally")
-    encoding = staticmethod(as_frame)
-
-    def __init__(self, connection: ClientConnection) -> None:
-        self.connection = connection
-        self.added: bytes | None = None  # the encoded fields that are added to the reply: `id` and `ignored`
-        self.out: bytes | None = None  # the reply as it is sent; None while the request is unanswered
-        self.begin_by = math.inf  # a write must not begin after this time, which comes from the field `deadline`
-        # The request must be answered by this time, if only with an error. It comes from the field `timeout`.
-        self.reply_by = connection.arrived_at
-        # A leader may extend `self.reply_by` up to this time (heartbeats.py). It comes from the field `timeout_max`.
-        self.reply_by_max = 0.0
-        self.request_bytes = 0  # the memory of the request while it waits for its reply
-        self.tally = _IGNORED  # counts the reply; the service replaces it with the operation's own tally
-
-    @property
-    def done(self) -> bool:
-        return self.out is not None
-
-    @property
-    def is_writable(self) -> bool:
-        """Whether a reply of any size may be given now. If not, a read waits until the client has received more of its
-        earlier replies."""
-        return self.connection.takes_more
-
-    def translate(self, message: Any) -> dict[str, Any] | None:
-        """The request in `message`. Returns None if the service has nothing to do, because it is answered already."""
-        return decode(message)
-
-    def report_ignored(self, names: Sequence[str], operation: Operation) -> None:
-        """Let the reply say that `operation` has ignored the fields `names`."""
-        if names:
-            report = unknown_fields.report(names, operation)
-            self.added = report if self.added is None else b"%b,%b" % (self.added, report)
-
-    def reply_with_help(self, fields: dict[str, Any]) -> None:
-        """Answer a `help` with these fields."""
-        self.reply(encode({"ok": True, **fields}))
-
-    def reply(self, body: bytes) -> None:
-        """Answer with the encoded JSON object `body`."""
-        if self.out is None:
-            # `_counted` and `_finish` are inlined for the common case.
-            if body[6] == TRUE and self.added is None:
-                self.tally[""] += 1
-            else:
-                body = self._counted(body)
-            out = b"%d\n%b\n" % (len(body), body)
-            self.out = out
-            self.connection.replied(len(out))
-
-    def _counted(self, body: bytes) -> bytes:
-        """Count the reply `body` for the metrics, and return it with the `added` fields."""
-        self.tally["" if body[6] == TRUE else decode_trusted(body)["error"]] += 1
-        return body if self.added is None else splice(body, self.added)
-
-    def _finish(self, out: bytes) -> None:
-        self.out = out
-        self.connection.replied(len(out))
-
-    def fail(self, error: DdbError) -> None:
-        self.reply(failure(error))
-
-    def open(self, body: bytes, rev: int | None, kind: bytes = b"watch") -> Stream:
-        """Answer with `body`, and turn the connection into a stream of events.
-
-        Only HTTP uses `kind` and `rev`. It sends `body` as an event of that kind with the id `rev`, so that a browser
-        that reconnects resumes its watch after that revision.
-        """
-        stream = Stream(self.connection, self.encoding)
-        self.connection.stream = stream
-        self.reply(body)
-        return stream
-
-
-class LineResponder(Responder):
-    """Answers one line of JSON or of words with a line of JSON."""
-
-    __slots__ = ("_is_words",)
-    encoding = staticmethod(as_line)
-
-    def translate(self, message: bytes) -> dict[str, Any]:
-        self._is_words = False
-        if message[0] == BRACE:
-            return decode(message)
-        connection = self.connection
-        if dialects.is_other_protocol(message):
-            connection.finish()
-            raise BadRequest(dialects.OTHER_PROTOCOL)
-        if not dialects.is_words(message):
-            return decode(message)
-        self._is_words = True
-        operations = connection.service.operations
-        request = words.parse(message, operations)
-        # The input has ended, so this is a last line without a line feed. Unlike JSON, words that were cut off can
-        # still be a request: `del user/12` would become `del user/1`.
-        if connection.ended and request["op"] in operations and operations[request["op"]].action is not Action.QUERY:
-            raise BadRequest("The line may have been cut off, so nothing was done. End each request with a line feed.")
-        return request
-
-    def reply_with_help(self, fields: dict[str, Any]) -> None:
-        if self._is_words:  # a person has asked, who could not read one long line of JSON
-            self.tally[""] += 1
-            self._finish(as_text(fields).encode())
-        else:
-            super().reply_with_help(fields)
-
-    def reply(self, body: bytes) -> None:
-        if self.out is None:
-            self._finish(self._counted(body) + b"\n")
-
-
-class HttpResponder(Responder):
-    """Answers one HTTP request."""
-
-    __slots__ = ("_ignored", "_operation", "message", "show")
-
-    def __init__(self, connection: ClientConnection) -> None:
-        super().__init__(connection)
-        self.message: http.Request | None = None
-        self.show: Callable[[bytes], http.Response] | None = None  # turns the reply into the response
-        self._ignored: Sequence[str] = ()  # the ignored parameters, and the ignored fields in the body of `POST /rpc`
-
-    @property
-    def token(self) -> str | None:
-        return None if self.message is None else self.message.token
-
-    def translate(self, message: http.Request | bytes) -> dict[str, Any] | None:
-        """Translate an HTTP request into a request of ddb's own protocol. Returns None if the service has nothing to
-        do, because the response was already given here."""
-        if isinstance(message, bytes):  # the parser asks for the interim response "100 Continue"
-            self._finish(message)
-            return None
-        self.message = message
-        if not message.keep_alive:
-            self.connection.finish()
-        hosts = self.connection.hosts
-        answer = http_api.translate(self.connection.service.routes, message, (*hosts.writers, *hosts.pages))
-        if isinstance(answer, http.Response):
-            self._respond(answer)
-            return None
-        self.show = answer.show
-        if message.query or message.method != "GET":
-            operation = properties(answer.request.get("op"))
-            self.report_ignored(http_api.check_unused(answer, operation), operation)
-        return answer.request
-
-    def report_ignored(self, names: Sequence[str], operation: Operation) -> None:
-        if names:
-            self._ignored = unknown_fields.shortened([*self._ignored, *names])
-            self._operation = operation
-
-    def reply(self, body: bytes) -> None:
-        if self.out is None:
-            body = self._counted(body)
-            if self._ignored:
-                body = splice(body, unknown_fields.report(self._ignored, self._operation))
-            assert self.show is not None
-            try:
-                response = self.show(body)
-            except Exception:
-                response = http_api.refusal(internal())
-            self._respond(response)
-
-    def fail(self, error: DdbError) -> None:
-        if self.show is None:  # the request could not be translated
-            self._respond(http_api.refusal(error))
-        else:
-            self.reply(failure(error))
-
-    def open(self, body: bytes, rev: int | None, kind: bytes = b"watch") -> Stream:
-        assert self.message is not None
-        encoding, ending = (as_sse_chunk, LAST_CHUNK) if self.message.minor else (as_sse, b"")
-        stream = Stream(self.connection, encoding, ending)
-        self.connection.stream = stream
-        if self.out is None:
-            self.tally[""] += 1
-            # Without X-Accel-Buffering, an nginx proxy would hold the events back in its buffer.
-            headers = (("Cache-Control", "no-store"), ("X-Accel-Buffering", "no"))
-            head = http.Response(200, None, http.EVENTS_TYPE, headers)
-            self._respond(head, Event(kind, body, rev).encoded(encoding, last=True))
-        return stream
-
-    def _respond(self, response: http.Response, more: bytes = b"") -> None:
-        if self.out is None:
-            origin = "" if self.message is None else self.message.headers.get("origin", "")
-            if http_api.host_of(origin) in self.connection.hosts.pages:  # let that page read the response (CORS)
-                response = replace(response, headers=(*response.headers, *http_api.readable_by(origin)))
-            if self._ignored:  # the body may be a bare value or empty, so a header names them too
-                response = replace(response, headers=(*response.headers, http_api.ignored_header(self._ignored)))
-            self._finish(http.render(response, self.message) + more)
-
-
-def attempt(work: Callable[[], object], waiter: Responder) -> None:
-    """Call `work`, and fail the request of `waiter` if it raises. Errors that must end the process are raised again."""
-    try:
-        work()
-    except DdbError as error:
-        waiter.fail(error)
-    except (InvariantError, Fatal):
-        raise
-    except Exception:
-        waiter.fail(internal())
-
-
-def internal() -> Internal:
-    """Log the exception that is being handled. Returns the error for the client."""
-    reference = log_exception("a request failed")
-    return Internal(f"Internal error. For details, search the server's log for reference {reference}.")

@@ -12,8 +12,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from ddb.net.client_connection import ClientConnection, LineResponder, Responder
+from ddb.net.client_connection import ClientConnection, Responder
 from ddb.net.loop import Loop
+from ddb.net.responders import HttpResponder
 from ddb.net.streams import Event
 from ddb.protocol.operations import HEARTBEAT
 
@@ -34,7 +35,7 @@ class Heartbeats:
     def add(self, responder: Responder) -> bool:
         """Send heartbeats on the connection of `responder` from now on. Returns False for an HTTP connection, which
         can't carry them."""
-        if type(responder) not in (Responder, LineResponder):
+        if isinstance(responder, HttpResponder):
             return False
         responder.connection.has_heartbeats = True
         self._encoded[responder.connection] = Event(b"heartbeat", HEARTBEAT, None).encoded(responder.encoding, True)

@@ -11,7 +11,8 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from ddb.net.client_connection import ClientConnection, Responder, attempt
+from ddb.net.client_connection import ClientConnection, Responder
+from ddb.net.responders import attempt
 from ddb.protocol.operations import Ordering
 
 Begin = Callable[..., None]

@@ -1,6 +1,6 @@
 """How a read or a write delivers its reply: to a `Waiter`.
 
-For a client's request, the waiter is a `Responder` (net/client_connection.py). Code inside the node that wants a
+For a client's request, the waiter is a responder (net/responders.py). Code inside the node that wants a
 callback instead uses a `Continuation`.
 """
 

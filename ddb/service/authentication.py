@@ -27,8 +27,9 @@ from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.removals import Removals
 from ddb.errors import BadRequest, NoLeader, Unauthorized
-from ddb.net.client_connection import PLAIN_REFUSED, HttpResponder, Responder, attempt
+from ddb.net.client_connection import PLAIN_REFUSED, Responder
 from ddb.net.request_order import Begin, RequestOrder
+from ddb.net.responders import HttpResponder, attempt
 from ddb.protocol.grammar import Command, unwrapped
 from ddb.protocol.operations import OPERATIONS, Action, Operation, Who
 from ddb.protocol.phrases import WAITS_TO_JOIN

@@ -20,10 +20,11 @@ from ddb.cluster.identity import NodeIdentity
 from ddb.engine.engine import Engine
 from ddb.errors import BadRequest, DdbError, NoLeader, NotLeader, Overloaded, ShuttingDown
 from ddb.net.calls import Calls
-from ddb.net.client_connection import Responder, Tally
+from ddb.net.client_connection import Responder
 from ddb.net.heartbeats import Heartbeats
 from ddb.net.http_api import node_routes
 from ddb.net.request_order import Begin, RequestOrder
+from ddb.net.responders import Tally
 from ddb.net.server import Server
 from ddb.process.operating_system import OperatingSystem
 from ddb.protocol.grammar import LEVELS

@@ -15,8 +15,9 @@ from ddb import wire
 from ddb.activity.activity import Work
 from ddb.cluster.identity import NodeIdentity
 from ddb.engine.engine import Engine
-from ddb.net.client_connection import Responder, Tally
+from ddb.net.client_connection import Responder
 from ddb.net.loop import Loop
+from ddb.net.responders import Tally
 from ddb.net.server import Server
 from ddb.protocol.waiter import Continuation
 from ddb.service.status import Status

@@ -8,9 +8,10 @@ from typing import Any
 
 from ddb import wire
 from ddb.errors import BY_CODE, BadRequest, DdbError, Forbidden, Internal
-from ddb.net.client_connection import Responder, attempt
+from ddb.net.client_connection import Responder
 from ddb.net.http_api import ANY_REV
 from ddb.net.loop import Loop
+from ddb.net.responders import attempt
 from ddb.protocol.grammar import LEVELS, QUEUE_REPAIR_LEVEL, Command, level_of, unwrapped
 from ddb.protocol.waiter import Waiter
 from ddb.raft import Raft

@@ -6,8 +6,8 @@ from unittest import mock
 
 import pytest
 
-from ddb.net.client_connection import Responder
 from ddb.net.heartbeats import Heartbeats
+from ddb.net.responders import FrameResponder
 
 
 @pytest.mark.parametrize(
@@ -19,7 +19,7 @@ def test_only_an_active_leader_extends_request_deadlines_and_only_up_to_the_maxi
     reply_by_max: float, leads_until_s: float, paused_s: float, ends_s: float
 ) -> None:
     connection = mock.Mock(closed=False, stream=None)
-    responder, heartbeats = Responder(connection), Heartbeats(mock.Mock(unserved=set))
+    responder, heartbeats = FrameResponder(connection), Heartbeats(mock.Mock(unserved=set))
     responder.reply_by, responder.reply_by_max = 0.9, reply_by_max
     connection.pending = [responder]
     heartbeats.add(responder)
