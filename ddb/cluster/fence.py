@@ -1,14 +1,14 @@
 """A node on restored or recovered data must not pose as a member of a cluster that still works.
 
 Say A and B are running, and somebody "repairs" C from a backup. C is now a cluster of its own, but clients still know
-its address. They would read old values there, and acquire locks that others hold. So until its new cluster is
+C's address. They would read old values there, and acquire locks that others hold. So until C's new cluster is
 established, C asks the old members every second whether they have a leader.
 
 Invariants:
 - Network clients wait until each old member has answered or timed out once. The Unix socket always works.
-- Once the node finds itself at a member's address in a working cluster, it refuses network clients there. That doesn't
-  end with an outage of that cluster, a restart or a damaged file, but only when the registry accepts the node although
-  it reports the fence (discovery/switching.py).
+- A node that finds itself at a member's address in a working cluster is *fenced*: it refuses network clients there.
+  The fence survives an outage of the working cluster, a restart and a damaged file. It lifts only when the registry
+  accepts a registration in which the node says that it is fenced (discovery/switching.py).
 - After CONSENT_AFTER_S beside a working cluster, at any address, the node stops asking the registry to switch.
 - A cluster works only if a majority confirms its leader, so a straggler can't block a recovery.
 """
@@ -53,7 +53,7 @@ class Origin:
 
     cluster: str | None
     former: str | None = None  # the cluster from which the data came
-    members: list[str] = field(default_factory=list)  # the addresses of its members at that time
+    members: list[str] = field(default_factory=list)  # the addresses of the former cluster's members
     fenced: list[str] = field(default_factory=list)  # the addresses at which this node refuses clients
     beside_s: float = 0.0  # how long this node has run beside a working cluster, in total
 
@@ -61,15 +61,18 @@ class Origin:
 class State(enum.Enum):
     """How a restored node treats network clients."""
 
-    CHECKING = "checking"  # they wait for the old members' first replies
-    OPEN = "open"  # they are served, but the node keeps watching
-    CLOSED = "closed"  # they are refused
+    CHECKING = "checking"  # clients wait for the old members' first replies
+    OPEN = "open"  # clients are served, but the node keeps watching
+    CLOSED = "closed"  # clients are refused
     DONE = "done"  # the new cluster is established, or the node was never restored
 
 
 def decide_fence(is_fenced: bool, has_asked_all: bool, is_accepted: bool, is_alone_in_place: bool) -> State:
-    """Decide on the state of a restored node. It `is_fenced` if it was found at a member's address in a working
-    cluster, and `is_alone_in_place` if it is at an old member's address and no other node has joined it."""
+    """Decide on the state of a restored node.
+
+    `is_fenced` means that the node was found at a member's address in a working cluster. `is_alone_in_place` means that
+    the node is at an old member's address, and is still the only member of its new cluster.
+    """
     if is_fenced:
         return State.CLOSED
     if not has_asked_all:
@@ -79,8 +82,8 @@ def decide_fence(is_fenced: bool, has_asked_all: bool, is_accepted: bool, is_alo
 
 
 class Fence:
-    """Guards a restored node. `is_registered()` says whether the registry accepts it, and `disconnect()` closes the
-    connections of its network clients."""
+    """Guards a restored node. `is_registered()` says whether the registry accepts the node, and `disconnect()` closes
+    the connections of the node's network clients."""
 
     def __init__(
         self,
@@ -91,7 +94,7 @@ class Fence:
         is_registered: Callable[[], bool],
         disconnect: Callable[[], None],
     ) -> None:
-        self.is_active = False  # whether requests must pass `admits`; an attribute, because every request reads it
+        self.is_active = False  # whether requests must pass `admits`; not a property, for speed
         self._state = State.DONE
         self._identity = identity
         self._raft = raft
@@ -104,7 +107,7 @@ class Fence:
         self._registry = wire.format_address(*settings.registry) if settings.registry else ""
         self._origin = Origin(None)
         self._is_origin_lost = False  # the node may have been fenced at any address
-        self._replies: dict[str, Reply] = {}  # by address: the latest reply, which is empty if none came
+        self._replies: dict[str, Reply] = {}  # by address: the latest reply, or {} after a failure
         self._ready: dict[str, bool] = {}  # by address: whether a majority confirmed that node's leader
         self._asking: set[str] = set()
         self._aliases: set[str] = set()  # the addresses at which this node has reached itself
@@ -112,7 +115,7 @@ class Fence:
         self._log_once = LogOnce()
 
     def start(self) -> None:
-        """Begin to watch, if this node was restored. Call this while the log still has the old configuration."""
+        """If this node was restored, start asking the old members. Call this while the log still lists them."""
         cluster = self._identity.cluster_id
         former = self._identity.data.identity.former
         config = self._raft.config
@@ -143,7 +146,8 @@ class Fence:
             raise StartupError(f"Could not read {self._path}: {error.strerror}.") from error
 
     def on_accepted(self, request: Reply) -> None:
-        """The registry has just decided to accept `request`. If that reported the fence, start afresh without it."""
+        """Handle the registry's acceptance of the registration `request`. If the request said that this node is fenced,
+        lift the fence, and ask the old members again."""
         if request["holds"]["fenced"]:
             self._save(replace(self._origin, fenced=[]))
             self._is_origin_lost = False
@@ -156,7 +160,7 @@ class Fence:
         return self.is_active and self._origin.beside_s >= CONSENT_AFTER_S
 
     def admits(self, request: Reply, responder: Responder, retry: Callable[[Reply, Responder], None]) -> bool:
-        """Whether to handle `request` now. If not, it goes to `retry` later. Raises ShuttingDown to refuse it."""
+        """Whether to handle `request` now. A postponed request goes to `retry`; a refused one raises ShuttingDown."""
         match request.get("id"):
             case [self._identity.id, str(address)] if address in self._asking:
                 self._aliases.add(address)
@@ -195,12 +199,12 @@ class Fence:
         return {self._identity.address, *self._aliases}
 
     def _listed(self) -> set[str]:
-        """The addresses in the registry's list, if it serves another cluster."""
+        """The addresses that the registry lists, if the registry serves a cluster other than this node's."""
         reply = self._replies.get(self._registry, {})
         return set() if reply.get("cluster") == self._origin.cluster else _addresses(reply.get("nodes"))
 
     def _working(self) -> list[Reply]:
-        """The statuses of the nodes that have a leader, in the former cluster or in the registry's."""
+        """The statuses of the nodes that have a leader, in the former cluster or in the registry's cluster."""
         clusters = self._origin.former, self._replies.get(self._registry, {}).get("cluster")
         ready = [status for address, status in self._replies.items() if self._ready[address]]
         return [one for one in ready if one.get("cluster") in set(clusters) - {None, self._origin.cluster}]
@@ -221,7 +225,7 @@ class Fence:
     def _tick(self) -> None:
         if not self.is_active:
             return
-        # If the registry lists nodes and none of them answers, they may well be working behind a firewall.
+        # If the registry lists nodes and none answers, those nodes may still be working behind a firewall.
         is_unknown = self._listed() and not any(map(self._replies.get, self._listed()))
         if (self._working() or is_unknown) and not self.needs_consent:
             self._save(replace(self._origin, beside_s=self._origin.beside_s + ASK_EVERY_S))
@@ -243,7 +247,7 @@ class Fence:
             self._learn(address, reply, bool(ready))
             return
 
-        # This node's certificate is from a new registry. The old member won't show its status, but `ready` is public.
+        # This node's certificate is from a new registry. So the old member refuses `status`, but answers `ready`.
         def on_ready(_: str, ready: Reply) -> None:
             self._learn(address, {"cluster": self._origin.former}, bool(ready))
 

@@ -4,14 +4,14 @@ A node that was moved and a node that was copied look the same: both bring a mem
 a copy of C, and a partition leaves A with C, and B with C'. If B accepted C', each side would be a majority.
 
 So the voters first *release* the member: each records C' as the latest incarnation, and refuses C from then on
-(incarnations.py). C' counts only once so many have done that that C can never be part of a majority again.
+(incarnations.py). C' is admitted only after so many voters have released C that C can never reach a majority again.
 
 Invariants:
-- While one incarnation is connected, or answers at the member's address, every other is refused.
-- A voter releases a member only if it is not needed for a majority: the others have a leader, or all are present.
-- C' may lack writes that C acknowledged, but a voter that released C has them. So a node admits C' only if one of the
-  two has a log as recent as those voters had. Otherwise, they could elect a leader that lacks those writes.
-- Only the operator can overrule that, with --accept-new-address.
+- While one incarnation is connected, or answers at the member's address, all other incarnations are refused.
+- A voter releases a member only if the other voters don't need that member: they have a leader, or all are present.
+- C' may lack writes that C acknowledged, but a voter that released C has them. So B admits C' only if B or C' has a log
+  as recent as the releasing voters had. Otherwise, B and C' could elect a leader that lacks those writes.
+- Only the operator can admit C' without the releases or a recent log, with --accept-new-address.
 """
 
 from __future__ import annotations
@@ -40,24 +40,24 @@ class Move(enum.Enum):
 
     ADMIT = "admit"
     COPY = "copy"  # another incarnation is running
-    ASK = "ask"  # refuse it until it is clear who answers at the member's address
-    WAIT = "wait"  # it has moved, but the previous incarnation may still be needed
+    ASK = "ask"  # refuse the new incarnation until this node knows who answers at the member's address
+    WAIT = "wait"  # the member has moved, but the previous incarnation may still be needed
     RELEASE = "release"  # refuse the previous incarnation from now on, and wait for more voters to do so
 
 
 @dataclass(frozen=True, slots=True)
 class Arrival:
-    """The facts about an incarnation that this process has not admitted before."""
+    """The facts about an incarnation that this process has not admitted before, called the *newcomer* here."""
 
-    has_same_address: bool  # it advertises the address at which the member was last seen
-    has_same_source: bool  # it also connects from the same IP address, and listens on the advertised port
-    is_automatic: bool  # it can be reached at its source, even if its address fails (net/routes.py)
-    is_other_connected: bool
+    has_same_address: bool  # the newcomer advertises the address at which the member was last seen
+    has_same_source: bool  # the newcomer also connects from the same IP address, and listens on the advertised port
+    is_automatic: bool  # the newcomer's source IP address works if its advertised address fails (net/routes.py)
+    is_other_connected: bool  # another incarnation of the member is connected to this node
     answer: str | None  # who answers at the member's address: "itself", "other", "nobody", or None if unknown
-    is_vouched_for: bool  # another voter or a leader has admitted it, or the operator has consented
-    is_releasable: bool  # the others have a leader, or every voter is present
+    is_vouched_for: bool  # another voter or a leader has admitted the newcomer, or the operator has consented
+    is_releasable: bool  # the other voters have a leader, or every voter is present
     is_released: bool  # enough voters have released the member
-    is_up_to_date: bool  # its log or this node's is as recent as the logs of those voters
+    is_up_to_date: bool  # the newcomer's log or this node's is as recent as the logs of the releasing voters
 
 
 def decide_move(arrival: Arrival) -> Move:
@@ -69,12 +69,12 @@ def decide_move(arrival: Arrival) -> Move:
     if arrival.answer is None:
         return Move.ASK
     if arrival.answer == "itself":
-        # Only one process can listen at an address. If a connection is left, its host has lost power.
+        # Only one process can listen at an address. Any older connection is left over from a power failure.
         return Move.ADMIT
     if arrival.answer == "other" or arrival.is_other_connected:
         return Move.COPY
     if arrival.has_same_address and not arrival.is_automatic:
-        return Move.ASK  # nobody could send to it: a clone has kept its original's --advertise
+        return Move.ASK  # nobody could reach the newcomer, as when a clone keeps its original's --advertise
     if arrival.is_vouched_for and arrival.is_up_to_date:
         return Move.ADMIT
     if not arrival.is_releasable:
@@ -107,10 +107,12 @@ class Moves:
         self._now = peers.loop.now
         self._admitted: dict[str, str] = {}  # by member: the incarnation that this process last admitted
         self._asking: set[str] = set()
-        self._answers: dict[str, tuple[str, float]] = {}  # by member: the incarnation at its address, or "", and when
-        self._waiting: dict[str, tuple[str, float, float]] = {}  # by member: its new address, since and until when
-        self._heard_at: dict[str, float] = {}  # by member: when it last introduced itself, even if it was refused
-        self._releases: dict[str, list[int]] = {}  # by voter that has released this node: the end of its log
+        # By member: the incarnation that answered at the member's address ("" if none did), and the time of the answer.
+        self._answers: dict[str, tuple[str, float]] = {}
+        # By member: the new address, the time of the first refusal, and the time when this entry expires.
+        self._waiting: dict[str, tuple[str, float, float]] = {}
+        self._heard_at: dict[str, float] = {}  # by member: the time of the last introduction, even a refused one
+        self._releases: dict[str, list[int]] = {}  # by voter that has released this node: that voter's log end
 
     @property
     def _log_end(self) -> list[int]:
@@ -124,8 +126,8 @@ class Moves:
             self._releases.pop(id, None)
 
     def introduction(self, to: str, has_taken_part: bool) -> dict[str, Any]:
-        """The fields that tell the node `to` about a move of this one, which `has_taken_part` if it has had a leader
-        since it started."""
+        """The fields that tell the node `to` whether this node has moved. `has_taken_part` means that this node has
+        had a leader since it started."""
         config = self._raft.config
         welcomed_by = set(filter(self._peers.is_welcomed_by, self._peers.contacts))
         needed = max(self._releases.values(), default=[])
@@ -136,7 +138,8 @@ class Moves:
             "vouched": is_admitted or self._settings.accept_new_address,
             "released_by": sorted(welcomed_by.union(self._releases)),
             "lacks": needed if needed > self._log_end and not self._settings.accept_new_address else [],
-            # This warns off a node without data. But if that is a voter, it is a founder, and has to be sent the log.
+            # A node without data refuses a member that has moved. But a voter without data is a founder that still
+            # needs the log, so don't tell voters.
             "moved": has_moved and len(config.voters) > 1 and to not in config.voters,
             "forwarded": self._settings.port not in (0, wire.parse_address(self._identity.address)[1]),
         }
@@ -150,7 +153,7 @@ class Moves:
         is_other_connected = connected is not None and _start(connected) != start
         is_vouched_for = introduction.get("vouched") is True
         if address is None:
-            # A node that is still joining knows no addresses. It must not side with a copy, because it may vote later.
+            # A node that is still joining knows no addresses. It may vote later, so it must not admit a copy.
             is_doubtful = introduction.get("moved") is True and not is_vouched_for and not self._raft.config.members
             return Move.WAIT if is_doubtful else Move.ADMIT
         self._heard_at[id] = self._now()
@@ -158,7 +161,7 @@ class Moves:
             return Move.ADMIT  # the same process has reconnected
         member = self._raft.config.member(id)
         if connected is None and member is not None and member.address == introduction["address"]:
-            address = member.address  # a leader may have admitted it there while this node was away
+            address = member.address  # a leader may have admitted the member there while this node was away
         has_same_address = introduction["address"] == address
         has_same_source = source in (wire.parse_address(address)[0], self._saved.sources.get(id, ""))
         if "released_by" not in introduction:  # before 5.8.0, a node can't collect releases
@@ -210,7 +213,7 @@ class Moves:
             inquire(self._peers.loop, address, events.encryption(id, ""), [probe], on_reply, self._peers.bind_host)
 
     def enforce(self, move: Move, introduction: dict[str, Any]) -> None:
-        """Raise ShuttingDown, so that the other node tries again, unless the decision is to admit it."""
+        """Unless `move` is ADMIT, raise ShuttingDown, so that the other node tries again."""
         id = introduction["id"]
         if move is Move.ADMIT:
             return
@@ -253,7 +256,7 @@ class Moves:
 
 
 def _position(value: Any) -> list[int]:
-    """`value` if it is the term and index of a log entry. Otherwise [], which precedes them all."""
+    """`value` if it is the term and index of a log entry. Otherwise [], which sorts before every position."""
     return value if type(value) is list and all(type(part) is int for part in value) else []
 
 

@@ -1,10 +1,10 @@
 """Dividing limited space among the versions of keys, so that a flood under `user/` does not displace `config/`.
 
-The keys form a tree. Each of its nodes divides its share equally among its branches, and a branch that needs less
-leaves the rest to the others (max-min fairness).
+The keys form a tree. Each node of the tree divides its share of the space equally among its branches. A branch that
+needs less leaves the rest to its siblings (max-min fairness).
 
-For each part of a key between slashes, the tree branches first by the part's length, and then letter by letter. By
-letters alone, random ids would claim a share for each first letter, and leave little for `config/`.
+For each part of a key between slashes, the tree branches first by the part's length, and then letter by letter. If the
+tree branched by letters alone, random ids would claim a share for each first letter, and leave little for `config/`.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ from itertools import accumulate
 from operator import itemgetter
 from typing import Final
 
-SHARES: Final = 128  # a share that is smaller than this fraction of the whole is not divided further
+SHARES: Final = 128  # a share of at most 1/SHARES of the whole space is not divided further
 
 
 def fitting(keys: Sequence[str], sizes: Sequence[int], bytes_max: int, *, drops_crowds: bool) -> list[int]:
     """Choose the versions that fit into `bytes_max`, and return their positions in `keys` and `sizes`, oldest first.
 
-    A branch that exceeds its share keeps its newest versions. With `drops_crowds`, one with several keys keeps none.
+    A branch that exceeds its share keeps only the newest versions that fit. With `drops_crowds`, such a branch keeps no
+    versions at all, unless the branch is a single key.
     """
     if sum(sizes) <= bytes_max:
         return list(range(len(keys)))
@@ -30,7 +31,7 @@ def fitting(keys: Sequence[str], sizes: Sequence[int], bytes_max: int, *, drops_
     paths = list(map(paths.__getitem__, positions))
     totals = [0, *accumulate(map(sizes.__getitem__, positions))]
     chosen: list[int] = []
-    left = 0  # carried from branch to branch, because a large version may not fit into any single share
+    left = 0  # unused bytes pass to the next branch, because a large version may not fit into any single share
     for first, end, share in _shares(paths, totals, bytes_max):
         if totals[end] - totals[first] <= share:
             chosen += positions[first:end]
@@ -45,7 +46,8 @@ def fitting(keys: Sequence[str], sizes: Sequence[int], bytes_max: int, *, drops_
 
 
 def _shares(paths: Sequence[str], totals: Sequence[int], bytes_max: int) -> Iterator[tuple[int, int, int]]:
-    """Yield ranges `(first, end, share)` that cover the sorted `paths`. `totals[i]` is the size before `i`."""
+    """Yield ranges `(first, end, share)` that cover the sorted `paths`. `totals[i]` is the total size of the
+    versions before position `i`."""
     nodes = [(0, len(paths), bytes_max, 0)]  # a stack, because keys may be longer than the recursion limit
     while nodes:
         first, end, share, length = nodes.pop()

@@ -1,12 +1,13 @@
 """Versions: the latest changes of each key, kept for people after the history has moved on.
 
-A version is a record of the history (state/history.py). New ones wait in memory until a checkpoint adds them to the
-snapshot file (sqlite_versions.py). After a crash, replaying the log brings them back.
+A version is a record of the history (state/history.py). New versions wait in memory until a checkpoint adds them to
+the snapshot file (sqlite_versions.py). After a crash, replaying the log restores the versions that were in memory.
 
-Unlike the history, the versions have gaps, and may differ between members. So only `history` requests that ask for
-them get them; watches and reads at a past revision never do.
+Unlike the history, the versions have gaps, and may differ between members. So only a `history` request with
+`versions` returns them. Watches and reads at a past revision never use versions.
 
-Invariant: memory has only versions after the last checkpoint, so a read that cuts the file there sees none twice.
+Invariant: memory has only the versions after the last checkpoint's revision. A read takes versions from the file only
+up to that revision, so it sees no version twice.
 """
 
 from __future__ import annotations
@@ -32,12 +33,14 @@ from ddb.storage.sqlite_versions import VERSION_BYTES, VERSIONS_MAX, Update, siz
 
 log = logging.getLogger(__name__)
 
-# One checkpoint adds at most this much. Memory is thinned to that size whenever twice as much has arrived.
+# One checkpoint adds at most this many bytes of versions. Whenever twice as many have arrived, the versions in memory
+# are *thinned*: some are dropped, until the rest fit into this size.
 ADDED_BYTES_MAX: Final = 8 << 20
 FREE_SPACE_PART: Final = 16  # versions take at most 1/16 of the disk's free space, but may always take BYTES_MIN
 BYTES_MIN: Final = 64 << 10
 OVERDUE_MS: Final = 3600_000  # a version that expired this long ago makes a checkpoint due
-# A *flood* is a set of keys that differ only in their ids, if thinning drops FLOOD_KEYS of them from a sample.
+# A *flood* is many keys that differ only in their ids, such as user/17 and user/18. Such keys count as a flood if
+# thinning drops FLOOD_KEYS of them from a sample. Their changes are then ignored for FLOOD_MS.
 ID: Final = "(?>[0-9a-f-]{16,}|[0-9]+)"
 SAMPLED_EVERY: Final = 100
 FLOOD_KEYS: Final = 20
@@ -48,19 +51,19 @@ _rev = itemgetter(RECORD_REV)
 
 
 class Versions:
-    """The versions in `file`, and the newer ones in memory. `wall_ms` reads the time of day."""
+    """The versions in `file`, and the newer versions in memory. `wall_ms` reads the time of day."""
 
     def __init__(self, file: SnapshotFile) -> None:
         self.policy = CheckpointPolicy()
         self.wall_ms: Callable[[], int] = lambda: 0
         self._file = file
         self._new: list[Record] = []  # each key's versions are in order
-        self._added_bytes = 0  # since `_new` was last thinned
+        self._added_bytes = 0  # the size of the versions added since `_new` was last thinned
         self._is_flood: Callable[[str], object] | None = None
         self._flood_at_ms = 0
 
     def take(self, page: Page, leased: Container[str]) -> None:
-        """Keep the changes in `page` to permanent values. `leased` has the keys with a lease."""
+        """Keep those changes in `page` that write or delete a permanent value. `leased` has the keys with a lease."""
         records = page.records
         if self._is_flood is not None:
             if abs(records[0][RECORD_AT] - self._flood_at_ms) > FLOOD_MS:
@@ -75,7 +78,7 @@ class Versions:
 
     def _thin(self, now_ms: int) -> None:
         kept = _thinned(self._new, ADDED_BYTES_MAX)
-        # Thinning costs about a tenth as much as a put. So look for a flood, and for a while drop its keys on arrival.
+        # Thinning costs about a tenth as much as a put. To save that cost, find floods, and drop their keys on arrival.
         sample = set(map(_key, self._new[::SAMPLED_EVERY])).difference(map(_key, kept))
         shapes = Counter(ID.join(map(re.escape, re.split(ID, key))) for key in sample)
         if floods := [shape for shape, count in shapes.items() if count >= FLOOD_KEYS]:
@@ -93,17 +96,17 @@ class Versions:
         return Update(_thinned(self._new, min(bytes_max, ADDED_BYTES_MAX)), self._expired_ms, bytes_max)
 
     def drop_written(self) -> None:
-        """Drop from memory what the file's last checkpoint covers."""
+        """Drop the versions in memory that the file's last checkpoint covers."""
         applied = self._file.meta.applied
         self._new = [record for record in self._new if record[RECORD_REV] > applied]
 
     def clear(self) -> None:
-        """Drop all versions in memory, because the state goes back to that of the file."""
+        """Drop all versions in memory, because the state machine is being reset to the file's contents."""
         self._new = []
 
     @property
     def _expired_ms(self) -> int:
-        """The time up to which versions are too old."""
+        """Versions from this time or earlier have expired."""
         return self.wall_ms() - round(1000 * self.policy.versions_s) if self.policy.versions_s else 1 << 62
 
     def note(self, verified: Meta) -> None:
@@ -111,7 +114,7 @@ class Versions:
         self._file.has_damaged_versions |= verified.has_damaged_versions
 
     def need_checkpoint(self) -> bool:
-        """Whether the file has versions that must go, even if no key has changed."""
+        """Whether the file has damaged or expired versions, which need a checkpoint even if no key has changed."""
         try:
             return self._file.has_damaged_versions or self._file.has_versions_from(self._expired_ms - OVERDUE_MS)
         except CorruptStore:
@@ -134,9 +137,11 @@ class Versions:
 
 
 def _permanent(records: Sequence[Record], leased: Container[str]) -> list[Record]:
-    """Those of a batch's `records` that write or delete a value without a TTL or lease, unless a recipe owns it."""
+    """The `records` of a batch that write or delete a value without a TTL or lease. Recipes' keys are left out."""
     found = []
-    ends: dict[str, int] = {}  # `leased` is as of the batch's end, so each key's next change comes first
+    # `leased` describes the end of the batch. If a key changes again within the batch, the next record says whether the
+    # value had a TTL or lease. So go through the records backwards, and keep each key's answer in `ends`.
+    ends: dict[str, int] = {}
     for record in reversed(records):
         _, key, row, _, _, _, _, _, old_end = record
         is_temporary = (row[ENDS] or ends.get(key, key in leased)) if row else old_end
@@ -147,9 +152,9 @@ def _permanent(records: Sequence[Record], leased: Container[str]) -> list[Record
 
 
 def _thinned(records: list[Record], bytes_max: int) -> list[Record]:
-    """The latest VERSIONS_MAX `records` of each key, without those of prefixes that exceed their share of `bytes_max`.
+    """The latest VERSIONS_MAX `records` of each key, except under prefixes that exceed their share of `bytes_max`.
 
-    Such a prefix loses all its versions, and not only the surplus, so that checkpoints need not write any of them.
+    Such a prefix loses all its versions, not only the surplus, so that checkpoints need not write any of them.
     """
     records = sorted(records, key=_key)
     keys = list(map(_key, records))

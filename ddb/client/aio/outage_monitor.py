@@ -1,7 +1,8 @@
 """With `fail_fast`, a background task finds out when an outage begins and ends, so that no call has to.
 
-Whenever no call has been served for a moment, it sends a small read. If those *probes* fail for longer than a failover
-takes, the cluster counts as down until one succeeds. transport/availability.py keeps that verdict for the calls.
+Whenever no call has been served for LOOK_EVERY_S, the task sends a small read, called a *probe*. If probes fail for
+longer than a failover takes, the cluster counts as down until a probe succeeds. transport/availability.py stores this
+verdict, and each call checks it.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from ddb.util import real_time as time
 
 _log = logging.getLogger("ddb.client")
 LOOK_EVERY_S: Final = 0.5
-GRACE_S: Final = 1.5  # the verdict outlasts a probe by this much, which lets a forked child's monitor take over
+GRACE_S: Final = 1.5  # the verdict holds this long after a probe's timeout, so a forked child's monitor can take over
 MOMENT_S: Final = 0.001
 ELECTION_SAVES: Final = 3  # an election takes this many saves in a row: two votes, and the new leader's first entry
 
@@ -47,7 +48,7 @@ class OutageMonitor:
         return is_wanted and (self._background is None or self._background.stands_still)
 
     def resume(self) -> None:
-        """Start the background task if it `stands_still`. If it can't run, calls wait as without the option."""
+        """Start the background task if it `stands_still`. If no task can run, calls behave as without `fail_fast`."""
         if uwsgi.will_fork() or current_request() is not None:
             return
         with self._state.lock, contextlib.suppress(RuntimeError):
@@ -65,7 +66,7 @@ class OutageMonitor:
         availability, cluster = self._availability, self._connections.cluster
         while self._client() is not None and not cluster.closed:
             began_at = time.monotonic()
-            if began_at >= availability.monitored_until:  # the cluster may have worked while nobody looked
+            if began_at >= availability.monitored_until:  # the cluster may have worked while no probes were sent
                 availability.failing_since = -math.inf
             timeout_s = brief_s(cluster.round_trip_s() if cluster.round_trips_s else FAR_S)
             availability.monitored_until = began_at + timeout_s + GRACE_S
@@ -77,7 +78,7 @@ class OutageMonitor:
     async def _probe(self, began_at: float, timeout_s: float) -> None:
         availability, cluster = self._availability, self._connections.cluster
         if availability.failing_since <= availability.served_at:
-            availability.failing_since = began_at  # note it now, so that a child that is forked meanwhile knows it
+            availability.failing_since = began_at  # set early, for a child that is forked during the probe
         try:
             await self._connections.call(PROBE, None, timeout_s)
         except DdbError as error:
@@ -87,8 +88,8 @@ class OutageMonitor:
             availability.cause = error.with_traceback(None)
             # Another call may have been served while this probe ran.
             availability.failing_since = max(availability.failing_since, availability.served_at + MOMENT_S)
-            # Allow for the silence that reveals a frozen leader, as long again for the election, and for slow links
-            # and disks.
+            # A failover takes `silence_s` to notice a frozen leader, another `silence_s` for the election, and extra
+            # time on slow links and disks.
             slowness_s = SWITCH_ROUND_TRIPS * cluster.round_trip_s() + ELECTION_SAVES * cluster.pace.write_s
             availability.failover_s = 2 * cluster.silence_s + slowness_s
 
