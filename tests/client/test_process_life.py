@@ -50,6 +50,13 @@ def sessions(cluster: Cluster) -> int:
     return int(cluster.nodes[0].status(HANG_S)["sessions"])
 
 
+@pytest.mark.slow
+def test_the_client_leaves_signal_handlers_garbage_collection_and_logging_alone(tmp_path: Path) -> None:
+    program = (Path(__file__).parent / "programs/guest.py").read_text(encoding="utf-8")
+    with Cluster(tmp_path, 1, registry=False) as cluster:
+        run_program(program, tmp_path, cluster.addresses)
+
+
 # A client that the program has dropped
 
 
