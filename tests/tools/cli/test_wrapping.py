@@ -46,7 +46,6 @@ CASES = [
     ("PATH=broken:missing:plain:$PATH WRAP job x", "[x]", 0),
     ("mkdir -p a/plain b; touch b/plain; PATH=a:b:$PATH WRAP plain", "[]", 7),
     ("WRAP sh -c 'echo $0'", "sh\n", 0),
-    ("trap '' CHLD; exec WRAP sh -c 'exit 3'", "", 3),
 ]  # fmt: skip
 
 
@@ -82,6 +81,16 @@ def test_a_program_that_cannot_run_gives_the_exit_code_of_a_shell(shell, wrapper
     assert shell(f"PATH=$PATH:later {program}").returncode == code
     done = shell(f"PATH=$PATH:later {wrapper} -- {program}")
     assert done.returncode == code and f"{program} can't be run" in done.stderr
+
+
+@pytest.mark.parametrize("name", WRAPPERS)
+def test_a_job_fails_even_if_the_parent_of_ddb_ignores_sigchld(shell, client, name):
+    job = shlex.join([sys.executable, "-c", "import subprocess; exit(subprocess.call('exit 3', shell=True))"])
+    done = shell(f"trap '' CHLD; exec {shlex.quote(sys.executable)} -m {WRAPPERS[name]} -- {job}")  # sh would reset it
+    if name == "queue":
+        assert "exit code 3" in done.stderr and client.queue("a").size() == 1
+    else:
+        assert done.returncode == 3
 
 
 def corrected(done):
