@@ -1,13 +1,16 @@
 """The previous release's tests that fail with today's code, each with its reason. This file is their `conftest.py`.
 
 A listed test must fail, and all others must pass. List a test only if no correct program can notice the difference,
-or if docs/upgrade-notes.md names it. Empty the list after a release.
+or if docs/upgrade-notes.md names it. Empty both lists after a release.
 """
 
 import pytest
 
 # A name without brackets stands for all cases of its test.
 EXPECTED = {}
+
+# This file tests the internal module that imported recipes on first use. Now they are all imported with the client.
+collect_ignore = ["tests/client/test_first_use.py"]
 
 
 def pytest_addoption(parser):
