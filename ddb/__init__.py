@@ -44,7 +44,9 @@ else:
     _SERVER_EXPORTS["StartupError"] = "ddb.errors"
 
     def __getattr__(name: str) -> Any:
-        if name in ("aio", "client", "errors", "testing"):
+        if name == "aio":
+            return importlib.import_module("ddb.aio")  # Nuitka bundles a module only if its name is a constant
+        if name in ("client", "errors", "testing"):
             return importlib.import_module(f"ddb.{name}")
         if name in _SERVER_EXPORTS:
             return getattr(importlib.import_module(_SERVER_EXPORTS[name]), name)

@@ -26,5 +26,5 @@ with ddb.connect(sys.argv[1], timeout_s=60) as db:
         assert view["city"] == db.transact(lambda tx: tx.get("city")) == '"🎉\\'
     assert db.once("job", lambda: db.queue("q").put(10**30), every_s=3600)
     assert db.replicated("total", Total).call(Total.add, db.queue("q").get()) == 10**30
-    assert ddb.client.next_page
+    assert ddb.client.next_page and ddb.errors.NoLeader and ddb.aio.connect(sys.argv[1]).lock("l")
 print("done")
