@@ -2,7 +2,7 @@
 
 Say A and B are running, and somebody "repairs" C from a backup. C is now a cluster of its own, but clients still know
 C's address. They would read old values there, and acquire locks that others hold. So until C's new cluster is
-established, C asks the old members every second whether they have a leader.
+established, C asks the old members every second whether they have a leader. A node without a registry doesn't ask.
 
 Invariants:
 - Network clients wait until each old member has answered or timed out once. The Unix socket always works.
@@ -71,13 +71,15 @@ def decide_fence(is_fenced: bool, has_asked_all: bool, is_accepted: bool, is_alo
     """Decide on the state of a restored node.
 
     `is_fenced` means that the node was found at a member's address in a working cluster. `is_alone_in_place` means that
-    the node is at an old member's address, and is still the only member of its new cluster.
+    the node is at an old member's address, and is still the only member of its new cluster. `is_accepted` means that
+    the registry has accepted the new cluster.
     """
     if is_fenced:
         return State.CLOSED
     if not has_asked_all:
         return State.CHECKING
-    # The registry may be new, and the other old members may just be slower to boot after a power cut.
+    # If the node is alone in place, the registry's acceptance proves nothing. The registry may be new, and the other
+    # old members may just be slower to boot after a power cut.
     return State.DONE if is_accepted and not is_alone_in_place else State.OPEN
 
 
@@ -276,7 +278,8 @@ class Fence:
         self._state = state = decide_fence(
             self._is_origin_lost or not self._own.isdisjoint(origin.fenced),
             has_asked_all,
-            # While identity.json names the former cluster, a missing restored.json would count as damage.
+            # DONE deletes restored.json. While identity.json names the former cluster, a restart would take the missing
+            # file for damage.
             self._is_registered() and not self._identity.data.identity.former and self._asking.issubset(self._replies),
             is_in_place and len(self._raft.config.members) == 1,
         )

@@ -7,11 +7,11 @@ So the voters first *release* the member: each records C' as the latest incarnat
 (incarnations.py). C' is admitted only after so many voters have released C that C can never reach a majority again.
 
 Invariants:
-- While one incarnation is connected, or answers at the member's address, all other incarnations are refused.
+- While one incarnation is connected, or answers at the member's address, no other is admitted at another address.
 - A voter releases a member only if the other voters don't need that member: they have a leader, or all are present.
 - C' may lack writes that C acknowledged, but a voter that released C has them. So B admits C' only if B or C' has a log
   as recent as the releasing voters had. Otherwise, B and C' could elect a leader that lacks those writes.
-- Only the operator can admit C' without the releases or a recent log, with --accept-new-address.
+- The operator can skip the releases and the log check with --accept-new-address. Nodes before 5.8.0 always skip them.
 """
 
 from __future__ import annotations
@@ -107,7 +107,8 @@ class Moves:
         self._now = peers.loop.now
         self._admitted: dict[str, str] = {}  # by member: the incarnation that this process last admitted
         self._asking: set[str] = set()
-        # By member: the incarnation that answered at the member's address ("" if none did), and the time of the answer.
+        # By member: the incarnation that answered at the member's address, and the time of the answer. The incarnation
+        # is "" if nobody answered, and "older" if the reply named none.
         self._answers: dict[str, tuple[str, float]] = {}
         # By member: the new address, the time of the first refusal, and the time when this entry expires.
         self._waiting: dict[str, tuple[str, float, float]] = {}
@@ -138,8 +139,8 @@ class Moves:
             "vouched": is_admitted or self._settings.accept_new_address,
             "released_by": sorted(welcomed_by.union(self._releases)),
             "lacks": needed if needed > self._log_end and not self._settings.accept_new_address else [],
-            # A node without data refuses a member that has moved. But a voter without data is a founder that still
-            # needs the log, so don't tell voters.
+            # This field makes a node without data refuse this one. Never set it for a voter: a voter without data is a
+            # founder, and must accept the connection to receive the log.
             "moved": has_moved and len(config.voters) > 1 and to not in config.voters,
             "forwarded": self._settings.port not in (0, wire.parse_address(self._identity.address)[1]),
         }

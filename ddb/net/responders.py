@@ -83,7 +83,7 @@ class BaseResponder(Generic[C]):
         self.added: bytes | None = None  # the encoded fields that are added to the reply: `id` and `ignored`
         self.out: bytes | None = None  # the reply as it is sent; None while the request is unanswered
         self.begin_by = math.inf  # a write must not begin after this time, which comes from the field `deadline`
-        # The request must be answered by this time, if only with an error. It comes from the field `timeout`.
+        # The request must be answered by this time, if only with an error. The service sets it from `timeout`.
         self.reply_by = connection.arrived_at
         # A leader may extend `self.reply_by` up to this time (heartbeats.py). It comes from the field `timeout_max`.
         self.reply_by_max = 0.0

@@ -31,16 +31,16 @@ def fitting(keys: Sequence[str], sizes: Sequence[int], bytes_max: int, *, drops_
     paths = list(map(paths.__getitem__, positions))
     totals = [0, *accumulate(map(sizes.__getitem__, positions))]
     chosen: list[int] = []
-    left = 0  # unused bytes pass to the next branch, because a large version may not fit into any single share
+    unused = 0  # these bytes pass to the next branch, because a large version may not fit into any single share
     for first, end, share in _shares(paths, totals, bytes_max):
         if totals[end] - totals[first] <= share:
             chosen += positions[first:end]
         elif paths[first] == paths[end - 1] or not drops_crowds:
-            left += share
+            unused += share
             for position in sorted(positions[first:end], reverse=True):
-                if sizes[position] > left:
+                if sizes[position] > unused:
                     break
-                left -= sizes[position]
+                unused -= sizes[position]
                 chosen.append(position)
     return sorted(chosen)
 

@@ -1,4 +1,4 @@
-"""Versions: the latest changes of each key, kept for people after the history has moved on.
+"""Versions: the latest changes of each key, which people can still read after the history has dropped them.
 
 A version is a record of the history (state/history.py). New versions wait in memory until a checkpoint adds them to
 the snapshot file (sqlite_versions.py). After a crash, replaying the log restores the versions that were in memory.
@@ -140,7 +140,7 @@ def _permanent(records: Sequence[Record], leased: Container[str]) -> list[Record
     """The `records` of a batch that write or delete a value without a TTL or lease. Recipes' keys are left out."""
     found = []
     # `leased` describes the end of the batch. If a key changes again within the batch, the next record says whether the
-    # value had a TTL or lease. So go through the records backwards, and keep each key's answer in `ends`.
+    # value had a TTL or lease. So go through the records backwards, and save their `old_end` by key.
     ends: dict[str, int] = {}
     for record in reversed(records):
         _, key, row, _, _, _, _, _, old_end = record
@@ -154,7 +154,8 @@ def _permanent(records: Sequence[Record], leased: Container[str]) -> list[Record
 def _thinned(records: list[Record], bytes_max: int) -> list[Record]:
     """The latest VERSIONS_MAX `records` of each key, except under prefixes that exceed their share of `bytes_max`.
 
-    Such a prefix loses all its versions, not only the surplus, so that checkpoints need not write any of them.
+    Such a prefix loses all its versions, not only the surplus, so that checkpoints need not write any of them. A
+    single key that exceeds its share keeps its newest versions.
     """
     records = sorted(records, key=_key)
     keys = list(map(_key, records))

@@ -27,7 +27,8 @@ from ddb.util import real_time as time
 
 _log = logging.getLogger("ddb.client")
 LOOK_EVERY_S: Final = 0.5
-GRACE_S: Final = 1.5  # the verdict holds this long after a probe's timeout, so a forked child's monitor can take over
+# The verdict stays valid this long after a probe's timeout. That gives a forked child time to start its own monitor.
+GRACE_S: Final = 1.5
 MOMENT_S: Final = 0.001
 ELECTION_SAVES: Final = 3  # an election takes this many saves in a row: two votes, and the new leader's first entry
 
@@ -51,7 +52,7 @@ class OutageMonitor:
         return is_wanted and (self._background is None or self._background.stands_still)
 
     def resume(self) -> None:
-        """Start the background thread if it `stands_still`. If no thread can run, calls behave as without `fail_fast`."""
+        """Start the background thread unless it is running. If no thread can run, calls behave as without `fail_fast`."""
         if uwsgi.will_fork() or current_request() is not None:
             return
         with self._state.lock, contextlib.suppress(RuntimeError):
@@ -62,7 +63,7 @@ class OutageMonitor:
                     earlier.end()
 
     def close(self) -> Closing:
-        """End the background thread. The client has already dropped `resume_monitor`."""
+        """End the background thread. The client has already cleared `resume_monitor`, so no call restarts the thread."""
         return close_with(lambda: None, self._background)
 
     def _run(self, background: Background) -> None:
