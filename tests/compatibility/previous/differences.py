@@ -9,8 +9,14 @@ import pytest
 # A name without brackets stands for all cases of its test.
 EXPECTED = {}
 
-# This file tests the internal module that imported recipes on first use. Now they are all imported with the client.
-collect_ignore = ["tests/client/test_first_use.py"]
+# The files that can't even be imported.
+IGNORED = {
+    "tests/client/test_first_use.py": "It tests the internal module that imported recipes on first use, which is gone.",
+}
+
+
+def pytest_ignore_collect(collection_path, config):
+    return True if collection_path in map(config.rootpath.joinpath, IGNORED) else None
 
 
 def pytest_addoption(parser):
