@@ -12,7 +12,7 @@ from tests.support.timeouts import HANG_S
 
 pytestmark = pytest.mark.release
 
-PROGRAM = Path(__file__).parent / "programs" / "bundled.py"
+PROGRAM = Path(__file__).parent / "client" / "programs" / "bundled.py"
 BUILD_S = 1000
 # For each bundler's module: its arguments, and the executable that it builds.
 BUNDLERS = {
