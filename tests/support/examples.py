@@ -46,7 +46,7 @@ def execute(code: types.CodeType, names: dict[str, Any], loop: asyncio.AbstractE
 
 
 def said_by(example: doctest.Example, names: dict[str, Any], loop: asyncio.AbstractEventLoop) -> str:
-    """What an interactive Python shows of one example."""
+    """Run one example, and return the output that an interactive Python would show."""
     shown = io.StringIO()
     show = sys.displayhook
     with contextlib.redirect_stdout(shown):
