@@ -102,7 +102,7 @@ class Raft(RaftState):
         self.may_campaign = True  # False while this member could not serve as leader, as with a full disk
         self.may_apply = True  # False while committed entries must wait, because there is no memory for their changes
         self._connected: set[str] = set()
-        self._heard_leader_at = float("-inf")
+        self.heard_leader_at = float("-inf")
         self._ticked_at = now
         self._ran_at = now  # the last tick, or the last sign of life during long work
         self._pre_vote_id = first_pre_vote_id  # numbers this member's pre-votes; only answers to the latest one count
@@ -132,13 +132,13 @@ class Raft(RaftState):
         """Whether this member leads, or has had a message from its leader within the election timeout."""
         if self.role is Role.LEADER:
             return True
-        return self.leader is not None and now - self._heard_leader_at < self.timing.election_timeout_s
+        return self.leader is not None and now - self.heard_leader_at < self.timing.election_timeout_s
 
     def is_in_touch(self, since: float) -> bool:
         """Whether this member has heard from its leader after `since`, or from a majority if it leads."""
         if self._leadership is not None:
             return self._leadership.may_be_followed(since)
-        return self.leader is not None and self._heard_leader_at > since
+        return self.leader is not None and self.heard_leader_at > since
 
     @property
     def accepts_writes(self) -> bool:
@@ -284,7 +284,7 @@ class Raft(RaftState):
         invariant(self.role is not Role.LEADER, "one leader a term (§5.2, Election Safety)")
         self.role = Role.FOLLOWER  # a candidate gives up, because another one has won this term
         self.leader = leader
-        self._heard_leader_at = now
+        self.heard_leader_at = now
         self.election.heard_leader(now)
 
     # --- time and connections -----------------------------------------------------------------------------------

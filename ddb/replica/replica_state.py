@@ -43,6 +43,7 @@ class ReplicaState:
         self.leader_field = b""  # the JSON field `"leader":ADDRESS`, encoded once, to be added to replies
         # How far the leader's monotonic clock is ahead of this member's. The estimate may be low, but is never high.
         self.leader_ahead_s: float | None = None
+        self._stepped_down_at = now  # when this member last stopped leading, or else its start
         self._term = raft.term  # the term at the last call of `notice_leader`
         self._leader_id = raft.leader  # the leader at that call
         self._reachable: set[str] = set()
@@ -90,6 +91,11 @@ class ReplicaState:
         """For how long this member has known of no leader."""
         return now - self.led_since if self.raft.leader is None else 0.0
 
+    def out_of_touch_s(self, now: float) -> float:
+        """For how long this member has neither heard from a leader nor been one. Unlike `leaderless_s`, this also
+        counts while a known leader is silent."""
+        return 0.0 if self.raft.hears_leader(now) else now - max(self._stepped_down_at, self.raft.heard_leader_at)
+
     def notice_leader(self, now: float) -> bool:
         """Update the fields that depend on Raft's term, leader and configuration. Returns whether the term or the
         leader has changed since the last call."""
@@ -101,6 +107,8 @@ class ReplicaState:
         # A failed election raises the term and brings no leader. It must not reset the time since the last leader.
         if raft.leader is not None or self._leader_id is not None:
             self.led_since = now
+        if self._leader_id == raft.id:
+            self._stepped_down_at = now
         if leader is not None:
             self.leader_changes += 1
         self._term = raft.term

@@ -253,6 +253,7 @@ class NodeService:
                 "address": self._identity.address,
                 "members": len(raft.config.members),
                 "election_timeout": raft.timing.election_timeout_s,
+                "leaderless": round(self._state.out_of_touch_s(self._now()), 3),
                 # These let a client notice that another cluster answers here (client/transport/known_cluster.py).
                 "cluster": self._identity.cluster_id,
                 "addresses": [member.address for member in raft.config.members],

@@ -10,6 +10,7 @@ import pytest
 
 from ddb import aio
 from ddb.tracing.observer import hook
+from tests.support.outages import lose, recovery
 from tests.support.proving import few
 from tests.support.simulated import CALM, SimulatedPrograms
 
@@ -23,21 +24,6 @@ OUTAGES = few([(fault, count) for fault in ("killed", "paused", "powered off") f
 def sim():
     with SimulatedPrograms(timing=CALM, replace_after_s=600.0) as sim:
         yield sim
-
-
-def lose(sim, for_s, fault="killed", count=2, one_stays_down=False):
-    """Take the leader and `count` - 1 followers away."""
-    for position, name in enumerate([sim.leader, *sim.followers][:count]):
-        down_s = 1e6 if one_stays_down and not position else for_s
-        sim.pause(name, down_s) if fault == "paused" else sim.kill(name, fault == "powered off", restart_s=down_s)
-
-
-async def recovery(sim):
-    def serves(name):
-        host = sim.cluster.hosts[name]
-        return host.program and not host.paused and sim.raft(name).is_in_touch(sim.now - 0.3)
-
-    await sim.until(lambda: any(serves(name) and sim.raft(name).has_committed_in_term for name in sim.cluster.nodes))
 
 
 async def works(call):
@@ -126,6 +112,25 @@ def test_calls_that_already_wait_for_other_programs_fail_fast_too(sim, fault, co
             lose(sim, 60, fault, count)
             await asyncio.sleep(DECLARED_S + 0.3)
             assert [waiter.result() for waiter in waiters] == [False] * 3
+
+    sim.play(main())
+
+
+@pytest.mark.parametrize(
+    ("round_trip_s", "fault"), few([(0.7, "killed"), (1.2, None), (0.7, "paused"), (1.2, "killed"), (2, "paused")], 2)
+)
+def test_failing_fast_ends_although_the_network_has_become_slower(sim, round_trip_s, fault):
+    async def main():
+        async with sim.connect(fail_fast=True, timeout_s=30) as db:
+            await db.count()
+            if fault:
+                lose(sim, 10, fault)
+                await asyncio.sleep(6)
+            sim.set_round_trip("main", round_trip_s)
+            await asyncio.sleep(20)
+            for _ in range(15):
+                await db.count()
+                await asyncio.sleep(1)
 
     sim.play(main())
 

@@ -5,7 +5,12 @@
 
 Whenever no call has been served for LOOK_EVERY_S, the thread sends a small read, called a *probe*. If probes fail for
 longer than a failover takes, the cluster counts as down until a probe succeeds. transport/availability.py stores this
-verdict, and each call checks it.
+verdict, and each call checks it. A new client first asks the nodes (outage_survey.py).
+
+Probes are brief, so that one silent node can't delay the news of a recovery. But they would all fail on a link that has
+become slower. So while they fail, a second thread sends *patient* probes, which wait as long as an ordinary call.
+
+Invariant: if a client without `fail_fast` would be served, this one soon is, too.
 """
 
 from __future__ import annotations
@@ -14,13 +19,15 @@ import contextlib
 import logging
 import math
 import weakref
-from typing import Final
+from collections.abc import Callable
+from typing import Any, Final
 
+from ddb.client.generated.outage_survey import survey
 from ddb.client.runtime import uwsgi
 from ddb.client.runtime.threads import Background, Closing, Monitor, close_with, current_request, resume_after_fork
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.availability import PROBE, is_outage
-from ddb.client.transport.routing import SWITCH_ROUND_TRIPS
+from ddb.client.transport.routing import failover_s
 from ddb.client.transport.timeouts import FAR_S, brief_s
 from ddb.errors import DdbError
 from ddb.util import real_time as time
@@ -30,7 +37,7 @@ LOOK_EVERY_S: Final = 0.5
 # The verdict stays valid this long after a probe's timeout. That gives a forked child time to start its own monitor.
 GRACE_S: Final = 1.5
 MOMENT_S: Final = 0.001
-ELECTION_SAVES: Final = 3  # an election takes this many saves in a row: two votes, and the new leader's first entry
+PATIENT_S: Final = 15.0  # the least timeout of a patient probe
 
 
 class OutageMonitor:
@@ -41,8 +48,11 @@ class OutageMonitor:
         self._connections = connections
         self._availability = connections.cluster.availability
         self._availability.resume_monitor = self.resume
+        self._availability.needs_survey = True
         self._state = Monitor()
         self._background: Background | None = None
+        self._helpers: weakref.WeakSet[Background] = weakref.WeakSet()  # for the survey and the patient probes
+        self._is_patient = False  # whether the thread for patient probes runs
         self._has_warned = False
 
     @property
@@ -68,21 +78,37 @@ class OutageMonitor:
 
     def _run(self, background: Background) -> None:
         availability, cluster = self._availability, self._connections.cluster
-        while self._client() is not None and not cluster.closed:
-            began_at = time.monotonic()
-            if began_at >= availability.monitored_until:  # the cluster may have worked while no probes were sent
-                availability.failing_since = -math.inf
-            timeout_s = brief_s(cluster.round_trip_s() if cluster.round_trips_s else FAR_S)
-            availability.monitored_until = began_at + timeout_s + GRACE_S
-            if began_at >= availability.served_at + LOOK_EVERY_S:
-                self._probe(began_at, timeout_s)
-            self._report()
-            background.sleep(max(began_at + LOOK_EVERY_S - time.monotonic(), 0.0))
+        helpers = self._helpers = weakref.WeakSet()
+        self._is_patient = False
+        try:
+            while self._client() is not None and not cluster.closed:
+                began_at = time.monotonic()
+                if began_at >= availability.monitored_until:  # the cluster may have worked while no probes were sent
+                    availability.failing_since = -math.inf
+                # The round trips to the other nodes may have been measured before the network became slower.
+                timeout_s = brief_s(cluster.round_trip_s(availability.served_by) if cluster.round_trips_s else FAR_S)
+                availability.failover_s = failover_s(cluster)
+                availability.monitored_until = began_at + timeout_s + GRACE_S
+                if began_at >= availability.served_at + LOOK_EVERY_S:
+                    if availability.failing_since <= availability.served_at:
+                        availability.failing_since = began_at  # set early, for a child that is forked during the probe
+                    if availability.needs_survey:
+                        survey(self._connections, background, self._start_helper, timeout_s)
+                        availability.needs_survey = False
+                    else:
+                        self._probe(timeout_s)
+                self._report()
+                background.sleep(max(began_at + LOOK_EVERY_S - time.monotonic(), 0.0))
+        finally:
+            for helper in list(helpers):
+                helper.end()
 
-    def _probe(self, began_at: float, timeout_s: float) -> None:
-        availability, cluster = self._availability, self._connections.cluster
-        if availability.failing_since <= availability.served_at:
-            availability.failing_since = began_at  # set early, for a child that is forked during the probe
+    def _start_helper(self, work: Callable[[Background], None]) -> None:
+        with contextlib.suppress(RuntimeError):  # no thread can start
+            self._helpers.add(Background(work, "ddb-outage-probe"))
+
+    def _probe(self, timeout_s: float) -> None:
+        availability = self._availability
         try:
             self._connections.call(PROBE, None, timeout_s)
         except DdbError as error:
@@ -92,10 +118,16 @@ class OutageMonitor:
             availability.cause = error.with_traceback(None)
             # Another call may have been served while this probe ran.
             availability.failing_since = max(availability.failing_since, availability.served_at + MOMENT_S)
-            # A failover takes `silence_s` to notice a frozen leader, another `silence_s` for the election, and extra
-            # time on slow links and disks.
-            slowness_s = SWITCH_ROUND_TRIPS * cluster.round_trip_s() + ELECTION_SAVES * cluster.pace.write_s
-            availability.failover_s = 2 * cluster.silence_s + slowness_s
+            if not self._is_patient:
+                self._start_helper(self._probe_patiently)
+
+    def _probe_patiently(self, background: Background) -> None:
+        self._is_patient = True
+        while self._availability.failing_since > self._availability.served_at:
+            with contextlib.suppress(DdbError):
+                self._connections.call(PROBE, None, max(self._connections.timeout_s, PATIENT_S))
+            background.sleep(LOOK_EVERY_S)
+        self._is_patient = False
 
     def _report(self) -> None:
         is_down = self._availability.is_down(time.monotonic())

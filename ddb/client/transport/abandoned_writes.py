@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from ddb.client.transport.call_state import CallState
 from ddb.client.transport.deadlines import Expiry
@@ -20,13 +20,13 @@ from ddb.client.transport.steps import (
     Sleep,
     Steps,
 )
+from ddb.client.transport.timeouts import POLL_S
 from ddb.errors import (
     DdbError,
     Overloaded,
 )
 
 T = TypeVar("T")
-POLL_S: Final = 0.005  # how often to check whether an interrupted write has been answered after all
 
 
 def leaving_nothing_behind(calls: Sequence[CallState], steps: Steps[T]) -> Steps[T]:

@@ -32,13 +32,15 @@ class Availability:
 
     def __init__(self) -> None:
         self.served_at = -math.inf  # when a majority last served a call
+        self.served_by: str | None = None  # through the node at this address
         self._failures: dict[str, tuple[float, DdbError]] = {}  # by address: when and how that node last failed
         # The fields below are set only with `fail_fast`.
         self.resume_monitor: Callable[[], None] | None = None
         self.monitored_until = -math.inf
-        self.failing_since = -math.inf  # when the first probe since `served_at` began
+        self.needs_survey = False  # True until a node reports a recent leader, or the monitor has asked all nodes
+        self.failing_since = -math.inf  # when the first probe since `served_at` began, or the nodes lost their leader
         self.failover_s = math.inf  # how long probes must fail before that counts as an outage
-        self.cause: DdbError = Unreachable("")  # the error of the latest probe
+        self.cause: DdbError = Unreachable("No server has answered.")  # the error of the latest probe
 
     def note_failure(self, address: str, error: DdbError, now: float) -> None:
         """Record the `error` of an attempt at `address`, if any other call would have failed there, too."""

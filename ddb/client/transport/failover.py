@@ -73,7 +73,7 @@ class Call(CallState):
         while True:
             if cluster.closed:
                 raise self.first_unknown_outcome or BadRequest(CLOSED)
-            if cluster.availability.resume_monitor is not None and (refusal := self.refusal()):
+            if cluster.availability.resume_monitor is not None and (refusal := (yield from self._await_verdict())):
                 self.gave_up = True
                 cluster.set_state("lost")
                 raise self.first_unknown_outcome or refusal
@@ -88,6 +88,8 @@ class Call(CallState):
             try:
                 if address not in cluster.answering:
                     yield from self._probe(address)
+                    if cluster.availability.resume_monitor is not None and (yield from self._await_verdict()):
+                        continue
                 (answer,) = yield from self.exchange(next_attempt(address, [self]))
                 reply = self.judge(address, answer)
             except DdbError as error:
@@ -145,6 +147,7 @@ class Call(CallState):
             self.unanswered.clear()
         if self.needs_majority:
             cluster.availability.served_at = now
+            cluster.availability.served_by = address
         if self.sets_state:
             cluster.set_state("connected")
             cluster.sticky_node = cluster.sticky_node or address
@@ -222,17 +225,31 @@ class Call(CallState):
 
     # ------------------------------------------------------ special cases
 
+    def _await_verdict(self) -> Steps[DdbError | None]:
+        """Return the error with which the call fails fast, if any. If a new client has found only nodes without a
+        leader, first wait until the monitor has asked the others."""
+        cluster = self.cluster
+        end_at = min(self.deadline_at, cluster.availability.monitored_until)
+        while cluster.availability.needs_survey and self.now() < end_at:
+            if not (cluster.answering and self.sets_state and (self.needs_majority or self.failures)):
+                break
+            yield Sleep(timeouts.POLL_S)
+        return self.refusal()
+
     def _probe(self, address: str) -> Steps[None]:
         """Test a server that is not known to answer, if sending it the request at once would be a risk."""
         cluster = self.cluster
+        # With `fail_fast`, the monitor must not spend all its time on one node. And a new client must find out whether
+        # the node has a leader, or the node would hold the request until it times out.
+        is_wary = self.is_probe or (self.needs_majority and cluster.availability.needs_survey)
         if self.at is None and cluster.is_unverified(address):
             # The address may lead nowhere, and another one probably works. A short probe wastes less time than a full
             # attempt would.
             yield from greet(self, address, unverified_timeout_s(self.now() - self.began_at))
-        elif self.is_probe or not self.may_resend or (not self.is_query and cluster.learn_due and self.at is None):
+        elif is_wary or not self.may_resend or (not self.is_query and cluster.learn_due and self.at is None):
             # If the server never answered a write that can't be resent, the call would have to end with OutcomeUnknown.
             # Other writes probe only if the client needs the list of members. They must wait for the handshake anyway,
-            # and the probe gets that list in the same round trip. The monitor must not spend all its time on one node.
+            # and the probe gets that list in the same round trip.
             yield from greet(self, address, max(timeouts.PROBE_TIMEOUT_S, self.attempt_s))
 
     def _widen_window(self) -> bool:

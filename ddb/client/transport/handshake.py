@@ -3,7 +3,7 @@
 - `auth` says who the client is, if it has a token.
 - `ping` asks for heartbeats, which tell a busy node from a silent one (docs/protocol.md, "Heartbeats"). Its reply shows
   the node's clock, for the deadlines of writes (deadlines.py), its newest feature level, its cluster
-  (known_cluster.py), and how long a round trip takes.
+  (known_cluster.py), whether it has a leader, and how long a round trip takes.
 - `status` shows which cluster the node belongs to. It is sent only if the user did not give the address (servers.py).
 
 Each connection has its own handshake, because one address may lead to several nodes. A node of 5.1.0 does not report
@@ -19,9 +19,10 @@ from typing import Any, Final
 
 from ddb import wire
 from ddb.client.transport.deadlines import Expiry
+from ddb.client.transport.routing import failover_s
 from ddb.client.transport.servers import ClusterView
 from ddb.client.transport.steps import Answer, Failed, decoded, error_of, unconnected
-from ddb.errors import BadRequest, Overloaded, Unauthorized
+from ddb.errors import BadRequest, NoLeader, Overloaded, Unauthorized
 from ddb.protocol.grammar import EXPIRY_LEVEL, KEEP_TTL_LEVEL, QUEUE_REPAIR_LEVEL
 from ddb.protocol.phrases import REFUSED_BY_REGISTRY
 
@@ -120,6 +121,11 @@ class Handshake:
             self.has_heartbeats = True
             self._pong = reply if "cluster" in reply else None
             self._cluster.introduce(self._address, reply)
+        if (availability := self._cluster.availability).needs_survey and not self._is_registry:
+            if reply.get("leaderless", 0) < failover_s(self._cluster):  # before 5.9.0, nodes don't report it
+                availability.needs_survey = False
+            else:
+                availability.note_failure(self._address, NoLeader(f"{self._address} has no leader."), now)
         if type(reply.get("clock")) is int:
             self._clock_ms = reply["clock"]
             self._read_at = now

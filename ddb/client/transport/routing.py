@@ -13,6 +13,7 @@ from ddb.client.transport.servers import ClusterView
 # Switching to another server takes about this many round trips: TCP, TLS, the handshake, and a commit. A call with less
 # time left stays with a server that is known to answer.
 SWITCH_ROUND_TRIPS: Final = 6
+ELECTION_SAVES: Final = 3  # an election takes this many saves in a row: two votes, and the new leader's first entry
 
 
 def next_server(call: CallState) -> str | None:
@@ -60,3 +61,10 @@ def unverified_timeout_s(waited_s: float) -> float:
     """Return the timeout for an address that is not known to work, if the caller has already waited for `waited_s`. The
     timeout starts short, because the address may lead nowhere. It grows, because the node may only be far away."""
     return min(max(waited_s / 3, timeouts.UNVERIFIED_TIMEOUT_S), timeouts.PROBE_TIMEOUT_S)
+
+
+def failover_s(cluster: ClusterView) -> float:
+    """How long a failover may take: `silence_s` to notice a frozen leader, another `silence_s` for the election, and
+    extra time on slow links and disks."""
+    round_trip_s = cluster.round_trip_s(cluster.availability.served_by)
+    return 2 * cluster.silence_s + SWITCH_ROUND_TRIPS * round_trip_s + ELECTION_SAVES * cluster.pace.write_s

@@ -23,6 +23,7 @@ BRIEF_ROUND_TRIPS: Final = 4
 # A longer timeout is cut to this, about eleven days, because system calls take timeouts as milliseconds in 31 bits.
 SECONDS_MAX: Final = 1e6
 LOOK_S: Final = 0.2
+POLL_S: Final = 0.005  # how often a call checks on something that it expects within moments
 
 
 def seconds(given: float, name: str) -> float:

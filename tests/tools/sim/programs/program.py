@@ -53,9 +53,9 @@ class Program:
     def __repr__(self) -> str:
         return f"{self.name} (exactly_once={self.exactly_once}, timeout_s={self.timeout_s}, discover={self._discover})"
 
-    def connect(self) -> aio.Client:
+    def connect(self, **changed: bool) -> aio.Client:
         options = {"timeout_s": self.timeout_s, "exactly_once": self.exactly_once, "discover": self._discover}
-        return self.run.sim.connect(*self._nodes, **options, fail_fast=self.run.fail_fast)
+        return self.run.sim.connect(*self._nodes, **{**options, "fail_fast": self.run.fail_fast, **changed})
 
     def require(self, holds: object, invariant: str, evidence: object) -> None:
         if not holds:

@@ -16,7 +16,7 @@ from ddb.config import Timing
 from ddb.protocol.grammar import LEVELS, QUEUE_LEVEL
 from ddb.tools.sim.invariants import Violation
 from tests.support.simulated import SimulatedPrograms
-from tests.tools.sim.programs import expiry, jobs, keys, overdue, recipes, views
+from tests.tools.sim.programs import expiry, jobs, keys, overdue, recipes, twins, views
 from tests.tools.sim.programs.faults import Faults, Scenario, set_fsync
 from tests.tools.sim.programs.mixed.workload import Mixed
 from tests.tools.sim.programs.program import Program
@@ -45,6 +45,7 @@ BY_NAME = {
     "queues": FailingWork,
     "workers": Workers,
     "mixed": Mixed,
+    "twins": twins.Twins,
 }
 """The workloads that run only if they are named."""
 
