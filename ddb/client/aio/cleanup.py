@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from ddb.client.retrying import is_transient
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import brief_s
@@ -27,7 +28,7 @@ async def send_last(connections: Connections, requests: Sequence[Request], optio
     step_s = brief_s(connections.cluster.round_trip_s())
     end_at = now() + 2 * step_s
     outcomes = await connections.call_many(requests, None, len(requests))  # first a single attempt, without retries
-    left = [index for index in range(optional, len(requests)) if _is_unserved(outcomes[index])]
+    left = [index for index in range(optional, len(requests)) if is_transient(outcomes[index])]
     if left and await _any_node_answers(connections, max(end_at - now(), step_s)):
         again = await connections.call_many([requests[index] for index in left], None)
         for index, outcome in zip(left, again, strict=True):
@@ -62,7 +63,3 @@ async def _any_node_answers(connections: Connections, timeout_s: float) -> bool:
     except DdbError:
         return False
     return True
-
-
-def _is_unserved(outcome: Outcome) -> bool:
-    return isinstance(outcome, DdbError) and (outcome.retry or not outcome.definite)

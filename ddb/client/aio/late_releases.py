@@ -11,13 +11,14 @@ import contextlib
 from collections.abc import Sequence
 from typing import Any, Final, NamedTuple
 
+from ddb.client.retrying import may_pass
 from ddb.client.runtime import uwsgi
 from ddb.client.runtime.aio import Background, Monitor
 from ddb.client.runtime.owner import renewed_after_fork
 from ddb.client.transport.aio_connections import Connections
 from ddb.client.transport.availability import EMPTY_READ
 from ddb.client.transport.timeouts import brief_s
-from ddb.errors import DdbError, ReadOnly
+from ddb.errors import DdbError
 
 PAUSE_S: Final = 0.25
 PATIENCE: Final = 4  # each request gets this many brief timeouts, however long or short the client's own timeout is
@@ -74,7 +75,7 @@ class LateReleases:
         outcomes = await self._connections.call_many(requests, timeout_s, len(requests))
         with self._state.lock:
             for request, outcome in zip(requests, outcomes, strict=True):
-                if request["op"] == "lease_revoke" and not is_unfinished(outcome):
+                if request["op"] == "lease_revoke" and not may_pass(outcome):
                     self._releases.pop(request["lease"], None)
 
     async def finish(self) -> None:
@@ -87,10 +88,3 @@ class LateReleases:
         """End the background task."""
         if (background := self._background) is not None:
             await background.stop()
-
-
-def is_unfinished(outcome: object) -> bool:
-    """Whether a revocation with this `outcome` is worth repeating."""
-    if not isinstance(outcome, DdbError) or "lease" in outcome.fields:  # it is done, or the lease is gone
-        return False
-    return outcome.retry or not outcome.definite or isinstance(outcome, ReadOnly)

@@ -18,11 +18,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from ddb.client.aio.cleanup import send_last
-from ddb.client.aio.late_releases import LateReleases, Release, is_unfinished
+from ddb.client.aio.late_releases import LateReleases, Release
 from ddb.client.aio.operations import Operations
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.prefetched_leases import PrefetchedLease, PrefetchedLeases
 from ddb.client.requests import explain, ranged
+from ddb.client.retrying import may_pass
 from ddb.client.runtime.aio import (
     INTERRUPTS,
     Background,
@@ -257,7 +258,7 @@ class Lease:
                 await self.close()
             await self._db.lease_revoke(self.id, timeout_s=timeout_s)
         except DdbError as error:
-            if is_unfinished(error):
+            if may_pass(error):
                 self._release_later([])
             if not (isinstance(error, BadRequest) and "lease" in error.fields):
                 raise
@@ -420,7 +421,7 @@ async def end_all(
         else:
             lease._had_no_keys = outcome.get("deleted") == 0
         lease.until_s = 0.0
-        is_retried = is_unfinished(outcome) and not is_last
+        is_retried = may_pass(outcome) and not is_last
         if is_retried:
             lease._release_later(lease._before_revocation())
         if isinstance(outcome, DdbError) and "lease" not in outcome.fields:

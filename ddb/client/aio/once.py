@@ -29,6 +29,7 @@ from ddb.client.periods import Record, Run
 from ddb.client.recipe_keys import ASKED, RECORD, line_of, whoami
 from ddb.client.requests import Condition
 from ddb.client.results import TxnResult
+from ddb.client.retrying import is_transient
 from ddb.client.runtime.aio import as_job, sleep
 from ddb.client.transport.timeouts import Deadline, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost
@@ -295,6 +296,6 @@ class Once(Recipe):
             try:
                 return await step()
             except DdbError as error:
-                if (error.definite and not error.retry) or now() >= end_at:
+                if not is_transient(error) or now() >= end_at:
                     raise
             await sleep(OUTAGE_PAUSE_S)

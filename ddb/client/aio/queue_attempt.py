@@ -21,7 +21,7 @@ import traceback
 from typing import Any, Final
 
 from ddb.client import deferred, requests, results
-from ddb.client.aio.insisting import Insisting, Patience, may_pass
+from ddb.client.aio.insisting import Insisting, Patience
 from ddb.client.aio.queue_claim import Claim, ClaimLease
 from ddb.client.aio.queue_hang import Hang
 from ddb.client.aio.queue_line import QueueLine
@@ -30,6 +30,7 @@ from ddb.client.aio.time_limit import TimeLimit
 from ddb.client.job_endings import Failure, OutOfTime, package_of, was_told_to_stop
 from ddb.client.recipe_keys import whoami
 from ddb.client.results import Item
+from ddb.client.retrying import may_pass
 from ddb.client.runtime.aio import Background
 from ddb.client.runtime.aio_runner import Runner
 from ddb.client.transport.steps import Outcome

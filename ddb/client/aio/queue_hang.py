@@ -12,11 +12,12 @@ import contextlib
 from typing import Final
 
 from ddb.client import requests
-from ddb.client.aio.insisting import Insisting, Patience, may_pass
+from ddb.client.aio.insisting import Insisting, Patience
 from ddb.client.aio.queue_claim import Claim
 from ddb.client.aio.queue_line import QueueLine
 from ddb.client.job_endings import OutOfTime
 from ddb.client.recipe_keys import whoami
+from ddb.client.retrying import may_pass
 from ddb.client.runtime.aio import Background
 from ddb.errors import DdbError
 from ddb.state.queue_keys import HUNG, INFO, info_from

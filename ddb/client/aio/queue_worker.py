@@ -16,10 +16,10 @@ from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
 from ddb.client import job_endings
-from ddb.client.aio.insisting import may_pass
 from ddb.client.aio.queue_attempt import Attempt, described
 from ddb.client.aio.queue_claim import Claim
 from ddb.client.aio.queue_line import QueueLine
+from ddb.client.retrying import may_pass
 from ddb.client.runtime import stop_signals
 from ddb.client.runtime.aio import sleep
 from ddb.client.runtime.aio_runner import Runner, pass_on

@@ -20,12 +20,13 @@ from ddb.client.recipe_keys import (
     prefix_of,
 )
 from ddb.client.results import Event, Item, PutResult
+from ddb.client.retrying import is_transient
 from ddb.client.runtime.aio import (
     Monitor,
     sleep,
 )
 from ddb.client.transport.timeouts import LOOK_S, SECONDS_MAX, Deadline
-from ddb.errors import BadRequest, Compacted, DdbError, LockLost, Timeout
+from ddb.errors import BadRequest, Compacted, DdbError, LockLost
 from ddb.util import real_time as time
 from ddb.util.clock import now
 
@@ -69,7 +70,7 @@ async def outlast_outage(db: Core, prefix: str, deadline: Deadline) -> None:
             await db.get(prefix)
             return
         except DdbError as error:
-            if not (error.retry or isinstance(error, Timeout)) or now() >= end_at or not deadline.wait_s:
+            if not is_transient(error) or now() >= end_at or not deadline.wait_s:
                 raise
         await sleep(OUTAGE_PAUSE_S)
 

@@ -27,6 +27,7 @@ from ddb.client.aio.queues import Queue, enqueuing
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
+from ddb.client.retrying import is_transient
 from ddb.client.runtime.aio import Subscripts, sleep
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
@@ -163,7 +164,7 @@ class Pipeline:
             call._outcome = outcome
         for call in calls:
             if (failure := call.error) is not None:
-                if len(calls) > 1 and (failure.retry or not failure.definite):
+                if len(calls) > 1 and is_transient(failure):
                     raise self._explained(failure, calls, now() - began_at)
                 raise failure
 
@@ -379,7 +380,7 @@ class Attempt(Subscripts):
                     f"with `get` (one condition each), and {plural(in_ranges, 'key')} in "
                     f"{plural(len(self._ranges), 'range')} with `items` (two conditions for each range)."
                 )
-            elif singles and is_late and (error.retry or not error.definite):
+            elif singles and is_late and is_transient(error):
                 error.message += (
                     f" This transaction read {plural(singles, 'key')} with `get`, and used most of its `timeout_s`. "
                     "Increase the timeout or read keys in bulk with `items`."

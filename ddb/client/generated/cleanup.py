@@ -16,6 +16,7 @@ from ddb.client.transport.connections import Connections
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import brief_s
 from ddb.client.undo import Request, Undo
+from ddb.client.retrying import is_transient
 from ddb.errors import DdbError
 from ddb.util.clock import now
 
@@ -30,7 +31,7 @@ def send_last(connections: Connections, requests: Sequence[Request], optional: i
     step_s = brief_s(connections.cluster.round_trip_s())
     end_at = now() + 2 * step_s
     outcomes = connections.call_many(requests, None, len(requests))  # first a single attempt, without retries
-    left = [index for index in range(optional, len(requests)) if _is_unserved(outcomes[index])]
+    left = [index for index in range(optional, len(requests)) if is_transient(outcomes[index])]
     if left and _any_node_answers(connections, max(end_at - now(), step_s)):
         again = connections.call_many([requests[index] for index in left], None)
         for index, outcome in zip(left, again, strict=True):
@@ -65,7 +66,3 @@ def _any_node_answers(connections: Connections, timeout_s: float) -> bool:
     except DdbError:
         return False
     return True
-
-
-def _is_unserved(outcome: Outcome) -> bool:
-    return isinstance(outcome, DdbError) and (outcome.retry or not outcome.definite)

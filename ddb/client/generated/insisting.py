@@ -16,6 +16,7 @@ from ddb.client.generated.core import Core
 from ddb.client.generated.numbering import Request, end, is_write
 from ddb.client.runtime.threads import sleep
 from ddb.client.transport.steps import Outcome
+from ddb.client.retrying import may_pass
 from ddb.errors import BadRequest, DdbError, ReadOnly, Timeout, TooLarge
 from ddb.util.clock import now
 
@@ -23,11 +24,6 @@ PAUSE_S: Final = 0.2
 
 Patience = Callable[[DdbError, float], float]
 """Gets an error, and the seconds since the first try. Returns for how many more seconds to try."""
-
-
-def may_pass(error: object) -> bool:
-    """Whether `error` comes from a trouble of the cluster that waiting may cure."""
-    return isinstance(error, DdbError) and (error.retry or isinstance(error, Timeout | ReadOnly))
 
 
 class Insisting:

@@ -20,6 +20,7 @@ from ddb.client.runtime.owner import renewed_after_fork
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.availability import EMPTY_READ
 from ddb.client.transport.timeouts import brief_s
+from ddb.client.retrying import may_pass
 from ddb.errors import DdbError, ReadOnly
 
 PAUSE_S: Final = 0.25
@@ -77,7 +78,7 @@ class LateReleases:
         outcomes = self._connections.call_many(requests, timeout_s, len(requests))
         with self._state.lock:
             for request, outcome in zip(requests, outcomes, strict=True):
-                if request["op"] == "lease_revoke" and not is_unfinished(outcome):
+                if request["op"] == "lease_revoke" and not may_pass(outcome):
                     self._releases.pop(request["lease"], None)
 
     def finish(self) -> None:
@@ -90,10 +91,3 @@ class LateReleases:
         """End the background thread."""
         if (background := self._background) is not None:
             background.stop()
-
-
-def is_unfinished(outcome: object) -> bool:
-    """Whether a revocation with this `outcome` is worth repeating."""
-    if not isinstance(outcome, DdbError) or "lease" in outcome.fields:  # it is done, or the lease is gone
-        return False
-    return outcome.retry or not outcome.definite or isinstance(outcome, ReadOnly)

@@ -21,7 +21,7 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from ddb.client.generated.cleanup import send_last
-from ddb.client.generated.late_releases import LateReleases, Release, is_unfinished
+from ddb.client.generated.late_releases import LateReleases, Release
 from ddb.client.generated.operations import Operations
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.prefetched_leases import PrefetchedLease, PrefetchedLeases
@@ -41,6 +41,7 @@ from ddb.client.runtime.owner import Owner
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.client.transport.timeouts import brief_s, countdown
+from ddb.client.retrying import may_pass
 from ddb.errors import BadRequest, DdbError
 from ddb.util.clock import now
 
@@ -258,7 +259,7 @@ class Lease:
                 self.close()
             self._db.lease_revoke(self.id, timeout_s=timeout_s)
         except DdbError as error:
-            if is_unfinished(error):
+            if may_pass(error):
                 self._release_later([])
             if not (isinstance(error, BadRequest) and "lease" in error.fields):
                 raise
@@ -421,7 +422,7 @@ def end_all(
         else:
             lease._had_no_keys = outcome.get("deleted") == 0
         lease.until_s = 0.0
-        is_retried = is_unfinished(outcome) and not is_last
+        is_retried = may_pass(outcome) and not is_last
         if is_retried:
             lease._release_later(lease._before_revocation())
         if isinstance(outcome, DdbError) and "lease" not in outcome.fields:

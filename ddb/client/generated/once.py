@@ -34,6 +34,7 @@ from ddb.client.requests import Condition
 from ddb.client.results import TxnResult
 from ddb.client.runtime.threads import as_job, sleep
 from ddb.client.transport.timeouts import Deadline, seconds
+from ddb.client.retrying import is_transient
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost
 from ddb.util.clock import now
 
@@ -298,6 +299,6 @@ class Once(Recipe):
             try:
                 return step()
             except DdbError as error:
-                if (error.definite and not error.retry) or now() >= end_at:
+                if not is_transient(error) or now() >= end_at:
                     raise
             sleep(OUTAGE_PAUSE_S)

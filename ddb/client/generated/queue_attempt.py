@@ -24,7 +24,7 @@ import traceback
 from typing import Any, Final
 
 from ddb.client import deferred, requests, results
-from ddb.client.generated.insisting import Insisting, Patience, may_pass
+from ddb.client.generated.insisting import Insisting, Patience
 from ddb.client.generated.queue_claim import Claim, ClaimLease
 from ddb.client.generated.queue_hang import Hang
 from ddb.client.generated.queue_line import QueueLine
@@ -37,6 +37,7 @@ from ddb.client.runtime.threads import Background
 from ddb.client.runtime.runner import Runner
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import Deadline
+from ddb.client.retrying import may_pass
 from ddb.errors import BadRequest, DdbError, LockLost, SessionExpired
 from ddb.state.commands import NOTE_LENGTH_MAX, traceback_end
 

@@ -12,7 +12,7 @@ from __future__ import annotations
 import logging
 from typing import Any, NamedTuple
 
-from ddb.client.generated.insisting import may_pass
+from ddb.client.retrying import may_pass
 from ddb.client.generated.leases import KEEPALIVES_PER_TTL, TRIES_PER_TTL, Lease, LeaseOwner
 from ddb.client.results import Item
 from ddb.client.runtime.threads import Background, sleep

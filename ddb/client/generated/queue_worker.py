@@ -19,7 +19,7 @@ from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
 from ddb.client import job_endings
-from ddb.client.generated.insisting import may_pass
+from ddb.client.retrying import may_pass
 from ddb.client.generated.queue_attempt import Attempt, described
 from ddb.client.generated.queue_claim import Claim
 from ddb.client.generated.queue_line import QueueLine

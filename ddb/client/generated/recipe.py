@@ -28,6 +28,7 @@ from ddb.client.runtime.threads import (
     sleep,
 )
 from ddb.client.transport.timeouts import LOOK_S, SECONDS_MAX, Deadline
+from ddb.client.retrying import is_transient
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost, Timeout
 from ddb.util import real_time as time
 from ddb.util.clock import now
@@ -72,7 +73,7 @@ def outlast_outage(db: Core, prefix: str, deadline: Deadline) -> None:
             db.get(prefix)
             return
         except DdbError as error:
-            if not (error.retry or isinstance(error, Timeout)) or now() >= end_at or not deadline.wait_s:
+            if not is_transient(error) or now() >= end_at or not deadline.wait_s:
                 raise
         sleep(OUTAGE_PAUSE_S)
 

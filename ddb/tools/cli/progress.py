@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Final, TextIO
 
 from ddb.client.bare import Sender
+from ddb.client.retrying import is_transient
 from ddb.errors import DdbError
 from ddb.util.terminal import safe_for
 
@@ -80,7 +81,7 @@ def insist(
         try:
             return client.call(request, at=at, timeout_s=min(CALL_S, max(deadline - time.monotonic(), 0.001)))
         except DdbError as error:
-            if (error.definite and not error.retry) or time.monotonic() + PAUSE_S > deadline:
+            if not is_transient(error) or time.monotonic() + PAUSE_S > deadline:
                 raise
             show(f"waiting for the cluster: {error.message}")
             time.sleep(PAUSE_S)

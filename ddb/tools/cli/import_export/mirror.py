@@ -31,6 +31,7 @@ from ddb import wire
 from ddb.client.bare import follow_registry
 from ddb.client.generated.client import Client, connect, next_page
 from ddb.client.recipe_keys import is_held, value_to_copy
+from ddb.client.retrying import is_transient
 from ddb.errors import Compacted, DdbError, Timeout, Unauthorized
 from ddb.state.commands import prefix_end
 from ddb.state.queue_keys import INFO, ITEM, LATER, parse
@@ -195,7 +196,7 @@ class Mirror:
                 self._say("Copying everything again.")
                 position = None
             except DdbError as error:
-                if not self._began or not (error.retry or not error.definite):
+                if not self._began or not is_transient(error):
                     raise
                 self._say(f"Waiting: {error.message}")
                 time.sleep(pause_s)
