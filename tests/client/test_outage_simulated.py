@@ -411,6 +411,100 @@ def test_a_pending_release_does_not_delay_close(sim):
     sim.play(main())
 
 
+# Late results
+
+
+async def runs_of(db):
+    return [run["result"] for run in (await db.get("ddb/once/job/record")).value["runs"]]
+
+
+@pytest.mark.parametrize("fail_fast", few([False, True]))
+@pytest.mark.parametrize("fault", few(["killed", "paused"]))
+@pytest.mark.parametrize("result", few(["ok", "failed"]))
+def test_a_job_that_ends_during_an_outage_is_recorded_before_its_lock_is_released(sim, fault, fail_fast, result):
+    async def job():
+        lose(sim, 30, fault)
+        await asyncio.sleep(1)
+        if result == "failed":
+            raise KeyError(KEY)
+
+    async def rival():
+        async with sim.connect(timeout_s=60, exactly_once=True) as db:
+            return await db.once("job", lambda: None, every_s=3600, retry=True)
+
+    async def main():
+        async with sim.connect(fail_fast=fail_fast) as db:
+            with contextlib.suppress(KeyError):
+                assert await db.once("job", job, every_s=3600)
+            assert not await sim.result(sim.start(rival(), on="other"))
+            await asyncio.sleep(2)
+            assert await runs_of(db) == [result] and not await db.leases()
+
+    sim.play(main())
+
+
+def test_a_result_is_recorded_although_the_lock_has_expired(sim):
+    links = [("main", name) for name in sim.cluster.nodes]
+
+    async def main():
+        async with sim.connect() as db:
+            assert await db.once("job", lambda: sim.cluster.network.block(links), every_s=3600)
+            sim.cluster.network.unblock(links)
+            await sim.until(lambda: len(asyncio.all_tasks()) == 1)
+            assert await runs_of(db) == ["ok"]
+
+    sim.play(main())
+
+
+def test_an_unrecorded_result_does_not_delay_close(sim, caplog):
+    async def main():
+        async with sim.connect() as db:
+            assert await db.once("job", lambda: lose(sim, 60), every_s=3600)
+            ended_at = sim.now
+        assert sim.now - ended_at < 0.1 and len(asyncio.all_tasks()) == 1
+        assert "if it is closed first, the run may count as died" in caplog.text
+
+    sim.play(main())
+
+
+@pytest.mark.parametrize("fault", few(["killed", "paused"]))
+def test_a_worker_that_stops_during_an_outage_completes_its_item_afterwards(sim, fault):
+    async def main():
+        async with sim.connect() as db:
+            stop, queue = asyncio.Event(), db.queue("q")
+
+            async def work(task):
+                task.put(KEY, VALUE)
+                lose(sim, 60, fault)
+                stop.set()
+
+            await queue.put(1), await queue.put(2)
+            await queue.work(work, stop=stop)
+            assert not await works(db.count)
+            await recovery(sim)
+            await asyncio.sleep(2)
+            assert await db.get(KEY, None) == VALUE and await queue.get(0) == 2
+
+    sim.play(main())
+
+
+def test_a_block_that_has_raised_at_its_exit_never_completes_its_item(sim):
+    """Its program may have rolled back the work because of that error."""
+
+    async def main():
+        async with sim.connect() as db:
+            await db.queue("q").put(1)
+            with pytest.raises(aio.DdbError):
+                async with db.queue("q").take() as task:
+                    task.put(KEY, VALUE)
+                    lose(sim, 60)
+                    await asyncio.sleep(1)
+            await recovery(sim)
+            assert await db.queue("q").get(5) == 1 and await db.get(KEY) is None
+
+    sim.play(main())
+
+
 # Errors
 
 

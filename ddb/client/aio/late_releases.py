@@ -8,7 +8,7 @@ a lease's id. A cluster that was wiped does, so a release is dropped if another 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Final, NamedTuple
 
 from ddb.client.retrying import may_pass
@@ -23,12 +23,17 @@ from ddb.errors import DdbError
 PAUSE_S: Final = 0.25
 PATIENCE: Final = 4  # each request gets this many brief timeouts, however long or short the client's own timeout is
 
+Recording = Callable[[float], Coroutine[Any, Any, None]]
+"""Stores a result within the given timeout, or raises a DdbError. It must be safe to repeat."""
+
 
 class Release(NamedTuple):
-    """The `requests` that end a lease of the cluster `cluster_id`. The last one revokes it."""
+    """The `requests` that end a lease of the cluster `cluster_id`. The last one revokes it. They wait until `record`
+    has stored the result of the work under that lease, or others would take the work for unfinished."""
 
     cluster_id: object
     requests: Sequence[dict[str, Any]]
+    record: Recording | None = None
 
 
 class LateReleases:
@@ -71,6 +76,13 @@ class LateReleases:
             known = self._connections.cluster.known.id
             self._releases = {lease: one for lease, one in self._releases.items() if one.cluster_id in (known, None)}
             releases = self._releases.copy()
+        for lease, release in releases.copy().items():
+            try:
+                if release.record is not None:
+                    await release.record(timeout_s)
+            except DdbError as error:
+                if may_pass(error):
+                    del releases[lease]
         requests = [request for release in releases.values() for request in release.requests]
         outcomes = await self._connections.call_many(requests, timeout_s, len(requests))
         with self._state.lock:

@@ -9,6 +9,7 @@ Invariants:
 - The moment at which a caller asked decides whether it may run the job, however long it has waited since.
 - A job begins only after its start is recorded, and only the holder of the lock can record a start.
 - A caller gives up because of the record, never because the lock is taken. The holder may yet die before it starts.
+- The holder releases the lock only after it has recorded the end, even if an outage delays both.
 - Each change of the record is conditional on the revision that was read, and has no further effect if it is repeated.
 """
 
@@ -22,6 +23,8 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 from ddb.client import periods, requests, results
 from ddb.client.aio.core import Core
+from ddb.client.aio.late_releases import Recording
+from ddb.client.aio.leases import Lease
 from ddb.client.aio.locks import Lock
 from ddb.client.aio.recipe import OUTAGE_PAUSE_S, OUTAGE_S, Recipe
 from ddb.client.job_endings import Ending
@@ -29,7 +32,7 @@ from ddb.client.periods import Record, Run
 from ddb.client.recipe_keys import ASKED, RECORD, line_of, whoami
 from ddb.client.requests import Condition
 from ddb.client.results import TxnResult
-from ddb.client.retrying import is_transient
+from ddb.client.retrying import is_transient, may_pass
 from ddb.client.runtime.aio import as_job, sleep
 from ddb.client.transport.timeouts import Deadline, seconds
 from ddb.errors import BadRequest, Compacted, DdbError, LockLost
@@ -39,12 +42,21 @@ T = TypeVar("T")
 _log = logging.getLogger("ddb.client")
 CLOCK_TRIES: Final = 5  # a busy cluster may drop a write from its history before the caller has read its time
 ERROR_CHARACTERS_MAX: Final = 200
+UNRECORDED: Final = "the result of job %r may be missing from its run history; %sthe run may count as died: %s"
 
 
 class JobLock(Lock):
     """The lock of a job. Its keys are next to the job's record, so that one scan reads both."""
 
     kind = "once"
+    unrecorded: Recording | None = None  # stores the result of the run, if an outage has prevented that
+
+    async def _end(self, lease: Lease) -> None:
+        if self.unrecorded is None:
+            await super()._end(lease)
+        else:
+            self._db._kept.discard(lease)  # or the client's `close` would revoke it first
+            lease._release_later([], self.unrecorded)
 
 
 class State(NamedTuple):
@@ -267,13 +279,16 @@ class Once(Recipe):
                 if not is_recorded:
                     await self._record_end(run, self._db._brief_s)
             except DdbError as error:
-                _log.warning("the result of job %r may be missing from its run history: %s", self.name, error.message)
+                if may_pass(error):
+                    self.lock.unrecorded = lambda timeout_s: self._record_end(run, timeout_s)
+                retries = "the client keeps trying, but if it is closed first, " if may_pass(error) else ""
+                _log.warning(UNRECORDED, self.name, retries, error.message)
 
     async def _record_end(self, run: Run, timeout_s: float | None = None) -> None:
         """Put the result of `run` into the record. That needs no lock, because it changes no other run."""
         while True:
             state = await read_state(self._db, self.prefix, timeout_s)
-            if run["result"] == "ok" and state.token != run["token"] and not self.lock.lost:
+            if run["result"] == "ok" and state.token != run["token"] and not (self.lock.lost or self.lock.unrecorded):
                 run["result"] = "lost"  # somebody has removed the lock since its last renewal
             if state.record is None or (record := periods.ended(state.record, run)) == state.record:
                 return

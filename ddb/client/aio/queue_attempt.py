@@ -61,6 +61,7 @@ class Attempt:
         self._db = queue.client
         self._limit: TimeLimit | None = None
         self._failed_claim: Claim | None = None  # kept only so that no other worker gets the item
+        self._completion: dict[str, Any] | None = None  # the request, once the work has succeeded
         self._fencing: Background | None = None  # disables the guard of that claim
 
     @property
@@ -230,6 +231,7 @@ class Attempt:
             completion = requests.txn((), [complete, *writes], ()) if writes else complete
             if following is not None and not lease.lost:
                 take = [following.build_take(lease)]
+        self._completion = completion
         patience = self.patience or (lambda _, waited_s: self.ttl_s - waited_s)
         outcome, *taken = await Insisting(self._db, patience).send(completion, *take)
         if (isinstance(outcome, BadRequest) and "number" in outcome.fields) or not _reply(outcome).get("succeeded", 1):
@@ -247,6 +249,9 @@ class Attempt:
         """The work has succeeded, but its completion has raised `error`."""
         if may_pass(error) or isinstance(error, SessionExpired) or was_told_to_stop(error, self.earlier):
             self._release(claim)  # the item is not to blame
+            # A block raises the error, so its program may undo the work and expect the item again. A worker doesn't.
+            if self.patience is not None and self._completion is not None:
+                claim.lease.last_requests.insert(0, self._completion)
         elif not isinstance(error, LockLost):
             self._fail(claim, error)
         elif claim.lease.last_requests:

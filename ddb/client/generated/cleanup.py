@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Final
 
+from ddb.client.retrying import is_transient
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import brief_s
 from ddb.client.undo import Request, Undo
-from ddb.client.retrying import is_transient
 from ddb.errors import DdbError
 from ddb.util.clock import now
 

@@ -14,10 +14,10 @@ from typing import Final
 
 from ddb.client.generated.core import Core
 from ddb.client.generated.numbering import Request, end, is_write
+from ddb.client.retrying import may_pass
 from ddb.client.runtime.threads import sleep
 from ddb.client.transport.steps import Outcome
-from ddb.client.retrying import may_pass
-from ddb.errors import BadRequest, DdbError, ReadOnly, Timeout, TooLarge
+from ddb.errors import BadRequest, DdbError, TooLarge
 from ddb.util.clock import now
 
 PAUSE_S: Final = 0.2

@@ -11,27 +11,32 @@ a lease's id. A cluster that was wiped does, so a release is dropped if another 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, Final, NamedTuple
 
+from ddb.client.retrying import may_pass
 from ddb.client.runtime import uwsgi
 from ddb.client.runtime.threads import Background, Monitor
 from ddb.client.runtime.owner import renewed_after_fork
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.availability import EMPTY_READ
 from ddb.client.transport.timeouts import brief_s
-from ddb.client.retrying import may_pass
-from ddb.errors import DdbError, ReadOnly
+from ddb.errors import DdbError
 
 PAUSE_S: Final = 0.25
 PATIENCE: Final = 4  # each request gets this many brief timeouts, however long or short the client's own timeout is
 
+Recording = Callable[[float], None]
+"""Stores a result within the given timeout, or raises a DdbError. It must be safe to repeat."""
+
 
 class Release(NamedTuple):
-    """The `requests` that end a lease of the cluster `cluster_id`. The last one revokes it."""
+    """The `requests` that end a lease of the cluster `cluster_id`. The last one revokes it. They wait until `record`
+    has stored the result of the work under that lease, or others would take the work for unfinished."""
 
     cluster_id: object
     requests: Sequence[dict[str, Any]]
+    record: Recording | None = None
 
 
 class LateReleases:
@@ -74,6 +79,13 @@ class LateReleases:
             known = self._connections.cluster.known.id
             self._releases = {lease: one for lease, one in self._releases.items() if one.cluster_id in (known, None)}
             releases = self._releases.copy()
+        for lease, release in releases.copy().items():
+            try:
+                if release.record is not None:
+                    release.record(timeout_s)
+            except DdbError as error:
+                if may_pass(error):
+                    del releases[lease]
         requests = [request for release in releases.values() for request in release.requests]
         outcomes = self._connections.call_many(requests, timeout_s, len(requests))
         with self._state.lock:

@@ -21,11 +21,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
 from ddb.client.generated.cleanup import send_last
-from ddb.client.generated.late_releases import LateReleases, Release
+from ddb.client.generated.late_releases import LateReleases, Recording, Release
 from ddb.client.generated.operations import Operations
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.prefetched_leases import PrefetchedLease, PrefetchedLeases
 from ddb.client.requests import explain, ranged
+from ddb.client.retrying import may_pass
 from ddb.client.runtime.threads import (
     INTERRUPTS,
     Background,
@@ -41,7 +42,6 @@ from ddb.client.runtime.owner import Owner
 from ddb.client.transport.connections import Connections
 from ddb.client.transport.steps import CLOSED, Outcome
 from ddb.client.transport.timeouts import brief_s, countdown
-from ddb.client.retrying import may_pass
 from ddb.errors import BadRequest, DdbError
 from ddb.util.clock import now
 
@@ -308,9 +308,9 @@ class Lease:
         """The requests to send just before the revocation. Only the lease of a claim has any (queue_claim.py)."""
         return ()
 
-    def _release_later(self, before: Sequence[dict[str, Any]]) -> None:
-        """Send the requests `before` and then the revocation, once the cluster is back."""
-        self._db._late_releases.add(self.id, Release(self._cluster_id, [*before, _revoke(self.id)]))
+    def _release_later(self, before: Sequence[dict[str, Any]], record: Recording | None = None) -> None:
+        """Once the cluster is back, call `record`, send the requests `before`, and then the revocation."""
+        self._db._late_releases.add(self.id, Release(self._cluster_id, [*before, _revoke(self.id)], record))
 
     def _abandon(self) -> None:
         """Revoke the lease, but wait only briefly for that, because the caller has failed or was interrupted. The

@@ -12,9 +12,9 @@ from __future__ import annotations
 import logging
 from typing import Any, NamedTuple
 
-from ddb.client.retrying import may_pass
 from ddb.client.generated.leases import KEEPALIVES_PER_TTL, TRIES_PER_TTL, Lease, LeaseOwner
 from ddb.client.results import Item
+from ddb.client.retrying import may_pass
 from ddb.client.runtime.threads import Background, sleep
 from ddb.errors import DdbError
 from ddb.state.queue_keys import PLACE_LENGTH, number_of

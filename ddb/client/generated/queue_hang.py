@@ -20,8 +20,8 @@ from ddb.client.generated.queue_claim import Claim
 from ddb.client.generated.queue_line import QueueLine
 from ddb.client.job_endings import OutOfTime
 from ddb.client.recipe_keys import whoami
-from ddb.client.runtime.threads import Background
 from ddb.client.retrying import may_pass
+from ddb.client.runtime.threads import Background
 from ddb.errors import DdbError
 from ddb.state.queue_keys import HUNG, INFO, info_from
 

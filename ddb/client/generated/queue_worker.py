@@ -19,10 +19,10 @@ from collections.abc import Callable
 from typing import Final, Generic, TypeVar
 
 from ddb.client import job_endings
-from ddb.client.retrying import may_pass
 from ddb.client.generated.queue_attempt import Attempt, described
 from ddb.client.generated.queue_claim import Claim
 from ddb.client.generated.queue_line import QueueLine
+from ddb.client.retrying import may_pass
 from ddb.client.runtime import stop_signals
 from ddb.client.runtime.threads import sleep
 from ddb.client.runtime.runner import Runner, pass_on

@@ -23,13 +23,13 @@ from ddb.client.recipe_keys import (
     prefix_of,
 )
 from ddb.client.results import Event, Item, PutResult
+from ddb.client.retrying import is_transient
 from ddb.client.runtime.threads import (
     Monitor,
     sleep,
 )
 from ddb.client.transport.timeouts import LOOK_S, SECONDS_MAX, Deadline
-from ddb.client.retrying import is_transient
-from ddb.errors import BadRequest, Compacted, DdbError, LockLost, Timeout
+from ddb.errors import BadRequest, Compacted, DdbError, LockLost
 from ddb.util import real_time as time
 from ddb.util.clock import now
 

@@ -30,10 +30,10 @@ from ddb.client.generated.queues import Queue, enqueuing
 from ddb.client.keywords import explains_attributes, explains_keywords
 from ddb.client.requests import Condition, Conditions, HasId
 from ddb.client.results import DeleteResult, IncrResult, Item, PutResult, ScanResult, TxnResult
+from ddb.client.retrying import is_transient
 from ddb.client.runtime.threads import Subscripts, sleep
 from ddb.client.transport.steps import Outcome
 from ddb.client.transport.timeouts import seconds
-from ddb.client.retrying import is_transient
 from ddb.errors import BadRequest, Conflict, DdbError, OutcomeUnknown, TooLarge
 from ddb.protocol.phrases import TRY_AGAIN
 from ddb.state.queue_keys import PRIORITY
