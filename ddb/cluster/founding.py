@@ -79,12 +79,13 @@ class Founder:
         self._adopt_cluster_of_log()
         raft = self._raft
         founding = self._data.identity.founding
-        if founding is not None and self._data.identity.former:
+        if founding is not None and (former := self._data.identity.former):
             if raft.config.cluster != self._identity.cluster_id:
                 config = Configuration.from_json(founding).with_member(self._identity.as_voter())
                 # A node with a certificate founds a secured cluster, even if the old cluster was not secured.
                 is_secured = config.secured or self._identity.has_certificate
-                raft.bootstrap(replace(config, secured=is_secured), founding["at"], founding["last"])
+                config = replace(config, secured=is_secured, ancestors=(*config.ancestors, former))
+                raft.bootstrap(config, founding["at"], founding["last"])
         elif founding is not None and raft.log.last_index == 0:
             raft.bootstrap(Configuration.from_json(founding), founding["at"])
         elif self._identity.cluster_id is None and self._discovery is None:

@@ -72,6 +72,8 @@ class Configuration:
     removed: tuple[str, ...] = ()  # ids of nodes, and names of machines, that may never come back
     secured: bool = False  # members and clients must speak TLS
     level: int = 1  # the feature level: members use only the features of this level (cluster/upgrades.py)
+    # The clusters from which this one was restored or recovered, oldest first. Releases before 5.9.0 drop this field.
+    ancestors: tuple[str, ...] = field(default=(), compare=False)
     voters: tuple[str, ...] = field(init=False, compare=False, repr=False)  # the sorted ids of the members that vote
 
     def __post_init__(self) -> None:
@@ -94,7 +96,8 @@ class Configuration:
 
     def to_json(self) -> dict[str, Any]:
         """The configuration as the log and the snapshot hold it."""
-        return {name: value for name, value in asdict(self).items() if name != "voters"}
+        omitted = ("voters",) if self.ancestors else ("voters", "ancestors")
+        return {name: value for name, value in asdict(self).items() if name not in omitted}
 
     @classmethod
     def from_json(cls, value: dict[str, Any]) -> Configuration:
@@ -102,8 +105,9 @@ class Configuration:
         members = tuple(Member(m["id"], m["name"], m["address"], m["voter"]) for m in value["members"])
         secured = value.get("secured", False)
         level = value.get("level", 1)
-        config = cls(value["cluster"], value["election"], members, tuple(value["removed"]), secured, level)
-        texts = [config.cluster, config.election, *config.removed]
+        ancestors = tuple(value.get("ancestors", ()))
+        config = cls(value["cluster"], value["election"], members, tuple(value["removed"]), secured, level, ancestors)
+        texts = [config.cluster, config.election, *config.removed, *ancestors]
         for member in members:
             texts += [member.id, member.name, member.address]
         bools = [secured, *(member.voter for member in members)]

@@ -63,6 +63,9 @@ from ddb.util.histogram import Histogram
 
 log = logging.getLogger(__name__)
 
+WRITE_WITHOUT_LEADER: Final = (
+    "This node has no known leader, so the write was not applied; try again, or use another node."
+)
 FORWARD_REPLY_BYTES_MAX: Final = 64 << 20
 """The limit for all replies to one Forward together. The follower would close the connection on a much longer frame."""
 FORWARDED_BYTES_MAX: Final = 16 << 20
@@ -503,9 +506,7 @@ class Writes:
         """The error for a write that reached its deadline in the queue. Such a write had no effect, and is safe to
         retry."""
         if self._raft.leader is None:
-            return NoLeader(
-                "This node has no known leader, so the write was not applied; try again, or use another node."
-            )
+            return NoLeader(WRITE_WITHOUT_LEADER)
         waits_for_majority = self._state.is_leader and not self._raft.accepts_writes
         if waits_for_majority and not self._state.slow_apply_s and not self._state.is_in_touch(now):
             return NoLeader(

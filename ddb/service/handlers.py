@@ -34,6 +34,7 @@ from ddb.protocol.operations import OPERATIONS, TOPICS, Action, Ordering
 from ddb.protocol.unknown_fields import check_unknown
 from ddb.protocol.waiter import Continuation
 from ddb.replica.reads import NOTHING
+from ddb.replica.writes import WRITE_WITHOUT_LEADER
 from ddb.service.administration import Administration
 from ddb.service.authentication import Authentication
 from ddb.service.deadlines import DeadlineClock
@@ -217,7 +218,12 @@ class NodeService:
             sent_at = responder.connection.arrived_at
         else:
             sent_at = self._now()
-            responder.begin_by = self._clock.begin_by(deadline_ms, sent_at)
+            try:
+                responder.begin_by = self._clock.begin_by(deadline_ms, sent_at)
+            except Overloaded:
+                if self._state.out_of_touch_s(sent_at):  # sending it again would not help
+                    raise NoLeader(WRITE_WITHOUT_LEADER) from None
+                raise
             # A forwarded request carries only one deadline to the leader, so use the earlier of the two.
             if action is Action.ADMINISTER:
                 timeout_s = min(timeout_s, responder.begin_by - sent_at)
@@ -258,6 +264,7 @@ class NodeService:
                 "cluster": self._identity.cluster_id,
                 "addresses": [member.address for member in raft.config.members],
                 "restored": raft.log.last_index > EARLIEST_US and self._fence.verdict is False,
+                "ancestors": raft.config.ancestors,
             }
         responder.reply(wire.encode(reply))
 

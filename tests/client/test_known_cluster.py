@@ -7,7 +7,7 @@ import pytest
 
 import ddb
 from ddb.client.transport.known_cluster import KnownCluster
-from tests.support import processes
+from tests.support import processes, releases
 from tests.support.harness import Cluster, wait
 from tests.support.timeouts import HANG_S
 
@@ -33,6 +33,17 @@ def test_another_cluster_needs_the_addresses_of_most_members(members, given, lis
     known.update("old", members)
     known.update("old", ())
     assert [known.is_replaced_by("new", listed, address, given) for address in answering][-1] == is_replaced
+
+
+@pytest.mark.parametrize(
+    ("ancestors", "is_continued"),
+    [(["second"], True), (["second", "third"], True), (["first"], True), ([], True), (["staging"], False)],
+)
+def test_a_restored_cluster_must_descend_from_one_that_the_client_has_used(ancestors, is_continued):
+    known = KnownCluster()
+    known.update("first", "abc")
+    known.update("second", "abc")
+    assert known.is_continued_by(ancestors) == is_continued
 
 
 def power_cut(cluster):
@@ -91,7 +102,33 @@ def test_clients_refuse_an_empty_cluster_at_a_members_address(do, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("how", ["wiped", "restored"])
+def test_clients_refuse_a_stranger_that_was_once_restored_from_its_own_backup(do, tmp_path):
+    (tmp_path / "staging").mkdir()
+    with Cluster(tmp_path, 3) as cluster, Cluster(tmp_path / "staging", 1, registry=False) as staging:
+        (stranger,), ancestors = staging.nodes, []
+        for backup in (tmp_path / "first.db", tmp_path / "second.db"):
+            assert processes.ddb(stranger.address, "backup", str(backup)).returncode == 0
+            ancestors.append(stranger.status()["cluster"])
+            stranger.wipe()
+            assert (
+                processes.run("ddb.tools.cli.main", "restore", backup, "--data-dir", stranger.directory).returncode == 0
+            )
+            stranger.start()
+            staging.client().snapshot(timeout_s=HANG_S)
+        leader, survivor = cluster.leader(), cluster.followers()[0]
+        db = do.connect(leader.address, exactly_once=True)
+        do(db.put("k", 0, timeout_s=HANG_S))
+        leader.kill(), stranger.kill()
+        stranger.address = leader.address
+        stranger.start()
+        wait(lambda: stranger.ask(op="ready")["ok"])
+        assert stranger.ask(op="ping", heartbeats=True)["ancestors"] == ancestors
+        do(db.put("k", VALUE, timeout_s=HANG_S))
+        assert survivor.ask(op="get", key="k")["value"] == VALUE and not stranger.ask(op="get", key="k")["found"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["wiped", "restored", "restored by 5.8.0", "restored and run by 5.8.0"])
 def test_clients_follow_a_cluster_that_was_wiped_or_restored(do, tmp_path, how):
     with Cluster(tmp_path, 3) as cluster:
         n1 = cluster.nodes[0]
@@ -111,12 +148,17 @@ def test_clients_follow_a_cluster_that_was_wiped_or_restored(do, tmp_path, how):
         if how == "wiped":
             cluster.start()
         else:
-            restored = processes.run("ddb.tools.cli.main", "restore", tmp_path / "b.db", "--data-dir", n1.directory)
-            assert restored.returncode == 0
+            restore = ("restore", tmp_path / "b.db", "--data-dir", n1.directory)
+            if how == "restored":
+                assert processes.run("ddb.tools.cli.main", *restore).returncode == 0
+            else:
+                releases.ddb("5.8.0", *restore, cwd=tmp_path)
+            if "run" in how:
+                releases.install("5.8.0", n1)
             cluster.registry.start()
             n1.start()
         for db in clients:
-            assert do(db.get("k", None, timeout_s=HANG_S)) == ("saved" if how == "restored" else None)
+            assert do(db.get("k", None, timeout_s=HANG_S)) == (None if how == "wiped" else "saved")
         with pytest.raises(ddb.Compacted):
             do(watch.wait(HANG_S))
 

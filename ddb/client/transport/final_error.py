@@ -33,7 +33,7 @@ def final_error(call: CallState) -> DdbError:
     """Return the error that best explains why no server has served `call`."""
     by_address = dict(call.failures)
     for address, error in call.cluster.availability.failures(call.now()).items() if call.needs_majority else ():
-        if address not in by_address or "late" in by_address[address].fields:
+        if address not in by_address or not by_address[address].fields.keys().isdisjoint(("late", "resend")):
             by_address[address] = error
     candidates = call.tried.union(call.cluster.servers)
     if failures := [error for address, error in by_address.items() if address in candidates]:

@@ -4,7 +4,7 @@ After a power cut, a node that starts in the wrong directory creates an empty cl
 that used it would see no data, and its writes would never reach the real cluster. So a client that knows its cluster
 moves to another one only if:
 
-- that one was restored or recovered, which is an operator's decision, or
+- that one was restored or recovered from the client's cluster, which is an operator's decision, or
 - it has taken over the addresses of most members, as a development cluster does when it is wiped.
 
 A node names its cluster in the handshake (handshake.py). Nodes before 5.8.0 don't, and are trusted as they are.
@@ -20,6 +20,7 @@ class KnownCluster:
 
     def __init__(self) -> None:
         self.id: object = None
+        self._ids: set[object] = set()  # of all clusters that have been the client's
         self._members: frozenset[str] = frozenset()
         self._others: dict[str, object] = {}  # by address: the id of the other cluster that answered there
 
@@ -27,6 +28,12 @@ class KnownCluster:
         """Make `id` the client's cluster. A node that is still joining lists no `members`."""
         self._members = frozenset(members) or self._members
         self.id = id
+        self._ids.add(id)
+
+    def is_continued_by(self, ancestors: Collection[object]) -> bool:
+        """Whether a restored cluster with these `ancestors` has the client's data. Releases before 5.9.0 record no
+        ancestors, so the client must assume that it has."""
+        return not ancestors or not self._ids.isdisjoint(ancestors)
 
     def is_replaced_by(self, id: object, members: Iterable[str], address: str, given: Collection[str]) -> bool:
         """Whether the unrelated cluster `id`, which answers at `address`, has taken over most members' addresses.

@@ -178,7 +178,8 @@ class ClusterView:
         """Move to the other cluster that the node at `address` has named in the handshake, if that is safe. Returns
         whether it is."""
         id, members = pong["cluster"], _addresses(pong.get("addresses", ()))
-        if id is None or not (pong.get("restored") or self.known.is_replaced_by(id, members, address, self.given)):
+        is_descendant = pong.get("restored") and self.known.is_continued_by(pong.get("ancestors", ()))
+        if id is None or not (is_descendant or self.known.is_replaced_by(id, members, address, self.given)):
             return False
         if self.known.id is not None:
             self.learn_due = self.discover
