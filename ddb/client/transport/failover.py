@@ -35,7 +35,7 @@ from ddb.client.transport.availability import is_answer
 from ddb.client.transport.call_state import CallState
 from ddb.client.transport.final_error import clearer, final_error, trusts_nobody, unreachable
 from ddb.client.transport.probes import ask_registry, greet, learn_members
-from ddb.client.transport.routing import next_server, unverified_timeout_s
+from ddb.client.transport.routing import fair_share_s, next_server, unverified_timeout_s
 from ddb.client.transport.steps import (
     CLOSED,
     Answer,
@@ -81,6 +81,9 @@ class Call(CallState):
                 yield from ask_registry(self)
                 asks_registry = False
             address = next_server(self)
+            if address is None and self._owes_registry_a_turn():
+                yield from ask_registry(self)
+                address = next_server(self)
             if address is None:
                 yield from self._back_off()
                 asks_registry = True
@@ -200,10 +203,10 @@ class Call(CallState):
         # The pause is random. Otherwise all clients that have lost their leader would retry at the same moment.
         pause_s = self.rng.uniform(0, self.pause_s)
         end_at = self.last_attempt_at()
-        # If no server answers at all, the addresses may be wrong, so give up after `unreachable_s`. A call to a fixed
-        # address then gives up at once. A cluster that answers may be electing a leader, and gets all the time.
+        # If no server answers at all, the addresses may be wrong, so give up after `unreachable_s`. A call with `at`
+        # then gives up immediately. A cluster that answers may be electing a leader, and gets all the time.
         if not any(is_answer(self.failures[address]) for address in self.tried):
-            end_at = min(end_at, self.began_at + (0 if self.at is not None else self.cluster.unreachable_s))
+            end_at = min(end_at, self.began_at + (self.cluster.unreachable_s if self.sets_state else 0))
         if trusts_nobody(self):  # waiting won't help, but a few tries may find another server behind a load balancer
             end_at = min(end_at, self.began_at + timeouts.BRIEF_S)
         self.gave_up = self.now() + pause_s >= end_at
@@ -224,6 +227,13 @@ class Call(CallState):
         self.tried.clear()
 
     # ------------------------------------------------------ special cases
+
+    def _owes_registry_a_turn(self) -> bool:
+        """Whether the call would give up after `unreachable_s`, although the client has never asked its registry. The
+        nodes that it was given may all have been replaced."""
+        has_asked = self.cluster.listed_by is not None or bool(self.registry_failures)
+        gives_up_at = self.began_at + self.cluster.unreachable_s - self.pause_s
+        return not has_asked and gives_up_at <= self.now() < self.deadline_at
 
     def _await_verdict(self) -> Steps[DdbError | None]:
         """Return the error with which the call fails fast, if any. If a new client has found only nodes without a
@@ -246,6 +256,8 @@ class Call(CallState):
             # The address may lead nowhere, and another one probably works. A short probe wastes less time than a full
             # attempt would.
             yield from greet(self, address, unverified_timeout_s(self.now() - self.began_at))
+        elif (share_s := fair_share_s(self, address)) < timeouts.PROBE_TIMEOUT_S:
+            yield from greet(self, address, share_s)
         elif is_wary or not self.may_resend or (not self.is_query and cluster.learn_due and self.at is None):
             # If the server never answered a write that can't be resent, the call would have to end with OutcomeUnknown.
             # Other writes probe only if the client needs the list of members. They must wait for the handshake anyway,

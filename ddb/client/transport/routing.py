@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 import random
 from typing import Final
 
 from ddb.client.transport import timeouts
 from ddb.client.transport.availability import is_answer
 from ddb.client.transport.call_state import CallState
-from ddb.client.transport.servers import ClusterView
+from ddb.client.transport.servers import FIRST_CONTACT, ClusterView
 
 # Switching to another server takes about this many round trips: TCP, TLS, the handshake, and a commit. A call with less
 # time left stays with a server that is known to answer.
@@ -44,6 +45,17 @@ def next_server(call: CallState) -> str | None:
         failures = cluster.availability.failures(call.now())
         left = [one for one in left if one in failures and is_answer(failures[one])] or left
     return min(left, key=lambda address: cluster.failed_at.get(address, 0.0), default=None)
+
+
+def fair_share_s(call: CallState, address: str) -> float:
+    """How long `call` may wait for the first answer of `address`. If a new client has met a silent address, it shares
+    its time among the other given addresses and the registry, and keeps one share for the request."""
+    cluster, left_s = call.cluster, call.deadline_at - call.now()
+    untried = [one for one in cluster.given if one not in call.failures]
+    is_searching = cluster.timed_out_at and not cluster.round_trips_s and call.at is None and address in untried
+    if not is_searching or left_s < timeouts.PROBE_TIMEOUT_S:
+        return math.inf
+    return left_s / (len(untried) + len(cluster.registries) + 1) / FIRST_CONTACT
 
 
 def servers_for_watch(cluster: ClusterView, last: str | None) -> list[str]:
