@@ -44,6 +44,7 @@ from ddb.protocol.grammar import LEASE_TIME_LEVEL, Command, timed
 from ddb.protocol.messages import FreeSpace
 from ddb.protocol.request_size import SMALL_ROWS
 from ddb.protocol.waiter import Waiter
+from ddb.replica.reads import LEASES, LEASES_LARGE
 from ddb.replica.replica import Replica
 from ddb.state.commands import SCAN_LIMIT, SCAN_LIMIT_MAX, whole
 from ddb.state.leases import KEYS_MAX, seconds, unknown_lease
@@ -178,7 +179,8 @@ class LeaseExpiry:
         start = whole(request, "from", 0, default=0)
         leases = self._replica.machine.leases
         rows = min(limit, len(leases.ttl_ms)) if lease is None and key is None else leases.key_count(lease or 0)
-        self._replica.reads.confirm(reader, lambda: self._listed(lease, key, start, limit, user), rows > SMALL_ROWS)
+        command = LEASES_LARGE if rows > SMALL_ROWS else LEASES
+        self._replica.reads.confirm(reader, lambda: self._listed(lease, key, start, limit, user), command)
 
     def _listed(self, lease: int | None, key: str | None, start: int, limit: int, user: int) -> bytes:
         state = self._replica.state

@@ -25,7 +25,9 @@ from ddb.state.commands import prefix_end
 from ddb.state.kv import StateMachine
 from ddb.state.queue_keys import queue_prefix
 
-SETTLES: Final = "settles"  # in the range of a count that only precedes the real read: that read's range
+SETTLES: Final = "settles"
+"""In the range of a count that only precedes the real read: that read's range. For a read that has none, it is a string
+instead, and the read waits for all operations whose names begin with that."""
 
 Range = tuple[str, str | None]
 
@@ -66,9 +68,11 @@ class PendingKeys:
             if batch.first <= last:
                 commands += batch.commands or decode_batch(log.bytes_of(batch.first)).commands or ()
         keys: set[str] = set()
+        self._ops: set[str] = set()
         self._ranges: set[Range] = set()
         self._queues: set[Range] = set()  # a queue's operation chooses its keys only when it is applied
         for part in with_parts(commands):
+            self._ops.add(part[OP])
             if part[OP] in KEY_WRITES:
                 keys.add(part[KEY])
             match part:
@@ -89,6 +93,8 @@ class PendingKeys:
             start, end = read[KEY], read[KEY] + "\0"
         else:
             bounds = read[RANGE].get(SETTLES, read[RANGE])
+            if isinstance(bounds, str):
+                return any(op.startswith(bounds) for op in self._ops)
             start, end = bounds["start"], bounds["end"]
         position = bisect_left(self._keys, start)
         if position < len(self._keys) and _is_before(self._keys[position], end):

@@ -30,7 +30,7 @@ from ddb.protocol.grammar import OP, Command, unwrapped
 from ddb.protocol.request_size import SMALL_ROWS, rows_touched
 from ddb.protocol.waiter import Waiter
 from ddb.replica.fair_queue import FairQueue
-from ddb.replica.in_doubt import PendingKeys
+from ddb.replica.in_doubt import SETTLES, PendingKeys
 from ddb.replica.replica_state import ReplicaState
 from ddb.state.expiry import BEHIND
 from ddb.state.kv import StateMachine
@@ -65,7 +65,11 @@ IN_DOUBT: Final = (
 
 NOTHING: Final[Command] = ["count", {"start": "", "end": ""}]
 """A read of an empty range, for callers that only want to wait until this member is up to date."""
-NOTHING_LARGE: Final[Command] = list(NOTHING)
+USERS: Final[Command] = ["count", {**NOTHING[1], SETTLES: "user_"}]
+"""The same, for callers that then read the users. It also waits for changes of users that are in doubt."""
+LEASES: Final[Command] = ["count", {**NOTHING[1], SETTLES: ""}]
+"""The same for leases. Any write may attach a key to a lease or detach it, so this waits for all writes in doubt."""
+LEASES_LARGE: Final[Command] = list(LEASES)
 """The same, for callers that then do as much work as a large read."""
 
 
@@ -134,10 +138,10 @@ class Reads:
             return
         self.waiting.append((command, reader))
 
-    def confirm(self, reader: Waiter, then: Callable[[], bytes | None], is_large: bool = False) -> None:
+    def confirm(self, reader: Waiter, then: Callable[[], bytes | None], command: Command = NOTHING) -> None:
         """Call `then` once this member has applied all writes acknowledged before now. Its result is the reply to
         `reader`, unless it is None."""
-        self.linearizable(NOTHING_LARGE if is_large else NOTHING, Then(reader, lambda _: then()))
+        self.linearizable(command, Then(reader, lambda _: then()))
 
     def ask_leader(self, now: float) -> None:
         """Ask for one read index for all reads that wait. They go on waiting if no leader is known.
@@ -285,7 +289,7 @@ class Reads:
     def _queue_if_large(self, command: Command, reader: Waiter, max_lag_s: float | None = None) -> bool:
         """Put a read into the queue `large` if it must wait for its connection's turn. Returns whether it must."""
         connection = reader.connection
-        if connection not in self.large.by_connection and command is not NOTHING_LARGE:
+        if connection not in self.large.by_connection and command is not LEASES_LARGE:
             pipelined = max(len(connection.pending), 1) if connection else 1
             if self._state.corrupt or not (self._is_busy or pipelined > SMALL_ROWS):
                 return False

@@ -15,11 +15,12 @@ from ddb.net.client_connection import Responder
 from ddb.protocol.grammar import Command
 from ddb.protocol.waiter import Waiter
 from ddb.replica.in_doubt import SETTLES
-from ddb.replica.reads import NOTHING, Then
+from ddb.replica.reads import NOTHING, USERS, Then
 from ddb.service.leader_requests import Forwarding
 from ddb.service.surveys import Surveys
 from ddb.state.commands import is_brief, named_queue, prefix_end, prepare_read, whole
 from ddb.state.history import prepare_history
+from ddb.state.recipe_lines import ROOT
 from ddb.state.table import VALUE
 
 # If the database has more keys than this, a worker thread counts the keys of a range. Counting this many on the event
@@ -83,7 +84,7 @@ class Reading:
             del reply["count"]
             self._surveys.add(self._surveys.work_status(prefix, user, reply, responder), responder)
 
-        empty = ["count", {**NOTHING[1], SETTLES: asked[1]}] if prefix else NOTHING
+        empty = ["count", {**NOTHING[1], SETTLES: asked[1] if prefix else {"start": ROOT, "end": prefix_end(ROOT)}}]
         command = ["as", user, asked, empty] if user else empty
         self._begin(request, responder, user, command, Then(responder, survey))
 
@@ -160,4 +161,4 @@ class Reading:
             shown = [{"name": user.name, "allow": user.rights.by_prefix} for user in users]
             return wire.encode({"ok": True, "users": shown, "rev": machine.applied})
 
-        self._reads.confirm(responder, listed)
+        self._reads.confirm(responder, listed, USERS)

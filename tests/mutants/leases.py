@@ -126,7 +126,7 @@ LEASES: list[Mutant] = [
         "lease keepalive answered without confirming leadership",
         "a former leader answers a keepalive while the new leader ends the lease",
         "ddb.replica.reads:Reads.confirm",
-        "self.linearizable(NOTHING_LARGE if is_large else NOTHING, Then(reader, lambda _: then()))",
+        "self.linearizable(command, Then(reader, lambda _: then()))",
         'Then(reader, lambda _: then()).reply(b"")',
         claim="engine/test_lease_expiry.py::test_a_leader_without_a_quorum_does_not_acknowledge_keepalives",
     ),

@@ -4,7 +4,7 @@ import pytest
 
 from ddb.protocol.grammar import LEVELS
 from ddb.replica.in_doubt import SETTLES
-from ddb.replica.reads import IN_DOUBT, NOTHING
+from ddb.replica.reads import IN_DOUBT, LEASES, LEASES_LARGE, NOTHING, USERS
 from ddb.state.commands import prepare_read
 from ddb.state.history import prepare_history
 from tests.support.replica_cluster import Asked, ReplicaCluster
@@ -76,6 +76,9 @@ def test_a_read_sees_a_write_that_timed_out_and_is_committed_later(stuck, writer
         (PUT, [get(KEY), scan(), scan(prefix="a/"), ["as", 7, get(KEY), get(KEY)]], [get(KEY + "x"), scan(end=KEY)]),
         (PUT, [prepare_history({"op": "history", "key": KEY})], [NOTHING, scan(start=KEY + "\0")]),
         (PUT, [["count", {**NOTHING[1], SETTLES: {"start": "a", "end": "b"}}]], [["count", NOTHING[1]]]),
+        (PUT, [LEASES, LEASES_LARGE], [USERS]),
+        ({"op": "lease_grant", "ttl": 60}, [LEASES], [USERS, scan()]),
+        ({"op": "user_add", "name": "ann", "hash": "0" * 64, "allow": {"": "rw"}}, [USERS], [scan()]),
         ({"op": "incr", "key": KEY}, [get(KEY)], [get("a")]),
         ({"op": "batch", "ops": [PUT, {"op": "delete", "key": "z"}]}, [get(KEY), get("z")], [scan(prefix="m")]),
         ({"op": "txn", "if": {"key": "c", "exists": True}, "else": [PUT]}, [get(KEY)], [get("c")]),
