@@ -311,12 +311,89 @@ def test_a_view_from_a_restarted_nodes_snapshot_has_an_unknown_age(sim):
     sim.play(main())
 
 
+@pytest.mark.parametrize("is_back_first", few([True, False]))
+def test_the_fallback_supplies_the_keys_that_a_copy_of_unknown_age_lacks(sim, is_back_first):
+    async def main():
+        survivor = sim.leader
+        async with sim.connect() as db:
+            await db.put("a/old", 1)
+            await db.call({"op": "snapshot"}, at=sim.address(survivor))
+            await db.put(KEY, VALUE)
+        for name in sim.cluster.nodes:
+            sim.kill(name, power=True, restart_s=40 if name != survivor else 1 if is_back_first else 10)
+        await asyncio.sleep(2)
+        fallback = {"a/old": 0, KEY: "default", "a/never": 0}
+        async with sim.connect() as db, db.view("a/", read="stale", fallback=fallback) as view:
+            await asyncio.sleep(20)
+            assert view == {**fallback, "a/old": 1} and view.age_s == math.inf
+            await sim.until(lambda: view.age_s < 2)
+            assert view == {"a/old": 1, KEY: VALUE}
+            assert await view.wait((await db.delete(KEY)).rev) and view == {"a/old": 1}
+
+    sim.play(main())
+
+
+@pytest.mark.parametrize(("fault", "count"), OUTAGES)
+@pytest.mark.parametrize("timeout_s", few([3600, 5]))
+def test_a_view_warns_once_of_an_outage_but_not_of_a_failover(sim, caplog, fault, count, timeout_s):
+    def warnings():
+        return [record.getMessage() for record in caplog.records if record.name == "ddb.client"]
+
+    async def main():
+        async with sim.connect(timeout_s=timeout_s) as db, db.view("a/") as view:
+            lose(sim, 8, fault, count=1)
+            await asyncio.sleep(15)
+            assert not warnings()
+            lose(sim, 65, fault, count)
+            await asyncio.sleep(16)
+            assert len(warnings()) == 1 and "'a/' can't be updated" in warnings()[0]
+            await sim.until(lambda: view.age_s < 2, within_s=120)
+            await asyncio.sleep(3)
+            assert warnings()[1:] == ["The view of 'a/' has caught up."]
+
+    sim.play(main())
+
+
 @pytest.mark.parametrize("options", [{"read": True}, {"fallback": True}, {"fallback": {"banner": 1}}])
 def test_a_view_refuses_wrong_options(sim, options):
     async def main():
         async with sim.connect() as db:
             with pytest.raises(aio.BadRequest, match=f"`{next(iter(options))}`"):
                 await db.view("flags/", **options)
+
+    sim.play(main())
+
+
+# Reads without a range of keys
+
+
+@pytest.mark.parametrize("read", few(["keys", "leases", "users", "work"], 4))
+def test_a_read_without_a_range_sees_a_write_that_timed_out(sim, read):
+    async def main():
+        async with sim.connect(sim.leader, discover=False) as db:
+            lease = await db.lease(600)
+            await db.put(KEY, 0)
+            request, shown = {
+                "keys": ({"op": "put", "key": "new", "value": 1, "lease": lease.id}, lease.keys),
+                "leases": ({"op": "lease_revoke", "lease": lease.id}, lambda: count_of(db.leases())),
+                "users": (
+                    {"op": "user_add", "name": "ann", "hash": "0" * 64, "allow": {"": "rw"}},
+                    lambda: listed(db, "user_list", "users"),
+                ),
+                "work": ({"op": "queue_put", "queue": "q", "value": 1}, lambda: listed(db, "work_status", "waiting")),
+            }[read]
+            before = await shown()
+            for name in sim.followers:
+                sim.cluster.hosts[name].fsync_s = 1.0
+            with pytest.raises(aio.DdbError, match="may or may not"):
+                await db.call(request, timeout_s=0.3)
+            assert await shown() != before
+
+    async def count_of(listing):
+        return len(await listing)
+
+    async def listed(db, op, field):
+        return (await db.call({"op": op}))[field]
 
     sim.play(main())
 
@@ -506,6 +583,20 @@ def test_a_block_that_has_raised_at_its_exit_never_completes_its_item(sim):
 
 
 # Errors
+
+
+@pytest.mark.parametrize("fault", few(["killed", "paused"]))
+def test_a_write_that_arrives_late_during_an_outage_is_told_of_the_lost_majority(sim, fault):
+    async def main():
+        async with sim.connect(sim.followers[-1], discover=False) as db:
+            await db.put(KEY, 1)
+            lose(sim, 60, fault)
+            await asyncio.sleep(2)
+            sim.line().hold(0.25)
+            with pytest.raises(aio.NoLeader):
+                await db.put(KEY, 2, timeout_s=0.4)
+
+    sim.play(main())
 
 
 @pytest.mark.parametrize("through_registry", few([True, False]))

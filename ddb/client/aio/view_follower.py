@@ -1,8 +1,8 @@
 """The background work of a view (view.py): it loads the keys of a prefix, and follows their changes with a watch.
 
 Invariants:
-- Each published `Snapshot` holds the prefix exactly as it was at one revision. It is never changed afterwards (copy on
-  write), so readers need no lock, and a forked child can go on from it.
+- Each published `Snapshot` of a known age holds the prefix exactly as it was at one revision. No snapshot is changed
+  afterwards (copy on write), so readers need no lock, and a forked child can continue from it.
 - A snapshot has every write that was acknowledged before its `fresh_at`. Only a linearizable read, or the `lag` of a
   stale one, sets that moment. A watch proves nothing, because a node that is cut off still sends progress events.
 - Changes from one cluster are never applied to the keys of another, as after a restore at the same addresses.
@@ -25,6 +25,7 @@ from ddb.client.aio.watch import Feed
 from ddb.client.results import Columns, Event
 from ddb.client.runtime.aio import Background, Closing, Monitor, can_start_background, close_with
 from ddb.client.transport.aio_connections import Connections
+from ddb.client.transport.routing import failover_s
 from ddb.client.transport.timeouts import BACKOFF_MAX_S, LOOK_S, brief_s, countdown
 from ddb.client.values import to_wire
 from ddb.errors import BadRequest, Compacted, DdbError, Forbidden, TooLarge, Unauthorized, Unreachable
@@ -41,7 +42,7 @@ BEHIND_S: Final = 2.0  # the watch leaves a node that has not reached such a rev
 REQUEST_S: Final = 5.0  # a request in the background gets at least this long, however short the client's timeout is
 # Each change copies all keys. So the follower rests this long for each key afterwards, and more changes share a copy.
 REST_PER_KEY_S: Final = 4e-7
-OLD_S: Final = 10.0  # a view that has stood still for this long logs a warning when it is used
+OLD_S: Final = 10.0  # a view that has been cut off or stood still for this long logs a warning
 
 
 @dataclass(frozen=True, slots=True)
@@ -157,9 +158,11 @@ class Follower:
         self._background: Background | None = None
         self._feed: ViewFeed | None = None
         self._is_loaded = False  # until then, the snapshot has the program's fallback
+        self._fallback: dict[str, Any] = {}
         self._may_be_stale = False  # whether the first load may use a stale read
         self._is_awaited = False  # a caller waits for a revision that the watch has not sent
-        self._has_warned = False
+        self._has_warned = False  # that the background task has stood still
+        self._is_cut_off = False  # the view has warned that it can't be updated
         self._tried_at = -math.inf  # an outage also makes a view old, so note when it last tried to update
 
     @property
@@ -223,18 +226,28 @@ class Follower:
     async def open(self, timeout_s: float | None, may_be_stale: bool, fallback: Mapping[str, Any] | None) -> None:
         """Load the keys, and start the background task. If the cluster is unavailable, begin with the `fallback`."""
         self._may_be_stale = may_be_stale
+        self._fallback = dict(fallback or ())
         try:
-            self.snapshot = await self.load(timeout_s)
+            self.snapshot = self._with_fallback(await self.load(timeout_s))
             self._is_loaded = True
         except DdbError as error:
             if fallback is None or not error.retry:
                 raise
             _log.warning("The view of %r holds its fallback until it can be loaded. %s", self.prefix, error)
-            self.snapshot = replace(self.snapshot, values=dict(fallback))
+            self.snapshot = self._with_fallback(self.snapshot)
+            self._is_cut_off = True
         self._tried_at = now()
         self.resume()
-        if self._is_loaded:
+        if self._is_loaded and not self._uses_fallback(self.snapshot):
             await self.wait_until_started()
+
+    def _with_fallback(self, snapshot: Snapshot) -> Snapshot:
+        """Return `snapshot`. If its age is unknown, it may be older than any key, so add the fallback's other keys."""
+        return replace(snapshot, values=self._fallback | snapshot.values) if self._uses_fallback(snapshot) else snapshot
+
+    def _uses_fallback(self, snapshot: Snapshot) -> bool:
+        """Whether `snapshot` may have keys of the fallback, which only another load can remove."""
+        return snapshot.fresh_at == -math.inf and bool(self._fallback)
 
     async def load(self, timeout_s: float | None) -> Snapshot:
         """Read all keys. Raises a DdbError if that fails or they are too many."""
@@ -312,8 +325,8 @@ class Follower:
                 began_at = now()
                 pause_s = random.uniform(0, BACKOFF_MAX_S)
                 try:
-                    if must_load:
-                        await self._publish(background, await self.load(None))
+                    while must_load or self._uses_fallback(self.snapshot):  # only the first load can be stale
+                        await self._publish(background, self._with_fallback(await self.load(None)))
                         self._is_loaded = True
                         must_load = False
                     with self._watching(self.snapshot.rev) as feed:
@@ -331,6 +344,7 @@ class Follower:
                     self._refuse(error)
                 except (DdbError, RuntimeError) as error:  # a RuntimeError says that no thread could start
                     _log.debug("could not update the view of %r; keeping its last state: %s", self.prefix, error)
+                    self._warn_if_cut_off(error)
                 self._tried_at = now()
                 await background.sleep(pause_s)
                 # With `fail_fast`, each try would open a watch and fail at once, which would flood the survivors.
@@ -363,7 +377,7 @@ class Follower:
                 snapshot = await self._caught_up(snapshot, timeout_s)
             if (asked_at := now()) >= confirm_at:
                 confirm_at = asked_at + CONFIRM_S
-                rev = await self._latest_rev(timeout_s)
+                rev = await self._latest_rev(timeout_s if self._is_cut_off else min(timeout_s, OLD_S))
                 if rev < snapshot.rev:
                     raise Compacted("The cluster was rolled back to an earlier revision.")
                 reported.append((rev, asked_at))
@@ -403,6 +417,17 @@ class Follower:
             self.error = None
             self._has_warned = False
             self.state.notify()
+        if self._is_cut_off and now() - snapshot.fresh_at < OLD_S:
+            self._is_cut_off = False
+            _log.warning("The view of %r has caught up.", self.prefix)
+
+    def _warn_if_cut_off(self, error: Exception) -> None:
+        """Warn once if the view is much older than a failover would explain. With `fail_fast`, the client warns."""
+        cluster = self._connections.cluster
+        is_old = now() - self.snapshot.fresh_at > max(OLD_S, 2 * failover_s(cluster))
+        if is_old and not (self._is_cut_off or self.closed or cluster.availability.is_down(time.monotonic())):
+            self._is_cut_off = True
+            _log.warning("The view of %r can't be updated, so it keeps its last state. %s", self.prefix, error)
 
     def _refuse(self, error: DdbError) -> None:
         """Make reads raise `error`, until the next snapshot is published."""

@@ -66,7 +66,7 @@ def connect(
     With `exactly_once`, the client retries each write until it gets a reply, and the cluster applies it only once.
 
     With `fail_fast`, calls wait through a failover, but raise `NoLeader` or `Unreachable` immediately once an outage
-    has lasted about 4 seconds. See docs/applications.md#during-an-outage.
+    has lasted about 4 seconds, even in a new client. See docs/applications.md#during-an-outage.
 
     >>> with connect(servers) as other:
     ...     other.put("city", "Oslo").applied
@@ -190,7 +190,8 @@ class Client(Core):
 
         Two options let a program start during an outage. With `read="stale"`, the view opens from any node's copy if no
         majority answers within a second. With a `fallback`, it holds those keys and values until it can load the real
-        ones, instead of raising an error. Check `View.age_s`.
+        ones, instead of raising an error. The fallback also supplies the keys that a copy of unknown age lacks. Check
+        `View.age_s`.
 
         >>> with db.view("flags/") as flags:
         ...     written = db.put("flags/dark", True)
