@@ -1,9 +1,10 @@
 """The manual's shop.py under steady traffic, through a whole outage, with a restart in the middle.
 
-With `-s`, the first test prints the figures in docs/performance.md. Under `-e proofs`, its outage lasts a minute.
+With `-s`, the first two tests print the figures in docs/performance.md. Under `-e proofs`, the outage lasts a minute.
 """
 
 import contextlib
+import re
 import subprocess
 import threading
 import time
@@ -12,6 +13,7 @@ from dataclasses import dataclass
 
 import pytest
 
+import ddb
 from tests.support.applications import SHOP, shop
 from tests.support.harness import Cluster, wait
 from tests.support.missing_packages import needs
@@ -22,6 +24,7 @@ BANNER = {"banner": 'Sale "🦉"'}
 UNAVAILABLE = (503, "2")
 PER_S = 20
 REQUESTS_MAX = 300 * PER_S
+RECYCLED = "--max-requests 60 --max-requests-jitter 60"  # every few seconds, a worker starts with a new client
 
 pytestmark = [pytest.mark.slow, needs("fastapi", "gunicorn", "uvicorn_worker")]
 
@@ -86,11 +89,12 @@ def variables_for(cluster, directory):
 @pytest.mark.proof
 @pytest.mark.parametrize("fault", ["killed", "silent"])
 @pytest.mark.parametrize("secure", [False, True], ids=["open", "secured"])
-def test_the_shop_serves_flags_and_refuses_orders_during_an_outage(tmp_path, secure, fault):
+@pytest.mark.parametrize("loading", ["--preload", RECYCLED], ids=["preloaded", "recycled"])
+def test_the_shop_serves_flags_and_refuses_orders_during_an_outage(tmp_path, secure, fault, loading):
     with Cluster(tmp_path, 3, secure=secure) as cluster, contextlib.ExitStack() as stack:
         db, variables = cluster.client(timeout_s=60), variables_for(cluster, tmp_path)
         db.put("flags/banner", BANNER["banner"], repeat=True)
-        ask = stack.enter_context(shop(db, tmp_path, variables))
+        ask = stack.enter_context(shop(db, tmp_path, variables, loading=loading))
         assert ask("/") == BANNER
         traffic = stack.enter_context(contextlib.closing(Traffic(ask)))
         wait(lambda: len(traffic.placed()) >= PER_S)
@@ -100,7 +104,7 @@ def test_the_shop_serves_flags_and_refuses_orders_during_an_outage(tmp_path, sec
             node.kill() if fault == "killed" else node.stop_signal()
         lost_at = time.monotonic()
         wait(lambda: len(traffic.refused(lost_at)) >= size(5, 30) * PER_S, 90)
-        restarted = stack.enter_context(shop(db, tmp_path, variables))
+        restarted = stack.enter_context(shop(db, tmp_path, variables, loading=loading))
         wait(lambda: restarted("/") == BANNER)
         moved_at = time.monotonic()
         traffic.ask = restarted  # as a load balancer would
@@ -135,6 +139,31 @@ def test_the_shop_serves_flags_and_refuses_orders_during_an_outage(tmp_path, sec
         f"\noutage {back_at - lost_at:.0f} s; slowest of {len(pages)} pages {1000 * slowest_s:.0f} ms; slowest 503 after "
         f"5 s {1000 * max(refusals, default=0):.0f} ms; first order {first_at - back_at:.2f} s after the recovery"
     )
+
+
+@pytest.mark.proof
+@pytest.mark.parametrize("fault", ["killed", "silent"])
+@pytest.mark.parametrize("secure", [False, True], ids=["open", "secured"])
+def test_a_new_worker_learns_of_an_outage_from_the_survivor(tmp_path, monkeypatch, secure, fault):
+    with Cluster(tmp_path, 3, secure=secure) as cluster:
+        cluster.client(timeout_s=60).put("flags/banner", BANNER["banner"], repeat=True)
+        for name, value in variables_for(cluster, tmp_path).items():
+            monkeypatch.setenv(name, value)
+        cluster.wait_equal()
+        survivor, *lost = *cluster.followers(), cluster.leader()
+        for node in lost:
+            node.kill() if fault == "killed" else node.stop_signal()
+        wait(lambda: survivor.ask(op="ping", heartbeats=True)["leaderless"] > size(5, 10))
+        times_s = []
+        for _ in range(size(1, 10)):
+            began_at = time.monotonic()
+            with ddb.connect(exactly_once=True, fail_fast=True, timeout_s=60) as db:
+                assert db.view("flags/", read="stale") == {"flags/banner": BANNER["banner"]}
+                with pytest.raises(ddb.NoLeader) as caught:
+                    db.incr("orders")
+                times_s.append(time.monotonic() - began_at)
+            assert int(re.search(r"unavailable for (\d+) s", caught.value.message)[1]) > times_s[-1] + 4
+    print(f"\nslowest of {len(times_s)} new clients, until its first write is refused: {max(times_s):.2f} s")
 
 
 def test_the_shop_asks_the_caller_to_retry_an_order_that_keeps_conflicting(tmp_path):

@@ -32,8 +32,8 @@ def running(db, directory, *arguments, variables=None, **options):
 
 
 @contextlib.contextmanager
-def shop(db, directory, variables=None, program=SHOP):
-    """Serve shop.py with the manual's command.
+def shop(db, directory, variables=None, program=SHOP, loading="--preload"):
+    """Serve shop.py with the manual's command, but with the options `loading` in place of --preload.
 
     Yields a function that requests a path, or posts to it as a `user`. That returns the response's JSON, or else its
     status and Retry-After header.
@@ -53,6 +53,6 @@ def shop(db, directory, variables=None, program=SHOP):
 
     with socket.create_server(("127.0.0.1", 0), backlog=1024) as listener:
         _, port = listener.getsockname()
-        arguments = ("-m", *command.split(), "--bind", f"fd://{listener.fileno()}")
+        arguments = ("-m", *command.replace("--preload", loading).split(), "--bind", f"fd://{listener.fileno()}")
         with running(db, directory, *arguments, variables=variables, pass_fds=[listener.fileno()]):
             yield ask
