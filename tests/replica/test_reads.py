@@ -8,7 +8,7 @@ from ddb.config import Bounds
 from ddb.errors import BadRequest, CorruptStore
 from ddb.protocol.messages import Append, ReadRequest
 from ddb.protocol.request_size import ROW_BYTES, SMALL_ROWS
-from ddb.replica.reads import BUSY_S, GETS_PER_TIME_CHECK, LARGE_REPLY_BYTES, SLOW_S, TURN_S
+from ddb.replica.reads import BUSY_S, GETS_PER_TIME_CHECK, LARGE_REPLY_BYTES, LEASES_LARGE, SLOW_S, TURN_S
 from ddb.state.commands import prepare_read
 from ddb.state.expiry import BEHIND
 from ddb.state.kv import StateMachine
@@ -193,7 +193,7 @@ def test_a_read_callback_runs_once_the_member_is_up_to_date(member):
 
 def test_reads_over_the_queue_limit_are_refused_and_large_reads_count_towards_it():
     member = ScriptedReplica(bounds=Bounds(reads_waiting_max=3)).follow()
-    member.replica.reads.confirm(reader(member, is_writable=False), lambda: b"{}", is_large=True)
+    member.replica.reads.confirm(reader(member, is_writable=False), lambda: b"{}", LEASES_LARGE)
     member.confirm()
     reads = [read(member) for _ in range(3)]
     member.confirm()

@@ -12,7 +12,7 @@ from ddb.security.credentials import Credentials
 from tests.support import processes
 from tests.support.harness import Cluster
 from tests.support.proving import few
-from tests.support.scripted_servers import GET, REFUSED, World, knowing, ok
+from tests.support.scripted_servers import GET, REFUSED, A, World, knowing, ok
 from tests.support.simulated import CALM, SimulatedPrograms
 
 
@@ -43,7 +43,7 @@ def test_a_command_asks_the_registry_if_the_nodes_in_its_credentials_are_silent(
 
 def test_a_call_waits_for_a_unix_socket():
     world, path = World(a=[REFUSED, REFUSED, ok(found=False)]), "/data/ddb.sock"
-    world.servers = {path: server for server in world.servers.values()}
+    world.servers = {path: world.servers[A]}
     assert world.call(knowing(path), GET)["ok"]
 
 
