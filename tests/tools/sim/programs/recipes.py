@@ -364,7 +364,7 @@ class Waiters(Queues):
             faults = [one for one in self.run.faults.troubles if one.program in (None, me.name)]
             is_outage = len(faults) == 1 and faults[0].kind == "outage" and faults[0].began_at > waits_from
             had_time = conditions.request_s() < min(me.timeout_s, self.ttl_s / 2)
-            me.require(not (is_outage and had_time and not self._items), OUTLASTS, repr(error))
+            me.require(self.run.fail_fast or not (is_outage and had_time and not self._items), OUTLASTS, repr(error))
             raise
 
     async def _lock_and_drop(self, me: Program) -> None:

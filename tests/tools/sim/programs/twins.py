@@ -22,10 +22,12 @@ class Twins(Workload):
 
     programs = 2
     span_s = 2 * PHASE_S
-    aims = (Scenario(timeouts_s=(5.0, 30.0)), Scenario(kinds=("outage",), timeouts_s=(5.0, 30.0)))
+    aims = (Scenario(timeouts_s=(5.0, 30.0, 30.0)),)
 
     def begin(self) -> None:
-        """The clients are created in the only step."""
+        """Perhaps let the first change of the delays fall into an outage."""
+        if not self.run.scenario.kinds and self.run.rng.random() < 0.6:
+            self.run.sim.clock.after(1.0, None, self.run.faults.restart_all, 10.0)
 
     async def step(self, me: Program) -> None:
         sim = self.run.sim
@@ -79,6 +81,6 @@ PLANTED = [
             "only-brief-probes", "probes are timed by a round trip that has grown since",
             "ddb.client.aio.outage_monitor:OutageMonitor._probe", "if not self._is_patient:", "if False:",
         ),
-        ENDS, 1,
+        ENDS, 2,
     ),
 ]  # fmt: skip
