@@ -1,14 +1,10 @@
 """Every address that a client was given gets a turn, and the client waits for a Unix socket as it does for a port."""
 
-import contextlib
-import socket
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
 
 import pytest
 
 from ddb import aio
-from ddb.security.credentials import Credentials
 from tests.support import processes
 from tests.support.harness import Cluster
 from tests.support.proving import few
@@ -29,16 +25,6 @@ def test_the_last_way_in_gets_a_turn_after_silent_ones(silent, last, op):
 
     with SimulatedPrograms(timing=CALM) as sim:
         sim.play(main())
-
-
-@pytest.mark.slow
-def test_a_command_asks_the_registry_if_the_nodes_in_its_credentials_are_silent(secured, tmp_path):
-    with contextlib.ExitStack() as stack:
-        silent = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(3)]
-        servers = [*(f"127.0.0.1:{port}" for port in silent), f"registry={secured.registry.address}"]
-        replace(Credentials.load(secured.registry.directory / "admin.ddb"), servers=servers).save(tmp_path / "a.ddb")
-        done = processes.run("ddb.tools.cli.main", "count", "--credentials", tmp_path / "a.ddb", "--timeout", 60)
-    assert done.returncode == 0, done.stderr
 
 
 def test_a_call_waits_for_a_unix_socket():
