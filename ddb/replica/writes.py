@@ -213,7 +213,9 @@ class Writes:
                 self._propose_queued(now)
         elif raft.leader is not None and state.reaches(raft.leader) and state.leader_ahead_s is not None:
             # A follower must know the leader's clock first, to convert deadlines. `Reads.tick` asks for it.
-            self._forward(raft.leader, now)
+            # If the leader is silent, keep the writes. They can then fail definitely, and be retried at another node.
+            if raft.hears_leader(now):
+                self._forward(raft.leader, now)
         elif state.is_majority_full:
             # Waiting for a leader is of no use, and full disks may be why there is none: a vote must be saved.
             refusal = self._full_disks_error(FreeSpace.NOTHING)
@@ -505,7 +507,7 @@ class Writes:
     def _too_late_error(self, now: float) -> DdbError:
         """The error for a write that reached its deadline in the queue. Such a write had no effect, and is safe to
         retry."""
-        if self._raft.leader is None:
+        if not self._raft.hears_leader(now):
             return NoLeader(WRITE_WITHOUT_LEADER)
         waits_for_majority = self._state.is_leader and not self._raft.accepts_writes
         if waits_for_majority and not self._state.slow_apply_s and not self._state.is_in_touch(now):

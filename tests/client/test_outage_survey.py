@@ -74,6 +74,19 @@ def test_an_isolated_node_fails_no_call_even_if_the_majority_is_far_away(sim, wa
     sim.play(main())
 
 
+@pytest.mark.parametrize("fail_fast", [True, False])
+@pytest.mark.parametrize("after_s", few([5, 1.5, 20]))
+def test_an_isolated_node_passes_on_a_write_that_cant_be_repeated(sim, after_s, fail_fast):
+    async def main():
+        isolated = sim.followers[0]
+        sim.cut_off(isolated)
+        await asyncio.sleep(after_s)
+        async with sim.connect(isolated, sim.leader, discover=False, fail_fast=fail_fast) as db:
+            assert await db.incr("n") == 1
+
+    sim.play(main())
+
+
 @pytest.mark.parametrize("fault", few(["paused", "killed", "powered off"]))
 @pytest.mark.parametrize("after_s", few([0.9, 0, 0.3, 1.3]))
 def test_a_failover_beside_an_isolated_node_fails_no_call(fault, after_s):
