@@ -58,6 +58,18 @@ def test_a_new_client_knows_of_an_old_outage(sim, fault, way, first):
     sim.play(main())
 
 
+def test_a_view_takes_its_fallback_immediately_if_the_only_node_has_no_data(sim):
+    async def main():
+        for name, down_s in zip(sim.cluster.nodes, (1, 60, 60), strict=True):
+            sim.kill(name, power=True, restart_s=down_s)
+        await asyncio.sleep(11)
+        began_at = sim.now
+        async with sim.connect(fail_fast=True, timeout_s=20) as db:
+            assert await db.view("a/", read="stale", fallback={KEY: 0}) == {KEY: 0} and sim.now - began_at < 1.5
+
+    sim.play(main())
+
+
 @pytest.mark.parametrize("way", few(WAYS[:3]))
 @pytest.mark.parametrize("round_trip_s", few([0, 0.5, 0.9]))
 def test_an_isolated_node_fails_no_call_even_if_the_majority_is_far_away(sim, way, round_trip_s):

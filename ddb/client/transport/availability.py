@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Container
 from typing import Final
 
 from ddb.errors import DdbError, Overloaded, Unreachable
@@ -60,11 +60,16 @@ class Availability:
         is_failing = self.served_at < self.failing_since <= now - self.failover_s
         return is_failing and now < self.monitored_until and self.resume_monitor is not None
 
-    def refusal(self, now: float, needs_majority: bool = True) -> DdbError | None:
-        """The error with which a request fails fast, or None if it should be sent. Starts the monitor if necessary."""
+    def refusal(self, now: float, needs_majority: bool = True, tried: Container[str] = ()) -> DdbError | None:
+        """The error with which a request fails fast, or None if it should be sent. Starts the monitor if necessary.
+
+        A request that needs no majority fails only if it has `tried` all nodes that still answer.
+        """
         if (resume_monitor := self.resume_monitor) is not None and now >= self.monitored_until:
             resume_monitor()
-        if not self.is_down(now) or (not needs_majority and any(map(is_answer, self.failures(now).values()))):
+        if not self.is_down(now):
+            return None
+        if not needs_majority and any(is_answer(error) for at, error in self.failures(now).items() if at not in tried):
             return None
         return type(self.cause)(
             f"The cluster has been unavailable for {now - self.failing_since:.0f} s, so calls fail without "

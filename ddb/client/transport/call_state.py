@@ -123,7 +123,7 @@ class CallState:
         before the monitor notices that the cluster is back."""
         if self.is_probe or not self.sets_state or self.request.get("op") == "lease_keepalive":
             return None
-        return self.cluster.availability.refusal(self.now(), self.needs_majority)
+        return self.cluster.availability.refusal(self.now(), self.needs_majority, self.failures)
 
     def exchange(self, step: Exchange) -> Steps[list[Answer]]:
         """Yield `step`, and return its answers. Also record how long writes take. If no answer comes, or the call is
