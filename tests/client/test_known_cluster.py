@@ -118,13 +118,34 @@ def test_clients_refuse_a_stranger_that_was_once_restored_from_its_own_backup(do
         leader, survivor = cluster.leader(), cluster.followers()[0]
         db = do.connect(leader.address, exactly_once=True)
         do(db.put("k", 0, timeout_s=HANG_S))
-        leader.kill(), stranger.kill()
+        for node in (*cluster.nodes, stranger):
+            node.kill()
         stranger.address = leader.address
         stranger.start()
         wait(lambda: stranger.ask(op="ready")["ok"])
         assert stranger.ask(op="ping", heartbeats=True)["ancestors"] == ancestors
+        assert isinstance(outcome(do, lambda: db.put("k", "lost", timeout_s=1)), ddb.Unreachable)
+        for node in set(cluster.nodes) - {leader}:
+            node.start()
         do(db.put("k", VALUE, timeout_s=HANG_S))
         assert survivor.ask(op="get", key="k")["value"] == VALUE and not stranger.ask(op="get", key="k")["found"]
+
+
+@pytest.mark.slow
+def test_clients_stay_with_a_working_cluster_beside_a_copy_of_its_backup(do, tmp_path):
+    (tmp_path / "trial").mkdir()
+    with Cluster(tmp_path, 3) as cluster, Cluster(tmp_path / "trial", 1, registry=False) as trial:
+        (copy,), leader, backup = trial.nodes, cluster.leader(), tmp_path / "b.db"
+        db = do.connect(leader.address, exactly_once=True)
+        assert processes.ddb(leader.address, "backup", str(backup)).returncode == 0
+        do(db.put("k", 0, timeout_s=HANG_S))
+        leader.kill(), copy.wipe()
+        assert processes.run("ddb.tools.cli.main", "restore", backup, "--data-dir", copy.directory).returncode == 0
+        copy.address = leader.address
+        copy.start()
+        wait(lambda: all(node.ask(op="ready")["ok"] for node in (copy, *cluster.running)))
+        do(db.put("k", VALUE, timeout_s=HANG_S))
+        assert cluster.running[0].ask(op="get", key="k")["value"] == VALUE
 
 
 @pytest.mark.slow

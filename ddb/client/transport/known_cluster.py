@@ -4,7 +4,7 @@ After a power cut, a node that starts in the wrong directory creates an empty cl
 that used it would see no data, and its writes would never reach the real cluster. So a client that knows its cluster
 moves to another one only if:
 
-- that one was restored or recovered from the client's cluster, which is an operator's decision, or
+- that one was restored or recovered from the client's cluster, and the client's other servers have failed, or
 - it has taken over the addresses of most members, as a development cluster does when it is wiped.
 
 A node names its cluster in the handshake (handshake.py). Nodes before 5.8.0 don't, and are trusted as they are.

@@ -178,8 +178,11 @@ class ClusterView:
         """Move to the other cluster that the node at `address` has named in the handshake, if that is safe. Returns
         whether it is."""
         id, members = pong["cluster"], _addresses(pong.get("addresses", ()))
-        is_descendant = pong.get("restored") and self.known.is_continued_by(pong.get("ancestors", ()))
-        if id is None or not (is_descendant or self.known.is_replaced_by(id, members, address, self.given)):
+        # A restored cluster may be a trial copy of one that still works, so all other servers must have failed first.
+        served_at = self.availability.served_at
+        is_gone = all(self.failed_at.get(one, -math.inf) > served_at for one in self.servers if one != address)
+        is_successor = is_gone and pong.get("restored") and self.known.is_continued_by(pong.get("ancestors", ()))
+        if id is None or not (is_successor or self.known.is_replaced_by(id, members, address, self.given)):
             return False
         if self.known.id is not None:
             self.learn_due = self.discover
