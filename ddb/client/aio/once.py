@@ -42,7 +42,9 @@ T = TypeVar("T")
 _log = logging.getLogger("ddb.client")
 CLOCK_TRIES: Final = 5  # a busy cluster may drop a write from its history before the caller has read its time
 ERROR_CHARACTERS_MAX: Final = 200
-UNRECORDED: Final = "the result of job %r may be missing from its run history; %sthe run may count as died: %s"
+UNRECORDED: Final = (
+    "the result of job %r may be missing from its run history; %sthe run may count as died and be retried: %s"
+)
 
 
 class JobLock(Lock):
@@ -92,6 +94,7 @@ class Once(Recipe):
     """One call of `Client.once`. With `force`, it runs the job as soon as the lock is free, outside the schedule."""
 
     kind = JobLock.kind
+    _keeps_trying = "the client keeps trying, but if it is closed first, "
 
     def __init__(
         self,
@@ -281,8 +284,7 @@ class Once(Recipe):
             except DdbError as error:
                 if may_pass(error):
                     self.lock.unrecorded = lambda timeout_s: self._record_end(run, timeout_s)
-                retries = "the client keeps trying, but if it is closed first, " if may_pass(error) else ""
-                _log.warning(UNRECORDED, self.name, retries, error.message)
+                _log.warning(UNRECORDED, self.name, self._keeps_trying if may_pass(error) else "", error.message)
 
     async def _record_end(self, run: Run, timeout_s: float | None = None) -> None:
         """Put the result of `run` into the record. That needs no lock, because it changes no other run."""

@@ -49,11 +49,12 @@ def next_server(call: CallState) -> str | None:
 
 def fair_share_s(call: CallState, address: str) -> float:
     """How long `call` may wait for the first answer of `address`. If a new client has met a silent address, it shares
-    its time among the other given addresses and the registry, and keeps one share for the request."""
+    its time among the other given addresses and the registry, and keeps one share for the request. A call that
+    has time for only two addresses doesn't, because its shares would be too short for a distant node."""
     cluster, left_s = call.cluster, call.deadline_at - call.now()
     untried = [one for one in cluster.given if one not in call.failures]
     is_searching = cluster.timed_out_at and not cluster.round_trips_s and call.at is None and address in untried
-    if not is_searching or left_s < timeouts.PROBE_TIMEOUT_S:
+    if not is_searching or call.deadline_at - call.began_at < 2 * FIRST_CONTACT * timeouts.PROBE_TIMEOUT_S:
         return math.inf
     return left_s / (len(untried) + len(cluster.registries) + 1) / FIRST_CONTACT
 

@@ -103,6 +103,7 @@ class _OnceCommand(Once):
     """A job that is another program. `exit_code` is that of the program, or None if it has not run."""
 
     exit_code: int | None = None
+    _keeps_trying = ""  # the command exits
 
     def execute(self, words: Sequence[str]) -> None:
         """Run the program, and raise unless it succeeds."""

@@ -14,14 +14,16 @@ from tests.support.simulated import CALM, SimulatedPrograms
 
 @pytest.mark.parametrize("silent", few([3, 1, 5, 7]))
 @pytest.mark.parametrize("last", few(["registry=registry:8080", "n1:8050"], 2))
-@pytest.mark.parametrize("op", few(["get", "incr"]))
+@pytest.mark.parametrize("op", few(["get", "incr", "status"]))
 def test_the_last_way_in_gets_a_turn_after_silent_ones(silent, last, op):
     async def main():
         gone = [sim.cluster._host(f"gone{number}").name for number in range(silent)]
         sim.cluster.network.block([("main", name) for name in gone])
         # The command line has these limits.
-        async with aio.connect([*map(sim.address, gone), last], timeout_s=4, unreachable_s=1) as db:
-            assert (await db.call({"op": op, "key": "k"}))["ok"]
+        async with aio.connect(
+            [*map(sim.address, gone), last], timeout_s=3 if op == "status" else 4, unreachable_s=1
+        ) as db:
+            assert (await db.call({"op": op} if op == "status" else {"op": op, "key": "k"}))["ok"]
 
     with SimulatedPrograms(timing=CALM) as sim:
         sim.play(main())
