@@ -475,10 +475,17 @@ def test_writes_are_classified_as_large_using_the_rows_of_a_newly_installed_snap
 
 
 def test_no_write_is_sent_once_its_deadline_has_come(member):
-    late = [member.add(timeout_s=1), member.add(begin_s=1)]
-    assert not member.send(after_s=1)
+    late = [member.add(timeout_s=0.25), member.add(begin_s=0.25)]
+    assert not member.send(after_s=0.25)
     assert outcomes(*late) == ["overloaded"] * 2
     assert late[0].body.get("resend", False) is member.state.is_leader
+
+
+def test_a_follower_keeps_its_writes_while_its_leader_is_silent(follower):
+    asked = follower.add(timeout_s=2)
+    assert not follower.send(after_s=1)
+    follower.writes.expire(follower.now + 2)
+    assert outcomes(asked) == ["no_leader"]
 
 
 def test_a_queued_write_expires_at_the_earlier_of_its_deadlines(follower):

@@ -45,7 +45,9 @@ T = TypeVar("T")
 _log = logging.getLogger("ddb.client")
 CLOCK_TRIES: Final = 5  # a busy cluster may drop a write from its history before the caller has read its time
 ERROR_CHARACTERS_MAX: Final = 200
-UNRECORDED: Final = "the result of job %r may be missing from its run history; %sthe run may count as died and be retried: %s"
+UNRECORDED: Final = (
+    "the result of job %r may be missing from its run history; %sthe run may count as died and be retried: %s"
+)
 
 
 class JobLock(Lock):
