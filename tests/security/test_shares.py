@@ -29,7 +29,7 @@ QUEUES = [
 
 @pytest.mark.parametrize("bounds", QUEUES, ids=["many", "large"])
 def test_one_user_can_fill_at_most_half_of_the_write_queue(bounds: Bounds) -> None:
-    state: Any = SimpleNamespace(raft=SimpleNamespace(bounds=bounds, hears_leader=lambda now: False))
+    state: Any = SimpleNamespace(raft=SimpleNamespace(bounds=bounds, leader=None, hears_leader=lambda now: False))
     machine = StateMachine(MemoryTable())
     writes = Writes(
         state, machine, RunningClock(state.raft, machine.clock, lambda: 0.0), lambda now: False, lambda: 0, 0

@@ -97,6 +97,8 @@ FIXED_BUGS = dict(
             "hidden-cause", 330, program.CAUSE,
             "the refusal of a last attempt that came too late hides that there is no leader",
             TRANSPORT + "final_error:clearer", 'if earlier is not None and "resend" in latest.fields:', "if False:",
+            "ddb.service.handlers:NodeService._limit_time", "if self._state.out_of_touch_s(sent_at):", "if False:",
+            TRANSPORT + "final_error:final_error", '("late", "resend")', '("late",)',
         ),
         _fixed(
             "wait-limits-requests", 94, program.SUCCEEDS,
