@@ -58,6 +58,21 @@ def test_a_new_client_knows_of_an_old_outage(sim, fault, way, first):
     sim.play(main())
 
 
+@pytest.mark.parametrize("timeout_s", [0.3, 0.5, 1])
+@pytest.mark.parametrize("repeat", [False, True])
+def test_a_write_whose_time_ends_during_the_survey_fails_definitely(sim, timeout_s, repeat):
+    async def main():
+        survivor = sim.followers[-1]
+        lose(sim, 30, "paused")
+        await asyncio.sleep(10)
+        async with connect(sim, "survivor first", survivor, timeout_s=timeout_s) as db:
+            with pytest.raises(aio.NoLeader, match="has no leader") as caught:
+                await db.put(KEY, 1, repeat=repeat)
+            assert caught.value.definite
+
+    sim.play(main())
+
+
 def test_a_view_takes_its_fallback_immediately_if_the_only_node_has_no_data(sim):
     async def main():
         for name, down_s in zip(sim.cluster.nodes, (1, 60, 60), strict=True):

@@ -91,7 +91,10 @@ class Call(CallState):
             try:
                 if address not in cluster.answering:
                     yield from self._probe(address)
-                    if cluster.availability.resume_monitor is not None and (yield from self._await_verdict()):
+                    # A write that is sent at the very end of the call's time would have an unknown outcome.
+                    if cluster.availability.resume_monitor is not None and (
+                        (yield from self._await_verdict()) or self.now() >= self.deadline_at
+                    ):
                         continue
                 (answer,) = yield from self.exchange(next_attempt(address, [self]))
                 reply = self.judge(address, answer)
