@@ -17,6 +17,14 @@ from tests.support.processes import REPOSITORY, environment
 PAGE = (REPOSITORY / "docs/applications.md").read_text(encoding="utf-8")
 SHOP, *_ = (program for _, program in blocks(PAGE, "py"))
 
+# A uvicorn worker that is being recycled closes its idle connections, including one that it has just accepted and not
+# yet read. The tests send exactly one request per connection, so the worker can wait for that request instead.
+GUNICORN_CONFIG = """
+from uvicorn.protocols.http.auto import AutoHTTPProtocol
+
+AutoHTTPProtocol.shutdown = lambda connection: None
+"""
+
 
 @contextlib.contextmanager
 def running(db, directory, *arguments, variables=None, **options):
@@ -39,6 +47,7 @@ def shop(db, directory, variables=None, program=SHOP, loading="--preload"):
     status and Retry-After header.
     """
     (directory / "shop.py").write_text(program, encoding="utf-8")
+    (directory / "gunicorn.conf.py").write_text(GUNICORN_CONFIG, encoding="utf-8")
     (command,) = re.findall(r"^    (gunicorn .*)", PAGE, re.MULTILINE)
 
     def ask(path, user=None, key=""):
