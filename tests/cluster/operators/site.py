@@ -153,8 +153,9 @@ class Site:
 
     # --- invariants
 
-    def serves(self, process):
-        return self.ask(process.address, {"op": "put", "key": "probe", "value": 1, "timeout": TIMEOUT_S}).get("ok")
+    def serves(self, process, is_local=False):
+        request = {"op": "put", "key": "probe", "value": 1, "timeout": TIMEOUT_S}
+        return self.ask(process.address, request, is_local=is_local).get("ok")
 
     def problem(self):
         """Why the cluster is not fully healthy, or ""."""

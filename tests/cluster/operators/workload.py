@@ -1,7 +1,8 @@
 """The simulated operator.
 
 A run has a few *incidents*. In each, faults and the operator's actions follow one another at random. Then the operator
-stops the strays and ends the faults, and the cluster must recover. Some runs end with a recovery runbook.
+stops the strays and ends the faults, and the cluster must heal by itself (healing.py). After that, the operator repairs
+dead hosts and the registry, and the cluster must be fully healthy. Some runs end with a recovery runbook.
 
 EXCLUDED lists what no protocol can make safe. The code cites an entry wherever it avoids or excuses such a case.
 """
@@ -20,6 +21,7 @@ from ddb.tools.admin.recovery import Recovery, restore
 from ddb.tools.cli.backups import back_up
 from ddb.tools.sim.disk import SimDisk
 from ddb.tools.sim.invariants import Violation
+from tests.cluster.operators.healing import expect_healing
 from tests.cluster.operators.lan import REGISTRY, Lan, NodeProcess, RegistryProcess, simulated
 from tests.cluster.operators.site import RUNBOOKS, STAYS_OUT, SURVIVES, Site
 
@@ -39,18 +41,20 @@ DAMAGE = (b"", b'{"cluster": "', b"[]", b'{"cluster": 1, "fenced": 1}', b"\0" * 
 
 
 def run(seed, trace=lambda line: None):
-    """Run the workload for `seed`. Raises Violation."""
+    """Run the workload for `seed`. Returns why the cluster needed an operator, for each incident in which it did.
+    Raises Violation."""
     with tempfile.TemporaryDirectory() as root:
         lan = Lan(random.Random(seed), Path(root))
         lan.trace = lambda line: trace(f"{lan.clock.now:6.1f} {line}")
         with simulated(lan):
-            Operator(lan).play()
+            return Operator(lan).play()
 
 
 class Operator:
     def __init__(self, lan):
         self.lan = lan
-        self.rng = rng = lan.rng
+        # The network draws its delays from `lan.rng`. With its own generator, the operator acts alike in each release.
+        self.rng = rng = random.Random(lan.rng.getrandbits(64))
         setup = rng.choice([3, 3, 3, 5]), rng.random() < 0.5, rng.choice(["automatic", "host", "advertise"])
         lan.trace("{} nodes, secured: {}, address: {}".format(*setup))
         self.site = site = Site(lan, *setup)
@@ -67,15 +71,21 @@ class Operator:
         self.unheard = set()  # the empty registries that another cluster may reach first
         self.heard_at = 0.0  # when the registry last listed a member
         self.stopped = set()  # by a fault
+        self.dead = []  # the members whose hosts stay down until the operator repairs or replaces them
+        self.interrupts_changes = False
+        self.needs = []
         self._watch()
+        self._watch_changes()
 
     def play(self):
-        if self.rng.random() < 0.5:
+        if self.rng.random() < 0.6:
             self.do(self.add_node if len(self.site.members) == 3 else self.remove_nodes)
-        for _ in range(self.rng.choice([1, 1, 2])):
+        for seed in [self.rng.getrandbits(64) for _ in range(self.rng.choice([1, 1, 2]))]:
+            self.rng.seed(seed)
             self.incident()
         if self.rng.random() < 0.15:
             self.do(self.rng.choice([self.restore_runbook, self.recover_runbook]))
+        return self.needs
 
     def do(self, action):
         self.lan.trace(action.__name__.replace("_", " ").upper())
@@ -96,15 +106,24 @@ class Operator:
             self.damage_file,
             self.replace_registry,
         ]
-        chores = [self.move] * 2 + [self.add_node, self.remove_nodes, self.doctor]
+        changes = [self.add_node, self.remove_nodes, self.lose_host, self.lose_host, self.shut_down]
+        chores = [self.move] * 3 + [*changes, self.doctor]
         faults = [self.partition, self.power_cut, self.crash_registry] * 2 + [
             self.crash,
+            self.interrupt_changes,
             self.fail_reads,
             self.end_faults,
         ]
         if rng.random() < 0.06:  # these take place in a healthy cluster: see EXCLUDED["majority"] and ["rollback"]
             self.do(rng.choice([self.copy_all_nodes, self.roll_back]))
             self.lan.run(rng.choice([2, 20]))
+        elif rng.random() < 0.35:  # the membership changes, and then the addresses
+            actions = [one for one in (self.interrupt_changes, self.crash_registry) if rng.random() < 0.6]
+            actions += rng.choices(changes, k=rng.randint(0, 2))
+            actions += rng.sample([self.move, rng.choice([self.move, self.copy_node, *faults])], 2)
+            for action in actions:
+                self.do(action)
+                self.lan.run(rng.choice([0, 0, 1, 3]))
         else:
             # Each incident uses only a few kinds of action, so that they meet often (swarm testing).
             kinds = [*rng.sample(faults, rng.randint(1, 2)), *rng.sample(mistakes, rng.randint(0, 2))]
@@ -134,6 +153,19 @@ class Operator:
             else:
                 stray.disable()
         site.strays.clear()
+        if self.rng.random() < 0.5:
+            self.stopped.discard(site.registry)  # if it is down, it stays down
+        self.end_faults()
+        for member in site.members:
+            if member not in self.dead:
+                member.enable()
+        if need := expect_healing(site):
+            self.lan.trace(f"the cluster needs an operator: {need}")
+            self.needs.append(need)
+        self.do(self.repair)
+
+    def repair(self):
+        site = self.site
         for repair in reversed(self.repairs):
             repair()
         if site.registry.program is None:
@@ -141,7 +173,10 @@ class Operator:
         if site.registry in self.unheard and (site.is_secured or site.registry.cluster != site.cluster):
             self.switch_registry(self.real_registry)
         self.unheard.clear()
-        self.end_faults()
+        for member in self.dead:
+            if member in site.members and self.rng.random() < 0.5:
+                self.replace(member)
+        self.dead.clear()
         for member in site.members[:]:
             member.enable()
             is_damaged = member.program is None and "/identity.json " in str(member.error)
@@ -207,6 +242,14 @@ class Operator:
             for stray in self.has_seen_cluster:
                 stray.disable()
         self.lan.clock.after(0.5, None, self._watch)
+
+    def _watch_changes(self, before=None):
+        """While `interrupts_changes` is on, stop some members between two steps of a membership change."""
+        leader = self.site.leader if self.interrupts_changes else None
+        config = leader and leader.raft.config
+        if before and config and config != before and self.rng.random() < 0.5:
+            self.stop(self.rng.choice(self.site.members), for_s=self.rng.choice([5, 1000, 1000]))
+        self.lan.clock.after(0.1, None, self._watch_changes, config)
 
     def must_look(self, stray):
         """Whether a restored node still has to look for the working cluster, and knows where to find it."""
@@ -357,10 +400,13 @@ class Operator:
     # --- chores
 
     def move(self):
-        """Give some members new IP addresses. An automatic address may change while its node runs."""
-        members = [member for member in self.site.members if member.is_enabled]
+        """Give some members new IP addresses, even if they are down. An automatic address may change while its node
+        runs."""
+        members = [member for member in self.site.members if member not in self.dead]
         is_live = self.site.listens == "automatic" and self.rng.random() < 0.5
-        for member in self.rng.sample(members, min(len(members), self.rng.choice([1, 2, 2, len(members)]))):
+        count = min(len(members), self.rng.choice([1, 2, len(members) - 1, len(members)]))
+        for member in self.rng.sample(members, count):
+            was_enabled = member.is_enabled
             if is_live:
                 for end in member.ends.values():
                     end.lose()
@@ -370,7 +416,8 @@ class Operator:
             old, member.ip = member.ip, self.lan.new_ip()
             self.lan.trace(f"{member.name} from {old} to {member.ip}, live: {is_live}")
             self.lan.partition(self.lan.sides | {member.ip: self.lan.sides.get(old)} if self.lan.sides else {})
-            member.enable()
+            if was_enabled:
+                member.enable()
 
     def add_node(self):
         site = self.site
@@ -394,6 +441,27 @@ class Operator:
             self.removed.append(member)
             self.victims = [one for one in self.victims if one is not member][:1] or site.members[:1]
             self.lan.run(2)
+
+    def lose_host(self):
+        """A host dies, and a spare may take its place."""
+        member = self.rng.choice(self.victims)
+        if member.program is None or self.dead:
+            return
+        self.lan.trace(f"{member.name} is dead")
+        member.disable(power=True)
+        self.stopped.discard(member)
+        self.dead.append(member)
+        self.lan.run(self.rng.choice([0, 13, 13]))
+
+    def shut_down(self):
+        """Stop a member with SIGTERM, so that it hands its vote to a spare."""
+        member = self.rng.choice(self.site.members)
+        if member.program:
+            member.is_enabled = False
+            member.post(member.program.leave)
+            self.lan.wait(lambda: member.program is None, 10)
+            member.is_enabled = True
+            self.stop(member)
 
     def doctor(self):
         for member in self.site.members:
@@ -438,6 +506,9 @@ class Operator:
         if running := [process for process in processes if process.is_enabled]:
             self.stop(self.rng.choice(running), power=self.rng.random() < 0.5)
 
+    def interrupt_changes(self):
+        self.interrupts_changes = True
+
     def crash_registry(self):
         self.stop(self.site.registry)
 
@@ -460,6 +531,7 @@ class Operator:
     def end_faults(self):
         site = self.site
         self.lan.partition({})
+        self.interrupts_changes = False
         for process in (site.registry, *site.strays, *site.members):
             process.disk.faults.clear()
             self.restart(process)
