@@ -113,6 +113,7 @@ class Admission:
         name = self._identity.name
         if self._removals.is_removed(id):
             raise Forbidden(REMOVED)
+        self._contacts.on_introduction(introduction)  # the voters that must vouch for it may have moved
         removed = introduction.get("removed", ())
         if type(removed) not in (list, tuple) or not all(type(one) is str for one in removed):
             raise BadRequest("Invalid peer handshake: `removed` must be a list of strings.")

@@ -133,6 +133,7 @@ class Cluster:
             self.peers,
             saved,
             settings,
+            self.contacts.callers,
             self.autopilot.has_majority_without,
             lambda: self._own_address.is_lost,
         )
@@ -254,7 +255,7 @@ class Cluster:
         if now < self._membership_at:
             return
         self._membership_at = now + MEMBERSHIP_EVERY_S
-        self.contacts.expire_newcomers(now)
+        self.contacts.tick(now)
         self._own_address.tick(now)
         if config.member(self._identity.id) is not None and self._state.raft.hears_leader(now):
             self.renewal.tick(now)
@@ -322,6 +323,7 @@ class Cluster:
             "events": True,  # this node shares recent events (tracing/events.py)
             "certified": self._identity.has_certificate,
             "pending": self.renewal.is_pending,
+            "callers": [[one.id, one.name, one.address] for one in self.contacts.callers().values()],
             **self.contacts.describe(),
             **self._join_problems.introduction(),
             **self._incarnations.introduction(to),
@@ -355,6 +357,7 @@ class Cluster:
         self.contacts.connect()
 
     def noted(self, peer: str) -> None:
+        self.contacts.on_introduction(self.peers.introductions()[peer])
         self._incarnations.remember_members()
         self._own_address.on_report(peer, self._now())
 

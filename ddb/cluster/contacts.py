@@ -3,11 +3,14 @@
 It learns of them from the configuration, from the registry, from nodes that introduce themselves, and from its own
 disk. A *newcomer* is a node that has introduced itself and is no member yet. It may not know who leads, and the leader
 may not reach the registry. So followers tell the leader of the newcomers that they meet.
+
+Members that have moved must find each other without the registry, too. So each node connects back to its *callers*, the
+nodes of its cluster that introduce themselves, even if it refuses them (moves.py), and tells them where the others are.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from typing import Any, Final, NoReturn
 
@@ -15,7 +18,7 @@ from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.removals import Removals
 from ddb.discovery.registration import Discovery
-from ddb.errors import IdentityInUse, Outdated, Removed
+from ddb.errors import BadRequest, IdentityInUse, Outdated, Removed
 from ddb.net.loop import Loop
 from ddb.net.peers import Peers
 from ddb.protocol.messages import Contact, Newcomer
@@ -25,6 +28,8 @@ from ddb.security.joining import REGISTRY
 # The leader forgets a node that wants to join if no follower has reported it for this long. Followers repeat their
 # reports ten times a second.
 NEWCOMER_S: Final = 1.0
+CALLER_S: Final = 1.0  # a refused node retries five times a second, so it counts as a caller for this long
+SHARE_EVERY_S: Final = 5.0  # how often a node that isn't registered repeats where its callers are
 TOO_OLD_S: Final = 2.0  # a node of version 4.0.0 counts as gone when it has not introduced itself for so long
 TOO_OLD_MAX: Final = 100  # at most this many nodes of version 4.0.0 are remembered
 
@@ -51,6 +56,8 @@ class Contacts:
         self._listed: dict[str, Contact] = {}  # by id: the nodes in the registry's latest list
         self._listed_cluster: str | None = None
         self._newcomers: dict[str, Contact] = {}  # by id: the newcomers that followers have reported to this leader
+        self._callers: dict[str, Contact] = {}  # by id, for CALLER_S after each introduction
+        self._share_at = 0.0
         self._too_old: dict[str, tuple[str, float]] = {}  # by id: why a node of 4.0.0 was last refused, and when
         self._term_at_start = state.raft.term
         self.discovery: Discovery | None = None
@@ -76,7 +83,7 @@ class Contacts:
         if self.awaits_registry:
             return
         raft = self._state.raft
-        wanted = {member.id for member in raft.config.members} | self.candidates().keys()
+        wanted = {member.id for member in raft.config.members} | self.candidates().keys() | self.callers().keys()
         is_led = raft.config.member(raft.id) is not None and raft.hears_leader(self._now())
         if self._listed_cluster is not None and not is_led:
             # Introduce this node to everybody that the registry lists, so that the leader hears of it and adds it. Even
@@ -181,9 +188,12 @@ class Contacts:
         """Record the registry's latest list of nodes, and connect to those that this node needs."""
         self._listed = contacts
         self._listed_cluster = cluster
+        self._learn(contacts.values())
+
+    def _learn(self, contacts: Iterable[Contact]) -> None:
         connected = self._peers.introduced()
-        for contact in contacts.values():
-            if contact.id not in connected:  # otherwise, the registry may be listing a copy of it
+        for contact in contacts:
+            if contact.id not in connected:  # otherwise, this may be the address of a copy
                 self._peers.heard_of(contact)
         self.connect()
 
@@ -197,6 +207,28 @@ class Contacts:
             f"{why} To join the new cluster, start this node with an empty data directory. Its old data remains in "
             f"{self._identity.data.path}."
         )
+
+    # --- callers ------------------------------------------------------------------------------------------------
+
+    def callers(self) -> dict[str, Contact]:
+        """The nodes that are connected to this one, or that keep trying, by id."""
+        self._callers = {id: one for id, one in self._callers.items() if self._now() - one.given_at < CALLER_S}
+        return {**self._callers, **self._peers.introduced()}
+
+    def on_introduction(self, introduction: dict[str, Any]) -> None:
+        """Learn the addresses of a node and of its callers. Raises BadRequest if one is malformed."""
+        if introduction.get("cluster") is None or self._identity.cluster_id is None:
+            return
+        now = self._now()
+        caller = Contact(introduction["id"], introduction["name"], introduction["address"], now)
+        try:
+            found = [Contact(str(id), str(name), str(at), now) for id, name, at in introduction.get("callers") or ()]
+        except (TypeError, ValueError):
+            raise BadRequest("Invalid peer handshake: `callers` must be a list of [id, name, address].") from None
+        for contact in (caller, *found):
+            wire.parse_address(contact.address)
+        self._callers[caller.id] = caller
+        self._learn([caller, *found])
 
     # --- newcomers ----------------------------------------------------------------------------------------------
 
@@ -222,8 +254,13 @@ class Contacts:
         self._peers.heard_of(contact)
         self.connect()
 
-    def expire_newcomers(self, now: float) -> None:
-        """Forget the nodes that want to join, if no follower has reported them for NEWCOMER_S."""
+    def tick(self, now: float) -> None:
+        """Stand in for a registry that is down, and forget newcomers that no follower has reported lately."""
+        if now >= self._share_at and not self.is_registered():
+            self._share_at = now + SHARE_EVERY_S
+            # A note would make a version before 5.7.0 close the connection.
+            if all("callers" in one for one in self._peers.introductions().values()):
+                self._peers.send_notes()
         self._newcomers = {
             id: contact for id, contact in self._newcomers.items() if now - contact.given_at < NEWCOMER_S
         }

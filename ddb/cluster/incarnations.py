@@ -11,7 +11,7 @@ The fifth start is missing from B's list, so A knows that B's data is *outdated*
 Invariants:
 - A member whose data is outdated neither votes nor serves. It gives up its data only when a leader says that it has a
   majority without that member.
-- Once a node has heard a leader or led a majority, it no longer believes a claim that its data is outdated, unless
+- Once a node has followed a leader or led a majority, it no longer believes a claim that its data is outdated, unless
   it has lost its leader and a member leads without it. So copies of a whole cluster can't stop a running one.
 - A node believes such a claim from a non-member only after it has had time to find the members that it knows. It must
   believe it in the end, because all of them may have been replaced since its backup was made.
@@ -33,7 +33,7 @@ from typing import Any, Final, NamedTuple
 from ddb.cluster.autopilot import Autopilot
 from ddb.cluster.contacts import Contacts
 from ddb.cluster.identity import NodeIdentity
-from ddb.cluster.moves import Move, Moves
+from ddb.cluster.moves import Claim, Move, Moves
 from ddb.cluster.removals import REFUSED_TIMEOUT_S, Removals
 from ddb.errors import BadRequest, Fatal, IdentityInUse, Outdated, ShuttingDown, Superseded
 from ddb.net.peers import Peers
@@ -91,8 +91,9 @@ class Incarnations:
         self._now = now
         self._began_at = now()
         self._has_data = state.raft.log.last_index > 0
+        self._members = {member.id for member in state.raft.config.members}  # as of the last `remember_members`
         self._is_outdated = False
-        self._has_taken_part = False  # whether this node has heard a leader, or led a majority, since it started
+        self._has_taken_part = False  # whether this node has followed a leader, or led a majority, since it started
         self._refusal = ""  # why this node was last refused; the error says so if the node gives up
         self._give_up_at: float | None = None
         self._copies: dict[str, _Copy] = {}  # by the id of the refused node's start (its incarnation)
@@ -108,22 +109,22 @@ class Incarnations:
         node's latest process starts, and of the last start of `to` that this node has seen."""
         saved = self._data.identity
         seen, _ = saved.seen.get(to, (None, None))
-        leader = self._state.raft.leader or ""
         return {
             "starts": saved.starts,
             "missing": saved.missing,
             "seen": seen,
             "double": self._is_duplicate(but=to),
-            # Hearing a leader is not enough, because that leader may be refusing this node.
-            "led_by": self._led_by() if leader == saved.id or self._peers.is_welcomed_by(leader) else None,
+            "led_by": self._led_by(),
             **self._moves.introduction(to, self._has_taken_part),
         }
 
     def _led_by(self) -> list[Any] | None:
-        """`[term, leader]` if this node hears a leader now, or is a leader that has committed an entry. Otherwise
+        """`[term, leader]` if this node follows a leader now, or is a leader that has committed an entry. Otherwise
         None."""
         raft = self._state.raft
-        is_led = raft.has_committed_in_term if self._state.is_leader else raft.hears_leader(self._now())
+        # Hearing a leader is not enough, because a leader also sends to a copy that it refuses.
+        follows = raft.hears_leader(self._now()) and self._peers.is_welcomed_by(raft.leader or "")
+        is_led = raft.has_committed_in_term if self._state.is_leader else follows
         return [raft.term, raft.leader] if is_led else None
 
     # --- the others -----------------------------------------------------------------------------------------------
@@ -138,10 +139,11 @@ class Incarnations:
             raise BadRequest("Invalid peer handshake: `starts` must be a list of run ids.")
         self._check_may_listen()
         self._check_same_process(introduction, source)
-        move = self._moves.judge(introduction, source)
+        claim = Claim.parse(introduction, source)
+        move = self._moves.judge(claim)
         is_duplicate = move is Move.COPY
         # A node that is told that it is outdated rejoins as a new member, which needs an address of its own.
-        is_address_taken = introduction["address"] == self._moves.address_of(id) and not introduction.get("automatic")
+        is_address_taken = claim.address == self._moves.address_of(id) and not claim.is_automatic
         if id in self._data.identity.seen and move is not Move.ASK and not (is_duplicate and is_address_taken):
             self._check_not_outdated(introduction, starts, is_duplicate)
         self._check_not_copied(introduction, starts, is_duplicate, source)
@@ -159,7 +161,7 @@ class Incarnations:
                 )
             self._on_outdated(seen, dispensable=False)
             self._check_may_listen()
-        self._moves.enforce(move, introduction)
+        self._moves.enforce(move, claim)
 
     def _check_same_process(self, introduction: dict[str, Any], source: str) -> None:
         """Raise ShuttingDown if the same incarnation is still connected from another host. Either it has a new address,
@@ -254,7 +256,10 @@ class Incarnations:
         members = {member.id for member in self._state.raft.config.members}
         if not members:
             return
-        seen = {id: known for id, known in self._data.identity.seen.items() if id in members}
+        # Keep the release of a voter that this node's log doesn't list yet (moves.py).
+        gone = (self._members or self._data.identity.seen.keys()) - members
+        self._members = members
+        seen = {id: known for id, known in self._data.identity.seen.items() if id not in gone}
         self._data.note(seen | self._moves.remember(members))
 
     def warnings(self) -> Iterator[str]:

@@ -17,11 +17,12 @@ Invariants:
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Callable, Collection, Iterator
-from dataclasses import dataclass
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ddb import wire
+from ddb.cluster.contacts import CALLER_S
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.saved_network import SavedNetwork
 from ddb.config import NodeSettings
@@ -31,7 +32,6 @@ from ddb.net.peers import Peers
 from ddb.raft import Raft
 
 ASK_EVERY_S: Final = 1.0
-WAITING_S: Final = 1.0  # a refused node retries five times a second, so it counts as present for this long
 WARN_AFTER_S: Final = 1.5  # an ordinary move takes less
 
 
@@ -45,46 +45,111 @@ class Move(enum.Enum):
     RELEASE = "release"  # refuse the previous incarnation from now on, and wait for more voters to do so
 
 
-@dataclass(frozen=True, slots=True)
-class Arrival:
-    """The facts about an incarnation that this process has not admitted before, called the *newcomer* here."""
+class Claim(NamedTuple):
+    """What a node, called the *newcomer* here, says about itself when it connects from the IP address `source`."""
 
-    has_same_address: bool  # the newcomer advertises the address at which the member was last seen
-    has_same_source: bool  # the newcomer also connects from the same IP address, and listens on the advertised port
-    is_automatic: bool  # the newcomer's source IP address works if its advertised address fails (net/routes.py)
-    is_other_connected: bool  # another incarnation of the member is connected to this node
-    answer: str | None  # who answers at the member's address: "itself", "other", "nobody", or None if unknown
-    is_vouched_for: bool  # another voter or a leader has admitted the newcomer, or the operator has consented
-    is_releasable: bool  # the other voters have a leader, or every voter is present
-    is_released: bool  # enough voters have released the member
-    is_up_to_date: bool  # the newcomer's log or this node's is as recent as the logs of the releasing voters
+    id: str
+    start: str  # its incarnation
+    address: str
+    source: str
+    is_automatic: bool  # its source IP address works if its advertised address fails (net/routes.py)
+    is_forwarded: bool  # it doesn't listen on the port that it advertises
+    has_moved: bool  # a node without data must refuse it
+    is_vouched_for: bool  # a voter has admitted it, or the operator has consented
+    released_by: Collection[str] | None  # None before 5.8.0
+    lacks: list[int]  # the log end of a releasing voter, if its own log is less recent
+    log_end: list[int]  # this field and the next two are empty before 5.9.0
+    voters: Collection[str]
+    listed_at: str  # its address in its own configuration
+
+    @classmethod
+    def parse(cls, introduction: dict[str, Any], source: str) -> Claim:
+        """The claim in an `introduction`. A malformed field counts as empty."""
+        get = introduction.get
+        return cls(
+            introduction["id"],
+            _start(introduction),
+            introduction["address"],
+            source,
+            is_automatic=get("automatic") is True,
+            is_forwarded=get("forwarded") is True,
+            has_moved=get("moved") is True,
+            is_vouched_for=get("vouched") is True,
+            released_by=_list_of(str, get("released_by")) if "released_by" in introduction else None,
+            lacks=_list_of(int, get("lacks")),
+            log_end=_list_of(int, get("log_end")),
+            voters=_list_of(str, get("voters")),
+            listed_at=str(get("listed_at") or ""),
+        )
 
 
-def decide_move(arrival: Arrival) -> Move:
-    """Decide whether to listen to a new incarnation of a member."""
-    if arrival.is_other_connected and not arrival.has_same_address:
-        return Move.COPY
-    if not arrival.is_other_connected and arrival.has_same_address and arrival.has_same_source:
-        return Move.ADMIT  # an ordinary restart
-    if arrival.answer is None:
+class Knowledge(NamedTuple):
+    """What this node knows about itself, and about the member that the newcomer claims to be."""
+
+    own_id: str
+    log_end: list[int]
+    voters: Collection[str]
+    present: Collection[str]  # the nodes that are connected or keep trying, including this one
+    has_leader_without: bool  # the other voters have a leader
+    listed_at: str  # the member's address in the configuration, or ""
+    seen_at: str  # the address at which this node last admitted the member, or ""
+    source: str  # the IP address from which the member connected then
+    admitted: str | None  # the incarnation that this process last admitted
+    connected: str | None  # the incarnation that is connected now
+    answer: str | None  # the incarnation that answers at the member's address; "" if none does, None if unknown
+
+
+def expected_address(claim: Claim, known: Knowledge) -> str:
+    """Where the member would be if it had not moved, or "" if it is no member as far as this node can tell."""
+    if known.connected is None and known.listed_at == claim.address:
+        return claim.address  # a leader may have admitted the member there while this node was away
+    # The member may also have joined while this node was away.
+    return (
+        known.seen_at or known.listed_at or (claim.listed_at if known.voters and claim.log_end > known.log_end else "")
+    )
+
+
+def decide_move(claim: Claim, known: Knowledge) -> Move:
+    """Decide whether to listen to the newcomer."""
+    address = expected_address(claim, known)
+    if not address:
+        # A node that is still joining knows no addresses. It may vote later, so it must not admit a copy.
+        return Move.WAIT if claim.has_moved and not claim.is_vouched_for and not known.voters else Move.ADMIT
+    has_same_address = claim.address == address
+    is_in_place = has_same_address and claim.source in (wire.parse_address(address)[0], known.source)
+    is_other_connected = known.connected not in (None, claim.start)
+    if claim.released_by is None:  # before 5.8.0, a node can't collect releases
+        return Move.COPY if is_other_connected and not is_in_place else Move.ADMIT
+    if is_other_connected:
+        if not has_same_address:
+            return Move.COPY
+    elif known.admitted == claim.start or (is_in_place and not claim.is_forwarded):
+        return Move.ADMIT  # the same process has reconnected, or this is an ordinary restart
+    if known.answer is None:
         return Move.ASK
-    if arrival.answer == "itself":
+    if known.answer == claim.start:
         # Only one process can listen at an address. Any older connection is left over from a power failure.
         return Move.ADMIT
-    if arrival.answer == "other" or arrival.is_other_connected:
+    if known.answer or is_other_connected:
         return Move.COPY
-    if arrival.has_same_address and not arrival.is_automatic:
+    if has_same_address and not claim.is_automatic:
         return Move.ASK  # nobody could reach the newcomer, as when a clone keeps its original's --advertise
-    if arrival.is_vouched_for and arrival.is_up_to_date:
+    is_up_to_date = known.log_end >= claim.lacks
+    if claim.is_vouched_for and is_up_to_date:
         return Move.ADMIT
-    if not arrival.is_releasable:
+    # Use the more recent configuration. The other may still list a voter that is gone, or lack its replacement.
+    voters = set(claim.voters if claim.log_end > known.log_end else known.voters)
+    others = voters - {claim.id}
+    if others and not (known.own_id in others and (known.has_leader_without or others.issubset(known.present))):
         return Move.WAIT
-    return Move.ADMIT if arrival.is_released and arrival.is_up_to_date else Move.RELEASE
+    released = others.intersection(claim.released_by)
+    is_released = released == others or 2 * len(released) > len(voters)
+    return Move.ADMIT if is_released and is_up_to_date else Move.RELEASE
 
 
 class Moves:
-    """Gathers the facts for `decide_move`. `has_majority_without` comes from autopilot.py, and `is_address_lost`
-    from own_address.py."""
+    """Gathers the facts for `decide_move`. `callers` comes from contacts.py, `has_majority_without` from
+    autopilot.py, and `is_address_lost` from own_address.py."""
 
     def __init__(
         self,
@@ -93,6 +158,7 @@ class Moves:
         peers: Peers,
         saved: SavedNetwork,
         settings: NodeSettings,
+        callers: Callable[[], Collection[str]],
         has_majority_without: Callable[[str], bool],
         is_address_lost: Callable[[], bool],
     ) -> None:
@@ -103,6 +169,7 @@ class Moves:
         self._peers = peers
         self._saved = saved
         self._settings = settings
+        self._callers = callers
         self._has_majority_without = has_majority_without
         self._now = peers.loop.now
         self._admitted: dict[str, str] = {}  # by member: the incarnation that this process last admitted
@@ -112,7 +179,6 @@ class Moves:
         self._answers: dict[str, tuple[str, float]] = {}
         # By member: the new address, the time of the first refusal, and the time when this entry expires.
         self._waiting: dict[str, tuple[str, float, float]] = {}
-        self._heard_at: dict[str, float] = {}  # by member: the time of the last introduction, even a refused one
         self._releases: dict[str, list[int]] = {}  # by voter that has released this node: that voter's log end
 
     @property
@@ -122,7 +188,7 @@ class Moves:
     def refused(self, id: str, reply: dict[str, Any]) -> None:
         """The member `id` has refused this node's introduction with `reply`."""
         if reply.get("move") == Move.RELEASE.value:
-            self._releases[id] = _position(reply.get("log_end"))
+            self._releases[id] = _list_of(int, reply.get("log_end"))
         elif reply.get("error") != ShuttingDown.code:
             self._releases.pop(id, None)
 
@@ -143,50 +209,41 @@ class Moves:
             # founder, and must accept the connection to receive the log.
             "moved": has_moved and len(config.voters) > 1 and to not in config.voters,
             "forwarded": self._settings.port not in (0, wire.parse_address(self._identity.address)[1]),
+            "log_end": self._log_end,
+            "voters": config.voters,
+            "listed_at": member and member.address,
         }
 
-    def judge(self, introduction: dict[str, Any], source: str) -> Move:
-        """Decide on the node that introduces itself from the IP address `source`."""
-        id = introduction["id"]
-        address = self.address_of(id)
-        start = _start(introduction)
-        connected = self._peers.introductions().get(id)
-        is_other_connected = connected is not None and _start(connected) != start
-        is_vouched_for = introduction.get("vouched") is True
-        if address is None:
-            # A node that is still joining knows no addresses. It may vote later, so it must not admit a copy.
-            is_doubtful = introduction.get("moved") is True and not is_vouched_for and not self._raft.config.members
-            return Move.WAIT if is_doubtful else Move.ADMIT
-        self._heard_at[id] = self._now()
-        if self._admitted.get(id) == start and not is_other_connected:
-            return Move.ADMIT  # the same process has reconnected
-        member = self._raft.config.member(id)
-        if connected is None and member is not None and member.address == introduction["address"]:
-            address = member.address  # a leader may have admitted the member there while this node was away
-        has_same_address = introduction["address"] == address
-        has_same_source = source in (wire.parse_address(address)[0], self._saved.sources.get(id, ""))
-        if "released_by" not in introduction:  # before 5.8.0, a node can't collect releases
-            return Move.COPY if is_other_connected and not (has_same_address and has_same_source) else Move.ADMIT
-        others = set(self._raft.config.voters) - {id}
-        released_by = introduction["released_by"] if type(introduction["released_by"]) is list else []
-        released = {voter for voter in others if voter in released_by}
-        answer, answered_at = self._answers.get(id, ("", float("-inf")))
-        age_s = self._now() - answered_at
-        arrival = Arrival(
-            has_same_address,
-            has_same_source and not introduction.get("forwarded"),
-            introduction.get("automatic") is True,
-            is_other_connected,
-            answer={start: "itself", "": "nobody"}.get(answer, "other") if age_s < 2 * TIMEOUT_S else None,
-            is_vouched_for=is_vouched_for,
-            is_releasable=not others or (self._raft.id in others and self._can_do_without(id, others)),
-            is_released=released == others or 2 * len(released) > len(self._raft.config.voters),
-            is_up_to_date=self._log_end >= _position(introduction.get("lacks")),
-        )
-        move = decide_move(arrival)
-        if move is not Move.ADMIT and age_s >= ASK_EVERY_S:
-            self._ask(id, address)
+    def judge(self, claim: Claim) -> Move:
+        """Decide on a newcomer. If it isn't admitted, also find out who answers at the member's address."""
+        known = self._knowledge(claim.id)
+        move = decide_move(claim, known)
+        _, answered_at = self._answers.get(claim.id, ("", -math.inf))
+        address = expected_address(claim, known)
+        if move is not Move.ADMIT and address and self._now() - answered_at >= ASK_EVERY_S:
+            self._ask(claim.id, address)
         return move
+
+    def _knowledge(self, id: str) -> Knowledge:
+        raft = self._raft
+        now = self._now()
+        member = raft.config.member(id)
+        connected = self._peers.introductions().get(id)
+        answer, answered_at = self._answers.get(id, ("", -math.inf))
+        follows_other = raft.leader not in (id, raft.id) and raft.hears_leader(now)
+        return Knowledge(
+            raft.id,
+            self._log_end,
+            raft.config.voters,
+            present={raft.id, *self._callers()},
+            has_leader_without=follows_other or self._has_majority_without(id),
+            listed_at=member.address if member else "",
+            seen_at=self._data.identity.seen.get(id, ("", ""))[1],
+            source=self._saved.sources.get(id, ""),
+            admitted=self._admitted.get(id),
+            connected=None if connected is None else _start(connected),
+            answer=answer if now - answered_at < 2 * TIMEOUT_S else None,
+        )
 
     def address_of(self, id: str) -> str | None:
         """Where the member `id` was last admitted."""
@@ -194,13 +251,6 @@ class Moves:
             return seen[1]
         member = self._raft.config.member(id)
         return member.address if member else None
-
-    def _can_do_without(self, id: str, others: Collection[str]) -> bool:
-        raft = self._raft
-        if self._has_majority_without(id) or (raft.leader not in (id, raft.id) and raft.hears_leader(self._now())):
-            return True
-        waiting = (one for one, heard_at in self._heard_at.items() if self._now() - heard_at < WAITING_S)
-        return {raft.id, *self._peers.introduced(), *waiting}.issuperset(others)
 
     def _ask(self, id: str, address: str) -> None:
         def on_reply(_: str, reply: dict[str, Any]) -> None:
@@ -213,21 +263,21 @@ class Moves:
             probe = {**events.introduction(id), "probe": True}
             inquire(self._peers.loop, address, events.encryption(id, ""), [probe], on_reply, self._peers.bind_host)
 
-    def enforce(self, move: Move, introduction: dict[str, Any]) -> None:
-        """Unless `move` is ADMIT, raise ShuttingDown, so that the other node tries again."""
-        id = introduction["id"]
+    def enforce(self, move: Move, claim: Claim) -> None:
+        """Unless `move` is ADMIT, raise ShuttingDown, so that the newcomer tries again."""
+        id = claim.id
         if move is Move.ADMIT:
             return
-        address = self.address_of(id)
-        if address is None:
+        address = expected_address(claim, self._knowledge(id))
+        if not address:
             raise ShuttingDown("A member must accept this node's new address first.")
         if move is Move.ASK:
             raise ShuttingDown(f"It is checking which node answers at {address}.")
         if move is Move.RELEASE:  # the old address stays on record, so the move is still pending after a restart
-            self._data.note({**self._data.identity.seen, id: (_start(introduction), address)})
+            self._data.note({**self._data.identity.seen, id: (claim.start, address)})
         now = self._now()
         _, since, until = self._waiting.get(id, ("", now, now))
-        self._waiting[id] = introduction["address"], since if now <= until else now, now + WAITING_S
+        self._waiting[id] = claim.address, since if now <= until else now, now + CALLER_S
         why = f"More voters must confirm that this node has left {address}."
         raise ShuttingDown(why, move=move.value, log_end=self._log_end)
 
@@ -256,9 +306,9 @@ class Moves:
                 )
 
 
-def _position(value: Any) -> list[int]:
-    """`value` if it is the term and index of a log entry. Otherwise [], which sorts before every position."""
-    return value if type(value) is list and all(type(part) is int for part in value) else []
+def _list_of(kind: type, value: Any) -> list[Any]:
+    """`value` if it is a list of that `kind`. Otherwise [], which sorts before the (term, index) of every entry."""
+    return value if type(value) is list and all(type(part) is kind for part in value) else []
 
 
 def _start(introduction: dict[str, Any]) -> str:

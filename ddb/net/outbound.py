@@ -20,7 +20,7 @@ RETRY_S: Final = (0.02, 0.05, 0.1, 0.2)  # the delays between attempts to connec
 SETTLED_S: Final = 1.0  # a member refuses a connection at once, so one that stays open this long counts as accepted
 IDLE_S: Final = 10.0  # the interval of keepalives, without which a proxy may close an idle connection
 OK: Final = b'{"ok":true}'  # the reply that accepts a member's connection (the "welcome"), and also the keepalive
-NOTE_FIELDS: Final = ("address", "pending", "reached_at", "works", "failed")
+NOTE_FIELDS: Final = ("address", "pending", "reached_at", "works", "failed", "callers")
 PROBE_EVERY_S: Final = 1.0  # how often a node that uses a detour tries the advertised address again
 PROBE_TIMEOUT_S: Final = 3.0
 

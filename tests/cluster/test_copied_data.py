@@ -52,7 +52,7 @@ class Node:
         self.hears_leader = False
         raft = SimpleNamespace(
             id=id, config=config, has_committed_in_term=True, hears_leader=lambda now: self.hears_leader,
-            log=SimpleNamespace(last_index=7), term=1, leader="b", losses=SimpleNamespace(suspected=False),
+            log=SimpleNamespace(last_index=7, last_term=1), term=1, leader="b", losses=SimpleNamespace(suspected=False),
         )  # fmt: skip
         self.state: Any = SimpleNamespace(raft=raft, is_leader=False, leaderless_s=lambda now: now)
         self.peers: Any = SimpleNamespace(
@@ -68,7 +68,9 @@ class Node:
         autopilot = Autopilot(self.state, Timeouts(), Mock(), self.now, Mock())
         autopilot.health = self.health
         identity = NodeIdentity(self.data, id, f"{id}:1", 0.0)
-        moves = Moves(identity, raft, self.peers, SavedNetwork(HOME, self.disk), NodeSettings(HOME), Mock(), Mock())
+        saved = SavedNetwork(HOME, self.disk)
+        moves = Moves(identity, raft, self.peers, saved, NodeSettings(HOME), dict, Mock(), Mock())
+        moves._ask = Mock()
         moves.introduction = lambda *_: {}  # as before 5.8.0; test_moves.py covers the rest
         self.incarnations = Incarnations(
             identity,

@@ -5,44 +5,19 @@ from __future__ import annotations
 import errno
 import random
 from dataclasses import replace
+from functools import partial
 from unittest import mock
 
 import pytest
 
-from ddb.cluster.moves import Arrival, Move, Moves, decide_move
+from ddb.cluster import moves
+from ddb.cluster.moves import decide_move
+from ddb.cluster.voters import next_change
 from ddb.engine import scrub
 from ddb.security.certificates import Key
 from ddb.security.joining import _parts
 from tests.cluster.operators.lan import REGISTRY, Lan, NodeProcess, RegistryProcess, simulated
 from tests.cluster.operators.site import Site
-
-MOVED = Arrival(False, False, False, False, "nobody", False, is_releasable=False, is_released=False, is_up_to_date=True)
-IN_PLACE = {"has_same_address": True, "has_same_source": True}
-
-
-@pytest.mark.parametrize(
-    ("facts", "move"),
-    [
-        ({**IN_PLACE, "answer": None}, Move.ADMIT),
-        ({**IN_PLACE, "is_other_connected": True, "answer": None}, Move.ASK),
-        ({**IN_PLACE, "is_other_connected": True, "answer": "itself"}, Move.ADMIT),
-        ({**IN_PLACE, "is_other_connected": True}, Move.COPY),
-        ({"has_same_address": True, "answer": "itself"}, Move.ADMIT),
-        ({"has_same_address": True, "is_vouched_for": True}, Move.ASK),
-        ({"has_same_address": True, "is_automatic": True}, Move.WAIT),
-        ({"is_other_connected": True, "is_vouched_for": True}, Move.COPY),
-        ({"answer": "other", "is_vouched_for": True}, Move.COPY),
-        ({"answer": None, "is_vouched_for": True}, Move.ASK),
-        ({"is_vouched_for": True}, Move.ADMIT),
-        ({"is_released": True}, Move.WAIT),
-        ({"is_releasable": True}, Move.RELEASE),
-        ({"is_releasable": True, "is_released": True}, Move.ADMIT),
-        ({"is_releasable": True, "is_released": True, "is_up_to_date": False}, Move.RELEASE),
-        ({"is_vouched_for": True, "is_up_to_date": False}, Move.WAIT),
-    ],
-)
-def test_decide_move(facts, move):
-    assert decide_move(replace(MOVED, **facts)) is move
 
 
 @pytest.fixture
@@ -156,22 +131,124 @@ def test_an_original_that_was_released_while_cut_off_cannot_form_a_majority_and_
     expect_intact(site)
 
 
+def only_between(lan, *groups):
+    """Cut all connections between nodes, except those within one of the `groups`. Clients still reach every node."""
+    ips = [{one.ip for one in group} for group in groups]
+    lan.separates = lambda a, b: a != b and {a, b} <= set(lan.ips) and not any({a, b} <= group for group in ips)
+    lan.partition({})
+
+
+def expect_one_side_serves(site, left, right):
+    only_between(site.lan, left, right)
+    site.lan.run(30)
+    assert not (site.serves(left[0]) and site.serves(right[0])), "split brain"
+    del site.lan.separates
+    expect_intact(site)
+
+
+def test_a_voter_that_has_released_a_member_refuses_the_original_without_having_admitted_the_copy(lan):
+    site = Site(lan, 3, False, "host")
+    n1, n2, n3 = site.members
+    only_between(lan, [n1, n2])
+    lan.run(25)
+    stray = copy(site, n3)
+    for voter in (n1, n2):
+        only_between(lan, [n1, n2], [voter, stray])
+        lan.run(4)
+    assert n3.raft.id in n2.program.cluster.peers.introduced()
+    expect_one_side_serves(site, [n1, n3], [n2, stray])
+
+
+@pytest.mark.parametrize("has_registry", [False, True])
+def test_hearing_the_leader_does_not_replace_the_releases(lan, has_registry):
+    site = Site(lan, 3, False, "host")
+    leader = site.leader
+    follower, original = (one for one in site.members if one is not leader)
+    only_between(lan, [leader, follower])
+    lan.run(25)
+    stray = copy(site, original)
+    only_between(lan, [leader, follower], [leader, stray, *[site.registry] * has_registry])
+    lan.run(10)
+    assert stray.raft.commit > original.raft.commit
+    expect_one_side_serves(site, [leader, stray], [follower, original])
+
+
+def replace_voter_behind_the_back_of(site):
+    """Replace one of three voters. Returns a voter that knows of that, the new voter, and one that doesn't know."""
+    leader = site.leader
+    absent, replaced = (one for one in site.members if one is not leader)
+    absent.disable()
+    new = site.new_node(site.lan.new_ip()).enable()
+    with mock.patch("ddb.cluster.autopilot.next_change", partial(swap, replaced.raft.id, new.raft.id)):
+        assert site.lan.wait(lambda: new.raft.config.voters and replaced.raft.id not in new.raft.config.voters, 10)
+    site.lan.run(1)
+    replaced.disable()
+    site.members = [leader, new, absent]
+    return site.members
+
+
+def swap(old, new, config, leader, present, health, timeouts):
+    """The autopilot's three steps, as if `old` had died while the third voter still ran."""
+    if config.member(new) is None:
+        return next_change(config, leader, present, health, timeouts)
+    if new not in config.voters:
+        return config.with_member(replace(config.member(new), voter=True))
+    return config.without(old) if config.member(old) else None
+
+
+def test_a_member_that_missed_a_new_voter_does_not_side_with_its_copy(lan):
+    site = Site(lan, 3, False, "host")
+    leader, new, absent = replace_voter_behind_the_back_of(site)
+    stray = copy(site, new)
+    only_between(lan, [leader, new], [absent, stray])
+    absent.enable()
+    expect_one_side_serves(site, [leader, new], [absent, stray])
+
+
+@pytest.mark.parametrize("is_secured", [False, True])
+def test_all_members_can_move_although_one_has_missed_a_new_voter(lan, is_secured):
+    site = Site(lan, 3, is_secured, "host")
+    for member in replace_voter_behind_the_back_of(site):
+        move(site, member)
+    expect_intact(site)
+
+
+def test_a_release_of_an_unknown_voter_survives_a_restart(lan):
+    site = Site(lan, 3, False, "host")
+    leader, new, absent = replace_voter_behind_the_back_of(site)
+    stray = copy(site, new)
+    new.disable()
+    move(site, leader)  # `absent` refuses it, and so doesn't hear of the new voter
+    only_between(lan, [absent, stray, site.registry], [absent, leader, site.registry])
+    absent.enable()
+    assert lan.wait(lambda: absent.raft.id in stray.program.cluster.introduction("")["released_by"], 10)
+    absent.disable()
+    only_between(lan, [leader, stray, site.registry])
+    lan.run(1)
+    absent.enable()
+    new.enable()
+    only_between(lan, [absent, new])
+    lan.run(10)
+    assert not site.serves(absent)
+
+
 def test_an_older_copy_does_not_help_a_lagging_member_to_lead(lan):
     site = Site(lan, 3, False, "host")
     original = site.leader
     lagging, current = (one for one in site.members if one is not original)
     snapshot = NodeProcess(lan, "copy", lan.new_ip(), "host").copy_from(original)
+    ids = current.raft.config.voters
     lagging.disable()
     lan.run(5)
     original.disable()
     site.members[site.members.index(original)] = snapshot.enable()
-    assert lan.wait(lambda: snapshot.program.cluster.peers.refusals().get(current.raft.id, {}).get("move"), 5)
-    lagging.enable()
-    assert lan.wait(lambda: current.raft.id in snapshot.program.cluster.introduction("")["released_by"], 5)
-    lan.partition({current.ip: "left", lagging.ip: "right", snapshot.ip: "right"})
-    # Only `current` has the latest writes. The other two would be a majority.
-    with mock.patch.object(Moves, "_can_do_without", return_value=True):
+    # Only `current` has the latest writes. Let it release the member before `lagging` can catch up.
+    with mock.patch.object(moves, "decide_move", lambda claim, known: decide_move(claim, known._replace(present=ids))):
+        assert lan.wait(lambda: snapshot.program.cluster.introduction("")["released_by"], 5)
+        lan.partition({current.ip: "left", lagging.ip: "right", snapshot.ip: "right"})
+        lagging.enable()
         lan.run(20)
+    assert len(snapshot.program.cluster.introduction("")["released_by"]) == 2
     assert not site.serves(lagging)
     expect_intact(site)
 
