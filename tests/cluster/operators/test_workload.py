@@ -8,11 +8,13 @@ from pathlib import Path
 import pytest
 
 from ddb.cluster import moves
+from ddb.cluster.contacts import Contacts
 from ddb.tools.sim.invariants import Violation
+from tests.cluster.operators.healing import HEALS
 from tests.cluster.operators.workload import EXCLUDED, run
 
 
-@pytest.mark.parametrize("seed", [*range(1, 7), 1409, 1491])  # the last two mix a copy with moves of all members
+@pytest.mark.parametrize("seed", [*range(1, 7), 50, 167, 713])  # on 5.8.0, 5, 50 and 167 end in a deadlock
 def test_no_incident_breaks_an_invariant(seed):
     run(seed)
 
@@ -26,10 +28,17 @@ def test_a_seed_replays():
 
 @pytest.mark.release
 def test_it_finds_a_lost_write_if_members_admit_every_incarnation(monkeypatch):
-    monkeypatch.setattr(moves, "decide_move", lambda arrival: moves.Move.ADMIT)
+    monkeypatch.setattr(moves, "decide_move", lambda claim, known: moves.Move.ADMIT)
     with pytest.raises(Violation):
         for seed in range(1, 300):
             run(seed)
+
+
+def test_it_finds_a_deadlock_if_members_do_not_share_addresses(monkeypatch):
+    listen = Contacts.on_introduction
+    monkeypatch.setattr(Contacts, "on_introduction", lambda self, said: listen(self, {**said, "callers": {}}))
+    with pytest.raises(Violation, match=HEALS):
+        run(5)
 
 
 def test_the_manual_lists_the_same_exclusions():

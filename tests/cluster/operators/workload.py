@@ -405,19 +405,26 @@ class Operator:
         members = [member for member in self.site.members if member not in self.dead]
         is_live = self.site.listens == "automatic" and self.rng.random() < 0.5
         count = min(len(members), self.rng.choice([1, 2, len(members) - 1, len(members)]))
-        for member in self.rng.sample(members, count):
-            was_enabled = member.is_enabled
+        movers = self.rng.sample(members, count)
+        ips = [self.lan.new_ip() for _ in movers]
+        if count > 1 and not self.site.strays and self.rng.random() < 0.2:  # DHCP hands out the same addresses again
+            ips = [member.ip for member in (*movers[1:], movers[0])]
+        running = [member for member in movers if member.is_enabled]
+        sides = self.lan.sides and self.lan.sides | {
+            ip: self.lan.sides.get(one.ip) for one, ip in zip(movers, ips, strict=True)
+        }
+        for member, ip in zip(movers, ips, strict=True):
             if is_live:
                 for end in member.ends.values():
                     end.lose()
                     self.lan.clock.after(10, member, end.end, "Connection timed out")
             else:
                 member.disable()
-            old, member.ip = member.ip, self.lan.new_ip()
-            self.lan.trace(f"{member.name} from {old} to {member.ip}, live: {is_live}")
-            self.lan.partition(self.lan.sides | {member.ip: self.lan.sides.get(old)} if self.lan.sides else {})
-            if was_enabled:
-                member.enable()
+            self.lan.trace(f"{member.name} from {member.ip} to {ip}, live: {is_live}")
+            member.ip = ip
+        self.lan.partition(sides)
+        for member in running:
+            member.enable()
 
     def add_node(self):
         site = self.site
