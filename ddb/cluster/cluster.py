@@ -127,7 +127,7 @@ class Cluster:
         )
         self.autopilot = Autopilot(state, timeouts_for(settings), self.peers.send, loop.now, system.wall_ms)
         saved = SavedNetwork(identity.data.path, system.disk)
-        moves = Moves(
+        self.moves = Moves(
             identity,
             state.raft,
             self.peers,
@@ -144,7 +144,7 @@ class Cluster:
             self.contacts,
             self.removals,
             self.autopilot,
-            moves,
+            self.moves,
             settings.accept_outdated,
             application.stop_serving,
             loop.now,
@@ -323,7 +323,7 @@ class Cluster:
             "events": True,  # this node shares recent events (tracing/events.py)
             "certified": self._identity.has_certificate,
             "pending": self.renewal.is_pending,
-            "callers": [[one.id, one.name, one.address] for one in self.contacts.callers().values()],
+            "callers": {id: one.address for id, one in self.contacts.callers().items()},
             **self.contacts.describe(),
             **self._join_problems.introduction(),
             **self._incarnations.introduction(to),

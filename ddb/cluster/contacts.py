@@ -18,7 +18,7 @@ from ddb import wire
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.removals import Removals
 from ddb.discovery.registration import Discovery
-from ddb.errors import BadRequest, IdentityInUse, Outdated, Removed
+from ddb.errors import IdentityInUse, Outdated, Removed
 from ddb.net.loop import Loop
 from ddb.net.peers import Peers
 from ddb.protocol.messages import Contact, Newcomer
@@ -216,15 +216,14 @@ class Contacts:
         return {**self._callers, **self._peers.introduced()}
 
     def on_introduction(self, introduction: dict[str, Any]) -> None:
-        """Learn the addresses of a node and of its callers. Raises BadRequest if one is malformed."""
+        """Learn the addresses of a node and of the members that call it. Raises BadRequest if one is malformed."""
         if introduction.get("cluster") is None or self._identity.cluster_id is None:
             return
         now = self._now()
         caller = Contact(introduction["id"], introduction["name"], introduction["address"], now)
-        try:
-            found = [Contact(str(id), str(name), str(at), now) for id, name, at in introduction.get("callers") or ()]
-        except (TypeError, ValueError):
-            raise BadRequest("Invalid peer handshake: `callers` must be a list of [id, name, address].") from None
+        told = introduction["callers"] if type(introduction.get("callers")) is dict else {}
+        members = self._state.raft.config.members
+        found = [Contact(one.id, one.name, str(told[one.id]), now) for one in members if one.id in told]
         for contact in (caller, *found):
             wire.parse_address(contact.address)
         self._callers[caller.id] = caller

@@ -31,7 +31,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
 from ddb.cluster.autopilot import Autopilot
-from ddb.cluster.contacts import Contacts
+from ddb.cluster.contacts import CALLER_S, Contacts
 from ddb.cluster.identity import NodeIdentity
 from ddb.cluster.moves import Claim, Move, Moves
 from ddb.cluster.removals import REFUSED_TIMEOUT_S, Removals
@@ -45,8 +45,6 @@ log = logging.getLogger(__name__)
 ALONE_S: Final = 1.0  # how long a sole voter waits at its start, in case others report that its data is outdated
 # Once a node has had no leader for this long, it accepts a member with outdated data if that member has a leader.
 GIVE_IN_S: Final = 3.0
-# The warning about a member with outdated data ends once that member has not tried to connect for this long.
-OUTDATED_S: Final = 1.0
 # A copy stays refused for this long after it last ran beside its original. No longer, because it may be the member.
 COPY_REMEMBERED_S: Final = 30.0
 COPIES_MAX: Final = 100  # at most this many refused copies are remembered
@@ -97,7 +95,7 @@ class Incarnations:
         self._refusal = ""  # why this node was last refused; the error says so if the node gives up
         self._give_up_at: float | None = None
         self._copies: dict[str, _Copy] = {}  # by the id of the refused node's start (its incarnation)
-        self._outdated_members: dict[str, tuple[str, float]] = {}  # by id: the name, and when it was last refused
+        self._refused: dict[str, tuple[str, float]] = {}  # by member: the warning, and when the node last tried
 
     def start(self) -> None:
         """Keep out of the cluster if this node learnt before its restart that its data is outdated."""
@@ -193,11 +191,15 @@ class Incarnations:
             self._state.raft.losses.suspected = True
         if not is_duplicate and self._must_accept_outdated(introduction, known_address):
             log.warning("Node %s restarted with older data, and a majority has already accepted it.", name)
-            self._outdated_members.pop(id, None)
+            self._refused.pop(id, None)
             return
         dispensable = self._autopilot.has_majority_without(id)
         if dispensable or not is_duplicate:
-            self._outdated_members[id] = name, self._now()
+            warning = (
+                f"{self._name} is rejecting {name}, whose data is an outdated copy or backup. If this persists, start "
+                f"all members, then restart {name}."
+            )
+            self._refused[id] = warning, self._now()
             raise Outdated(
                 f"The data on node {name!r} is an outdated copy or backup: it has no record of the node's run "
                 f"{latest}.",
@@ -240,6 +242,11 @@ class Incarnations:
             )
         if is_duplicate and starts[-1] in self._copies:
             self._copies[starts[-1]] = _Copy(id, now)
+        warning = (
+            f"The node at {address} is being rejected as a copy of the member at {known_address}. If that member has "
+            "just moved, wait 10 s. Otherwise, stop the copy."
+        )
+        self._refused[id] = warning, now
         raise IdentityInUse(
             f"Node {introduction['name']!r} at {address} is running on a copy of the data of the node at "
             f"{known_address}; both were connected at the same time."
@@ -263,14 +270,11 @@ class Incarnations:
         self._data.note(seen | self._moves.remember(members))
 
     def warnings(self) -> Iterator[str]:
-        """A sentence for each member that this node refuses now because it has moved or its data is outdated."""
+        """A sentence for each node that is refused now because it has moved, is a copy, or has outdated data."""
         yield from self._moves.warnings()
-        for name, refused_at in self._outdated_members.values():
-            if self._now() - refused_at < OUTDATED_S:
-                yield (
-                    f"{self._name} is rejecting {name}, whose data is an outdated copy or backup. If this persists, "
-                    f"start all members, then restart {name}."
-                )
+        yield from (warning for warning, refused_at in self._refused.values() if self._now() - refused_at < CALLER_S)
+        if self._is_duplicate():
+            yield self._refusal
 
     # --- this node ------------------------------------------------------------------------------------------------
 

@@ -19,6 +19,7 @@ from __future__ import annotations
 import enum
 import math
 from collections.abc import Callable, Collection, Iterator
+from dataclasses import replace
 from typing import Any, Final, NamedTuple
 
 from ddb import wire
@@ -29,6 +30,7 @@ from ddb.config import NodeSettings
 from ddb.errors import ShuttingDown
 from ddb.net.inquiry import TIMEOUT_S, inquire
 from ddb.net.peers import Peers
+from ddb.protocol.messages import Member
 from ddb.raft import Raft
 
 ASK_EVERY_S: Final = 1.0
@@ -295,15 +297,22 @@ class Moves:
         self._saved.set_sources(sources)
         return {id: (_start(one), one["address"]) for id, one in connected.items()}
 
+    def pending(self) -> list[Member]:
+        """The members whose moves are stuck, at their new addresses. This node may be one of them."""
+        now = self._now()
+        stuck = {id: at for id, (at, since, until) in self._waiting.items() if since + WARN_AFTER_S < now < until}
+        if any(reply.get("move") for reply in self._peers.refusals().values()):
+            stuck[self._raft.id] = self._identity.address
+        return [replace(one, address=stuck[one.id]) for one in self._raft.config.members if one.id in stuck]
+
     def warnings(self) -> Iterator[str]:
-        """A sentence for each member whose move is stuck."""
-        for id, (address, since, until) in self._waiting.items():
-            if since + WARN_AFTER_S < self._now() < until and (member := self._raft.config.member(id)):
-                yield (
-                    f"{member.name} has restarted at a new address ({address}), and may be a copy. To accept it, start "
-                    "the other voters and the registry. If you can't, and its original is permanently gone, restart "
-                    "it with --accept-new-address."
-                )
+        """A sentence for each pending move."""
+        for member in self.pending():
+            yield (
+                f"{member.name} has restarted at a new address ({member.address}), and may be a copy. To accept it, "
+                "start the other voters and the registry. If you can't, and its original is permanently gone, restart "
+                "it with --accept-new-address."
+            )
 
 
 def _list_of(kind: type, value: Any) -> list[Any]:

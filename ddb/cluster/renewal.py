@@ -122,6 +122,6 @@ class Renewal:
         for name, address in self.pending().values():
             yield (
                 f"The certificate of {name} is pending: it does not cover {address} yet, so clients can't connect "
-                "there. This does not affect replication. Start the registry if it is down; otherwise, the node's log "
-                "says why the renewal fails."
+                "there. This does not affect replication. Start the registry or the members if they are down; "
+                "otherwise, the node's log says why the renewal fails."
             )

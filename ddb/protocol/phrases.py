@@ -33,6 +33,7 @@ NO_SERVER: Final = "No server answered: "
 
 # Why a connection ended.
 UNKNOWN_AUTHORITY: Final = "it rejected this machine's certificate, which is from a different authority"
+MAY_HAVE_MOVED: Final = "if the node has moved, start the other members instead"
 CLOSED_HERE: Final = "closed here"
 CLOSED_BY_PEER: Final = "closed by the other side"
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import Any, Final
 
 from ddb.errors import StartupError
-from ddb.protocol.phrases import UNKNOWN_AUTHORITY
+from ddb.protocol.phrases import MAY_HAVE_MOVED, UNKNOWN_AUTHORITY
 from ddb.security.certificates import is_for, key_in
 from ddb.security.credentials import CURVE
 from ddb.util import clock, text
@@ -51,7 +51,8 @@ _REASONS: Final = {
     "WRONG_VERSION_NUMBER": NO_TLS,
     "UNEXPECTED_EOF_WHILE_READING": CLOSED_EARLY,
 }
-_OTHER_HOST: Final = (62, 64)  # OpenSSL's codes: X509_V_ERR_HOSTNAME_MISMATCH and X509_V_ERR_IP_ADDRESS_MISMATCH
+_OTHER_NAME: Final = 62  # OpenSSL's X509_V_ERR_HOSTNAME_MISMATCH
+_OTHER_IP: Final = 64  # X509_V_ERR_IP_ADDRESS_MISMATCH
 
 # The plain socket's methods. Every request calls them, and this is faster than going through `super()`.
 _recv: Final = socket.socket.recv
@@ -235,11 +236,11 @@ def name_in(certificate: dict[str, Any] | None) -> str:
 
 def reason_of(error: ssl.SSLError) -> str:
     """Why TLS failed, in plain words."""
-    if getattr(error, "verify_code", 0) in _OTHER_HOST:
+    if (code := getattr(error, "verify_code", 0)) in (_OTHER_NAME, _OTHER_IP):
         return (
             "its certificate is for other names or addresses; to add one, restart the server with --allow-host NAME, "
             "plus a new join code if it is a node"
-        )
+        ) + (f"; {MAY_HAVE_MOVED}" if code == _OTHER_IP else "")
     reason = error.reason or str(error)
     return _REASONS.get(reason) or f"TLS failed: {reason.lower().replace('_', ' ')}"
 

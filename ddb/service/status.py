@@ -49,6 +49,7 @@ class Status:
         self._state = engine.replica.state
         self._autopilot = cluster.autopilot
         self._pending = cluster.renewal.pending
+        self._moves = cluster.moves.pending
         self._cluster_warnings = cluster.warnings
         self._watchers = watchers
         self._health = health
@@ -96,6 +97,7 @@ class Status:
             "history": {"oldest": engine.history.floor + 1},
             "watchers": self._watchers.count,
             **self.members(),
+            "moves": [{"name": one.name, "id": one.id, "address": one.address} for one in self._moves()],
             "lag": None if lag_s == float("inf") else round(lag_s, 3),
             "uptime": round(now - identity.started_at, 3),
             "version": __version__,

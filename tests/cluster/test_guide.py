@@ -105,7 +105,7 @@ class Host:
 @pytest.fixture
 def hosts() -> Iterator[dict[str, Host]]:
     try:
-        with Namespace(*HOSTS.values()), ExitStack() as stack:
+        with Namespace(*HOSTS.values(), "10.0.0.9"), ExitStack() as stack:
             place = Path(stack.enter_context(TemporaryDirectory(prefix="ddb")))  # curl takes only a short socket path
             (place / "python3").symlink_to(Path(sys.executable).resolve())
             hosts = {name: Host(place / name) for name in HOSTS}
@@ -148,7 +148,15 @@ def prepare(heading: str, hosts: dict[str, Host]) -> None:
             shutil.rmtree(hosts[name].root / "var/lib/ddb")
     elif heading == "Replace a node":
         hosts["host3"].stop("ddb-node")
+    elif heading == "A move is pending":
+        hosts["host2"].stop("ddb-node")
+        hosts["host4"].run("sed -i s/10.0.0.9/10.0.0.4/ /etc/ddb.conf")
+        hosts["host4"].run("systemctl restart ddb-node")
+        wait(lambda: "move pending" in first.run("ddb status"), 30, "a pending move")
     elif heading == "The registry is lost":
+        assert "revision" in first.run("ddb put moved yes --timeout 30")
+        assert "accept" not in hosts["host4"].run("cat /etc/ddb.conf")
+        hosts["host2"].start("ddb-node")
         for file in ("authority.pem", "codes.json", "registry.json"):
             shutil.copy(first.root / "var/lib/ddb-registry" / file, hosts["host2"].home)
         first.stop("ddb-registry")

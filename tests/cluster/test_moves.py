@@ -16,6 +16,7 @@ from ddb.cluster.voters import next_change
 from ddb.engine import scrub
 from ddb.security.certificates import Key
 from ddb.security.joining import _parts
+from tests.cluster.operators.healing import expect_healing
 from tests.cluster.operators.lan import REGISTRY, Lan, NodeProcess, RegistryProcess, simulated
 from tests.cluster.operators.site import Site
 
@@ -55,6 +56,46 @@ def test_moved_members_keep_their_ids_without_a_manual_step(lan, listens, count)
         move(site, member)
     expect_intact(site)
     assert [member.raft.id for member in site.members] == ids
+
+
+@pytest.mark.parametrize("is_secured", [False, True])
+@pytest.mark.parametrize("count", [3, 5])
+def test_moved_members_find_each_other_through_the_one_that_stayed(lan, count, is_secured):
+    site = Site(lan, count, is_secured, "host")
+    site.registry.disable()
+    for member in site.members[1:]:
+        move(site, member)
+    lan.run(5)
+    assert all(site.serves(member, is_local=True) for member in site.members)
+
+
+def test_running_voters_that_change_their_addresses_find_each_other_through_a_spare(lan):
+    site = Site(lan, 3, False, "automatic")
+    voters = site.members[:]
+    site.members.append(site.new_node(lan.new_ip()).enable())
+    site.expect_recovery()
+    site.registry.disable()
+    for voter in voters:
+        voter.ip = lan.new_ip()
+        for end in list(voter.ends.values()):
+            voter.post(end.close)
+    assert expect_healing(site) == ""
+
+
+def test_a_node_of_no_cluster_is_not_called_back(lan):
+    site = Site(lan, 3, False, "host")
+    contacts = site.leader.program.cluster.contacts
+    contacts.on_introduction({"id": "x", "name": "x", "address": "10.9.9.9:1", "cluster": None})
+    assert "x" not in contacts.callers()
+
+
+@pytest.mark.parametrize("address", ["no port:x", None, ["10.0.0.1:1"]])
+def test_a_malformed_address_of_a_caller_is_refused(lan, address):
+    site = Site(lan, 3, False, "host")
+    n1, n2, n3 = site.members
+    introduction = n2.program.cluster.introduction(n1.raft.id) | {"callers": {n3.raft.id: address}}
+    assert site.ask(n1.address, introduction)["error"] == "bad_request"
+    site.expect_recovery()
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
@@ -286,13 +327,30 @@ def test_a_move_during_an_outage_needs_consent(lan):
     lan.run(30)
     assert not site.serves(n2)
     assert n3.program.describe().endswith("--accept-new-address")
-    assert "--accept-new-address" in " ".join(n2.program.service.status.warnings())
+    for member in (n2, n3):
+        status = member.program.service.status.status()
+        assert status["moves"] == [{"name": n3.name, "id": n3.raft.id, "address": f"{n3.ip}:{n3.port}"}]
+        assert "--accept-new-address" in " ".join(status["warnings"])
     n3.disable()
     n3.options["accept_new_address"] = True
     n3.enable()
     assert lan.wait(lambda: site.serves(n2), 10)
+    assert n2.program.service.status.status()["moves"] == []
     n1.enable()
     expect_intact(site)
+
+
+def test_both_sides_warn_of_a_rejected_copy_until_it_stops(lan):
+    site = Site(lan, 3, False, "host")
+    n1, _, n3 = site.members
+    stray = copy(site, n3)
+    lan.run(2)
+    (warning,) = n1.program.service.status.warnings()
+    assert f"{stray.ip}:8050 is being rejected as a copy of the member at {n3.ip}:8050" in warning
+    assert "is running on a copy" in " ".join(stray.program.service.status.warnings())
+    stray.disable()
+    lan.run(2)
+    assert n1.program.service.status.warnings() == []
 
 
 def test_a_container_that_keeps_its_address_but_not_its_source_needs_no_consent(lan):

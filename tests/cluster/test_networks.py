@@ -16,6 +16,7 @@ from tests.support.three_hosts import ADMIN, IPS, NAMES, REGISTRY, expect_cluste
 pytestmark = pytest.mark.slow
 
 MOVED = ["10.0.0.1", "10.0.0.2", "10.0.0.9"]
+LOCAL = "python3 -m ddb --server ddb-data-8050/ddb.sock"
 IPV6S = ["[fd00::1]", "[fd00::2]", "[fd00::3]"]
 OPEN_AND_SECURED = pytest.mark.parametrize("options", ["--insecure", ""], ids=["open", "secured"])
 
@@ -158,6 +159,59 @@ def test_a_moved_member_replicates_while_its_certificate_is_pending(hosts, liste
     hosts[0].start(registry.command)
     expect_cluster(hosts[0], check, MOVED)
     assert "is pending" not in hosts[0].run(check)
+
+
+def renumber(hosts, nodes):
+    """Restart the `nodes` of the last two hosts at new addresses."""
+    return restart(nodes, lambda: (hosts[1].move_to("10.0.0.8"), hosts[2].move_to("10.0.0.9")))
+
+
+@OPEN_AND_SECURED
+def test_two_members_move_while_the_registry_is_down(hosts, options):
+    (registry, _, *nodes), check = form(hosts, options)
+    expect_cluster(hosts[0], check, IPS)
+    registry.stop()
+    renumber(hosts, nodes)
+    for host in hosts:
+        host.run(f"{LOCAL} put written-at {host.name} --timeout 45")
+
+
+@OPEN_AND_SECURED
+@pytest.mark.parametrize("remedy", ["start the voter", "consent"])
+def test_status_says_what_to_do_if_two_members_move_while_the_third_is_dead(hosts, options, remedy):
+    (_, first, *nodes), check = form(hosts, options)
+    expect_cluster(hosts[0], check, IPS)
+    first.stop(9)
+    nodes = renumber(hosts, nodes)
+    wait(lambda: hosts[1].run(f"{LOCAL} status", check=False).count("move pending") == 2, 30, "both moves")
+    local, remote = hosts[1].run(f"{LOCAL} status", check=False), hosts[0].run(check, check=False)
+    assert re.findall(r"(?m)^(h\d)\S+ +(\w+)", local) == [("h1", "unreachable"), ("h2", "move"), ("h3", "move")]
+    assert re.search(r"Start h1\S+ at 10.0.0.1:8050", local)
+    for said in (local, remote):
+        assert "--accept-new-address" in said and not re.search("--allow-host|--advertise|DNS|firewall", said)
+    if remedy == "consent":
+        for node in nodes:
+            node.stop()
+            node.host.start(f"{node.command} --accept-new-address")
+        wait(lambda: "revision" in hosts[0].run(check.replace("status", "put a 1"), check=False), 30, "a write")
+    else:
+        hosts[0].start(first.command)
+        expect_cluster(hosts[0], check, ["10.0.0.1", "10.0.0.8", "10.0.0.9"])
+
+
+@pytest.mark.parametrize("old", [[0], [1, 2], [0, 1]], ids=["the one that stays", "the movers", "all but one mover"])
+def test_two_members_move_while_some_run_5_8(hosts, old):
+    (_, *nodes), check = form(hosts)
+    today = hosts[0].variables
+    for number in old:
+        expect_cluster(hosts[0], check, IPS)
+        hosts[number].variables = releases.environment("5.8.0", PATH=today["PATH"])
+        [nodes[number]] = restart([nodes[number]], lambda: None)
+    hosts[0].variables = today
+    expect_cluster(hosts[0], check, IPS)
+    assert hosts[0].run(check).count(" 5.8.0 ") == len(old)
+    renumber(hosts, nodes[1:])
+    expect_cluster(hosts[0], check, ["10.0.0.1", "10.0.0.8", "10.0.0.9"])
 
 
 @OPEN_AND_SECURED

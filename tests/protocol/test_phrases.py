@@ -31,6 +31,7 @@ RELEASED = {
     "REFUSED_BY_REGISTRY": "because this is the registry",
     "NO_SERVER": "No server answered: ",
     "UNKNOWN_AUTHORITY": "it rejected this machine's certificate, which is from a different authority",
+    "MAY_HAVE_MOVED": "if the node has moved, start the other members instead",
     "CLOSED_HERE": "closed here",
     "CLOSED_BY_PEER": "closed by the other side",
     "LISTENING_ON": "listening on",

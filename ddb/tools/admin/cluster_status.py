@@ -14,7 +14,7 @@ from ddb.client.bare import BareClient
 from ddb.client.generated.client import Client, connect
 from ddb.client.generated.core import known_ids
 from ddb.errors import DdbError, Unauthorized, Unreachable, WrongCluster
-from ddb.protocol.phrases import NO_SERVER, REFUSED_BY_REGISTRY, WAITS_TO_JOIN
+from ddb.protocol.phrases import MAY_HAVE_MOVED, NO_SERVER, REFUSED_BY_REGISTRY, WAITS_TO_JOIN
 from ddb.tools.admin import links
 from ddb.util.plural import plural
 from ddb.util.terminal import aligned, paint
@@ -22,6 +22,10 @@ from ddb.util.terminal import aligned, paint
 LAG_MAX_S: Final = 5.0  # a follower that lags more than this is no evidence that its leader works
 TIMEOUT_S: Final = 1.0
 ASKED_AT_ONCE_MAX: Final = 32
+CONSENT: Final = (
+    "If you can't, make sure that no other copy of a moved node can run, and restart each moved node once with "
+    "--accept-new-address."
+)
 _BOLD_GREEN: Final = "\x1b[1;32m"
 _RED: Final = "\x1b[31m"
 
@@ -122,7 +126,8 @@ def ask_all(
     with ThreadPoolExecutor(ASKED_AT_ONCE_MAX, "ask") as pool:
         first = list(pool.map(ask_server, servers))
         answers = [view.status for view in first if view.status is not None]
-        members = [member for status in answers for member in status.get("members") or ()]
+        moves = _moves(first)
+        members = [member for status in answers for member in status.get("members") or ()] + list(moves.values())
         names = {member["address"]: member["name"] for member in members}
         # A node that we reached through a tunnel, a balancer or its Unix socket has an address other than the one we
         # used. It has answered already, so it is not asked again at that address.
@@ -141,8 +146,26 @@ def ask_all(
 
         rest = list(pool.map(ask_member, [address for address in names if address not in {*servers, *answered}]))
     views = [view for view in first if view.status is not None] + silent + rest
-    one_of_each = {(view.status or {}).get("id", view.address): view for view in views}
+    # A member that has moved has two addresses. Keep the one at which it has answered, or else the new one.
+    ids = ids_by_address(first)
+    views.sort(key=lambda view: (view.status is not None, view.address in moves))
+    one_of_each = {(view.status or {}).get("id", ids.get(view.address, view.address)): view for view in views}
     return sorted(one_of_each.values(), key=lambda v: (v.name, v.address))
+
+
+def _moves(views: Sequence[View]) -> dict[str, dict[str, Any]]:
+    """The members whose moves are pending, by their new addresses."""
+    return {move["address"]: move for view in views for move in (view.status or {}).get("moves") or ()}
+
+
+def ids_by_address(views: Sequence[View]) -> dict[str, str]:
+    """The id of the member at each address that the `views` list."""
+    members = [member for view in views for member in (view.status or {}).get("members") or ()]
+    return {member["address"]: member["id"] for member in (*members, *_moves(views).values())}
+
+
+def _is_moving(view: View, views: Sequence[View]) -> bool:
+    return (view.status or {}).get("address", view.address) in _moves(views)
 
 
 def leader_of(views: Sequence[View]) -> View | None:
@@ -170,8 +193,8 @@ def survives(leader: View | None) -> int | None:
 
 
 def cuts(views: Sequence[View]) -> list[links.Cut]:
-    """The missing connections between running members."""
-    return links.cuts([view.status for view in views if view.status])
+    """The missing connections between running members, except those that a pending move explains."""
+    return links.cuts([view.status for view in views if view.status and not _is_moving(view, views)])
 
 
 def allowing_for_cuts(views: list[View]) -> list[View]:
@@ -223,10 +246,12 @@ def _why_no_leader(views: Sequence[View]) -> str:
             f"{_not_joined(views)} Only if all nodes with data are gone, create a new cluster: stop the registry, move "
             "its data directory aside and start it again. A secured node then needs a new join code."
         )
-    if moved := [one for status in answers for one in status.get("warnings") or () if "--accept-new-address" in one]:
-        return f"There is no leader. {moved[0]}"
-    answering_ids = {status.get("id") for status in answers}
-    missing = [m for m in voters if m["id"] not in answering_ids and m["address"] not in {*hidden, *running}]
+    moved = {move["id"]: move["name"] for move in _moves(views).values()}
+    running_ids = {*moved, *(status.get("id") for status in answers)}
+    missing = [m for m in voters if m["id"] not in running_ids and m["address"] not in {*hidden, *running}]
+    if moved:
+        down = " and ".join(sorted(f"{m['name']} at {m['address']}" for m in missing)) or "the other voters"
+        return f"There is no leader until {' and '.join(sorted(moved.values()))} can rejoin. Start {down}. {CONSENT}"
     if 2 * len(missing) < len(voters) or not voters:
         return "There is no leader now. The cluster is electing one, so try again in a moment."
     used = {view.address for view in views if view.status is not None}
@@ -254,20 +279,24 @@ def _not_joined(views: Sequence[View]) -> str:
 
 
 def why_no_node(registry: str, nodes: Sequence[str], failure: str) -> str:
-    """What to do if the `registry` answers, but none of the `nodes` that it lists does. `failure` is the error."""
+    """The error `failure`, and what to do, if the `registry` answers but none of the `nodes` that it lists does."""
     if not nodes:
         return (
-            f"Start one with `ddb node -ra {registry}`, or with the command that the registry printed. If a node is "
-            "already running, check its log to see why it can't register."
+            f"{failure} Start one with `ddb node -ra {registry}`, or with the command that the registry printed. If a "
+            "node is already running, check its log to see why it can't register."
         )
-    if all(map(_is_loopback, nodes)) and not _is_loopback(registry):
+    if MAY_HAVE_MOVED in failure:
+        # The nodes registered these addresses themselves, so --allow-host is not the remedy.
+        failure = re.sub(f";[^()]*{MAY_HAVE_MOVED}", "", failure)
+        fix = f"A moved node's certificate is renewed once there is a leader, so start the other members. {CONSENT}"
+    elif all(map(_is_loopback, nodes)) and not _is_loopback(registry):
         fix = "They listen on loopback, so run this command on their host, or restart them with --host 0.0.0.0."
     elif re.search(r"\([^)]*(name|getaddrinfo)", failure):  # each system has its own words for a failed look-up
         fix = "Add their host names to DNS or /etc/hosts, or restart them with an IP address in --advertise."
     else:
         ports = ", ".join(sorted({address.rpartition(":")[2] for address in nodes}))
         fix = f"Check that they are running, and that their firewalls let this host connect to TCP port {ports}."
-    return f"The registry at {registry} lists {', '.join(nodes)}, but no node can be reached from here. {fix}"
+    return f"{failure} The registry at {registry} lists {', '.join(nodes)}, but no node can be reached from here. {fix}"
 
 
 def _is_loopback(address: str) -> bool:
@@ -326,14 +355,18 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
             rows.append([view.name, paint("no leader", _RED, colour), "-", view.address, "-", "-", "-"])
             continue
         disk = paint(", disk stalled", _RED, colour) if view.name in stalled else ""
+        moving = paint("move pending", _RED, colour) if _is_moving(view, views) else ""
         if view.status is None:
             known_role = known.get(view.address) if view.is_hidden else None
-            role = known_role or paint("unreachable", _RED, colour)
+            role = moving or known_role or paint("unreachable", _RED, colour)
             rows.append([view.name, role + disk, "-", view.address, "-", "-", "-"])
             continue
-        applied = (view.status.get("log") or {}).get("applied", 0)
+        log = view.status.get("log") or {}
+        applied = log.get("applied", 0)
         lag = "-" if committed is None else str(max(0, committed - applied))
-        role = _role(view, leader, colour) + disk
+        if committed is None and view.status.get("lag", 0) is None and applied < log.get("last", 0):
+            applied = "-"  # after a restart, a node applies its log only when a leader says how much is committed
+        role = (moving or _role(view, leader, colour)) + disk
         version = str(view.status.get("version", "-"))
         rows.append([view.name, role, str(view.status.get("term", "-")), view.address, version, str(applied), lag])
     lines = aligned(rows, heading=True, colour=colour)

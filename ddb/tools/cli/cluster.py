@@ -125,7 +125,7 @@ def _member_json(view: View) -> dict[str, Any]:
 def _members_json(views: Sequence[View]) -> list[dict[str, Any]]:
     """Describe all members for the JSON output. Each has a `name` and an `id`, even if it did not answer. The id is
     None if no answer lists the member."""
-    ids = {m["address"]: m["id"] for view in views for m in (view.status or {}).get("members") or ()}
+    ids = cluster_status.ids_by_address(views)
     return [{"name": view.name, "id": ids.get(view.address), **_member_json(view)} for view in views]
 
 

@@ -239,8 +239,7 @@ def _ask(one: Command, client: Client | BareClient, args: argparse.Namespace, ne
                 raise NoLeader(reason) from None
             registry = answering_registry(client)
             if registry and isinstance(error, Unreachable) and not any(view.status or view.is_hidden for view in views):
-                advice = cluster_status.why_no_node(registry, client.servers, error.message)
-                raise Unreachable(f"{error.message} {advice}") from None
+                raise Unreachable(cluster_status.why_no_node(registry, client.servers, error.message)) from None
             if isinstance(error, Unreachable) and not client.servers:
                 raise Unreachable(
                     f"{error.message} The nodes keep working without the registry. To reach one directly, use "

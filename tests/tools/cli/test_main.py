@@ -671,10 +671,25 @@ def test_during_an_election_status_advises_retrying_instead_of_restarting_nodes(
 
 def test_status_names_a_pending_move_as_the_reason_that_there_is_no_leader(server: FakeServer, run_here: Run) -> None:
     members = [voter("n1", server.address), voter("n2", NOBODY_2), voter("n3", NOBODY_3)]
-    warning = "n3 has restarted at a new address. Restart it with --accept-new-address."
+    members[0]["address"] = NOBODY  # where n1 was
+    moves = [voter("n1", server.address), voter("n3", "127.0.0.1:4")]
+    status = {**status_of("n1", "follower", 3, 0, members), "address": server.address, "lag": None, "moves": moves}
+    server.answer = lambda request: status
+    ran = run_here("status")
+    assert [re.split("  +", line) for line in ran.out.splitlines()[1:]] == [
+        ["n1", "move pending", "4", server.address, "5.0.0", "-", "-"],
+        ["n2", "unreachable", "-", NOBODY_2, "-", "-", "-"],
+        ["n3", "move pending", "-", "127.0.0.1:4", "-", "-", "-"],
+    ]
+    assert ran.code == 5 and f"There is no leader until n1 and n3 can rejoin. Start n2 at {NOBODY_2}. If you" in ran.err
+    assert [one["id"] for one in json.loads(run_here("status", "--json").out)["members"]] == ["n1n1", "n2n2", "n3n3"]
+
+
+def test_status_does_not_take_a_warning_for_a_pending_move(server: FakeServer, run_here: Run) -> None:
+    members = [voter("n1", server.address), voter("n2", NOBODY_2), voter("n3", NOBODY_3)]
+    warning = "The disk on --accept-new-address is slow."
     server.answer = lambda request: {**status_of("n1", "candidate", 3, 3, members), "warnings": [warning]}
-    ran = run_here("status", "--timeout", "1")
-    assert ran.code == 5 and ran.err.endswith(f"ddb: There is no leader. {warning}\n")
+    assert "There is no majority" in run_here("status").err
 
 
 def test_status_only_warns_if_the_leader_is_unreachable_from_this_host_alone(server: FakeServer, run_here: Run) -> None:
