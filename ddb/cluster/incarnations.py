@@ -233,7 +233,7 @@ class Incarnations:
         earlier = [copy.refused_at for incarnation, copy in self._copies.items() if incarnation in starts]
         if known_address is None or not starts or not (is_duplicate or earlier):
             return
-        if address == known_address and source:
+        if address == known_address:
             address += f" (now connecting from {source})"
         if starts[-1] not in self._copies and len(self._copies) < COPIES_MAX:
             self._copies[starts[-1]] = _Copy(id, max(earlier, default=now))
@@ -298,7 +298,7 @@ class Incarnations:
         now = self._now()
         if config.member(id) is None and not self._may_be_alone(now) and now - self._began_at < REFUSED_TIMEOUT_S:
             return self._is_outdated  # a non-member is believed only after the known members had time to answer
-        return self._is_outdated or self._accept_outdated or not self._has_taken_part
+        return self._accept_outdated or not self._has_taken_part
 
     def _is_duplicate(self, but: str | None = None) -> bool:
         """Whether some member, other than `but`, currently refuses this node because another node runs with the same
@@ -339,7 +339,7 @@ class Incarnations:
         while it waits after a start as the sole voter (`_may_be_alone`). Call this at each tick. Raises Fatal and
         Removed when the node was refused for too long."""
         is_duplicate = self._is_duplicate()
-        if self._has_taken_part and self._state.leaderless_s(now) >= REFUSED_TIMEOUT_S:
+        if self._state.leaderless_s(now) >= REFUSED_TIMEOUT_S:
             # The others may have released this member while it was cut off, and a copy was running (moves.py).
             for id, reply in self._peers.refusals().items():
                 if reply.get("dispensable") is True and self._state.raft.config.member(id):

@@ -105,10 +105,8 @@ def expected_address(claim: Claim, known: Knowledge) -> str:
     """Where the member would be if it had not moved, or "" if it is no member as far as this node can tell."""
     if known.connected is None and known.listed_at == claim.address:
         return claim.address  # a leader may have admitted the member there while this node was away
-    # The member may also have joined while this node was away.
-    return (
-        known.seen_at or known.listed_at or (claim.listed_at if known.voters and claim.log_end > known.log_end else "")
-    )
+    may_have_joined = known.voters and claim.log_end > known.log_end  # while this node was away
+    return known.seen_at or known.listed_at or (claim.listed_at if may_have_joined else "")
 
 
 def decide_move(claim: Claim, known: Knowledge) -> Move:
@@ -137,10 +135,13 @@ def decide_move(claim: Claim, known: Knowledge) -> Move:
     if has_same_address and not claim.is_automatic:
         return Move.ASK  # nobody could reach the newcomer, as when a clone keeps its original's --advertise
     is_up_to_date = known.log_end >= claim.lacks
-    if claim.is_vouched_for and is_up_to_date:
+    is_newer = claim.log_end > known.log_end
+    # Only a leader that has admitted the newcomer lists its new address. A clone would connect from another one.
+    is_listed = is_newer and claim.listed_at == claim.address and claim.source == wire.parse_address(claim.address)[0]
+    if is_up_to_date and (claim.is_vouched_for or (is_listed and not claim.is_forwarded)):
         return Move.ADMIT
     # Use the more recent configuration. The other may still list a voter that is gone, or lack its replacement.
-    voters = set(claim.voters if claim.log_end > known.log_end else known.voters)
+    voters = set(claim.voters if is_newer else known.voters)
     others = voters - {claim.id}
     if others and not (known.own_id in others and (known.has_leader_without or others.issubset(known.present))):
         return Move.WAIT
@@ -286,7 +287,6 @@ class Moves:
     def remember(self, members: Collection[str]) -> dict[str, tuple[str, str]]:
         """Record where the connected `members` are. Returns the incarnation and address of each."""
         connected = {id: one for id, one in self._peers.introductions().items() if id in members and _start(one)}
-        self._admitted = {id: start for id, start in self._admitted.items() if id in members}
         sources = {id: source for id, source in self._saved.sources.items() if id in members}
         for id, introduction in connected.items():
             self._admitted[id] = _start(introduction)
@@ -310,8 +310,8 @@ class Moves:
         for member in self.pending():
             yield (
                 f"{member.name} has restarted at a new address ({member.address}), and may be a copy. To accept it, "
-                "start the other voters and the registry. If you can't, and its original is permanently gone, restart "
-                "it with --accept-new-address."
+                "start the other voters and the registry. If you can't, make sure that no other node will ever run on "
+                "its data, and restart it once with --accept-new-address."
             )
 
 

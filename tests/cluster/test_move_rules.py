@@ -21,6 +21,7 @@ VOUCHED = {"vouched": True}
 RELEASED = {"released_by": ["a", "b"]}
 BEFORE_5_8 = {"released_by": ...}
 NEWER = {"log_end": [3, 1]}
+LISTED = {**NEWER, "listed_at": "new:1"}
 LED = {"has_leader_without": True}
 ORIGINAL_CONNECTED = {"connected": "1-old"}
 UNKNOWN = {"listed_at": "", "seen_at": "", "voters": ["a", "b", "d"]}
@@ -47,6 +48,11 @@ CASES = {
     "... but another is connected": ({}, {"listed_at": "new:1", **ORIGINAL_CONNECTED, "answer": "2-new"}, Move.COPY),
     "the log lacks the new address": ({"from": "new"}, {"seen_at": "new:1"}, Move.ADMIT),
     "a member that this node has never met": ({}, {"seen_at": ""}, Move.WAIT),
+    "a newer log has the new address": (LISTED, {}, Move.ADMIT),
+    "... but this is a clone elsewhere": ({**LISTED, "from": "other"}, {}, Move.WAIT),
+    "... or on a spare port": ({**LISTED, "forwarded": True}, {}, Move.WAIT),
+    "... or the original answers": (LISTED, {"answer": "1-old"}, Move.COPY),
+    "an old log has the new address": ({"listed_at": "new:1"}, {}, Move.WAIT),
     "consent": (VOUCHED, {}, Move.ADMIT),
     "a voucher for a stale log": ({**VOUCHED, "lacks": [2, 6]}, {}, Move.WAIT),
     "a voter is down": (RELEASED, {}, Move.WAIT),
@@ -66,6 +72,7 @@ CASES = {
     "an older log has no say": ({"log_end": [1, 9], "voters": ["b", "c"]}, {}, Move.WAIT),
     "nor has an equal one": ({"voters": ["b", "c"]}, {}, Move.WAIT),
     "a new node": ({"moved": True}, UNKNOWN, Move.ADMIT),
+    "a new node with a newer log": ({**NEWER, "listed_at": None}, UNKNOWN, Move.ADMIT),
     "a voter that this node has missed": (NEWER, UNKNOWN, Move.WAIT),
     "... at its own address": ({**NEWER, **IN_PLACE}, UNKNOWN, Move.ADMIT),
     "a joining node meets a member": ({}, JOINING, Move.ADMIT),
@@ -75,7 +82,7 @@ CASES = {
     "5.7.0 is copied": (BEFORE_5_8, ORIGINAL_CONNECTED, Move.COPY),
     "5.7.0 restarts after a power failure": ({**BEFORE_5_8, **IN_PLACE}, ORIGINAL_CONNECTED, Move.ADMIT),
     "malformed releases": ({"released_by": "ab"}, LED, Move.RELEASE),
-    "malformed positions": ({**RELEASED, "lacks": ["x"], "log_end": "x", "voters": [[]]}, LED, Move.ADMIT),
+    "malformed positions": ({**RELEASED, "lacks": [2, "x"], "log_end": "x", "voters": [[]]}, LED, Move.ADMIT),
     "a malformed flag": ({"vouched": "no"}, {}, Move.WAIT),
 }
 

@@ -432,3 +432,136 @@ def test_a_minority_of_the_voters_on_record_cannot_renew(lan):
         renew = {"op": "renew", "id": member.id, "ip": member.ip}
         replies.append(site.ask(REGISTRY, {**register, "cluster": site.cluster}, renew, sender=member)["ok"])
     assert replies == [False, False, True]
+
+
+# --- the facts from which `decide_move` decides
+
+
+def claim_of(member, to=""):
+    return member.program.cluster.introduction(to)
+
+
+def knock(site, judge, member, **fields):
+    """The reply of `judge` if a new incarnation of `member` calls from elsewhere, and has the given `fields`."""
+    said = {**member.said, "to": judge.raft.id, "address": "10.9.9.9:1", "vouched": False, "released_by": []}
+    return site.ask(judge.address, {**said, "starts": [*said["starts"], "9-new"], "welcome": True, **fields})
+
+
+def stopped(member):
+    member.said = claim_of(member)
+    member.disable()
+    return member
+
+
+def test_a_release_counts_until_the_voter_refuses_the_node_for_another_reason(lan):
+    site = Site(lan, 3, False, "host")
+    node = site.members[0]
+    log_end = claim_of(node)["log_end"]
+    refused = node.program.cluster.moves.refused
+    refused("v", {"error": "shutting_down", "move": "release", "log_end": log_end})
+    assert claim_of(node)["lacks"] == []
+    refused("v", {"error": "shutting_down", "move": "release", "log_end": [99, 1]})
+    refused("v", {"error": "shutting_down", "move": "wait"})
+    assert "v" in claim_of(node)["released_by"] and claim_of(node)["lacks"] == [99, 1]
+    with mock.patch.object(node.program.cluster.moves, "_settings", mock.Mock(accept_new_address=True)):
+        assert claim_of(node)["lacks"] == []
+    refused("v", {"error": "outdated"})
+    assert "v" not in claim_of(node)["released_by"]
+
+
+def test_a_node_is_vouched_for_if_a_voter_welcomes_it_or_it_has_had_a_leader(lan):
+    site = Site(lan, 5, False, "host")
+    n1, n2, *rest = sorted(site.members, key=lambda one: one is site.leader)
+    for member in (n2, *rest):
+        member.disable()
+    lan.run(3)
+    assert claim_of(n1)["vouched"]
+    n1.disable()
+    n1.enable()
+    lan.run(3)
+    assert not claim_of(n1)["vouched"]
+    n2.enable()
+    lan.run(3)
+    assert claim_of(n1)["vouched"] and site.leader is None
+
+
+@pytest.mark.parametrize("listens", ["host", "automatic"])
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_node_without_data_is_warned_of_a_move_unless_the_mover_is_the_only_voter(lan, count, listens):
+    RegistryProcess(lan, False).enable()
+    node, *others = [NodeProcess(lan, "node", lan.new_ip(), listens, expect=count).enable() for _ in range(count)]
+    lan.run(5)
+    assert not claim_of(node)["moved"]
+    for other in others:
+        other.disable()
+    node.ip = lan.new_ip()
+    assert claim_of(node)["moved"] == (count > 1)
+
+
+def test_only_a_node_with_a_leader_other_than_the_member_releases_it_while_a_voter_is_down(lan):
+    site = Site(lan, 5, False, "host")
+    dead, mover, follower, third, leader = sorted(site.members, key=lambda one: one is site.leader)
+    dead.disable()
+    stopped(mover)
+    lan.run(2)
+    for judge in (leader, follower):
+        assert "move" not in knock(site, judge, mover), "it first asks who answers at the old address"
+        assert knock(site, judge, mover)["move"] == "release"
+    third.disable()
+    lan.run(0.5)
+    assert leader.raft.leader == leader.raft.id and knock(site, leader, mover)["move"] == "wait"
+    lan.partition({leader.ip: "left", follower.ip: "right"})
+    lan.run(2)
+    assert knock(site, follower, mover)["move"] == "wait"
+
+
+def test_the_old_address_is_asked_once_a_second_and_a_short_wait_is_not_reported(lan):
+    site = Site(lan, 3, False, "host")
+    judge, mover, dead = site.members
+    dead.disable()
+    stopped(mover)
+    pending = []
+    with mock.patch.object(moves, "inquire", wraps=moves.inquire) as inquire:
+        for _ in range(11):
+            knock(site, judge, mover)
+            lan.run(0.2)
+            pending.append(bool(judge.program.cluster.moves.pending()))
+    assert inquire.call_count == 3 and inquire.call_args.args[-1] == judge.ip
+    assert not any(pending[:6]) and pending[-1]
+
+
+def test_a_joining_node_refuses_a_moved_member_without_calling_the_move_pending(lan):
+    site = Site(lan, 3, False, "host")
+    site.registry.disable()
+    joining = site.new_node(lan.new_ip()).enable()
+    lan.run(1)
+    reply = knock(site, joining, stopped(site.members[0]), moved=True)
+    assert "must accept" in reply["message"] and "move" not in reply
+
+
+def test_a_member_behind_nat_is_recognized_by_its_source_even_after_the_judge_restarts(lan):
+    site = Site(lan, 3, False, "advertise")
+    judge, member, _ = site.members
+    member.options["advertise"] = f"{member.ip}:{member.port}"
+    service, listening_at = member.address, lan.at
+    lan.at = lambda address: listening_at(member.address if address == service else address)
+    for _ in range(2):  # the answer that admitted the first start must not make a copy of the second
+        move(site, member)
+        lan.run(1)
+        assert member.raft.id in judge.program.cluster.peers.introduced()
+        assert not member.program.cluster._incarnations._give_up_at
+    with mock.patch.object(moves, "inquire") as inquire:
+        for node in (judge, member):
+            node.disable()
+            node.enable()
+        lan.run(3)
+    assert member.raft.id in judge.program.cluster.peers.introduced() and not inquire.called
+
+
+def test_a_running_member_that_reconnects_from_a_new_address_needs_no_release(lan):
+    site = Site(lan, 3, False, "host")
+    judge, member, dead = site.members
+    dead.disable()
+    stopped(member)
+    lan.run(1)
+    assert knock(site, judge, member, starts=member.said["starts"]) == {"ok": True}
