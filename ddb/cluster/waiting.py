@@ -124,8 +124,8 @@ class Waiting:
             return Wait("waits for a majority, and is rejecting a member", refused)
         if problem := self._join_problems.address_problem():
             return Wait("waits for the other members to reach it", problem)
-        connected = self._peers.introduced()
-        if one_way := [m for m in missing if self._peers.is_welcomed_by(m.id) and m.id not in connected]:
+        callers = self._contacts.callers()
+        if one_way := [m for m in missing if self._peers.is_welcomed_by(m.id) and m.id not in callers]:
             return Wait(
                 "waits for the other members to connect back",
                 f"There is no connection from {self._listed(one_way)}. If an address has just changed, allow 30 s. "

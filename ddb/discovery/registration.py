@@ -165,7 +165,8 @@ class Discovery:
                 log.info("The registry at %s still can't be reached (%s).", self.where, channel.reason)
             self._warn(
                 f"The registry at {self.where} can't be reached ({channel.reason}). New nodes can't join until it is "
-                f"back; if it has moved, restart the members one at a time with the new address in -ra.{advice}",
+                f"back; if it has moved, restart the members one at a time with the new address in -ra. Members that "
+                f"have all moved also need it to find each other.{advice}",
                 is_new=bool(advice) or not self._logged_reasons,
             )
             self._logged_reasons.add(channel.reason)

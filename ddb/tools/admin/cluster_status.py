@@ -23,8 +23,8 @@ LAG_MAX_S: Final = 5.0  # a follower that lags more than this is no evidence tha
 TIMEOUT_S: Final = 1.0
 ASKED_AT_ONCE_MAX: Final = 32
 CONSENT: Final = (
-    "If you can't, make sure that no other copy of a moved node can run, and restart each moved node once with "
-    "--accept-new-address."
+    "If you can't, make sure that no other node will ever run on a moved node's data, and restart each moved node once "
+    "with --accept-new-address."
 )
 _BOLD_GREEN: Final = "\x1b[1;32m"
 _RED: Final = "\x1b[31m"
@@ -41,6 +41,14 @@ class View:
     name: str
     status: dict[str, Any] | None
     error: DdbError | None = None
+    id: str | None = None
+    is_moving: bool = False  # its move to this address is pending
+    twins: tuple[str, ...] = ()  # the addresses of other nodes that answer with its id
+
+    @property
+    def own_address(self) -> str:
+        """The address that the member advertises, even if it was asked through a tunnel or its Unix socket."""
+        return str((self.status or {}).get("address", self.address))
 
     @property
     def leads(self) -> bool:
@@ -126,8 +134,7 @@ def ask_all(
     with ThreadPoolExecutor(ASKED_AT_ONCE_MAX, "ask") as pool:
         first = list(pool.map(ask_server, servers))
         answers = [view.status for view in first if view.status is not None]
-        moves = _moves(first)
-        members = [member for status in answers for member in status.get("members") or ()] + list(moves.values())
+        members = [member for status in answers for member in status.get("members") or ()] + links.moves(answers)
         names = {member["address"]: member["name"] for member in members}
         # A node that we reached through a tunnel, a balancer or its Unix socket has an address other than the one we
         # used. It has answered already, so it is not asked again at that address.
@@ -145,27 +152,34 @@ def ask_all(
             return _ask_in(clusters, address, name, timeout_s, credentials)
 
         rest = list(pool.map(ask_member, [address for address in names if address not in {*servers, *answered}]))
-    views = [view for view in first if view.status is not None] + silent + rest
-    # A member that has moved has two addresses. Keep the one at which it has answered, or else the new one.
-    ids = ids_by_address(first)
-    views.sort(key=lambda view: (view.status is not None, view.address in moves))
-    one_of_each = {(view.status or {}).get("id", ids.get(view.address, view.address)): view for view in views}
-    return sorted(one_of_each.values(), key=lambda v: (v.name, v.address))
+    return _one_for_each([view for view in first if view.status is not None] + silent + rest, members)
 
 
-def _moves(views: Sequence[View]) -> dict[str, dict[str, Any]]:
-    """The members whose moves are pending, by their new addresses."""
-    return {move["address"]: move for view in views for move in (view.status or {}).get("moves") or ()}
+def _one_for_each(views: Sequence[View], members: Sequence[dict[str, Any]]) -> list[View]:
+    """One view for each node, sorted by name. A member that has moved or was copied has two addresses, and one that is
+    down may have lost its address to another. `members` are those that the nodes list."""
+    answers = [view.status for view in views if view.status is not None]
+    moves = {(move["id"], move["address"]) for move in links.moves(answers)}
+    ids = {member["address"]: member["id"] for member in members}
+    gone = Unreachable("Another node has its address.")
+    latest = _newest(answers).get("members") or ()
+    found = {m["id"]: [View(m["address"], m["name"], None, gone, m["id"])] for m in latest}
+    for view in views:
+        id, address = (view.status or {}).get("id", ids.get(view.address)), view.own_address
+        found.setdefault(id or address, []).insert(0, replace(view, id=id, is_moving=(id, address) in moves))
+    return sorted(map(_best, found.values()), key=lambda v: (v.name, v.address))
 
 
-def ids_by_address(views: Sequence[View]) -> dict[str, str]:
-    """The id of the member at each address that the `views` list."""
-    members = [member for view in views for member in (view.status or {}).get("members") or ()]
-    return {member["address"]: member["id"] for member in (*members, *_moves(views).values())}
+def _best(views: Sequence[View]) -> View:
+    """Among the `views` of one member, prefer a running original to its copy, and a new address to a silent one."""
+    answering = [view for view in views if view.status is not None]
+    running = answering or [view for view in views if view.wants_credentials or view.lacks_leader]
+    best = min(running, key=lambda v: v.is_moving) if running else max(views, key=lambda v: v.is_moving)
+    return replace(best, twins=tuple({view.own_address for view in answering} - {best.own_address}))
 
 
-def _is_moving(view: View, views: Sequence[View]) -> bool:
-    return (view.status or {}).get("address", view.address) in _moves(views)
+def _newest(answers: Sequence[dict[str, Any]]) -> dict[str, Any]:
+    return max(answers, key=lambda status: (status.get("log") or {}).get("last", 0), default={})
 
 
 def leader_of(views: Sequence[View]) -> View | None:
@@ -193,8 +207,8 @@ def survives(leader: View | None) -> int | None:
 
 
 def cuts(views: Sequence[View]) -> list[links.Cut]:
-    """The missing connections between running members, except those that a pending move explains."""
-    return links.cuts([view.status for view in views if view.status and not _is_moving(view, views)])
+    """The missing connections between running members."""
+    return links.cuts([view.status for view in views if view.status])
 
 
 def allowing_for_cuts(views: list[View]) -> list[View]:
@@ -239,19 +253,19 @@ def _why_no_leader(views: Sequence[View]) -> str:
     if not answers or leader_of(views) is not None or unreached_leader(views) is not None:
         return ""
     hidden = {view.address for view in views if view.is_hidden}
-    newest = max(answers, key=lambda status: (status.get("log") or {}).get("last", 0))
+    newest = _newest(answers)
     voters = [m for m in newest.get("members") or () if m.get("role") == "voter"]
     if newest.get("cluster", "") is None:
         return (
             f"{_not_joined(views)} Only if all nodes with data are gone, create a new cluster: stop the registry, move "
             "its data directory aside and start it again. A secured node then needs a new join code."
         )
-    moved = {move["id"]: move["name"] for move in _moves(views).values()}
+    moved = {view.id: view.name for view in views if view.is_moving}
     running_ids = {*moved, *(status.get("id") for status in answers)}
     missing = [m for m in voters if m["id"] not in running_ids and m["address"] not in {*hidden, *running}]
     if moved:
-        down = " and ".join(sorted(f"{m['name']} at {m['address']}" for m in missing)) or "the other voters"
-        return f"There is no leader until {' and '.join(sorted(moved.values()))} can rejoin. Start {down}. {CONSENT}"
+        down = " and ".join(sorted(m["name"] for m in missing)) or "the other voters"
+        return f"There is no leader, and a move is pending for {', '.join(moved.values())}. Start {down}. {CONSENT}"
     if 2 * len(missing) < len(voters) or not voters:
         return "There is no leader now. The cluster is electing one, so try again in a moment."
     used = {view.address for view in views if view.status is not None}
@@ -314,6 +328,9 @@ def warnings(views: Sequence[View]) -> list[str]:
         found.update(dict.fromkeys(status.get("warnings") or ()))
         if isinstance(view.error, WrongCluster):
             found[f"{view.name} can't be queried from this host. {view.error.message}"] = None
+        for twin in view.twins:
+            both = f"{view.name} is running both at {view.own_address} and at {twin}"
+            found[f"{both}, so one of them is a copy. Stop the copy, and don't use --accept-new-address."] = None
         if status.get("cluster"):
             clusters.setdefault(status["cluster"], []).append(view.name)
             namesakes.setdefault((status["cluster"], view.name), []).append(f"{status['id']} at {view.address}")
@@ -355,7 +372,7 @@ def status_lines(views: Sequence[View], colour: bool = False) -> list[str]:
             rows.append([view.name, paint("no leader", _RED, colour), "-", view.address, "-", "-", "-"])
             continue
         disk = paint(", disk stalled", _RED, colour) if view.name in stalled else ""
-        moving = paint("move pending", _RED, colour) if _is_moving(view, views) else ""
+        moving = paint("move pending", _RED, colour) if view.is_moving else ""
         if view.status is None:
             known_role = known.get(view.address) if view.is_hidden else None
             role = moving or known_role or paint("unreachable", _RED, colour)

@@ -125,8 +125,7 @@ def _member_json(view: View) -> dict[str, Any]:
 def _members_json(views: Sequence[View]) -> list[dict[str, Any]]:
     """Describe all members for the JSON output. Each has a `name` and an `id`, even if it did not answer. The id is
     None if no answer lists the member."""
-    ids = cluster_status.ids_by_address(views)
-    return [{"name": view.name, "id": ids.get(view.address), **_member_json(view)} for view in views]
+    return [{"name": view.name, "id": view.id, **_member_json(view)} for view in views]
 
 
 def _show_logs(args: argparse.Namespace, views: Sequence[View]) -> None:

@@ -681,8 +681,32 @@ def test_status_names_a_pending_move_as_the_reason_that_there_is_no_leader(serve
         ["n2", "unreachable", "-", NOBODY_2, "-", "-", "-"],
         ["n3", "move pending", "-", "127.0.0.1:4", "-", "-", "-"],
     ]
-    assert ran.code == 5 and f"There is no leader until n1 and n3 can rejoin. Start n2 at {NOBODY_2}. If you" in ran.err
+    assert ran.code == 5 and "There is no leader, and a move is pending for n1, n3. Start n2. If you" in ran.err
     assert [one["id"] for one in json.loads(run_here("status", "--json").out)["members"]] == ["n1n1", "n2n2", "n3n3"]
+
+
+def test_status_lists_a_dead_member_whose_address_another_has_taken(server: FakeServer, run_here: Run) -> None:
+    members = [voter("n1", NOBODY), voter("n2", server.address)]
+    server.answer = lambda request: {
+        **status_of("n1", "follower", 3, 3, members),
+        "moves": [voter("n1", server.address)],
+    }
+    rows = [re.split("  +", line)[:2] for line in run_here("status").out.splitlines()[1:]]
+    assert rows == [["n1", "move pending"], ["n2", "unreachable"]]
+    assert [one["id"] for one in json.loads(run_here("status", "--json").out)["members"]] == ["n1n1", "n2n2"]
+
+
+def test_status_shows_the_original_and_warns_of_a_copy_that_also_answers(server: FakeServer, run_here: Run) -> None:
+    with FakeServer() as original, FakeServer() as copy:
+        members = [voter("n1", server.address), voter("n2", original.address)]
+        server.answer = lambda request: {
+            **status_of("n1", "leader", 3, 3, members),
+            "moves": [voter("n2", copy.address)],
+        }
+        original.answer = copy.answer = lambda request: status_of("n2", "follower", 3, 3, members)
+        ran = run_here("status")
+    assert re.findall(r"(?m)^n2 +(\w+) +4 +(\S+)", ran.out) == [("follower", original.address)]
+    assert f"n2 is running both at {original.address} and at {copy.address}" in ran.err
 
 
 def test_status_does_not_take_a_warning_for_a_pending_move(server: FakeServer, run_here: Run) -> None:
