@@ -230,17 +230,14 @@ class Incarnations:
         known_address = self._moves.address_of(id)
         now = self._now()
         self._copies = {key: copy for key, copy in self._copies.items() if now - copy.refused_at < COPY_REMEMBERED_S}
-        earlier = [copy.refused_at for incarnation, copy in self._copies.items() if incarnation in starts]
-        if known_address is None or not starts or not (is_duplicate or earlier):
+        if known_address is None or not starts or not (is_duplicate or self._copies.keys() & starts):
             return
         if address == known_address:
             address += f" (now connecting from {source})"
-        if starts[-1] not in self._copies and len(self._copies) < COPIES_MAX:
-            self._copies[starts[-1]] = _Copy(id, max(earlier, default=now))
-            log.warning(
-                "Rejected the node at %s: its data directory is a copy of the one used by %s.", address, known_address
-            )
-        if is_duplicate and starts[-1] in self._copies:
+        if is_duplicate and (starts[-1] in self._copies or len(self._copies) < COPIES_MAX):
+            if starts[-1] not in self._copies:
+                why = f"its data directory is a copy of the one used by {known_address}"
+                log.warning("Rejected the node at %s: %s.", address, why)
             self._copies[starts[-1]] = _Copy(id, now)
         warning = (
             f"The node at {address} is being rejected as a copy of the member at {known_address}. If that member has "

@@ -123,10 +123,10 @@ def test_a_member_that_knows_itself_outdated_is_refused_even_by_one_that_cannot_
     assert judge.meets(member, missing="9-x", led_by=[1, "c"])["start"] == "9-x"
 
 
-def test_a_majority_does_not_excuse_an_older_copy_beside_its_original_or_a_node_without_starts():
+def test_a_majority_does_not_excuse_an_older_copy_beside_its_original_or_a_node_without_starts(caplog):
     judge, copy = beside_a_copy(is_older=True)
     assert error(judge.meets(copy, ELSEWHERE, led_by=[1, "c"])) == "identity_in_use"
-    assert judge.data.identity.seen["a"][1] == "a:1" and "being rejected" in next(judge.incarnations.warnings())
+    assert "already accepted" not in caplog.text
     judge.loses(copy)
     assert error(judge.meets(copy, starts=[], led_by=[1, "c"])) == "outdated"
 
@@ -161,8 +161,18 @@ def test_only_so_many_copies_are_remembered(monkeypatch):
     judge, copy = beside_a_copy()
     second = [*copy.data.identity.starts[:-1], "2-second"]
     assert judge.meets(copy, ELSEWHERE) and judge.meets(copy, ELSEWHERE, starts=second)
+    judge.time += 20
+    assert judge.meets(copy, ELSEWHERE), "a full list still renews its entries"
+    judge.time += 20
     judge.loses(copy)
     assert judge.meets(copy, ELSEWHERE) and judge.meets(copy, ELSEWHERE, starts=second) is None
+
+
+def test_a_copy_of_a_voter_that_this_node_has_missed_must_wait():
+    judge, voter = Node("b"), Node("d")
+    assert judge.meets(voter) is None
+    refusal = judge.meets(Node("d", voter.disk.copy()), ELSEWHERE, log_end=[9, 9], listed_at="d:1")
+    assert error(refusal) == "shutting_down"
 
 
 def test_only_members_are_remembered():
