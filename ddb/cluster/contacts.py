@@ -4,8 +4,9 @@ It learns of them from the configuration, from the registry, from nodes that int
 disk. A *newcomer* is a node that has introduced itself and is no member yet. It may not know who leads, and the leader
 may not reach the registry. So followers tell the leader of the newcomers that they meet.
 
-Members that have moved must find each other without the registry, too. So each node connects back to its *callers*, the
-nodes of its cluster that introduce themselves, even if it refuses them (moves.py), and tells them where the others are.
+Members that have moved must find each other without the registry, too. A *caller* is a node of the same cluster that
+introduces itself, even if it is refused (moves.py). Each node connects back to its callers, and tells each of them
+where the others are.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ Invariants:
 - A voter releases a member only if the other voters don't need that member: they have a leader, or all are present.
 - C' may lack writes that C acknowledged, but a voter that released C has them. So B admits C' only if B or C' has a log
   as recent as the releasing voters had. Otherwise, B and C' could elect a leader that lacks those writes.
+- The more recent of those two logs says who the voters are, because B may have missed a change of membership.
 - The operator can skip the releases and the log check with --accept-new-address. Nodes before 5.8.0 always skip them.
 """
 
@@ -136,11 +137,11 @@ def decide_move(claim: Claim, known: Knowledge) -> Move:
         return Move.ASK  # nobody could reach the newcomer, as when a clone keeps its original's --advertise
     is_up_to_date = known.log_end >= claim.lacks
     is_newer = claim.log_end > known.log_end
-    # Only a leader that has admitted the newcomer lists its new address. A clone would connect from another one.
+    # If the newcomer's log lists its new address, a leader has admitted it. A clone would connect from elsewhere.
     is_listed = is_newer and claim.listed_at == claim.address and claim.source == wire.parse_address(claim.address)[0]
     if is_up_to_date and (claim.is_vouched_for or (is_listed and not claim.is_forwarded)):
         return Move.ADMIT
-    # Use the more recent configuration. The other may still list a voter that is gone, or lack its replacement.
+    # The older log may still list a voter that is gone, or lack its replacement.
     voters = set(claim.voters if is_newer else known.voters)
     others = voters - {claim.id}
     if others and not (known.own_id in others and (known.has_leader_without or others.issubset(known.present))):

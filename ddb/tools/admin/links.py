@@ -34,8 +34,8 @@ def moves(statuses: Sequence[Status]) -> list[dict[str, Any]]:
 
 def cuts(statuses: Sequence[Status]) -> list[Cut]:
     """The missing connections to members that are running: they have answered, or the leader is in touch with them."""
-    moving = {move["id"] for move in moves(statuses)}  # they are refused, which is no fault of the network
-    statuses = [status for status in statuses if status.get("id") not in moving]
+    moving = {move["address"] for move in moves(statuses)}  # they are refused, which is no fault of the network
+    statuses = [status for status in statuses if status.get("address") not in moving]
     links = [(status, member) for status in statuses for member in status.get("members") or ()]
     running = {status.get("id") for status in statuses}
     running |= {member["id"] for _, member in links if member.get("alive") and member.get("reached")}
