@@ -14,6 +14,7 @@ import random
 import tempfile
 from pathlib import Path
 
+from ddb import wire
 from ddb.errors import DdbError
 from ddb.security.certificates import Key
 from ddb.security.joining import _parts
@@ -29,7 +30,7 @@ EXCLUDED = {
     "majority": "Copies of a majority of the voters run where they can't reach the originals",
     "rollback": "A member's data is rolled back while another member is down or cut off",
     "blind": "A restored node at a member's address can't reach the working cluster before it stops looking",
-    "runbook": "A restored node runs while an open registry hears from no member for a minute",
+    "runbook": "A restored node runs while an open registry can't hear from the running members",
     "first": "Another cluster reaches an empty registry before any member does",
     "foreign": "A node of an unrelated cluster runs at a member's address",
     "revived": "An older copy of the registry runs where the current members can't reach it",
@@ -72,6 +73,7 @@ class Operator:
         self.heard_at = 0.0  # when the registry last listed a member
         self.stopped = set()  # by a fault
         self.dead = []  # the members whose hosts stay down until the operator repairs or replaces them
+        self.vacated = set()  # by members that moved while they were down, and so could not tell the registry
         self.interrupts_changes = False
         self.needs = []
         self._watch()
@@ -236,10 +238,13 @@ class Operator:
                 sees = sees and are_up and not self.lan.sides
                 self.has_seen_cluster[stray] = seen_s + 0.5 if sees else 0.0
         listed = site.registry.service.nodes.values() if site.registry.program else ()
+        # The registry doesn't wait for a member whose address another node has taken.
+        ours = {wire.format_address(*member.address) for member in site.members}
+        is_misled = self.lan.sides and any(node.address in ours for node in listed)
         if any(node.cluster == site.cluster and node.holds.members for node in listed):
             self.heard_at = self.lan.clock.now
-        elif self.lan.clock.now - self.heard_at > 50:  # EXCLUDED["runbook"]
-            for stray in self.has_seen_cluster:
+        elif self.lan.clock.now - self.heard_at > 50 or (is_misled and site.registry.cluster == site.cluster):
+            for stray in self.has_seen_cluster:  # EXCLUDED["runbook"]
                 stray.disable()
         self.lan.clock.after(0.5, None, self._watch)
 
@@ -264,7 +269,7 @@ class Operator:
     def is_excused(self, process, via_registry):
         if via_registry and self.site.registry in self.unheard and self.site.registry.cluster == process.cluster:
             return "first"
-        if via_registry and all(process.address != member.address for member in self.site.members):
+        if via_registry and process.address not in self.vacated.union(one.address for one in self.site.members):
             return None
         if process in self.has_seen_cluster:
             return "blind" if self.has_seen_cluster[process] < NOTICE_S else None
@@ -407,9 +412,11 @@ class Operator:
         count = min(len(members), self.rng.choice([1, 2, len(members) - 1, len(members)]))
         movers = self.rng.sample(members, count)
         ips = [self.lan.new_ip() for _ in movers]
-        if count > 1 and not self.site.strays and self.rng.random() < 0.2:  # DHCP hands out the same addresses again
+        shares_host = self.site.strays or len({one.ip for one in self.site.members}) < len(self.site.members)
+        if count > 1 and not shares_host and self.rng.random() < 0.2:  # DHCP hands out the same addresses again
             ips = [member.ip for member in (*movers[1:], movers[0])]
         running = [member for member in movers if member.is_enabled]
+        self.vacated.update(member.address for member in movers if not member.is_enabled)
         sides = self.lan.sides and self.lan.sides | {
             ip: self.lan.sides.get(one.ip) for one, ip in zip(movers, ips, strict=True)
         }
