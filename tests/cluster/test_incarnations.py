@@ -146,7 +146,7 @@ def test_a_copy_stays_refused_for_30_s_after_it_last_ran_beside_its_original(res
     for _ in range(2):
         judge.time += 20
         assert judge.meets(copy, ELSEWHERE)
-    assert caplog.text.count("Rejected the node") == 1
+        assert caplog.text.count("Rejected the node") == 1
     judge.loses(copy)
     for _ in range(2):
         judge.time += COPY_REMEMBERED_S / 2 - 1
@@ -163,6 +163,7 @@ def test_only_so_many_copies_are_remembered(monkeypatch):
     assert judge.meets(copy, ELSEWHERE) and judge.meets(copy, ELSEWHERE, starts=second)
     judge.time += 20
     assert judge.meets(copy, ELSEWHERE), "a full list still renews its entries"
+    assert judge.meets(copy, ELSEWHERE, starts=second)
     judge.time += 20
     judge.loses(copy)
     assert judge.meets(copy, ELSEWHERE) and judge.meets(copy, ELSEWHERE, starts=second) is None
