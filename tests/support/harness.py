@@ -85,6 +85,10 @@ def exchange(connection: socket.socket, request: dict[str, Any]) -> dict[str, An
     """Send one `request` as a frame over an open `connection` and return the reply."""
     payload = json.dumps(request).encode()
     connection.sendall(b"%d\n%b\n" % (len(payload), payload))
+    if request.get("heartbeats"):  # a heartbeat may arrive before the reply, or together with it
+        with connection.makefile("rb") as stream:
+            frames = (json.loads(stream.read(int(size) + 1)) for size in stream)
+            return next(frame for frame in frames if frame != {"event": "heartbeat"})
     return read_reply(connection)
 
 
