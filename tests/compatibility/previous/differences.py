@@ -7,7 +7,11 @@ or if docs/upgrade-notes.md names it. Empty both lists after a release.
 import pytest
 
 # A name without brackets stands for all cases of its test.
-EXPECTED = {}
+EXPECTED = {
+    "tests/tools/cli/test_main.py::test_status_names_a_pending_move_as_the_reason_that_there_is_no_leader": (
+        "For a node without the field `moves`, the warning is still printed, but no longer as the last line."
+    ),
+}
 
 # The files that can't even be imported.
 IGNORED = {
