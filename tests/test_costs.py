@@ -130,7 +130,7 @@ async def new_keys_with_ttl(db):
 
 
 async def overwrites(db):
-    await put_keys(db)
+    await put_keys(db, value="earlier")
     yield BULK
     await put_keys(db)
 
@@ -210,18 +210,18 @@ async def queue_promote(db):
 
 
 RECORDED_IN_BULK = {
-    new_keys: {"calls in nodes": 22_600, "SQL statements": 38},
-    new_keys_with_ttl: {"calls in nodes": 30_400, "SQL statements": 33.5},
-    overwrites: {"calls in nodes": 27_500, "SQL statements": 48},
-    overwrites_with_ttl: {"calls in nodes": 36_500, "SQL statements": 43},
+    new_keys: {"calls in nodes": 22_600, "SQL statements": 43.5},
+    new_keys_with_ttl: {"calls in nodes": 30_400, "SQL statements": 39},
+    overwrites: {"calls in nodes": 27_500, "SQL statements": 53.5},
+    overwrites_with_ttl: {"calls in nodes": 36_500, "SQL statements": 48.5},
     deletes: {"calls in nodes": 36_600, "SQL statements": 1044},
-    delete_range: {"calls in nodes": 21_500, "SQL statements": 44.5},
-    lease_revoke: {"calls in nodes": 23_400, "SQL statements": 72.5},
-    lease_expiry: {"calls in nodes": 27_000, "SQL statements": 99},
+    delete_range: {"calls in nodes": 21_500, "SQL statements": 50},
+    lease_revoke: {"calls in nodes": 23_400, "SQL statements": 78},
+    lease_expiry: {"calls in nodes": 27_000, "SQL statements": 104.5},
     key_expiry: {"calls in nodes": 34_200, "SQL statements": 1022},
     queue_put_all: {"calls in nodes": 43_400, "SQL statements": 1030},
     queue_clear: {"calls in nodes": 51_900, "SQL statements": 1047},
-    queue_delete_range: {"calls in nodes": 30_500, "SQL statements": 39},
+    queue_delete_range: {"calls in nodes": 30_500, "SQL statements": 44.5},
     queue_delays_end: {"calls in nodes": 122_400, "SQL statements": 3083},
     queue_promote: {"calls in nodes": 107_900, "SQL statements": 2068},
 }

@@ -5,6 +5,7 @@ file. So an interrupted client can read it from its partial download, and resume
 
 Invariants:
 - The copy has every write that was acknowledged before it was asked for, also if this node lagged then.
+- The copy has no bytes of deleted rows, which might be secrets.
 - Every row of the copy has been verified before the client gets the first piece.
 - There is one copy at a time. It is removed when the client has verified what it got, or when nobody has read it for
   KEPT_S, or when the disk is full.
@@ -142,7 +143,7 @@ class BackupCopy:
 
     def _make(self, _: bytes) -> None:
         def make() -> Copy:
-            copy = sqlite_snapshot.copy(self._disk, self._store.path, self._path, self._number)
+            copy = sqlite_snapshot.copy(self._disk, self._store.path, self._path, self._number, compacts=True)
             sqlite_snapshot.verify(self._disk, self._path, self._store.pause_or_cancel)
             return copy
 

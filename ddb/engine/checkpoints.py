@@ -17,7 +17,7 @@ import logging
 import math
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final
@@ -31,11 +31,11 @@ from ddb.protocol.grammar import QUEUE_REPAIR_LEVEL
 from ddb.protocol.messages import Batch
 from ddb.protocol.waiter import Waiter
 from ddb.replica.replica import Replica
-from ddb.state.history import History
+from ddb.state.history import RECORD_REV, History
 from ddb.state.kv import StateMachine
 from ddb.storage import sqlite_snapshot
 from ddb.storage.checkpoint_writer import Checkpoint
-from ddb.storage.sqlite_snapshot import Meta
+from ddb.storage.sqlite_snapshot import FREE_SPACE_FACTOR, Meta
 from ddb.store import Store
 
 log = logging.getLogger(__name__)
@@ -234,22 +234,42 @@ class Checkpoints:
             self._waiters.append((applied, waiter))
         if store.checkpointing or self._state.corrupt:
             return
-        if applied == store.meta.applied:
+        # A backup begins with a checkpoint, and must not contain versions that have expired.
+        if applied == store.meta.applied and not (waiter and store.versions.need_checkpoint(overdue_ms=0)):
             self._answer_waiters(None)
         else:
             self._begin(applied)
 
-    def _begin(self, applied: int) -> None:
+    def purge(self, key: str) -> Checkpoint:
+        """Begin a checkpoint that drops the versions of `key` and the history up to its last change, and then rewrites
+        the file. No other checkpoint may be running. Raises ReadOnly if this might fill the disk."""
+        store = self._store
+        applied = self._replica.machine.applied
+        # The checkpoint needs space for its changes in the file and in SQLite's write-ahead log. Then comes the copy.
+        growth = store.changed.bytes + sum(page.size_bytes for page in self._history.extract(applied).pages)
+        needed = int(growth + FREE_SPACE_FACTOR * (store.disk.size(store.handle) + growth))
+        if (lacking := needed - store.disk.free_bytes(store.path.parent)) > 0:
+            raise ReadOnly(f"The disk needs {(lacking >> 20) + 1:,} MiB more free space to rewrite the snapshot.")
+        last = next(self._history.backwards(applied + 1, key, key + "\0"), None)
+        floor = self._history.floor if last is None else last[RECORD_REV]
+        self._history.forget(floor)
+        store.versions.add_gap([key], floor)
+        return self._begin(applied, floor, key)
+
+    def _begin(self, applied: int, floor: int = 0, purged: str | None = None) -> Checkpoint:
         store = self._store
         term = self._raft.log.term_at(applied)
         invariant(term is not None, "the log still has the last applied entry")
         self._schedule.start_over()
         self._forget_removed()
         extract = self._history.extract(applied)
+        extract = replace(extract, floor=max(floor, extract.floor))
         checkpoint = store.begin_checkpoint(applied, term or 0, self._raft.config_at(applied), extract)
+        work = checkpoint.write if purged is None else partial(checkpoint.write_without, purged)
         done = partial(self._written, checkpoint)
-        self._begun = _Begun(checkpoint, applied, partial(self.use_file, checkpoint.write, done, self._maintenance))
+        self._begun = _Begun(checkpoint, applied, partial(self.use_file, work, done, self._maintenance))
         self._write()
+        return checkpoint
 
     def _write(self) -> None:
         """Continue the checkpoint that has begun, once this member's own log is durable up to the checkpoint's index.
@@ -276,8 +296,8 @@ class Checkpoints:
             store.finish_checkpoint(checkpoint)
             self._schedule.measure_file()
             if checkpoint.new is not None:
-                self._history.forget(self._replica.machine.applied)  # the new file has no history
-            self._compact()
+                self._history.forget(checkpoint.meta.kept.floor)  # memory relies on the file for some replaced rows
+            self.compact()
             self._shrink(True, None)
         elif isinstance(error, CorruptStore):
             store.abandon_checkpoint(checkpoint)
@@ -316,7 +336,7 @@ class Checkpoints:
         """
         self.retry_at = now + FREE_EVERY_S
         self._full_since = self._store.meta.applied
-        self._compact()
+        self.compact()
         if self._replica.machine.applied > self._full_since:
             self.checkpoint(None, now)
         else:
@@ -330,20 +350,21 @@ class Checkpoints:
         if (self._state.read_only or is_short) and store.changed.removed:
             self._history.forget(self._replica.machine.applied)
 
-    def _compact(self) -> None:
+    def compact(self, purged: int = 0) -> None:
         """Drop the log up to the last checkpoint, except for a tail that lagging members may need (Raft §7).
 
         The tail has at most `retain_entries` entries, and only entries that the log still holds in memory. Without the
-        second limit, a few thousand large entries would make every start read hundreds of megabytes.
+        second limit, a few thousand large entries would make every start read hundreds of megabytes. The tail
+        has no entries up to the index `purged`.
         """
         applied = self._store.meta.applied
-        upto = max(applied - self._policy.retain_entries, min(applied, self._raft.log.evicted_index))
+        upto = max(applied - self._policy.retain_entries, min(applied, self._raft.log.evicted_index), purged)
         if self._state.read_only:
             upto = max(upto, self._full_since)
         upto = self.retention.droppable(upto)
         if upto > self._raft.log.base_index:
             self._raft.compact(upto)
-        elif not self._state.read_only:  # a full disk ends segments early, so there may be one more to drop
+        elif not (self._state.read_only or purged):  # both end segments early, so there may be one more to drop
             return
         base = self._raft.log.base_index
         self._maintenance(lambda: self._drop_log_below(base), self._dropped)

@@ -21,6 +21,7 @@ from ddb.engine.idleness import Idleness
 from ddb.engine.key_expiry import KeyExpiry
 from ddb.engine.lease_expiry import LeaseExpiry
 from ddb.engine.missing_files import MissingFiles
+from ddb.engine.purge import Purger
 from ddb.engine.scrub import Scrubber
 from ddb.engine.snapshot_transfer import SnapshotTransfer
 from ddb.errors import CorruptStore, Fatal
@@ -142,6 +143,7 @@ class Engine:
 
         self.history = History(self.store.meta.applied, self._settings.policy, self.store)
         self.history.versions = self.store.versions.records
+        self.history.version_gaps = self.store.versions.gaps
         self.store.versions.policy = self._settings.policy
         self.store.versions.wall_ms = system.wall_ms
         machine = self._load_machine()
@@ -210,6 +212,9 @@ class Engine:
         opened.callback(self.backup.close)
         self.scrubber = Scrubber(replica, store, self.checkpoints, self.backup, verification, self._system)
         self.lease_expiry = LeaseExpiry(replica, self._now, wall_ms, settings.session_unused_s)
+        self.purger = Purger(
+            data, self.log, store, replica, self.checkpoints, self.snapshots, self.backup, self.lease_expiry
+        )
         self._idleness = Idleness(self.replica)
         self.key_expiry = KeyExpiry(replica, store, wall_ms)
         self._disk_space = DiskSpace(
@@ -246,6 +251,7 @@ class Engine:
         self.replica.tick(now)
         self.lease_expiry.tick(now)
         self.key_expiry.tick(now)
+        self.purger.tick(now)  # before the next checkpoint begins, because a purge waits for a moment without one
         self.checkpoints.tick(now)
         self.snapshots.tick(now)
         self.backup.tick(now)
@@ -265,6 +271,7 @@ class Engine:
         part in the cluster."""
         self.replica.writes.expire(now)
         self.replica.reads.expire(now)
+        self.purger.tick(now)
         self.scrubber.tick(now)
 
     def check_disk(self, now: float) -> None:

@@ -384,6 +384,10 @@ class LeaseExpiry:
             log.info("%r: expiring %s", self._replica, plural(len(ending), "idle session"))
             self._propose(["session_expire", [[client, rev] for client, rev in ending]])
 
+    def end_sessions(self, clients: list[int]) -> None:
+        """As the leader, end the sessions `clients`, even if they are in use."""
+        self._propose(["session_expire", [[client, self._replica.raft.log.last_index] for client in clients]])
+
     # --- what the next leader must know -------------------------------------------------------------------------
 
     def _measure_leader(self, now: float) -> None:

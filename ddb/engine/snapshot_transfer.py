@@ -130,9 +130,13 @@ class SnapshotTransfer:
             for peer, sending in self._sendings.items():
                 self._send_chunks(peer, sending)
         except FileNotFoundError:
-            for peer in list(self._sendings):
-                self._give_up(peer, f"another program deleted {self._copy_path}")
-            self._drop_copy()
+            self.abort(f"another program deleted {self._copy_path}")
+
+    def abort(self, why: str) -> None:
+        """End all transfers, and remove their files. A member that still needs a snapshot gets a new copy."""
+        for peer in list(self._sendings):
+            self._give_up(peer, why)
+        self.close()
 
     def tick(self, now: float) -> None:
         """Probe the receivers that have gone silent, or give their transfers up. Retry the install of a received

@@ -151,7 +151,7 @@ _KEYS: Final = {
         "Stream changes until you disconnect.", "PREFIX? key? from? queue? keys_only?", "user/"
     ),
     "history": _read(Who.BY_KEYS).described(
-        "List past changes.", "KEY? prefix? from? to? limit? reverse? previous? versions? read? max_lag?", "city"
+        "List past changes.", "KEY? prefix? from? to? limit? reverse? previous? versions? gaps? read? max_lag?", "city"
     ),
 }
 _MANY_KEYS: Final = {
@@ -258,6 +258,9 @@ _THIS_NODE: Final = {
     ),
     "scrub": _query(Who.ADMINISTRATORS, local=True).described("Check the node's on-disk snapshot for damage."),
     "snapshot": _query(Who.ADMINISTRATORS, local=True).described("Update the node's on-disk snapshot."),
+    "purge": _query(Who.ADMINISTRATORS, local=True).described(
+        "Erase a key's earlier values from this node.", "KEY end_sessions?", "password"
+    ),
     "backup": _query(Who.ADMINISTRATORS, local=True).described(
         "Fetch one chunk of a backup.", "copy offset? done?", "copy=7"
     ),

@@ -150,6 +150,7 @@ class NodeService:
             "log": _answer(self.status.log),
             "snapshot": lambda request, responder: engine.checkpoints.checkpoint(responder, loop.now()),
             "scrub": engine.scrubber.answer,
+            "purge": engine.purger.answer,
             "backup": engine.backup.answer,
             "peer": cluster.admission.admit,
             "members": self._members,

@@ -37,14 +37,14 @@ from ddb.state.expiry import EXPIRED, ReadClock, ttl_field
 from ddb.state.kv import Change
 from ddb.state.queries import answer, get_reply
 from ddb.state.table import CHECKSUM, CREATED, REV, VALUE, Row, Rows, Table
-from ddb.wire import encode_string, optional, splice
+from ddb.wire import encode, encode_string, optional, splice
 
 log = logging.getLogger(__name__)
 
 Record = tuple[int, str, Row | None, int, int, int, str, Row | None, int]
 """One change in the history: `(rev, key, row, session, term, at_ms, user, old row, old end)`. `at_ms` is the
 leader's time of day, in milliseconds since 1970. The other fields are those of `kv.Change`, but the old row may be
-NOT_KEPT."""
+NOT_KEPT. In a version (storage/versions.py), so may the new row."""
 
 NOT_KEPT: Final[Row] = (b"", 0, 0, 0, 0, 0)
 """Stands for a replaced row that the history lacks, for example because an older version has written the change."""
@@ -52,12 +52,14 @@ NOT_KEPT: Final[Row] = (b"", 0, 0, 0, 0, 0)
 # Positions in a `Record`, for code that needs only one field.
 RECORD_REV: Final = 0
 RECORD_KEY: Final = 1
+RECORD_ROW: Final = 2
 RECORD_SESSION: Final = 3
 RECORD_AT: Final = 5
 
 CHANGE_BYTES: Final = 300  # the estimated memory of one change, besides the bytes of its key and value
 HISTORY_LIMIT: Final = 100  # changes in one reply, if the request gives no limit
 HISTORY_LIMIT_MAX: Final = 1000
+VERSIONS_MAX: Final = 10  # how many changes of each key outlast the history (storage/versions.py)
 # A page of the history fails with TooLarge beyond this size. Only the replaced values of one revision can make it so
 # long.
 PAGE_BYTES_MAX: Final = 48 << 20
@@ -127,7 +129,7 @@ class History:
     snapshot or a restore replaces the history; `old_applied` is the last revision that watchers could get from the old
     history. `clock_ms` reads the expiry clock, for the `ttl` in replies. `wall_ms` reads the time of day, and
     `leads_in(term)` says whether this member is still the leader of that term. `versions` reads like
-    `StoredHistory.history`, but finds only some changes (storage/versions.py).
+    `StoredHistory.history`, but finds only some changes, and `version_gaps` says where (storage/versions.py).
     """
 
     def __init__(
@@ -142,6 +144,7 @@ class History:
         self.wall_ms: Callable[[], int] = lambda: 0
         self.leads_in: Callable[[int], bool] = lambda term: True
         self.versions: Callable[[int, int, str, str | None, bool], Iterator[Record]] = lambda *bounds: iter(())
+        self.version_gaps: Callable[[str, str | None], list[tuple[str, int]]] = lambda start, end: [(start, self.floor)]
         self._pages: deque[Page] = deque()
         self._bytes = 0
         self._entries = 0  # how many entries the batches of `_pages` have
@@ -178,10 +181,7 @@ class History:
         while self._entries - pages[0].entries >= policy.retain_entries or (
             self._bytes > policy.retain_bytes and len(pages) > 1
         ):
-            old = pages.popleft()
-            self._bytes -= old.size_bytes
-            self._entries -= old.entries
-            self.base = old.last
+            self._drop_oldest()
             if not pages:
                 break
         if self.on_page is not None:
@@ -193,16 +193,24 @@ class History:
         history that came with the new state."""
         if self.on_reset is not None:
             self.on_reset(old_applied)
-        self.forget(base)
-        self.stored = stored
-
-    def forget(self, applied: int) -> bool:
-        """Drop the history up to `applied`, the last applied index. Returns whether there was any to drop."""
-        before = self.floor
-        self.base = applied
         self._pages.clear()
         self._bytes = self._entries = 0
-        return before < applied
+        self.base = base
+        self.stored = stored
+
+    def forget(self, upto: int) -> bool:
+        """Drop the pages that have revisions up to `upto`. Returns whether the history had any such revision."""
+        before = self.floor
+        while self._pages and self._pages[0].first <= upto:
+            self._drop_oldest()
+        self.base = max(self.base, upto)
+        return before < upto
+
+    def _drop_oldest(self) -> None:
+        old = self._pages.popleft()
+        self._bytes -= old.size_bytes
+        self._entries -= old.entries
+        self.base = old.last
 
     def extract(self, applied: int) -> Extract:
         """The history to write with a checkpoint of the state after `applied`, the last index recorded."""
@@ -328,6 +336,8 @@ class History:
         for record in records:
             if not first <= record[RECORD_REV] <= last:
                 break
+            if record[RECORD_ROW] is NOT_KEPT and not asked["gaps"]:
+                continue  # older clients expect each put to have a value
             if record[RECORD_REV] != rev:
                 if len(found) >= limit or size > SCAN_BYTES_MAX:
                     more = b"true"
@@ -345,7 +355,12 @@ class History:
                     f"The values replaced by revision {rev} are too large for one reply. Request fewer keys."
                 )
         changes = b",".join(found)
-        return b'{"ok":true,"changes":[%b],"more":%b,"oldest":%d,"rev":%d}' % (changes, more, floor + 1, applied)
+        reply = b'{"ok":true,"changes":[%b],"more":%b,"oldest":%d,"rev":%d}' % (changes, more, floor + 1, applied)
+        if not asked["gaps"]:
+            return reply
+        gaps = self.version_gaps(start, end) if first <= floor else []
+        listed = [{"prefix": prefix, "to": min(upto, floor)} for prefix, upto in gaps if upto >= first]
+        return splice(reply, b'"gaps":%b' % encode(listed))
 
     def _reaches_beyond(self, rev: int, start: str, end: str | None) -> bool:
         """Whether the revision `rev` has also changed a key outside of the range."""
@@ -459,6 +474,8 @@ def event(record: Record, clock_ms: ReadClock, keys_only: bool = False) -> bytes
     if row is None:
         reason = b',"reason":"expired"' if client == EXPIRED else b""
         return b'{"event":"delete","key":%b,"rev":%d%b%b}' % (name, rev, reason, writer)
+    if row is NOT_KEPT:
+        return b'{"event":"put","key":%b,"rev":%d%b}' % (name, rev, writer)
     value, _, _, version, _, ends_ms = row
     ttl = ttl_field(ends_ms, clock_ms) if ends_ms else b""
     if keys_only:
@@ -470,7 +487,7 @@ def _change_json(record: Record, clock_ms: ReadClock) -> bytes:
     """A change, encoded for a reply to `history`."""
     _, _, row, client, term, at_ms, *_ = record
     writer = b',"client":%d' % client if client > 0 else b""
-    created = b"" if row is None else b',"created":%d' % row[CREATED]
+    created = b"" if row is None or row is NOT_KEPT else b',"created":%d' % row[CREATED]
     return b'%b%b,"term":%d,"at":%d%b}' % (event(record, clock_ms)[:-1], created, term, at_ms, writer)
 
 
@@ -483,7 +500,7 @@ def prepare_history(request: dict[str, Any]) -> Command:
     if request.get("op") != "history":
         return ["at", whole(request, "rev", 0), prepare_read(request)]
     limit = whole(request, "limit", 1, HISTORY_LIMIT_MAX, HISTORY_LIMIT)
-    flags = {name: optional(request, name, False) for name in ("reverse", "previous", "versions")}
+    flags = {name: optional(request, name, False) for name in ("reverse", "previous", "versions", "gaps")}
     for name, value in flags.items():
         if type(value) is not bool:
             raise BadRequest(f"`{name}` must be true or false.")

@@ -92,6 +92,10 @@ class Sessions:
         """Each session's id, with the last revision that used it."""
         return ((client, session.rev) for client, session in self._sessions.items())
 
+    def replies(self) -> Iterable[tuple[int, bytes]]:
+        """Each stored reply, with the id of its session."""
+        return ((client, reply) for client, session in self._sessions.items() for reply in session.replies.values())
+
     def is_crowded(self, client: int) -> bool:
         """Whether sessions are running out, so that the session `client` should expire sooner if it is idle.
 

@@ -19,11 +19,11 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from ddb.errors import CorruptStore, ReadOnly
+from ddb.errors import CorruptStore, ReadOnly, StartupError
 from ddb.state.history import Extract
 from ddb.state.system_records import Records
 from ddb.state.table import Rows
-from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times, sqlite_versions
+from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times, sqlite_versions, version_gaps
 from ddb.storage.disk import pause, remove_database
 from ddb.storage.header_cache import HeaderCache
 from ddb.storage.snapshot_file import SnapshotFile
@@ -75,10 +75,12 @@ class Checkpoint:
         self.meta = meta
         self.records = records
         self.new: Path | None = None  # a database that replaces the file when the checkpoint is finished
+        self.failure = ""  # why `write_without` has made no `new` database
         self._file = file
         self._rows = rows
         self._extract = extract
         self._versions = versions
+        self._writes_versions = False
         self._times = times
         self._headers = headers
         self._pause_or_cancel = pause_or_cancel
@@ -108,6 +110,20 @@ class Checkpoint:
             except _VersionsDamaged:
                 return self.write()
         raise failure
+
+    def write_without(self, key: str) -> None:
+        """Like `write`, but drop the versions of `key`. Then make a `new` database without a trace of deleted rows."""
+        self._versions = self._versions._replace(purged=key)
+        self.write()
+        if self.new is not None:
+            return  # it has neither history nor versions
+        file = self._file
+        try:
+            if not self._writes_versions:
+                raise ReadOnly("The disk is full. Free some space.")
+            self.new = sqlite_snapshot.copy(file.disk, file.path, Path(f"{file.path}.new"), compacts=True).path
+        except (ReadOnly, StartupError, OSError) as error:  # the checkpoint itself has succeeded
+            self.failure = str(error)
 
     def _attempts(self) -> Iterator[tuple[Callable[[], None], bool]]:
         """The ways to write, in the order in which to try them, and whether each may keep the space that it takes."""
@@ -156,7 +172,8 @@ class Checkpoint:
                 sqlite_snapshot.raise_format(connection, file.path, self.meta.format)
                 if self._times and may_grow:  # on a full disk, a later checkpoint makes up for them
                     sqlite_times.write(connection, self.meta.applied, self._times)
-                if may_grow and not file.has_damaged_versions:
+                self._writes_versions = may_grow and not file.has_damaged_versions
+                if self._writes_versions:
                     self._write_versions(connection)
                 self._write_changes(connection, RowWriter(connection, self.meta.format), self._extract)
             finally:  # a commit that ran out of space must not keep the space that it took
@@ -173,7 +190,10 @@ class Checkpoint:
                 may_check = sqlite3.sqlite_version_info >= (3, 33) and sqlite_versions.exists(connection)
                 if may_check and (damage := sqlite_snapshot.page_damage(connection, path, "versions")):
                     raise sqlite_snapshot.corrupt(path, damage)
-                sqlite_versions.write(connection, self._versions)
+                made = sqlite_versions.write(connection, self._versions)
+                earlier = version_gaps.read(connection, self._file.meta.applied)
+                gaps = version_gaps.merged(earlier, self._versions.gaps, made)
+                version_gaps.write(connection, self.meta.applied, gaps)
         except CorruptStore as error:
             self._file.has_damaged_versions = True
             raise _VersionsDamaged from error

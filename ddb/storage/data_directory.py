@@ -231,14 +231,16 @@ class DataDirectory:
         self.change(aside=None)
         return folder
 
+    def set_aside_folders(self) -> list[Path]:
+        """The folders with data that was set aside."""
+        return [self.path / name for name in sorted(self._disk.list(self.path)) if name.startswith("set-aside-")]
+
     def reasons_set_aside(self) -> dict[Path, str]:
-        """The folders with data that was set aside, and why that was done."""
+        """Why the data in each of those folders was set aside."""
         reasons = {}
-        for name in sorted(self._disk.list(self.path)):
-            if name.startswith("set-aside-"):
-                with contextlib.suppress(OSError):  # the operator may have changed or removed the folder
-                    why = read_file(self._disk, self.path / name / "why.txt")
-                    reasons[self.path / name] = why.decode(errors="replace").strip()
+        for folder in self.set_aside_folders():
+            with contextlib.suppress(OSError):  # the operator may have changed or removed the folder
+                reasons[folder] = read_file(self._disk, folder / "why.txt").decode(errors="replace").strip()
         return reasons
 
     def _move_aside(self, folder: str) -> None:

@@ -65,6 +65,8 @@ def _has_reserve_for_root(device: int) -> bool:
 class Disk:
     """The operating system's files. Open ones are small integers, the *handles*."""
 
+    has_vacuum_into = sqlite3.sqlite_version_info >= (3, 27)  # whether SQLite can compact a database into a new file
+
     # -- names
 
     def make_directory(self, path: Path) -> None:

@@ -10,7 +10,7 @@ tree branched by letters alone, random ids would claim a share for each first le
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
 from operator import itemgetter
 from typing import Final
@@ -18,11 +18,18 @@ from typing import Final
 SHARES: Final = 128  # a share of at most 1/SHARES of the whole space is not divided further
 
 
-def fitting(keys: Sequence[str], sizes: Sequence[int], bytes_max: int, *, drops_crowds: bool) -> list[int]:
+def fitting(
+    keys: Sequence[str],
+    sizes: Sequence[int],
+    bytes_max: int,
+    *,
+    drops_crowds: bool,
+    on_dropped: Callable[[list[int]], None] = lambda positions: None,
+) -> list[int]:
     """Choose the versions that fit into `bytes_max`, and return their positions in `keys` and `sizes`, oldest first.
 
     A branch that exceeds its share keeps only the newest versions that fit. With `drops_crowds`, such a branch keeps no
-    versions at all, unless the branch is a single key.
+    versions at all, unless the branch is a single key. `on_dropped` gets the positions that each branch loses.
     """
     if sum(sizes) <= bytes_max:
         return list(range(len(keys)))
@@ -35,13 +42,15 @@ def fitting(keys: Sequence[str], sizes: Sequence[int], bytes_max: int, *, drops_
     for first, end, share in _shares(paths, totals, bytes_max):
         if totals[end] - totals[first] <= share:
             chosen += positions[first:end]
-        elif paths[first] == paths[end - 1] or not drops_crowds:
+            continue
+        left = sorted(positions[first:end])
+        if paths[first] == paths[end - 1] or not drops_crowds:
             unused += share
-            for position in sorted(positions[first:end], reverse=True):
-                if sizes[position] > unused:
-                    break
-                unused -= sizes[position]
-                chosen.append(position)
+            while left and sizes[left[-1]] <= unused:
+                unused -= sizes[left[-1]]
+                chosen.append(left.pop())
+        if left:
+            on_dropped(left)
     return sorted(chosen)
 
 

@@ -23,10 +23,10 @@ from typing import Any, Final
 from ddb.errors import Compacted, StartupError, invariant
 from ddb.state.history import Record
 from ddb.state.table import VALUE, Row, Rows
-from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times, sqlite_versions
+from ddb.storage import sqlite_history, sqlite_snapshot, sqlite_times, sqlite_versions, version_gaps
 from ddb.storage.disk import Disk, remove_database
 from ddb.storage.expiry_index import End
-from ddb.storage.sqlite_rows import ENDS_FORMAT, ends_column, select_in
+from ddb.storage.sqlite_rows import ENDS_FORMAT, ends_column, in_range, select_in
 from ddb.storage.sqlite_snapshot import Meta, corrupt, errors, translated
 
 POINT: Final = {
@@ -213,7 +213,7 @@ class SnapshotFile:
 
     def _keys_from(self, start: str, end: str | None, reverse: bool) -> tuple[sqlite3.Cursor, Callable[[Any], bool]]:
         """A cursor that begins where a scan does and runs past its range, and a test for the results in the range."""
-        where, bounds = _in_range("", end) if reverse else _in_range(start, None)
+        where, bounds = in_range("", end) if reverse else in_range(start, None)
         order = "DESC" if reverse else "ASC"
         cursor = self._connection.execute(f"SELECT key FROM kv WHERE {where} ORDER BY key {order}", bounds)
         if reverse:
@@ -280,7 +280,7 @@ class SnapshotFile:
             # The first read pins the version of the database that this transaction sees.
             applied = sqlite_snapshot.read_meta(connection, self.path).applied
             transaction = opened.pop_all()
-        where, bounds = _in_range(start, end)
+        where, bounds = in_range(start, end)
         sql = f"SELECT count(*) FROM (SELECT 1 FROM kv WHERE {where} LIMIT ?)"
 
         def count(limit: int) -> int:
@@ -344,17 +344,17 @@ class SnapshotFile:
 
     # --- the versions of keys -----------------------------------------------------------------------------------
 
-    def versions(self, after: int, upto: int, start: str, end: str | None, reverse: bool) -> Iterator[Record]:
+    def versions(self, after: int, upto: int, start: str, end: str | None, reverse: bool) -> Iterator[Record | None]:
         """See `sqlite_versions.read`."""
         with errors(self.path):
             yield from sqlite_versions.read(self._connection, after, upto, start, end, reverse)
 
-    def has_versions_from(self, at_ms: int) -> bool:
-        """See `sqlite_versions.has_any_from`."""
+    def newest_version_from(self, at_ms: int, start: str = "", end: str | None = None) -> int:
+        """See `sqlite_versions.newest_from`."""
         with errors(self.path):
-            return sqlite_versions.has_any_from(self._connection, at_ms)
+            return sqlite_versions.newest_from(self._connection, at_ms, start, end)
 
-
-def _in_range(start: str, end: str | None) -> tuple[str, list[str]]:
-    """The SQL condition for the keys in a range, and its parameters."""
-    return ("key >= ?", [start]) if end is None else ("key >= ? AND key < ?", [start, end])
+    def version_gaps(self) -> dict[str, int]:
+        """See `version_gaps.read`."""
+        with errors(self.path):
+            return version_gaps.read(self._connection, self.meta.applied)

@@ -21,7 +21,7 @@ from ddb.state.history import RECORD_REV, Extract, Record
 from ddb.state.table import CHECKSUM, VALUE, checksum
 from ddb.storage import sqlite_replaced
 from ddb.storage.disk import pause
-from ddb.storage.sqlite_rows import ends_column, insert_with_ends
+from ddb.storage.sqlite_rows import ends_column, in_range, insert_with_ends
 
 HISTORY: Final = (
     "CREATE TABLE history (id INTEGER PRIMARY KEY, key TEXT, created INT, version INT, client INT, term INT, at INT, "
@@ -88,8 +88,7 @@ def read(
 
     Raises sqlite3.Error, and ValueError if a change has a wrong checksum.
     """
-    keys = "key >= ?" if end is None else "key >= ? AND key < ?"
-    bounds = (start,) if end is None else (start, end)
+    keys, bounds = in_range(start, end)
     where = f" WHERE id >= ? AND id < ? AND {keys} ORDER BY id {'DESC' if reverse else 'ASC'} LIMIT ?"
     found: list[tuple[int, Record]] = []
     ends = ends_column(format).replace("ends", "h.ends")

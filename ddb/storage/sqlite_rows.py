@@ -147,3 +147,8 @@ def select_in(connection: sqlite3.Connection, sql: str, values: Sequence[Any]) -
 def _variables_max(connection: sqlite3.Connection) -> int:
     """How many `?` a statement may have. That is 999 before SQLite 3.32, and each build may choose its own number."""
     return connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
+
+
+def in_range(start: str, end: str | None) -> tuple[str, list[str]]:
+    """The SQL condition for the keys in a range, and its parameters."""
+    return ("key >= ?", [start]) if end is None else ("key >= ? AND key < ?", [start, end])

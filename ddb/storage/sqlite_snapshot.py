@@ -4,6 +4,7 @@
     ledger            the records of sessions, leases and users (state/system_records.py)
     history           the latest changes (sqlite_history.py)
     versions          the latest changes of each key, which outlast the history (sqlite_versions.py)
+    gaps              where versions are missing (version_gaps.py)
     times             when the revisions were made, roughly (sqlite_times.py)
     meta              the last log entry in the file, the members then, how many keys there are, and sums of checksums
 
@@ -474,30 +475,42 @@ def page_damage(connection: sqlite3.Connection, path: Path, table: str = "") -> 
 # ------------------------------------------------------------------ copies
 
 
-def copy(disk: Disk, source: Path, path: Path, number: int = 0) -> Copy:
+def copy(disk: Disk, source: Path, path: Path, number: int = 0, *, compacts: bool = False) -> Copy:
     """Make `path` a consistent copy of the database `source`, while that one is in use; for a worker thread. `number`
     is stored in the copy's header, as SQLite's `user_version`.
 
-    The copy has the state that was committed last. It is one file, closed, and not fsynced, because it is made to be
-    read and removed again. Raises ReadOnly, CorruptStore or OSError, and then leaves no file.
+    The copy has the state that was committed last. It is one file, and closed. SQLite leaves the bytes of deleted rows
+    in the file. With `compacts`, the copy has none of them, and is fsynced. Raises ReadOnly, CorruptStore or OSError,
+    and then leaves no file.
     """
     remove_database(disk, path)
+    handle = disk.open(path)
     try:
-        disk.close(disk.open(path))
-        with errors(path), closing(connect(disk, source)) as reader, closing(connect(disk, path)) as writer:
+        with errors(path), closing(connect(disk, source)) as reader:
             (pages,) = reader.execute("PRAGMA page_count").fetchone()
             (page_bytes,) = reader.execute("PRAGMA page_size").fetchone()
             if disk.free_bytes(path.parent) < FREE_SPACE_FACTOR * pages * page_bytes:
                 raise ReadOnly(f"Not enough disk space to copy the snapshot {source}. Free some space.")
-            writer.execute("PRAGMA synchronous=OFF")
-            reader.backup(writer)
-            writer.execute("PRAGMA journal_mode=DELETE")
-            writer.execute(f"PRAGMA user_version={number}")
-            meta = read_meta(writer, path)
+            if is_filled := compacts and disk.has_vacuum_into:
+                with disk.flushing(path, handle):
+                    reader.execute("VACUUM INTO CAST(? AS TEXT)", (os.fsencode(os.path.abspath(path)),))
+            with closing(connect(disk, path)) as writer:
+                writer.execute("PRAGMA synchronous=OFF")
+                if not is_filled:
+                    reader.backup(writer)
+                writer.execute("PRAGMA journal_mode=DELETE")
+                if compacts and not is_filled:
+                    writer.execute("VACUUM")  # this needs as much space again, in the directory for temporary files
+                writer.execute(f"PRAGMA user_version={number}")
+                meta = read_meta(writer, path)
+        if compacts:
+            disk.fdatasync(handle)
         return Copy(path, meta, *size_and_hash(disk, path))
     except BaseException:
         remove_database(disk, path)
         raise
+    finally:
+        disk.close(handle)
 
 
 def size_and_hash(disk: Disk, path: Path) -> tuple[int, str]:

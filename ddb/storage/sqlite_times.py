@@ -13,25 +13,24 @@ from zlib import crc32
 from ddb.storage.sqlite_history import CHANGE_BITS, Kept
 from ddb.wire import decode_trusted, encode
 
-TIMES: Final = "CREATE TABLE IF NOT EXISTS times (value TEXT, crc INT)"
 IN_HISTORY: Final = (
     f"SELECT id >> {CHANGE_BITS}, at FROM history "
     f"WHERE id >= ? AND id < ? AND id % {1 << CHANGE_BITS} = 0 AND typeof(at) = 'integer'"
 )
 
 
-def write(connection: sqlite3.Connection, rev: int, times: dict[str, Any]) -> None:
+def write(connection: sqlite3.Connection, rev: int, times: dict[str, Any], table: str = "times") -> None:
     """Replace the row, inside the open transaction."""
     value = encode([rev, times])
-    connection.execute(TIMES)
-    connection.execute("DELETE FROM times")
-    connection.execute("INSERT INTO times VALUES (CAST(? AS TEXT), ?)", (value, crc32(value)))
+    connection.execute(f"CREATE TABLE IF NOT EXISTS {table} (value TEXT, crc INT)")
+    connection.execute(f"DELETE FROM {table}")
+    connection.execute(f"INSERT INTO {table} VALUES (CAST(? AS TEXT), ?)", (value, crc32(value)))
 
 
-def read(connection: sqlite3.Connection) -> tuple[int, dict[str, Any]]:
+def read(connection: sqlite3.Connection, table: str = "times") -> tuple[int, dict[str, Any]]:
     """The revision and the times that were written last, or 0 and nothing."""
-    if connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'times'").fetchone():
-        for value, crc in connection.execute("SELECT CAST(value AS BLOB), crc FROM times").fetchall():
+    if connection.execute("SELECT 1 FROM sqlite_master WHERE name = ?", (table,)).fetchone():
+        for value, crc in connection.execute(f"SELECT CAST(value AS BLOB), crc FROM {table}").fetchall():
             if value and crc32(value) == crc:
                 rev, times = decode_trusted(value)
                 return rev, times

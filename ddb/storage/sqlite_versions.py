@@ -2,9 +2,10 @@
 
 Older releases ignore the table, and leave it as it is. A row is one change, and ids grow with each key's changes. The
 JSON in `facts` has the fields that no statement needs, including the checksums of the new and the replaced row. `crc`
-covers everything but those two rows.
+covers everything but those two rows. A put of a value with a TTL or lease has the row NOT_KEPT, whose checksum is
+wrong, so 5.8.0 skips it.
 
-Invariant: the table is no part of the replicated state. A row whose checksum is wrong counts as missing.
+Invariant: the table is no part of the replicated state. A row whose checksum is wrong is never served.
 """
 
 from __future__ import annotations
@@ -14,16 +15,18 @@ from collections.abc import Iterator
 from typing import Any, Final, NamedTuple
 from zlib import crc32
 
-from ddb.state.history import NOT_KEPT, Record
+from ddb.state.history import NOT_KEPT, VERSIONS_MAX, Record
 from ddb.state.table import CHECKSUM, CREATED, REV, VALUE, Row, checksum
+from ddb.storage import version_gaps
 from ddb.storage.disk import pause
 from ddb.storage.fair_shares import fitting
 from ddb.storage.sqlite_history import in_statements
-from ddb.storage.sqlite_rows import execute_in, insert
+from ddb.storage.sqlite_rows import execute_in, in_range, insert
+from ddb.storage.version_gaps import VersionGaps
 from ddb.wire import decode_trusted, encode
 
-VERSIONS_MAX: Final = 10  # of each key
 VERSION_BYTES: Final = 500  # what a version counts as, besides its key and values; this also limits their number
+LISTED_AT_FIRST: Final = 128  # a read lists this many versions, and then eight times as many at each step
 
 SCHEMA: Final = (
     "CREATE TABLE IF NOT EXISTS versions (id INTEGER PRIMARY KEY, key TEXT, rev INT, at INT, size INT, facts TEXT, "
@@ -33,13 +36,14 @@ SCHEMA: Final = (
 INSERT: Final = "(NULL, ?, ?, ?, ?, CAST(? AS TEXT), ?, CAST(? AS TEXT), ?, ?, CAST(? AS TEXT))"
 SELECT: Final = (
     "SELECT CAST(key AS BLOB), rev, at, CAST(facts AS BLOB), crc, CAST(value AS BLOB), old_rev, "
-    "CAST(old_value AS BLOB) FROM versions WHERE id = ? AND rev = ?"
+    "CAST(old_value AS BLOB) FROM versions WHERE rev = ? AND id = ?"
 )
 # A plain put may have seen only the header of the row that it replaced. See sqlite_replaced.write.
 COMPLETE_HEADERS: Final = (
     "UPDATE versions SET (old_rev, old_value) = "
     "(SELECT rev, value FROM data WHERE data.key = versions.key AND data.crc = old_crc) WHERE id > ? AND old_rev = 0"
 )
+DROP_UNCHANGED: Final = "DELETE FROM versions WHERE id > ? AND value = old_value"  # those that a header has hidden
 DROP_SURPLUS: Final = (
     "DELETE FROM versions WHERE id IN (SELECT id FROM (SELECT id, row_number() OVER "
     "(PARTITION BY key ORDER BY id DESC) AS place FROM versions WHERE key IN (SELECT key FROM versions WHERE id > ?)) "
@@ -50,11 +54,14 @@ SIZES: Final = "SELECT group_concat(printf('%s %d %d %d', hex(key), rev, id, siz
 
 
 class Update(NamedTuple):
-    """The versions for one checkpoint to add. It drops those made up to `expired_ms`, and any beyond `bytes_max`."""
+    """The versions and `gaps` for one checkpoint to add. It drops the versions made up to `expired_ms`, and any beyond
+    `bytes_max`."""
 
     records: list[Record]
+    gaps: VersionGaps
     expired_ms: int
     bytes_max: int
+    purged: str | None = None  # this key loses all its versions
 
 
 def exists(connection: sqlite3.Connection) -> bool:
@@ -70,10 +77,11 @@ def sizes_of(records: list[Record]) -> list[int]:
     ]
 
 
-def write(connection: sqlite3.Connection, update: Update) -> None:
-    """Write `update` inside the open transaction, before the changed rows. Raises sqlite3.Error."""
+def write(connection: sqlite3.Connection, update: Update) -> VersionGaps:
+    """Write `update` inside the open transaction, before the changed rows. Returns the gaps that this has made. Raises
+    sqlite3.Error."""
     if not update.records and not exists(connection):
-        return
+        return {}
     for statement in SCHEMA:
         connection.execute(statement)
     (last_id,) = connection.execute("SELECT coalesce(max(id), 0) FROM versions").fetchone()
@@ -83,19 +91,28 @@ def write(connection: sqlite3.Connection, update: Update) -> None:
         insert(connection, "versions", INSERT, fields)
         pause()
     connection.execute(COMPLETE_HEADERS, (last_id,))
+    connection.execute(DROP_UNCHANGED, (last_id,))
     connection.execute(DROP_SURPLUS, (last_id,))
+    connection.execute("DELETE FROM versions WHERE key = ?", (update.purged,))
+    gaps = {"": newest_from(connection, update.expired_ms)}
     connection.execute("DELETE FROM versions WHERE id IN (SELECT id FROM versions WHERE at <= ?)", (update.expired_ms,))
     (size,) = connection.execute("SELECT total(size) FROM versions").fetchone()
     if size > update.bytes_max:
-        _shrink(connection, update.bytes_max * 3 // 4)  # so that the next checkpoint need not do this again
+        _shrink(connection, update.bytes_max * 3 // 4, gaps)  # so that the next checkpoint need not do this again
+    return gaps
 
 
-def _shrink(connection: sqlite3.Connection, bytes_max: int) -> None:
+def _shrink(connection: sqlite3.Connection, bytes_max: int, gaps: VersionGaps) -> None:
     (listing,) = connection.execute(SIZES).fetchone()
     lines = (line.split(" ") for line in listing.split(","))
     rows = sorted((int(rev), int(id), int(size), bytes.fromhex(key).decode("latin-1")) for key, rev, id, size in lines)
-    _, ids, sizes, keys = zip(*rows, strict=True)
-    kept = fitting(keys, sizes, bytes_max, drops_crowds=False)
+    revs, ids, sizes, keys = zip(*rows, strict=True)
+
+    def note(dropped: list[int]) -> None:
+        names = [keys[position].encode("latin-1").decode(errors="replace") for position in dropped]
+        version_gaps.add(gaps, names, revs[dropped[-1]])
+
+    kept = fitting(keys, sizes, bytes_max, drops_crowds=False, on_dropped=note)
     execute_in(connection, "DELETE FROM versions WHERE id IN", sorted(set(ids) - {ids[position] for position in kept}))
 
 
@@ -106,24 +123,36 @@ def _fields_of(record: Record, size: int) -> tuple[Any, ...]:
     return key, rev, at_ms, size, facts, _checksum(key.encode(), rev, at_ms, facts), row and row[VALUE], *replaced
 
 
-def has_any_from(connection: sqlite3.Connection, at_ms: int) -> bool:
-    """Whether a version was made at or before `at_ms`."""
-    sql = "SELECT 1 FROM versions WHERE at <= ? LIMIT 1"
-    return exists(connection) and bool(connection.execute(sql, (at_ms,)).fetchall())
+def newest_from(connection: sqlite3.Connection, at_ms: int, start: str = "", end: str | None = None) -> int:
+    """The highest revision of the versions in the range that were made at or before `at_ms`, or 0."""
+    where, bounds = in_range(start, end)
+    sql = f"SELECT coalesce(max(CAST(rev AS INT)), 0) FROM versions WHERE {where} AND at <= ?"
+    return int(connection.execute(sql, (*bounds, at_ms)).fetchone()[0]) if exists(connection) else 0
 
 
 def read(
     connection: sqlite3.Connection, after: int, upto: int, start: str, end: str | None, reverse: bool
-) -> Iterator[Record]:
-    """The versions with `after < revision <= upto` and `start <= key < end`. Raises sqlite3.Error."""
-    where = "key >= ? AND rev > ? AND rev <= ?" + ("" if end is None else " AND key < ?")
-    order = "rev DESC, id DESC" if reverse else "rev, id"
-    bounds = (start, after, upto) if end is None else (start, after, upto, end)
-    if exists(connection):
+) -> Iterator[Record | None]:
+    """The versions with `after < revision <= upto` and `start <= key < end`, with None for each damaged one. Raises
+    sqlite3.Error."""
+    where, bounds = in_range(start, end)
+    beyond, order = ("<", "rev DESC, id DESC") if reverse else (">", "rev, id")
+    sql = f"SELECT rev, id FROM versions WHERE {where} AND rev > ? AND rev <= ? AND (rev, id) {beyond} (?, ?)"
+    last = (upto + 1 if reverse else after, 0)
+    limit = LISTED_AT_FIRST
+    while exists(connection):
         # No statement stays open, because it would hide later checkpoints from all reads on this connection.
-        listing = connection.execute(f"SELECT id, rev FROM versions WHERE {where} ORDER BY {order}", bounds).fetchall()
-        for found in listing:
-            yield from filter(None, map(_decoded, connection.execute(SELECT, found).fetchall()))
+        listing = connection.execute(f"{sql} ORDER BY {order} LIMIT {limit}", (*bounds, after, upto, *last)).fetchall()
+        for last in listing:
+            for fields in connection.execute(SELECT, last).fetchall():
+                yield (record := _decoded(fields))
+                key, rev, at_ms, *_ = fields
+                # Without a stand-in, an earlier write of the same transaction would pass for the last one.
+                if record is None and (type(key), type(rev), type(at_ms)) == (bytes, int, int):
+                    yield rev, key.decode(errors="replace"), NOT_KEPT, 0, 0, at_ms, "", NOT_KEPT, 0
+        if len(listing) < limit:
+            return
+        limit *= 8
 
 
 def _decoded(fields: tuple[Any, ...]) -> Record | None:
@@ -136,8 +165,6 @@ def _decoded(fields: tuple[Any, ...]) -> Record | None:
     key = key.decode()
     client, term, user, new, old = decode_trusted(facts)
     row = new and _intact(key, value, rev, *new)
-    if row is NOT_KEPT:
-        return None
     return rev, key, row, client, term, at_ms, user, old and _intact(key, old_value, old_rev, *old), 0
 
 

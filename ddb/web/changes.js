@@ -32,7 +32,7 @@ async function loadOlder(mine) {
   mine.isLoading = true;
   const to = mine.last ? mine.last.rev - 1 : undefined;
   const request = { op: "history", key: mine.key, to, limit: mine.limit, reverse: true };
-  const reply = await read({ ...request, previous: true, versions: true });
+  const reply = await read({ ...request, previous: true, versions: true, gaps: true });
   await sleep(0); // parsing a large reply took a while
   const items = [];
   for (const [at, change] of (reply.changes ?? []).entries()) {
@@ -75,7 +75,9 @@ function append(mine, change, old, now, oldest) {
   // Only the `previous` of the next change tells whether a value had a lease.
   const isCurrent = !newer && (change.rev >= oldest || change.rev === mine.rev);
   const putBack = !isCurrent && now.type && (() => mine.putBack({ ...change, leased: newer?.previous?.leased }));
-  const added = item(change, title(change), putBack, remark(old, now), comparison(old.text, now.text));
+  const isMissing = change.event === "put" && !now.type;
+  const missing = isMissing && element("p", {}, "The new value had a TTL or a lease, so it isn't kept.");
+  const added = item(change, title(change), putBack, missing || remark(old, now), comparison(old.text, now.text));
   $("#past").append(added);
   // The list ends with the value that its last change replaced. The history may have dropped the put that wrote it.
   const { previous } = change;

@@ -131,6 +131,7 @@ NODE_OPS: dict[str, tuple[dict[str, Any], dict[str, str]]] = {
     "member_promote": ({"name": "n1"}, {"name": "name"}),
     "transfer": ({"to": "n1"}, {"to": "to"}),
     "scrub": ({}, {}),
+    "purge": ({"key": "k"}, {"key": "key"}),
     "snapshot": ({}, {}),
 }  # fmt: skip
 """Each operation of a node: fields with which it is well-formed, and those that can be wrong, with their kind above."""

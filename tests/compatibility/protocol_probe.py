@@ -63,7 +63,7 @@ def node_requests(session: int, lease: int, rev: int) -> list[Request]:
         {"op": "user_allow", "name": "ada", "allow": {"b": "r"}},
         {"op": "user_list"},
         {"op": "user_remove", "name": "ada"},
-        *({"op": op} for op in ("auth", "authority", "secure", "fault", "backup")),  # refused here, but known
+        *({"op": op} for op in ("auth", "authority", "secure", "fault", "backup", "purge")),  # refused, but known
         {"op": "health", "name": "nobody"},
         {"op": "health"},
         {"op": "transfer", "to": "n1"},

@@ -129,6 +129,8 @@ def expect(simulated, talk, caller, request):
         assert not commands, "a refused write must not fill the log"
     else:
         assert reply["ok"] or reply["error"] in ("bad_request", "read_only"), (caller.token, request, reply)
+    if request["op"] == "purge":  # the node itself writes entries that change nothing
+        commands = [command for command in commands if command != ["session_close", 1]]
     assert len(commands) <= 1
     if caller.token and commands:
         # The deciding check of a write is made when it is applied, so its entry must name the user.

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from ddb.errors import Compacted, CorruptStore
-from ddb.storage import sqlite_snapshot, versions
+from ddb.storage import sqlite_snapshot, version_gaps, versions
 from ddb.storage.disk import Disk
 from tests.support import stored_state
 from tests.support.changes import KEYS, both, delete, put
@@ -25,6 +25,7 @@ class Db(stored_state.Db):
     def open(self):
         super().open()
         self.history.versions = self.store.versions.records
+        self.history.version_gaps = self.store.versions.gaps
         self.store.versions.policy = self.policy
         self.store.versions.wall_ms = lambda: self.now_ms
         self.machine.on_changes = lambda *taken: self.store.versions.take(
@@ -60,8 +61,10 @@ def test_each_keys_last_ten_changes_are_as_a_complete_history_shows_them(tmp_pat
     begun, is_written = None, False
     with db.store, complete.store:
         for step in range(120):
-            key, value = rng.choice(KEYS), rng.choice([10**30 + step, f'"\\🦉{step}', ["x" * 1500, step], None])
-            request = rng.choice([*[put(key, value)] * 3, delete(key), both(delete(key), put(key), put("b", step))])
+            key, value = rng.choice(KEYS), rng.choice([10**30 + step, f'"\\🦉{step}', ["x" * 1500, step]])
+            request = rng.choice(
+                [*[put(key, value)] * 3, delete(key), both(delete(key), put(key, -step), put("c", step))]
+            )
             assert db.write(request) == complete.write(request)
             if rng.random() < 0.4:
                 if begun is None:
@@ -117,6 +120,57 @@ def test_temporary_keys_and_those_of_recipes_have_no_versions(db):
     db.restart()
     assert [change["value"] for change in db.versions()] == ["right", "made permanent"]
     assert "previous" not in db.versions(key="rate")[0]
+
+
+@pytest.mark.parametrize("checkpoint_every", [1, 4, 100])
+def test_writes_that_change_nothing_displace_no_version(db, checkpoint_every):
+    """After a checkpoint, a put sees only the header of the old row."""
+    for number, value in enumerate([1, True, 1.0, *["wrong"] * 25]):
+        db.write(put("setting", value))
+        if number % checkpoint_every == 0:
+            db.checkpoint()
+            db.store._cache.limit_to(0)
+    db.restart()
+    assert repr(db.values("setting")) == "[1, True, 1.0, 'wrong']"
+
+
+@pytest.mark.parametrize("kind", ["ttl", "lease"])
+def test_an_old_value_that_gets_a_ttl_or_a_lease_is_kept_but_the_new_one_is_not(db, kind):
+    lease = db.write({"op": "lease_grant", "ttl": 60})["lease"]
+    db.write(put("setting", "long-standing"))
+    db.checkpoint()
+    db.sql("DELETE FROM versions")
+    db.write({**put("setting", "one-time code"), kind: lease})
+    db.restart()
+    (change,) = db.versions(gaps=True)
+    assert (change["event"], change["previous"]["value"]) == ("put", "long-standing") and "value" not in change
+    assert db.versions() == [] and "one-time" not in str(db.sql("SELECT * FROM versions"))
+
+
+def test_a_page_of_versions_lists_few_rows(db):
+    for number in range(10):
+        db.write(both(*(put(f"{number}/{n}") for n in range(150))))
+    db.checkpoint()
+    statements = []
+    db.store._file._connection.set_trace_callback(statements.append)
+    assert len(db.versions(limit=1, previous=False, prefix="0/1")) == 61
+    assert [sql.rpartition(" ")[2] for sql in statements if "ORDER BY rev" in sql] == ["128"]
+    keys = [change["key"] for change in db.versions(to=7)]
+    assert keys == [f"{number}/{n}" for number in range(7) for n in sorted(range(150), key=str)]
+    assert [change["key"] for change in db.versions(to=7, reverse=True)] == keys[::-1]
+
+
+def test_gaps_are_bounded_and_name_no_key_outside_of_the_request(db):
+    keys = [f"{folder}/{n:05}" for folder in ("user", "jobs") for n in range(3000)]
+    gaps = version_gaps.merged(dict.fromkeys(keys, 1), {"config/a": 2, "user/00007": 3})
+    assert len(gaps) <= version_gaps.GAPS_MAX and gaps["config/a"] == 2 and gaps["user/000"] == 3
+    assert all(key.startswith(tuple(gaps)) for key in keys) and "" not in gaps
+    db.write(put("a"))
+    db.store.versions.add_gap(["secret/x", "secret/y"], 1)
+    db.restart()
+    for prefix, expected in (("", ["secret/"]), ("secret/x/", ["secret/x/"]), ("public/", [])):
+        reply = db.read(op="history", prefix=prefix, versions=True, gaps=True)
+        assert reply["gaps"] == [{"prefix": one, "to": 1} for one in expected]
 
 
 @pytest.mark.parametrize("versions_s", [30 * 86400, 0])
@@ -183,8 +237,8 @@ def test_the_stored_versions_shrink_with_their_space(db, cause):
 @pytest.mark.parametrize("column", ["key", "rev", "at", "facts", "crc", "value", "old_rev", "old_value", "size"])
 @pytest.mark.parametrize("wrong", ["NULL", "7", "x'ff'", "'b'"])
 def test_a_damaged_version_is_never_served(db, column, wrong):
-    for key in "aab":
-        db.write(put(key, "secret"))
+    for key, value in zip("aab", ["first", "second", "secret"], strict=True):
+        db.write(put(key, value))
     db.checkpoint()
     right = db.versions()
     db.sql(f"UPDATE versions SET {column} = {wrong} WHERE rev = 2")
@@ -192,13 +246,15 @@ def test_a_damaged_version_is_never_served(db, column, wrong):
     without_previous = {name: value for name, value in right[1].items() if name != "previous"}
     assert db.versions() in (right, right[::2], [right[0], without_previous, right[2]])
     assert db.values("b") == ["secret"]
+    reply = db.read(op="history", versions=True, gaps=True)
+    assert len(reply["changes"]) == 3 or reply["gaps"] or column in ("key", "rev")  # those hide it from the index
 
 
 def fill(db):
     """Returns the keys, and the offsets of the pages of the versions and their index."""
     keys = {f"k{n:03}": "v" * (n * 37 % 6000) for n in range(200)}
     for _ in range(2):
-        db.write(both(*(put(*pair) for pair in keys.items())))
+        db.write(both(*map(delete, keys), *(put(*pair) for pair in keys.items())))
     db.checkpoint()
     db.store.close()
     before = db.path.read_bytes()
@@ -222,7 +278,7 @@ def test_a_destroyed_page_of_the_versions_costs_no_key(db, seed, is_verified, mo
         if not is_verified:  # as with a large file, or damage that happens later
             patch.setattr(sqlite_snapshot, "verify", lambda *_: sqlite_snapshot.Meta())
         db.open()
-    assert all(change["value"] == keys[change["key"]] for change in db.versions())
+    assert all(change["value"] == keys[change["key"]] for change in db.versions() if change["event"] == "put")
     assert db.store.versions.need_checkpoint() or not is_verified
     keys["new"] = "x" * 3_000_000
     db.store.versions.policy = replace(db.policy, retain_bytes=100_000)

@@ -186,6 +186,7 @@ def table(g: Given) -> list[Row]:
         Row("snapshot", {}, {"rev": int}, 200),
         Row("backup", {"copy": 7}, {"ok": True}),
         Row("log", {"limit": 1}, {"entries": [{"index": int}]}, 200, None, ["log", "--limit", "1"]),
+        Row("purge", {"key": absent}, {"rev": int, "folders": []}, 200),
         Row("peer", {"id": "x"}, {"error": "bad_request"}, 400),
         Row("user_add", {"name": user, "hash": "0" * 64, "allow": {g.prefix: "rw"}}, {"rev": int}),
         Row("user_allow", {"name": user, "allow": {a: "r"}}, {"allow": {g.prefix: "rw", a: "r"}}, 200, None,

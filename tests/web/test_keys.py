@@ -636,6 +636,9 @@ def test_versions_older_than_the_history_are_marked_and_can_be_restored(tmp_path
         page.click("#deleted summary")
         page.wait_text("#gone-note", "1 deleted key in the history. Older deletions may be missing.")
         page.wait_text("#gone", "gone")
+
+        db.put(HOSTILE, "temporary", ttl_s=3600)
+        page.wait_text("#past", "The new value had a TTL or a lease, so it isn't kept.")
         assert not page.complaints
         page.close()
 

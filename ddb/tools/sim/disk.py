@@ -182,6 +182,8 @@ class SimDisk(Disk):
     - `rng` decides how much a failed fdatasync loses. None means everything.
     """
 
+    has_vacuum_into = False  # SQLite would write a real file
+
     def __init__(self, rng: random.Random | None = None) -> None:
         self.names: dict[Path, File] = {}
         self.durable_names: dict[Path, File] = {}
