@@ -36,6 +36,7 @@ from ddb.tools.cli.import_export.keys_in_use import KeysInUse
 from ddb.tools.cli.progress import Progress, Show, insist, weight
 from ddb.tools.cli.queue_items import check_delays, copied_ttl
 from ddb.tools.cli.streams import is_stream
+from ddb.tools.cli.type_changes import TypeWarning
 from ddb.util import text
 from ddb.util.plural import plural
 
@@ -184,6 +185,7 @@ class Importer:
         self.began_at = time.monotonic()
         self.in_use = KeysInUse(client)
         self._client = client
+        self._type_warning = TypeWarning(client)
         self._source = source
         self._state = state
         self._patience_s = patience_s
@@ -279,7 +281,10 @@ class Importer:
         else:
             request = {"op": "txn", "if": conditions, "then": ops} if conditions else {"op": "batch", "ops": ops}
         reply = self._call({**request, "client": self._session, "seq": self._number})
-        return reply.get("succeeded", reply.get("applied")) is not False
+        if reply.get("succeeded", reply.get("applied")) is False:
+            return False
+        self._type_warning.check(ops, reply["rev"])
+        return True
 
     def _call(self, request: dict[str, Any]) -> dict[str, Any]:
         """Send a request, with retries."""
