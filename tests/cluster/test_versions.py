@@ -8,6 +8,7 @@ import pytest
 
 from ddb import Forbidden
 from tests.support import processes, releases, upgrading
+from tests.support.changes import both, delete, put
 from tests.support.harness import Cluster, wait
 from tests.support.processes import ddb
 from tests.support.timeouts import HANG_S
@@ -162,4 +163,41 @@ def test_an_upgrade_a_rollback_and_a_second_upgrade(tmp_path):
         assert listed.stdout.count("(not kept)") == 2 and "changes may be missing" in listed.stderr
         assert ddb(cluster.addresses, "revert", "k", "--to", str(old)).returncode == 0
         assert db.get("k").value == "before"
+        upgrading.agreed(cluster)
+
+
+def test_after_a_rollback_to_5_8_0_the_other_members_prove_what_one_cannot(tmp_path):
+    with Cluster(tmp_path, 3, retain=0) as cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        node = cluster.followers()[0]
+        db.put("config/timed", "permanent")
+        db.put("config/timed", "temporary", ttl_s=3600)
+        db.put("config/gone", EDITS[1])
+        good = db.put("config/python", "3.11").rev
+        cluster.wait_equal()
+        db.snapshot(at=node.address)
+
+        upgrading.replace("5.8.0", node)
+        cluster.wait_ready()
+        assert versions(node, "config/timed") == ["permanent"]
+        assert ddb(node.address, "get", "config/gone", "--rev", str(good), "--no-discover").stdout == f"{EDITS[1]}\n"
+        node.flags += ["--keep-versions-for", "0"]
+        node.restart()
+        db.call(both(put("config/python", "2.7"), delete("config/gone"), put("config/added")))
+        cluster.wait_equal()
+        db.snapshot(at=node.address)
+        del node.flags[-2:]
+        upgrading.replace(None, node)
+        cluster.wait_ready()
+
+        revert = ["revert", "--prefix", "config/", "--to", str(good), "--yes"]
+        alone = ddb(node.address, *revert, "--no-discover")
+        assert alone.returncode == 4 and "'config/added', 'config/python'" in alone.stderr
+        assert "deleted keys may be missing" in alone.stderr
+        assert ddb(node.address, "get", "config/python", "--rev", str(good), "--no-discover").returncode == 1
+        assert ddb(node.address, "get", "config/python", "--rev", str(good)).stdout == "3.11\n"
+        assert "3.11" in ddb(node.address, "history", "config/python").stdout
+        assert ddb(node.address, *revert).returncode == 0
+        expected = {"config/gone": EDITS[1], "config/python": "3.11", "config/timed": "temporary"}
+        assert dict(db.items(prefix="config/")) == expected
         upgrading.agreed(cluster)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import argparse
 import contextlib
 import math
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from ddb.client.bare import Sender
 from ddb.client.requests import next_page
@@ -13,6 +14,7 @@ from ddb.errors import Compacted, DdbError, Forbidden
 
 Request = dict[str, Any]
 Reply = dict[str, Any]
+T = TypeVar("T")
 
 _LIST_FIELDS: Final = {"scan": "items", "history": "changes", "lease_list": "leases"}
 """For each operation that answers in pages, the field of its reply that holds the results."""
@@ -47,6 +49,18 @@ def wait_for_leader(client: Sender, timeout_s: float | None = None) -> None:
     """Wait until the cluster serves a read, for as long as the client waits for any request. Raises a DdbError."""
     with contextlib.suppress(Forbidden):  # that is an answer, too
         client.call({"op": "count", "prefix": "ddb/none/"}, timeout_s=timeout_s)
+
+
+def from_each_member(client: Any, args: argparse.Namespace, ask: Callable[[Sender], T]) -> Iterator[T]:
+    """Yield `ask(client)`. If the caller wants more, ask each running member in turn, and skip those that fail."""
+    yield ask(client)
+    from ddb.client.generated.client import connect  # imported here, because most commands never need these
+    from ddb.tools.admin import cluster_status
+
+    views = cluster_status.ask_all_of(client, discover=args.discover)
+    for address in [view.address for view in views if view.status and view.status.get("members")]:
+        with contextlib.suppress(DdbError), connect(address, timeout_s=args.timeout, discover=False) as member:
+            yield ask(member)
 
 
 def first_answer(client: Sender, request: Request, timeout_s: float | None) -> tuple[str, Reply]:

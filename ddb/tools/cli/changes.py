@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import difflib
+import json
 import math
 import os
 import shlex
@@ -28,12 +30,15 @@ from ddb.errors import Compacted, DdbError
 from ddb.tools.cli import calls, wrapping
 from ddb.tools.cli.arguments import PREFIX, Argument, command, positive, revision, utf8
 from ddb.tools.cli.console import (
+    CELL_MAX,
     ERROR,
     OK,
     UsageError,
     complain,
     one_key,
     one_line,
+    printable_json,
+    reads_as_json,
     say_json,
     say_pages,
     say_verbatim,
@@ -42,7 +47,7 @@ from ddb.tools.cli.console import (
 from ddb.tools.cli.formats import ALL_FORMATS, as_variables, sheet_for
 
 PAGE_CHANGES: Final = 1000
-# `watch --exec` leaves out an environment variable that is longer than this. Linux limits each to 128 KiB.
+NO_VALUE: Final = "(a value with a TTL or a lease, which is not kept)"
 
 
 # -------------------------------------------------------------------- watch
@@ -150,7 +155,8 @@ def variables(message: dict[str, Any]) -> dict[str, str]:
     Argument("--limit N", "stop after about N changes (default: 100)", positive),
     Argument("--reverse", "show the newest change first"),
     Argument("--versions", "include each key's older versions"),
-    examples=("ddb history city", "ddb history --prefix user/ --reverse --limit 10"),
+    Argument("--diff", "show the lines that each change added and removed"),
+    examples=("ddb history city", "ddb history config/app --diff", "ddb history --prefix user/ --reverse --limit 10"),
     formats=ALL_FORMATS,
 )
 def history(client: Client, args: argparse.Namespace) -> int:
@@ -166,11 +172,15 @@ def history(client: Client, args: argparse.Namespace) -> int:
         raise UsageError("Specify either KEY or --prefix, not both.")
     fields = {"key": args.key, "prefix": args.prefix, "from": args.from_, "to": args.to, "reverse": args.reverse}
     sheet = sheet_for(args, ("rev", "at", "term", "client", "event", "key", "value", "version"), "value")
+    if args.diff and (args.json or sheet):
+        raise UsageError("--diff can't be combined with --json or --output.")
     # Scripts may rely on a list without gaps, so they get versions only if they ask.
     has_versions = args.versions or (args.key is not None and args.from_ is None and not (args.json or sheet))
     if has_versions:
-        fields |= {"versions": True, "previous": True}
-    pages = history_pages(client, given(**fields), args.limit or 100)
+        fields |= {"versions": True, "previous": True, "gaps": None if args.json or sheet else True}
+        pages = _with_versions(client, args, given(**fields))
+    else:
+        pages = history_pages(client, given(**fields, previous=args.diff or None), args.limit or 100)
     if args.json:
         say_pages(args, pages, "changes")
         return OK
@@ -185,7 +195,7 @@ def history(client: Client, args: argparse.Namespace) -> int:
     if changes:
         last = changes[-1]["rev"] if args.reverse and page["more"] else args.from_ or 0
         changes = sorted(changes + _replaced(changes, range(last, oldest)), key=itemgetter("rev"), reverse=args.reverse)
-        _show_changes(changes)
+        (_show_diffs if args.diff else _show_changes)(changes)
         if page["more"] and args.limit is None:
             complain("More changes are available. Increase --limit, or use --reverse to see the newest first.")
     elif not sheet:
@@ -199,8 +209,20 @@ def history(client: Client, args: argparse.Namespace) -> int:
         complain(f"Before revision {oldest}, only some versions of each key are kept, so changes may be missing.")
     elif not changes:
         folder = " For the keys in a folder, use --prefix." if (args.key or "").endswith("/") else ""
-        complain(f"This node has no older versions either.{folder}")
+        complain(f"There are no older versions either.{folder}")
     return OK
+
+
+def _with_versions(client: Client, args: argparse.Namespace, fields: dict[str, Any]) -> Iterator[dict[str, Any]]:
+    """The pages of a `history` request with versions. If a node has none and may have lost some, try the others."""
+    answers = []
+    for pages in calls.from_each_member(client, args, lambda one: list(history_pages(one, fields, args.limit or 100))):
+        last = pages[-1]
+        has_versions = any(change["rev"] < page["oldest"] for page in pages for change in page["changes"])
+        if has_versions or last["more"] or not last.get("gaps", last["oldest"] > 1):
+            return iter(pages)
+        answers.append(pages)
+    return iter(answers[0])
 
 
 def _replaced(changes: Sequence[dict[str, Any]], revisions: range) -> list[dict[str, Any]]:
@@ -213,12 +235,35 @@ def _replaced(changes: Sequence[dict[str, Any]], revisions: range) -> list[dict[
 def _show_changes(changes: Sequence[dict[str, Any]]) -> None:
     rows = []
     for change in changes:
-        value = one_line(change["value"]) if "value" in change else ""
+        value = one_line(change["value"]) if "value" in change else NO_VALUE if change["event"] == "put" else ""
         value += f"({change['reason']})" if "reason" in change else ""
         at = _clock(change["at"]) if "at" in change else "(not kept)"
         rows.append([change["rev"], at, change["event"], one_key(change["key"]), value, change.get("user", "")])
     heading = ["REVISION", "TIME", "EVENT", "KEY", "VALUE", *(["USER"] if any(row[-1] for row in rows) else [])]
     show_table(heading, [row[: len(heading)] for row in rows])
+    if any(len(row[heading.index("VALUE")]) > CELL_MAX for row in rows):
+        complain("Long values are cut. To see one, run `ddb get KEY --rev REVISION`. To compare them, add --diff.")
+
+
+def _show_diffs(changes: Sequence[dict[str, Any]]) -> None:
+    for change in changes:
+        about = [_clock(change["at"]) if "at" in change else "", change["event"], one_key(change["key"])]
+        say_verbatim("  ".join(filter(None, [f"revision {change['rev']}", *about, change.get("user")])))
+        if "value" not in change and change["event"] == "put":
+            say_verbatim(NO_VALUE)
+        else:
+            lines = list(difflib.unified_diff(_lines(change.get("previous")), _lines(change), lineterm=""))
+            say_verbatim("\n".join(lines[2:]) or "(no difference)")  # the first two lines would name the files
+
+
+def _lines(state: dict[str, Any] | None) -> list[str]:
+    """The lines of the value in `state`. JSON is indented, and a line with a control character is quoted."""
+    if not state or "value" not in state:
+        return []
+    value = state["value"]
+    is_plain = isinstance(value, str) and ("\n" in value or not reads_as_json(value))
+    text = value if is_plain else json.dumps(value, indent=2, ensure_ascii=False)
+    return [line if line.expandtabs().isprintable() else printable_json(line) for line in text.split("\n")]
 
 
 def _clock(at_ms: int) -> str:

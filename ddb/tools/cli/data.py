@@ -12,7 +12,7 @@ from typing import Any, Final
 from ddb.client.bare import Sender
 from ddb.client.requests import given
 from ddb.client.values import from_wire
-from ddb.errors import BadRequest, Compacted, DdbError, TooLarge
+from ddb.errors import BadRequest, Compacted, TooLarge
 from ddb.protocol.phrases import NOT_AN_INTEGER
 from ddb.tools.cli import calls, console
 from ddb.tools.cli.arguments import (
@@ -41,13 +41,13 @@ from ddb.tools.cli.console import (
     say_who_stops,
 )
 from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row, time_left
+from ddb.tools.cli.type_changes import TypeWarning
 from ddb.util.paths import expanded
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
 
 _RECIPES: Final = "ddb/"  # as in state/recipe_lines.py, whose import would slow the start of these commands
 PAGE_ITEMS: Final = 1000  # the most keys that one scan request asks for
-WARNING_TIMEOUT_S: Final = 2.0  # how long a put that has succeeded may wait to learn what it replaced
 _KEYS: Final = "a key, or - (standard input) or @FILE to read one key per line, quoted as in scan output"
 _ITEM: Final = ("key", "value", "rev", "created", "version")
 _TYPE: Final = (
@@ -88,8 +88,8 @@ _READING: Final = (
 def put(client: Sender, args: argparse.Namespace) -> int:
     """Set a key to a value.
 
-    The value is stored as text unless you pass --type. ddb warns if text that looks like JSON, such as false or 5,
-    replaces a value of another type.
+    The value is stored as text unless you pass --type. ddb warns if text replaces a boolean or a number, or if text
+    that looks like JSON replaces a value of any other type.
     """
     _expect_one_input(args.key, args.value, args.if_value)
     key = console.key(args.key)
@@ -111,25 +111,9 @@ def put(client: Sender, args: argparse.Namespace) -> int:
         return CONDITION_NOT_MET
     reply = {"ok": True, "applied": True, **reply}  # --json always has `applied`, but a node sends it only after `if`
     rev = reply["rev"]
-    if args.type == "text" and reply.get("version", 1) > 1 and console.reads_as_json(request["value"]):
-        _warn_of_new_type(client, key, rev)
+    if reply.get("version", 1) > 1:
+        TypeWarning(client).check_put(request, rev, is_typed=args.type != "text")
     return show_row(args, reply, f"revision {rev}", "rev", key=key, rev=rev, version=reply.get("version"))
-
-
-def _warn_of_new_type(client: Sender, key: str, rev: int) -> None:
-    """Warn if the text that was put at `rev` has replaced a value that was not text."""
-    try:
-        before = client.call({"op": "get", "key": key, "rev": rev - 1}, timeout_s=WARNING_TIMEOUT_S)
-    except DdbError:
-        return  # the put has succeeded, even if the old value can't be read
-    old = from_wire(before.get("value", ""))
-    if not isinstance(old, str):
-        kinds = {bool: "a boolean", type(None): "null", list: "a list", dict: "an object", bytes: "bytes"}
-        option = "-t bytes" if isinstance(old, bytes) else "-t json"
-        complain(
-            f"{key!r} held {kinds.get(type(old), 'a number')}, and now holds text. "
-            f"If that was unintended, repeat the put with {option}."
-        )
 
 
 def _expect_one_input(*arguments: str | None) -> None:
@@ -178,17 +162,20 @@ def _applied(reply: dict[str, Any], args: argparse.Namespace, key: str) -> bool:
 def get(client: Sender, args: argparse.Namespace) -> int:
     """Show the value of one or more keys.
 
-    A key's remaining TTL is shown in a terminal, and as `ttl` with --json.
+    A key's remaining TTL is shown in a terminal, and as `ttl` with --json. If the history no longer has the revision in
+    --rev, the value comes from the key's versions.
     """
     keys = console.keys(args.key)
-    past = {} if args.rev is None else {"rev": args.rev}
+    when = {} if args.rev is None else {"rev": args.rev}
     sheet = sheet_for(args, _ITEM, "value")
     code, items = OK, []
     for key in keys:
         try:
-            reply = client.call({"op": "get", "key": key, **_reading(args), **past})
+            reply = client.call({"op": "get", "key": key, **_reading(args), **when})
         except Compacted as error:
-            raise Compacted(f"{error.message} `ddb history KEY` may still have that version.") from None
+            from ddb.tools.cli import past  # imported here to keep the start of all other commands fast
+
+            reply = past.get(client, args, key, _reading(args), error)
         code = code if reply["found"] else NOT_FOUND
         if args.json:
             say_json(reply)
@@ -450,7 +437,9 @@ def txn(client: Sender, args: argparse.Namespace) -> int:
     if is_name:
         os.stat(expanded(args.txn))  # a missing file is reported without the advice for @NAME
     text = console.text_to_parse(f"@{args.txn}" if is_name else args.txn)
-    reply = client.call(txn_fields.request_in(text))
+    request = txn_fields.request_in(text)
+    reply = client.call(request)
+    TypeWarning(client).check(request.get("then" if reply["succeeded"] else "else") or [], reply["rev"])
     if args.json:
         say_json(reply)
     elif sheet := sheet_for(args, ("rev", "result"), "result"):

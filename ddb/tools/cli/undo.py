@@ -53,12 +53,15 @@ from ddb.tools.cli.console import (
 from ddb.tools.cli.leased_keys import leased_among
 from ddb.tools.cli.progress import Progress, weight
 from ddb.tools.cli.queue_items import is_delayed, runs_queues
+from ddb.tools.cli.type_changes import TypeWarning
 from ddb.tools.cli.undo_plan import (
     BACK,
     CHANGED,
     EXPIRED,
+    GAP,
     HELD,
     REMEMBERED,
+    UNPROVED,
     UNSURE,
     Change,
     Reversal,
@@ -67,13 +70,14 @@ from ddb.tools.cli.undo_plan import (
     refuse_together,
 )
 from ddb.util.plural import plural
+from ddb.util.prefix import common_prefix
 
 STEP_BYTES: Final = 8 << 20
 LATE_S: Final = 1.0  # if a step takes longer, its keys that expire get their time again
 SHOWN_MAX: Final = 20  # a person sees this many keys; --dry-run and --json show all
 SYNTAX: Final = "Specify a revision like 12, a range like 12-40, or a list like 12,15-17."
 FROM_BACKUP: Final = "`ddb import BACKUP --prefix PREFIX --dry-run` shows what you could restore from a backup."
-FROM_VERSIONS: Final = "For a single key, try `ddb history KEY` and `ddb revert`."
+REFUSALS: Final = (CHANGED, UNPROVED, GAP)  # keys with these reasons stop the undo, unless the user skips them
 
 
 def _revisions(text: str) -> list[range]:
@@ -119,7 +123,30 @@ def undo(client: Client, args: argparse.Namespace) -> int:
     Locks and leased keys are skipped, and for queues and other recipes, only deletions are reverted. An undo larger
     than 10,000 keys or 8 MiB runs in steps; if interrupted, rerun the command. See docs/undo.md.
     """
-    reversals = _read_plan(client, args.revisions, args.prefix)
+    try:
+        reversals = _read_plan(client, args.revisions, args.prefix)
+    except Compacted:
+        raise Compacted(_other_ways(client, args)) from None
+    return carry_out(client, reversals, args)
+
+
+def _other_ways(client: Client, args: argparse.Namespace) -> str:
+    """The message for revisions that the history has dropped. The versions tell which folder they changed."""
+    first, last = min(some[0] for some in args.revisions), max(some[-1] for some in args.revisions)
+    keys = []
+    with contextlib.suppress(DdbError):
+        for page in history_pages(client, {"prefix": args.prefix, "from": first, "to": last, "versions": True}):
+            keys += [change["key"] for change in page["changes"]]
+    folder = args.prefix or "".join(common_prefix(keys).rpartition("/")[:2]) or "PREFIX"
+    revert = command_line(args, "revert", [], [*option("--prefix", folder), "--to", str(first - 1)])
+    return (
+        f"The history no longer has revision {first}, so it can't be undone. To put a folder back as it was before, "
+        f"which also reverts its later changes, run `{revert}`. For a single key, see `ddb history KEY`. {FROM_BACKUP}"
+    )
+
+
+def carry_out(client: Client, reversals: Sequence[Reversal], args: argparse.Namespace) -> int:
+    """Preview the `reversals`, ask for confirmation, and write them. Returns the exit code."""
     if not args.json:
         _show(reversals, is_complete=args.dry_run)
     _say_reasons(reversals)
@@ -147,9 +174,6 @@ def _read_plan(client: Client, revisions: Sequence[range], prefix: str) -> list[
         reversals = plan(
             itertools.chain(chosen, later), revisions, _staying(client, chosen, first, last), runs_queues(client)
         )
-    except Compacted:
-        gone = f"The history no longer has revision {first}, so it can't be undone."
-        raise Compacted(f"{gone} {FROM_BACKUP} {FROM_VERSIONS}") from None
     except Forbidden as error:
         raise Forbidden(f"{error.message} To undo changes to your own keys, name them with --prefix.") from None
     if not reversals:
@@ -200,7 +224,14 @@ def _staying(client: Client, chosen: Sequence[Change], first: int, last: int) ->
 
 
 def _is_refused(reversals: Iterable[Reversal], args: argparse.Namespace) -> bool:
-    return not args.skip_changed and any(one.reason == CHANGED for one in reversals)
+    return bool(_missing_flags(reversals, args))
+
+
+def _missing_flags(reversals: Iterable[Reversal], args: argparse.Namespace) -> list[str]:
+    """The flags with which the user has yet to agree that the refused keys are skipped."""
+    reasons = {one.reason for one in reversals}
+    changed = ["--skip-changed"] if CHANGED in reasons and not args.skip_changed else []
+    return changed + (["--skip-unknown"] if reasons & {UNPROVED, GAP} and not args.skip_unknown else [])
 
 
 # --------------------------------------------------------------------- show
@@ -209,7 +240,7 @@ def _is_refused(reversals: Iterable[Reversal], args: argparse.Namespace) -> bool
 def _described(one: Reversal) -> dict[str, Any]:
     """The object that --json prints for a key."""
     if one.reason:
-        return {"action": "refuse" if one.reason == CHANGED else "skip", "key": one.key, "reason": one.reason}
+        return {"action": "refuse" if one.reason in REFUSALS else "skip", "key": one.key, "reason": one.reason}
     operation = one.operation()
     if one.old is None and one.ends_at is not None:
         operation["reason"] = f"its old value has {EXPIRED}"
@@ -236,8 +267,10 @@ def _say_reasons(reversals: Sequence[Reversal]) -> None:
     for reason, count in Counter(one.reason for one in reversals if one.reason not in ("", BACK, REMEMBERED)).items():
         keys = [repr(one.key) for one in reversals if one.reason == reason][:SHOWN_MAX]
         more = f" and {count - len(keys):,} more" if count > len(keys) else ""
-        verb = "Refused" if reason == CHANGED else "Left out"
-        complain(f"{verb} {plural(count, 'key')} ({reason}): {', '.join(keys)}{more}.")
+        verb = "Refused" if reason in REFUSALS else "Left out"
+        complain(
+            f"{verb} {plural(count, 'key range' if reason == GAP else 'key')} ({reason}): {', '.join(keys)}{more}."
+        )
 
 
 def _counted(reversals: Sequence[Reversal]) -> str:
@@ -251,7 +284,7 @@ def _conclude(reversals: Sequence[Reversal], made: Sequence[int], args: argparse
     reasons = {one.reason for one in reversals}
     is_refused = _is_refused(reversals, args)
     if is_refused or not reasons & {"", BACK}:
-        code = CONDITION_NOT_MET if CHANGED in reasons else NOT_FOUND
+        code = CONDITION_NOT_MET if reasons.intersection(REFUSALS) else NOT_FOUND
     else:
         code = OK
     wanted = [one for one in reversals if not one.reason]
@@ -262,9 +295,11 @@ def _conclude(reversals: Sequence[Reversal], made: Sequence[int], args: argparse
     if is_refused:
         done = f"The undo stopped after writing revision {_written(made)}." if made else "Nothing was changed."
         if wanted:
-            done += " To undo the other keys, add --skip-changed."
+            done += f" To undo the other keys, add {' '.join(_missing_flags(reversals, args))}."
         if latest := max((one.changed_at for one in reversals if one.reason == CHANGED), default=0):
             done += f" To undo the later changes too, name the revisions up to {latest}."
+        elif reasons & {UNPROVED, GAP}:
+            done += f" {FROM_BACKUP}"
         else:
             done += " To see an old value, run `ddb get KEY --rev N`."
         complain(done)
@@ -306,6 +341,7 @@ def _write(client: Client, wanted: Sequence[Reversal], skips_changed: bool, corr
     made: list[int] = []
     left = list(wanted)
     keys_max = OPERATIONS_MAX
+    type_warning = TypeWarning(client)
     try:
         with Progress(sys.stderr) as progress:
             while step := _next_step(left, keys_max):
@@ -326,6 +362,7 @@ def _write(client: Client, wanted: Sequence[Reversal], skips_changed: bool, corr
                         break
                 else:
                     made.append(rev)
+                    type_warning.check([one.operation() for one in step], rev)
                     if corrects and time.monotonic() > sent_at + LATE_S:
                         late = [replace(one, rev=rev) for one in step if one.old and one.ends_at is not None]
                         late = [one for one in late if not is_delayed(one.key)]

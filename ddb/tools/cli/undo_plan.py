@@ -45,6 +45,8 @@ ANEW: Final = "its recipe has since been recreated; `ddb get KEY --rev N` shows 
 USED: Final = "its replicated object was in use; to bring it back, undo only the deletion"
 COMPLETED: Final = "a worker has completed a queue's item with it"
 UNSURE: Final = "perhaps the result of a queue's item, which only a user who may read ddb/queue/ can tell"
+UNPROVED: Final = "its state at that revision is no longer known"
+GAP: Final = "versions with this prefix were dropped or purged, so deleted keys may be missing"
 
 TTL_OVER_S: Final = 0.001  # the history gives this `ttl` for a key whose time is over
 _OWNER: Final = re.compile(f"{ROOT}(queue|counter|once|object)/[^/]+/")
@@ -111,6 +113,18 @@ def plan(
         else:
             planner.note_other(change)
     return planner.reversals()
+
+
+def return_to(key: str, old: dict[str, Any] | None, now: dict[str, Any] | None, asked_at: float) -> Reversal:
+    """How to make `key`, which is `now`, what it was as `old`. None means that it does not exist."""
+    one = _reversal_of({"key": key, "previous": old, "asked_at": asked_at})
+    one.rev = now["rev"] if now else 0
+    if _is_lock(key, old or {}) or _is_lock(key, now or {}):
+        one.reason = HELD
+    elif _is_same(old, now) if now else old is None:
+        one.reason = BACK
+    one.check_time()
+    return one
 
 
 class _Planner:

@@ -194,7 +194,7 @@ def test_all_keys_are_deleted_only_if_the_user_says_all(server: FakeServer, run_
 
 
 def test_keys_and_values_come_from_files_and_standard_input(server: FakeServer, run_here: Run, tmp_path: Path) -> None:
-    server.answer = lambda request: {"ok": True, "rev": 1, "deleted": 1, "found": True, **item("k", "v")}
+    server.answer = lambda request: {"ok": True, "rev": 1, "deleted": 1, "found": True, **item("k", "v"), "version": 1}
     text, raw, keys = tmp_path / "text", tmp_path / "raw", tmp_path / "keys"
     text.write_text("på\n")
     raw.write_bytes(b"\x00\xff")

@@ -1,10 +1,13 @@
 """`ddb history` with versions, and `ddb revert`, against a node whose history is always empty."""
 
 import json
+import re
+import shlex
 
 import pytest
 
 from ddb.tools.cli import main
+from tests.support.changes import both, delete, put
 from tests.support.harness import Cluster
 
 VALUES = ['say "hi" \\n 🌊', b"\x00\xff", {"$b64": "no base64"}, None, 10**30, 1.0, "", "7"]
@@ -50,8 +53,10 @@ def test_the_listing_admits_its_gaps_and_scripts_get_versions_only_on_request(db
     assert run("history", "edited", "-o", "raw", "--versions")[1:] == ("".join(f"{n}\n" for n in range(2, 12)), note)
     assert [change.value for change in db.history(key="edited", versions=True)] == [*range(2, 12)]
 
-    assert "ddb revert" in run("undo", revs[-1])[2]
-    assert "ddb history KEY" in run("get", "edited", "--rev", revs[5])[2]
+    assert "ddb revert --prefix PREFIX" in run("undo", revs[-1])[2]
+    assert run("get", "edited", "--rev", revs[5])[:2] == (0, "5\n")
+    code, _, complaint = run("get", "edited", "--rev", revs[0])
+    assert code == 1 and "compacted" in complaint and "don't prove" in complaint
     assert run("revert", "edited", "--to", revs[0])[0] == 3
     assert run("revert", "edited", "--to", revs[1])[0] == 0 and db.get("edited").value == 1
 
@@ -78,8 +83,85 @@ def test_a_mistaken_revert_changes_nothing(db, run):
         (["mine", "--to", 10**15], 3, "ddb history mine"),
         (["mine", other], 2, "with --to"),
         ([other], 2, "use `ddb undo`"),
+        (["mine", "--to", other, "--dry-run"], 2, "requires --prefix"),
+        (["mine", "--prefix", "mi", "--to", other], 2, "either KEY or --prefix"),
+        (["--prefix", "", "--to", other, "--yes"], 2, "would revert all keys"),
+        (["--prefix", "mi", "--yes"], 2, "last good revision"),
+        (["--prefix", "mi", "--to", 10**15, "--yes"], 2, "There is no revision"),
+        (["--prefix", "mi", "--to", other], 2, "add --yes"),
+        (["--prefix", "typo/", "--to", other, "--yes"], 3, "No key that begins with 'typo/'"),
+        (["--prefix", "ddb/queue/", "--to", other, "--yes"], 2, "belong to recipes"),
         (["ddb/counter/c/value", "--to", other], 2, "belong to recipes"),
     ]:
         found, _, complaint = run("revert", *words)
         assert found == code and message in complaint
     assert db.get("mine").rev == latest
+
+
+def test_a_permanent_value_comes_back_although_the_key_is_leased_now(db, run):
+    lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]
+    rev = db.put("taken", "permanent").rev
+    db.call({**put("taken", "leased"), "lease": lease})
+    assert "which is not kept" in run("history", "taken")[1]
+    assert run("revert", "taken", "--to", rev)[0] == 0 and db.get("taken").value == "permanent"
+
+
+@pytest.mark.parametrize("first", [put("twice", "unseen"), delete("twice")])
+def test_a_value_that_its_own_batch_replaced_never_comes_back(db, run, first):
+    db.put("twice", "before")
+    temporary = db.call(both(first, {**put("twice", "temporary"), "ttl": 3600}))["rev"]
+    permanent = db.call(both(first, put("twice", "seen")))["rev"]
+    db.put("twice", "later")
+    for command in (["revert", "twice", "--to"], ["get", "twice", "--rev"]):
+        code, _, complaint = run(*command, temporary)
+        assert code in (1, 2) and "had a TTL or a lease" in complaint
+    assert run("revert", "twice", "--to", permanent)[0] == 0 and db.get("twice").value == "seen"
+
+
+def test_history_says_how_to_see_long_values_and_shows_the_changed_lines(db, run):
+    text = "".join(f"setting {number} = 'on'\n" for number in range(20))
+    rev = db.put("file", text).rev
+    for value in (text.replace("12 = 'on'", "12 = \x1b[2J"), {"a": 1, "b": 10**30}, {"a": "1", "b": 10**30}):
+        db.put("file", value)
+    assert "ddb get KEY --rev" in run("history", "file")[2] and "are cut" not in run("history", "mine")[2]
+    assert run("get", "file", "--rev", rev, "-o", "raw")[1] == text
+    _, edit, _, retyped = run("history", "file", "--diff")[1].split("\nrevision ")
+    assert re.findall("(?m)^[-+].*", edit) == ["-setting 12 = 'on'", '+"setting 12 = \\u001b[2J"']
+    assert re.findall("(?m)^[-+].*", retyped) == ['-  "a": 1,', '+  "a": "1",']
+    assert run("history", "file", "--diff", "--json")[0] == 2
+
+
+def values_in(db, prefix):
+    return {key: repr(value) for key, value in db.items(prefix=prefix)}
+
+
+def test_undo_prints_the_command_that_puts_the_folder_back(db, run):
+    folder = "con fig's/"
+    for number, value in enumerate(VALUES):
+        db.put(f"{folder}{number}", value)
+    before = values_in(db, folder)
+    bad = both(put(f"{folder}0", "wrong"), delete(f"{folder}1"), put(f"{folder}added"), put(f"{folder}2", False))
+    revs = [db.call(bad)["rev"] for _ in range(11)]
+    db.snapshot()
+    _, *words = shlex.split(re.search("`(ddb revert .*?)`", run("undo", revs[0])[2])[1])
+    assert run(*words, "--dry-run")[1].count("\n") == 4 and values_in(db, folder) != before
+    code, done, _ = run(*words, "--yes")
+    assert code == 0 and "3 keys put back and 1 key deleted" in done and values_in(db, folder) == before
+    assert run(*words, "--yes")[0] == 0 and values_in(db, folder) == before
+
+
+def test_unknown_keys_stop_a_revert_until_the_user_skips_them_and_leased_keys_stay(db, run):
+    lease = db.call({"op": "lease_grant", "ttl": 3600})["lease"]
+    rev = db.call(both(put("mix/hot", "right"), put("mix/cold", "right")))["rev"]
+    for number in range(11):
+        db.put("mix/hot", number)
+    db.put("mix/cold", "wrong")
+    db.call({**put("mix/worker"), "lease": lease})
+    db.snapshot()
+    words = ["revert", "--prefix", "mix/", "--to", rev, "--yes"]
+    code, _, complaint = run(*words, "--skip-changed")
+    assert code == 4 and "'mix/hot'" in complaint and "add --skip-unknown" in complaint
+    assert db.get("mix/cold").value == "wrong"
+    code, printed, _ = run(*words, "--skip-unknown", "--json")
+    assert code == 0 and [one["action"] for one in json.loads(printed)["changes"]] == ["put", "refuse", "skip"]
+    assert values_in(db, "mix/") == {"mix/cold": "'right'", "mix/hot": "10", "mix/worker": "1"}
