@@ -199,7 +199,7 @@ class Command:
 
 GROUPS: Final = (
     {"data": ("put", "get", "del", "scan", "count", "incr", "txn")},
-    {"changes": ("watch", "history", "diff"), "undo": ("undo",), "revert": ("revert",)},
+    {"changes": ("watch", "history", "diff"), "undo": ("undo",), "revert": ("revert",), "purge": ("purge",)},
     {"locks": ("lock", "elect", "lease"), "holders": ("locks",), "once": ("once",), "queues": ("queue",)},
     {
         "import_export.export_data": ("export",),

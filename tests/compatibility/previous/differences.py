@@ -11,6 +11,24 @@ EXPECTED = {
     "tests/tools/cli/test_main.py::test_status_names_a_pending_move_as_the_reason_that_there_is_no_leader": (
         "For a node without the field `moves`, the warning is still printed, but no longer as the last line."
     ),
+    **dict.fromkeys(
+        [
+            "tests/tools/cli/test_control_characters.py::test_each_command_has_lines_that_print_each_kind_of_name_that_it_knows",
+            "tests/tools/cli/test_control_characters.py::test_no_control_character_in_a_name_reaches_the_terminal[purge]",
+            "tests/tools/cli/test_outages.py::test_the_outage_tests_cover_every_command_that_contacts_a_cluster",
+            "tests/tools/cli/test_shell.py::test_completions_match_the_typed_context_and_quoting",
+        ],
+        "It expects the exact list of commands, and `purge` is new.",
+    ),
+    "tests/tools/cli/test_main.py::test_keys_and_values_come_from_files_and_standard_input": (
+        "It lists a put's requests, which now include a read of what the text has replaced."
+    ),
+    "tests/tools/cli/test_types_and_times.py::test_put_warns_only_if_text_that_reads_as_json_replaces_another_type": (
+        "The upgrade notes name the new warning."
+    ),
+    "tests/tools/cli/test_revert.py::test_the_listing_admits_its_gaps_and_scripts_get_versions_only_on_request": (
+        "It expects `ddb get --rev` to fail for a version, which it now prints."
+    ),
 }
 
 # The files that can't even be imported.

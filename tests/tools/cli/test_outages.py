@@ -37,6 +37,7 @@ LINES = {
     "diff REV REV": 0,
     "undo REV --dry-run": 0,
     "revert nothing --to REV": 3,
+    "purge nothing --yes": 1,
     "lock l -- true": 0,
     "elect e -- true": 0,
     "elect e --observe --limit 1": 0,

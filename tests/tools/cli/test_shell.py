@@ -376,7 +376,7 @@ def test_completions_match_the_typed_context_and_quoting(client: Client) -> None
     assert offered("put city -t by") == ["bytes "]
     assert offered("put city u") == []
     assert offered("nonsense u") == []
-    assert offered("help pu") == ["put "]
+    assert offered("help pu") == ["purge ", "put "]
     assert offered("lease ke") == ["keepalive "]
     assert offered("transfer ") == ["n1 "]
     assert offered(r"\t") == [r"\timing "]
