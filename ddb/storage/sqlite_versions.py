@@ -32,6 +32,7 @@ SCHEMA: Final = (
     "CREATE TABLE IF NOT EXISTS versions (id INTEGER PRIMARY KEY, key TEXT, rev INT, at INT, size INT, facts TEXT, "
     "crc INT, value TEXT, old_crc INT, old_rev INT, old_value TEXT)",
     "CREATE INDEX IF NOT EXISTS versions_by_key ON versions (key, rev, at, size)",
+    "CREATE INDEX IF NOT EXISTS versions_by_rev ON versions (rev, id, key)",
 )
 INSERT: Final = "(NULL, ?, ?, ?, ?, CAST(? AS TEXT), ?, CAST(? AS TEXT), ?, ?, CAST(? AS TEXT))"
 SELECT: Final = (
@@ -136,6 +137,8 @@ def read(
     """The versions with `after < revision <= upto` and `start <= key < end`, with None for each damaged one. Raises
     sqlite3.Error."""
     where, bounds = in_range(start, end)
+    if end == start + "\0":
+        where, bounds = "key = ?", [start]  # so that SQLite chooses the index of keys
     beyond, order = ("<", "rev DESC, id DESC") if reverse else (">", "rev, id")
     sql = f"SELECT rev, id FROM versions WHERE {where} AND rev > ? AND rev <= ? AND (rev, id) {beyond} (?, ?)"
     last = (upto + 1 if reverse else after, 0)
