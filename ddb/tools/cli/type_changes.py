@@ -21,6 +21,7 @@ FREE_S: Final = 0.05  # checks may take this long, plus a share of the time that
 SHARES: Final = ((0.01, 10_000), (0.03, 8))  # each share, and the longest text that may use it
 KINDS: Final = {bool: "a boolean", int: "a number", float: "a number"}
 OTHER_KINDS: Final = {type(None): "null", list: "a list", dict: "an object", bytes: "bytes"}
+OPTIONS: Final = {"a boolean": "-t json and true or false", "a number": "-t json and a number", "bytes": "-t bytes"}
 
 
 class TypeWarning:
@@ -36,11 +37,10 @@ class TypeWarning:
     def check_put(self, put: dict[str, Any], rev: int, is_typed: bool) -> None:
         """Check a `ddb put`. Unless the user has named its type, text that looks like JSON is always suspect."""
         is_suspect = not is_typed and reads_as_json(put["value"])
+        kinds = KINDS | OTHER_KINDS if is_suspect else KINDS
         for key, old in self._replaced([put["key"]] if is_suspect else self._affordable([put]), rev):
-            if kind := (KINDS | OTHER_KINDS if is_suspect else KINDS).get(type(old := from_wire(old["value"]))):
-                option = "-t bytes" if isinstance(old, bytes) else "-t json"
-                example = {"a boolean": " and true or false", "a number": " and a number"}.get(kind, "")
-                self._warn(key, kind, f"repeat the put with {option}{example}")
+            if kind := kinds.get(type(from_wire(old["value"]))):
+                self._warn(key, kind, f"repeat the put with {OPTIONS.get(kind, '-t json')}")
 
     def check(self, operations: Iterable[dict[str, Any]], rev: int) -> None:
         """Check the `operations` that made the revision `rev`."""

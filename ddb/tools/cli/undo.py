@@ -268,9 +268,8 @@ def _say_reasons(reversals: Sequence[Reversal]) -> None:
         keys = [repr(one.key) for one in reversals if one.reason == reason][:SHOWN_MAX]
         more = f" and {count - len(keys):,} more" if count > len(keys) else ""
         verb = "Refused" if reason in REFUSALS else "Left out"
-        complain(
-            f"{verb} {plural(count, 'key range' if reason == GAP else 'key')} ({reason}): {', '.join(keys)}{more}."
-        )
+        noun = "key range" if reason == GAP else "key"
+        complain(f"{verb} {plural(count, noun)} ({reason}): {', '.join(keys)}{more}.")
 
 
 def _counted(reversals: Sequence[Reversal]) -> str:
