@@ -263,7 +263,8 @@ class Checkpoints:
         self._schedule.start_over()
         self._forget_removed()
         extract = self._history.extract(applied)
-        extract = replace(extract, floor=max(floor, extract.floor))
+        if purged is not None:
+            extract = replace(extract, floor=max(floor, extract.floor))
         checkpoint = store.begin_checkpoint(applied, term or 0, self._raft.config_at(applied), extract)
         work = checkpoint.write if purged is None else partial(checkpoint.write_without, purged)
         done = partial(self._written, checkpoint)

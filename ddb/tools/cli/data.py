@@ -41,7 +41,6 @@ from ddb.tools.cli.console import (
     say_who_stops,
 )
 from ddb.tools.cli.formats import ALL_FORMATS, raw_bytes, sheet_for, show_row, time_left
-from ddb.tools.cli.type_changes import TypeWarning
 from ddb.util.paths import expanded
 from ddb.util.plural import plural
 from ddb.util.ranges import seconds
@@ -112,6 +111,8 @@ def put(client: Sender, args: argparse.Namespace) -> int:
     reply = {"ok": True, "applied": True, **reply}  # --json always has `applied`, but a node sends it only after `if`
     rev = reply["rev"]
     if reply.get("version", 1) > 1:
+        from ddb.tools.cli.type_changes import TypeWarning  # imported here because only an overwrite needs it
+
         TypeWarning(client).check_put(request, rev, is_typed=args.type != "text")
     return show_row(args, reply, f"revision {rev}", "rev", key=key, rev=rev, version=reply.get("version"))
 
@@ -439,7 +440,11 @@ def txn(client: Sender, args: argparse.Namespace) -> int:
     text = console.text_to_parse(f"@{args.txn}" if is_name else args.txn)
     request = txn_fields.request_in(text)
     reply = client.call(request)
-    TypeWarning(client).check(request.get("then" if reply["succeeded"] else "else") or [], reply["rev"])
+    operations = request.get("then" if reply["succeeded"] else "else") or []
+    if any("value" in operation for operation in operations):
+        from ddb.tools.cli.type_changes import TypeWarning
+
+        TypeWarning(client).check(operations, reply["rev"])
     if args.json:
         say_json(reply)
     elif sheet := sheet_for(args, ("rev", "result"), "result"):

@@ -140,8 +140,9 @@ def _other_ways(client: Client, args: argparse.Namespace) -> str:
     folder = args.prefix or "".join(common_prefix(keys).rpartition("/")[:2]) or "PREFIX"
     revert = command_line(args, "revert", [], [*option("--prefix", folder), "--to", str(first - 1)])
     return (
-        f"The history no longer has revision {first}, so it can't be undone. To put a folder back as it was before, "
-        f"which also reverts its later changes, run `{revert}`. For a single key, see `ddb history KEY`. {FROM_BACKUP}"
+        f"The history no longer has revision {first}, so it can't be undone. {FROM_BACKUP} Without a backup, "
+        f"`{revert}` puts the folder back as it was, which also reverts its later changes. "
+        "For a single key, see `ddb history KEY`."
     )
 
 
