@@ -1,4 +1,4 @@
-"""What keys were at a past revision R, proved from the history and the versions of one node.
+"""Reconstructs the state of keys at a past revision R from one node's history and versions.
 
 A change shows the value that it replaced, and the revision that wrote that value. So the first change after R proves
 what the key was, if that value dates from R or earlier. The current value proves the same if no change is listed.
