@@ -196,3 +196,17 @@ def test_purges_with_kills_and_a_lagging_member_disturb_no_program(tmp_path, see
         assert (db.get(KEY).value, db.count(prefix="bulk/")) == ("current", 20_000)
         assert any("installed the snapshot" in node.log for node in cluster.nodes)
         upgrading.agreed(cluster)
+
+
+def test_a_new_member_that_is_receiving_its_first_snapshot_keeps_no_secret(tmp_path):
+    with Cluster(tmp_path, 1, retain=0) as cluster:
+        db = cluster.client(timeout_s=HANG_S)
+        leak(db)
+        for batch in range(40):
+            db.call(both(*(put(f"bulk/{batch}/{number}", "x" * 100_000) for number in range(10))))
+        db.snapshot()
+        new = cluster.new_node()
+        new.start()
+        wait(lambda: "receiving the snapshot" in new.log)
+        done = purge(cluster)
+        assert (done.returncode, done.stdout) == (0, "purged n1, n2\n") and files_with_secret(tmp_path) == []

@@ -49,12 +49,13 @@ def purge(client: Client, args: argparse.Namespace) -> int:
         say("Nothing was changed.")
         return ERROR
     replies = _purge_all(client, args)
-    sessions = sorted({session for reply in replies.values() for session in reply["sessions"]})
-    folders = [f"{folder} on {name}" for name, reply in replies.items() for folder in reply["folders"]]
+    names = sorted(name for name, _ in replies)
+    sessions = sorted({session for _, reply in replies for session in reply["sessions"]})
+    folders = [f"{folder} on {name}" for name, reply in replies for folder in reply["folders"]]
     if args.json:
-        say_json({"ok": True, "key": key, "members": sorted(replies), "sessions": sessions, "folders": folders})
+        say_json({"ok": True, "key": key, "members": names, "sessions": sessions, "folders": folders})
     else:
-        say(f"purged {', '.join(sorted(replies))}")
+        say(f"purged {', '.join(names)}")
     if sessions:
         complain(
             f"Not erased: the stored replies of open sessions ({', '.join(map(str, sessions))}). They come from "
@@ -66,21 +67,23 @@ def purge(client: Client, args: argparse.Namespace) -> int:
     return OK
 
 
-def _purge_all(client: Client, args: argparse.Namespace) -> dict[str, dict[str, Any]]:
-    """Purge each member, and return their replies by name. Raises a DdbError that names those that failed."""
+def _purge_all(client: Client, args: argparse.Namespace) -> list[tuple[str, dict[str, Any]]]:
+    """Purge each member, and return their names and replies. Raises a DdbError that names those that failed."""
     views = ask_all_of(client, discover=args.discover)
     for _ in range(ROUNDS_MAX):
         before = _leadership(views)
-        members = [view for view in views if view.status is None or view.status.get("members")]
-        outcomes = {view.name: _purge_one(view, args) for view in sorted(members, key=lambda view: not view.leads)}
+        # A member that is receiving its first snapshot doesn't list any members yet, but the leader lists it.
+        ids = {id for _, listed in before for id in listed}
+        members = [view for view in views if view.id in ids or view.status is None or view.status.get("members")]
+        outcomes = [(view.name, _purge_one(view, args)) for view in sorted(members, key=lambda view: not view.leads)]
         views = ask_all_of(client, discover=args.discover)
         if is_settled := bool(before) and before == _leadership(views):
             break
-    failures = [f"{name} was not purged: {why}" for name, why in outcomes.items() if isinstance(why, str)]
+    failures = [f"{name} was not purged: {why}" for name, why in outcomes if isinstance(why, str)]
     if failures or not is_settled:
         reason = " ".join(failures) or "The leader or the members kept changing."
         raise DdbError(f"The purge is incomplete. {reason} Run it again when that is fixed.")
-    return {name: reply for name, reply in outcomes.items() if isinstance(reply, dict)}
+    return [(name, reply) for name, reply in outcomes if isinstance(reply, dict)]
 
 
 def _leadership(views: list[View]) -> list[tuple[int, set[str]]]:
