@@ -1,4 +1,4 @@
-"""A member's purge on a simulated disk, which fills up or loses power. tests/cluster/test_purge.py uses real ones."""
+"""A member's purge on a simulated disk, which fills up or crashes. tests/cluster/test_purge.py uses real ones."""
 
 from itertools import count
 
@@ -25,7 +25,7 @@ def has_secret(disk):
 
 
 @pytest.mark.slow
-def test_a_power_cut_at_any_step_loses_nothing_and_a_second_purge_finishes():
+def test_a_crash_at_any_step_loses_nothing_and_a_second_purge_finishes():
     for step in count():
         with SimulatedPrograms(1, seed=step, timing=CALM) as sim:
             db = leak(sim)
