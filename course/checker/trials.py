@@ -5,8 +5,10 @@ shorten a failing run by skipping steps (`shortened`).
 """
 
 import json
+import random
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from functools import partial
 from itertools import permutations
 from typing import Any
@@ -17,8 +19,10 @@ from course.checker.interleaving import SlowServer
 from course.checker.processes import NAMES
 from course.checker.scenario import Outcome
 from course.checker.story import Interrupted, Message, Wrong, listed, setup, show
+from course.simulation.connections import End, network
 
 KEYS = ("a", "b", 'c"🦉')
+DELAY_S = 0.04  # of some messages between nodes while several clients ask, so that others overtake them
 REPLAYS_MAX = 40
 SPREAD_S = 0.15  # by then, the followers have heard of the latest commit
 
@@ -35,6 +39,19 @@ def _mismatch(expected: Message, reply: Message) -> str:
     return difference(expected, reply) or strict
 
 
+def _keys_in(request: object) -> list[str]:
+    """Return the key of a request, and those of the requests in its batch."""
+    if not isinstance(request, dict):
+        return []
+    ops = request["ops"] if isinstance(request.get("ops"), list) else []
+    return [key for key in (request.get("key"), *(key for op in ops for key in _keys_in(op))) if type(key) is str]
+
+
+def exactly(data: dict[Any, Any]) -> str:
+    """Return a text that is equal for equal data. Unlike `==`, it tells true from 1."""
+    return json.dumps({str(key): value for key, value in data.items()}, sort_keys=True)
+
+
 class Trial(SlowServer):
     """A cluster, and the `states` in which the model may be. Steps name a node by its position in `nodes`."""
 
@@ -42,15 +59,20 @@ class Trial(SlowServer):
     members: Sequence[str] = NAMES
 
     def play(self, steps: Sequence[Step], model: Model | None = None) -> None:
-        """Play the steps. With a `model`, compare the replicas after every few of them, and at the end."""
+        """Play the steps. With a `model`, compare the replicas after every few of them, and at the end.
+
+        Also compare them after a refusal and after simultaneous requests, before a later write hides the difference.
+        """
         self.states: list[State] = [{}]
+        self._keys = dict.fromkeys(KEYS)  # all that a request has named
         self.find_nodes()
         if model:
             self.model = model
         for self.step_count, step in enumerate(steps, 1):
             if self.step_count not in self.skipped:
+                self._is_delicate = False
                 step()
-                if model and (self.skipped or self.step_count % 8 == 0):
+                if model and (self.skipped or self._is_delicate or self.step_count % 8 == 0):
                     self.compare()
         if model:
             self.compare()
@@ -70,12 +92,10 @@ class Trial(SlowServer):
     def send(self, position: int, *requests: Message) -> None:
         """Send the requests at the same time, to different nodes. Some order of them must explain the replies."""
         names = [self.node(position + number) for number in range(len(requests))]
-        if len(requests) > 1:
-            self.story.tell(f"{len(requests)} clients asked at the same time.", may_repeat=True)
-            self.slow_down(only="data")
-        with ThreadPoolExecutor() as clients:
+        self._keys |= dict.fromkeys(key for request in requests for key in _keys_in(request))
+        with self._racing(len(requests)), ThreadPoolExecutor() as clients:
             replies = [reply or {} for reply in clients.map(self.ask_patiently, names, requests)]
-        self._pauses_left = 0
+        self._is_delicate |= len(requests) > 1 or not (replies[0].get("ok") and replies[0].get("applied", True))
         orders = permutations(zip(requests, replies, strict=True))
         states = [after for order in orders for state in self.states for after in self._explain(state, order)]
         expected, _ = self.model(self.states[0], requests[0])[0]
@@ -89,7 +109,24 @@ class Trial(SlowServer):
             raise failure(wrong + got)
         if len(requests) == len(self.states) == 1 and _mismatch(expected, replies[0]):
             self.note_open_case(requests[0], replies[0], f"with {show(expected)}")
-        self.states = [state for number, state in enumerate(states) if state not in states[:number]]
+        self.states = list({exactly(state): state for state in states}.values())
+
+    @contextmanager
+    def _racing(self, count: int) -> Iterator[None]:
+        """Slow down the threads and the links, if several clients ask. This has no effect on real processes."""
+        watch, dice = network.on_connect, random.Random(self.step_count)  # the same delays in a shortened run
+
+        def delay(caller: End, callee: End) -> None:
+            if caller.owner.name and callee.owner.name in NAMES:
+                caller.latency_s += dice.choice([0, DELAY_S])
+            watch(caller, callee)
+
+        if count > 1:
+            self.story.tell(f"{count} clients asked at the same time.", may_repeat=True)
+            self.slow_down(only="data")
+            network.on_connect = delay
+        yield
+        self._pauses_left, network.on_connect = 0, watch
 
     def _explain(self, state: State, exchanges: Sequence[tuple[Message, Message]]) -> Iterator[State]:
         if not exchanges:
@@ -110,7 +147,7 @@ class Trial(SlowServer):
         for name in self.nodes:
             if not (states := self.poll(partial(self._states_on, name), SETTLE_S)):
                 state = self.states[0]
-                for key in KEYS:
+                for key in self._keys:
                     expected = {"found": key in state, "value": state.get(key)}
                     if _mismatch(expected, reply := self.call(name, get(key)) or {}):
                         self.story.tell_of_client(name, get(key), reply)
@@ -120,12 +157,10 @@ class Trial(SlowServer):
             self.states = states or self.states
 
     def _states_on(self, name: str) -> list[State]:
-        replies = {key: self.call(name, get(key)) or {} for key in KEYS}
+        replies = {key: self.call(name, get(key)) or {} for key in self._keys}
         data = {key: reply.get("value") for key, reply in replies.items() if reply.get("found") is not False}
-        shown = json.dumps(data) if all(reply.get("ok") for reply in replies.values()) else ""
-        return [
-            state for state in self.states if shown == json.dumps({key: state[key] for key in KEYS if key in state})
-        ]
+        shown = exactly(data) if all(reply.get("ok") for reply in replies.values()) else ""
+        return [state for state in self.states if shown == exactly({key: state[key] for key in replies.keys() & state})]
 
     def lose(self, position: int) -> None:
         """Kill a node, unless one is dead already."""

@@ -13,7 +13,8 @@ from course.checker.processes import NAMES
 from course.checker.story import Message, Wrong, show, the_point
 from course.checker.trials import KEYS, SPREAD_S, State, Step, Trial
 
-VALUES: tuple[object, ...] = (None, 0, 7, "", "free", "two words\n🦉", [], [1, 2], [2, 1], {"value": 7})
+SCALARS = (None, True, False, 0, 1, -7, 2.5, 10**30, "", "free", "two words\n🦉")
+VALUES: tuple[object, ...] = (*SCALARS, [], [1, 2], [2, 1], {}, {"value": 7})
 OK: Message = {"ok": True}
 BAD: Message = {"ok": False, "error": "bad_request"}
 SNAPSHOT_BYTES = 100_000
@@ -182,9 +183,15 @@ def does_batches_at_random(trial: Trial) -> None:
             ops.insert(dice.randint(0, len(ops)), dice.choice([None, "put", [], *flawed]))
         return dice.choice([dice.write(), *[{"op": "batch", "ops": ops}] * 3])
 
+    def race(number: int) -> None:
+        """Send two batches for the same key, and either a third one or a single put."""
+        batches = [{"op": "batch", "ops": [put("a", f"{word} {number}")]} for word in "xyz"]
+        trial.send(number, *batches[:2], put("a", number) if number % 2 else batches[2])
+
     dice = _Dice()
     malformed = partial(trial.send, 0, {"op": "batch"}, {"op": "batch", "ops": 7}, {"op": "batch", "ops": put("a", 1)})
-    trial.play(dice.steps(trial, 40, request, malformed, partial(trial.lose, 0)), model)
+    races: list[Step] = [partial(race, number) for number in range(12)]
+    trial.play([*races, *dice.steps(trial, 40, request, malformed, partial(trial.lose, 0))], model)
 
 
 def compares_and_sets_at_random(trial: Trial) -> None:
@@ -199,10 +206,12 @@ def compares_and_sets_at_random(trial: Trial) -> None:
         applied, refused = (OK | {"applied": True}, state | {key: request["value"]}), (OK | {"applied": False}, state)
         if key not in state and wanted is None:
             return [applied, refused]
+        if state.get(key) == wanted and show(state.get(key)) != show(wanted):  # in Python, True == 1
+            return [applied, refused]
         return [applied if state.get(key) == wanted else refused]
 
     def request() -> Message:
-        write = dice.put()
+        write = dice.put() | ({"key": f"new {len(latest)}"} if dice.random() < 0.2 else {})
         conditions = [*[{"value": latest.get(write["key"])}] * 4, *({"value": one} for one in dice.sample(VALUES, 3))]
         latest[write["key"]] = write["value"]
         return dice.choice(

@@ -83,3 +83,33 @@ def test_a_successor_must_yield_to_the_old_leader_after_a_freeze(tmp_path):
     ]
     failure = runner("2.1-build", changes, tmp_path).run(builds.transfers_at_random)
     assert "did not agree" in failure.wrong and "frozen" in str(failure)
+
+
+def test_a_batch_that_skips_the_lock_for_writes_makes_the_replicas_differ(tmp_path):
+    changes = [("with self.writing:", 'with threading.Lock() if request["op"] == "batch" else self.writing:')]
+    failure = first_failure(runner("2.2-build", changes, tmp_path), "2.2")
+    assert "The replicas differ" in failure.wrong and "at the same time" in str(failure) and len(failure.steps) <= 12
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        'applied = self.data.setdefault(key, None) == command["if"]["value"]',
+        'applied = self.data.get(key) == command["if"]["value"]; self.data.setdefault(key, command["value"])',
+        'applied = (self.data.get(key) or None) == (command["if"]["value"] or None)',
+    ],
+    ids=["a refusal creates a null", "a refusal creates the key", "all falsy values are equal"],
+)
+def test_a_wrong_conditional_put_fails_the_random_run(tmp_path, condition):
+    assert runner("3.0-build", [(CONDITION, condition)], tmp_path).run(builds.compares_and_sets_at_random)
+
+
+def test_a_condition_may_or_may_not_tell_true_from_one(tmp_path):
+    strict = 'applied = json.dumps(self.data.get(key)) == json.dumps(command["if"]["value"])'
+    assert first_failure(runner("3.0-build", [(CONDITION, strict)], tmp_path), "3.0") is None
+
+
+@pytest.mark.parametrize("kind", ["bool", "float"])
+def test_a_batch_must_keep_the_type_of_each_value(tmp_path, kind):
+    as_int = f'self.apply({{**put, "value": int(put["value"])}} if type(put["value"]) is {kind} else put)'
+    assert runner("2.2-build", [("self.apply(put)", as_int)], tmp_path).run(builds.does_batches_at_random)
