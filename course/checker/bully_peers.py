@@ -23,7 +23,12 @@ class BullyPeers(Peers):
         """Return the reply that a correct peer would give."""
         if request["op"] == "append" and request["start"] <= len(peer.log):
             peer.log[request["start"] :] = request["entries"]
+            peer.leader, peer.committed = request["leader"], min(request["committed"], len(peer.log))
         return {"ok": True, "length": len(peer.log)}
+
+    def heartbeat_to(self, peer: Peer) -> Message:
+        """Return an `alive`, which a peer hears whenever it counts as running."""
+        return {"op": "alive"}
 
     def describe(self, receiver: str, request: Message, reply: Message | None) -> str | None:
         """Describe a request between nodes and its reply. Return None if they aren't worth including in the story."""

@@ -17,6 +17,7 @@ class Inspected(Processes):
     """
 
     obstacle = ""
+    unknown_request = ""  # describes a request that the checker left unanswered because it isn't in the protocol
 
     def note_obstacle(self, sentence: str) -> None:
         """Record an obstacle: an event after which a failure proves nothing about the scenario's rule."""

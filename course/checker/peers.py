@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager
 from pathlib import Path
-from typing import ClassVar
+from typing import Any, ClassVar
 
 from course.checker.cluster import NOTHING_DONE, get, incr, leader_in, put
 from course.checker.differences import difference
@@ -40,6 +40,7 @@ SOON_S = 1.0  # how long to wait for background work, such as applying entries
 QUEUED_S = 0.3  # a write that isn't in the log after this long is queued behind the previous one
 ENDING_S = 3.0  # how long a process may take to exit after it closes its connections
 KEY = "city"  # the key that all writes in these scenarios use
+CLIENT_OPS = ("status", "get", "put", "incr", "session_open", "snapshot", "member_add", "member_remove")
 
 Filter = Callable[[Message], bool]  # a filter sees an `install` as an `append` with a `snapshot` field
 
@@ -64,12 +65,26 @@ def all_but(value: str) -> Filter:
     return lambda request: not carries(request, value)
 
 
+def _read(log: list[Message], key: object) -> Message:
+    """Return the reply to a `get`, once the entries of this log have been applied."""
+    reply = {"ok": True, "found": False, "key": key, "value": None}
+    for command in (entry.get("command", entry) for entry in log):
+        if isinstance(command, dict) and command.get("key") == key:
+            number: Any = reply["value"] if reply["found"] else 0
+            if command.get("op") == "put" or (command.get("op") == "incr" and type(number) is int):
+                reply |= {"found": True, "value": command.get("value") if command["op"] == "put" else number + 1}
+    return reply
+
+
 class Peer:
     """A fake node that the checker impersonates."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.log: list[Message] = []
+        self.term = 0  # the highest one that it has heard of
+        self.leader: str | None = None  # of that term
+        self.committed = 0
         self.hears: Filter = nothing
         self.gives_errors = False  # whether it answers each message with an error
         self.sent_to_it: list[Message] = []  # every request from the real node, whether delivered or dropped
@@ -95,7 +110,7 @@ class Peers(Inspected):
         self.names = (self.node,)
         self.peers = {name: Peer(name) for name in self.registered if name != self.node}
         self.network = Network(self.addresses, self._deliver, self.registered)
-        self.forwarded: list[Message] = []  # client requests that the node forwarded to a peer
+        self.forwarded: list[Message] = []  # client requests that the node sent to a peer
         self.last_exchange = ""  # the last message to the node and its reply, as JSON
         self._lock = threading.Lock()  # the peers answer one message at a time
         self._has_sent_nonsense = False
@@ -129,6 +144,16 @@ class Peers(Inspected):
         """Return the reply that a correct peer would give."""
         raise NotImplementedError
 
+    def heartbeat_to(self, peer: Peer) -> Message:
+        """Return a heartbeat from the node. A peer that would hear it also hears the node's client requests."""
+        raise NotImplementedError
+
+    def status_of(self, peer: Peer) -> Message:
+        """Return a peer's reply to `status`."""
+        leader = {"name": peer.leader, "address": self.addresses.get(peer.leader)} if peer.leader else None
+        log = {"last": len(peer.log), "commit": peer.committed}
+        return {"ok": True, "node": peer.name, "role": "follower", "term": peer.term, "leader": leader, "log": log}
+
     def describe(self, receiver: str, request: Message, reply: Message | None) -> str | None:
         """Describe a request between nodes and its reply. Return None if they aren't worth including in the story."""
         raise NotImplementedError
@@ -154,10 +179,11 @@ class Peers(Inspected):
         peer = self.peers[receiver]
         if not self.knows(request):
             self.note_request(self.node, request, self.flaw_in(request))
-            step = f"{self.node} sent {receiver} {show(request)}.\nThe reply was lost."
-            self.story.note(step, Exchange(self.node, receiver, request))
             self.forwarded.append(request)
-            return None
+            reply = self._answer_as_to_a_client(peer, request)
+            step = f"{self.node} sent {receiver} {show(request)}.\n{show(reply) if reply else 'It got no reply.'}"
+            self.story.note(step, Exchange(self.node, receiver, request, reply))
+            return reply
         if missing_field(request, self.requests[request["op"]]):
             self._reject(request)
             return None
@@ -182,6 +208,23 @@ class Peers(Inspected):
                 self.story.traffic.add(time.monotonic(), self.node, receiver, request, reply)
             peer.sent_to_it.append(as_append(request))
             return peer.held if is_held else reply
+
+    def _answer_as_to_a_client(self, peer: Peer, request: Message) -> Message | None:
+        """A node may use the clients' requests, too: for example, to confirm a read by asking for `status`."""
+        if (op := request.get("op")) not in CLIENT_OPS:
+            self.unknown_request = self.unknown_request or (
+                f"{self.node} sent {peer.name} {show(request)}\nThe checker plays {peer.name}, and can't answer that "
+                "request. Use only those in docs/course/messages.md."
+            )
+            return None
+        with self._lock:
+            if peer.held is not None or not peer.hears(self.heartbeat_to(peer)):
+                return None
+            if op == "status":
+                return self.status_of(peer)
+            if op == "get":
+                return _read(peer.log[: peer.committed], request.get("key"))
+        return {"ok": False, "error": "timeout", "message": "This node can't tell whether the request took effect."}
 
     def _reject(self, request: Message) -> None:
         self.note_request(self.node, request, self.flaw_in(request) or "The checker could not interpret it.")
@@ -433,9 +476,9 @@ class Peers(Inspected):
         request = put(KEY, "Oslo")
         self.story.tell(f'A client asked {self.node} to write "Oslo".', Exchange(CLIENT, self.node, request))
         reply = self.reply_to(self.begin(request))
-        if len(self.forwarded) > 1:
-            raise Wrong(f"{self.node} forwarded the write {len(self.forwarded)} times.")
-        if reply.get("ok") or (self.forwarded and reply.get("error") in NOTHING_DONE):
+        if (count := sum(carries(one, "Oslo") for one in self.forwarded)) > 1:
+            raise Wrong(f"{self.node} forwarded the write {count} times.")
+        if reply.get("ok") or (count and reply.get("error") in NOTHING_DONE):
             raise Wrong(f"{self.node} could not know whether the write took effect, but it replied {show(reply)}.")
 
     def expect_committed_at_most(self, count: int, reason: str) -> None:

@@ -154,6 +154,8 @@ class RaftPeers(Peers):
         self.story.logs.set(peer.name, terms_of(peer.log))
         is_current = request["term"] >= self.peers_term
         reply = {"ok": True, "term": max(request["term"], self.peers_term)}
+        if request["term"] >= peer.term:
+            peer.term, peer.leader = request["term"], request.get("leader")
         if is_vote(request):
             return {**reply, "granted": is_current and self.grants}
         if is_install(request):
@@ -165,7 +167,17 @@ class RaftPeers(Peers):
             for index, entry in enumerate(request["entries"], request["start"]):
                 if index == len(peer.log) or peer.log[index]["term"] != entry["term"]:
                     peer.log[index:] = [entry]
+            peer.committed = max(peer.committed, min(request["committed"], request["start"] + len(request["entries"])))
         return reply
+
+    def heartbeat_to(self, peer: Peer) -> Message:
+        """Return a heartbeat that fits the peer's log."""
+        return heartbeat(self.node, self.term, len(peer.log), peer.log[-1]["term"] if peer.log else 0)
+
+    def status_of(self, peer: Peer) -> Message:
+        """Return a peer's reply to `status`, which reveals a higher term like any other reply."""
+        moved_on = {"term": self.peers_term, "leader": None} if self.peers_term > peer.term else {}
+        return super().status_of(peer) | moved_on
 
     def _entries_of_snapshot(self, request: Message) -> list[Message]:
         """Return the entries that a snapshot covers, since a fake peer stores a log instead of a snapshot.

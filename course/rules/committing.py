@@ -422,5 +422,5 @@ def refuses_only_what_is_not_done(peers: RaftPeers) -> None:
     peers.replicate("n1", term, log, start=len(log), committed=len(log))
     if reply.result().get("error") in NOTHING_DONE:
         raise Wrong(f"The write was committed, but the client was told that nothing was done:\n{show(reply.result())}")
-    if peers.forwarded:
+    if any(carries(request, "Oslo") for request in peers.forwarded):
         raise Wrong("The write was committed, but n3 also forwarded it to n1, which would apply it a second time.")

@@ -36,7 +36,7 @@ def attempt(scenario: Scenario, processes: Processes) -> Outcome:
         except Wrong as error:
             wrong = None if isinstance(processes, Peers) and processes.excuses(error) else error
         steps = list(processes.story.steps)
-        obstacle = processes.obstacle if wrong and isinstance(processes, Inspected) else ""
+        obstacle = _obstacle(wrong, processes) if wrong and isinstance(processes, Inspected) else ""
         is_blocked = bool(obstacle or isinstance(wrong, Blocked) or (wrong and wrong.is_in_setup) or not has_started)
         found = Failure(scenario, steps, obstacle or str(wrong or ""), is_blocked=is_blocked)
         if wrong and isinstance(processes, Inspected):
@@ -55,6 +55,13 @@ def attempt(scenario: Scenario, processes: Processes) -> Outcome:
     if failure and not failure.crash and set(processes.names) <= set(NEW_NAMES):
         has_started = True  # the program does not accept the name yet, so real processes would not help
     return Outcome(failure, record, is_interrupted, has_started)
+
+
+def _obstacle(wrong: Wrong, processes: Inspected) -> str:
+    """An unanswered request explains why a node waited or refused, but not why it did something unsafe."""
+    replies = [step.exchange.reply or {} for step in processes.story.steps if step.exchange]
+    is_held_up = isinstance(wrong, Stalled | Interrupted) or (replies and replies[-1].get("ok") is False)
+    return processes.obstacle or (processes.unknown_request if is_held_up else "")
 
 
 def attempt_in_simulation(
