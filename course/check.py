@@ -35,8 +35,11 @@ from typing import NoReturn
 from course.checker.cluster import Cluster
 from course.checker.differences import most_similar
 from course.checker.machine import DDB
-from course.checker.scenario import needs
+from course.checker.scenario import Scenario, needs
+from course.checker.tasks import open_discovery
+from course.discoveries import DISCOVERIES, SCENARIOS
 from course.interpreter import with_python
+from course.player.sources import demonstrate, harm_in, record_discovery
 from course.recording.document import document
 from course.recording.stories import record_story
 from course.reporting import grading, outputs, text
@@ -120,6 +123,7 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--seed", type=int)
     parser.add_argument("--seeds", type=int)
     options = parser.parse_intermixed_args(arguments)
+    options.typed_names, options.names = options.names, [SCENARIOS.get(name, name) for name in options.names]
     options.only = options.names[-1] if options.names else None
     if (options.seed or 0) < 0 or (options.seeds is not None and options.seeds < 1):
         raise Misuse("--seed must be at least 0, and --seeds must be at least 1.")
@@ -158,9 +162,10 @@ def choose(options: argparse.Namespace, program: str) -> Groups:
     if options.only is None:
         return groups
     named = {one.__name__: (heading, one) for heading, group in groups.items() for one in group}
-    known = list(named)
+    known = [*named, *(alias for alias, name in SCENARIOS.items() if name in named)]
     if options.only not in known:
-        names = "\n  ".join([f"There is no scenario {options.only!r}. The available scenarios are:", *known])
+        shown = [one.aliases()[name] if (one := open_discovery(program, name)) else name for name in named]
+        names = "\n  ".join([f"There is no scenario {options.only!r}. The available scenarios are:", *shown])
         raise Misuse(names + _did_you_mean(options.only, known))
     for name in options.names:
         if name not in known:
@@ -170,6 +175,12 @@ def choose(options: argparse.Namespace, program: str) -> Groups:
         if name in options.names:
             chosen.setdefault(heading, []).append(scenario)
     return chosen
+
+
+def discovery_of(options: argparse.Namespace, program: str, scenario: Scenario) -> str:
+    """The discovery that a scenario decides, if it is open or the command line names it. Otherwise ""."""
+    name = next((one.name for one in DISCOVERIES.values() if one.scenario == scenario.__name__), "")
+    return name if name in options.typed_names or open_discovery(program, scenario.__name__) else ""
 
 
 def version_of(options: argparse.Namespace) -> str:
@@ -195,6 +206,7 @@ def _report(options: argparse.Namespace, program: str, groups: Groups, seeds: Se
     tally = follow(program, version_of(options), groups, seeds)
     if options.only:
         stop_at_breakpoints(program, version_of(options), tally.results[0])
+    demonstrate(program, tally.results[-1])
     text.tell_the_end(options, tally.results[-1])
     return tally
 
@@ -205,7 +217,8 @@ def _report_each(options: argparse.Namespace, program: str, groups: Groups, seed
     without_page = argparse.Namespace(**vars(options) | {"html": None})  # there is only one page, written at the end
     for heading, group in groups.items():
         for scenario in group:
-            print(f"Scenario {scenario.__name__}:", flush=True)
+            typed = next(name for name in options.typed_names if SCENARIOS.get(name, name) == scenario.__name__)
+            print(f"Scenario {typed}:", flush=True)
             tally = _report(options, program, {heading: [scenario]}, seeds)
             text.advise(without_page, program, tally)
             print()
@@ -239,7 +252,10 @@ def main(arguments: list[str]) -> int:
         results = tally.results
     result = grading.decisive(results)
     if options.html:
-        story = record_story(program, version, result.scenario, result.record, result.failure)
+        name = discovery_of(options, program, result.scenario)
+        story = record_discovery(program, name, has_values=True) if name else None
+        if not story or (result.failure and not harm_in(story)):  # only the scenario shows this mistake
+            story = record_story(program, version, result.scenario, result.record, result.failure)
         try:
             options.html.write_text(document({"run": story}), encoding="utf-8")
         except OSError as error:

@@ -1,6 +1,7 @@
-"""The rules that a student discovers: a task describes the obvious version, and a scenario shows the harm that it does.
+"""The rules that a student discovers: a task describes the obvious version, and a run shows the harm that it does.
 
-Such a failure is *planned*. Its report withholds the rule, which the student learns once the scenario passes.
+A scenario gives the verdict, and player/demonstrations.py shows the harm. While a discovery is *open*, reports
+withhold the rules and the names of its scenarios. The student learns the rule from a hint, or after finding it.
 Spoilers ahead: this file has the hints and the rules.
 """
 
@@ -13,12 +14,20 @@ class Discovery(NamedTuple):
     name: str
     stage: str
     method: str  # that has the obvious version
-    tested_after: str  # the method of the stage's step after which `scenario` must pass
+    tested_after: str  # the method of the first step at which three such nodes can do the harm
     scenario: str
-    word: str  # a method that uses this name or string is no longer the obvious version
+    related: str  # the scenarios that catch wrong attempts, or whose rules give this one away
     hints: tuple[str, str, str]  # a question, the idea, and the recipe
     rule: str
-    named_after: str = ""  # a later step, if a fix that is too cautious would pass until then
+
+    def aliases(self) -> dict[str, str]:
+        """By scenario: a name that gives nothing away, such as `two-winners` or `two-winners-2`."""
+        related = {scenario: f"{self.name}-{number}" for number, scenario in enumerate(self.related.split(), 2)}
+        return {self.scenario: self.name} | related
+
+    def advice(self) -> str:
+        """What to do after seeing the harm."""
+        return f"Change `{self.method}`, and check again."
 
 
 _ALL = [
@@ -26,32 +35,16 @@ _ALL = [
         "two-winners",
         "voting",
         "give_vote",
-        "give_vote",
+        "lead",
         "votes_once",
-        "vote",
+        "gives_its_vote repeats_its_vote refuses_old_candidates campaigns_in_a_new_term",
         (
-            "Any two majorities have a node in common. Here, that node was n3. What did it know when n2 asked?",
-            "n3 has to remember whom it chose in this term, and stick with that choice. `self.vote` already has the "
-            "answer. What if the same candidate asks twice, because the first reply was lost?",
+            "Any two majorities have a node in common. What did that node know when the second candidate asked?",
+            "A node has to remember whom it chose in this term, and stick with that choice. `self.vote` already has "
+            "the answer. What if the same candidate asks twice, because the first reply was lost?",
             "Grant the vote only if the request's term isn't stale, and `self.vote` is None or this candidate.",
         ),
         'The rule "one vote per term" (§5.2) is why a term can\'t have two leaders.',
-    ),
-    Discovery(
-        "late-message",
-        "appending",
-        "append",
-        "append",
-        "keeps_what_does_not_conflict",
-        "",
-        (
-            "The late message was short. Did it actually disagree with anything in n3's log?",
-            "A message says nothing about the entries after its last one. An entry needs to go only if the leader has "
-            "a different one in its place, and you can tell that from their terms.",
-            "Compare each entry in the request with the one at the same position in your log. Find the first that is "
-            "missing or has a different term, and store the entries from there. If there is none, leave the log alone.",
-        ),
-        'The rule "truncate only on a conflict" (§5.3) is why a late message can\'t erase acknowledged entries.',
     ),
     Discovery(
         "wrong-winner",
@@ -59,7 +52,7 @@ _ALL = [
         "give_vote",
         "give_vote",
         "votes_only_for_complete_logs",
-        "last_term",
+        "keeps_its_vote_for_a_better_log does_not_wait_for_a_stale_candidate",
         (
             "How can a log be longer than yours, and still miss your latest entries? What else is in the request?",
             "A leader that is cut off can pile up entries that nobody else accepts. They all have its old term. So a "
@@ -71,14 +64,30 @@ _ALL = [
         "terms first, and then lengths.",
     ),
     Discovery(
+        "late-message",
+        "appending",
+        "append",
+        "give_vote",
+        "keeps_what_does_not_conflict",
+        "replaces_what_conflicts",
+        (
+            "The late message was short. Did it actually disagree with anything in the follower's log?",
+            "A message says nothing about the entries after its last one. An entry needs to go only if the leader has "
+            "a different one in its place, and you can tell that from their terms.",
+            "Compare each entry in the request with the one at the same position in your log. Find the first that is "
+            "missing or has a different term, and store the entries from there. If there is none, leave the log alone.",
+        ),
+        'The rule "truncate only on a conflict" (§5.3) is why a late message can\'t erase acknowledged entries.',
+    ),
+    Discovery(
         "undone-commit",
         "committing",
         "commit",
-        "replicate",
+        "lead_write",
         "counts_only_its_own_term",
-        "term",
+        "counts_only_its_own_term_in_a_long_log commits_without_all_nodes",
         (
-            "n1 had the committed entries. Why did it vote for n2 anyway? What in n1's log would have made it refuse?",
+            "The voter had the committed entry, yet it voted for the rival. What in its log would have made it refuse?",
             "Voters compare the terms of the last entries. Copies of an old entry don't stop a rival whose log ends in "
             "a later term. But no rival can beat an entry from the leader's current term.",
             "Commit only if the last of the entries that a majority has is from the current term. The entries before "
@@ -86,7 +95,6 @@ _ALL = [
         ),
         'The rule "count copies only for entries from your own term" (§5.4.2, Figure 8) is why no later leader can '
         "undo a commit.",
-        named_after="lead",
     ),
     Discovery(
         "power-cut",
@@ -94,9 +102,9 @@ _ALL = [
         "save",
         "load",
         "remembers_its_vote",
-        "fsync",
+        "remembers_its_own_candidacy remembers_its_term",
         (
-            "The vote survived `kill -9`, but not the power failure. Where were its bytes when n3 replied?",
+            "The vote would survive `kill -9`, but not a power failure. Where were its bytes when the node replied?",
             "`flush` only hands the bytes to the operating system, which writes them to the disk later. A node must "
             "wait until they are there before it tells anyone.",
             "After the flush, call `os.fsync(self.file.fileno())`. If it fails, stop the node, and don't retry.",
@@ -109,7 +117,7 @@ _ALL = [
         "answer",
         "",
         "leader_asks_a_majority",
-        "",
+        "a_refusal_confirms_nothing new_leader_commits_first reads_are_linearizable",
         (
             "n3 was cut off, and still believed that it was the leader. What stops such a node from acknowledging a "
             "write?",
@@ -122,6 +130,7 @@ _ALL = [
     ),
 ]
 DISCOVERIES = {one.name: one for one in _ALL}
+SCENARIOS = {alias: scenario for one in _ALL for scenario, alias in one.aliases().items()}
 
-PLANNED = "This failure was planned: it's what the obvious version leads to."
+PLANNED = "A rule is missing, and it's yours to discover:"
 QUESTION = "What would have prevented it?"

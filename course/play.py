@@ -4,7 +4,7 @@ python3 -m course.play                Raft in five minutes, with a link to the p
 python3 -m course.play mine.py        your own program
 python3 -m course.play 2.2            a chapter's program (2.1 or later)
 python3 -m course.play two-leaders    a puzzle
-python3 -m course.play two-winners    the obvious version of a rule, and the harm that it does
+python3 -m course.play two-winners    the obvious version of a rule, the harm that it does, and how the rule stops it
 
 --seed N                        seed for the program's random numbers (default: 1)
 --port N                        port to listen on at 127.0.0.1 (default: any free port)
@@ -22,12 +22,22 @@ from typing import NoReturn
 
 from course import check
 from course.checker.machine import DDB
+from course.checker.scenario import Scenario
 from course.discoveries import DISCOVERIES
 from course.hint import HAS_SOLUTIONS
 from course.interpreter import with_python
 from course.player.puzzles import PUZZLES
 from course.player.server import Server
-from course.player.sources import CHAPTERS, Source, source_of_check, sources_for
+from course.player.sources import (
+    CHAPTERS,
+    Source,
+    harm_in,
+    record_discovery,
+    source_of_check,
+    source_of_discovery,
+    sources_for,
+)
+from course.runners.runner import Runner
 from course.runners.stages import PROMISES, THREADS
 
 CHOICES = f"The chapters are {', '.join(CHAPTERS)}.\nThe puzzles are {', '.join(PUZZLES)}."
@@ -61,14 +71,30 @@ def _parse(arguments: list[str]) -> argparse.Namespace:
     return options
 
 
+def _sample(name: str, directory: Path, counterpart: str, has_rule: bool = False) -> Source:
+    """A discovery's schedule on the sample program. The page offers a switch to the source `counterpart`."""
+    from course.solutions.obvious import obvious  # not at the top, because a handout lacks this package
+
+    path = directory / f"{name}-{'correct' if has_rule else 'obvious'}.py"
+    path.write_text(obvious(name, has_rule, acknowledges=True), encoding="utf-8")
+    label = "the version with the rule" if has_rule else "the obvious version"
+    return source_of_discovery(str(path), name, label, counterpart=counterpart)
+
+
+def _discovery_to_show(program: str, asked: argparse.Namespace, scenario: Scenario) -> str:
+    """The discovery whose schedule stands in for a scenario. It can't if only the scenario finds the mistake."""
+    name = check.discovery_of(asked, program, scenario)
+    if name and (run := record_discovery(program, name)):
+        return name if harm_in(run) or not Runner(program, check.version_of(asked)).run(scenario) else ""
+    return ""
+
+
 def _choose(options: argparse.Namespace, directory: Path) -> tuple[dict[str, Source], str]:
     """All sources, and the key of the one that the command line names. Raises Misuse."""
     if options.program in DISCOVERIES and HAS_SOLUTIONS:
-        from course.solutions.obvious import obvious  # not at the top, because a handout lacks this package
-
-        (directory / "obvious.py").write_text(obvious(options.program), encoding="utf-8")
-        options.check, options.only = "raft", [DISCOVERIES[options.program].scenario]
-        options.program = str(directory / "obvious.py")
+        pair = {"check": _sample(options.program, directory, "correct")}
+        pair["correct"] = _sample(options.program, directory, "check", has_rule=True)
+        return pair | sources_for(None, options.seed, directory), "check"
     own = str(Path(options.program).resolve()) if Path(options.program).is_file() else None
     sources = sources_for(own, options.seed, directory)
     if options.check:
@@ -77,9 +103,13 @@ def _choose(options: argparse.Namespace, directory: Path) -> tuple[dict[str, Sou
         for group in check.choose(asked, own or DDB).values():
             for scenario in group:
                 key = "check" if scenario.__name__ == asked.only else f"check-{scenario.__name__}"
-                checks[key] = source_of_check(own or DDB, check.version_of(asked), scenario, options.seed)
-        if len(checks) > 1:
-            print(f"The page opens with {asked.only}. The other scenarios are in its menu.")
+                if own and (name := _discovery_to_show(own, asked, scenario)):
+                    checks[key] = source_of_discovery(own, name, counterpart=f"{name}/obvious" * HAS_SOLUTIONS)
+                    checks |= {f"{name}/obvious": _sample(name, directory, key)} if HAS_SOLUTIONS else {}
+                else:
+                    checks[key] = source_of_check(own or DDB, check.version_of(asked), scenario, options.seed)
+        if sum(key.startswith("check") for key in checks) > 1:
+            print(f"The page opens with {options.only[-1]}. The other scenarios are in its menu.")
         return checks | sources, "check"
     if not own and options.program not in (*CHAPTERS, *PUZZLES):
         raise check.Misuse(f"There is no file, chapter or puzzle named {options.program}.\n{CHOICES}")

@@ -37,8 +37,8 @@ STAGES = {
         "append": "Update `self.committed` from the leader's request.",
         "commit": "Work out how many entries are committed.",
         "replicate": "Try to commit whenever a follower accepts entries.",
-        "lead": "Add the noop.",
         "lead_write": "Wait until the entry is applied, then answer the client.",
+        "lead": "Add the noop. Do this last, once the checker asks for it.",
     },
     "saving": {
         "save": "Write the record to the file.",

@@ -16,6 +16,7 @@ from course.checker.tasks import Task
 from course.discoveries import PLANNED, QUESTION, Discovery
 
 STEPS_SHOWN = 18
+STORY = "This happened:"
 WIDTH = 116
 SAFETY = ("Election Safety", "Leader Append-Only", "Log Matching", "Leader Completeness", "State Machine Safety")
 
@@ -51,6 +52,7 @@ class Record:
     skipped: Collection[int] = ()  # these three are as in `Processes`
     step_count: int = 0
     remark: str = ""
+    alias: str = ""  # replaces the scenario's name and rule while they would give a discovery away
     # The program's files, by relative path. These may differ between identical runs, because SQLite adds random bytes.
     files: dict[str, bytes] = field(default_factory=dict, compare=False)
     figures: dict[str, int] = field(default_factory=dict)  # the results of a measured run, by metric
@@ -82,8 +84,8 @@ class Failure:
     # Maps each unfinished task to the sentence that describes it. `next_task` is one of these sentences.
     open_tasks: dict[Task, str] = field(default_factory=dict)
     places: list[str] = field(default_factory=list)  # methods that the failing run implicates, most likely first
-    planned: Discovery | None = None  # set if the student wrote the obvious version. The report then hides the rule
-    harm: str = ""  # the consequence of a planned failure
+    planned: Discovery | None = None  # the open discovery that this scenario belongs to. The report hides the rule
+    harm: str = ""  # what that discovery's schedule led to. `steps` are then those of the schedule
 
     def blames_its_rule(self) -> bool:
         """Return whether the program broke the scenario's rule, as opposed to failing for some other reason."""
@@ -97,15 +99,19 @@ class Failure:
     def verdict(self, width: int = WIDTH) -> dict[str, str]:
         """Return the sections of the report that follow the story, keyed by title."""
         if not self.is_judged:
-            return {"The checker could not judge this rule:": rule_of(self.scenario), "The reason:": self.wrong}
-        if self.planned:
-            advice = f"Change `{self.planned.method}`, and check again."
-            return {PLANNED: _wrap(self.harm, width), QUESTION: advice}
+            subject = self.planned.name if self.planned else rule_of(self.scenario)
+            return {"The checker could not judge this rule:": subject, "The reason:": self.wrong}
+        if self.planned and self.harm:
+            return {PLANNED: _wrap(self.harm, width), QUESTION: self.planned.advice()}
         crash = self.crash
         rule, _, harm = (self.rule or inspect.getdoc(self.scenario) or "").partition("\n\n")
         is_other_fault = not self.blames_its_rule()
         if self.is_absence and any(name in " ".join(harm.split()) for name in SAFETY):
             harm = ""  # a node can't break a safety property by doing nothing
+        rule_title = f"The rule that was {'being checked' if is_other_fault else 'broken'}:"
+        if self.planned:
+            rule_title, harm = "The rule is hidden:", ""
+            rule = f"It could give away `{self.planned.name}`, a rule in `{self.planned.method}` for you to discover."
         went_wrong = "This went wrong before the rule could be tested:" if self.is_blocked else "This went wrong:"
         # Drop the sentences about locks if there is a thread list, which covers them in more detail.
         wrong = re.sub(r"\nA thread .*\block\b.*", "", self.wrong) if self.threads and not crash else self.wrong
@@ -120,7 +126,7 @@ class Failure:
             "The node's saved data:": self.saved_data,
             "Your next task:": _wrap(self.next_task, width),
             "Why it matters:": "" if is_other_fault or self.lost_threads else _wrap(harm, width),
-            f"The rule that was {'being checked' if is_other_fault else 'broken'}:": rule,
+            rule_title: rule,
         }
         return {title: text for title, text in parts.items() if text.strip()}
 
@@ -130,11 +136,11 @@ class Failure:
     def report(self, width: int = WIDTH) -> str:
         """Return the full report: the story followed by the verdict."""
         steps = [step.text for step in self.steps]
-        if len(steps) > STEPS_SHOWN and self.seed is None:  # a random schedule is already shrunk, so every step matters
+        if len(steps) > STEPS_SHOWN and self.seed is None and not self.harm:  # in a schedule, every step matters
             middle = self.steps[4 : 5 - STEPS_SHOWN]  # the last snapshot in these steps may explain the final log
             installs = [step.text for step in middle if step.exchange and is_install(step.exchange.request or {})]
             steps = [*steps[:4], *(["…", installs[-1]] if installs else []), "…", *steps[5 - STEPS_SHOWN :]]
-        parts = {"This happened:": "\n".join(_wrap(step, width, "- ") for step in steps), **self.verdict(width)}
+        parts = {STORY: "\n".join(_wrap(step, width, "- ") for step in steps), **self.verdict(width)}
         return "\n\n".join(f"{title}\n\n{textwrap.indent(text, '  ')}" for title, text in parts.items() if text)
 
 

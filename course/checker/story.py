@@ -28,15 +28,6 @@ class Wrong(Exception):
     is_in_setup = False
 
 
-class Harm(Wrong):
-    """The program lacks the rule of a `discovery` (course/discoveries.py), and the story has shown the `harm`."""
-
-    def __init__(self, wrong: str, discovery: str, harm: str) -> None:
-        super().__init__(wrong)
-        self.discovery = discovery
-        self.harm = harm
-
-
 class Blocked(Wrong):
     """The scenario hit a basic problem, such as a malformed message, before it could test its rule.
 

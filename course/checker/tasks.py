@@ -11,7 +11,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from course.checker.source import Source, parse
-from course.discoveries import Discovery
+from course.discoveries import DISCOVERIES, Discovery
 
 
 class Task(NamedTuple):
@@ -33,13 +33,13 @@ TASKS = [
     Task("appending", "lead", "next"),
     Task("appending", "replicate"),
     Task("appending", "lead_write"),
-    Task("appending", "give_vote", "length"),
+    Task("appending", "give_vote", "log"),
     Task("committing", "apply_committed"),
     Task("committing", "append", "committed"),
     Task("committing", "commit"),
     Task("committing", "replicate", "commit"),
-    Task("committing", "lead", "noop"),
     Task("committing", "lead_write", "replies"),
+    Task("committing", "lead", "noop"),
     Task("saving", "save"),
     Task("saving", "vote_for", "save"),
     Task("saving", "load"),
@@ -153,14 +153,20 @@ def is_skeleton(source: Source) -> bool:
     return (ast.get_docstring(source.tree) or "").startswith(OWN_RAFT)
 
 
-def is_obvious(source: Source, discovery: Discovery) -> bool:
-    """Return whether the program is a skeleton in the stage of `discovery`, and shows no attempt at its rule."""
-    if not is_skeleton(source) or discovery.method not in source.methods:
-        return False
-    following = TASKS[number_of("saving" if discovery.stage == "reading" else discovery.stage) + 1]
-    has_moved_on = discovery.stage != "reading" and not _lack(source, following)
-    words = source.words_in(discovery.method, {task.method for task in TASKS})
-    return not has_moved_on and not (discovery.word and discovery.word in words)
+def open_discovery(path: str, scenario: str) -> Discovery | None:
+    """Return the discovery that a scenario would give away to the author of a skeleton, if there is one.
+
+    A discovery is open until the student begins the next stage. Its related scenarios also test earlier steps, so they
+    count only once those are written.
+    """
+    discovery = next((one for one in DISCOVERIES.values() if scenario in one.aliases()), None)
+    if discovery is None or not is_skeleton(source := Source(path)):
+        return None
+    if not discovery.tested_after:  # no stage builds on `reading`
+        return discovery
+    has_moved_on = not _lack(source, TASKS[number_of(discovery.stage) + 1])
+    is_reached = not _lack(source, TASKS[number_of(discovery.stage, discovery.tested_after)])
+    return discovery if not has_moved_on and (is_reached or scenario == discovery.scenario) else None
 
 
 def task_before(source: Source, faulty: Collection[str]) -> str:

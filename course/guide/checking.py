@@ -26,6 +26,7 @@ from course.discoveries import PLANNED, QUESTION, Discovery
 from course.guide.background import Send
 from course.guide.lessons import Lesson
 from course.interpreter import python
+from course.player.sources import demonstrate
 from course.reporting import outputs, text
 from course.reporting.ending import ending
 from course.runners.order import PASS_AFTER
@@ -65,7 +66,7 @@ class Verdict:
     passed: list[Task] = field(default_factory=list)  # the steps of this stage that the full check has confirmed
     line: int | None = None  # of a crash or a syntax error
     rerun: Rerun | None = None
-    planned: Discovery | None = None  # whose obvious version has caused the problem
+    planned: Discovery | None = None  # the open discovery that the problem belongs to
     discovered: list[Discovery] = field(default_factory=list)  # the rules that have just passed
     is_final: bool = False
     is_finished: bool = False
@@ -181,6 +182,7 @@ def _finish(lesson: Lesson, file: Path, results: list[Result]) -> Verdict:
 
 
 def _explain(lesson: Lesson, file: Path, result: Result, failure: Failure) -> Verdict:
+    demonstrate(str(file.resolve()), result)
     printed = outputs.printed(result)
     printed = printed and f"Your program printed:\n{printed}"
     verdict = Verdict(
@@ -213,7 +215,7 @@ def _in_short(failure: Failure) -> tuple[str, str, str]:
     """Split a failure into the problem, the diagnosis, and the longer evidence, which may not fit on the screen."""
     if failure.crash:
         return f"Your program crashed ({failure.crash.place}):\n{failure.crash.traceback.splitlines()[-1]}", "", ""
-    if failure.planned:
+    if failure.harm:
         return f"{PLANNED}\n{failure.harm}\n{QUESTION} Press h for a hint.", "", ""
     problem, diagnosis, evidence = [], [], []
     for title, part in failure.verdict(width=sys.maxsize).items():  # the screen does the wrapping

@@ -173,8 +173,9 @@ class Guide:
                 name = (self._verdict.planned or self._topic()).name
                 self._hint_counts[name] = self._hint_counts.get(name, 1) + (self._view == "hints")
                 self._show("hints")
-            case _, "w" if self._verdict.discovered and hint.HAS_SOLUTIONS:
-                self._serve([self._verdict.discovered[-1].name])
+            case _, "w" if self._verdict.discovered:
+                names = [f"--only={one.name}" for one in self._verdict.discovered]
+                self._serve([str(workspace.file.absolute()), "--check", "raft", *names])
             case _, "d":
                 self._show("details")
             case _, "n":

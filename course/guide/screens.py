@@ -71,7 +71,7 @@ def task(workspace: Workspace, verdict: Verdict, width: int = sys.maxsize, rows:
 
 def _rules(verdict: Verdict) -> str:
     """Name the rules that the program now follows."""
-    watch = " Press w to watch the obvious version fail." * hint.HAS_SOLUTIONS
+    watch = " Press w to watch your fix stop the harm."
     return "\n".join(one.rule for one in verdict.discovered) + watch * bool(verdict.discovered)
 
 

@@ -13,9 +13,11 @@ from typing import NoReturn
 
 from course.checker.machine import NODE_COUNT
 from course.checker.processes import NAMES
-from course.checker.scenario import rule_of
+from course.checker.scenario import STORY, rule_of
 from course.checker.story import CLIENT
-from course.player.goals import Goal
+from course.discoveries import DISCOVERIES, QUESTION
+from course.player.demonstrations import DEMONSTRATIONS, Director, Stopped
+from course.player.goals import Goal, short_story
 from course.player.mover import TOWNS, Mover, Skipped
 from course.player.moves import RUN_S_MAX, Move, Order
 from course.recording.code import new_places, spots
@@ -43,12 +45,13 @@ FIRST_ELECTION_AT = 0.05
 
 @dataclass(frozen=True)
 class Setup:
-    """A new cluster, or a random schedule of the check."""
+    """A new cluster, or a random schedule of the check, or the schedule of a discovery."""
 
     nodes: int = 3
     seed: int = 1
     first_leader: str = ""  # it times out at once
     goal: Goal | None = None  # of a puzzle. Only this ends its run
+    discovery: str = ""  # its schedule makes the moves until the player makes one
     schedule: Job | None = None
     spots: dict[str, str] = field(default_factory=dict)  # by place, as the file was when the schedule was found
     towns: tuple[str, ...] = TOWNS  # the values that the client writes
@@ -100,6 +103,8 @@ class Game:
             if self._setup.first_leader:
                 self._cluster.plan(TimeOut(FIRST_ELECTION_AT, self._setup.first_leader))
         self._run, self._cluster.may_pose_as_node = None, False
+        if self._setup.discovery:
+            self._demonstrate()
         while True:
             scheduler.pause(LOOK_S)
             self._look_for_stuck_threads()
@@ -129,6 +134,26 @@ class Game:
                 "One run doesn't prove that the bug is fixed, so run the full check again."
             )
             self._end("passed" if applied == len(actions) else "warning", summary)
+
+    def _demonstrate(self) -> None:
+        """Follow a discovery's schedule. If the harm happens, `_judge` ends the run."""
+        director = Director(self._mover, self._recording, lambda: not self._moves_done)
+        tone, summary = "warning", "The schedule ended without showing the harm."
+        try:
+            director.pause(FIRST_ELECTION_AT)
+            DEMONSTRATIONS[self._setup.discovery].schedule(director)
+            director.pause()
+        except Stopped as reason:
+            summary = f"The schedule can't show the harm on this program, because {reason}."
+        if director.findings:
+            tone, summary = "passed", " ".join(["No harm this time.", *director.findings])
+        if not self._moves_done:
+            self._end_with_story(tone, summary, "Is it fixed?", "One run doesn't prove that, so run the check again.")
+
+    def _end_with_story(self, tone: str, summary: str, title: str, text: str) -> None:
+        self._has_ended = True
+        self._recording.now = scheduler.now
+        self._recording.end(tone, summary, {STORY: "\n".join(short_story(self._recording)), title: text})
 
     # --- stopping and going on -----------------------------------------------------------------------------------
 
@@ -168,14 +193,9 @@ class Game:
             self._run.ends_at = scheduler.now
         self._recorder.flush()  # a message may have arrived at this very instant
         try:
-            self._note(f"{move.why} {self._mover.do(move)}".strip(), move.node, "move")
+            self._mover.tell(f"{move.why} {self._mover.do(move)}".strip(), move.node, "move")
         except Skipped as reason:
-            self._note(f'Your move "{move.do}" was skipped because {reason}.', move.node, "skipped")
-        self._recorder.flush(looks_at_all=True)
-
-    def _note(self, text: str, node: str = "", tone: str = "plain") -> None:
-        self._recording.now = scheduler.now
-        self._recording.note(text, node, tone)
+            self._mover.tell(f'Your move "{move.do}" was skipped because {reason}.', move.node, "skipped")
 
     # --- judging -------------------------------------------------------------------------------------------------
 
@@ -185,6 +205,12 @@ class Game:
             cluster.clients.judge_history()
             scheduler.call_at(scheduler.now + PROBE_AFTER_S, self._ask_for_status)
         violation = cluster.trace.violation
+        if name := self._setup.discovery:
+            if harm := DEMONSTRATIONS[name].goal(self._recording, self._mover.requests):
+                summary = f"{DEMONSTRATIONS[name].headline} {harm}".strip()
+                return self._end_with_story("failed", summary, QUESTION, DISCOVERIES[name].advice())
+            if violation and violation.guarantee:
+                return None  # the invariant that was broken would give the rule away
         if goal and (sentence := goal(self._recording, self._mover.requests)):
             self._end("solved", f"Puzzle solved. {sentence}")
         elif violation and goal and violation.guarantee:
@@ -195,6 +221,7 @@ class Game:
             unasked = rule_of(survives_random_schedules)  # after a crash, the verdict names the scenario
             verdict = {title: text for title, text in failure.verdict().items() if text != unasked}
             self._end("failed", summary_of(failure), verdict)
+        return None
 
     def _end(self, tone: str, summary: str, verdict: Mapping[str, str] | None = None) -> None:
         self._has_ended = True
@@ -204,7 +231,8 @@ class Game:
     def _warn(self, subject: object, text: str, node: str) -> None:
         if subject not in self._warnings:
             self._warnings.add(subject)
-            self._note(text, node, "warning")
+            self._recording.now = scheduler.now
+            self._recording.note(text, node, "warning")
 
     def _ask_for_status(self) -> None:
         """The invariants judge the replies."""

@@ -1,15 +1,19 @@
-"""The goals of the puzzles, and the comparison of two runs. A goal returns a sentence as soon as it is reached."""
+"""Reads a recording: the goals of puzzles and discoveries, a run's short story, and the comparison of two runs.
+
+A goal returns a sentence as soon as it is reached.
+"""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
-from itertools import combinations, product
+from itertools import combinations, groupby, product
 
-from course.checker.story import CLIENT
+from course.checker.story import CLIENT, listed
 from course.recording.events import Json, Recording
 from course.schedules.trace import Call
 
 SPLIT_TERMS = 3
 
+Entry = tuple[object, str]  # its term, and the value that it writes
 Goal = Callable[[Recording, Sequence[Call]], str | None]  # it also gets the requests of the client
 
 
@@ -73,6 +77,60 @@ def replaced_commit(recording: Recording, _requests: Sequence[Call]) -> str | No
     return None
 
 
+def overwritten_write(recording: Recording, requests: Sequence[Call]) -> str | None:
+    """A majority has another entry in place of a write that was safe to acknowledge."""
+    writes = {call.request["value"]: call for call in requests if call.request["op"] == "put"}
+    safe: dict[tuple[int, Entry], str] = {}
+    nodes: dict[str, Json] = {}
+    for _, name, state in _states(recording.events):
+        nodes[name] = state
+        for number, entry in _entries(state).items():
+            term, value = entry
+            holders = [one for one in sorted(nodes) if _entries(nodes[one]).get(number) == entry]
+            if value in writes and number <= (state.get("committed") or 0):
+                safe[number, entry] = f"A committed write was lost. {name} had committed {value}"
+            elif value in writes and sum(nodes[one].get("term") == term for one in holders) > len(nodes) / 2:
+                safe.setdefault((number, entry), f"A write was lost. A majority, {listed(holders)}, had stored {value}")
+    for (number, entry), promise in safe.items():
+        others = [name for name in sorted(nodes) if _entries(nodes[name]).get(number, entry) != entry]
+        if len(others) > len(nodes) / 2:
+            if writes[entry[1]] in _acknowledged(requests, "put"):
+                promise = f'An acknowledged write was lost. The client got "ok" for {entry[1]}'
+            return f"{promise}, but {listed(others)} now have {_entries(nodes[others[0]])[number][1]} in its place."
+    return None
+
+
+def short_story(recording: Recording) -> list[str]:
+    """A paragraph for each move, with the votes, leaders, logs and successful replies that followed it."""
+    deeds = [(event["at"], "", event["text"]) for event in recording.events if event.get("tone") == "move"]
+    last: dict[str, Json] = {}
+    for at, name, state in _states(recording.events):
+        old, last[name] = last.get(name, {}), state
+        if _leads(state) and old.get("role") != "leader":
+            deeds.append((at, name, f"won the election for term {state.get('term')}."))
+        if (state.get("log") or []) != (old.get("log") or []):
+            log = ", ".join(f"{value} (term {term})" for term, value in _entries(state).values())
+            deeds.append((at, name, f"now had the log [{log}]."))
+    for reply in recording.messages:
+        if reply["receiver"] == CLIENT and not reply["is_refusal"]:
+            deeds.append((reply["at"], reply["sender"], f"answered “{reply['label']}”."))
+        elif reply["is_reply"] and reply["op"] == "vote":
+            deeds.append((reply["at"], reply["sender"], vote_in_words(reply)))
+    paragraphs: list[str] = []
+    for text, alike in groupby(sorted(deeds, key=lambda deed: deed[0]), key=lambda deed: deed[2]):
+        if (names := sorted({name for _, name, _ in alike})) == [""] or not paragraphs:
+            paragraphs.append(f"{listed(names)} {' '.join(text.split())}".strip())
+        else:
+            paragraphs[-1] += f" {listed(names)} {text}"
+    return paragraphs
+
+
+def vote_in_words(reply: Json) -> str:
+    """The reply to a `vote`, as a sentence without its subject."""
+    verb = "denied its vote to" if reply["is_refusal"] else "voted for"
+    return f"{verb} {reply['receiver']} in term {dict(reply['fields']).get('term')}."
+
+
 def first_differences(events: Sequence[Json], other_events: Sequence[Json], since_at: float) -> list[Json | None]:
     """The first thing that a node does only in the first run, and the first that this node does only in the other."""
     have_terms = all(any(state.get("term") for *_, state in _states(run)) for run in (events, other_events))
@@ -125,9 +183,12 @@ def _leads(state: Json) -> bool:
     return state.get("role") == "leader" and state["life"] == "up"
 
 
+def _entries(state: Json) -> dict[int, Entry]:
+    return dict(enumerate(state.get("log") or (), (state.get("base") or 0) + 1))
+
+
 def _committed(state: Json) -> list[tuple[int, object]]:
-    entries = enumerate(state.get("log") or (), (state.get("base") or 0) + 1)
-    return [(number, term) for number, (term, _) in entries if number <= (state.get("committed") or 0)]
+    return [(number, term) for number, (term, _) in _entries(state).items() if number <= (state.get("committed") or 0)]
 
 
 def _acknowledged(requests: Sequence[Call], op: str) -> list[Call]:

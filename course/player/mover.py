@@ -48,6 +48,12 @@ class Mover:
                 raise Skipped(f"there is no node {name}")
         return self._at_links(move) if move.do in AT_LINKS else self._at_node(move)
 
+    def tell(self, sentence: str, node: str, tone: str) -> None:
+        """Record a sentence about a move, and then the move's effects."""
+        self._recorder.recording.now = scheduler.now
+        self._recorder.recording.note(sentence, node, tone)
+        self._recorder.flush(looks_at_all=True)
+
     def _at_message(self, move: Move) -> str:
         legs = [
             leg

@@ -15,11 +15,9 @@ from course.checker.output import STEP
 from course.checker.peers import Peers
 from course.checker.processes import NAMES, Processes
 from course.checker.scenario import Failure, Record, Scenario, needs, rule_of
-from course.checker.source import Source
 from course.checker.story import CLIENT, Exchange
-from course.checker.tasks import is_obvious
+from course.checker.tasks import open_discovery
 from course.checker.virtual_machine import VirtualMachine
-from course.discoveries import DISCOVERIES
 from course.measuring.budget import Budget
 from course.measuring.lab import Situation, measure
 from course.recording.events import Json, Recording
@@ -38,6 +36,8 @@ from course.simulation.scheduler import scheduler
 from course.simulation.simulator import Simulator
 from course.simulation.unsimulated import Unsimulated
 from course.simulation.worker import Died
+
+WORK_IT_OUT = "You can work it out from this run."
 
 
 def record_story(
@@ -59,10 +59,9 @@ def record_story(
     elif record.is_skipped:
         recording.end("warning", "The checker skipped this rule because the program needs real processes.")
     else:
-        recording.end("passed", f"This rule holds: {rule_of(scenario)}")
+        recording.end("passed", "This scenario passes." if record.alias else f"This rule holds: {rule_of(scenario)}")
     return {
-        "title": f"{Path(program).name}: {scenario.__name__}",
-        "about": about(program, scenario),
+        **heading_of(program, scenario),
         "events": recording.events,
         "until": recording.now,
         "travel_s": LATENCY_S,
@@ -71,11 +70,12 @@ def record_story(
     }
 
 
-def about(program: str, scenario: Scenario) -> str:
-    """The rule that the page shows above a run, unless the student has yet to discover it."""
-    source = Source(program)
-    is_hidden = any(one.scenario == scenario.__name__ and is_obvious(source, one) for one in DISCOVERIES.values())
-    return "You can work it out from this run." if is_hidden else rule_of(scenario)
+def heading_of(program: str, scenario: Scenario) -> Json:
+    """The title and the rule that the page shows above a run. Neither gives an open discovery away."""
+    name, about = scenario.__name__, rule_of(scenario)
+    if discovery := open_discovery(program, name):
+        name, about = discovery.aliases()[name], WORK_IT_OUT
+    return {"title": f"{Path(program).name}: {name}", "about": about}
 
 
 @dataclass

@@ -54,13 +54,13 @@ BRIEFS: dict[tuple[str, str], str] = {
     ("committing", "replicate"): (
         "A follower that accepts entries may complete a majority. Call `commit` whenever you set `match`."
     ),
-    ("committing", "lead"): (
-        "Entries from earlier terms shouldn't have to wait for the next write. Store a `noop` entry in the new term, "
-        "then wake the threads."
-    ),
     ("committing", "lead_write"): (
         "Wait up to `WRITE_TIMEOUT_S` for your entry's index to be applied. If the entry there still has the term that "
         "you gave it, return its reply. In every other case, fail with `timeout`."
+    ),
+    ("committing", "lead"): (
+        "Entries from earlier terms shouldn't have to wait for the next write. Store a `noop` entry in the new term, "
+        "then wake the threads."
     ),
     ("saving", "save"): (
         "The goal is that a record survives any crash. Start with the obvious version: write it to `self.file` as one "

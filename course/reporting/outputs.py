@@ -57,7 +57,7 @@ def printed(result: Result) -> str:
 
 def keep(program: str, result: Result) -> str:
     """Write the output and the files into a directory beside the program. Return a sentence that names it."""
-    directory = Path(program).with_name(f"{Path(program).stem}-output") / result.scenario.__name__
+    directory = Path(program).with_name(f"{Path(program).stem}-output") / result.name
     try:
         _write(directory, result.record)
     except OSError:

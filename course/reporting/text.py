@@ -10,7 +10,6 @@ from course.checker.scenario import WIDTH, Failure, Record, Scenario, rule_of
 from course.checker.source import Source
 from course.checker.tasks import Task, is_skeleton
 from course.discoveries import Discovery
-from course.hint import HAS_SOLUTIONS
 from course.interpreter import python
 from course.measuring.budget import Budget
 from course.reporting import grading, outputs
@@ -50,7 +49,8 @@ class Tally:
             self._say_table_if_complete()
         if self._lists_rules:
             if not result.failure:
-                self._say(f"  {'Skipped: ' if result.record.is_skipped else ''}{rule_of(result.scenario)}")
+                rule = f"{result.name} passes." if result.record.alias else rule_of(result.scenario)
+                self._say(f"  {'Skipped: ' if result.record.is_skipped else ''}{rule}")
         elif result.failure:
             for heading in self.unfinished_before(result.heading):
                 self._say_state(heading)
@@ -99,7 +99,7 @@ def tell_the_end(options: Namespace, result: Result) -> None:
         print(f"\nThe program printed:\n\n{printed}")
     if result.failure:
         task = _awaited(options, result.failure)
-        print(f"\n{_next_step(result.failure, task) if task else result.failure}", flush=True)
+        print(f"\n{_next_step(options, result.failure, task) if task else result.failure}", flush=True)
 
 
 def _awaited(options: Namespace, failure: Failure) -> Task | None:
@@ -107,11 +107,11 @@ def _awaited(options: Namespace, failure: Failure) -> Task | None:
     return awaited_task(failure) if options.version == "raft" and not options.only else None
 
 
-def _next_step(failure: Failure, task: Task) -> str:
+def _next_step(options: Namespace, failure: Failure, task: Task) -> str:
     def indented(*texts: str) -> str:
         return textwrap.indent(_filled("\n".join(filter(None, texts))), "  ")
 
-    parts = [acknowledgement(failure), _rules(discovered_before(failure))]
+    parts = [acknowledgement(failure), _rules(options, discovered_before(failure))]
     parts += ["Your next task:", indented(failure.next_task, BRIEFS[task.stage, task.method])]
     if may_be_done(failure):
         crash = failure.crash
@@ -125,10 +125,10 @@ def _next_step(failure: Failure, task: Task) -> str:
     return "\n\n".join(filter(None, parts))
 
 
-def _rules(discoveries: Sequence[Discovery]) -> str:
+def _rules(options: Namespace, discoveries: Sequence[Discovery]) -> str:
     """Name the rules that the program now follows."""
-    watch = "\n  To watch the obvious version fail: {} -m course.play {}" * HAS_SOLUTIONS
-    return "\n".join(_filled(one.rule) + watch.format(python(), one.name) for one in discoveries)
+    play = f"{python()} -m course.play {shlex.quote(options.program)} --check raft --only"
+    return "\n".join(f"{_filled(one.rule)}\n  To watch it stop the harm: {play} {one.name}" for one in discoveries)
 
 
 def remarks(results: Sequence[Result]) -> list[str]:
@@ -153,7 +153,7 @@ def advise(options: Namespace, program: str, tally: Tally) -> None:
         _point_to_output(options, program, tally.results)
     is_complete = not any(one.record.is_skipped for one in tally.results)
     if options.version == "raft" and not options.only and grading.exit_code(tally.results, options.strict) == 0:
-        if is_skeleton(Source(program)) and (rules := _rules(discovered_in(name_of(tally.passed()[-1])))):
+        if is_skeleton(Source(program)) and (rules := _rules(options, discovered_in(name_of(tally.passed()[-1])))):
             print(f"{rules}\n")
         _congratulate(options, program, tally)
     for remark in () if failure else remarks(tally.results):
@@ -186,9 +186,11 @@ def summarize(options: Namespace, results: Sequence[Result]) -> None:
             outcome = "failed" if result.failure.is_judged else "not judged"
         else:
             outcome = "skipped" if result.record.is_skipped else "passed"
-        print(f"{result.scenario.__name__}: {outcome}")
+        print(
+            f"{result.scenario.__name__ if result.scenario.__name__ in options.typed_names else result.name}: {outcome}"
+        )
     if options.html:
-        print(f"Open the diagram of {grading.decisive(results).scenario.__name__} in your browser: {options.html}")
+        print(f"Open the diagram of {grading.decisive(results).name} in your browser: {options.html}")
 
 
 def why_skipped(scenario: Scenario, record: Record, unsimulated: str | None) -> str:
@@ -222,7 +224,7 @@ def _point_to_output(options: Namespace, program: str, results: Sequence[Result]
     """After a pass, show and keep the output of the first scenario that has any."""
     if result := next(filter(outputs.has_debugging_output, results), None):
         if printed := outputs.printed(result):
-            print(f"In the scenario {result.scenario.__name__}, the program printed:\n\n{printed}\n")
+            print(f"In the scenario {result.name}, the program printed:\n\n{printed}\n")
         print(outputs.keep(program, result))
         print(f"For the output of another scenario: {_command(options)} --only NAME\n")
 
@@ -245,7 +247,7 @@ def _suggest_next_steps(options: Namespace, tally: Tally, failure: Failure) -> N
             print(f"Check the earlier stages in full: {_command(options)} {name_of(unfinished[-1])}")
         passed = ", ".join(map(name_of, tally.passed())) or "no stage"
         print("" if options.only else f"Passed so far: {passed}. ", end="")
-        topic = failure.planned.name if failure.planned else task.stage if task else name_of(result.heading)
+        topic = task.stage if task else failure.planned.name if failure.planned else name_of(result.heading)
         print(f"For a hint: {python()} -m course.hint {topic}")
 
 
@@ -254,4 +256,4 @@ def _command(options: Namespace) -> str:
 
 
 def _only(result: Result) -> str:
-    return f"--only {result.scenario.__name__}" + (f" --seed {result.record.seed}" * is_random(result.scenario))
+    return f"--only {result.name}" + (f" --seed {result.record.seed}" * is_random(result.scenario))

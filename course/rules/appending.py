@@ -1,13 +1,12 @@
 """Rules for log replication: how a leader sends entries, and which ones a follower accepts."""
 
 import time
-from contextlib import suppress
 
 from course.checker.cluster import NOTHING_DONE, put
 from course.checker.gaps import PausingPeers
 from course.checker.peers import KEY, carries, everything
 from course.checker.raft_peers import LONG_LOG, RaftPeers, heartbeat, is_append, terms_of, value_of, vote
-from course.checker.story import Harm, Interrupted, Wrong, setup, show, show_log, the_point
+from course.checker.story import Interrupted, Wrong, setup, show, show_log, the_point
 
 MESSAGES_PER_S_MAX = 40  # to a follower, while the leader has nothing new for it
 HEARTBEATS_S = 0.25  # long enough for a write and two heartbeats
@@ -110,7 +109,7 @@ def replaces_what_conflicts(peers: RaftPeers) -> None:
     peers.tell("n1 went silent. n2, which had only the first entry, was elected.")
     with the_point():
         peers.replicate("n2", 20, [10, 20])
-    peers.expect_log("n2", 20, [10, 20], "Entry 2 conflicted, so the log should have been truncated from there.")
+    peers.expect_log("n2", 20, [10, 20], "n3 accepted, so n2 now believes that their logs match.")
     peers.tell("Suppose n1 became the leader again and resent its old entry 2.")
     with the_point():
         peers.replicate("n1", 30, [10, 10])
@@ -134,16 +133,7 @@ def keeps_what_does_not_conflict(peers: RaftPeers) -> None:
     for end in (1, 2):  # a heartbeat, and with entries
         peers.tell("An older message from n1 arrived after a delay in the network.")
         peers.append("n1", 10, log, start=1, end=end)
-        try:
-            peers.expect_log("n1", 10, log, "Nothing in the late message conflicted with the log.")
-        except Wrong as wrong:
-            if type(wrong) is not Wrong or peers.status()["last"] != end:
-                raise
-            peers.tell(f"n3's log was now {show_log(log[:end])}, like n2's. Then n1 crashed.")
-            with suppress(Wrong):
-                peers.vote("n2", 20, log[:end])
-            harm = "A late message shortened n3's log. Then n1 crashed, and an acknowledged write was lost with it."
-            raise Harm(str(wrong), "late-message", harm) from None
+        peers.expect_log("n1", 10, log, "n1 was counting on n3's copies of all three writes.")
     peers.tell("n1 missed a reply, so it resent some entries along with a new one.")
     peers.replicate("n1", 10, [*log, 10], start=1)
     peers.expect_log("n1", 10, [*log, 10], "Only the last entry in that message was new.")
@@ -291,24 +281,21 @@ def votes_only_for_complete_logs(peers: RaftPeers) -> None:
     """
     own = [10, 20, 20]
     peers.replicate("n1", 20, own)
-    peers.tell("n1 and n3 formed a majority, so these entries were committed. Then n1 crashed.")
-    for term, log in ((30, [10, 20]), (40, [10, 10, 10, 10, 10])):
-        if peers.vote("n2", term, log)["granted"]:
-            wrong = f"n3 had the log {show_log(own)}, but voted for a candidate with {show_log(log)}."
-            if len(log) < len(own):
-                raise Wrong(wrong)
-            with suppress(Wrong):
-                peers.append("n2", term, [*log, term], start=1)
-            harm = (
-                f"Committed writes were lost. n2 won with the log {show_log(log)}, and overwrote n3's {show_log(own)}, "
-                "which a majority had stored."
+    peers.tell("n1 and n3 formed a majority, so these entries were committed.")
+    for term, past, log, deserves_it in (
+        (30, "had been cut off while it led term 10", [10] * 5, False),
+        (40, "had only received entry 2 from n1", [10, 20], False),
+        (50, "had received entry 3, too", own, True),
+        (70, "had accepted one more entry", [*own, 55], True),
+        (90, "had a shorter log, from a leader that came later", [10, 75], True),
+    ):
+        peers.tell(f"Suppose n2 {past}.")
+        if peers.vote("n2", term, log)["granted"] != deserves_it:
+            deed = "denied its vote to" if deserves_it else "voted for"
+            flaw = (
+                "It can't rule out that n2 has every committed write" if deserves_it else "n2 lacked committed writes"
             )
-            raise Harm(wrong, "wrong-winner", harm)
-    for term, log in ((50, own), (60, [10, 55])):
-        if not peers.vote("n2", term, log)["granted"]:
-            raise Wrong(
-                f"n3 had the log {show_log(own)}, so it should have voted for a candidate with {show_log(log)}."
-            )
+            raise Wrong(f"n3 had the log {show_log(own)}, but {deed} a candidate with {show_log(log)}. {flaw}.")
 
 
 def keeps_its_vote_for_a_better_log(peers: RaftPeers) -> None:

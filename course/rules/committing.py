@@ -15,7 +15,7 @@ from course.checker.raft_peers import (
     value_of,
     vote,
 )
-from course.checker.story import Harm, Interrupted, Message, Wrong, setup, show, the_point
+from course.checker.story import Interrupted, Message, Wrong, setup, show, the_point
 
 REPLY_S_MAX = 1.8  # a node of the course stops waiting for a commit after two seconds
 STEPS_BACK_MAX = 10  # a leader may go back by one entry at a time, and the check can't wait for that in a long log
@@ -102,17 +102,31 @@ def forwards_a_write_once(peers: RaftPeers) -> None:
 # --- the leader -----------------------------------------------------------------------------------------------------
 
 
-def commits_with_a_majority(peers: RaftPeers) -> None:
-    """Once a majority has a write, the leader commits it, applies it, and tells the client and the followers (§5.3).
+def commits_without_all_nodes(peers: RaftPeers) -> None:
+    """A leader commits a write that a majority has, even if another node is down (§5.3).
 
-    The client is waiting for its reply, and should get it promptly even if one follower is down.
+    If it waited for every node, a single crash would stop all writes.
     """
+    _commit_with_n1(peers)
+
+
+def _commit_with_n1(peers: RaftPeers) -> int:
     peers.vote("n1", 10)
     peers.tell("n2 was down.")
     peers.elect(everything)
     peers.begin_write("Oslo")
     number = peers.wait_for_write("n1", "Oslo")
-    peers.wait_in_term(lambda: peers.status()["commit"] >= number, f"n3 did not commit entry {number}.")
+    otherwise = f"n3 did not commit entry {number}, although n1 had it, too. One crashed node must not stop all writes."
+    peers.wait_in_term(lambda: peers.status()["commit"] >= number, otherwise)
+    return number
+
+
+def commits_with_a_majority(peers: RaftPeers) -> None:
+    """Once a majority has a write, the leader commits it, applies it, and tells the client and the followers (§5.3).
+
+    The client is waiting for its reply, and should get it promptly even if one follower is down.
+    """
+    number = _commit_with_n1(peers)
     peers.wait_in_term(
         lambda: any(request.get("committed", 0) >= number for request in peers["n1"].sent_to_it),
         f"n3 did not tell n1 that entry {number} was committed.",
@@ -248,27 +262,24 @@ def counts_only_its_own_term_in_a_long_log(peers: RaftPeers) -> None:
     This can break Leader Completeness (every later leader has every committed entry).
     It can also break State Machine Safety (no two nodes apply different entries at the same index).
     """
-    _commits_no_old_entry(peers, LONG_LOG)
+    _commits_no_old_entry(peers, LONG_LOG, ". To watch that with a short log, leave out the `noop` for a moment")
 
 
-def _commits_no_old_entry(peers: RaftPeers, log: list[int]) -> None:
-    term = _figure_8(peers, log)
+def _commits_no_old_entry(peers: RaftPeers, log: list[int], advice: str = "") -> None:
+    reason = f"n2, with the log [11], could still win n1's vote and overwrite them{advice}"
+    _figure_8(peers, log)
     peers.let_it_react("n1")
-    if count := peers.status()["commit"]:
-        wrong = f"n3 counted {count} of its entries as committed, even though no follower had an entry from the "
-        wrong += f"current term, {term}."
-        if count > len(peers["n1"].log):
-            raise Wrong(wrong)
-        peers.tell(f"n3 committed {count} entries. Then it was cut off again.")
-        peers.hear(nothing)
-        peers.give_log("n1", [11, term + 10])
-        peers.give_log("n2", [11, term + 10])
-        peers.tell("n2 came back. n1 voted for it, because [11] ends in a later term, and n2 overwrote n1's log.")
-        harm = (
-            f"Committed writes were lost. n3 committed {count} entries from term 10, because n1 had them too. But "
-            "n2, with the log [11], still won n1's vote and overwrote them."
-        )
-        raise Harm(wrong, "undone-commit", harm)
+    peers.expect_committed_at_most(0, reason)
+    if peers.status()["last"] == len(log):  # `lead` adds no noop yet, so a write takes its place
+        with peers.holding("n1", is_append):
+            peers.wait_until_held("n1")
+            peers.begin_write("Oslo")
+        peers.let_it_react("n1")
+        peers.expect_committed_at_most(0, reason)
+        peers.reconnect("n1")
+        peers.hear(is_append, "n1")
+        otherwise = "n1 had n3's whole log, so n2 could no longer win. But n3 did not commit that log."
+        peers.wait_in_term(lambda: peers.status()["commit"] > len(log), otherwise)
 
 
 @setup()

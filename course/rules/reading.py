@@ -6,7 +6,7 @@ from course.checker.history import judge
 from course.checker.load import BusyCluster
 from course.checker.peers import KEY, everything, nothing
 from course.checker.raft_peers import RaftPeers, continues, is_append, terms_of, value_of
-from course.checker.story import Harm, Message, Wrong, setup, show
+from course.checker.story import Message, Wrong, setup, show
 
 READS = 50
 READ_ARRIVES_S = 0.2  # by then, the node has begun the read
@@ -44,14 +44,13 @@ def leader_asks_a_majority(peers: RaftPeers) -> None:
     peers.do(put(KEY, "Oslo"))
     with peers.holding("n1", is_append):
         peers.wait_until_held("n1")
-        peers.tell("A partition cut off n3. Then n1 and n2 elected a new leader, which acknowledged another write.")
-        peers.tell("After that, a client sent a read to n3.")
+        peers.tell("n3 was cut off, so it couldn't know whether n1 and n2 had elected a leader and changed the value.")
+        peers.tell("Then a client sent a read to n3.")
         reply = peers.begin(get(KEY))
         peers.poll(reply.done, READ_ARRIVES_S)
     if reply.result().get("ok"):
         peers.reply_to(reply)
-        harm = "A client read an old value from n3, after the new leader had acknowledged a newer one."
-        raise Harm(f"n3 replied {show(reply.result())}. That was a stale read.", "old-answer", harm)
+        raise Wrong(f"n3 replied {show(reply.result())}. That could have been a stale read.")
 
 
 def a_refusal_confirms_nothing(peers: RaftPeers) -> None:
@@ -65,7 +64,7 @@ def a_refusal_confirms_nothing(peers: RaftPeers) -> None:
         peers.do(put(KEY, "Oslo"))
         peers.hear(nothing)
         peers.let_it_react("n1")
-        peers.tell(f"n1 and n2 elected a leader for term {term + 10}, which acknowledged another write.")
+        peers.tell(f"Suppose n1 and n2 elected a leader for term {term + 10}, which acknowledged another write.")
         peers.term = peers.peers_term = term + 10
         peers.hear(is_append, "n1")
         if peers.read().get("ok"):

@@ -11,7 +11,7 @@ from course.checker.cluster import NetworkedCluster, put
 from course.checker.history import judge
 from course.checker.peers import KEY, everything, nothing
 from course.checker.raft_peers import RaftPeersAndDisk, value_of, vote
-from course.checker.story import Harm, Interrupted, Message, Wrong, setup, the_point
+from course.checker.story import Interrupted, Message, Wrong, setup, the_point
 
 EARLY_REPLY_S = 1.0  # so long the check waits for a reply that should not come
 ORDINALS = ("next", "second", "third", "fourth")  # a new term and a vote may each need two fsyncs
@@ -32,10 +32,7 @@ def remembers_its_vote(peers: RaftPeersAndDisk) -> None:
         peers.get_vote(chosen, term)
         crash()
         if peers.vote(rival, term)["granted"]:
-            wrong = f"n3 voted for {chosen} in term {term}, restarted, and voted for {rival} in the same term."
-            peers.tell(f"Counting their own votes, n1 and n2 each had a majority, and both led term {term}.")
-            harm = f"Term {term} has two leaders. n3 saved its vote for {chosen}, but a power failure erased it."
-            raise Harm(wrong, "power-cut", harm) if crash == peers.cut_power else Wrong(wrong)
+            raise Wrong(f"n3 voted for {chosen} in term {term}, restarted, and voted for {rival} in the same term.")
 
 
 def remembers_its_own_candidacy(peers: RaftPeersAndDisk) -> None:

@@ -5,7 +5,7 @@ import time
 from course.checker.gaps import PausingPeers
 from course.checker.peers import TIMEOUT_S_MAX, TIMEOUT_S_MIN, everything, nothing
 from course.checker.raft_peers import FivePeers, RaftPeers, is_append, is_vote, vote
-from course.checker.story import Harm, Interrupted, Message, Stalled, Wrong, setup, the_point
+from course.checker.story import Interrupted, Message, Stalled, Wrong, setup, the_point
 
 ELECTIONS = 12  # in a row. A timeout that grows each time is far too long by then
 
@@ -36,11 +36,7 @@ def votes_once(peers: RaftPeers) -> None:
     peers.get_vote("n1", 10)
     for _ in range(2):
         if peers.vote("n2", 10)["granted"]:
-            peers.tell(
-                "Counting their own votes, n1 and n2 each had a majority, and both became the leader of term 10."
-            )
-            harm = "Term 10 has two leaders, n1 and n2. Each can now acknowledge writes that the other overwrites."
-            raise Harm("n3 voted for both n1 and n2 in term 10.", "two-winners", harm)
+            raise Wrong("n3 voted for both n1 and n2 in term 10.")
 
 
 def repeats_its_vote(peers: RaftPeers) -> None:

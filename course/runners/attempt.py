@@ -15,10 +15,9 @@ from course.checker.processes import NEW_NAMES, Processes
 from course.checker.scenario import Failure, Outcome, Record, Scenario, needs
 from course.checker.slips import slips_in
 from course.checker.source import Source
-from course.checker.story import Blocked, Harm, Interrupted, Stalled, Wrong
-from course.checker.tasks import is_obvious, next_task, open_tasks, task_before
+from course.checker.story import Blocked, Interrupted, Stalled, Wrong
+from course.checker.tasks import next_task, open_tasks, task_before
 from course.checker.virtual_machine import VirtualMachine
-from course.discoveries import DISCOVERIES
 from course.runners.places import places_of
 from course.runners.stages import last_task_for
 from course.simulation import files
@@ -45,8 +44,6 @@ def attempt(scenario: Scenario, processes: Processes) -> Outcome:
             found.repetitions = processes.story.traffic.repetitions(time.monotonic())
         found.is_absence = isinstance(wrong, Stalled | Interrupted)
         failure = _examine(found, processes)
-        if isinstance(wrong, Harm) and found.blames_its_rule():
-            _note_if_planned(found, wrong, Source(processes.program))
         record = Record(steps, processes.story.logs.now(), processes.output.texts())
         record.skipped, record.step_count, record.remark = processes.skipped, processes.step_count, processes.remark
         files.flush_all()
@@ -108,11 +105,6 @@ def _examine(failure: Failure, processes: Processes) -> Failure | None:
     ran = processes.machine.functions_run() if isinstance(processes.machine, VirtualMachine) else source.methods
     failure.places = places_of(failure, source, ran, processes.paused_in if isinstance(processes, PausingPeers) else ())
     return failure
-
-
-def _note_if_planned(failure: Failure, harm: Harm, source: Source) -> None:
-    if is_obvious(source, discovery := DISCOVERIES[harm.discovery]):
-        failure.planned, failure.harm, failure.places = discovery, harm.harm, [discovery.method]
 
 
 def _look_at_threads(failure: Failure, processes: Processes) -> None:

@@ -6,19 +6,22 @@ from course.rules import appending, committing, members, saving, sessions, snaps
 PASS_AFTER: dict[tuple[str, str], list[Scenario]] = {
     ("voting", "give_vote"): [
         voting.gives_its_vote,
-        voting.votes_once,
         voting.repeats_its_vote,
         voting.refuses_old_candidates,
-        voting.votes_under_its_lock,
     ],
     ("voting", "hold_election"): [voting.restarts_the_timer_when_it_campaigns],
     ("voting", "ask_for_vote"): [
-        voting.campaigns_in_a_new_term,
         voting.restarts_the_timer_with_its_vote,
-        voting.leaves_the_timer_alone_when_it_refuses,
         voting.answers_while_it_asks,
         voting.asks_all_at_once,
         voting.learns_the_term_from_a_voter,
+    ],
+    ("voting", "lead"): [
+        voting.wins_with_a_majority,
+        voting.votes_once,
+        voting.campaigns_in_a_new_term,
+        voting.leaves_the_timer_alone_when_it_refuses,
+        voting.votes_under_its_lock,
     ],
     ("appending", "append"): [
         appending.follows,
@@ -27,7 +30,6 @@ PASS_AFTER: dict[tuple[str, str], list[Scenario]] = {
         appending.tells_its_length,
         appending.compares_the_entry_before,
         appending.replaces_what_conflicts,
-        appending.keeps_what_does_not_conflict,
         appending.forgets_its_leader_in_a_new_term,
         appending.waits_while_it_hears_a_leader,
         appending.waits_while_its_log_does_not_match,
@@ -50,14 +52,15 @@ PASS_AFTER: dict[tuple[str, str], list[Scenario]] = {
         appending.survives_a_reply_from_its_last_term,
         appending.leads_under_its_lock,
     ],
-    ("appending", "give_vote"): [appending.votes_only_for_complete_logs],
+    ("appending", "give_vote"): [appending.votes_only_for_complete_logs, appending.keeps_what_does_not_conflict],
     ("committing", "append"): [
         committing.applies_only_what_is_committed,
         committing.learns_commits_from_heartbeats,
         committing.commits_only_what_it_has_compared,
         committing.never_takes_a_commit_back,
     ],
-    ("committing", "replicate"): [committing.counts_only_its_own_term],
+    ("committing", "replicate"): [committing.commits_without_all_nodes],
+    ("committing", "lead_write"): [committing.commits_with_a_majority, committing.counts_only_its_own_term],
     ("committing", "lead"): [
         committing.commits_what_it_inherits,
         committing.commits_nothing_alone,
@@ -70,7 +73,6 @@ PASS_AFTER: dict[tuple[str, str], list[Scenario]] = {
         committing.forgets_what_it_knew_as_leader,
         committing.begins_to_lead_once,
     ],
-    ("committing", "lead_write"): [committing.commits_with_a_majority],
     ("saving", "load"): [
         saving.remembers_its_vote,
         saving.remembers_its_own_candidacy,

@@ -94,6 +94,7 @@ DECIDED_BY: dict[str, list[Scenario]] = {
     "append apply_committed": [committing.applies_only_what_is_committed],
     "append lead": [committing.never_takes_a_commit_back],
     "commit replicate lead": [
+        committing.commits_without_all_nodes,
         committing.commits_what_it_inherits,
         committing.commits_nothing_alone,
         committing.counts_only_its_own_term,

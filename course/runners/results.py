@@ -29,6 +29,11 @@ class Result:
     unsimulated: str | None = None  # what the program has used so far that the simulation lacks
     further_misses: Sequence["Result"] = ()  # of the first budget that has failed: the others that have
 
+    @property
+    def name(self) -> str:
+        """The scenario's name for a student."""
+        return self.record.alias or self.scenario.__name__
+
 
 Results = Generator[Result, None, None]  # closing one ends the scenarios that still run
 

@@ -9,6 +9,7 @@ from itertools import groupby
 
 from course.checker.machine import DDB
 from course.checker.scenario import Failure, Outcome, Record, Scenario
+from course.checker.tasks import open_discovery
 from course.measuring.budget import Budget
 from course.runners.real_time import RealTime
 from course.runners.virtual_time import VirtualTime
@@ -76,6 +77,10 @@ class Runner:
             for scenario, future in zip(scenarios, futures, strict=True):
                 outcome = self._wait_for(scenario, future)
                 self.records[scenario] = outcome.record
+                if discovery := open_discovery(self._program, scenario.__name__):
+                    outcome.record.alias = discovery.aliases()[scenario.__name__]
+                    if outcome.failure:
+                        outcome.failure.planned = discovery
                 yield scenario, outcome.failure
         finally:
             pool.shutdown(wait=False, cancel_futures=True)

@@ -63,7 +63,7 @@ def discovered_before(failure: Failure) -> list[Discovery]:
     before = task and TASKS[TASKS.index(task) - 1]
     if not before or before in failure.open_tasks or last_task_for(failure.scenario) <= TASKS.index(before):
         return []
-    return [one for one in DISCOVERIES.values() if (one.stage, one.named_after or one.tested_after) == before[:2]]
+    return [one for one in DISCOVERIES.values() if (one.stage, one.tested_after) == before[:2]]
 
 
 def discovered_in(stage: str) -> list[Discovery]:

@@ -4,6 +4,7 @@ import re
 
 from course import skeleton
 from course.discoveries import DISCOVERIES
+from course.solutions.exercises import SOLUTIONS
 from course.solutions.steps import STEPS, Change, file_with
 
 OBVIOUS: dict[str, Change] = {
@@ -22,11 +23,22 @@ OBVIOUS: dict[str, Change] = {
 \1return self.ask(self.leader, request) or failure("no_leader", "The leader did not answer.")""",
     ),
 }
+STOP_INSTEAD_OF_OVERWRITING: Change = (r" +if index < self\.committed:.*\n.*\n", "")  # no task asks for this
+ACKNOWLEDGES = ("committing", "lead_write")
 
 
-def obvious(name: str) -> str:
-    """The sample program at the step that tests the rule `name`, without that rule."""
-    discovery = DISCOVERIES[name]
+def obvious(name: str, has_rule: bool = False, acknowledges: bool = False) -> str:
+    """The sample program at the step that tests the rule `name`, without that rule or any later one.
+
+    With `acknowledges`, a program of the appending stage gets the steps that let it answer a write with "ok".
+    """
+    discovery, names = DISCOVERIES[name], list(DISCOVERIES)
     step = (discovery.stage, discovery.tested_after) if discovery.tested_after else ("saving", "store")
-    text = re.sub(*OBVIOUS[name], file_with(step[0], STEPS[: STEPS.index(step) + 1]))
+    step = ACKNOWLEDGES if acknowledges and discovery.stage == "appending" else step
+    text = re.sub(*STOP_INSTEAD_OF_OVERWRITING, file_with(step[0], STEPS[: STEPS.index(step) + 1]))
+    for lacking in names[names.index(name) + has_rule :]:
+        if lacking == name or DISCOVERIES[lacking].tested_after:  # `reading` is optional
+            text = re.sub(*OBVIOUS[lacking], text)
+    for old, new in SOLUTIONS["3.1"] if has_rule and discovery.stage == "reading" else ():
+        text = text.replace(old, new)
     return skeleton.TITLE + text.partition("\n")[2]

@@ -53,6 +53,9 @@ function drawBanner(view) {
     h("p", {}, h("b", {}, title), " ", text),
     view.error && button("Try again", does("reload")),
     run.end?.verdict && button("Verdict", does("show", "verdict")),
+    source.discovery && button("▶ Watch from the start", { ...does("replay"), class: "main" }),
+    sources?.[source.counterpart] &&
+      button(`Switch to ${sources[source.counterpart].title.split(":")[0]}`, does("open", source.counterpart)),
     others.map((key) => button(`Same moves on ${sources[key].title}`, { ...does("compare", key), class: "main" })),
     isPuzzle && tone !== "solved" && [button("Hint", does("hint")), button("Play a solution", does("solve"))],
     view.differences && button("Where the runs diverge", does("show", "differences")),
@@ -77,6 +80,11 @@ function bannerWords({ run, now, source, error, moves }) {
   if (run.until < 0) return ["", "The program is starting…", ""];
   const { end } = run;
   if (end && now >= end.at) return [end.tone, `${{ failed: "✕", warning: "⚠" }[end.tone] ?? "✓"} ${end.summary}`, ""];
+  if (source.discovery) {
+    const move = run.story.findLast(({ tone, at }) => tone === "move" && at <= now);
+    const offer = source.takes_moves && !moves.length ? " Make any move to take over from here." : "";
+    return ["", move?.text ?? "Three nodes start with empty logs.", offer];
+  }
   if (end?.tone === "failed") {
     const left = run.steps.length - countUntil(run.steps, now);
     return ["warning", `This run fails in ${left} step${left === 1 ? "" : "s"}:`, end.summary];

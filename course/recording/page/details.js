@@ -1,5 +1,6 @@
 // The right side: the details of whatever is selected, and the story up to the present.
 
+const STORY = "This happened:"; // the part of a verdict that only a discovery has
 const clockText = (at, source) => at.toFixed(source.travel_s < 0.001 ? 4 : 3);
 
 function drawDetails(view) {
@@ -137,14 +138,17 @@ function messageDetails(view, message) {
 
 function verdictDetails({ run }) {
   const witnesses = run.end.witnesses.map((id) => run.messages[id]);
+  const { [STORY]: story, ...parts } = run.end.verdict;
+  const paragraphs = story?.split("\n").map((text) => h("li", {}, text));
   return [
-    heading("The verdict"),
+    heading(story ? STORY : "The verdict"),
     h(
       "p.buttons",
       {},
       witnesses.map((one) => button(`${one.sender} → ${one.receiver}: ${one.label}`, does("message", one.id))),
     ),
-    Object.entries(run.end.verdict).map(([title, text]) => [h("h3", {}, title), h("pre", {}, text)]),
+    story && h("ol.recap", {}, paragraphs),
+    Object.entries(parts).map(([title, text]) => [h("h3", {}, title), h("pre", {}, text)]),
   ];
 }
 

@@ -26,6 +26,10 @@ const COMMANDS = {
   play() {
     settings.isPlaying = !settings.isPlaying;
   },
+  replay() {
+    Object.assign(session, { now: 0, selection: null });
+    settings.isPlaying = true;
+  },
   speed(value) {
     settings.speed = Number(value);
   },
@@ -244,8 +248,9 @@ async function save() {
     await collecting;
   }
   session.remark = "";
-  const { title, about, task, travel_s, has_clock } = session.source;
-  const run = { title, about, task, travel_s, has_clock, events: session.run.events, until: session.run.until };
+  const { title, about, task, discovery, travel_s, has_clock } = session.source;
+  const { events, until } = session.run;
+  const run = { title, about, task, discovery, travel_s, has_clock, events, until };
   run.values = [
     ...session.values.pieces,
     { error: session.values.error || "This page was saved without these values." },

@@ -68,9 +68,10 @@ class Session {
     return Boolean(this.source.takes_moves) && !this.error && !(this.now >= this.run.end?.at);
   }
 
-  /** Run all moves from the start. A run of the check opens just before it goes wrong. */
+  /** Run all moves from the start. A run of the check opens just before it goes wrong, and a discovery at its end. */
   async load(reload = false) {
     const isOfCheck = this.source.about && !this.moves.length;
+    const isFirst = !this.edition;
     if (this.now >= this.run.end?.at) this.now = Math.max(this.now, this.wanted_at);
     this.wanted_at = this.now;
     if (this.sources) {
@@ -78,7 +79,8 @@ class Session {
       Object.assign(this, { edition: null, error: "", selection: null, trail: [] });
       await this.#fetch({ until, reload });
     }
-    if (isOfCheck && this.run.end?.tone === "failed") {
+    if (this.source.discovery) this.go(isOfCheck && (isFirst || reload) ? this.run.until : this.now);
+    else if (isOfCheck && this.run.end?.tone === "failed") {
       const { suspect, end } = this.run;
       this.now = this.run.stepBefore((suspect ?? end).at);
       this.selection = suspect ? { message: suspect.id } : { topic: "verdict" };
