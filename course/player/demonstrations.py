@@ -11,7 +11,7 @@ from typing import NamedTuple
 from course.player import goals
 from course.player.mover import Mover, Skipped
 from course.player.moves import Move
-from course.recording.events import Json, Recording
+from course.recording.events import Recording
 from course.simulation.scheduler import scheduler
 
 SEED = 1  # with it, n3 draws a short election timeout, which `undone_commit` needs for its client's "ok"
@@ -105,10 +105,6 @@ class Director:
         return any(word == value for _, word in (state.get("log") or [])[: state.get(field)])
 
 
-def _carries_a_write(message: Json, receiver: str) -> bool:
-    return message["receiver"] == receiver and "Oslo" in str(message["fields"])
-
-
 def two_winners(run: Director) -> None:
     """Two candidates ask for n2's vote in the same term."""
     run.do("cut", "n1", "n3")
@@ -131,12 +127,16 @@ def wrong_winner(run: Director) -> None:
 
 def late_message(run: Director) -> None:
     """The message with the first write arrives again after the second write."""
+
+    def copies() -> int:
+        return sum(one["receiver"] == "n2" and "Oslo" in str(one["fields"]) for one in run.recording.messages)
+
     run.elect("n3")
     run.do("write", "n3", pause_s=0)
-    run.expect(lambda: any(_carries_a_write(one, "n2") for one in run.recording.messages), "n3 did not send the write")
+    run.expect(copies, "n3 did not send the write")
     run.do("hold", "n3", "n2")
-    run.expect(lambda: run.has("n2", "Oslo"), "n3 did not send the write again")
-    run.tell("n3 got no reply, so it sent the write again.", is_finding=False)
+    run.expect(lambda: copies() > 1, "n3 did not send the write again")
+    run.tell("n3 had no reply from n2, and sent the write again.", is_finding=False)
     run.pause()
     run.do("cut", "n1", "n3")
     run.do("write", "n3")

@@ -107,7 +107,7 @@ def short_story(recording: Recording) -> list[str]:
     for at, name, state in _states(recording.events):
         old, last[name] = last.get(name, {}), state
         if _leads(state) and old.get("role") != "leader":
-            deeds.append((at, name, f"won the election for term {state.get('term')}."))
+            deeds.append((at, name, f"won term {state.get('term')}."))
         if (state.get("log") or []) != (old.get("log") or []):
             log = ", ".join(f"{value} (term {term})" for term, value in _entries(state).values())
             deeds.append((at, name, f"now had the log [{log}]."))
