@@ -123,7 +123,8 @@ def parse(arguments: list[str]) -> argparse.Namespace:
     parser.add_argument("--seed", type=int)
     parser.add_argument("--seeds", type=int)
     options = parser.parse_intermixed_args(arguments)
-    options.typed_names, options.names = options.names, [SCENARIOS.get(name, name) for name in options.names]
+    options.typed = {SCENARIOS.get(name, name): name for name in options.names}  # by the scenario's own name
+    options.names = [SCENARIOS.get(name, name) for name in options.names]
     options.only = options.names[-1] if options.names else None
     if (options.seed or 0) < 0 or (options.seeds is not None and options.seeds < 1):
         raise Misuse("--seed must be at least 0, and --seeds must be at least 1.")
@@ -180,7 +181,7 @@ def choose(options: argparse.Namespace, program: str) -> Groups:
 def discovery_of(options: argparse.Namespace, program: str, scenario: Scenario) -> str:
     """The discovery that a scenario decides, if it is open or the command line names it. Otherwise ""."""
     name = next((one.name for one in DISCOVERIES.values() if one.scenario == scenario.__name__), "")
-    return name if name in options.typed_names or open_discovery(program, scenario.__name__) else ""
+    return name if name in options.typed.values() or open_discovery(program, scenario.__name__) else ""
 
 
 def version_of(options: argparse.Namespace) -> str:
@@ -217,8 +218,7 @@ def _report_each(options: argparse.Namespace, program: str, groups: Groups, seed
     without_page = argparse.Namespace(**vars(options) | {"html": None})  # there is only one page, written at the end
     for heading, group in groups.items():
         for scenario in group:
-            typed = next(name for name in options.typed_names if SCENARIOS.get(name, name) == scenario.__name__)
-            print(f"Scenario {typed}:", flush=True)
+            print(f"Scenario {options.typed[scenario.__name__]}:", flush=True)
             tally = _report(options, program, {heading: [scenario]}, seeds)
             text.advise(without_page, program, tally)
             print()

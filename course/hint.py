@@ -146,11 +146,11 @@ HINTS = {
         commit           length = the median of all the nodes' lengths
                          if it exceeds committed and that entry is from your term: update committed and apply
         replicate        call `commit` after setting match
-        lead             after setting next: store a noop with your term; wake the threads
         lead_write       remember the entry and the new length of the log
                          wait up to WRITE_TIMEOUT_S until there are that many replies
                          if there are, and the entry at that index still has the same term: return its reply
                          otherwise: fail with `timeout`
+        lead             after setting next: store a noop with your term; wake the threads
         """,
     ],
     "saving": [

@@ -47,7 +47,7 @@ def _keys_in(request: object) -> list[str]:
     return [key for key in (request.get("key"), *(key for op in ops for key in _keys_in(op))) if type(key) is str]
 
 
-def exactly(data: dict[Any, Any]) -> str:
+def _exactly(data: dict[Any, Any]) -> str:
     """Return a text that is equal for equal data. Unlike `==`, it tells true from 1."""
     return json.dumps({str(key): value for key, value in data.items()}, sort_keys=True)
 
@@ -70,9 +70,9 @@ class Trial(SlowServer):
             self.model = model
         for self.step_count, step in enumerate(steps, 1):
             if self.step_count not in self.skipped:
-                self._is_delicate = False
+                self._is_comparison_due = False
                 step()
-                if model and (self.skipped or self._is_delicate or self.step_count % 8 == 0):
+                if model and (self.skipped or self._is_comparison_due or self.step_count % 8 == 0):
                     self.compare()
         if model:
             self.compare()
@@ -95,7 +95,7 @@ class Trial(SlowServer):
         self._keys |= dict.fromkeys(key for request in requests for key in _keys_in(request))
         with self._racing(len(requests)), ThreadPoolExecutor() as clients:
             replies = [reply or {} for reply in clients.map(self.ask_patiently, names, requests)]
-        self._is_delicate |= len(requests) > 1 or not (replies[0].get("ok") and replies[0].get("applied", True))
+        self._is_comparison_due |= len(requests) > 1 or not (replies[0].get("ok") and replies[0].get("applied", True))
         orders = permutations(zip(requests, replies, strict=True))
         states = [after for order in orders for state in self.states for after in self._explain(state, order)]
         expected, _ = self.model(self.states[0], requests[0])[0]
@@ -109,7 +109,7 @@ class Trial(SlowServer):
             raise failure(wrong + got)
         if len(requests) == len(self.states) == 1 and _mismatch(expected, replies[0]):
             self.note_open_case(requests[0], replies[0], f"with {show(expected)}")
-        self.states = list({exactly(state): state for state in states}.values())
+        self.states = list({_exactly(state): state for state in states}.values())
 
     @contextmanager
     def _racing(self, count: int) -> Iterator[None]:
@@ -159,8 +159,8 @@ class Trial(SlowServer):
     def _states_on(self, name: str) -> list[State]:
         replies = {key: self.call(name, get(key)) or {} for key in self._keys}
         data = {key: reply.get("value") for key, reply in replies.items() if reply.get("found") is not False}
-        shown = exactly(data) if all(reply.get("ok") for reply in replies.values()) else ""
-        return [state for state in self.states if shown == exactly({key: state[key] for key in replies.keys() & state})]
+        shown = _exactly(data) if all(reply.get("ok") for reply in replies.values()) else ""
+        return [one for one in self.states if shown == _exactly({key: one[key] for key in replies.keys() & one})]
 
     def lose(self, position: int) -> None:
         """Kill a node, unless one is dead already."""

@@ -22,7 +22,7 @@ from course import check
 from course.checker.scenario import Failure, Scenario
 from course.checker.story import Step
 from course.checker.tasks import STILL_A_TODO, TASKS, Task
-from course.discoveries import PLANNED, QUESTION, Discovery
+from course.discoveries import DISCOVERIES, PLANNED, QUESTION, Discovery
 from course.guide.background import Send
 from course.guide.lessons import Lesson
 from course.interpreter import python
@@ -154,7 +154,10 @@ def _check_in_full(lesson: Lesson, runner: Runner, options: Namespace) -> Verdic
 
 
 def _passed_steps(lesson: Lesson, passed: set[Scenario], failure: Failure | None) -> list[Task]:
-    """A step without scenarios of its own passes together with the next step that has some."""
+    """A step without scenarios of its own passes together with the next step that has some.
+
+    The obvious version of a rule doesn't count, because the step's sample solution would give the rule away.
+    """
     steps = [task for task in TASKS if task.stage == lesson.name]
     if failure is None:
         return steps
@@ -166,7 +169,9 @@ def _passed_steps(lesson: Lesson, passed: set[Scenario], failure: Failure | None
             break
         if own:
             confirmed = number
-    return steps[:confirmed]
+    names = {one.__name__ for one in passed}
+    undiscovered = {(one.stage, one.method) for one in DISCOVERIES.values() if one.scenario not in names}
+    return [step for step in steps[:confirmed] if step[:2] not in undiscovered]
 
 
 def _finish(lesson: Lesson, file: Path, results: list[Result]) -> Verdict:

@@ -14,7 +14,7 @@ from course.player.moves import Move
 from course.recording.events import Recording
 from course.simulation.scheduler import scheduler
 
-SEED = 1  # with it, n3 draws a short election timeout, which `undone_commit` needs for its client's "ok"
+SEED = 1  # with this seed, n3 draws a short election timeout, which `undone_commit` needs for its "ok"
 LOOK_S = 0.005  # much shorter than a message's trip
 QUIET_S = 0.13  # longer than the time between two heartbeats
 WAIT_S = 3.5  # longer than any timeout
@@ -86,9 +86,18 @@ class Director:
         if not self.sees(lambda: self.leads(name), 2 * QUIET_S):
             for reply in self.recording.messages[known:] if should_lose else ():
                 if (reply["op"], reply["receiver"], reply["is_refusal"]) == ("vote", name, True):
-                    self.findings.append(f"{reply['sender']} {goals.vote_in_words(reply)}")
+                    voter, candidate = (
+                        goals.log_in_words(self.recording.nodes[one]) for one in (reply["sender"], name)
+                    )
+                    logs = f" Its log was {voter}, and {name}'s was {candidate}." * (voter != candidate)
+                    self.findings.append(f"{reply['sender']} {goals.vote_in_words(reply)}{logs}")
             raise Stopped(f"{name} did not win its election")
         self.pause(pause_s)
+
+    def wait_for_copy(self, name: str, value: str) -> None:
+        """Wait until a write has reached a follower, and the replies have returned, but not for the next heartbeat."""
+        self.expect(lambda: self.has(name, value), f"{value} did not reach {name}")
+        self.pause(0.06)
 
     def tell(self, sentence: str, is_finding: bool = True) -> None:
         """Add an observation to the story."""
@@ -119,7 +128,8 @@ def wrong_winner(run: Director) -> None:
     run.do("write", "n3")
     run.do("write", "n3")
     run.elect("n1")
-    run.do("write", "n1")
+    run.do("write", "n1", pause_s=0)
+    run.wait_for_copy("n2", "Lima")
     run.do("kill", "n1")
     run.do("mend", "n2", "n3")
     run.elect("n3", should_lose=True)
@@ -139,7 +149,8 @@ def late_message(run: Director) -> None:
     run.tell("n3 had no reply from n2, and sent the write again.", is_finding=False)
     run.pause()
     run.do("cut", "n1", "n3")
-    run.do("write", "n3")
+    run.do("write", "n3", pause_s=0)
+    run.wait_for_copy("n2", "Moss")
     run.do("kill", "n3")
     run.do("deliver", "n3", "n2")
     if run.has("n2", "Moss"):
@@ -158,10 +169,10 @@ def undone_commit(run: Director) -> None:
     run.do("isolate", "n1", pause_s=0)
     run.do("write", "n1", pause_s=0.04)
     run.do("mend", "n2", "n3", pause_s=0)
-    run.expect(lambda: run.has("n2", "Oslo"), "Oslo did not reach n2")
-    run.pause(0.06)
+    run.wait_for_copy("n2", "Oslo")
     if run.leads("n3") and not run.has("n3", "Oslo", "committed") and not (oslo.reply or {}).get("ok"):
-        run.tell("n2 and n3 both had Oslo, but n3 neither committed nor acknowledged it.")
+        term = run.recording.nodes["n3"].get("term")
+        run.tell(f"In term {term}, n2 and n3 both had Oslo, but n3 neither committed nor acknowledged that old write.")
     run.do("isolate", "n3")
     run.do("mend", "n1", "n2")
     run.elect("n1", should_lose=True)

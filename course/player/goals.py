@@ -109,8 +109,9 @@ def short_story(recording: Recording) -> list[str]:
         if _leads(state) and old.get("role") != "leader":
             deeds.append((at, name, f"won term {state.get('term')}."))
         if (state.get("log") or []) != (old.get("log") or []):
-            log = ", ".join(f"{value} (term {term})" for term, value in _entries(state).values())
-            deeds.append((at, name, f"now had the log [{log}]."))
+            deleted = [entry[1] for number, entry in _entries(old).items() if _entries(state).get(number) != entry]
+            loss = f"deleted {listed(deleted)}, and " if deleted else ""
+            deeds.append((at, name, f"{loss}now had the log {log_in_words(state)}."))
     for reply in recording.messages:
         if reply["receiver"] == CLIENT and not reply["is_refusal"]:
             deeds.append((reply["at"], reply["sender"], f"answered “{reply['label']}”."))
@@ -118,11 +119,17 @@ def short_story(recording: Recording) -> list[str]:
             deeds.append((reply["at"], reply["sender"], vote_in_words(reply)))
     paragraphs: list[str] = []
     for text, alike in groupby(sorted(deeds, key=lambda deed: deed[0]), key=lambda deed: deed[2]):
-        if (names := sorted({name for _, name, _ in alike})) == [""] or not paragraphs:
-            paragraphs.append(f"{listed(names)} {' '.join(text.split())}".strip())
-        else:
-            paragraphs[-1] += f" {listed(names)} {text}"
+        names = [name for _, name, _ in alike]
+        if not names[0]:
+            paragraphs += [" ".join(text.split())] * len(names)
+        elif paragraphs:
+            paragraphs[-1] += f" {listed(sorted(set(names)))} {text}"
     return paragraphs
+
+
+def log_in_words(state: Json) -> str:
+    """A node's log, with each entry's value and term."""
+    return "[" + ", ".join(f"{value} (term {term})" for term, value in _entries(state).values()) + "]"
 
 
 def vote_in_words(reply: Json) -> str:

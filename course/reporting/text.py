@@ -186,9 +186,7 @@ def summarize(options: Namespace, results: Sequence[Result]) -> None:
             outcome = "failed" if result.failure.is_judged else "not judged"
         else:
             outcome = "skipped" if result.record.is_skipped else "passed"
-        print(
-            f"{result.scenario.__name__ if result.scenario.__name__ in options.typed_names else result.name}: {outcome}"
-        )
+        print(f"{options.typed[result.scenario.__name__]}: {outcome}")
     if options.html:
         print(f"Open the diagram of {grading.decisive(results).name} in your browser: {options.html}")
 

@@ -3,7 +3,7 @@
 TASKS: dict[tuple[str, str], str] = {
     ("voting", "enter_term"): (
         "Every request and reply passes through this one method, so no handler can forget to step down. The vote is "
-        "cleared only when the term rises, or the node could vote twice in one term."
+        "cleared only when the term rises, because it belongs to one term."
     ),
     ("voting", "give_vote"): (
         "After `enter_term`, the request is either from the current term or stale, so one comparison is enough. Only a "
@@ -57,13 +57,13 @@ TASKS: dict[tuple[str, str], str] = {
         "A majority can only grow when some `match` does, so this is the one place that needs to call `commit`. It "
         "comes after the term check, so an old reply can't commit anything."
     ),
-    ("committing", "lead"): (
-        "A leader may only count copies of entries from its own term, so it creates one immediately. It sets `next` "
-        "first, so that the very first `append` carries the noop."
-    ),
     ("committing", "lead_write"): (
         "A leader fills each index only once, so the index and the term together identify this write. Any other "
         "outcome is a `timeout`, because another node may still have the entry and commit it."
+    ),
+    ("committing", "lead"): (
+        "A leader may only count copies of entries from its own term, so it creates one immediately. It sets `next` "
+        "first, so that the very first `append` carries the noop."
     ),
     ("saving", "save"): (
         "`flush` only hands the bytes to the operating system, and `fsync` puts them on the disk. After an error the "

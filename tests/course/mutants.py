@@ -230,7 +230,7 @@ add(RAFT, "a write is acknowledged at once", committing.commits_nothing_alone, "
 add(RAFT, "followers hear that all is committed", committing.commits_nothing_alone, '"committed": self.committed,', '"committed": len(self.log),')
 add(RAFT, "the leader is a majority", committing.counts_only_what_is_confirmed, "*self.match.values()])[len(NAMES) // 2]", "*self.match.values()])[-1]")
 add(RAFT, "a reply confirms the whole log", committing.counts_only_what_is_confirmed, CONFIRMED, "self.next[other] = self.match[other] = len(self.log)")
-add("3.1", "a leader needs all followers", committing.commits_with_a_majority, "*self.match.values()])[len(NAMES) // 2]", "*self.match.values()])[0]")
+add("3.1", "a leader needs all followers", committing.commits_without_all_nodes, "*self.match.values()])[len(NAMES) // 2]", "*self.match.values()])[0]")
 add(DISK, "the second shortest log commits", committing.commits_with_three_of_five, "])[len(NAMES) // 2]", "])[1]")
 add(DISK, "the second longest log commits", committing.commits_with_three_of_five, "])[len(NAMES) // 2]", "])[-2]")
 add(RAFT, "a refusal confirms", committing.counts_no_refusal, 'if reply["matches"]:', "if True:")

@@ -93,8 +93,10 @@ def test_a_task_solved_with_different_code_is_not_reported_as_unfinished(tmp_pat
 @pytest.mark.slow
 def test_a_rule_violation_is_reported_even_when_later_methods_are_unimplemented(tmp_path: Path) -> None:
     text = with_all_todos(file_before("voting", "hold_election"))
-    failure = first_failure(text.replace('self.vote_for(request["candidate"])', "pass"), staged("voting"), tmp_path)
-    assert failure.scenario is voting.votes_once and failure.blames_its_rule() and "TODO" not in str(failure)
+    failure = first_failure(text.replace('request["term"] == self.term and ', ""), staged("voting"), tmp_path)
+    assert (
+        failure.scenario is voting.refuses_old_candidates and failure.blames_its_rule() and "TODO" not in str(failure)
+    )
 
 
 # --- the setup ------------------------------------------------------------------------------------------------------

@@ -53,9 +53,9 @@ def test_a_buggy_step_in_a_partial_stage_is_not_reported_as_progress(tmp_path, s
 @pytest.mark.slow
 def test_a_task_solved_with_different_code_does_not_hide_a_later_bug(tmp_path):
     text = with_all_todos(file_before("committing")).replace("self.replies[index - 1]", '{"ok": True}')
-    text = text.replace('{"op": "noop"}', '{"op": "no" + "op"}')
+    text = text.replace("self.commit()", 'getattr(self, "com" + "mit")()')
     failure = first_failure(text, [committing.commits_with_a_majority], tmp_path)
-    assert "`noop`" in failure.next_task and awaited_task(failure) is None
+    assert "`commit`" in failure.next_task and awaited_task(failure) is None
 
 
 @pytest.mark.slow
@@ -63,7 +63,7 @@ def test_a_task_solved_with_different_code_does_not_hide_a_later_bug(tmp_path):
 @pytest.mark.parametrize(
     ("stage", "skipped", "last"),
     [
-        ("committing", "append", "lead"),
+        ("committing", "append", "lead_write"),
         ("committing", "append", "replicate"),
         ("committing", "append", "commit"),
         ("saving", "load", "store"),

@@ -139,7 +139,11 @@ function messageDetails(view, message) {
 function verdictDetails({ run }) {
   const witnesses = run.end.witnesses.map((id) => run.messages[id]);
   const { [STORY]: story, ...parts } = run.end.verdict;
-  const paragraphs = story?.split("\n").map((text) => h("li", {}, text));
+  const moves = run.story.filter(({ tone }) => tone === "move"); // each begins a paragraph
+  const endOf = (index) => (moves[index + 1] ? run.stepBefore(moves[index + 1].at) : run.until);
+  const paragraphs = story
+    ?.split("\n")
+    .map((text, index) => h("li", { ...drawnButton(text, "go", endOf(index)), title: "Go to this step" }, text));
   return [
     heading(story ? STORY : "The verdict"),
     h(

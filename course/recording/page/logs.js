@@ -3,7 +3,7 @@
 const ROOMY_MAX = 7; // rows and columns together. So small a table is drawn larger
 const COLUMNS_WANTED = 6; // in a longer log, entries that look alike share a column
 
-function drawLogs({ run, now, selection, columns }) {
+function drawLogs({ run, now, selection, columns, source }) {
   const nodes = run.names.map((name) => ({ ...run.stateAt(name, now), name }));
   if (!nodes.some((node) => node.log)) {
     return (
@@ -18,7 +18,7 @@ function drawLogs({ run, now, selection, columns }) {
     );
   }
   const leaders = nodes.filter((node) => node.next || node.match).sort((one, other) => other.term - one.term);
-  const leader = leaders.find((node) => node.name === selection?.node) ?? leaders[0];
+  const leader = leaders.find((node) => node.name === selection?.node) ?? (source?.discovery ? null : leaders[0]);
   columns ??= columnsOf(nodes, leader);
   return [
     h(

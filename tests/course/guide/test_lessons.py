@@ -189,8 +189,8 @@ def test_wide_characters_count_twice():
 @pytest.mark.slow
 def test_the_last_failed_scenario_runs_first_but_the_full_check_decides_the_verdict():
     broken = file_before("voting").replace('"granted": granted}', '"granted": True}')
-    first, final = verdicts("voting", broken, Rerun("refuses_old_candidates", 1))
-    assert (first.rerun.scenario, final.rerun.scenario) == ("refuses_old_candidates", "votes_once")
+    first, final = verdicts("voting", broken, Rerun("votes_once", 1))
+    assert (first.rerun.scenario, final.rerun.scenario) == ("votes_once", "refuses_old_candidates")
 
 
 @pytest.mark.release

@@ -22,11 +22,13 @@ NEVER_LEADS = ("self.leader = self.name", "self.leeder = self.name")
     ("stage", "next_method", "mistake", "shown"),
     [
         ("voting", "give_vote", None, ""),  # `enter_term` can't be tested yet
-        ("voting", "hold_election", VOTES_TWICE, ""),
-        ("voting", "hold_election", None, "give_vote enter_term"),
-        ("voting", None, NEVER_LEADS, "ask_for_vote hold_election give_vote enter_term"),
+        ("voting", "hold_election", VOTES_TWICE, "enter_term"),  # `give_vote` would give its discovery away
+        ("voting", None, VOTES_TWICE, "ask_for_vote hold_election enter_term"),
+        ("voting", None, NEVER_LEADS, "ask_for_vote hold_election enter_term"),
         ("voting", None, None, "lead ask_for_vote hold_election give_vote enter_term"),
-        ("appending", "replicate", None, "append"),
+        ("appending", "lead_write", None, "replicate lead"),
+        ("committing", "lead_write", None, "replicate append apply_committed"),
+        ("committing", "lead", None, "lead_write replicate commit append apply_committed"),
         ("appending", "replicate", VOTES_TWICE, ""),
     ],
 )

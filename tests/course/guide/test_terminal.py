@@ -182,21 +182,21 @@ def test_exercise_shortcuts_work_and_progress_survives_a_restart(student):
 def test_the_failure_and_its_messages_fit_on_the_first_screen_of_a_small_terminal(student):
     student.start("raft")
     student.sees("Write `enter_term`", "Edit my-course/mine.py:", IDLE)
-    student.save(file_before("voting", "hold_election").replace(' and self.vote in (None, request["candidate"])', ""))
-    screen = student.sees("Raft, stage 1", "✗ n3 voted for both n1 and n2", "at most one candidate", "Edit", IDLE)
-    assert re.search(r'n1, as candidate.*n2, as candidate.*"candidate":"n2".*"granted":true', screen)
+    student.save(file_before("voting", "hold_election").replace('request["term"] == self.term and ', ""))
+    screen = student.sees("Raft, stage 1", "✗ n3 voted for both n2 and n1", "with a stale term", "Edit", IDLE)
+    assert re.search(r'n1, as candidate in term 10.*"candidate":"n1".*"granted":true', screen)
 
 
-def test_a_student_who_discovers_a_rule_can_watch_the_obvious_version_again(student):
+def test_a_student_who_discovers_a_rule_can_watch_the_fix_stop_the_harm(student):
     student.start("raft")
     student.sees("step 1 of 5", IDLE)
     student.save(obvious("two-winners"))
-    student.sees("This failure was planned", "two leaders", IDLE)
+    student.sees("yours to discover", "two leaders", IDLE)
     student.type("h")
     student.sees("Hint 1 of 3", "two majorities")
-    student.save(file_before("voting", "hold_election"))
+    student.save(obvious("two-winners", has_rule=True))
     student.sees("one vote per term", "Press w", IDLE)
-    assert b"obvious.py: votes_once" in fetch(student.open_page("w"))
+    assert b"mine.py: two-winners" in fetch(student.open_page("w"))
 
 
 def test_the_solutions_of_passed_steps_survive_a_typo_and_a_restart(student):
@@ -211,7 +211,7 @@ def test_the_solutions_of_passed_steps_survive_a_typo_and_a_restart(student):
     student.save(f"{correct}(")
     student.sees("SyntaxError")
     student.type("s")
-    student.sees("Sample solution for `give_vote`", "def give_vote")
+    student.sees("Sample solution for `enter_term`", "def enter_term")
     assert student.screen().splitlines()[-1].startswith("Esc back")  # the keys fit in one row
     student.type("   ")
     student.sees("def enter_term")

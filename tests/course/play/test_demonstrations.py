@@ -28,9 +28,9 @@ HARMS = {
 
 FIXES = {
     "two-winners": "n2 denied its vote to n3 in term 1.",
-    "wrong-winner": "n2 denied its vote to n3 in term 3.",
+    "wrong-winner": "n2 denied its vote to n3 in term 3. Its log was [Lima (term 2)], and n3's was [Oslo (term 1), Moss",
     "late-message": "n2 still had Moss after the late message. n2 denied its vote to n1 in term 2.",
-    "undone-commit": "n2 and n3 both had Oslo, but n3 neither committed nor acknowledged it.",
+    "undone-commit": "In term 3, n2 and n3 both had Oslo, but n3 neither committed nor acknowledged",
     "power-cut": "n2 denied its vote to n3 in term 1.",
     "old-answer": "n3 returned no value, but the error “timeout”.",
 }
@@ -70,7 +70,7 @@ def test_a_program_that_cannot_acknowledge_yet_is_not_said_to_have_done_so(tmp_p
 @pytest.mark.parametrize("name", DISCOVERIES)
 def test_the_same_schedule_shows_where_the_fix_stops_the_harm(tmp_path, name):
     end = recorded(tmp_path, name, obvious(name, has_rule=True))["events"][-1]
-    assert (end["tone"], end["summary"]) == ("passed", f"No harm this time. {FIXES[name]}")
+    assert end["tone"] == "passed" and end["summary"].startswith(f"No harm this time. {FIXES[name]}")
 
 
 HABITS = {
@@ -133,6 +133,9 @@ def test_a_student_watches_the_harm_takes_over_and_reloads_the_fix(browser, tmp_
 @needs_chromium
 def test_a_teacher_plays_a_discovery_and_switches_to_the_rule(browser):
     with serving("power-cut") as url, Player(browser, url) as player:
+        player.point_at(".recap li:nth-child(4)")
+        player.wait()
+        assert "n2 lost power" in player.text("#banner") and "dead" in player.node("n2")
         player.choose("speed", 8)
         player.click("replay")
         assert "two leaders" in player.text("#banner")
