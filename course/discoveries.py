@@ -117,7 +117,7 @@ _ALL = [
         "answer",
         "",
         "leader_asks_a_majority",
-        "a_refusal_confirms_nothing new_leader_commits_first reads_are_linearizable",
+        "a_refusal_confirms_nothing reads_are_linearizable",
         (
             "n3 was cut off, and still believed that it was the leader. What stops such a node from acknowledging a "
             "write?",

@@ -189,7 +189,9 @@ class Peers(Inspected):
             return None
         with self._lock:
             try:
-                is_heard = peer.held is None and peer.hears(as_append(request))
+                # A leader may confirm a read by asking for votes again. That needs only a working link.
+                is_probe = request["op"] == "vote" and peer.leader == self.node and request["term"] <= peer.term
+                is_heard = peer.held is None and peer.hears(self.heartbeat_to(peer) if is_probe else as_append(request))
                 is_held = is_heard and peer.holds(as_append(request))
                 reply = self.answer(peer, request) if is_heard else None
                 words = self.describe(receiver, request, reply)

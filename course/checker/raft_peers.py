@@ -154,10 +154,11 @@ class RaftPeers(Peers):
         self.story.logs.set(peer.name, terms_of(peer.log))
         is_current = request["term"] >= self.peers_term
         reply = {"ok": True, "term": max(request["term"], self.peers_term)}
-        if request["term"] >= peer.term:
+        if request["term"] > peer.term or (request["term"] == peer.term and "leader" in request):
             peer.term, peer.leader = request["term"], request.get("leader")
         if is_vote(request):
-            return {**reply, "granted": is_current and self.grants}
+            term = max(peer.term, self.peers_term)
+            return {**reply, "term": term, "granted": request["term"] == term and self.grants}
         if is_install(request):
             if is_current and not continues(peer.log, as_append(request)):
                 peer.log = self._entries_of_snapshot(as_append(request))

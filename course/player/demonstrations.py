@@ -169,6 +169,8 @@ def undone_commit(run: Director) -> None:
     run.do("isolate", "n1", pause_s=0)
     run.do("write", "n1", pause_s=0.04)
     run.do("mend", "n2", "n3", pause_s=0)
+    run.expect(lambda: run.recording.nodes["n3"].get("role") == "candidate", "n3 did not start another election")
+    run.tell("n3 had stepped down, and now started another election.", is_finding=False)
     run.wait_for_copy("n2", "Oslo")
     if run.leads("n3") and not run.has("n3", "Oslo", "committed") and not (oslo.reply or {}).get("ok"):
         term = run.recording.nodes["n3"].get("term")

@@ -148,12 +148,12 @@ class Game:
         if director.findings:
             tone, summary = "passed", " ".join(["No harm this time.", *director.findings])
         if not self._moves_done:
-            self._end_with_story(tone, summary, "Is it fixed?", "One run doesn't prove that, so run the check again.")
+            self._end_with_story(tone, summary, {})
 
-    def _end_with_story(self, tone: str, summary: str, title: str, text: str) -> None:
+    def _end_with_story(self, tone: str, summary: str, more: Mapping[str, str]) -> None:
         self._has_ended = True
         self._recording.now = scheduler.now
-        self._recording.end(tone, summary, {STORY: "\n".join(short_story(self._recording)), title: text})
+        self._recording.end(tone, summary, {STORY: "\n".join(short_story(self._recording)), **more})
 
     # --- stopping and going on -----------------------------------------------------------------------------------
 
@@ -208,7 +208,7 @@ class Game:
         if name := self._setup.discovery:
             if harm := DEMONSTRATIONS[name].goal(self._recording, self._mover.requests):
                 summary = f"{DEMONSTRATIONS[name].headline} {harm}".strip()
-                return self._end_with_story("failed", summary, QUESTION, DISCOVERIES[name].advice())
+                return self._end_with_story("failed", summary, {QUESTION: DISCOVERIES[name].advice()})
             if violation and violation.guarantee:
                 return None  # the invariant that was broken would give the rule away
         if goal and (sentence := goal(self._recording, self._mover.requests)):

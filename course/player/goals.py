@@ -101,7 +101,7 @@ def overwritten_write(recording: Recording, requests: Sequence[Call]) -> str | N
 
 
 def short_story(recording: Recording) -> list[str]:
-    """A paragraph for each move, with the votes, leaders, logs and successful replies that followed it."""
+    """A paragraph for each move, with the votes, leaders, logs, commits and successful replies that followed it."""
     deeds = [(event["at"], "", event["text"]) for event in recording.events if event.get("tone") == "move"]
     last: dict[str, Json] = {}
     for at, name, state in _states(recording.events):
@@ -112,9 +112,13 @@ def short_story(recording: Recording) -> list[str]:
             deleted = [entry[1] for number, entry in _entries(old).items() if _entries(state).get(number) != entry]
             loss = f"deleted {listed(deleted)}, and " if deleted else ""
             deeds.append((at, name, f"{loss}now had the log {log_in_words(state)}."))
+        commits = [_entries(state)[number][1] for number, _ in _committed(state)[len(_committed(old)) :]]
+        if _leads(state) and (writes := [value for value in commits if value != "noop"]):
+            deeds.append((at, name, f"committed {listed(writes)}."))
     for reply in recording.messages:
         if reply["receiver"] == CLIENT and not reply["is_refusal"]:
-            deeds.append((reply["at"], reply["sender"], f"answered “{reply['label']}”."))
+            request = recording.messages[reply["answers"]]
+            deeds.append((reply["at"], reply["sender"], f"answered “{request['label']}” with “{reply['label']}”."))
         elif reply["is_reply"] and reply["op"] == "vote":
             deeds.append((reply["at"], reply["sender"], vote_in_words(reply)))
     paragraphs: list[str] = []

@@ -31,9 +31,14 @@ def runner(directory, *changes):
     return Runner(changed(skeleton.PROGRAM, [confirms, *changes], directory), "3.2")
 
 
-def test_a_leader_may_confirm_a_read_by_asking_for_status(tmp_path):
+VOTE = '{"op": "vote", "term": %s, "candidate": self.name, "last_term": 0, "length": 0}'
+
+
+@pytest.mark.parametrize("probe", ['{"op": "status"}', VOTE % "term", VOTE % 0], ids=["status", "vote", "stale vote"])
+def test_a_leader_may_confirm_a_read_with_any_request_that_reveals_the_term(tmp_path, probe):
+    checker = runner(tmp_path, ('{"op": "status"}) for', f"{probe}) for"))
     scenarios = [one for group in stages_together(["reading"]).values() for one in group if not is_random(one)]
-    assert [str(failure) for _, failure in runner(tmp_path).run_all(scenarios) if failure] == []
+    assert [str(failure) for _, failure in checker.run_all(scenarios) if failure] == []
 
 
 def test_a_status_from_a_later_term_confirms_nothing(tmp_path):

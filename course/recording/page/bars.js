@@ -79,7 +79,9 @@ function bannerWords({ run, now, source, error, moves }) {
   if (error) return ["failed", "Stopped.", `${error.split("\n")[0]} Your moves are kept.`];
   if (run.until < 0) return ["", "The program is starting…", ""];
   const { end } = run;
-  if (end && now >= end.at) return [end.tone, `${{ failed: "✕", warning: "⚠" }[end.tone] ?? "✓"} ${end.summary}`, ""];
+  const caution = source.discovery && end?.tone === "passed" ? "Only the check can tell if the rule is right." : "";
+  if (end && now >= end.at)
+    return [end.tone, `${{ failed: "✕", warning: "⚠" }[end.tone] ?? "✓"} ${end.summary}`, caution];
   if (source.discovery) {
     const move = run.story.findLast(({ tone, at }) => tone === "move" && at <= now);
     const offer = source.takes_moves && !moves.length ? " Make any move to take over from here." : "";

@@ -152,7 +152,10 @@ function verdictDetails({ run }) {
       witnesses.map((one) => button(`${one.sender} → ${one.receiver}: ${one.label}`, does("message", one.id))),
     ),
     story && h("ol.recap", {}, paragraphs),
-    Object.entries(parts).map(([title, text]) => [h("h3", {}, title), h("pre", {}, text)]),
+    Object.entries(parts).map(([title, text]) => [
+      h("h3", {}, title),
+      story ? h("div.advice", {}, withCode(text)) : h("pre", {}, text),
+    ]),
   ];
 }
 
