@@ -114,6 +114,7 @@ class Peers(Inspected):
         self.last_exchange = ""  # the last message to the node and its reply, as JSON
         self._lock = threading.Lock()  # the peers answer one message at a time
         self._has_sent_nonsense = False
+        self._loses_writes = False  # the replies to those that the node forwards
 
     def __exit__(self, *_: object) -> None:
         super().__exit__()
@@ -226,7 +227,8 @@ class Peers(Inspected):
                 return self.status_of(peer)
             if op == "get":
                 return _read(peer.log[: peer.committed], request.get("key"))
-        return {"ok": False, "error": "timeout", "message": "This node can't tell whether the request took effect."}
+        unsure = {"ok": False, "error": "timeout", "message": "This node can't tell whether the request took effect."}
+        return None if self._loses_writes else unsure
 
     def _reject(self, request: Message) -> None:
         self.note_request(self.node, request, self.flaw_in(request) or "The checker could not interpret it.")
@@ -475,7 +477,7 @@ class Peers(Inspected):
 
         The node must not forward the write twice, or claim to know whether it took effect.
         """
-        request = put(KEY, "Oslo")
+        request, self._loses_writes = put(KEY, "Oslo"), True
         self.story.tell(f'A client asked {self.node} to write "Oslo".', Exchange(CLIENT, self.node, request))
         reply = self.reply_to(self.begin(request))
         if (count := sum(carries(one, "Oslo") for one in self.forwarded)) > 1:
