@@ -86,9 +86,8 @@ class Director:
         if not self.sees(lambda: self.leads(name), 2 * QUIET_S):
             for reply in self.recording.messages[known:] if should_lose else ():
                 if (reply["op"], reply["receiver"], reply["is_refusal"]) == ("vote", name, True):
-                    voter, candidate = (
-                        goals.log_in_words(self.recording.nodes[one]) for one in (reply["sender"], name)
-                    )
+                    voter = goals.log_in_words(self.recording.nodes[reply["sender"]])
+                    candidate = goals.log_in_words(self.recording.nodes[name])
                     logs = f" Its log was {voter}, and {name}'s was {candidate}." * (voter != candidate)
                     self.findings.append(f"{reply['sender']} {goals.vote_in_words(reply)}{logs}")
             raise Stopped(f"{name} did not win its election")
