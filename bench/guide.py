@@ -28,7 +28,7 @@ from bench.servers import run_command
 ROOT = Path(__file__).resolve().parents[1]
 PRINT_EDITS = "import json; from tests.course.student import edits; print(json.dumps(edits('saving')))"
 MISTAKES = {
-    ("voting", "give_vote"): (' and self.vote in (None, request["candidate"])', ""),
+    ("voting", "give_vote"): ('request["term"] == self.term and ', ""),
     ("voting", "ask_for_vote"): ('reply["term"]', 'reply["Term"]'),
     ("appending", "append"): (' or self.term_before(start) != request["term_before"]', ""),
     ("appending", "give_vote"): (">= own_log", ">= (0, 0)"),

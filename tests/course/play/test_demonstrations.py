@@ -91,7 +91,7 @@ def test_a_schedule_steers_programs_with_other_habits(tmp_path, name, habit):
 @pytest.mark.parametrize("path", [program("3.2"), program("3.5"), *sorted(VARIANTS.glob("*.py"))], ids=lambda p: p.stem)
 def test_no_schedule_finds_harm_in_a_correct_program(path):
     names = DISCOVERIES.keys() - {"old-answer"}  # these programs may return stale reads
-    assert [harm for name in sorted(names) if (harm := harm_in(record_discovery(str(path), name)))] == []
+    assert [name for name in sorted(names) if harm_in(record_discovery(str(path), name))] == []
 
 
 def test_a_program_that_stops_the_schedule_early_is_not_called_fixed(tmp_path):
