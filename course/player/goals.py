@@ -109,7 +109,8 @@ def short_story(recording: Recording) -> list[str]:
         if _leads(state) and old.get("role") != "leader":
             deeds.append((at, name, f"won term {state.get('term')}."))
         if (state.get("log") or []) != (old.get("log") or []):
-            deleted = [entry[1] for number, entry in _entries(old).items() if _entries(state).get(number) != entry]
+            gone = [(number, entry) for number, entry in _entries(old).items() if _entries(state).get(number) != entry]
+            deleted = [value for number, (_, value) in gone if number > (state.get("base") or 0)]  # not by a snapshot
             loss = f"deleted {listed(deleted)}, and " if deleted else ""
             deeds.append((at, name, f"{loss}now had the log {log_in_words(state)}."))
         commits = [_entries(state)[number][1] for number, _ in _committed(state)[len(_committed(old)) :]]

@@ -5,7 +5,9 @@ import re
 import pytest
 
 from course.discoveries import DISCOVERIES
+from course.player.goals import short_story
 from course.player.sources import harm_in, record_discovery
+from course.recording.events import Recording
 from course.solutions.obvious import obvious
 from tests.course.attempts import ATTEMPTS
 from tests.course.mutation.mistakes import with_changes
@@ -71,6 +73,15 @@ def test_a_program_that_cannot_acknowledge_yet_is_not_said_to_have_done_so(tmp_p
 def test_the_same_schedule_shows_where_the_fix_stops_the_harm(tmp_path, name):
     end = recorded(tmp_path, name, obvious(name, has_rule=True))["events"][-1]
     assert end["tone"] == "passed" and end["summary"].startswith(f"No harm this time. {FIXES[name]}")
+
+
+@pytest.mark.parametrize(("base", "is_deleted"), [(0, True), (1, False)])
+def test_an_entry_that_a_snapshot_covers_is_not_called_deleted(base, is_deleted):
+    recording = Recording()
+    recording.note("A move.", tone="move")
+    for state in ({"log": [(1, "Oslo")], "base": 0}, {"log": [], "base": base}):
+        recording.set_state("n1", state)
+    assert ("deleted Oslo" in short_story(recording)[0]) == is_deleted
 
 
 HABITS = {
