@@ -60,9 +60,12 @@ class Status:
         """The fields of `status` that `user` may see. User 0 means that the client needs no credentials, and sees
         all."""
         shown = self.status()
-        if user and not (rights := self._engine.replica.machine.users.require(user).rights).is_admin:
-            shown["allow"] = rights.by_prefix
-            return {name: value for name, value in shown.items() if name not in ADMIN_ONLY_FIELDS}
+        if user:
+            known = self._engine.replica.machine.users.require(user)
+            shown["user"] = known.name
+            if not known.rights.is_admin:
+                shown["allow"] = known.rights.by_prefix
+                return {name: value for name, value in shown.items() if name not in ADMIN_ONLY_FIELDS}
         return shown
 
     def status(self) -> Answer:
