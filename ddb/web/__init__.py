@@ -34,7 +34,7 @@ REDIRECT: Final = (
 path that a proxy has removed. The script is inline, because the URL of a file would be wrong too."""
 POLICY: Final = (
     "default-src 'none'; script-src 'self' 'sha256-{redirect}'; style-src 'self'; img-src data:; "
-    "connect-src 'self' {members}; frame-src {host}/web/; base-uri 'none'; form-action 'none'; frame-ancestors 'self'"
+    "connect-src 'self' {members}; frame-src {frames}; base-uri 'none'; form-action 'none'; frame-ancestors 'self'"
 )
 
 
@@ -52,7 +52,9 @@ def routes(page: str, servers: Callable[[], Collection[str]] = tuple) -> Routes:
         if name.endswith(".html"):
             body = body.replace(b"</title>", b"</title><script>%b</script>" % REDIRECT, 1)
         members = " ".join(sorted(filter(_ADDRESS.fullmatch, servers())))
-        policy = POLICY.format(redirect=redirect, members=members, host=request.headers.get("host", ""))
+        host = request.headers.get("host", "")
+        frames = "'none'" if host.startswith("[") else f"{host}/web/"  # a policy can't name an IPv6 address
+        policy = POLICY.format(redirect=redirect, members=members, frames=frames)
         headers = (
             ("Content-Security-Policy", policy),
             ("Referrer-Policy", "no-referrer"),

@@ -2,6 +2,7 @@
 
 import { format, parse } from "./json.js";
 import { $, element, say } from "./page.js";
+import { isThere } from "./states.js";
 import { askForToken, headers } from "./token.js";
 
 const SILENT_MS = 2500; // a trace sends four events a second, so this much silence means a frozen or lost node
@@ -12,7 +13,8 @@ const pageHost = location.host;
 const prefix = location.pathname.replace(/\/[^/]*$/, ""); // "/ddb" if a proxy serves the page at /ddb/
 // Members let only each other's pages read their replies. So a page under a proxy's path talks to the proxy alone.
 export const isProxied = prefix !== "";
-export let servers = [pageHost];
+export let addresses = []; // the members' addresses, unless the page is behind a proxy
+export let servers = [pageHost]; // the addresses that the page can connect to
 export let server = pageHost; // the node that gets the page's requests: the last one that sent a trace event
 export let serving = ""; // the name of the member that gets the requests
 export let cluster; // the cluster's id, to notice when another cluster takes over the same addresses
@@ -21,6 +23,7 @@ let detour = ""; // the address that gets the requests instead of `server`, whil
 let [send, admitted] = [fetch, ""];
 
 const url = (host, path) => `${location.protocol}//${host}${prefix}${path}`;
+const isIpv6 = (host) => host.startsWith("[");
 
 /**
  * Send a request to the cluster, or to the member at `host`, and return the reply. A failure is a reply whose `ok` is
@@ -63,8 +66,10 @@ function setMembers(members) {
   hasAnswered = true;
   cluster = members.find((member) => member.answers)?.status.cluster ?? cluster;
   if (isProxied) return;
-  servers = [...new Set([...members.map((member) => member.address), pageHost])];
-  if (server === pageHost && admitted !== String(servers)) admit();
+  addresses = members.map((member) => member.address);
+  // A Content-Security-Policy can't name an IPv6 address, so the page reaches one only if it was loaded from there.
+  servers = [...new Set([...addresses.filter((address) => !isIpv6(address)), pageHost])];
+  if (server === pageHost && !isIpv6(pageHost) && admitted !== String(servers)) admit();
 }
 
 /**
@@ -107,7 +112,7 @@ export async function follow(take, lost) {
         if (event.event === "state") {
           setMembers(event.members);
           const isCutOff = event.members.some((member) => member.name === event.node && member.isolated);
-          const other = !isProxied && isCutOff && event.members.find((member) => member.answers && !member.isolated);
+          const other = isCutOff && event.members.find((member) => isThere(member) && servers.includes(member.address));
           [serving, detour] = other ? [other.name, other.address] : [event.node, ""];
           const voters = event.members.filter((member) => member.voter);
           const isAlone = 2 * voters.filter((member) => member.answers).length <= voters.length;

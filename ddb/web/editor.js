@@ -9,12 +9,14 @@ import { describeDraft, draft, draftOf, isShown, showDraft, showMistake, valueOf
 import { format } from "./json.js";
 import { $, say } from "./page.js";
 import { isStale, read } from "./stale.js";
+import { canWrite } from "./user.js";
 import { keyIn, keyText, plainText, shortened, typeOf } from "./values.js";
 import { dateAndTime, number, WHO_STOPS } from "./words.js";
 
 const KEEP_TTL_LEVEL = 4; // as in protocol/grammar.py
 const THEIRS_CHARACTERS = 20000;
 const INVALID = "This is not valid JSON, so nothing was saved.";
+const UP_TO_DATE = /^(Saved|No changes to save)\. ?/; // the next edit makes these messages wrong
 const DONE = { put: "saved", delete: "deleted" };
 
 // The key in the editor, as last read or saved; `rev` is 0 if it doesn't exist. If it couldn't be read, or only from a
@@ -148,13 +150,17 @@ async function loadDetails(mine) {
 
 function showState() {
   if ($("#told").textContent.startsWith(INVALID)) tell(""); // the draft has changed since
+  if (isEdited() || isNew()) tell($("#told").textContent.replace(UP_TO_DATE, ""));
+  const isForbidden = !canWrite(typedKey());
+  const isViewed = isLocked() || (isForbidden && !isNew());
   const unread = open.doubt === "unread" && "This key can't be read";
-  say($("#doing"), unread || (isStale ? "View key (read-only)" : isNew() ? "New key" : "Edit key"));
+  say($("#doing"), unread || (isViewed ? "View key (read-only)" : isNew() ? "New key" : "Edit key"));
   $("#editor").classList.toggle("unread", !!unread);
+  $("#editor").classList.toggle("forbidden", isForbidden && !unread);
   $("#unsaved").hidden = !isEdited();
   $("#key").readOnly = isLocked();
-  $("#editor").querySelectorAll(".writes").forEach((control) => (control.disabled = isLocked()));
-  const newType = describeDraft(conflict ? conflict.type : !isNew() && typeOf(open.value), isLocked());
+  $("#editor").querySelectorAll(".writes").forEach((control) => (control.disabled = isLocked() || isForbidden));
+  const newType = describeDraft(conflict ? conflict.type : !isNew() && typeOf(open.value), isViewed);
   const as = newType ? ` as ${newType}` : "";
   say($("#editor .main"), isNew() ? "Create" : `Save${as}`);
   say($("#editor [value=anyway]"), conflict?.op === "delete" ? "Delete anyway" : `Save mine${as} anyway`);
@@ -271,7 +277,7 @@ $("#editor").addEventListener("submit", async (event) => {
   if (event.submitter?.closest("[hidden]")) $("#doing").focus({ preventScroll: true });
 });
 addEventListener("beforeunload", (event) => isEdited() && event.preventDefault());
-addEventListener("stale", showState);
+for (const type of ["stale", "rights"]) addEventListener(type, showState);
 $("#value").addEventListener("input", showState);
 $("#switch").addEventListener("input", showState);
 $("#key").addEventListener("input", () => {

@@ -1,8 +1,8 @@
 // The status bar: the cluster's condition in a few words, and then what to do about it.
 
-import { servers } from "./connection.js";
+import { addresses, servers } from "./connection.js";
 import { shortNames } from "./names.js";
-import { $, element } from "./page.js";
+import { $, element, unbroken } from "./page.js";
 import { isThere, lagOf, leaderOf, margin, voterWord } from "./states.js";
 import { clock, count, listed, moment } from "./words.js";
 
@@ -56,15 +56,15 @@ function judge(members, state, isBrief = false, short = new Map()) {
   return [troubles.length ? "warn" : "good", `${condition}: can survive ${count(survives, "more failure")}.`, ...facts];
 }
 
-/** Show a `headline`, whose words up to the colon are bold. */
+/** Show a `headline`, whose words up to the colon are bold. It links to the Health tab, if the user may see that. */
 function show(mood, headline, ...facts) {
   if ($("#top").dataset.mood !== mood) $("#top").dataset.mood = mood;
   const [condition, ...rest] = headline.split(/(?<=:)/);
-  if ($("#headline").textContent !== headline) $("#headline").replaceChildren(element("b", {}, condition), ...rest);
+  const href = !$(".limited, .old") && "#health";
+  const link = element("a", { href }, element("b", {}, condition), ...rest);
+  if (!link.isEqualNode($("#headline").firstChild)) $("#headline").replaceChildren(link);
   const text = facts.filter(Boolean).join(" ");
-  // A name such as "host-8050-3fa9" gets its own element, so that no line breaks at its hyphens.
-  const parts = text.split(/(\S+-\S+)/).map((part, at) => (at % 2 ? element("span", {}, part) : part));
-  if ($("#facts").textContent !== text) $("#facts").replaceChildren(...parts);
+  if ($("#facts").textContent !== text) $("#facts").replaceChildren(...unbroken(text));
 }
 
 /**
@@ -89,10 +89,14 @@ export function showTrouble(failure) {
   }
   if (failure) return show("neutral", "Only the Keys and Work tabs are available.", "You are not an administrator.");
   if ($("#facts a")) return; // the message is shown already; rebuilding its links would disturb a click
-  show("bad", "Offline: can't reach any member.", "Check that the nodes are running.");
-  if (servers.length > 1) {
-    // Link to the other members' pages. If the node that served this page was removed, they refuse its requests.
-    const open = location.protocol === "https:" ? " To accept a node's certificate, open " : " You can also try ";
-    $("#facts").append(open, ...servers.map((host) => element("a", { href: `//${host}` }, host, " ")));
+  // Link to the other members' pages. If the node that served this page was removed, they refuse its requests.
+  const links = (hosts) => hosts.map((host) => element("a", { href: `//${host}` }, host, " "));
+  const barred = addresses.filter((host) => !servers.includes(host));
+  if (barred.length) {
+    show("bad", "Offline: can't reach this node.", "The page can't switch to an IPv6 address by itself. Open ");
+    return $("#facts").append(...links(barred));
   }
+  show("bad", "Offline: can't reach any member.", "Check that the nodes are running.");
+  const open = location.protocol === "https:" ? " To accept a node's certificate, open " : " You can also try ";
+  if (servers.length > 1) $("#facts").append(open, ...links(servers));
 }

@@ -6,11 +6,13 @@ import { $, element, say } from "./page.js";
 import { plot, swatch } from "./plot.js";
 import { leaderOf } from "./states.js";
 import { showTimeline } from "./timeline.js";
+import { storage } from "./token.js";
 import { BYTES, duration, quantity, unitOf } from "./words.js";
 
 const HOUR_MS = 3600000;
 const SAMPLE_MS = 10000; // a node takes a sample this often
 const OUTAGE_POLL_MS = 2000; // without a leader, the page asks more often, because the outage grows
+const RECORDS = `ddb health ${location.pathname}`;
 
 // The units of a quantity with their sizes, the largest first.
 const TIME = [["s", 1000], ["ms", 1]];
@@ -30,8 +32,10 @@ const plots = [
 
 let members = [];
 // What the page has learned about each member, by id: its `status` and `samples`, which outlast the member, the time
-// `heardAt` when it last answered, and how far its clock is ahead of the browser's.
-const records = new Map();
+// `heardAt` when it last answered, and how far its clock is ahead of the browser's. A dead member can't be asked
+// again, so these records are collected on every tab, and survive a reload.
+const records = new Map(JSON.parse(storage[RECORDS] ?? "[]"));
+delete storage[RECORDS];
 let [timer, polls, condition] = [0, 0, ""];
 
 const isSeen = () => !document.hidden && !$("#health").hidden;
@@ -75,26 +79,30 @@ function lastContact({ id, name, answers }) {
   return pings.length ? `over ${ago(Math.min(...pings.map((ping) => ping.at)))}` : null;
 }
 
-/** Fetch the members' samples and events, and draw them. Repeats for as long as the tab is visible. */
+/** Fetch the members' samples and events, and draw them. Repeats for as long as the page is visible. */
 export async function showHealth() {
   clearTimeout(timer);
-  if (!isSeen()) return;
+  if (document.hidden) return;
   showMembers();
   const mine = ++polls;
   const replies = await Promise.all(members.filter((member) => member.answers).map(fetchHealth));
   if (mine !== polls) return;
-  timer = setTimeout(showHealth, leaderOf(members) ? SAMPLE_MS : OUTAGE_POLL_MS);
+  timer = setTimeout(showHealth, leaderOf(members) || !isSeen() ? SAMPLE_MS : OUTAGE_POLL_MS);
+  if (!isSeen()) return;
   const failure = replies.every((reply) => !reply.ok) && replies[0];
   // A node before 5.8.0 can't answer without a leader.
   say($("#outdated"), failure ? `Events and plots could not be updated. ${failure.message}` : "");
   showMembers();
-  if (replies.some((reply) => reply.ok)) showPlots(showTimeline(replies));
+  showPlots(showTimeline(replies));
 }
 
 document.addEventListener("visibilitychange", showHealth);
+addEventListener("pagehide", () => {
+  if (!document.body.hidden) storage[RECORDS] = JSON.stringify([...records]); // it is hidden after signing out
+});
 
 async function fetchHealth({ id, name }) {
-  const reply = await ask({ op: "health", name, timeline: true, timeout: 2 }, true, JSON.parse);
+  const reply = await ask({ op: "health", name, timeline: isSeen(), timeout: 2 }, true, JSON.parse);
   const record = records.get(id);
   if (reply.timeline) record.aheadMs = reply.timeline.now - Date.now();
   if (reply.samples?.length) {

@@ -1,4 +1,4 @@
-// The view of the keys: a search by prefix, a breadcrumb, and a table of folders and keys.
+// The view of the keys: a search field, a breadcrumb, and a table of the folders and keys that start with its text.
 //
 // The prefix and the open key are kept in the URL, as `#keys/PREFIX?key=KEY`. So folders and keys are plain links, and
 // reloading, bookmarks and the browser's history work.
@@ -9,7 +9,9 @@ import { choose, chosen, close, create, forget, refresh } from "./editor.js";
 import { Listing } from "./listing.js";
 import { $, element, passFocus, say } from "./page.js";
 import { dropPreview, forgetPreviews, showPreview } from "./previews.js";
+import { searchFor } from "./search.js";
 import { isStale } from "./stale.js";
+import { canRead, readable } from "./user.js";
 import { keyIn, keyText } from "./values.js";
 import { count, number } from "./words.js";
 
@@ -22,7 +24,8 @@ let listed = cluster;
 const isSeen = () => !document.hidden && !$("#keys").hidden;
 const folder = () => listing.prefix.slice(0, listing.prefix.lastIndexOf("/") + 1);
 const shortName = (name) => keyText(name.slice(folder().length) || name);
-const linkTo = (key) => lines.get(key)?.querySelector("a") ?? deletedLink(key) ?? $("#list");
+const foundLink = (key) => [...$("#matches").querySelectorAll("a")].find((link) => link.title === keyText(key));
+const linkTo = (key) => lines.get(key)?.querySelector("a") ?? foundLink(key) ?? deletedLink(key) ?? $("#list");
 
 // --- the URL
 
@@ -64,6 +67,7 @@ function list(prefix) {
   listing?.close();
   listing = new Listing(prefix, show, noteDeleted, isSeen);
   offerDeleted(prefix, keyLink);
+  searchFor("");
   showBreadcrumb();
   show();
   if (hadFocus) $("#list").focus({ preventScroll: true }); // the link that had the focus was just removed
@@ -102,6 +106,14 @@ function show() {
   say($("#found"), summary(listing));
   $("#more").hidden = !listing.hasMore || !listing.rows.length;
   passFocus(focused, $("#list"));
+  showMatches(listing);
+}
+
+/** Also find the keys that contain the prefix further on, unless the visitor is just browsing a folder. */
+function showMatches({ prefix, rows, isLoading, failure }) {
+  const isFolder = prefix.endsWith("/");
+  searchFor(isFolder && (rows.length || (isLoading && !failure)) ? "" : prefix, (key) => keyLink(key, keyText(key)));
+  $("#browse").classList.toggle("unlisted", !!prefix && !isFolder && !rows.length);
 }
 
 function newLine({ name, isFolder }) {
@@ -112,15 +124,16 @@ function newLine({ name, isFolder }) {
 }
 
 /** The link that opens `key` in the editor. If the key is open already, a click reads it again. */
-function keyLink(key) {
-  const text = shortName(key);
+function keyLink(key, text = shortName(key)) {
   const remark = key === folder() ? element("small", {}, " key with the same name as this folder") : null;
   const click = () => key === chosen && choose(key);
   return element("a", { href: addressOf(listing.prefix, key), click, title: text }, text, remark);
 }
 
 function summary({ prefix, rows, total, failure, isLoading, hasMore }) {
-  if (failure?.error === "forbidden") return `${failure.message} You can also enter a prefix that you have access to.`;
+  const yours = readable.length && !canRead("") ? ` Yours: ${readable.map(keyText).join(", ")}` : "";
+  const advice = `You can also enter a prefix that you have access to.${yours}`;
+  if (failure?.error === "forbidden") return `${failure.message} ${advice}`;
   if (failure) return failure.message;
   if (isLoading) return "Loading …";
   if (!rows.length) return prefix ? "No keys match this prefix." : "There are no keys yet.";
@@ -150,6 +163,7 @@ $("#find").addEventListener("input", ({ target }) => {
   list(prefix);
   showAddress();
 });
+$("#find").addEventListener("keydown", ({ key }) => key === "Enter" && list(listing.prefix)); // search again
 $("#more").addEventListener("click", () => listing.loadMore());
 $("#new").addEventListener("click", () => {
   rememberKey();
@@ -166,7 +180,7 @@ $("#editor").addEventListener("chosen", () => {
 });
 addEventListener("stale", () => ($("#new").disabled = isStale));
 
-// The arrow keys move through the search field, the table and the deleted keys. Escape leaves the editor.
+// The arrow keys move through the search field, the table and the lists below it. Escape leaves the editor.
 $("#editor").addEventListener("keydown", ({ key, isComposing }) => {
   if (key === "Escape" && !isComposing) linkTo(chosen).focus();
 });
@@ -174,6 +188,6 @@ $("#browse").addEventListener("keydown", (event) => {
   const step = { ArrowDown: 1, ArrowUp: -1 }[event.key];
   if (!step || event.isComposing || event.altKey || event.ctrlKey || event.metaKey) return;
   event.preventDefault();
-  const stops = [$("#find"), ...$("#browse").querySelectorAll("#list a, summary, #gone a")];
+  const stops = [$("#find"), ...$("#browse").querySelectorAll("#list a, #matches a, summary, #gone a")];
   stops[Math.max(0, stops.indexOf(event.target)) + step]?.focus();
 });

@@ -13,9 +13,10 @@ import { $, say } from "./page.js";
 import { Player } from "./player.js";
 import { Recording } from "./recording.js";
 import { parts, save, saved } from "./save.js";
+import { isThere, leaderOf } from "./states.js";
 import { showStory } from "./story.js";
 import { showStuck } from "./stuck.js";
-import { signOut } from "./token.js";
+import { headers, signOut } from "./token.js";
 import { Tour } from "./tour.js";
 import { typeOf, valueIn } from "./values.js";
 import { pause } from "./words.js";
@@ -23,6 +24,7 @@ import { showWork } from "./work.js";
 
 const CHECK_MS = 500; // events get their rows at least this often, also while the trace is silent
 const WRITE_ATTEMPTS = 3;
+const TABS = ["#live", "#keys", "#work", "#health"];
 
 const old = saved(); // the saved recording, if this page was opened from a downloaded file
 const loaded = old ? null : parts();
@@ -30,6 +32,7 @@ const recording = old ?? new Recording();
 const player = new Player(recording, !!old);
 const tour = new Tour(recording, player, write);
 let state = null; // the newest `state` event, unless the trace is lost
+let firstTab = null; // the tab for an address that names none; no tab is shown until the cluster's condition is known
 let drawn = "";
 let isAnimating = false;
 
@@ -120,13 +123,20 @@ $("#sign-out").addEventListener("click", () => close() && signOut());
 
 function turnTo() {
   const tabOf = ({ hash }) => hash.split("/")[0]; // in "#keys/PREFIX", the part after the slash is for keys.js
-  const name = !old && ["#keys", "#work", "#health"].includes(tabOf(location)) ? tabOf(location) : "#live";
+  const name = old ? "#live" : TABS.includes(tabOf(location)) ? tabOf(location) : firstTab;
   drawn = "";
   document.querySelectorAll("main").forEach((one) => (one.hidden = `#${one.id}` !== name));
   document.querySelectorAll("nav a").forEach((one) => one.setAttribute("aria-current", tabOf(one) === name && "page"));
   if (name === "#keys") find();
   if (name === "#work") showWork();
   if (name === "#health") showHealth();
+}
+
+/** Choose the first tab. Only the first call counts, so that the tab never changes while somebody uses it. */
+function openFirst(tab) {
+  if (firstTab) return;
+  firstTab = tab;
+  if (!$("main:not([hidden])")) turnTo();
 }
 
 addEventListener("hashchange", turnTo);
@@ -160,17 +170,21 @@ function take(event) {
   document.body.classList.remove("limited");
   noteMembers(event.members.map((member, at) => ({ ...member, ...recording.present[at] })));
   tellMember(event);
+  const hasLeader = !!leaderOf(recording.present);
+  $("#write").classList.toggle("leaderless", !hasLeader);
+  const isWell = (one) => isThere(one) && !one.status.read_only && !one.status.warnings?.length;
+  openFirst(hasLeader && event.members.every(isWell) && !headers().Authorization ? "#live" : "#health");
   update();
 }
 
 function lose(failure) {
   state = null;
+  const isLimited = failure && !failure.unchecked; // the user is no administrator
+  if (isLimited) document.body.classList.add("limited");
   showTrouble(failure);
   noteTrouble(failure);
-  if (failure && !failure.unchecked) {
-    document.body.classList.add("limited"); // the user is no administrator
-    if (!location.hash) location.replace("#keys");
-  }
+  $("#write").classList.add("leaderless");
+  openFirst(isLimited ? "#keys" : "#health");
   const members = recording.present.map((member) => ({ ...member, answers: false }));
   if (members.length) recording.take({ event: "state", at: Date.now(), members });
 }

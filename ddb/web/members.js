@@ -1,6 +1,6 @@
 // The members' headings above the diagram, and the dialog with the actions on one member.
 
-import { ask, isProxied } from "./connection.js";
+import { ask, servers } from "./connection.js";
 import { $, element, say } from "./page.js";
 import { count, shown } from "./words.js";
 
@@ -43,7 +43,7 @@ export function tellMember(state) {
   $("#member [value=transfer]").disabled = !status || status.role === "leader" || !member.voter;
   $("#member [value=heal]").disabled = !!status && !member.isolated;
   ["snapshot", "kill", "freeze", "isolate"].forEach((one) => ($(`#member [value=${one}]`).disabled = !status));
-  $("#member [value=snapshot]").disabled ||= isProxied; // this request must go directly to the member
+  $("#member [value=snapshot]").disabled ||= !servers.includes(member.address); // only the member takes this request
 }
 
 function choose(name) {

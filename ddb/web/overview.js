@@ -1,6 +1,6 @@
 // The table of members at the top of the Health tab, and the advice below it.
 
-import { isProxied } from "./connection.js";
+import { isProxied, servers } from "./connection.js";
 import { $, element, say } from "./page.js";
 import { isThere, lagOf, leaderOf, margin, voterWord } from "./states.js";
 import { BYTES, count, quantity } from "./words.js";
@@ -47,11 +47,12 @@ function problemOf({ answers, isolated, status }, leader) {
 function cellsOf(member, leader, problems) {
   const { name, address, answers, status, samples, contact } = member;
   const role = answers ? member.role : "unreachable";
+  const isLinked = !isProxied && (answers || !servers.includes(address)); // the page hasn't tried an IPv6 address
   const free = samples.at(-1)?.disk_free_bytes;
   return [
     name,
     element("span", { class: `role ${role}` }, role),
-    answers && !isProxied ? element("a", { href: `//${address}/#health` }, address) : address,
+    isLinked ? element("a", { href: `//${address}/#health` }, address) : address,
     status?.version ?? UNKNOWN,
     leader ? lagText(member, leader) : UNKNOWN,
     free == null ? UNKNOWN : quantity(free, BYTES),
@@ -64,5 +65,5 @@ function lagText(member, leader) {
   if (member.answers) return count(lagOf(member, leader), "revision");
   // A leader that was elected after the member died knows nothing about its log, and reports 0.
   const has = leader.status.members.find(({ id }) => id === member.id)?.match || member.status?.log.applied;
-  return has ? count(Math.max(0, leader.log.applied - has), "revision") : UNKNOWN;
+  return has && has < leader.log.applied ? count(leader.log.applied - has, "revision") : UNKNOWN;
 }

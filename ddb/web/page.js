@@ -28,6 +28,9 @@ export function passFocus(focused, next) {
   if (!focused.isConnected || focused.closest("[hidden]")) next.focus({ preventScroll: true });
 }
 
+/** The parts of `text`. A name such as "host-8050-3fa9" gets its own element, so that no line breaks at its hyphens. */
+export const unbroken = (text) => text.split(/(\S+-\S+)/).map((one, at) => (at % 2 ? element("span", {}, one) : one));
+
 export const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 
 /** Set the text of `node`. If it is unchanged, leave the DOM alone, so that a selection in it survives. */

@@ -7,7 +7,8 @@
 import { ask } from "./connection.js";
 import { format, parse } from "./json.js";
 import { isStale, read } from "./stale.js";
-import { previewIn } from "./values.js";
+import { canRead, canWrite, readable, readStatus } from "./user.js";
+import { byBytes, previewIn } from "./values.js";
 
 export const FOLDERS = { waiting: "item/", running: "claim/", delayed: "later/", failed: "dead/" };
 export const LOCKS = ["election", "lock", "rwlock", "semaphore"]; // in the order of their keys
@@ -16,20 +17,16 @@ const PLACE = /^[0-9a-f]{16}$/;
 const PAGE_KEYS = 100;
 const OVERDUE_PERIODS = 1.5;
 
-let readable = []; // the prefixes that the user may read: sorted, and none inside another
-let writable = [];
 let aheadMs = 0; // how far the cluster's clock is ahead of the browser's
 
 export const now = () => Date.now() + aheadMs;
-export const mayWrite = (prefix) => !isStale && writable.some((one) => prefix.startsWith(one));
+export const mayWrite = (prefix) => !isStale && canWrite(prefix);
 const escaped = (name) => name.replaceAll("%", "%25").replaceAll("/", "%2F");
 /** Whether the user may read every recipe of this `kind` whose name begins with `search`. */
-export const mayReadAll = (kind, search) => readable.some((one) => `ddb/${kind}/${escaped(search)}`.startsWith(one));
+export const mayReadAll = (kind, search) => canRead(`ddb/${kind}/${escaped(search)}`);
 const folderOf = (key) => key.slice(0, key.lastIndexOf("/") + 1);
 const lastPart = (key) => key.slice(key.lastIndexOf("/") + 1);
 const isReader = ({ key }) => lastPart(key).startsWith("r");
-const utf8 = (text) => String.fromCharCode(...new TextEncoder().encode(text));
-const byBytes = (a, b) => (utf8(a) > utf8(b)) - (utf8(a) < utf8(b));
 
 /** Send a read. Throws the reply if it fails. */
 const call = async (request, decode = JSON.parse) => checked(await read(request, decode));
@@ -43,11 +40,7 @@ const scan = (prefix, start) => call({ op: "scan", prefix, start, keys_only: tru
 
 /** Read the user's rights and the cluster's clock, which all lists need. */
 export async function prepare() {
-  const { allow = { "": "rw" } } = checked(await ask({ op: "status" }, true, JSON.parse));
-  const having = (...rights) => Object.keys(allow).filter((prefix) => rights.includes(allow[prefix]));
-  const all = having("r", "rw").sort(byBytes);
-  readable = all.filter((one) => !all.some((other) => other !== one && one.startsWith(other)));
-  writable = having("rw");
+  checked(await readStatus());
   aheadMs = checked(await ask({ op: "ping" }, true, JSON.parse)).time * 1000 - Date.now() || 0;
 }
 

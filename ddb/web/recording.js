@@ -5,6 +5,7 @@
 // and the events of one member keep their order.
 
 import { isThere, leaderOf, stateOf, States } from "./states.js";
+import { label } from "./words.js";
 
 // Each event waits this long for its row. The members are polled four times a second, so an effect may arrive before
 // its cause.
@@ -42,6 +43,7 @@ export class Recording {
   #clocks = new Set(); // the indexes after `#drawn` whose entries only log the clock
   #gap = null; // the `row` of the latest gap, and the `last` index that it counts as skipped
   #applied = []; // how far the leader had applied in the latest `state` events, the newest first
+  #election = null; // while only an election happens: the messages `sent`, those `folded`, and the count's `mark`
   #at = 0;
   #floor = 0;
   #base = 0; // the time of the first event after the last gap; story.js shows times relative to it
@@ -180,7 +182,7 @@ export class Recording {
     const row = this.rows.length;
     this.#row(row, this.#at).marks.push({ event: answers ? "back" : "silent", node, at: this.#at });
     this.states.change(node, row, { answers, ...fields });
-    this.#floor = row + 1;
+    [this.#floor, this.#election] = [row + 1, null];
   }
 
   /** Move on to an event at the time `at`, before which the log has reached the index `last`. */
@@ -202,6 +204,7 @@ export class Recording {
     this.#noteAnswers(node, true, at);
     if (event.event === "connected") this.#noteAnswers(peer, true, at);
     if (event.event === "disconnected") this.#noteAnswers(peer, false, at, ENDED);
+    if (this.#fold(event)) return;
     this.#passTime(at, event.first ? event.first - 1 : undefined);
     if (event.first) this.#drawn = Math.max(this.#drawn, event.last);
     if (event.event === "appended" && event.first <= this.#gap?.last) {
@@ -236,6 +239,36 @@ export class Recording {
     this.#claim(event, row);
     [this.#sent, this.#orphans, this.#won].forEach((kept) => trim(kept));
     while (this.rows.length - this.first > ROWS_MAX) this.rows[this.first++] = GONE;
+  }
+
+  /**
+   * Without a majority, the same round of an election repeats forever. Count such a repetition in one mark, and return
+   * true, so that it gets no rows. Any other event ends the count.
+   */
+  #fold(event) {
+    if (!/^(election|vote)_/.test(event.message)) {
+      this.#election = null;
+      return false;
+    }
+    const election = (this.#election ??= { sent: new Map(), folded: new Set() });
+    if (event.event === "received") return election.folded.delete(keyOf(event));
+    const { node, at } = event;
+    const key = JSON.stringify([node, event.peer, event.term, label(event)]);
+    const first = election.sent.get(key);
+    if (!first) {
+      election.sent.set(key, event);
+      return false;
+    }
+    const rounds = (first.repeats = (first.repeats ?? 0) + 1);
+    trim(election.folded.add(keyOf(event)));
+    if (!election.mark) {
+      this.#base = at;
+      this.#row(this.rows.length, at).marks.push((election.mark = { event: "repeated", node, at, rounds }));
+      this.#floor = this.rows.length;
+    }
+    election.mark.rounds = Math.max(election.mark.rounds, rounds);
+    this.changes += 1;
+    return true;
   }
 
   #nextRow(node) {
@@ -305,7 +338,8 @@ export class Recording {
 
   /** Whether this arrow will never arrive. */
   isLost({ isLost, start, end, event }) {
-    return end === null && event.at > this.began && (isLost || this.end > start + 1);
+    const isKnown = event.at > this.began || event.repeats > 0; // earlier, the receiver may not have been recording
+    return end === null && isKnown && (isLost || this.end > start + 1);
   }
 }
 

@@ -5,6 +5,7 @@
 
 import { ask } from "./connection.js";
 import { $, say } from "./page.js";
+import { isUserKnown, readStatus } from "./user.js";
 import { moment } from "./words.js";
 
 const CHECK_MS = 1000;
@@ -39,7 +40,7 @@ function show(notice) {
 
 /** The reason why the data may be stale, or "". */
 async function findNotice() {
-  const { ok, error, message, leader, lag = 0 } = await ask({ op: "status" }, true, JSON.parse);
+  const { ok, error, message, leader, lag = 0 } = await readStatus();
   if (!ok && !error) return message;
   if (error === "no_leader") return "There is no leader, and this node can't check your token without one.";
   if (lag !== null && lag < LAG_S_MAX) return "";
@@ -52,6 +53,6 @@ async function findNotice() {
 }
 
 setInterval(() => {
-  if (document.hidden || ($("#keys").hidden && $("#work").hidden)) isKnown = false;
+  if (document.hidden || ($("#keys").hidden && $("#work").hidden && isUserKnown())) isKnown = false;
   else check();
 }, CHECK_MS);

@@ -3,7 +3,7 @@
 // The order is the diagram's, in which causes come before their effects. Members work at the same time, so an event may
 // have a later timestamp than one below it. Its time is left blank, so that the column never runs backwards.
 
-import { $, element } from "./page.js";
+import { $, element, unbroken } from "./page.js";
 import { clock, sentence } from "./words.js";
 
 const LINES = 40;
@@ -24,7 +24,8 @@ export function showStory(recording, last) {
       if (!words) continue;
       below = Math.min(below, event.at);
       const time = event.at <= base ? clock(event.at) : `+${(event.at - base).toFixed(1)} ms`;
-      const cells = [event.at > below ? "" : time, event.node, words].map((text) => element("td", {}, text));
+      const texts = [event.at > below ? "" : time, event.node, words];
+      const cells = texts.map((text) => element("td", {}, ...unbroken(text)));
       lines.push(element("tr", { class: recording.owns(event) ? "mine" : "" }, ...cells));
     }
   }

@@ -11,6 +11,7 @@ const zone = (at) => new Date(at).toLocaleString("en-GB", { timeZoneName: "short
 
 /** Show and return the best timeline in the members' replies to `health`. One without a leader may have gaps. */
 export function showTimeline(members) {
+  if (!members.some((member) => member.ok)) return timeline;
   const timelines = members.flatMap((member) => member.timeline ?? []);
   timeline = timelines.find((one) => one.has_leader) ?? timelines[0];
   $("#timeline").hidden = !timeline;

@@ -5,7 +5,7 @@
 import { $, say } from "./page.js";
 
 const NAME = `ddb token ${location.pathname}`; // one proxy may serve several clusters, under different paths
-let storage = {};
+export let storage = {};
 try {
   storage = sessionStorage;
 } catch {

@@ -42,6 +42,9 @@ export function previewIn({ found, value, preview }) {
   return /^$|^[ "]| $/.test(text) || (quote ? isJson(text) : /^[[{]/.test(text)) ? `"${line}${quote}` : line;
 }
 
+const utf8 = (text) => String.fromCharCode(...new TextEncoder().encode(text));
+export const byBytes = (a, b) => (utf8(a) > utf8(b)) - (utf8(a) < utf8(b));
+
 const escaped = (text) => text.replace(INVISIBLE, (one) => `\\u${hex(one, 4)}`);
 const hex = (character, digits) => character.charCodeAt(0).toString(16).padStart(digits, "0");
 const bytesText = (bytes) => bytes.replace(/[^ -~]|["\\]/g, (one) => `\\x${hex(one, 2)}`); // as in Python

@@ -79,6 +79,10 @@ const marks = {
     (e) => (e.error === "timeout" ? "write timed out" : "write rejected"),
     (e) => (e.error === "timeout" ? "can't commit your write in time" : "rejects your write: no leader"),
   ],
+  repeated: [
+    (e) => `${count(e.rounds, "more round")} like this`,
+    (e) => `keeps asking: ${count(e.rounds, "more round")} with the same result`,
+  ],
   restored: [() => "restored", (e) => `restores the snapshot at revision ${e.rev}`],
   members: [() => "members changed", (e) => `updates the member list: ${e.members.map((m) => m.name).join(", ")}`],
 };

@@ -24,7 +24,8 @@ export * from "./network.js";
 export let serving = "";
 window.asked = [];
 export async function ask(request, isRead, decode, host) {
-  if (request.op === "work_status") return { ok: true }; // a real timer sends it, which must not disturb the simulation
+  // Real timers send these requests, which must not disturb the simulation.
+  if (["work_status", "health"].includes(request.op)) return { ok: true };
   return new Promise((answer) => asked.push({ request, host, answer }));
 }
 export function follow(take) {

@@ -94,12 +94,12 @@ def test_hidden_playback_shortcuts_are_ignored_and_refreshes_do_not_disturb_scre
     registry.close()
 
 
-def test_an_unknown_url_fragment_shows_the_live_tab(keys: Page) -> None:
-    keys.run("location.hash = '/x'")
+def test_an_unknown_url_fragment_shows_the_first_tab(keys: Page) -> None:
+    keys.run("location.hash = 'live'")
     keys.wait_text("nav [aria-current=page]", "Live")
     keys.press("ArrowLeft")  # before anything has happened
-    keys.run("location.hash = 'keys'")
-    keys.wait_text("nav [aria-current=page]", "Keys")
+    keys.run("location.hash = '/x'")
+    keys.wait_text("nav [aria-current=page]", "Keys")  # the user is no administrator
 
 
 @pytest.mark.slow

@@ -126,6 +126,19 @@ def test_saving_changes_nothing_but_the_edit(editor):
         assert len(editor.db.call({"op": "lease_list", "key": editor.key})["leases"]) == ("lease" in expiry)
 
 
+def test_the_next_edit_removes_the_message_that_all_is_saved(editor, page):
+    editor.open("a")
+    editor.save("No changes to save.")
+    editor.replace("a", "b")
+    assert page.text("#told") == ""
+    editor.save("Saved. Revision")
+    editor.replace("b", "c")
+    assert page.text("#told") == f"Revision {editor.get()['rev']:,}" and "Unsaved changes" in page.text("#fields")
+    editor.save("Saved. Revision")
+    page.type("#key", "another name")
+    assert "Saved" not in page.text("#told")
+
+
 def test_a_change_of_type_is_announced_recorded_and_can_be_undone(editor, page):
     editor.open("[1.0,\r\n2]")
     for switch in ("#as-json", "#as-text"):

@@ -119,6 +119,9 @@ def test_a_dead_member_keeps_its_row_and_its_lines(five: tuple[Cluster, Page]) -
     assert "no data" not in page.text("#legend")
 
     page.reload()
+    page.wait("document.querySelectorAll('#plots section:last-child .series:not([d=\"\"])').length === 5")
+    page.run("addEventListener('pagehide', () => sessionStorage.clear())")  # as in a new browser tab
+    page.reload()
     page.wait_text("#legend", f"{dead.name} (no data)")
     page.wait_text("#overview .down", " ago")
     assert len(each(page, "h3")) == 7

@@ -688,7 +688,9 @@ def test_a_user_limited_to_one_prefix_can_browse_and_edit_only_that_prefix(tmp_p
         page.run(f"void import('./web/connection.js').then(({{ ask }}) => ask({{ op: 'status' }}, true, {click_now}))")
         page.wait_text("#headline", "Only the Keys and Work tabs")
         page.wait_text("nav [aria-current=page]", "Keys")
-        assert page.text("nav").splitlines() == ["Keys", "Work", "Sign out"]
+        page.wait_text("#found", f"Yours: {folder}")
+        assert page.text("nav").splitlines() == ["Keys", "Work", "Signed in as app", "Sign out"]
+        assert not page.run("document.querySelector('#headline [href]')")
         page.run(f"location.hash = 'keys/{quote(folder)}'")
         lists(page, ["a/", "b"])
         db.delete(f"{folder}a/1")
@@ -701,10 +703,20 @@ def test_a_user_limited_to_one_prefix_can_browse_and_edit_only_that_prefix(tmp_p
         page.wait_text("#past", "+ later")
         assert page.text("#past li:nth-child(2) small").endswith(", by app")
         db.call({"op": "user_allow", "name": "app", "allow": {folder: "r"}})
-        page.click("#past button")
+        page.wait_text("#doing", "View key (read-only)")
+        assert "You may not write this key." in page.text("#fields") and "Restore" not in page.text("#past")
+        assert page.run("editor.value.readOnly && [...editor.querySelectorAll('.writes')].every((one) => one.disabled)")
+        page.click("#past button")  # as if it were clicked before the page knew
         page.wait_text("#told", "You may not write")
         holds(page, "#value", "later")
         assert db.get(f"{folder}c").value == "later"
+
+        db.call({"op": "user_allow", "name": "app", "allow": {"mine/": "rw"}})
+        page.type("#key", "mine/copy")
+        page.wait("!editor.querySelector('.main').disabled")
+        page.click("#editor .main")
+        page.wait_text("#told", "Saved.")
+        assert db.get("mine/copy").value == "later" and "You may not" not in page.text("#fields")
 
         page.run("location.hash = 'keys/?key=secret'")
         page.wait_text("#doing", "This key can't be read")

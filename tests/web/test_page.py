@@ -268,6 +268,9 @@ def test_a_secured_cluster_wants_a_token(tmp_path: Path, browser: Browser) -> No
             page.type("#sign-in input", attempt)
             page.click("#sign-in button")
         page.wait_text("#headline", "can survive 1 more failure")
+        page.wait_text("#user", "Signed in as admin")
+        assert page.text("nav [aria-current=page]") == "Health"
+        page.click("nav [href='#live']")
         rev = write(page, "city", "Oslo")
         page.wait_text("#story tbody", f"applies revision {rev}")
         cluster.nodes[0].kill()

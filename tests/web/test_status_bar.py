@@ -79,6 +79,14 @@ def test_the_page_says_that_writes_work_only_while_a_majority_can_save_them(page
     assert "still" not in page.text()
 
 
+def test_an_unreachable_member_claims_no_lag_of_zero(page):
+    feed(page, list("abc"), [])
+    page.wait_text("#facts", "Leader: c, since")
+    feed(page, list("abc"), [DOWN])
+    page.wait_text("#overview", "unreachable")
+    assert [row["Lag"] for row in members(page)] == ["–", "0 revisions", "0 revisions"]
+
+
 def test_a_warning_stands_in_its_members_row_unless_several_report_it(page):
     feed(page, ["a", "b", "c"], [{"warnings": ["<b>Mine.", "Ours."]}, {"warnings": ["Ours."]}])
     page.wait_text("#facts", "2 warnings: see Health.")

@@ -29,6 +29,19 @@ EXPECTED = {
     "tests/tools/cli/test_revert.py::test_the_listing_admits_its_gaps_and_scripts_get_versions_only_on_request": (
         "It expects `ddb get --rev` to fail for a version, which it now prints."
     ),
+    **dict.fromkeys(
+        [
+            "tests/web/test_alone.py::test_an_unknown_url_fragment_shows_the_live_tab",
+            "tests/web/test_page.py::test_a_secured_cluster_wants_a_token",
+        ],
+        "It expects a secured cluster's dashboard to open on Live. The upgrade notes name the change.",
+    ),
+    "tests/web/test_health.py::test_a_dead_member_keeps_its_row_and_its_lines": (
+        "It expects a reload to lose a dead member's samples."
+    ),
+    "tests/web/test_keys.py::test_a_user_limited_to_one_prefix_can_browse_and_edit_only_that_prefix": (
+        "It expects the exact text of the navigation bar, which now names the user."
+    ),
 }
 
 # The files that can't even be imported.
