@@ -13,8 +13,8 @@ const pageHost = location.host;
 const prefix = location.pathname.replace(/\/[^/]*$/, ""); // "/ddb" if a proxy serves the page at /ddb/
 // Members let only each other's pages read their replies. So a page under a proxy's path talks to the proxy alone.
 export const isProxied = prefix !== "";
-export let addresses = []; // the members' addresses, unless the page is behind a proxy
-export let servers = [pageHost]; // the addresses that the page can connect to
+export let servers = [pageHost];
+export let barred = []; // the addresses of the members to which the page may not connect
 export let server = pageHost; // the node that gets the page's requests: the last one that sent a trace event
 export let serving = ""; // the name of the member that gets the requests
 export let cluster; // the cluster's id, to notice when another cluster takes over the same addresses
@@ -41,7 +41,7 @@ export async function ask(request, isRead = false, decode = parse, host = "") {
     } catch {
       if (!host) [server, detour] = [after(server), ""];
       if (isRead && attempt < servers.length) continue;
-      if (isRead) return { ok: false, message: "No member is responding." };
+      if (isRead) return { ok: false, message: `${barred.length ? "This node is not" : "No member is"} responding.` };
       return { ok: false, message: "Lost the connection. A write may or may not have been applied; check the key." };
     }
     if (response.status !== 401 || !(await signIn(options.headers))) return reply;
@@ -66,8 +66,9 @@ function setMembers(members) {
   hasAnswered = true;
   cluster = members.find((member) => member.answers)?.status.cluster ?? cluster;
   if (isProxied) return;
-  addresses = members.map((member) => member.address);
+  const addresses = members.map((member) => member.address);
   // A Content-Security-Policy can't name an IPv6 address, so the page reaches one only if it was loaded from there.
+  barred = addresses.filter((address) => isIpv6(address) && address !== pageHost);
   servers = [...new Set([...addresses.filter((address) => !isIpv6(address)), pageHost])];
   if (server === pageHost && !isIpv6(pageHost) && admitted !== String(servers)) admit();
 }

@@ -33,6 +33,7 @@ const isEdited = () => !isShown(open.draft);
 const isInHistory = () => document.activeElement.closest("#history"); // loading it anew would take the focus away
 const isInUse = () => isInHistory() || document.activeElement === $("#value"); // reloading would move the cursor
 const isGone = () => (open.reported ?? open.rev) === 0;
+export const isChosenGone = () => open.key === chosen && !open.doubt && isGone();
 const mayLeave = () => !isEdited() || confirm("Discard your unsaved changes?");
 const isLocked = () => isStale || open.doubt === "unread";
 const tell = (text) => say($("#told"), text);

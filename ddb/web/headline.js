@@ -1,6 +1,6 @@
 // The status bar: the cluster's condition in a few words, and then what to do about it.
 
-import { addresses, servers } from "./connection.js";
+import { barred, servers } from "./connection.js";
 import { shortNames } from "./names.js";
 import { $, element, unbroken } from "./page.js";
 import { isThere, lagOf, leaderOf, margin, voterWord } from "./states.js";
@@ -90,8 +90,8 @@ export function showTrouble(failure) {
   if (failure) return show("neutral", "Only the Keys and Work tabs are available.", "You are not an administrator.");
   if ($("#facts a")) return; // the message is shown already; rebuilding its links would disturb a click
   // Link to the other members' pages. If the node that served this page was removed, they refuse its requests.
-  const links = (hosts) => hosts.map((host) => element("a", { href: `//${host}` }, host, " "));
-  const barred = addresses.filter((host) => !servers.includes(host));
+  const link = (host) => element("a", { href: `//${host}/${location.hash}` }, host);
+  const links = (hosts) => hosts.flatMap((host) => [" or ", link(host)]).slice(1);
   if (barred.length) {
     show("bad", "Offline: can't reach this node.", "The page can't switch to an IPv6 address by itself. Open ");
     return $("#facts").append(...links(barred));

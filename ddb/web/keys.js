@@ -5,13 +5,13 @@
 
 import { cluster } from "./connection.js";
 import { deletedLink, noteDeleted, offerDeleted } from "./deleted.js";
-import { choose, chosen, close, create, forget, refresh } from "./editor.js";
+import { choose, chosen, close, create, forget, isChosenGone, refresh } from "./editor.js";
 import { Listing } from "./listing.js";
 import { $, element, passFocus, say } from "./page.js";
 import { dropPreview, forgetPreviews, showPreview } from "./previews.js";
 import { searchFor } from "./search.js";
 import { isStale } from "./stale.js";
-import { canRead, readable } from "./user.js";
+import { readable } from "./user.js";
 import { keyIn, keyText } from "./values.js";
 import { count, number } from "./words.js";
 
@@ -83,17 +83,22 @@ function showBreadcrumb() {
   $("#breadcrumb").replaceChildren(...links);
 }
 
+/** The rows for a user who may not list `prefix`: the longer prefixes that this user may read. */
+const readableIn = (prefix) =>
+  readable.filter((name) => name !== prefix && name.startsWith(prefix)).map((name) => ({ name, isFolder: true }));
+
 /** Bring the table up to date. A line that stays is not moved, so it keeps the focus. */
 function show() {
   const [old, body, focused] = [lines, $("#list tbody"), document.activeElement];
-  lines = new Map(listing.rows.map((row) => [row.name, old.get(row.name) ?? newLine(row)]));
+  const rows = listing.failure?.error === "forbidden" ? readableIn(listing.prefix) : listing.rows;
+  lines = new Map(rows.map((row) => [row.name, old.get(row.name) ?? newLine(row)]));
   for (const [name, line] of old) {
     if (lines.has(name)) continue;
     dropPreview(line.cells[1]);
     line.remove();
   }
   let next = body.firstChild;
-  for (const { name, isFolder, version, rev } of listing.rows) {
+  for (const { name, isFolder, version, rev } of rows) {
     const line = lines.get(name);
     if (line === next) next = line.nextSibling;
     else body.insertBefore(line, next);
@@ -112,8 +117,12 @@ function show() {
 /** Also find the keys that contain the prefix further on, unless the visitor is just browsing a folder. */
 function showMatches({ prefix, rows, isLoading, failure }) {
   const isFolder = prefix.endsWith("/");
-  searchFor(isFolder && (rows.length || (isLoading && !failure)) ? "" : prefix, (key) => keyLink(key, keyText(key)));
-  $("#browse").classList.toggle("unlisted", !!prefix && !isFolder && !rows.length);
+  const text = isFolder && (rows.length || (isLoading && !failure)) ? "" : prefix;
+  searchFor(text, (key) => keyLink(key, keyText(key)));
+  $("#browse").classList.toggle("unlisted", !!text && !rows.length && !(isFolder && failure));
+  $("#matches .chosen")?.classList.remove("chosen");
+  foundLink(chosen)?.classList.add("chosen");
+  foundLink(chosen)?.classList.toggle("deleted", isChosenGone());
 }
 
 function newLine({ name, isFolder }) {
@@ -131,9 +140,7 @@ function keyLink(key, text = shortName(key)) {
 }
 
 function summary({ prefix, rows, total, failure, isLoading, hasMore }) {
-  const yours = readable.length && !canRead("") ? ` Yours: ${readable.map(keyText).join(", ")}` : "";
-  const advice = `You can also enter a prefix that you have access to.${yours}`;
-  if (failure?.error === "forbidden") return `${failure.message} ${advice}`;
+  if (failure?.error === "forbidden" && lines.size) return "You may read only the keys with these prefixes.";
   if (failure) return failure.message;
   if (isLoading) return "Loading …";
   if (!rows.length) return prefix ? "No keys match this prefix." : "There are no keys yet.";
@@ -152,7 +159,9 @@ setInterval(() => {
     forgetPreviews();
   }
   if (listing && (isReplaced || (listing.isOutdated && !isStale))) list(listing.prefix);
-  if (isSeen()) refresh();
+  if (!isSeen()) return;
+  refresh();
+  showMatches(listing);
 }, CHECK_MS);
 
 // --- what the visitor does

@@ -1,6 +1,6 @@
 // The page's entry point: it records the trace, and draws the moment that the visitor has selected in the player.
 
-import { ask, follow, server, serving } from "./connection.js";
+import { ask, barred, follow, server, serving } from "./connection.js";
 import { draw } from "./diagram.js";
 import { close, expiryOf } from "./editor.js";
 import { showHeadline, showTrouble } from "./headline.js";
@@ -167,7 +167,7 @@ function take(event) {
   recording.take(event);
   if (event.event !== "state") return;
   state = event;
-  document.body.classList.remove("limited");
+  document.body.classList.remove("limited", "stranded");
   noteMembers(event.members.map((member, at) => ({ ...member, ...recording.present[at] })));
   tellMember(event);
   const hasLeader = !!leaderOf(recording.present);
@@ -185,6 +185,8 @@ function lose(failure) {
   noteTrouble(failure);
   $("#write").classList.add("leaderless");
   openFirst(isLimited ? "#keys" : "#health");
+  // If the page may not try all members, it knows nothing about the cluster. The status bar links to the others.
+  if (document.body.classList.toggle("stranded", !failure && barred.length > 0)) return;
   const members = recording.present.map((member) => ({ ...member, answers: false }));
   if (members.length) recording.take({ event: "state", at: Date.now(), members });
 }

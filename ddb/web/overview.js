@@ -1,6 +1,6 @@
 // The table of members at the top of the Health tab, and the advice below it.
 
-import { isProxied, servers } from "./connection.js";
+import { barred, isProxied } from "./connection.js";
 import { $, element, say } from "./page.js";
 import { isThere, lagOf, leaderOf, margin, voterWord } from "./states.js";
 import { BYTES, count, quantity } from "./words.js";
@@ -47,7 +47,7 @@ function problemOf({ answers, isolated, status }, leader) {
 function cellsOf(member, leader, problems) {
   const { name, address, answers, status, samples, contact } = member;
   const role = answers ? member.role : "unreachable";
-  const isLinked = !isProxied && (answers || !servers.includes(address)); // the page hasn't tried an IPv6 address
+  const isLinked = !isProxied && (answers || barred.includes(address)); // the page hasn't tried an IPv6 address
   const free = samples.at(-1)?.disk_free_bytes;
   return [
     name,

@@ -16,6 +16,7 @@ const FLIGHT_MS = 500; // a message that has not arrived after this long was pro
 // Events count as part of the visitor's write for this long. Later ones with its revision come from a member that
 // catches up.
 const WRITE_MS = 2000;
+const RECORD_MS = 10000; // the members keep recording this long for a page that reconnects (tracing/traces.py)
 const BUSY_POLLS = 6; // the cluster is busy if it has applied over BUSY_REVISIONS during this many `state` events
 const BUSY_REVISIONS = 3;
 const ROWS_MAX = 40000;
@@ -29,7 +30,7 @@ export class Recording {
   first = 0; // the first row that is still kept
   changes = 0; // grows whenever the rows may look different
   began = Infinity; // when all members had started to record; earlier events may be missing
-  since = 0; // when the current trace stream began; events before that may be missing
+  since = 0; // when the trace began, or resumed after a long break; events before that may be missing
   states = new States();
   present = []; // the members according to the newest `state` event, which is more recent than the last row
   mine = {}; // the visitor's latest write: its revision `rev`, its `first` and `last` row, and its start time `at`
@@ -44,6 +45,7 @@ export class Recording {
   #gap = null; // the `row` of the latest gap, and the `last` index that it counts as skipped
   #applied = []; // how far the leader had applied in the latest `state` events, the newest first
   #election = null; // while only an election happens: the messages `sent`, those `folded`, and the count's `mark`
+  #heardAt = 0; // the time of the newest event that came from a member
   #at = 0;
   #floor = 0;
   #base = 0; // the time of the first event after the last gap; story.js shows times relative to it
@@ -67,7 +69,8 @@ export class Recording {
   /** Take an event of the trace. */
   take(event) {
     if (event.event === "state") this.#takeState(event);
-    if (event.trace) this.since = event.at;
+    if (event.trace && event.at > this.#heardAt + RECORD_MS) this.since = event.at;
+    if (event.node) this.#heardAt = Math.max(this.#heardAt, event.at);
     if (typeof event.n !== "number") return;
     // While any key has a `ttl`, the leader logs its clock every second. Like a heartbeat, that gets no row.
     if (event.kind === "clock") return this.#noteClock(event.last);

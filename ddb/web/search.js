@@ -6,7 +6,6 @@
 import { $, element, passFocus, say, sleep } from "./page.js";
 import { read } from "./stale.js";
 import { canRead, readable, readStatus } from "./user.js";
-import { keyText } from "./values.js";
 import { count } from "./words.js";
 
 const PAGE_KEYS = 1000;
@@ -17,6 +16,9 @@ const REST_MS = 5;
 
 const matches = $("#matches");
 let search = null; // its `text` and `link`, the `prefixes` that are left, the key to `start` at, and the keys `seen`
+
+/** `text` without its letter case. Both conversions are needed, for letters such as "İ", "ß" and the final sigma. */
+const folded = (text) => text.toLowerCase().replaceAll("i\u0307", "i").toUpperCase().normalize();
 
 /** Search for `text`, unless that is the current search. "" ends it. `link(key)` makes the link that opens a key. */
 export function searchFor(text, link) {
@@ -29,7 +31,7 @@ export function searchFor(text, link) {
 
 async function proceed(mine) {
   const { text, link } = mine;
-  const pattern = new RegExp(text.replace(/[$()*+.?[\\\]^{|}]/g, "\\$&"), "iu");
+  const part = folded(text);
   const isListed = (key) => key.startsWith(text) && canRead(text); // the table has these keys
   const [seenMax, matchesMax] = [mine.seen + KEYS_MAX, matches.children.length + MATCHES_MAX];
   const focused = document.activeElement;
@@ -44,8 +46,9 @@ async function proceed(mine) {
     reply = await read({ ...request, keys_only: true, columns: true }, JSON.parse);
     if (search !== mine || !reply.ok) break;
     for (const key of reply.keys ?? reply.items.map((item) => item.key)) { // a node before 5.7.0 has no `columns`
-      if (mine.seen === seenMax || matches.children.length === matchesMax) return finish(mine);
-      if (pattern.test(key) && !isListed(key)) matches.append(element("li", {}, link(key)));
+      if (mine.seen === seenMax) return finish(mine, `It stopped after reading ${count(seenMax, "key")}.`);
+      if (matches.children.length === matchesMax) return finish(mine, `It stops every ${MATCHES_MAX} matches.`);
+      if (folded(key).includes(part) && !isListed(key)) matches.append(element("li", {}, link(key)));
       [mine.start, mine.seen] = [`${key}\0`, mine.seen + 1];
     }
     if (!reply.more) [mine.prefixes, mine.start] = [mine.prefixes.slice(1), ""];
@@ -54,14 +57,14 @@ async function proceed(mine) {
   if (search === mine) finish(mine, reply.message);
 }
 
-function finish({ text, prefixes, seen }, failure = "") {
+/** Sum up the search. `why` is the reason why it has stopped early, if it has. */
+function finish({ text }, why) {
   const found = matches.children.length;
-  const kind = `${$("#list td") ? "other " : ""}key`;
+  const kind = `${$("#browse:not(.unlisted) #list td") ? "other " : ""}key`;
   const whose = canRead("") ? "" : " that you may read";
   const result = `${found ? count(found, kind) : `No ${kind}s`}${whose} contain${found === 1 ? "s" : ""}`;
-  $("#further").hidden = prefixes?.length === 0;
-  const limit = $("#further").hidden ? "" : ` so far. The search is incomplete: it stopped after ${count(seen, "key")}`;
-  say($("#searched"), `${result} “${keyText(text)}”${limit}. ${failure}`);
+  $("#further").hidden = !why;
+  say($("#searched"), `${result} “${text}”${why ? ` so far. The search is incomplete. ${why}` : "."}`);
 }
 
 $("#further").addEventListener("click", () => proceed(search));

@@ -72,11 +72,13 @@ def test_the_rounds_of_a_hopeless_election_share_one_row(tmp_path, browser, memb
             sim.cluster.hosts[name].die(power=False)
         seen = []
         for _ in range(2):
+            page.run("feed([{ trace: true, at: Date.now() }])")  # the page reconnects regularly during an outage
             simulated.run(15.0)
             rounds = re.findall(r"(\d+) more rounds", page.text("#story"))
             seen.append((int(rounds[-1]), page.run("scrub.max"), labels(page).count("may I lead?")))
             assert f"{rounds[-1]} more rounds like this" in labels(page)
         assert seen[1][0] > seen[0][0] + 3 and seen[0][1:] == seen[1][1:]
+        assert re.fullmatch(r"2\d s without a leader", labels(page)[-1])
         assert page.run("document.querySelectorAll('#diagram polyline.lost').length") >= len(dead)
 
         for name in dead:
@@ -110,13 +112,16 @@ def test_with_ipv6_the_page_links_to_the_members_that_it_cannot_switch_to(tmp_pa
         pytest.skip("no IPv6 on this machine")
     with Cluster(tmp_path, 3, hosts=["[::1]"] * 3) as cluster, opened(browser, cluster.nodes[0]) as page:
         page.wait_text("#headline", "Healthy")
+        page.click("#headline a")
         dead, *others = cluster.nodes
         dead.kill()
         page.wait_text("#headline", "Offline: can't reach this node.")
         links = page.run("[...facts.querySelectorAll('a')].map((link) => link.href)")
-        assert sorted(links) == sorted(f"http://{node.address}/" for node in others)
+        assert sorted(links) == sorted(f"http://{node.address}/#health" for node in others)
+        assert "Restart" not in page.text()  # the page knows nothing about the others
         assert not [one for one in page.complaints if "Policy" in one]
         with closing(browser.open(links[0])) as other:
             other.wait_text("#overview", "unreachable")
         dead.start()
         page.wait_text("#headline", "Healthy", 30)
+        assert "Last contact" in page.text()

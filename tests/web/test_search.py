@@ -18,7 +18,7 @@ pytestmark = [needs_chromium, pytest.mark.slow]
 HOSTILE = '<img src=x onerror=alert(1)>"\\\u0001🦉'
 KEYS = [
     "banner", "Banner/top", "flags/banner", "flags/dark", "site/BANNER/text", "app/flags/x", "x/ΟΔΟΣ", "x/Ärger",
-    "x/a.b", "x/axb", "x/[a]*(", f"x/{HOSTILE}",
+    "x/İzmir", "x/Straße", "x/cafe\u0301", "x/a.b", "x/axb", "x/[a]*(", f"x/{HOSTILE}",
 ]  # fmt: skip
 # Records the search's scans. A test can hold their replies back, make them fail, or make up an endless list of keys.
 NETWORK = """
@@ -69,11 +69,14 @@ def found(page, text=None):
 
 def test_the_search_finds_any_part_of_a_name_in_any_case_and_reads_no_values(page):
     assert found(page, "banner") == ["Banner/top", "flags/banner", "site/BANNER/text"]
-    assert page.text("#searched").strip() == "3 other keys contain “banner”." and "banner" in page.text("#list")
+    assert page.text("#searched") == "3 other keys contain “banner”." and "banner" in page.text("#list")
     for text, wanted in {
         "BANNER/": ["Banner/top", "site/BANNER/text"],
         "οδοσ": ["x/ΟΔΟΣ"],
         "ärg": ["x/Ärger"],
+        "izmir": ["x/İzmir"],
+        "STRASSE": ["x/Straße"],
+        "CAFÉ": ["x/cafe\u0301"],
         "a.b": ["x/a.b"],
         "]*(": ["x/[a]*("],
         '>"\\': [f"x/{HOSTILE}"],
@@ -107,6 +110,10 @@ def test_a_match_opens_by_keyboard_and_the_search_survives_a_reload(cluster, pag
     page.run("document.querySelector('#find').focus()")
     page.press("Enter")
     assert found(page) == ["flags/dark", "x/dark"]
+    page.click("#matches li:last-child a")
+    page.wait("key.value === 'x/dark'")
+    page.run("confirm = () => true, editor.querySelector('[value=delete]').click()")
+    page.wait("document.querySelector('#matches .chosen.deleted')?.title === 'x/dark'")
 
 
 def test_matches_appear_as_they_arrive_and_a_late_reply_is_ignored(page):
@@ -135,7 +142,7 @@ def test_a_search_that_stops_says_so_and_can_be_continued(page):
 
     page.run("net.isEndless = true")
     assert found(page, "nowhere") == []
-    assert "incomplete: it stopped after 200,000 keys" in page.text("#searched")
+    assert "incomplete. It stopped after reading 200,000 keys" in page.text("#searched")
 
 
 def test_a_user_finds_only_the_keys_that_it_may_read_also_without_a_leader(tmp_path, browser):
@@ -152,6 +159,7 @@ def test_a_user_finds_only_the_keys_that_it_may_read_also_without_a_leader(tmp_p
                 node.kill()
             page.wait_text("#stale", "may lack changes", 30)
             assert found(page, "flags") == ["flags/banner", "flags/dark"]
+            assert "other" not in page.text("#searched")
 
 
 def test_the_search_works_after_a_switch_to_a_node_without_columns(tmp_path, browser):

@@ -42,6 +42,9 @@ EXPECTED = {
     "tests/web/test_keys.py::test_a_user_limited_to_one_prefix_can_browse_and_edit_only_that_prefix": (
         "It expects the exact text of the navigation bar, which now names the user."
     ),
+    "tests/web/test_tour.py::test_the_tour_writes_to_its_own_key_and_reports_a_failed_write": (
+        "It expects the page's first request to be the tour's write, but the page now asks for health samples."
+    ),
 }
 
 # The files that can't even be imported.
