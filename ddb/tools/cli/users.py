@@ -56,7 +56,11 @@ _ACTIONS: Final = (
 
         Only you can read the file. See docs/security.md for how to use it.
         """,
-        (*_GRANTS, Argument("--file FILE", "where to write the credentials (default: NAME.ddb)", Path)),
+        (
+            *_GRANTS,
+            Argument("--like USER", "copy the rights of USER, for example to rotate a token", utf8),
+            Argument("--file FILE", "where to write the credentials (default: NAME.ddb)", Path),
+        ),
         note=_NEEDS_ADMIN,
     ),
     Action(
@@ -82,6 +86,7 @@ _ACTIONS: Final = (
     actions=_ACTIONS,
     examples=(
         "ddb user add app --allow jobs/:rw --allow config/:r",
+        "ddb user add app2 --like app",
         "ddb user add ada --admin",
         "ddb user add prometheus --metrics",
         "ddb user allow app --allow config/:none",
@@ -100,6 +105,12 @@ def user(client: Client, args: argparse.Namespace) -> int:
         raise UsageError("--admin already grants all rights, so it can't be combined with --metrics or --allow.")
     if args.metrics and "" in dict(args.allow):
         raise UsageError("With --metrics, --allow requires a prefix, such as ddb/queue/:r.")
+    if args.like is not None:
+        if action != "add":
+            raise UsageError(f"`ddb user {action}` does not accept --like.")
+        if allow:
+            raise UsageError("--like copies all rights. Use it alone, and then change them with `ddb user allow`.")
+        return _add(client, args, _rights_of(client, args.like))
     if bool(allow) != (action in ("add", "allow")):
         raise UsageError(
             f"`ddb user {action}` {'does not accept' if allow else 'requires'} --allow, --admin or --metrics."
@@ -129,6 +140,13 @@ def user(client: Client, args: argparse.Namespace) -> int:
     return OK
 
 
+def _rights_of(client: Client, name: str) -> dict[str, str]:
+    for user in client.call({"op": "user_list"})["users"]:
+        if user["name"] == name:
+            return dict(user["allow"])
+    raise UsageError(f"There is no user {name!r} to copy the rights from. See `ddb user list`.")
+
+
 def _add(client: Client, args: argparse.Namespace, allow: dict[str, str]) -> int:
     """Add a user. The credentials file is written first, so that a failure can't leave a user whose token is lost."""
     path = args.file or Path(f"{args.name}.ddb")
@@ -153,7 +171,10 @@ def _add(client: Client, args: argparse.Namespace, allow: dict[str, str]) -> int
         if error.definite:
             path.unlink()
         raise
-    return show(args, {**reply, "file": str(path)}, f"saved the credentials of {args.name} to {path}")
+    show(args, {**reply, "file": str(path)}, f"saved the credentials of {args.name} to {path}")
+    if args.like is not None and not args.json:
+        say(f"{args.name} may use: {_shown(allow)}")
+    return OK
 
 
 def _list(client: Client, args: argparse.Namespace) -> int:
