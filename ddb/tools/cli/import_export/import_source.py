@@ -24,7 +24,7 @@ from ddb.state.commands import ENTRY_BYTES_MAX
 from ddb.tools.cli.console import UsageError
 from ddb.tools.cli.import_export import export_data
 from ddb.tools.cli.import_export.export_data import LINE_BYTES_MAX, MARK
-from ddb.tools.cli.import_export.import_formats import recognition
+from ddb.tools.cli.import_export.import_formats import json_files, recognition
 from ddb.tools.cli.import_export.import_formats.documents import Document, Entry, Refused, shown
 from ddb.tools.cli.import_export.import_formats.records import ENCODED, Records
 from ddb.util import text
@@ -137,7 +137,8 @@ class Source:
                 if not is_unknown_metadata:
                     record = export_data.checked(self._records.plain(record), self.into)
             except (BadRequest, Refused) as error:
-                raise self._error(error.message, self.place.lines) from None
+                has_comment = json_files.has_comment(line.decode(errors="replace"))
+                raise self._error(json_files.NO_COMMENTS if has_comment else error.message, self.place.lines) from None
             self._export.add(line, record)
             if "key" in record and record["key"].startswith(self.prefix, len(self.into)):
                 self.has_keys = True

@@ -263,6 +263,8 @@ def test_import_refuses_to_resume_from_a_different_file_with_the_same_name(targe
     ("line", "why"),
     [
         (b"nonsense", "The line is not valid JSON"),
+        (b"// a note", "This line has a comment"),
+        (b'{"key":"a","value":"//"} // a note', "This line has a comment"),
         (b"[1]", "The line is not a JSON object"),
         (b'{"key":5,"value":1}', 'The line has no "key"'),
         (b'{"key":"","value":1}', 'The line has no "key"'),

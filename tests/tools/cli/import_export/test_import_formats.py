@@ -194,6 +194,21 @@ REFUSED: list[tuple[str, str | bytes, str]] = [
     ("in", '{"a":%s}' % ("[" * 200 + "]" * 200), "nested"),
     ("in", "[" * 100_000 + "1", "does not recognize a format"),
     ("in", '{"a":1,\n}', "This is not valid JSON"),
+    *[
+        (name, content, f":{line}: This line has a comment")
+        for name in ("in", "in.json", "in.jsonc")
+        for content, line in [
+            ('{\n  // the port\n  "port": 1\n}', 2),
+            ('\n// key, value\r\n{"url": "http://a"}', 2),
+            ('/* a = 1\n */\n[\n{"key": "a", "value": 1}]', 1),
+            ('{"url": "http://a",\n"a": 1 /* one */}', 2),
+            ('{"a": 1 # one\n}', 1),
+            ('{"a": 1}\n\n//', 3),
+            (f"{CITY} // a city", 1),
+        ]
+    ],
+    ("in", '{"url": http://a}', "This is not valid JSON"),
+    ("in", "// a program\nrun();", "does not recognize a format"),
     ("in", etcd(kv(b"a", b"1"), more=True, count=4), "without --limit"),
     ("in", etcd(kv(b"a", b"1"), count="4"), "without --limit"),
     ("in", etcd(kv(b"a", b"1"))[:-20], "cut off"),

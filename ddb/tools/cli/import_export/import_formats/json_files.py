@@ -33,6 +33,8 @@ from ddb.wire import DIGITS_MAX
 
 EXAMPLES: Final = '{"city":"Oslo"} or [{"key":"city","value":"Oslo"}]'
 ETCD_REPLY: Final = frozenset({"header", "kvs", "more", "count"})
+NO_COMMENTS: Final = "This line has a comment, which JSON does not allow. Remove all comments, and import again."
+_COMMENT_STARTS: Final = ("//", "/*", "# ")
 _NOT_BLANK: Final = re.compile(r"[^ \t\n\ufeff]")
 
 
@@ -142,6 +144,15 @@ def _in_pages(replies: list[dict[str, Any]], name: str) -> list[Any]:
 # ------------------------------------------------------------------ syntax
 
 
+def has_comment(text: str) -> bool:
+    """Whether the first thing that is wrong with `text` as JSON is a comment."""
+    try:
+        list(_values(text))
+    except Refused as error:
+        return error.message == NO_COMMENTS
+    return False
+
+
 def _values(text: str) -> Iterator[tuple[Any, int]]:
     """The JSON values in `text`, each with the line in which it begins."""
     decoder = json.JSONDecoder(object_pairs_hook=_object, parse_float=exact_float, parse_constant=_refuse_constant)
@@ -151,6 +162,8 @@ def _values(text: str) -> Iterator[tuple[Any, int]]:
         try:
             value, end = decoder.raw_decode(text, start)
         except json.JSONDecodeError as error:
+            if text.startswith(_COMMENT_STARTS, error.pos):
+                raise Refused(NO_COMMENTS, error.lineno) from None
             if error.msg.startswith("Unterminated") or not text[error.pos :].strip():
                 raise Refused("The JSON is incomplete. Was the file cut off?", error.lineno) from None
             cause = f"{error.msg.removesuffix(' at')} (character {error.colno})"

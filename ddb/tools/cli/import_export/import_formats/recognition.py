@@ -44,6 +44,7 @@ NO_TEXT: Final = {
 SAMPLE_LINES: Final = 100
 _LIKE_RECORD: Final = re.compile(rb'\{\s*"key"\s*:.*\}')
 _LIKE_JSON: Final = re.compile(r'\s*(?:\{|\[\s*(?:[{\]]|\Z|\[\s*[{"\d]|(?:"[^"\n]*"|[\d.-]+)\s*(?:,|\]\s*\Z)))')
+_LIKE_COMMENTED_JSON: Final = re.compile(r"(?ms)\s*/[/*].*?^[ \t]*[{\[]")
 _LIKE_TOML: Final = re.compile(r"(?m)^[ \t]*\[.*\][ \t]*(?:#.*)?$")
 _LIKE_SHELL: Final = re.compile(r"(?m)^[ \t]*export[ \t]+\w+=")
 
@@ -106,6 +107,8 @@ def read(saved: str, name: str, asked: str | None) -> Document:
         _refuse_difference(one, other)
     if [document.form for document in found] == ["env"]:
         properties_files.check_lookalike(text, found[0])
+    if not found and _LIKE_COMMENTED_JSON.match(text):
+        raise Refused(json_files.NO_COMMENTS, text.count("\n", 0, text.index("/")) + 1)
     # If every reader has refused the file, run the most likely one again to raise its error.
     return found[0] if found else readers[_likeliest(text)]()
 
