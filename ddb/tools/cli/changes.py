@@ -241,6 +241,8 @@ def _show_changes(changes: Sequence[dict[str, Any]]) -> None:
         rows.append([change["rev"], at, change["event"], one_key(change["key"]), value, change.get("user", "")])
     heading = ["REVISION", "TIME", "EVENT", "KEY", "VALUE", *(["USER"] if any(row[-1] for row in rows) else [])]
     show_table(heading, [row[: len(heading)] for row in rows])
+    if any("at" not in change for change in changes):
+        complain("(not kept) means that ddb still has the value, but no longer knows when it was written.")
     if any(len(row[heading.index("VALUE")]) > CELL_MAX for row in rows):
         complain("Long values are cut. To see one, run `ddb get KEY --rev REVISION`. To compare them, add --diff.")
 

@@ -42,7 +42,8 @@ def test_the_listing_admits_its_gaps_and_scripts_get_versions_only_on_request(db
     _, listed, note = run("history", "edited")
     assert [int(line.split()[0]) for line in listed.splitlines()[1:]] == revs[1:]
     assert listed.count("(not kept)") == 1 and "changes may be missing" in note
-    assert "(not kept)" not in run("history", "edited", "--reverse", "--limit", 2)[1]
+    assert "(not kept) means that ddb still has the value" in note
+    assert "(not kept)" not in "".join(run("history", "edited", "--reverse", "--limit", 2)[1:])
     assert run("history", "--prefix", "edit", "--versions")[1] == listed
     assert "use --prefix" in run("history", "edit/")[2]
     assert "add --versions" in run("history", "--prefix", "edit")[2]
@@ -50,7 +51,8 @@ def test_the_listing_admits_its_gaps_and_scripts_get_versions_only_on_request(db
     assert json.loads(run("history", "edited", "--json")[1])["changes"] == []
     assert len(json.loads(run("history", "edited", "--json", "--versions")[1])["changes"]) == 10
     assert run("history", "edited", "-o", "raw")[1] == ""
-    assert run("history", "edited", "-o", "raw", "--versions")[1:] == ("".join(f"{n}\n" for n in range(2, 12)), note)
+    _, raw, raw_note = run("history", "edited", "-o", "raw", "--versions")
+    assert raw == "".join(f"{n}\n" for n in range(2, 12)) and raw_note == note.partition("\n")[2]
     assert [change.value for change in db.history(key="edited", versions=True)] == [*range(2, 12)]
 
     assert "ddb revert --prefix PREFIX" in run("undo", revs[-1])[2]
