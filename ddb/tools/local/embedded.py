@@ -33,8 +33,8 @@ LAST_ADDRESS: Final = "ddb.address"  # the file that says where the node last li
 IN_USE: Final = (
     "The data directory {} is in use by another process. Connect to that server at {}, or choose another directory. "
     "If several programs need this database, such as a web server and its management commands, don't start it from "
-    "their code. Run the server separately, as in `ddb node --data-dir DIR`, and call only `ddb.connect()`, which "
-    "uses $DDB_SERVER or 127.0.0.1:8050."
+    "their code. Run the server separately, as in `ddb node --data-dir DIR`, and set $DDB_SERVER to its address. "
+    "`ddb.connect()` then finds it."
 )
 NOTICE_S: Final = 1.0  # the longest that a node takes to notice that its parent program has ended
 
