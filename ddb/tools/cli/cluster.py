@@ -227,8 +227,9 @@ def remove(client: Client, args: argparse.Namespace) -> int:
 def upgrade(client: Client, args: argparse.Namespace) -> int:
     """Enable a new version's features once all nodes run it.
 
-    Until you run this, nodes write nothing that the old version can't read, so you can roll back. Afterwards, nodes
-    running the old version can't rejoin. `ddb status` tells you when the cluster is ready.
+    Until you run this, nodes write nothing that the old version can't read, so you can roll back. Afterwards, you can
+    roll back only to a version with the same feature level (docs/upgrade.md). `ddb status` tells you when the cluster
+    is ready.
     """
     reply = client.call({"op": "upgrade"})
     return show(args, reply, "all features of this version are enabled")
