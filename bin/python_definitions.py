@@ -11,7 +11,6 @@ import re
 import sys
 from typing import Any, get_args, get_overloads
 
-import ddb.aio
 from ddb.client.results import Kind
 from ddb.testing import Fault
 from tests.compatibility.python_surface import members_of
@@ -129,22 +128,3 @@ def public(code: str) -> str:
     for internal, shown in INTERNAL_TYPES.items():
         code = re.sub(internal, shown, code)
     return code
-
-
-def with_asyncio(cls: type, name: str) -> str:
-    """How to call a method in `ddb.aio`. Empty if you just await it, or if `ddb.aio` has no such class or method."""
-    method = getattr(getattr(ddb.aio, cls.__name__, None), name, None)
-    if not inspect.isfunction(method):
-        return ""
-    returns = method.__annotations__["return"]
-    if inspect.iscoroutinefunction(method) or returns.startswith("Coroutine"):
-        return ""
-    if inspect.iscoroutinefunction(inspect.unwrap(method)):
-        return "use `await` or `async with` (see `Opening`)"
-    if returns.startswith(("AsyncIterator", "Attempts")):
-        return "use `async for`"
-    if returns in ("Closing", "Ending"):
-        return "they take effect immediately, so `await` is optional"
-    if hasattr(getattr(ddb.aio, returns, None), "__aenter__"):
-        return "don't await the call, but use `async with` for a block"
-    return "don't await the call"

@@ -1,9 +1,8 @@
 """Fills in the Python reference from the signatures and docstrings. Run it with `python3 bin/reference.py`.
 
 A page lists names in `<!-- api: Client.get Item -->`, and their entries replace everything up to `<!-- end -->`.
-Functions and classes get a heading, whereas attributes, operators and errors get a row in a table. `<!-- api: aio -->`
-is the table of asyncio's differences. Docstrings are already Markdown, so they need only links, and fences around their
-examples.
+Functions and classes get a heading, whereas attributes, operators and errors get a row in a table. Docstrings are
+already Markdown, so they need only links, and fences around their examples.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from pkgutil import resolve_name
 from typing import Any, NamedTuple
 
 import ddb.aio
-from bin.python_definitions import definition, members, public, with_asyncio
+from bin.python_definitions import definition, members, public
 
 BLOCK = re.compile(r"^(<!-- api:([^>]*)-->\n)(?:(?!<!--).*\n)*(?=<!-- end -->$)", re.MULTILINE)
 PARAGRAPH = re.compile(r"(?: {4}.*\n*)+|(?:.+\n?)+")
@@ -148,10 +147,8 @@ class Reference:
 
     def _entries(self, entries: Iterable[Entry], level: str) -> Iterator[str]:
         for title, group in itertools.groupby(entries, lambda one: one.table):
-            if title and (rows := list(group))[0].thing is ddb.aio:
-                yield self._asyncio(rows[0])
-            elif title:
-                yield table([(title, "meaning"), *map(self._row, rows)])
+            if title:
+                yield table([(title, "meaning"), *map(self._row, group)])
             else:
                 yield from (part for entry in group for part in self._section(entry, level))
 
@@ -204,15 +201,6 @@ class Reference:
         if extended := [other for other in self.nested if other is not cls and other in {e.parent for e in entries}]:
             return f"all members of `{extended[-1].__name__}`"
         return ", ".join(f"`{one.name}`" for one in entries)
-
-    def _asyncio(self, entry: Entry) -> str:
-        """The table of the methods that a program doesn't simply await in `ddb.aio`."""
-        ways: dict[str, list[str]] = {}
-        for one in dict.fromkeys(self.targets.values()):
-            if inspect.isclass(one.parent) and not one.table and (way := with_asyncio(one.parent, one.name)):
-                ways.setdefault(way, []).append(f"`{one.title}`")
-        rows = [(self.prose(entry, ", ".join(sorted(titles))), self.prose(entry, way)) for way, titles in ways.items()]
-        return table([("methods", "with asyncio"), *rows])
 
     def prose(self, entry: Entry, paragraph: str) -> str:
         """Link the pages and names in a paragraph of `entry`, but not a parameter such as `lease` to a method."""

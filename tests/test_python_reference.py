@@ -1,6 +1,7 @@
 """Compares the Python reference with the public API. test_docs.py checks its links, and that it is up to date."""
 
 import ast
+import asyncio
 import builtins
 import importlib
 import inspect
@@ -142,22 +143,17 @@ def test_an_error_shows_its_other_base_classes() -> None:
     assert {"LockLost", "OutcomeUnknown(Timeout)", "Unreachable(ConnectionError)"} <= rows(TEXT).keys()
 
 
-@pytest.mark.parametrize(
-    ("name", "expected"),
-    [
-        ("Client.put", None),
-        ("Lock.acquire", None),
-        ("Client.watch", "use `await` or `async with` (see [`Opening`](#ddbaioopening))"),
-        ("Client.keys", "use `async for`"),
-        ("Client.lock", "don't await the call, but use `async with` for a block"),
-        ("Watch.close", "they take effect immediately, so `await` is optional"),
-        ("Attempt.put", "don't await the call"),
-    ],
-)
-def test_one_table_lists_the_methods_that_are_not_simply_awaited(name: str, expected: str | None) -> None:
-    table = TEXT.partition("| methods | with asyncio |")[2].partition("\n\n")[0]
-    ways = [row.split(" | ")[1].removesuffix(" |") for row in table.splitlines() if f"`{name}`" in row]
-    assert ways == ([expected] if expected else [])
+def test_the_examples_of_calls_that_asyncio_does_not_simply_await_run(alone) -> None:
+    table = TEXT.partition("| if a call | write |")[2].partition("\n\n")[0]
+    examples = re.findall(r" \| `(.*?)`", table)
+    assert len(examples) == 5
+    body = "".join(f"\n        {code}{' pass' * code.endswith(':')}" for code in examples)
+    program = (
+        f"async def main(address):\n    async with ddb.aio.connect(address) as db:{body}\n        return queue.name"
+    )
+    names = {"ddb": ddb}
+    exec(program, names)
+    assert asyncio.run(names["main"](alone.addresses)) == "mail"
 
 
 def test_parameter_names_are_not_linked_and_code_spans_are_not_escaped() -> None:
