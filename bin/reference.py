@@ -105,7 +105,7 @@ def _name(field: dict[str, Any]) -> str:
 SETTINGS_HEAD = """\
 # Server settings
 
-An option on the command line overrides its environment variable. [Install on three hosts](install.md#settings) says
+An option on the command line overrides its environment variable. [Install](install.md#settings) says
 where to put both under systemd.
 """
 

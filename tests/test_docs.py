@@ -18,6 +18,7 @@ import pytest
 
 from ddb.client import periods
 from ddb.client.aio import recipe
+from tests.support import releases
 from tests.support.manual import Example, Shell, Translation, blocks, examples, free_ports, make_place, matches
 from tests.support.parallel import groups, in_parallel
 from tests.support.processes import REPOSITORY, run
@@ -140,7 +141,24 @@ def test_each_guarantee_names_a_test_that_exists() -> None:
 def test_only_the_upgrade_notes_speak_of_earlier_releases() -> None:
     for document in DOCUMENTS:
         if document.name != "upgrade-notes.md":
-            assert not re.search(r"\b(4\.0|5\.[0-3])\.0\b", prose(document)), document.name
+            text = prose(document).replace("| Celery | 5.7.0 |", "")
+            assert [release for release in releases.RELEASES if release in text] == [], document.name
+
+
+def test_each_feature_level_names_the_oldest_release_that_supports_it() -> None:
+    oldest: dict[str, str] = {}
+    for release in releases.since("5.1.0"):
+        source = "".join(path.read_text(encoding="utf-8") for path in releases.checkout(release).rglob("*.py"))
+        (level,) = re.findall(r"(?m)^LEVELS\b.* = \(1, (\d+)\)", source)
+        oldest[level] = release
+    shown = re.findall(r"(?m)^\| (\d+) \| (\S+) or later \|", prose(REPOSITORY / "docs" / "upgrade-notes.md"))
+    assert dict(shown) == {**oldest, "1": "5.0.0"}
+
+
+def test_the_manual_names_every_alert() -> None:
+    rules = (REPOSITORY / "prometheus" / "ddb-rules.yml").read_text(encoding="utf-8")
+    named = re.findall(r"`(Ddb[A-Z]\w+)`", prose(REPOSITORY / "docs" / "monitoring.md"))
+    assert sorted(named) == sorted(re.findall(r"alert: (\w+)", rules))
 
 
 def test_only_the_pages_on_compatibility_link_to_the_upgrade_notes() -> None:
@@ -152,6 +170,11 @@ def test_the_first_screen_of_the_readme_shows_how_to_run_test_and_learn() -> Non
     screen = "\n".join((REPOSITORY / "README.md").read_text(encoding="utf-8").splitlines()[:40])
     for command in ("ddb up", "$ nc ", "./bin/test", "-m course", "-m ddb.registry", "-m ddb.node -ra"):
         assert command in screen
+
+
+def test_no_block_of_the_readme_mixes_the_commands_of_two_hosts() -> None:
+    for paragraph in (REPOSITORY / "README.md").read_text(encoding="utf-8").split("\n\n"):
+        assert "-m ddb.registry" not in paragraph or "-m ddb.node" not in paragraph
 
 
 def test_the_tutorial_does_not_use_the_address_of_a_node_after_killing_it() -> None:

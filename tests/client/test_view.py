@@ -8,6 +8,7 @@ import dataclasses
 import gc
 import importlib.util
 import os
+import signal
 import subprocess
 import sys
 import threading
@@ -32,6 +33,7 @@ from tests.support.alone import node_alone
 from tests.support.either_client import Program
 from tests.support.forks import Child, in_child
 from tests.support.harness import Cluster, wait
+from tests.support.manual import blocks
 from tests.support.timeouts import HANG_S, HOUR_S
 
 P = 'v"\\😀/'
@@ -368,7 +370,35 @@ def test_a_view_works_against_an_earlier_release(release: str, tmp_path: Path, m
             assert view == dict(db.items(P))
 
 
-# Forks and event loops
+# Freezes, forks and event loops
+
+
+@pytest.mark.slow
+def test_the_manuals_lines_bring_a_view_up_to_date_after_a_freeze(alone: Cluster, client: ddb.Client) -> None:
+    ((_, catch_up),) = blocks((processes.REPOSITORY / "docs/views.md").read_text(encoding="utf-8"), "py")
+    program = f"""
+import ddb
+db = ddb.connect({alone.addresses!r})
+flags = db.view("flags/")
+input(flags["flags/dark"] + "\\n")
+{catch_up.replace("age_s > 5", "age_s > 0.3")}
+print(flags["flags/dark"])
+"""
+    client.put("flags/dark", "old")
+    options: dict[str, Any] = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen([sys.executable, "-c", program], env=processes.environment(), **options) as process:
+        try:
+            assert process.stdout.readline() == "old\n"
+            process.send_signal(signal.SIGSTOP)
+            for _ in range(5):  # so that the view needs a while to catch up
+                client.update({f"flags/{number}": number for number in range(1000)})
+            client.put("flags/dark", "new")
+            time.sleep(0.3)
+            print(file=process.stdin, flush=True)
+        finally:
+            process.send_signal(signal.SIGCONT)
+        assert process.communicate(timeout=60)[0] == "new\n"
+    client.delete_prefix("flags/")
 
 
 @pytest.mark.slow

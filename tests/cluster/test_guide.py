@@ -133,6 +133,8 @@ def steps() -> Iterator[Step]:
         text = (REPOSITORY / "docs" / page).read_text(encoding="utf-8")
         for line, block in blocks(text, "shell-session"):
             heading = re.findall(r"^## (.*)$", "\n".join(text.splitlines()[:line]), re.MULTILINE)[-1]
+            if heading == "Move to systemd":  # needs a network stack for each host, so test_three_hosts.py runs it
+                continue
             for prompt, command, expected in re.findall(r"^(\w+)\$ (.*)\n((?:(?!\w+\$ ).*\n)*)", block, re.MULTILINE):
                 yield Step(page, heading, prompt, command, expected)
 

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import json
 import re
+import shlex
+import signal
 
 import pytest
 
 from tests.support import releases
 from tests.support.hosts import bridged
+from tests.support.manual import blocks
 from tests.support.processes import REPOSITORY
+from tests.support.systemd import command_of, unit, without_netlink
 from tests.support.three_hosts import ADMIN, IPS, NAMES, REGISTRY, expect_cluster, form, name, restart
 
 pytestmark = pytest.mark.slow
@@ -45,6 +50,40 @@ def test_one_pasted_line_forms_a_cluster(hosts, kind, options, addresses):
         for page, commands in (("README.md", start), ("docs/install.md", [*start, check])):
             text = (REPOSITORY / page).read_text(encoding="utf-8")
             assert [command for command in commands if f"    {command}\n" not in text] == []
+
+
+@pytest.mark.parametrize(("kind", "addresses"), [("no names", IPS), ("all names", ["10.0.0.1", "h2", "h3"])])
+def test_the_manual_moves_the_servers_to_systemd_with_their_data(hosts, kind, addresses):
+    def move(server, block):
+        server.stop(signal.SIGINT)
+        host = server.host
+        *commands, start = re.findall(r"\$ (.*)", block)
+        for command in commands:
+            host.run(re.sub("/etc|/var/lib", str(host.home), command).replace("chown -R ddb:", "chown -R root:"))
+        text = unit(start.removeprefix("systemctl enable --now ddb-"), REPOSITORY / "bin/ddb", host.home)
+        command, variables = command_of(text)
+        settings = [f"{key}={value}" for key, value in variables.items()]
+        host.start(without_netlink(shlex.join(["env", "-C", "/", *settings, *command])), False).says("listening on")
+
+    def member_ids(ddb):
+        return {member["id"] for member in json.loads(hosts[0].run(f"{ddb} members --json"))["members"]}
+
+    name(hosts, kind)
+    (registry, *nodes), check = form(hosts)
+    first = hosts[0]
+    expect_cluster(first, check, addresses)
+    first.run(f"python3 -m ddb --credentials {ADMIN} put city Tromsø")
+    ddb = "python3 -m ddb --credentials ddb-registry/admin.ddb"
+    members = member_ids(check.removesuffix(" status"))
+
+    section = (REPOSITORY / "docs/install.md").read_text(encoding="utf-8").partition("## Move to systemd")[2]
+    (_, for_registry), (_, for_node) = blocks(section, "shell-session")
+    move(registry, for_registry)
+    for node in nodes:
+        move(node, for_node)
+        expect_cluster(first, f"{ddb} status", addresses)
+    assert first.run(f"{ddb} get city").strip() == "Tromsø"
+    assert len(members) == 3 and member_ids(ddb) == members
 
 
 def test_hosts_with_the_same_hostname_and_a_second_network_form_a_cluster(hosts):
