@@ -52,6 +52,16 @@ def test_the_copy_has_the_same_rights_and_keeps_them(cluster, user, name, allow,
     assert rights(user)[f"{name}2"] == allow
 
 
+def test_the_copy_gets_more_rights_than_one_request_can_grant(cluster, user):
+    user("add", "tenants", "--metrics")
+    for start in (0, 100):
+        allow = {f"tenant/{number}/": "rw" for number in range(start, start + 100)}
+        assert cluster.leader().ask(op="user_allow", name="tenants", allow=allow)["ok"]
+    assert user("add", "tenants2", "--like", "tenants").returncode == 0
+    found = rights(user)
+    assert len(found["tenants2"]) == 201 and found["tenants2"] == found["tenants"]
+
+
 @pytest.mark.parametrize(
     ("words", "why"),
     [

@@ -11,6 +11,7 @@ from ddb.client.generated.client import Client
 from ddb.client.transport.servers import OF_REGISTRY, VARIABLE
 from ddb.errors import DdbError
 from ddb.security.credentials import Credentials, hash_token, new_token
+from ddb.state.commands import PREFIXES_MAX
 from ddb.state.recipe_lines import ROOT
 from ddb.state.rights import Rights
 from ddb.tools.cli.arguments import Action, Argument, command, options_of, servers_in, utf8
@@ -164,13 +165,18 @@ def _add(client: Client, args: argparse.Namespace, allow: dict[str, str]) -> int
         if any(user["name"] == args.name for user in client.call({"op": "user_list"})["users"]):
             reason = f"So does the user {args.name}. Keep the file. To change rights, see `ddb user allow --help`."
         raise UsageError(f"{path} already exists. {reason}") from None
-    request = {"op": "user_add", "name": args.name, "hash": hash_token(credentials.token), "allow": allow}
+    # Over time, the user in --like may have got more rights than one request can grant.
+    rights = list(allow.items())
+    first, *rest = (dict(rights[at : at + PREFIXES_MAX]) for at in range(0, len(rights) or 1, PREFIXES_MAX))
+    request = {"op": "user_add", "name": args.name, "hash": hash_token(credentials.token), "allow": first}
     try:
         reply = client.call(request)
     except DdbError as error:
         if error.definite:
             path.unlink()
         raise
+    for more in rest:
+        client.call({"op": "user_allow", "name": args.name, "allow": more})
     show(args, {**reply, "file": str(path)}, f"saved the credentials of {args.name} to {path}")
     if args.like is not None and not args.json:
         say(f"{args.name} may use: {_shown(allow)}")
