@@ -55,11 +55,14 @@ def test_one_pasted_line_forms_a_cluster(hosts, kind, options, addresses):
 @pytest.mark.parametrize(("kind", "addresses"), [("no names", IPS), ("all names", ["10.0.0.1", "h2", "h3"])])
 def test_the_manual_moves_the_servers_to_systemd_with_their_data(hosts, kind, addresses):
     def move(server, block):
-        server.stop(signal.SIGINT)
         host = server.host
-        *commands, start = re.findall(r"\$ (.*)", block)
-        for command in commands:
-            host.run(re.sub("/etc|/var/lib", str(host.home), command).replace("chown -R ddb:", "chown -R root:"))
+        block = re.sub("/etc|/var/lib", str(host.home), block).replace("chown -R ddb:", "chown -R root:")
+        moving, *commands, start = re.findall(r"\$ (.*)", block)
+        # An operator who forgets to stop the server must not get to move its files.
+        assert "timeout while waiting" in host.run(moving.replace("flock", "flock --verbose -w 0.01"), check=False)
+        server.stop(signal.SIGINT)
+        for command in (moving, *commands):
+            host.run(command)
         text = unit(start.removeprefix("systemctl enable --now ddb-"), REPOSITORY / "bin/ddb", host.home)
         command, variables = command_of(text)
         settings = [f"{key}={value}" for key, value in variables.items()]
