@@ -29,7 +29,9 @@ RELEASES = {
     "5.6.0": "0fa3689",
     "5.7.0": "40eb816",
     "5.8.0": "08e2e78",
+    "5.9.0": "e2cc3143",
 }
+*_, PREVIOUS = RELEASES
 
 
 def since(first: str) -> list[str]:
