@@ -13,7 +13,6 @@ from typing import Any, get_args, get_overloads
 
 from ddb.client.results import Kind
 from ddb.testing import Fault
-from tests.compatibility.python_surface import members_of
 
 CODE_WIDTH = 88
 
@@ -34,7 +33,6 @@ INTERNAL_TYPES = {
     r"(?<!\.)\b(Core|Operations)\b": "Client",
     r"\bHasId\b": "Lease",
     r"\bStopEvent\b": "threading.Event",
-    r"\b(Closing|Ending)\b": "None",
     r"\brequests\.Operations\b": "Mapping | Sequence[Mapping]",
     r"\bKind\b": f"Literal{list(get_args(Kind))}",
     r"\bFault\b": f"Literal{list(get_args(Fault))}",
@@ -44,8 +42,29 @@ INTERNAL_TYPES = {
 }
 """Types that users can't import, and what to show instead."""
 
+INTERNAL_MEMBERS = {"Client.enter", "Pipeline.settle", "Later.settle", "Later.request", "Session.begin", "Watch.start"}
+"""The parts of the client use these. They are not for programs, though their names don't begin with an underscore."""
 
-members = functools.cache(members_of)
+SPECIAL_METHODS = {
+    *("__enter__", "__exit__", "__aenter__", "__aexit__", "__await__", "__iter__", "__next__", "__aiter__"),
+    *("__anext__", "__getitem__", "__setitem__", "__delitem__", "__contains__", "__len__", "__bool__", "__index__"),
+}
+
+
+@functools.cache
+def members(cls: type) -> dict[str, Any]:
+    """The public members of `cls` by name. An attribute of its instances is None."""
+    found: dict[str, Any] = {}
+    for base in (base for base in reversed(cls.__mro__) if base.__module__.startswith("ddb")):
+        constructor = vars(base).get("__init__")
+        if constructor is not None and not dataclasses.is_dataclass(base):
+            found |= dict.fromkeys(re.findall(r"self\.(\w+)(?:: [^=\n]+)? = ", inspect.getsource(constructor)))
+        found |= dict.fromkeys(inspect.get_annotations(base)) | dict(vars(base))
+    return {
+        name: member
+        for name, member in found.items()
+        if (name in SPECIAL_METHODS or not name.startswith("_")) and f"{cls.__name__}.{name}" not in INTERNAL_MEMBERS
+    }
 
 
 @functools.cache

@@ -23,6 +23,7 @@ LONGEST = {
     "web",
     "test_docs.py",
     "test_kills.py",
+    "test_previous_manual.py",
     "test_programs.py",
     "test_mutants.py",
     "test_run.py",

@@ -8,13 +8,13 @@ import inspect
 import re
 import typing
 from pkgutil import resolve_name
+from types import ModuleType
 
 import pytest
 
 import ddb
-from bin.python_definitions import COMMON_TYPES
+from bin.python_definitions import COMMON_TYPES, members
 from bin.python_reference import IMPLIED, OPERATORS, Entry, Reference, wrapped
-from tests.compatibility.python_surface import MODULES, exported_by, members_of
 from tests.support.manual import blocks
 from tests.support.processes import REPOSITORY
 
@@ -37,11 +37,21 @@ def rows(text: str) -> dict[str, str]:
     return dict(re.findall(r"^\| `([^`]+)` \| (.*) \|$", text, re.MULTILINE))
 
 
-@pytest.mark.parametrize("module", MODULES)
+def exported_by(module: ModuleType) -> set[str]:
+    """The names in `__all__`. Without one, the constants, and what is defined in the module or in the client."""
+    return set(getattr(module, "__all__", ())) or {
+        name
+        for name, thing in vars(module).items()
+        if not name.startswith("_")
+        if name.isupper() or getattr(thing, "__module__", "").startswith((module.__name__, "ddb.client."))
+    }
+
+
+@pytest.mark.parametrize("module", ["ddb", "ddb.aio", "ddb.client", "ddb.errors", "ddb.testing"])
 def test_every_public_name_has_an_entry_or_a_row(module: str) -> None:
     in_rows = {re.split(r"\W", code)[0] for code in rows(TEXT)}
     of_servers = set(re.findall(r"`(\w+)`", TEXT.partition("the servers' own use:")[2].partition(".")[0]))
-    for name in exported_by(importlib.import_module(module)).keys() - {"aio", "__version__"} - in_rows - of_servers:
+    for name in exported_by(importlib.import_module(module)) - {"aio", "__version__"} - in_rows - of_servers:
         assert any(f"{home}.{name}" in ENTRIES for home in (module, "ddb", "ddb.client")), name
 
 
@@ -60,7 +70,7 @@ def members_shown(cls: type) -> set[str]:
 
 def test_every_public_member_appears_under_its_class() -> None:
     for cls, name in CLASSES.items():
-        assert members_of(cls).keys() - IMPLIED - members_shown(cls) == set(), name
+        assert members(cls).keys() - IMPLIED - members_shown(cls) == set(), name
 
 
 def test_an_undocumented_attribute_does_not_inherit_the_docstring_of_its_class() -> None:
@@ -69,7 +79,7 @@ def test_an_undocumented_attribute_does_not_inherit_the_docstring_of_its_class()
 
 def test_no_internal_member_has_an_entry() -> None:
     for cls in CLASSES:
-        assert {name.split(".")[1] for name in ENTRIES if name.startswith(f"{cls.__name__}.")} <= members_of(cls).keys()
+        assert {name.split(".")[1] for name in ENTRIES if name.startswith(f"{cls.__name__}.")} <= members(cls).keys()
 
 
 def test_every_entry_has_its_own_anchor() -> None:

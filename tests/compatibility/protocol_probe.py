@@ -1,4 +1,4 @@
-"""Asks the real servers of any release what they offer: operations, routes, parameters, headers and reply fields."""
+"""Asks the real servers of a release what they offer: operations, routes, parameters, headers and reply fields."""
 
 from __future__ import annotations
 
@@ -7,13 +7,12 @@ from collections.abc import Iterator
 from typing import Any
 
 from ddb.security.credentials import hash_token
-from tests.compatibility.command_probe import fields
 from tests.support.harness import hold_port, wait
 from tests.support.raw_connection import Response, Talk, http
 
 Request = dict[str, Any]
 
-UNKNOWN = ("There is no operation", "is not available in this version", "`op` must be one of")
+UNKNOWN = ("There is no operation", "`op` must be one of")
 PARAMETERS = (
     "key", "prefix", "start", "end", "limit", "reverse", "keys_only", "rev", "from", "to",
     "read", "max_lag", "timeout", "forward", "client", "seq", "lease", "ttl", "keep_ttl", "previous", "versions",
@@ -23,6 +22,19 @@ NODE_ROUTES = (
     "PUT /kv/a", "GET /kv/a", "HEAD /kv/a", "GET /kv", "GET /history", "GET /members", "GET /watch", "GET /trace",
     "DELETE /kv/gone", "DELETE /kv?prefix=gone", "PUT /kv?key=a", *COMMON_ROUTES,
 )  # fmt: skip
+DATA = {"value", "old", "new", "command", "errors", "events", "asked", "allow", "latency_ms"}
+"""The names within these fields depend on the data."""
+
+
+def fields(value: Any, path: str = "") -> Iterator[str]:
+    """The paths of all fields in `value`, like `.members[].name`."""
+    if isinstance(value, list):
+        for item in value:
+            yield from fields(item, f"{path}[]")
+    elif isinstance(value, dict):
+        for name, inner in value.items():
+            yield f"{path}.{name}"
+            yield from () if name in DATA else fields(inner, f"{path}.{name}")
 
 
 def node_requests(session: int, lease: int, rev: int) -> list[Request]:

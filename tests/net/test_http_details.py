@@ -1,4 +1,4 @@
-"""HTTP requests that 4.0.0 served, at a real node."""
+"""The finer points of HTTP, at a real node: readiness, conditional requests, keep-alive and unusual requests."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ def test_a_secured_node_answers_readyz_for_anyone_but_shows_the_revision_only_to
         assert frames.ask(op="ready") == {"ok": True}
 
 
-def test_a_read_honors_if_none_match_and_ignores_if_match_like_5_0_0(talk: Talk) -> None:
+def test_a_read_honors_if_none_match_and_ignores_if_match(talk: Talk) -> None:
     assert response_to(talk, "PUT", "/kv/read", b"v").status == 201
     assert response_to(talk, "GET", "/kv/read", if_match='"1"').status == 200
     assert response_to(talk, "GET", "/kv/nothing", if_match="*").status == 404

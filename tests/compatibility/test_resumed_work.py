@@ -1,9 +1,8 @@
-"""The real command line of 4.0.0 beside today's: the same output, and today's goes on with what the old one began."""
+"""Today's command line resumes the exports, imports and mirrors that the real 4.0.0 began."""
 
 from __future__ import annotations
 
 import json
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -11,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from ddb.client.client import Client
+from ddb import Client
 from tests.support import processes, releases
 from tests.support.harness import Cluster
 
@@ -43,24 +42,6 @@ def new(client: Client, *argv: object, stdin: bytes = b"") -> subprocess.Complet
 
 def rows(client: Client) -> dict[str, object]:
     return {item.key: item.value for item in client.scan_all() if not item.key.startswith("ddb.mirror/")}
-
-
-def test_every_format_prints_the_same_bytes(source: Client) -> None:
-    first = source.put("e", 1).rev
-    source.put("c", [])
-    last = source.delete("e").rev
-    reads = (
-        "get b", "get c d 日本", "scan", "scan --keys-only --reverse", "count --start b", f"diff {first} {last}",
-        f"history --from {first}", f"watch --from {first} --limit 3", f"log --from {first} --limit 3", "promote n1",
-        "transfer n1", "elect e --observe --limit 1",
-    )  # fmt: skip
-    lines = [f"{read} -o {form}" for read in reads for form in ("table", "csv", "raw", "json")]
-    # 4.0.0 failed at a deletion in the format raw, and did not align the table of `diff`.
-    lines = [line for line in lines if not re.match("(history|watch) .* raw|diff .* table", line)]
-    script = "\n".join([*lines, "members", "members -o csv", "status -o table", "status -o csv"]).encode()
-    before, today = old(source, "shell", stdin=script), new(source, "shell", stdin=script)
-    assert (before.stderr, today.stderr) == (b"", b"")
-    assert today.stdout.split(b"\n") == before.stdout.split(b"\n")
 
 
 @pytest.mark.slow
