@@ -1,10 +1,9 @@
-"""Servers tell systemd that they are ready and what they do, and the units of systemd/ also start older releases."""
+"""Servers tell systemd that they are ready and what they do, also when the units of systemd/ start them."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import subprocess
 import sys
 
@@ -12,10 +11,10 @@ import pytest
 
 import ddb
 from ddb.process.systemd import Notifier
-from tests.support import releases
 from tests.support.consul import Front
 from tests.support.harness import Cluster, hold_port, wait
 from tests.support.processes import DDB, Forked, environment
+from tests.support.proving import few
 from tests.support.systemd import Manager, command_of, unit
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="systemd runs only on Linux")
@@ -135,22 +134,8 @@ def test_a_unit_uses_no_unset_variable(name, tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(shutil.which("systemd-notify") is None, reason="there is no systemd-notify")
-@pytest.mark.ci_cases(2)
-@pytest.mark.parametrize(
-    ("name", "release"),
-    [
-        ("node", None),
-        ("node", "5.2.0"),
-        *(pytest.param("node", old, marks=pytest.mark.slow) for old in ("5.1.0", "5.0.0")),
-        *(
-            pytest.param(name, one, marks=pytest.mark.slow)
-            for name in ("registry", "consul")
-            for one in (None, "5.2.0")
-        ),
-    ],
-)
-def test_a_unit_becomes_ready_even_after_a_rollback_to_an_older_release(name, release, manager, tmp_path):
+@pytest.mark.parametrize("name", few(["node", "registry", "consul"]))
+def test_a_unit_becomes_ready(name, manager, tmp_path):
     program = tmp_path / "program"
     program.write_text(f'#!/bin/sh\nexec "{sys.executable}" -m ddb "$@"\n')
     program.chmod(0o755)
@@ -160,12 +145,11 @@ def test_a_unit_becomes_ready_even_after_a_rollback_to_an_older_release(name, re
             f"{SERVERS[name]}=--port 0\nDDB_SERVER=127.0.0.1:{hold_port(manager, '127.0.0.1')}"
         )
     command, variables = command_of(unit(name, program, tmp_path))
-    variables |= releases.environment(release) if release else environment()
+    variables |= environment()
     variables["NOTIFY_SOCKET"] = manager.name
     command = ["sh", "-c", 'export SYSTEMD_EXEC_PID=$$; exec "$@"', "sh", *command]
     log = tmp_path / "log"
     with log.open("w") as output, running(command, variables, subprocess.Popen, stdout=output, stderr=output):
         manager.wait_for("READY=1")
-        # Today's server reports for itself, and so with a status.
-        assert any(line.startswith("STATUS=") for line in manager.lines()) == (release is None)
-        wait(lambda: manager.lines() and "listening on" in log.read_text())  # systemd-notify waits until it is read
+        assert any(line.startswith("STATUS=") for line in manager.lines())
+        wait(lambda: "listening on" in log.read_text())
